@@ -22,7 +22,7 @@ mod entry {
     use crate::programs::{
         TC_DROP,
         decrypted_rx::decrypted_rx as decrypted_rx_path,
-        endpoint_tx::endpoint_tx as endpoint_tx_path,
+        endpoint_tx::{endpoint_tx as endpoint_tx_path, silently},
         reentry::reentry as reentry_path,
         report,
         sink::sink as sink_path,
@@ -33,7 +33,8 @@ mod entry {
 
     #[classifier]
     pub fn endpoint_tx(ctx: TcContext) -> i32 {
-        endpoint_tx_path(&ctx).unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP))
+        let verdict = endpoint_tx_path(&ctx);
+        silently(verdict.unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP)))
     }
 
     #[classifier]

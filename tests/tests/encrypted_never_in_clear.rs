@@ -177,7 +177,7 @@ fn deleting_map_entries_opens_nothing_and_is_repaired() -> Result<()> {
 #[test]
 fn deleting_devices_and_rules_opens_nothing_and_is_repaired() -> Result<()> {
     let mut siege = Siege::lay(Family::V4)?;
-    for device in ["ovl-xfrm", "ovl-hop", "ovl-in", "ovl-gro"] {
+    for device in ["ovl-xfrm", "ovl-datagrams", "ovl-hop", "ovl-in", "ovl-gro"] {
         siege.strike(device, |siege| damage::delete_device(first(siege)?, device));
     }
     siege.strike("firewall", |siege| damage::flush_firewall(first(siege)?));

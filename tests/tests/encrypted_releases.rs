@@ -26,7 +26,7 @@ fn under_traffic(spec: Spec) -> Result<()> {
     );
     let node = || NodeSpec::new().family(Family::V4);
     let mut lab = Lab::new(
-        spec.lanes(2)
+        spec.lanes(8)
             .network(NetworkSpec::encrypted("blue", 4096))
             .node(node().container("a", &["blue"]))
             .node(node().container("b", &["blue"])),

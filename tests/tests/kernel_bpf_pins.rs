@@ -241,7 +241,7 @@ fn config() -> Config {
         port: 4789,
         reentry_mac: [2, 0, 0, 0, 0, 1],
         esp_in_udp_port: 0,
-        reserved: [0; 2],
+        processors: 0,
     }
 }
 

@@ -117,3 +117,28 @@ fn arp_and_neighbour_discovery_are_answered_without_the_wire() -> Result<()> {
     ensure!(lab.nodes[0].drops("UnknownNeighbour")? > 0);
     Ok(())
 }
+
+#[test]
+fn packets_beyond_64_kib_pass_until_the_interface_is_told_its_limit() -> Result<()> {
+    for family in Family::BOTH {
+        let node = || NodeSpec::new().family(family);
+        let lab = Lab::up(
+            Spec::new()
+                .network(NetworkSpec::plain("green", 4097))
+                .node(node().container("a", &["green"]).container("c", &["green"]))
+                .node(node().container("b", &["green"])),
+        )?;
+        for (from, to) in [("a", "b"), ("c", "a")] {
+            lab.reaches(from, to, "green")?;
+            checks::big_tcp_passes(&lab, from, to, "green")
+                .with_context(|| format!("{from} to {to}, {family:?} outside"))?;
+        }
+        for changes in [2, 0] {
+            let applied = lab.node(1)?.apply(&lab.keyring)?;
+            ensure!(applied.changes()? == changes, "{applied:?}");
+        }
+        let shown = lab.netns("a")?.ip("-details link show eth0")?;
+        ensure!(shown.contains("gso_max_size 65536 "), "{shown}");
+    }
+    Ok(())
+}

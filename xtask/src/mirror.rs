@@ -20,6 +20,8 @@ pub struct Download {
     pub package: String,
     pub version: String,
     pub deb: PathBuf,
+    /// The packages that it depends on in exactly one version: newer kernels come in several.
+    pub parts: Vec<PathBuf>,
 }
 
 /// Downloads into `dir` the package that `metapackage` of one of the `suites`
@@ -268,19 +270,18 @@ impl PrivateApt {
     fn download_one(&self, metapackage: &str, prefix: &str) -> Result<Download> {
         let (package, version) = self.dependency(metapackage, prefix)?;
         let exact = format!("{package}={version}");
-        self.run("apt-get", &["-qq", "download", &exact])?;
-        let deb = debs(&self.dir.join("debs"))?
-            .into_iter()
-            .find(|path| {
-                path.file_name()
-                    .and_then(|name| name.to_str())
-                    .is_some_and(|name| name.starts_with(&package))
-            })
-            .with_context(|| format!("apt-get left no {package}"))?;
+        let deb = self.download_package(&exact)?;
+        let shown = self.run("apt-cache", &["show", &exact])?;
+        for (part, version) in exact_dependencies(&shown) {
+            self.download_package(&format!("{part}={version}"))?;
+        }
+        let mut parts = debs(&self.dir.join("debs"))?;
+        parts.retain(|part| *part != deb);
         Ok(Download {
             package,
             version,
             deb,
+            parts,
         })
     }
 
@@ -315,15 +316,15 @@ fn debs(directory: &Path) -> Result<Vec<PathBuf>> {
 /// Of `apt-cache show METAPACKAGE`: the first dependency `NAME (= VERSION)`
 /// whose name starts with `prefix`.
 fn real_package(show: &str, prefix: &str) -> Option<(String, String)> {
+    let (name, version) = exact_dependencies(show).find(|(name, _)| name.starts_with(prefix))?;
+    Some((name.to_owned(), version.to_owned()))
+}
+
+fn exact_dependencies(show: &str) -> impl Iterator<Item = (&str, &str)> {
     show.lines()
         .filter_map(|line| line.strip_prefix("Depends: "))
         .flat_map(|depends| depends.split(", "))
-        .find_map(|depend| {
-            let (name, rest) = depend.split_once(" (= ")?;
-            let version = rest.strip_suffix(')')?;
-            name.starts_with(prefix)
-                .then(|| (name.to_owned(), version.to_owned()))
-        })
+        .filter_map(|depend| depend.strip_suffix(')')?.split_once(" (= "))
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ pub fn evaluate(found: &Findings) -> Vec<Check> {
     checks.push(forward(found));
     checks.push(vxlan_port(found));
     checks.push(ledger(found));
+    checks.push(processors(found));
     checks.push(ipv6(found));
     checks.extend(devices(found));
     if found.capabilities == 0 {
@@ -47,7 +48,7 @@ pub fn evaluate(found: &Findings) -> Vec<Check> {
 }
 
 /// Checks whose findings mean nothing without privileges: what may not be looked at seems not to be there.
-const PRIVILEGED: [&str; 7] = [
+const PRIVILEGED: [&str; 8] = [
     "TCX",
     "program order",
     "IPsec",
@@ -55,6 +56,7 @@ const PRIVILEGED: [&str; 7] = [
     "nft",
     "flowtable",
     "FORWARD",
+    "processors",
 ];
 
 pub fn ok(check: &'static str, detail: impl Into<String>) -> Check {
@@ -456,6 +458,32 @@ fn ledger(found: &Findings) -> Check {
     }
 }
 
+/// Below so many received bytes it does not matter who decrypts them.
+const MUCH: u64 = 10 << 30;
+
+fn processors(found: &Findings) -> Check {
+    const CHECK: &str = "processors";
+    let all: u64 = found.decrypted.iter().sum();
+    let shares = found.decrypted.iter().enumerate();
+    let busiest = shares.max_by_key(|(_, bytes)| **bytes);
+    let Some((cpu, most)) = busiest.filter(|_| all > 0) else {
+        return ok(CHECK, "no ESP has been received yet");
+    };
+    let percent = 100.0 * *most as f64 / all as f64;
+    let detail =
+        format!("processor {cpu}, the busiest, has decrypted {percent:.0} % of received ESP");
+    if found.decrypted.len() == 1 || all < MUCH || percent < 70.0 {
+        return ok(CHECK, detail);
+    }
+    let nics = found.devices.iter().filter(|(_, device)| device.hardware);
+    let nics: Vec<&str> = nics.map(|(name, _)| name.as_str()).collect();
+    let nic = if let [nic] = nics[..] { nic } else { "DEVICE" };
+    let remedy = format!(
+        "if it is the bottleneck, let the NIC hash by SPI: `ethtool -N {nic} rx-flow-hash esp4 sdfn` (`esp6` for IPv6). Where it cannot, `xdp = \"native\"` spreads ESP; on virtio_net `auto` does"
+    );
+    bad(Verdict::Warn, CHECK, detail, remedy)
+}
+
 fn ipv6(found: &Findings) -> Check {
     if !found.ipv6 {
         return bad(
@@ -587,7 +615,7 @@ mod tests {
     #[test]
     fn each_shortcoming_is_found_and_has_a_remedy() {
         type Spoil = fn(&mut Findings);
-        let cases: [(&str, Verdict, Spoil); 25] = [
+        let cases: [(&str, Verdict, Spoil); 26] = [
             ("privileges", Verdict::Fail, |f| f.capabilities = 1 << 12),
             ("privileges", Verdict::Warn, |f| f.capabilities = 0),
             ("module", Verdict::Warn, |f| {
@@ -636,6 +664,9 @@ mod tests {
             ("FORWARD", Verdict::Warn, |f| {
                 let table = ("table firewalld".into(), "tell it".into());
                 f.owned_tables.push(table);
+            }),
+            ("processors", Verdict::Warn, |f| {
+                f.decrypted = vec![1, MUCH, 2, 3]
             }),
             ("ledger", Verdict::Warn, |f| {
                 f.volatile_state = Some("/run/overlay".into());

@@ -70,6 +70,7 @@ pub async fn gather(
         devices,
         port_sharers: shared_port::others(settings.port).await.unwrap_or_default(),
         conflicts: conflicts(settings, vteps).await,
+        decrypted: decrypted(pins),
         programs_before: programs_before(pins).await,
         rp_filter_all: number("net/ipv4/conf/all/rp_filter"),
         disable_xfrm,
@@ -231,6 +232,15 @@ async fn conflicts(
         .into_iter()
         .map(|foreign| (foreign.severity == Severity::Opens, foreign.to_string()))
         .collect()
+}
+
+/// None where no data plane is loaded.
+fn decrypted(pins: &Path) -> Vec<u64> {
+    let Ok(Some(pinned)) = bpf::Pinned::open(pins) else {
+        return Vec::new();
+    };
+    let counts = pinned.maps().processors.decrypted().unwrap_or_default();
+    counts.iter().map(|count| count.bytes).collect()
 }
 
 /// None where no data plane is loaded.

@@ -38,6 +38,8 @@ pub struct Findings {
     pub port_sharers: Vec<String>,
     /// XFRM objects of other software: whether traffic could pass in clear, and what.
     pub conflicts: Vec<(bool, String)>,
+    /// Bytes that each processor got from IPsec, since the data plane was loaded.
+    pub decrypted: Vec<u64>,
     /// Programs of other software that run before ours at the same place.
     pub programs_before: Vec<String>,
     pub rp_filter_all: u8,

@@ -1,7 +1,7 @@
-//! The veth pair of a local endpoint: one end in the container, under the name and with the
+//! The pair of devices of a local endpoint: one end in the container, under the name and with the
 //! addresses the container sees; the other on the host, bare, behind `endpoint_tx`.
 
-use std::{collections::BTreeMap, io, os::fd::AsRawFd as _};
+use std::{collections::BTreeMap, io};
 
 use ipnet::IpNet;
 use overlay_core::dataplane::{
@@ -10,25 +10,25 @@ use overlay_core::dataplane::{
     objects::{Change, EndpointLink},
 };
 use overlay_ebpf::abi::MacAddr;
-use rtnetlink::{
-    LinkMessageBuilder, LinkUnspec, LinkVeth,
-    packet_route::link::{InfoData, InfoVeth, LinkAttribute},
-};
+use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
 
 use self::{alias::Alias, inside::Inside};
 use super::{
     addresses,
     host::Host,
-    links::{self, Kind, LinkDevice},
+    links::{self, LinkDevice},
     netns::{self, Netns},
-    rtnl::{self, Handle, Tolerate as _},
+    rtnl::{self, Handle},
     sysctl,
 };
 
 mod alias;
 mod inside;
 mod other_ways;
+mod pair;
 mod routes;
+
+pub use pair::has_netkit;
 
 #[derive(Debug, thiserror::Error)]
 pub enum EndpointLinkError {
@@ -207,7 +207,7 @@ pub fn is_here(interface: &str) -> bool {
 
 fn is_endpoint(device: &LinkDevice) -> bool {
     device.name.starts_with(endpoint_name::PREFIX)
-        && matches!(device.kind, Kind::Veth { .. })
+        && device.kind.is_pair()
         && device
             .alias
             .as_ref()
@@ -373,7 +373,7 @@ pub async fn create(
         }
         detach(handle, device).await?;
     }
-    add(handle, device, Some(&netns), wanted).await?;
+    pair::add(handle, device, Some(&netns), wanted).await?;
     let completed = match links::get(handle, device).await {
         Ok(made) => complete(handle, &made, &alias, &netns, wanted).await,
         Err(error) => Err(error.into()),
@@ -406,57 +406,12 @@ async fn create_for_engine(
     let existing = match find(handle, device).await? {
         Some(existing) => existing,
         None => {
-            add(handle, device, None, wanted).await?;
+            pair::add(handle, device, None, wanted).await?;
             links::get(handle, device).await?
         }
     };
     set_host_side(handle, &existing, alias, wanted).await?;
     bring_up(handle, &existing).await
-}
-
-/// One request makes both ends, the other one in its namespace from its first instant: no name
-/// stands on the host, and none is left when it fails.
-async fn add(
-    handle: &Handle,
-    device: &str,
-    netns: Option<&Netns>,
-    wanted: &EndpointLink,
-) -> Result<(), EndpointLinkError> {
-    let mut peer = LinkMessageBuilder::<LinkUnspec>::new()
-        .name(wanted.interface.as_str())
-        .address(wanted.mac.0.to_vec())
-        .mtu(wanted.mtu);
-    if let Some(netns) = netns {
-        peer = peer.setns_by_fd(std::os::fd::AsFd::as_fd(netns).as_raw_fd());
-    }
-    let peer = peer.build();
-    let place = || netns.map_or_else(|| "the host".to_owned(), ToString::to_string);
-    let message = LinkVeth::new(device, &wanted.interface)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
-        .address(links::new_mac(device)?)
-        .mtu(wanted.mtu)
-        .build();
-    handle
-        .inner()
-        .link()
-        .add(message)
-        .execute()
-        .await
-        .tolerate(
-            || {
-                format!(
-                    "create endpoint {device} with {} in {}",
-                    wanted.interface,
-                    place()
-                )
-            },
-            &[libc::EEXIST],
-        )?
-        // The host side's name was free a moment ago.
-        .ok_or_else(|| EndpointLinkError::InterfaceTaken {
-            interface: wanted.interface.clone(),
-            netns: place(),
-        })
 }
 
 /// The host side comes up last: the container sends nothing before both are complete.

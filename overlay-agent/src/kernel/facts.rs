@@ -8,6 +8,7 @@ use std::{
 use overlay_core::dataplane::{
     desired::{DataPlane, NetnsRef},
     endpoint_name::host_device_name,
+    spreading,
     underlay::{Conflict, UnderlayFacts, UnderlayRoute},
 };
 
@@ -17,6 +18,7 @@ use super::{
     links::{self, LinkDevice, LinkLayer},
     modules,
     netns::Netns,
+    processors,
     routes::{self, Routes},
     shared_port, sysctl, udp_sockets,
     xfrm::Severity,
@@ -57,6 +59,12 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
         accept_ra: accept_ra(host, &devices)?,
         disable_xfrm: disable_xfrm(&devices)?,
         refused_flow_table: host.flows.are_refused(),
+        // Other drivers reset the link, or take queues away.
+        hitless_xdp: candidates
+            .iter()
+            .filter(|device| device.virtio)
+            .map(|device| device.name.clone())
+            .collect(),
         refused_xdp: host.refused_xdp.among(&all),
         clashes: clashes::find(host, &all, desired).await,
         devices,
@@ -75,6 +83,8 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
         let mark = Some(desired.settings.mark.value);
         facts.marked_routes = Some(resolve(&routes, desired, &facts, mark).await);
     }
+    let can_spread = spreading::is_possible(desired.settings.xdp, &facts);
+    facts.spread = processors::spread(host, can_spread);
     if features.nft {
         facts.foreign_chains = host.firewall.foreign_chains().await?;
         facts.owned_tables = host.firewall.owned_tables().await?;

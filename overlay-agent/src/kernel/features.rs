@@ -15,7 +15,7 @@ use overlay_ebpf::abi::{Lane, PeerIndex, Slot, Spi};
 use tokio::sync::OnceCell;
 
 use super::{
-    bpf, firewall, links,
+    bpf, endpoint_link, firewall, links,
     probe_thread::{on_thread, unshare_network},
     redirect_peer, rtnl, xfrm,
 };
@@ -26,8 +26,9 @@ pub async fn probe(settings: &DataPlaneSettings, firewall: &firewall::FirewallVi
     // again and again.
     static SCRUBS: OnceCell<bool> = OnceCell::const_new();
     let ipv6 = Path::new("/proc/sys/net/ipv6").exists();
-    let (scrubs, esp, nft, (tcx, decap_l3)) = tokio::join!(
+    let (scrubs, netkit, esp, nft, (tcx, decap_l3)) = tokio::join!(
         SCRUBS.get_or_try_init(redirect_peer::scrubs),
+        endpoint_link::has_netkit(),
         probe_ipsec(settings, ipv6),
         firewall.works(),
         async { (bpf::supports_tcx(), bpf::supports_decap_l3()) },
@@ -36,6 +37,7 @@ pub async fn probe(settings: &DataPlaneSettings, firewall: &firewall::FirewallVi
         tcx: found("TCX", tcx),
         decap_l3: found("BPF_F_ADJ_ROOM_DECAP_L3", decap_l3),
         redirect_peer: found("bpf_redirect_peer", scrubs.copied()),
+        netkit,
         ipsec: esp.is_ok(),
         ipv6,
         force_forwarding: Path::new("/proc/sys/net/ipv6/conf/default/force_forwarding").exists(),

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf, thread};
 
 use overlay_core::dataplane::{
     desired::{DataPlaneSettings, MapSizes},
+    spreading::Spreading,
     underlay::Features,
 };
 
@@ -116,6 +117,8 @@ pub struct Host {
     pub(super) devices: BTreeMap<u32, String>,
     pub(super) refused_xdp: RefusedXdp,
     pub(super) flows: Flows,
+    /// `None` before the first look at the processors.
+    pub(super) spreading: Option<Spreading>,
     /// UDP port of the underlay.
     pub(super) port: u16,
     /// `None` before the first.
@@ -159,6 +162,7 @@ impl Host {
             devices: BTreeMap::new(),
             refused_xdp: RefusedXdp::default(),
             flows: Flows::default(),
+            spreading: None,
             port: settings.port,
             clashes: None,
             seen: endpoint_link::Seen::default(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::TryStreamExt as _;
 use overlay_core::dataplane::{
     endpoint_name,
-    objects::{GRO, HOP, Link, REENTRY, SHARED_GRO, XFRM},
+    objects::{DATAGRAMS, GRO, HOP, Link, REENTRY, SHARED_GRO, XFRM},
 };
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::{
@@ -20,12 +20,15 @@ use rtnetlink::{
 };
 
 pub use self::device::{Kind, LinkDevice, LinkLayer};
-use super::rtnl::{self, Handle, Tolerate as _};
+use super::{
+    ethtool,
+    rtnl::{self, Handle, Tolerate as _},
+};
 
 mod device;
 
 /// Every device name of ours in the host's namespace, endpoint devices aside.
-pub const OURS: [&str; 5] = [HOP, REENTRY, XFRM, GRO, SHARED_GRO];
+pub const OURS: [&str; 6] = [HOP, REENTRY, XFRM, DATAGRAMS, GRO, SHARED_GRO];
 
 /// A `gso_max_size` below any worthwhile GSO packet, above the least that kernels accept.
 const SEGMENTING_SIZE: u32 = 512;
@@ -50,6 +53,11 @@ pub enum LinkError {
         "UDP port {port} is taken by a socket: stop its owner (`ss -ulnp`), or set another port for the overlay"
     )]
     PortBound { port: u16 },
+    #[error("cannot switch GRO of {device}: {error}")]
+    Gro {
+        device: String,
+        error: std::io::Error,
+    },
     #[error("there is no device {0}")]
     Missing(String),
     #[error("device {0} has no Ethernet address")]
@@ -104,7 +112,7 @@ pub fn ours(devices: &BTreeMap<String, LinkDevice>) -> Result<BTreeMap<String, L
                 }
                 continue;
             }
-            (Kind::Xfrm { if_id }, XFRM) => altered(device).map_or(
+            (Kind::Xfrm { if_id }, XFRM | DATAGRAMS) => altered(device).map_or(
                 Link::Xfrm {
                     if_id: *if_id,
                     mtu: device.mtu,
@@ -188,6 +196,10 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                     .build();
                 add(handle, name, message).await?;
             }
+            ethtool::set_gro(name, name != DATAGRAMS).map_err(|error| LinkError::Gro {
+                device: name.to_owned(),
+                error,
+            })?;
             set_up(handle, name, Some(*mtu)).await?;
         }
         Link::VxlanExternal { port } => {
@@ -430,7 +442,7 @@ pub fn underlay_candidates(
         let name = device.name.as_str();
         let named =
             name.starts_with(endpoint_name::PREFIX) || name.starts_with(endpoint_name::WAITING);
-        let endpoint = named && matches!(device.kind, Kind::Veth { .. });
+        let endpoint = named && device.kind.is_pair();
         !device.loopback && !OURS.contains(&name) && !endpoint
     })
 }

@@ -102,7 +102,7 @@ impl OwnDevices {
             port: entry.port,
             reentry_mac: self.reentry_mac,
             esp_in_udp_port: entry.esp_in_udp_port,
-            reserved: [0; 2],
+            processors: entry.processors,
         }
     }
 
@@ -115,6 +115,7 @@ impl OwnDevices {
             mark: config.mark,
             port: config.port,
             esp_in_udp_port: config.esp_in_udp_port,
+            processors: config.processors,
         };
         (self.config(&entry) == *config).then_some(entry)
     }
@@ -134,7 +135,10 @@ pub(super) async fn config(
         devices.extend(device.map(|device| (name.to_owned(), device)));
     }
     let config = OwnDevices::among(&devices).config(entry);
-    host.change_maps(|maps| maps.config.put(&config))
+    host.change_maps(|maps| {
+        maps.processors.open_to(config.processors)?;
+        maps.config.put(&config)
+    })
 }
 
 pub(super) async fn local_port(

@@ -27,6 +27,7 @@ pub mod observe;
 pub mod packet_socket;
 pub mod probe_space;
 pub mod probe_thread;
+mod processors;
 pub mod query_redirect;
 mod reconcilable;
 pub mod redirect_peer;

@@ -472,6 +472,7 @@ impl Reconciler {
             }
             *asked = Some(scope);
         };
+        let spread = self.known.as_ref().map(|known| known.facts.spread);
         let known = &mut self.known;
         let outcome =
             reconcile::reconcile_from(&mut interruptible, &desired, known, stop, told).await;
@@ -484,6 +485,7 @@ impl Reconciler {
         };
         if !first && !self.wanted_anew {
             let facts = self.known.as_ref().map(|known| &known.facts);
+            let decided = facts.map(|facts| facts.spread) != spread;
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 tell(match step {
@@ -493,6 +495,12 @@ impl Reconciler {
                     {
                         DriftEvent::Routine(repaired.to_string())
                     }
+                    Step::Attachment(change)
+                        if decided && change.key().program == Program::UnderlayRxXdpNative =>
+                    {
+                        DriftEvent::Routine(step.to_string())
+                    }
+                    Step::Config(_) if decided => DriftEvent::Routine(step.to_string()),
                     _ => repaired,
                 });
             }

@@ -27,7 +27,8 @@ pub struct Config {
     pub reentry_mac: [u8; 6],
     /// UDP destination port of ESP in UDP (RFC 3948), host byte order; 0 is plain ESP.
     pub esp_in_udp_port: u16,
-    pub reserved: [u8; 2],
+    /// XDP spreads received ESP over so many processors; 0 leaves it where it arrives.
+    pub processors: u16,
 }
 
 /// How a packet on its way to XFRM carries its slot and lane in `skb->mark`.
@@ -102,6 +103,8 @@ impl ConfigFlags {
     pub const DECAP_L3: u32 = 1 << 2;
     /// Other software has VXLAN on our port, too: what has a VNI of no network here is its traffic.
     pub const SHARED_PORT: u32 = 1 << 3;
+    /// Endpoints have netkit devices, which report a drop to the sender as a full queue.
+    pub const NETKIT: u32 = 1 << 4;
 }
 
 #[cfg(test)]

@@ -168,6 +168,11 @@ impl Lane {
     pub const fn get(self) -> u8 {
         self.0
     }
+
+    /// Whether it carries no TCP, see [`flow::lane`](crate::packet::flow::lane).
+    pub const fn carries_datagrams(self) -> bool {
+        self.0 & crate::packet::flow::DATAGRAMS != 0
+    }
 }
 
 impl fmt::Display for Lane {

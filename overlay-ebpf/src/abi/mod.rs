@@ -60,9 +60,11 @@ pub mod map {
     pub const SENT_FLOWS: &str = "sent_flows";
     pub const RECEIVED_FLOWS: &str = "received_flows";
     pub const NEXT_HOPS: &str = "next_hops";
+    pub const PROCESSORS: &str = "processors";
+    pub const DECRYPTED: &str = "decrypted";
 
     /// Every map of the object, in the order of the packet's path.
-    pub const ALL: [&str; 21] = [
+    pub const ALL: [&str; 23] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -74,6 +76,8 @@ pub mod map {
         NEXT_HOPS,
         FLOOD_LISTS,
         FLOW_LEASE,
+        PROCESSORS,
+        DECRYPTED,
         RECEIVED_FLOWS,
         SAS,
         VTEPS,
@@ -89,7 +93,7 @@ pub mod map {
 
 /// Names of the programs, as they stand in the object and under the pin directory.
 pub mod program {
-    /// TC ingress of an endpoint's host-side veth: a frame leaves its container.
+    /// An endpoint's netkit device, or TC ingress of its host-side veth: a frame leaves its container.
     pub const ENDPOINT_TX: &str = "endpoint_tx";
     /// TC ingress of `ovl-in`: an encapsulated packet re-enters the IP stack on its way to XFRM.
     pub const REENTRY: &str = "reentry";

@@ -7,6 +7,8 @@
 //!
 //! A datagram's first fragment has ports and the others have none: pass 0 for all of them.
 
+use super::ip_protocol;
+
 /// Lowest port of the dynamic range (RFC 6335 section 6), which RFC 7348 section 5 recommends.
 pub const FIRST_SOURCE_PORT: u16 = 49152;
 
@@ -14,12 +16,15 @@ pub const FIRST_SOURCE_PORT: u16 = 49152;
 pub const FIRST_LANE_PORT: u16 = 32768;
 pub const LAST_LANE_PORT: u16 = lane_port(0xfff);
 
+/// The bit of a flow hash that says whether the flow is TCP. Programs have no stack for another word.
+const TCP: u32 = 1;
+
 /// Flow hash of an IPv4 packet. `ports` is source and destination port in any fixed order.
 #[inline(always)]
 pub const fn hash_v4(source: [u8; 4], destination: [u8; 4], protocol: u8, ports: u32) -> u32 {
     let addresses =
         (u32::from_be_bytes(source) as u64) << 32 | u32::from_be_bytes(destination) as u64;
-    finalize(absorb(absorb(SEED, addresses), layer_4(protocol, ports)))
+    with_layer_4(absorb(SEED, addresses), protocol, ports)
 }
 
 /// Flow hash of an IPv6 packet. `ports` is source and destination port in any fixed order.
@@ -29,7 +34,7 @@ pub const fn hash_v6(source: [u8; 16], destination: [u8; 16], protocol: u8, port
     let [destination_high, destination_low] = halves(destination);
     let state = absorb(absorb(SEED, source_high), source_low);
     let state = absorb(absorb(state, destination_high), destination_low);
-    finalize(absorb(state, layer_4(protocol, ports)))
+    with_layer_4(state, protocol, ports)
 }
 
 /// Flow hash of a frame that is neither IPv4 nor IPv6: both MACs and the Ethertype.
@@ -38,7 +43,7 @@ pub const fn hash_ethernet(header: &[u8; 14]) -> u32 {
     let first = u64::from_be_bytes(super::bytes::take::<0, 8, _>(header));
     let rest = (super::bytes::be32::<8, _>(header) as u64) << 16
         | super::bytes::be16::<12, _>(header) as u64;
-    finalize(absorb(absorb(SEED, first), rest))
+    mix(first, rest) & !TCP
 }
 
 /// Hash of two words that are no flow's own.
@@ -77,18 +82,34 @@ pub const fn label(hash: u32) -> u32 {
     hash & 0xf_ffff
 }
 
-/// The lane of a flow, below `lanes`, which is 1 to 16 (0 counts as 1).
+/// The bit of lanes that carry no TCP: 4 to 7, and 12 to 15.
+///
+/// What is not TCP gains nothing from GRO behind IPsec, and pays for it. So inbound SAs of these lanes lead to
+/// an interface without.
+pub const DATAGRAMS: u8 = 4;
+
+/// The lane of a flow, below `lanes`, which is 1 to 16 (0 counts as 1). Four lanes or fewer carry everything.
 #[inline(always)]
 pub const fn lane(hash: u32, lanes: u8) -> u8 {
-    (((hash & 0x3_ffff) * lanes as u32) >> 18) as u8
+    let first = if hash & TCP != 0 || lanes <= DATAGRAMS {
+        0
+    } else {
+        DATAGRAMS
+    };
+    // From the first lane of a kind on, four of every eight are of that kind.
+    let rest = (lanes - first) as u32;
+    let count = rest / 8 * 4 + if rest % 8 < 4 { rest % 8 } else { 4 };
+    let number = ((hash & 0x3_ffff) * count) >> 18;
+    first + (number / 4 * 8 + number % 4) as u8
 }
 
 /// Any odd constant with mixed bits does; this one is 2^64 divided by the golden ratio.
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[inline(always)]
-const fn layer_4(protocol: u8, ports: u32) -> u64 {
-    (protocol as u64) << 32 | ports as u64
+const fn with_layer_4(state: u64, protocol: u8, ports: u32) -> u32 {
+    let hash = finalize(absorb(state, (protocol as u64) << 32 | ports as u64));
+    hash & !TCP | (protocol == ip_protocol::TCP) as u32
 }
 
 /// Takes one word in. The multiplication is invertible, so two messages that differ in one word
@@ -173,19 +194,34 @@ mod tests {
     }
 
     #[test]
-    fn flows_spread_evenly_over_lanes() {
+    fn flows_spread_evenly_over_the_lanes_of_their_kind() {
         for (name, hash) in flow_sets() {
-            for lanes in 2..=16 {
-                let mut counts = vec![0; lanes as usize];
+            for (lanes, kind) in (2..=16).flat_map(|lanes| [(lanes, TCP), (lanes, 0)]) {
+                let mut counts = vec![0; usize::from(lanes)];
                 for i in 0..FLOWS {
-                    counts[lane(hash(i), lanes) as usize] += 1;
+                    counts[usize::from(lane(hash(i) & !TCP | kind, lanes))] += 1;
                 }
-                let deviation = deviation(&counts);
+                for (lane, count) in (0..).zip(&counts) {
+                    let fits = lanes <= 4 || (lane & DATAGRAMS == 0) == (kind == TCP);
+                    assert_eq!(*count > 0, fits, "{name}: {counts:?}");
+                }
+                counts.retain(|count| *count > 0);
                 assert!(
-                    deviation < 6.0,
-                    "{name}, {lanes} lanes: {deviation:.1} {counts:?}"
+                    counts.len() == 1 || deviation(&counts) < 6.0,
+                    "{name}: {counts:?}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn all_but_tcp_takes_the_lanes_of_datagrams() {
+        for protocol in 0..=u8::MAX {
+            let v4 = hash_v4([10; 4], [11; 4], protocol, 5);
+            for hash in [v4, hash_v6([10; 16], [11; 16], protocol, 5)] {
+                assert_eq!(lane(hash, 8) < 4, protocol == ip_protocol::TCP);
+            }
+            assert!(lane(hash_ethernet(&[protocol; 14]), 8) >= 4);
         }
     }
 
@@ -274,7 +310,8 @@ mod tests {
     fn ports_and_lanes_stay_in_range_at_the_ends() {
         assert_eq!((source_port(0), source_port(u32::MAX)), (49_152, 65_535));
         for lanes in 1..=16 {
-            assert_eq!((lane(0, lanes), lane(u32::MAX, lanes)), (0, lanes - 1));
+            let last = lane(u32::MAX, lanes).max(lane(!TCP, lanes));
+            assert_eq!((lane(TCP, lanes), last), (0, lanes - 1));
         }
         assert_eq!(lane(u32::MAX, 0), 0);
     }

@@ -12,7 +12,7 @@ pub enum Ipv4Error {
     Version,
     /// The header length is below 20 bytes.
     HeaderLength,
-    /// The total length is below the header length.
+    /// The total length is below the header length, and not 0.
     TotalLength,
 }
 
@@ -25,7 +25,7 @@ pub struct Ipv4 {
     pub dscp: u8,
     /// Explicit congestion notification, 2 bits (RFC 3168 section 5).
     pub ecn: u8,
-    /// Bytes of the packet with this header.
+    /// Bytes of the packet with this header; 0 in a TCP superpacket beyond 64 KiB ("BIG TCP").
     pub total_len: u16,
     pub identification: u16,
     pub dont_fragment: bool,
@@ -47,9 +47,6 @@ const FRAGMENT_OFFSET: u16 = 0x1fff;
 
 impl Ipv4 {
     /// Reads the fixed part. The checksum is not judged here: see [`checksum_ok`].
-    ///
-    /// A total length of 0, which Linux writes into TCP superpackets beyond 64 KiB ("BIG TCP"), is
-    /// an [`Ipv4Error::TotalLength`].
     #[inline(always)]
     pub const fn parse(header: &[u8; HEADER_LEN]) -> Result<Self, Ipv4Error> {
         let version_ihl = bytes::byte::<0, _>(header);
@@ -61,7 +58,7 @@ impl Ipv4 {
             return Err(Ipv4Error::HeaderLength);
         }
         let total_len = bytes::be16::<2, _>(header);
-        if total_len < header_len as u16 {
+        if total_len < header_len as u16 && total_len != 0 {
             return Err(Ipv4Error::TotalLength);
         }
         let tos = bytes::byte::<1, _>(header);

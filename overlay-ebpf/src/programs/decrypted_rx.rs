@@ -23,6 +23,7 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     let direction = Direction::FromIpsec;
     let drop = |reason| Drop::new(reason, direction);
     let config = maps::config().ok_or(drop(DropReason::NotConfigured))?;
+    maps::count_decrypted(ctx.len());
     let spi = spi(ctx);
     frame::make_linear(ctx, outer::MAX_LEN);
     let recipient = match spi {

@@ -1,4 +1,4 @@
-//! To a local endpoint: the outer headers off, the congestion mark in, the frame into its veth.
+//! To a local endpoint: the outer headers off, the congestion mark in, the frame into its device.
 
 use aya_ebpf::{
     bindings::{

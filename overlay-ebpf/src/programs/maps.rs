@@ -4,8 +4,8 @@
 use core::ptr;
 
 use aya_ebpf::{
-    bindings::BPF_F_NO_PREALLOC,
-    btf_maps::{Array, HashMap, PerCpuArray, PerCpuHashMap, RingBuf},
+    bindings::{BPF_F_NO_PREALLOC, xdp_action::XDP_PASS},
+    btf_maps::{Array, CpuMap, HashMap, PerCpuArray, PerCpuHashMap, RingBuf},
     helpers::bpf_ktime_get_coarse_ns,
     macros::btf_map,
 };
@@ -41,6 +41,10 @@ static ROUTES: PerCpuArray<NextHop, NEXT_HOPS> = PerCpuArray::new();
 static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, ON_DEMAND> = HashMap::new();
 #[btf_map(name = "flow_lease")]
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
+#[btf_map(name = "processors")]
+static PROCESSORS: CpuMap<1> = CpuMap::new();
+#[btf_map(name = "decrypted")]
+static DECRYPTED: PerCpuArray<PacketCount, 1> = PerCpuArray::new();
 #[btf_map(name = "received_flows")]
 static RECEIVED_FLOWS: PerCpuArray<ReceivedFlow, FLOWS> = PerCpuArray::new();
 #[btf_map(name = "sas")]
@@ -177,6 +181,25 @@ pub fn count_tx(peer: u32, bytes: u32) {
         unsafe {
             (*stats).tx_packets += 1;
             (*stats).tx_bytes += u64::from(bytes);
+        }
+    }
+}
+
+/// Hands a packet in XDP to a processor; one that the agent has not opened leaves it here. Returns the verdict.
+#[inline(always)]
+pub fn hand_to_processor(processor: u32) -> u32 {
+    let handed = PROCESSORS.redirect(processor, u64::from(XDP_PASS));
+    handed.unwrap_or_else(|verdict| verdict)
+}
+
+/// Counts what this processor has got from IPsec.
+#[inline(always)]
+pub fn count_decrypted(bytes: u32) {
+    if let Some(count) = DECRYPTED.get_ptr_mut(0) {
+        // SAFETY: as in `count_drop`.
+        unsafe {
+            (*count).packets += 1;
+            (*count).bytes += u64::from(bytes);
         }
     }
 }

@@ -1,5 +1,8 @@
 //! XDP on an underlay device: what must not come in is dropped before it costs an skb.
 //!
+//! ESP may be handed to other processors, by its SPI: the kernel decrypts it where it arrives, and a NIC that
+//! hashes addresses alone gives all packets of a pair of hosts to one.
+//!
 //! Judges our port and our SPIs on our VTEPs only. Frames of plain networks that gain nothing from
 //! GRO are decapsulated and redirected here; the rest goes on to `underlay_rx`.
 
@@ -11,7 +14,7 @@ use aya_ebpf::{
 };
 use overlay_ebpf::{
     abi::{Config, ConfigFlags, Direction, DropReason},
-    packet::{ethernet::ether_type, ip_protocol},
+    packet::{esp::processor, ethernet::ether_type, ip_protocol},
 };
 
 use super::{
@@ -37,6 +40,13 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
         Class::Esp(esp) if !outer::is_local(&esp.destination) => Ok(XDP_PASS),
         Class::Esp(esp) | Class::EspInUdp(esp) => {
             outer::check_esp_source(config, &esp)?;
+            Ok(match processor(esp.spi, config.processors) {
+                Some(processor) => maps::hand_to_processor(processor),
+                None => XDP_PASS,
+            })
+        }
+        // The program is there for ESP alone, and `underlay_rx` asks the same again.
+        Class::Vxlan(_) if config.processors != 0 && config.flags & ConfigFlags::XDP_DECAP == 0 => {
             Ok(XDP_PASS)
         }
         Class::Vxlan(outer) => {

@@ -22,14 +22,14 @@ const MEANWHILE: Duration = Duration::from_millis(700);
 /// For traffic to come back on an emulated machine.
 const RECOVERY: Duration = Duration::from_secs(60);
 
-/// Two nodes with an encrypted network between containers `a` and `b`, not yet applied.
+/// Two nodes with an encrypted network between containers `a` and `b`, and lanes of both kinds, not yet applied.
 fn pair(family: Family) -> Spec {
     let node = || NodeSpec::new().family(family);
     Spec::new()
         .network(NetworkSpec::encrypted(NETWORK, VNI))
         .node(node().container("a", &[NETWORK]))
         .node(node().container("b", &[NETWORK]))
-        .lanes(2)
+        .lanes(5)
 }
 
 /// An error if anything of the encrypted network was on the wire in clear.
@@ -93,7 +93,8 @@ impl Siege {
         Self::with(Lab::new(pair(family))?)
     }
 
-    fn with(lab: Lab) -> Result<Self> {
+    /// As [`Siege::prepare`], with containers `a` and `b` in the network `blue` of any lab.
+    pub fn with(lab: Lab) -> Result<Self> {
         Ok(Self {
             pressure: Pressure::start(&lab, "a", "b", NETWORK)?,
             lab,

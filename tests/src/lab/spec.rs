@@ -55,6 +55,8 @@ pub struct NodeSpec {
     pub ipv6: bool,
     /// Made of the stock kernel's bridge, vxlan and `ip xfrm` alone.
     pub stock: bool,
+    /// Its cable to the switch or router is that between the two virtio NICs of a guest in QEMU.
+    pub virtio: bool,
     pub containers: Vec<ContainerSpec>,
 }
 
@@ -187,6 +189,7 @@ impl NodeSpec {
             ipv4: true,
             ipv6: false,
             stock: false,
+            virtio: false,
             containers: Vec::new(),
         }
     }

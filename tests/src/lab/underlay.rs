@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use super::{
     Netns, WIRE,
     addressing::{Family, routed_vtep, switched_vtep},
+    command, in_test_vm,
     spec::{NodeSpec, Spec, Topology},
     wire::Capture,
 };
@@ -59,12 +60,17 @@ impl Underlay {
         }
         let port = port(index);
         let mtu = spec.mtu;
-        // A first name that both namespaces have free.
-        self.netns.ip(&format!(
-            "link add {port} mtu {mtu} type veth peer name {WIRE} mtu {mtu} netns {}",
-            netns.name()
-        ))?;
-        for (netns, device) in [(&self.netns, port.as_str()), (&netns, WIRE)] {
+        let ends = [(&self.netns, port.as_str()), (&netns, WIRE)];
+        if node.virtio {
+            take_nics(ends)?;
+        } else {
+            // A first name that both namespaces have free.
+            self.netns.ip(&format!(
+                "link add {port} mtu {mtu} type veth peer name {WIRE} mtu {mtu} netns {}",
+                netns.name()
+            ))?;
+        }
+        for (netns, device) in ends {
             like_a_nic(netns, device, spec.offloads)?;
         }
         match self.topology {
@@ -167,6 +173,21 @@ impl Underlay {
             .ip(&format!("link set {} mtu {mtu}", port(index)))
             .map(drop)
     }
+}
+
+/// Moves the two NICs of a guest into these namespaces, under these names.
+fn take_nics(ends: [(&Netns, &str); 2]) -> Result<()> {
+    ensure!(in_test_vm()?, "the NICs of this machine are not for tests");
+    // Those of an earlier lab get their first names back.
+    command::shell("modprobe", "--remove virtio_net")?;
+    command::shell("modprobe", "virtio_net")?;
+    for (nic, (netns, name)) in ["eth0", "eth1"].into_iter().zip(ends) {
+        command::shell(
+            "ip",
+            &format!("link set {nic} netns {} name {name}", netns.name()),
+        )?;
+    }
+    Ok(())
 }
 
 /// Makes a switch of this name.

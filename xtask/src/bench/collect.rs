@@ -45,18 +45,26 @@ impl Collector<'_> {
         }
         let (counted, wall): (Vec<Setting>, Vec<Setting>) =
             elsewhere.into_iter().partition(|s| s.is_counted());
-        let details = self.plan.details.as_slice();
-        let again = self.plan.repeat && !counted.is_empty();
-        let passes: [(&[Setting], &[Detail], bool); 3] = [
-            (&counted, details, true),
-            (if again { &counted } else { &[] }, &[], true),
-            (&wall, &[], false),
+        let (newest, counted): (Vec<Setting>, Vec<Setting>) =
+            counted.into_iter().partition(|s| s.on_stable().is_some());
+        let (again, usual) = (self.plan.repeat, self.plan.kernel);
+        let passes: [(&[Setting], &[Detail], vm::Kernel, bool); 5] = [
+            (&counted, &self.plan.details, usual, true),
+            (&newest, &[], vm::Kernel::Newest, true),
+            (if again { &counted } else { &[] }, &[], usual, true),
+            (
+                if again { &newest } else { &[] },
+                &[],
+                vm::Kernel::Newest,
+                true,
+            ),
+            (&wall, &[], usual, false),
         ];
-        for (settings, details, icount) in passes {
+        for (settings, details, kernel, icount) in passes {
             if settings.is_empty() && details.is_empty() {
                 continue;
             }
-            if let Err(error) = self.in_guest(settings, details, icount, record) {
+            if let Err(error) = self.in_guest(settings, details, kernel, icount, record) {
                 failed(record, &"the VM", &error);
             }
         }
@@ -123,13 +131,14 @@ impl Collector<'_> {
         &self,
         settings: &[Setting],
         details: &[Detail],
+        kernel: vm::Kernel,
         icount: bool,
         record: &mut Record,
     ) -> Result<()> {
         let options = vm::Options {
             icount,
             timeout: LIMIT,
-            ..vm::Options::new(self.plan.kernel)
+            ..vm::Options::new(kernel)
         };
         let mut guest = Guest::boot(self.workspace, &options)?;
         for &detail in details {

@@ -158,7 +158,8 @@ impl Plan {
                 Vec::new()
             } else if only.is_empty() {
                 let all = Setting::ALL.into_iter();
-                all.filter(|setting| !quick || *setting != Setting::AesGcmWall)
+                let is_slow = |it: &Setting| *it == Setting::AesGcmWall || it.on_stable().is_some();
+                all.filter(|setting| !(*quick && is_slow(setting)))
                     .collect()
             } else {
                 only.clone()

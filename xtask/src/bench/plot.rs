@@ -12,6 +12,10 @@ const COLORS: [&str; 6] = [
 ];
 const BAR: f64 = 14.0;
 const GAP: f64 = 22.0;
+/// A letter of a name is at most this wide, on average.
+const LETTER: f64 = 7.0;
+/// Width of an entry of the legend.
+const LEGEND: f64 = 125.0;
 const LEFT: f64 = 46.0;
 const TOP: f64 = 44.0;
 const HEIGHT: f64 = 220.0;
@@ -39,10 +43,12 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
     let largest = largest.copied().fold(1.0, f64::max);
     let step = if largest > 4.0 { 1.0 } else { 0.5 };
     let top = (largest / step).ceil() * step;
-    let group = BAR * competitors.len() as f64 + GAP;
+    let all_bars = BAR * competitors.len() as f64;
+    let names = groups.iter().map(|(load, _)| LETTER * load.len() as f64);
+    let group = names.fold(all_bars + GAP, f64::max);
     // Wide enough for the legend too.
     let width =
-        (LEFT + group * groups.len() as f64 + 10.0).max(LEFT + 110.0 * competitors.len() as f64);
+        (LEFT + group * groups.len() as f64 + 10.0).max(LEFT + LEGEND * competitors.len() as f64);
     let y = |ratio: f64| TOP + HEIGHT * (1.0 - ratio / top);
 
     let mut svg = String::new();
@@ -61,7 +67,7 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
         setting.title()
     ));
     for (number, competitor) in competitors.iter().enumerate() {
-        let (x, color) = (LEFT + 110.0 * number as f64, color(number));
+        let (x, color) = (LEFT + LEGEND * number as f64, color(number));
         line(format!(
             "<rect x=\"{x:.0}\" y=\"24\" width=\"10\" height=\"10\" fill=\"{color}\"/>\
              <text x=\"{:.0}\" y=\"33\">{competitor}</text>",
@@ -79,7 +85,7 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
         ));
     }
     for (place, (load, bars)) in groups.iter().enumerate() {
-        let left = LEFT + GAP / 2.0 + group * place as f64;
+        let left = LEFT + (group - all_bars) / 2.0 + group * place as f64;
         for (number, ratio) in bars.iter().enumerate() {
             let Some(ratio) = ratio else { continue };
             let (x, y) = (left + BAR * number as f64, y(*ratio));
@@ -94,7 +100,7 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
         }
         line(format!(
             "<text x=\"{:.1}\" y=\"{:.0}\" text-anchor=\"middle\">{load}</text>",
-            left + (group - GAP) / 2.0,
+            left + all_bars / 2.0,
             TOP + HEIGHT + 16.0
         ));
     }

@@ -23,7 +23,11 @@ pub enum Setting {
     PlainCounted,
     /// ESP with the null cipher in the VM that counts instructions
     NullCounted,
-    /// Plain networks over a wire that takes 9,000 bytes, in the same VM
+    /// Plain networks in such a VM with Debian's newest kernel
+    PlainNewest,
+    /// ESP with the null cipher there
+    NullNewest,
+    /// Plain networks over a wire that takes 9,000 bytes, in the VM that counts instructions
     PlainJumbo,
     /// ESP with the null cipher over such a wire
     NullJumbo,
@@ -34,10 +38,12 @@ pub enum Setting {
 }
 
 impl Setting {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::PlainHere,
         Self::PlainCounted,
         Self::NullCounted,
+        Self::PlainNewest,
+        Self::NullNewest,
         Self::PlainJumbo,
         Self::NullJumbo,
         Self::AesGcmCounted,
@@ -50,6 +56,8 @@ impl Setting {
             Self::PlainHere => "plain-here",
             Self::PlainCounted => "plain-counted",
             Self::NullCounted => "null-counted",
+            Self::PlainNewest => "plain-newest",
+            Self::NullNewest => "null-newest",
             Self::PlainJumbo => "plain-jumbo",
             Self::NullJumbo => "null-jumbo",
             Self::AesGcmCounted => "aes-gcm-counted",
@@ -63,6 +71,8 @@ impl Setting {
             Self::PlainHere => "Plain, running kernel, wall time",
             Self::PlainCounted => "Plain, VM, instructions",
             Self::NullCounted => "Encrypted with the null cipher, VM, instructions",
+            Self::PlainNewest => "Plain, newest kernel, VM, instructions",
+            Self::NullNewest => "Encrypted with the null cipher, newest kernel, VM, instructions",
             Self::PlainJumbo => "Plain, wire of MTU 9000, VM, instructions",
             Self::NullJumbo => "Encrypted with the null cipher, wire of MTU 9000, VM, instructions",
             Self::AesGcmCounted => "Encrypted with AES-256-GCM, VM, instructions",
@@ -73,21 +83,23 @@ impl Setting {
     /// The cipher, as `overlay-bench` names it.
     pub fn cipher(self) -> &'static str {
         match self {
-            Self::PlainHere | Self::PlainCounted | Self::PlainJumbo => "plain",
-            Self::NullCounted | Self::NullJumbo => "null",
+            Self::PlainHere | Self::PlainCounted | Self::PlainNewest | Self::PlainJumbo => "plain",
+            Self::NullCounted | Self::NullNewest | Self::NullJumbo => "null",
             Self::AesGcmCounted | Self::AesGcmWall => "aes-gcm",
         }
     }
 
     /// Whether it runs in a VM, and one whose time counts instructions.
     pub fn is_counted(self) -> bool {
+        !matches!(self, Self::PlainHere | Self::AesGcmWall)
+    }
+
+    /// Of one on the newest kernel, the same on the usual kernel of the VM.
+    pub fn on_stable(self) -> Option<Self> {
         match self {
-            Self::PlainHere | Self::AesGcmWall => false,
-            Self::PlainCounted
-            | Self::NullCounted
-            | Self::PlainJumbo
-            | Self::NullJumbo
-            | Self::AesGcmCounted => true,
+            Self::PlainNewest => Some(Self::PlainCounted),
+            Self::NullNewest => Some(Self::NullCounted),
+            _ => None,
         }
     }
 

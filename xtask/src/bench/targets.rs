@@ -28,7 +28,7 @@ impl Target {
     /// The same against the other's unencrypted network.
     const fn in_clear(self) -> Self {
         Self {
-            elsewhere: PlainCounted,
+            elsewhere: PlainNewest,
             ..self
         }
     }
@@ -62,22 +62,25 @@ const fn target(
 }
 
 use Measure::{Rate, Time};
-use Setting::{NullCounted, PlainCounted, PlainHere};
+use Setting::{NullNewest, PlainNewest};
+
+/// Of its rate on the usual kernel, ours keeps this much on the newest.
+const KEPT: f64 = 0.97;
 
 const TARGETS: &[Target] = &[
-    target(NullCounted, "udp-64", Rate, "docker", 1.5),
-    target(NullCounted, "udp-64", Rate, "kernel", 1.2),
-    target(NullCounted, "udp-64", Rate, "docker", 0.85).in_clear(),
-    target(NullCounted, "udp-round-trip", Time, "docker", 0.7),
-    target(NullCounted, "udp-round-trip", Time, "kernel", 0.85),
-    target(NullCounted, "tcp-1", Rate, "docker", 1.07),
-    target(NullCounted, "tcp-1", Rate, "kernel", 1.04),
-    target(NullCounted, "connections", Rate, "docker", 1.3),
-    target(NullCounted, "connections", Rate, "kernel", 1.1),
-    target(PlainHere, "udp-64", Rate, "docker", 1.4),
-    target(PlainHere, "udp-64", Rate, "kernel", 1.4),
-    target(PlainHere, "udp-round-trip", Time, "docker", 0.8),
-    target(PlainHere, "udp-round-trip", Time, "kernel", 0.8),
+    target(NullNewest, "udp-64", Rate, "docker", 1.55),
+    target(NullNewest, "udp-64", Rate, "kernel", 1.25),
+    target(NullNewest, "udp-64", Rate, "docker", 0.95).in_clear(),
+    target(NullNewest, "udp-round-trip", Time, "docker", 0.7),
+    target(NullNewest, "udp-round-trip", Time, "kernel", 0.82),
+    target(NullNewest, "tcp-1", Rate, "docker", 1.1),
+    target(NullNewest, "tcp-1", Rate, "kernel", 1.05),
+    target(NullNewest, "connections", Rate, "docker", 1.4),
+    target(NullNewest, "connections", Rate, "kernel", 1.18),
+    target(PlainNewest, "udp-64", Rate, "docker", 1.45),
+    target(PlainNewest, "udp-64", Rate, "kernel", 1.45),
+    target(PlainNewest, "udp-round-trip", Time, "docker", 0.75),
+    target(PlainNewest, "udp-round-trip", Time, "kernel", 0.75),
 ];
 
 /// The targets of which the record has both sides.
@@ -109,7 +112,35 @@ pub fn verdicts(record: &Record) -> Vec<Verdict> {
                 met,
             })
         })
+        .chain(
+            record
+                .settings()
+                .flat_map(|setting| across_kernels(record, setting)),
+        )
         .collect()
+}
+
+/// Each load that has a target on the newest kernel, against itself on the usual one.
+fn across_kernels(record: &Record, setting: Setting) -> Vec<Verdict> {
+    let targets = TARGETS.iter().filter(|target| target.setting == setting);
+    let mut loads: Vec<&str> = targets.map(|target| target.load).collect();
+    loads.dedup();
+    let verdict = |load| {
+        let stable = setting.on_stable()?;
+        let ratio = ratio(
+            [setting, stable].map(|it| record.first(it)),
+            load,
+            Rate,
+            "ours",
+        )?;
+        Some(Verdict {
+            what: format!("{setting} · {load} · against ours in {stable}"),
+            bound: format!("≥ {KEPT:.2}"),
+            ratio,
+            met: ratio >= KEPT,
+        })
+    };
+    loads.into_iter().filter_map(verdict).collect()
 }
 
 /// `runs`: ours, and that of the other.

@@ -44,9 +44,20 @@ use crate::{bpf, command, engines, previous, promtool, say, setup, vm};
 const LOG_TESTS: &str = "plain_log";
 
 /// The test modules that do nothing without the release before this one.
-const RELEASES: [&str; 3] = ["encrypted_releases", "plain_releases", WITH_PACKAGES];
+const RELEASES: [&str; 4] = [
+    "vm_netkit",
+    "encrypted_releases",
+    "plain_releases",
+    WITH_PACKAGES,
+];
 /// Those that run it where it is there.
-const WITH_PREVIOUS: [&str; 4] = [RELEASES[0], RELEASES[1], RELEASES[2], "encrypted_cluster"];
+const WITH_PREVIOUS: [&str; 5] = [
+    RELEASES[0],
+    RELEASES[1],
+    RELEASES[2],
+    RELEASES[3],
+    "encrypted_cluster",
+];
 
 /// The one that installs the Debian package.
 const WITH_PACKAGES: &str = "plain_package";
@@ -213,9 +224,10 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             listed = task::list(binary, run.long)?;
         }
         for place in places(target) {
-            let only = places::only(&target.name, place, breadth);
             let runs = task::of(binary, place, tests.as_deref(), &listed).into_iter();
-            tasks.extend(runs.filter(|task| only.is_none_or(|test| task.name().ends_with(test))));
+            tasks.extend(
+                runs.filter(|task| places::runs(&target.name, &task.name(), place, breadth)),
+            );
         }
     }
     let memory = workspace.store.root().join("tests.json");

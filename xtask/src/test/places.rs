@@ -71,10 +71,30 @@ const ON_THE_OLDEST: [(&str, &str); 2] = [
 ];
 
 /// Modules with a test of what newer kernels do in another way.
-const ON_THE_NEWEST: [(&str, &str); 1] = [(
-    "encrypted_flows",
-    "packets_are_looked_up_once_for_each_slot_and_lane",
-)];
+const ON_THE_NEWEST: [(&str, &str); 4] = [
+    (
+        "encrypted_flows",
+        "packets_are_looked_up_once_for_each_slot_and_lane",
+    ),
+    // Endpoints are netkit devices there.
+    (
+        "encrypted_docker",
+        "what_containers_say_is_never_on_the_wire_in_clear",
+    ),
+    (
+        "encrypted_no_repeated_nonce",
+        "no_nonce_repeats_under_gso_load_on_several_lanes",
+    ),
+    (
+        "encrypted_no_repeated_nonce",
+        "no_nonce_repeats_with_packet_sockets_and_vnet_headers",
+    ),
+];
+
+/// The processors of its guest.
+pub fn cpus(name: &str) -> u32 {
+    if name == "vm_processors" { 4 } else { 1 }
+}
 
 /// Whether it runs in a guest whose time counts instructions.
 pub fn counts(name: &str) -> bool {
@@ -105,6 +125,12 @@ pub fn of(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
     };
     let (oldest, newest) = (kernels.iter().min().copied(), kernels.iter().max().copied());
     let guest = |flavour| move |kernel| Place::Guest(flavour, kernel);
+    match name {
+        "vm_netkit" => return vec![Place::Guest(flavour, Kernel::Newest)],
+        // User-mode Linux has one processor, and no NIC.
+        "vm_processors" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
+        _ => {}
+    }
     let here = match prefix {
         "docker" | "kernel" | "plain" => true,
         "encrypted" => machine.ipsec,
@@ -153,20 +179,23 @@ pub fn of(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
     sorted(places)
 }
 
-/// The only test of a module that differs in a place, unless all run there.
-pub fn only(name: &str, place: Place, breadth: Breadth<'_>) -> Option<&'static str> {
+/// Whether a test of a module runs in a place: of some modules, further kernels run only what differs.
+pub fn runs(name: &str, test: &str, place: Place, breadth: Breadth<'_>) -> bool {
     let Place::Guest(_, kernel) = place else {
-        return None;
+        return true;
     };
     if breadth.quick || breadth.all_kernels || breadth.kernels.iter().max() == Some(&kernel) {
-        return None;
+        return true;
     }
     let differing = match kernel {
         Kernel::Newest => ON_THE_NEWEST.as_slice(),
         _ => ON_THE_OLDEST.as_slice(),
     };
-    let differs = differing.iter().find(|(module, _)| *module == name);
-    differs.map(|(_, test)| *test)
+    let mut differs = differing
+        .iter()
+        .filter(|(module, _)| *module == name)
+        .peekable();
+    differs.peek().is_none() || differs.any(|(_, only)| test.ends_with(only))
 }
 
 fn sorted(mut places: Vec<Place>) -> Vec<Place> {
@@ -243,18 +272,26 @@ mod tests {
     }
 
     #[test]
-    fn of_a_module_the_oldest_kernel_runs_what_differs() {
+    fn of_a_module_further_kernels_run_what_differs() {
         let (oldest, newest) = (Guest(UserMode, V6_1), Guest(UserMode, V6_12));
-        let test = only("plain_frames", oldest, ONCE).expect("one of them");
-        let source = include_str!("../../../tests/tests/plain_frames.rs");
-        assert!(source.contains(&format!("fn {test}(")));
-        assert_eq!(only("plain_frames", Here, ONCE), None);
-        assert_eq!(only("encrypted_frames", newest, ONCE), None);
+        for (place, tests) in [
+            (oldest, &ON_THE_OLDEST[..]),
+            (Guest(UserMode, Kernel::Newest), &ON_THE_NEWEST),
+        ] {
+            for (module, test) in tests {
+                let source =
+                    std::fs::read_to_string(format!("../tests/tests/{module}.rs")).unwrap();
+                assert!(source.contains(&format!("fn {test}(")), "{test}");
+                assert!(runs(module, test, place, ONCE) && !runs(module, "other", place, ONCE));
+            }
+        }
+        assert!(runs("plain_frames", "other", Here, ONCE));
+        assert!(runs("encrypted_frames", "other", newest, ONCE));
         let oldest_alone = Breadth {
             kernels: &[V6_1],
             ..ONCE
         };
-        assert_eq!(only("encrypted_frames", oldest, oldest_alone), None);
+        assert!(runs("encrypted_frames", "other", oldest, oldest_alone));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use super::board::{Board, Ended, Event};
 use super::outcome::Outcome;
-use super::places::{Place, counts};
+use super::places::{Place, counts, cpus};
 use super::queue::Queue;
 use super::task::Task;
 use super::{Run, here, second_look};
@@ -65,8 +65,8 @@ struct Worker {
     run: Arc<Run>,
     queue: Arc<Queue>,
     events: Sender<(usize, Event)>,
-    /// The guest of the last task, for the next one of its place.
-    guest: Option<(Place, bool, Guest)>,
+    /// The guest of the last task, for the next one of its place, its kind of time and its processors.
+    guest: Option<(Place, (bool, u32), Guest)>,
 }
 
 impl Worker {
@@ -131,15 +131,15 @@ impl Worker {
         usual: Options,
         output: &mut dyn FnMut(Stream, &[u8]),
     ) -> Result<i32> {
-        let icount = counts(&task.binary.name);
-        let fits = |(place, counting, _): &(Place, bool, Guest)| {
-            (*place, *counting) == (task.place, icount)
-        };
+        let wanted @ (icount, cpus) = (counts(&task.binary.name), cpus(&task.binary.name));
+        let fits =
+            |(place, has, _): &(Place, (bool, u32), Guest)| (*place, *has) == (task.place, wanted);
         let mut guest = match self.guest.take().filter(fits) {
             Some((_, _, guest)) => guest,
             None => {
                 let options = Options {
                     icount,
+                    cpus,
                     memory: if self.run.long { ROOMY } else { usual.memory },
                     ..usual
                 };
@@ -147,7 +147,7 @@ impl Worker {
             }
         };
         let status = guest.run(&job(&self.run, task), output)?;
-        self.guest = Some((task.place, icount, guest));
+        self.guest = Some((task.place, wanted, guest));
         Ok(status)
     }
 }

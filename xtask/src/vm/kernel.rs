@@ -102,8 +102,14 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
             &download,
         )?;
         say::note(format_args!("{} {}", found.package, found.version));
-        command::run(Command::new("dpkg-deb").arg("-x").arg(&found.deb).arg(dir))
-            .with_context(|| format!("unpack {}", found.deb.display()))?;
+        for deb in found.parts.iter().chain([&found.deb]) {
+            command::run(Command::new("dpkg-deb").arg("-x").arg(deb).arg(dir))
+                .with_context(|| format!("unpack {}", deb.display()))?;
+        }
+        // From Debian 13 on, modules are below /usr.
+        if !dir.join("lib").exists() {
+            fs::rename(dir.join("usr/lib"), dir.join("lib")).context("move the modules")?;
+        }
         let image = find(dir)
             .with_context(|| format!("{} holds no kernel with modules", found.deb.display()))?;
         // A package's installation does this; ours is only unpacked.
@@ -125,9 +131,14 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
 fn find(dir: &std::path::Path) -> Option<Image> {
     let mut releases = fs::read_dir(dir.join("lib/modules")).ok()?;
     let release = releases.next()?.ok()?.file_name().into_string().ok()?;
-    let vmlinuz = dir.join("boot").join(format!("vmlinuz-{release}"));
-    vmlinuz.exists().then(|| Image {
-        modules: dir.join("lib/modules").join(&release),
+    let modules = dir.join("lib/modules").join(&release);
+    let places = [
+        dir.join(format!("boot/vmlinuz-{release}")),
+        modules.join("vmlinuz"),
+    ];
+    let vmlinuz = places.into_iter().find(|path| path.exists())?;
+    Some(Image {
+        modules,
         vmlinuz,
         release,
     })

@@ -52,8 +52,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// QEMU with one CPU, 2 GiB, ten minutes per job. QEMU 7.2 emulating several CPUs crashes the guest: in
-    /// `cmpxchg16b`, and where the kernel patches its own code (static branches).
+    /// QEMU with one CPU, 2 GiB, ten minutes per job.
     pub fn new(kernel: Kernel) -> Self {
         Self {
             kernel,

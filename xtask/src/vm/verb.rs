@@ -20,7 +20,7 @@ pub struct Arguments {
     /// User-mode Linux instead of QEMU: fast, with one CPU, without JIT and modules
     #[arg(long, conflicts_with_all = ["cpus", "icount"])]
     user_mode: bool,
-    /// Virtual CPUs; QEMU 7.2 crashes guests that have several, when it emulates
+    /// Virtual CPUs; emulated ones take turns
     #[arg(long, default_value_t = 1, value_name = "N")]
     cpus: u32,
     /// Guest time counts instructions (one CPU, emulated): for measuring ratios

@@ -54,7 +54,8 @@ pub struct DataPlaneSettings {
     /// and cores; `None`, the default, is plain ESP.
     pub esp_in_udp_port: Option<u16>,
     pub mark: MarkLayout,
-    /// `if_id` of the xfrm interface and of every inbound SA.
+    /// `if_id` of the xfrm interface and of every inbound SA. Lanes without TCP have
+    /// [another](datagrams_if_id).
     pub if_id: u32,
     /// `reqid` of every SA and template.
     pub reqid: u32,
@@ -74,8 +75,8 @@ pub struct DataPlaneSettings {
 /// How `underlay_rx_xdp` is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum XdpMode {
-    /// None. Native XDP that an earlier release attached stays, because many drivers reset the link
-    /// to take it off.
+    /// Only while it spreads received ESP over processors, which one of them could not decrypt, and where the
+    /// driver attaches it without a break.
     Auto,
     Native,
     Generic,
@@ -224,6 +225,13 @@ pub struct RemoteEndpoint {
     pub peer: PeerIndex,
     pub mac: MacAddr,
     pub addresses: Addresses,
+}
+
+/// `if_id` of the xfrm interface for lanes without TCP. It is far from [`DataPlaneSettings::if_id`], whose neighbours
+/// other software may have.
+pub fn datagrams_if_id(if_id: u32) -> u32 {
+    // 0 is no interface to the kernel.
+    (if_id ^ 1 << 30).max(1)
 }
 
 impl Default for DataPlaneSettings {

@@ -172,6 +172,7 @@ pub fn facts(desired: &DataPlane) -> UnderlayFacts {
             tcx: true,
             decap_l3: true,
             redirect_peer: true,
+            netkit: false,
             ipsec: true,
             ipv6: true,
             force_forwarding: false,

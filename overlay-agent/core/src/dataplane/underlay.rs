@@ -44,6 +44,10 @@ pub struct UnderlayFacts {
     pub disable_xfrm: BTreeSet<String>,
     /// This kernel, or its `nft`, refused the table of [`FlowTable`](super::objects::FlowTable) a short time ago.
     pub refused_flow_table: bool,
+    /// Whether XDP is to spread received ESP over processors, and why.
+    pub spread: super::spreading::Spread,
+    /// Devices whose drivers take an XDP program, and let it go, without a reset of their link.
+    pub hitless_xdp: BTreeSet<String>,
     /// Devices that refused the XDP program, with the reason.
     pub refused_xdp: BTreeMap<String, String>,
     /// Subnets of local endpoints that this host reaches elsewhere.
@@ -139,6 +143,8 @@ pub struct Features {
     /// `bpf_redirect_peer` clears the state that a packet carries from before (6.16, stable kernels
     /// of 2025).
     pub redirect_peer: bool,
+    /// Endpoints have netkit devices, which take nothing from XDP.
+    pub netkit: bool,
     /// The kernel has ESP, AES-GCM and xfrm interfaces, so encrypted networks can open.
     pub ipsec: bool,
     /// The kernel has IPv6.

@@ -13,7 +13,7 @@ use overlay_core::{
     probe::PathKind,
     time::Timestamp,
 };
-use overlay_ebpf::abi::{Direction, DropReason, PeerIndex, PeerKey, PeerStats, Vni};
+use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerIndex, PeerKey, PeerStats, Vni};
 
 use super::{Agent, HostState, Node, status::refusals};
 use crate::{
@@ -72,11 +72,12 @@ impl Agent {
             ..Readings::default()
         };
         // The status waits for other programs most of the time.
-        let (status, peers, endpoints) = tokio::join!(
+        let (status, counted, endpoints) = tokio::join!(
             self.status(),
-            self.peer_counters(),
+            self.program_counters(),
             endpoint_counters::read()
         );
+        let (peers, decrypted) = counted;
         let status = match status {
             Ok(status) => status,
             Err(error) => {
@@ -102,6 +103,7 @@ impl Agent {
             })
             .into();
         readings.drops = drops(&status.drops);
+        readings.decrypted = decrypted_readings(&decrypted);
         if let HostState::Node(running) = self.state() {
             let counted = Counted { peers, endpoints };
             readings.node = Some(node_readings(&running, &status, counted, meters));
@@ -109,22 +111,37 @@ impl Agent {
         readings
     }
 
-    /// What the programs have counted for each peer; none before they are loaded.
-    async fn peer_counters(&self) -> BTreeMap<PeerKey, PeerStats> {
+    /// What the programs have counted for each peer, and for each processor; none before they are loaded.
+    async fn program_counters(&self) -> (BTreeMap<PeerKey, PeerStats>, Vec<PacketCount>) {
         let pins = self.options.directories.pins.clone();
         let read = tokio::task::spawn_blocking(move || -> Result<_, BpfError> {
-            let pinned = Pinned::open(&pins)?;
-            pinned.map(|pinned| pinned.peer_stats()).transpose()
+            let Some(pinned) = Pinned::open(&pins)? else {
+                return Ok(Default::default());
+            };
+            Ok((pinned.peer_stats()?, pinned.maps().processors.decrypted()?))
         });
         match read.await {
-            Ok(Ok(counted)) => counted.unwrap_or_default(),
+            Ok(Ok(counted)) => counted,
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the metrics lack the peers");
-                BTreeMap::new()
+                tracing::warn!(%error, "the metrics lack what the programs count");
+                Default::default()
             }
-            Err(_) => BTreeMap::new(),
+            Err(_) => Default::default(),
         }
     }
+}
+
+fn decrypted_readings(counted: &[PacketCount]) -> Vec<DecryptedReading> {
+    let counted = counted.iter().enumerate();
+    // Virtual machines have hundreds of processors that are never plugged in.
+    counted
+        .filter(|(cpu, count)| *cpu == 0 || count.packets > 0)
+        .map(|(cpu, count)| DecryptedReading {
+            cpu: cpu.to_string(),
+            packets: count.packets,
+            bytes: count.bytes,
+        })
+        .collect()
 }
 
 /// What the kernel has counted.

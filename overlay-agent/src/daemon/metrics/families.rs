@@ -103,6 +103,11 @@ families! {
     NETWORK_CLOSED: Gauge "overlay_network_closed" "" ["network"]
         "1 if the network carries nothing on this node; `overlay status` says why.";
 
+    DECRYPTED_PACKETS: Counter "overlay_decrypted" "packets" ["cpu"]
+        "Packets that a processor got from IPsec; a GRO packet counts as one.";
+    DECRYPTED_BYTES: Counter "overlay_decrypted" "bytes" ["cpu"]
+        "Bytes of these packets. Where one processor has nearly all, `overlay doctor` says what helps.";
+
     DROPPED: Counter "overlay_dropped" "packets" ["layer", "reason", "direction"]
         "Dropped packets, by the reasons of `overlay status`.";
 

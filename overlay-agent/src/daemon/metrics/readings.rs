@@ -15,6 +15,8 @@ pub struct Readings {
     pub states: Vec<(&'static str, bool)>,
     pub problems: Vec<(&'static str, u64)>,
     pub drops: Vec<DropReading>,
+    /// Packets and bytes that each processor got from IPsec.
+    pub decrypted: Vec<DecryptedReading>,
     /// `None` on a host that is in no cluster.
     pub node: Option<NodeReadings>,
 }
@@ -54,6 +56,14 @@ pub struct DropReading {
     pub reason: String,
     pub direction: String,
     pub packets: u64,
+}
+
+/// What a processor got from IPsec.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DecryptedReading {
+    pub cpu: String,
+    pub packets: u64,
+    pub bytes: u64,
 }
 
 /// A node that shares a network with this one.

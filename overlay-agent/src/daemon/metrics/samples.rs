@@ -45,6 +45,15 @@ pub fn samples(readings: &Readings) -> Samples<'_> {
         (labels, Value::Count(drop.packets))
     });
     samples.each(&f::DROPPED, drops);
+    let decrypted = || readings.decrypted.iter();
+    samples.each(
+        &f::DECRYPTED_PACKETS,
+        decrypted().map(|of| ([of.cpu.as_str()], Value::Count(of.packets))),
+    );
+    samples.each(
+        &f::DECRYPTED_BYTES,
+        decrypted().map(|of| ([of.cpu.as_str()], Value::Count(of.bytes))),
+    );
     if let Some(node) = &readings.node {
         samples.node(node);
     }

@@ -73,6 +73,11 @@ fn everything(peers: usize) -> Readings {
         now: Duration::from_secs(1_796_000_600),
         states: vec![("member", true)],
         problems: vec![("error", 1)],
+        decrypted: vec![DecryptedReading {
+            cpu: "1".into(),
+            packets: 9,
+            bytes: 9000,
+        }],
         drops: vec![DropReading {
             layer: "program",
             reason: "NoRoute".into(),

@@ -1,13 +1,13 @@
 //! Putting programs on devices and taking them off.
 //!
-//! XDP and TCX are links, pinned as `links/PROGRAM-IFINDEX`: they outlive the agent and change
+//! XDP, TCX and netkit are links, pinned as `links/PROGRAM-IFINDEX`: they outlive the agent and change
 //! their program atomically. TC programs stand **first** in their chain. Last would see what others
 //! make of a packet, but not see it at all if one of them answers `TC_ACT_OK`, which ends the chain:
 //! a barrier that other software switches off by an ordinary verdict is none.
 
 use std::{collections::BTreeSet, io, os::fd::AsFd as _};
 
-use overlay_core::dataplane::objects::Attachment;
+use overlay_core::dataplane::objects::{Attachment, Program};
 use overlay_ebpf::abi::program;
 
 use super::{
@@ -57,7 +57,7 @@ impl Bpf {
         hook: Hook,
     ) -> Result<(), BpfError> {
         if let Some(link) = self.link(attachment, ifindex)? {
-            if !in_chain(&link, hook)? {
+            if !in_chain(&link)? {
                 return Err(BpfError::OtherNamespace { pin: link.path });
             }
             return self.update(&link);
@@ -108,16 +108,26 @@ impl Bpf {
 
     fn create(&self, attachment: &Attachment, ifindex: u32, hook: Hook) -> Result<(), BpfError> {
         let name = hook::name(attachment.program);
-        let link =
-            sys::link_create(self.fd(name)?, ifindex, hook).map_err(|source| BpfError::Attach {
-                attempt: "attach",
-                program: name,
-                device: attachment.device.clone(),
-                ifindex,
-                hook: hook.name(),
-                hint: hint(hook, &source),
-                source,
-            })?;
+        let fd = self.fd(name)?;
+        let link = match attachment.program {
+            // Where containers have netkit devices it runs as they transmit. No other device has that hook.
+            Program::EndpointTx => match sys::link_create(fd, ifindex, Hook::Netkit) {
+                Err(error) if matches!(error.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) => {
+                    sys::link_create(fd, ifindex, hook)
+                }
+                link => link,
+            },
+            _ => sys::link_create(fd, ifindex, hook),
+        };
+        let link = link.map_err(|source| BpfError::Attach {
+            attempt: "attach",
+            program: name,
+            device: attachment.device.clone(),
+            ifindex,
+            hook: hook.name(),
+            hint: hint(hook, &source),
+            source,
+        })?;
         // Until it is pinned the link ends with its descriptor: a failure here leaves nothing.
         let path = self.pins.link(name, ifindex);
         sys::object_pin(link.as_fd(), &path).map_err(BpfError::pin("pin the link at", path))

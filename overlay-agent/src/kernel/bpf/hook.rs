@@ -8,6 +8,8 @@ use overlay_ebpf::abi::program;
 pub(super) enum Hook {
     TcIngress,
     TcEgress,
+    /// Where the other end of a netkit device transmits; the program stands in the place of one at TC ingress.
+    Netkit,
     Xdp(XdpMode),
 }
 
@@ -25,6 +27,7 @@ impl Hook {
         match self {
             Self::TcIngress => "TC ingress",
             Self::TcEgress => "TC egress",
+            Self::Netkit => "netkit",
             Self::Xdp(XdpMode::Native) => "native XDP",
             Self::Xdp(XdpMode::Generic) => "generic XDP",
         }

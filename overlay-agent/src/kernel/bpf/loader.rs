@@ -204,7 +204,7 @@ fn verified<'a>(
     // No program of ours is relocated by the kernel's types (CO-RE), and reading them takes longer than
     // all else that loading does.
     loader.btf(None);
-    for spec in specs.iter().filter(|spec| spec.setting.is_some()) {
+    for spec in specs {
         loader.map_max_entries(spec.name, spec.max_entries);
     }
     let mut ebpf = loader.load(bytes).map_err(BpfError::Load)?;

@@ -23,7 +23,7 @@ pub(super) struct MapSpec {
 /// What the ABI alone says of a map: type, key size, value size.
 fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
     use bpf_map_type::{
-        BPF_MAP_TYPE_ARRAY as ARRAY, BPF_MAP_TYPE_HASH as HASH,
+        BPF_MAP_TYPE_ARRAY as ARRAY, BPF_MAP_TYPE_CPUMAP as CPUMAP, BPF_MAP_TYPE_HASH as HASH,
         BPF_MAP_TYPE_PERCPU_ARRAY as PERCPU_ARRAY, BPF_MAP_TYPE_PERCPU_HASH as PERCPU_HASH,
         BPF_MAP_TYPE_RINGBUF as RINGBUF,
     };
@@ -56,6 +56,9 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::SENT_FLOWS => cache::<abi::SentFlow>(),
         map::RECEIVED_FLOWS => cache::<abi::ReceivedFlow>(),
         map::NEXT_HOPS => cache::<abi::NextHop>(),
+        // `struct bpf_cpumap_val`: length of the queue, program.
+        map::PROCESSORS => (CPUMAP, size_of::<u32>(), 2 * size_of::<u32>()),
+        map::DECRYPTED => cache::<abi::PacketCount>(),
         _ => unreachable!("{name} is not in map::ALL"),
     }
 }
@@ -84,6 +87,9 @@ fn ring_size(bytes: u32) -> u32 {
 
 /// Reads the maps of an object, checks them against the ABI, and applies the sizes.
 pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, BpfError> {
+    let processors = aya::util::nr_cpus()
+        .map_err(|(path, error)| BpfError::io("count the CPUs in", path)(error))?;
+    let processors = u32::try_from(processors).unwrap_or(u32::MAX);
     map::ALL
         .into_iter()
         .map(|name| {
@@ -98,7 +104,11 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                 map_type: map_type as u32,
                 key_size: key_size as u32,
                 value_size: value_size as u32,
-                max_entries: size.map_or(definition.max_entries(), |(_, size)| size),
+                max_entries: match size {
+                    Some((_, size)) => size,
+                    None if name == map::PROCESSORS => processors,
+                    None => definition.max_entries(),
+                },
                 flags: definition.map_flags(),
                 setting: size.map(|(setting, _)| setting),
             };
@@ -181,6 +191,8 @@ mod tests {
                 map::SENT_FLOWS,
                 map::NEXT_HOPS,
                 map::FLOW_LEASE,
+                map::PROCESSORS,
+                map::DECRYPTED,
                 map::RECEIVED_FLOWS,
                 map::DROPS,
                 map::SAMPLES,

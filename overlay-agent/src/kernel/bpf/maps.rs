@@ -15,6 +15,7 @@ use super::{
     flow_lease::FlowLeaseMap,
     map_spec,
     pin_root::PinRoot,
+    processors::Processors,
     single::Single,
     table::{Table, TableDigest, from_array, to_array},
 };
@@ -39,6 +40,7 @@ pub struct Maps {
     pub vteps: table!(VtepKey => Vtep),
     pub memberships: table!(MembershipKey => Membership),
     pub flow_lease: FlowLeaseMap,
+    pub processors: Processors,
 }
 
 /// What stands for everything that the maps hold: equal where nothing has changed.
@@ -95,6 +97,7 @@ impl Maps {
             vteps: table(pins, map::VTEPS)?,
             memberships: table(pins, map::MEMBERSHIPS)?,
             flow_lease: FlowLeaseMap::open(pins)?,
+            processors: Processors::open(pins)?,
         })
     }
 
@@ -127,8 +130,9 @@ impl Maps {
             sas,
             vteps,
             memberships,
-            // Of it nothing is wanted: it runs out by itself.
+            // Of these nothing is wanted: the lease runs out by itself, and `config` says how many processors there are.
             flow_lease: _,
+            processors: _,
         } = self;
         Ok(MapsDigest {
             config: config.get()?,
@@ -247,12 +251,13 @@ fn differs_in_one_word_each(found: &Config, wanted: &Config) -> bool {
     Config {
         flags: wanted.flags,
         event_sample: wanted.event_sample,
+        processors: wanted.processors,
         ..*found
     } == *wanted
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 21,
+    abi::map::ALL.len() == 23,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 
@@ -271,6 +276,7 @@ mod tests {
         let sampled = Config {
             event_sample: 1,
             flags: 2,
+            processors: 4,
             ..found
         };
         assert!(differs_in_one_word_each(&found, &sampled));

@@ -29,6 +29,7 @@ mod netlink;
 mod pin_root;
 mod pinned;
 mod probe;
+mod processors;
 mod single;
 mod sys;
 mod table;

@@ -405,7 +405,7 @@ impl Netlink {
 const fn parent(hook: Hook) -> u32 {
     match hook {
         Hook::TcEgress => EGRESS,
-        Hook::TcIngress | Hook::Xdp(_) => INGRESS,
+        Hook::TcIngress | Hook::Netkit | Hook::Xdp(_) => INGRESS,
     }
 }
 

@@ -80,7 +80,7 @@ impl Look {
             };
             if link.info.program == pinned.id(link.program)?
                 && self.names.contains_key(&link.info.ifindex)
-                && in_chain(&link, hook::hook(program))?
+                && in_chain(&link)?
             {
                 self.insert(program, link.info.ifindex);
             }
@@ -230,7 +230,10 @@ impl Pinned {
         if matches!(hook, Hook::Xdp(_)) {
             return Ok(Vec::new());
         }
-        let chain = match sys::tcx_chain(ifindex, hook) {
+        let name = hook::name(attachment.program);
+        let link = open_link(self.pins.link(name, ifindex), name)?;
+        let place = link.map_or(sys::attach_type(hook), |link| link.info.attach_type);
+        let chain = match sys::chain(ifindex, place) {
             Ok(chain) => chain,
             // No TCX before 6.6.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Vec::new(),
@@ -323,15 +326,17 @@ fn open_program(pins: &PinRoot, name: &'static str) -> Result<Loaded, BpfError> 
 
 /// Opens the link at a path below the pins; `None` if there is none of ours.
 fn link_at(path: PathBuf) -> Result<Option<PinnedLink>, BpfError> {
-    let program = path
-        .file_name()
-        .and_then(|name| name.to_str())
-        .and_then(|name| name.rsplit_once('-'))
-        .and_then(|(program, _)| PROGRAMS.into_iter().find(|known| *known == program));
-    match program {
-        Some(program) => open_link(path, program),
+    match made_for(&path) {
+        Some((program, _)) => open_link(path, program),
         None => Ok(None),
     }
+}
+
+/// The program and the device that the pin of a link names.
+fn made_for(path: &Path) -> Option<(&'static str, u32)> {
+    let (program, ifindex) = path.file_name()?.to_str()?.rsplit_once('-')?;
+    let program = PROGRAMS.into_iter().find(|known| *known == program)?;
+    Some((program, ifindex.parse().ok()?))
 }
 
 /// Opens a pinned link; `None` if there is none.
@@ -344,9 +349,13 @@ pub(super) fn open_link(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(BpfError::pin("open the pin", path)(error)),
     };
-    let info = sys::link_info(fd.as_fd())
-        .and_then(|info| info.ok_or(io::Error::other("not an XDP or TCX link")))
+    let mut info = sys::link_info(fd.as_fd())
+        .and_then(|info| info.ok_or(io::Error::other("not an XDP, TCX or netkit link")))
         .map_err(BpfError::pin("ask for the link at", &path))?;
+    if info.attach_type == sys::attach_type(Hook::Netkit) && info.ifindex != 0 {
+        // The kernel names the container's end, and wants to be asked by the host's.
+        info.ifindex = made_for(&path).map_or(0, |(_, ifindex)| ifindex);
+    }
     Ok(Some(PinnedLink {
         path,
         program,
@@ -356,10 +365,11 @@ pub(super) fn open_link(
 }
 
 /// Whether a link is on a device of this namespace: another one can have the same index.
-pub(super) fn in_chain(link: &PinnedLink, hook: Hook) -> Result<bool, BpfError> {
-    match sys::tcx_chain(link.info.ifindex, hook) {
+pub(super) fn in_chain(link: &PinnedLink) -> Result<bool, BpfError> {
+    match sys::chain(link.info.ifindex, link.info.attach_type) {
         Ok(chain) => Ok(chain.iter().any(|member| member.link == link.info.id)),
-        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(false),
+        // No device has the index here, or one of another kind.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENXIO)) => Ok(false),
         Err(error) => Err(BpfError::pin("look for the link at", &link.path)(error)),
     }
 }

@@ -13,7 +13,7 @@ const LICENSE: &std::ffi::CStr = c"Dual MIT/GPL";
 /// Whether TC programs can be attached by TCX links (kernel 6.6): asks for the chain of loopback.
 pub fn supports_tcx() -> Result<bool, BpfError> {
     const LOOPBACK: u32 = 1;
-    match sys::tcx_chain(LOOPBACK, Hook::TcIngress) {
+    match sys::chain(LOOPBACK, sys::attach_type(Hook::TcIngress)) {
         Ok(_) => Ok(true),
         Err(error) => match error.raw_os_error() {
             Some(libc::ENODEV) => Ok(true),

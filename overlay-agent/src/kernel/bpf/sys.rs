@@ -134,9 +134,11 @@ pub(super) struct LinkInfo {
     pub(super) program: u32,
     /// 0 once the device is gone.
     pub(super) ifindex: u32,
+    /// `enum bpf_attach_type`.
+    pub(super) attach_type: u32,
 }
 
-/// Asks what an XDP or TCX link is on; `None` if it is another kind of link.
+/// Asks what an XDP, TCX or netkit link is on; `None` if it is another kind of link.
 pub(super) fn link_info(link: BorrowedFd<'_>) -> io::Result<Option<LinkInfo>> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
@@ -145,7 +147,7 @@ pub(super) fn link_info(link: BorrowedFd<'_>) -> io::Result<Option<LinkInfo>> {
         id: u32,
         program: u32,
         padding: u32,
-        /// First member of both `xdp` and `tcx`.
+        /// First member of `xdp`, `tcx` and `netkit`; the second one of the last two is the type.
         ifindex: u32,
         attach_type: u32,
         rest: [u32; 10],
@@ -155,23 +157,26 @@ pub(super) fn link_info(link: BorrowedFd<'_>) -> io::Result<Option<LinkInfo>> {
     let ours = [
         bpf_link_type::BPF_LINK_TYPE_XDP as u32,
         bpf_link_type::BPF_LINK_TYPE_TCX as u32,
+        bpf_link_type::BPF_LINK_TYPE_NETKIT as u32,
     ];
     Ok(ours.contains(&info.kind).then_some(LinkInfo {
         id: info.id,
         program: info.program,
         ifindex: info.ifindex,
+        attach_type: info.attach_type,
     }))
 }
 
-const fn attach_type(hook: Hook) -> u32 {
+pub(super) const fn attach_type(hook: Hook) -> u32 {
     (match hook {
         Hook::TcIngress => bpf_attach_type::BPF_TCX_INGRESS,
         Hook::TcEgress => bpf_attach_type::BPF_TCX_EGRESS,
+        Hook::Netkit => bpf_attach_type::BPF_NETKIT_PEER,
         Hook::Xdp(_) => bpf_attach_type::BPF_XDP,
     }) as u32
 }
 
-/// Attaches a program by a link; TCX links are put **first** in their chain.
+/// Attaches a program by a link; TCX and netkit links are put **first** in their chain.
 pub(super) fn link_create(
     program: BorrowedFd<'_>,
     ifindex: u32,
@@ -193,7 +198,7 @@ pub(super) fn link_create(
         target_ifindex: ifindex,
         attach_type: attach_type(hook),
         flags: match hook {
-            Hook::TcIngress | Hook::TcEgress => BPF_F_BEFORE,
+            Hook::TcIngress | Hook::TcEgress | Hook::Netkit => BPF_F_BEFORE,
             Hook::Xdp(XdpMode::Native) => XDP_FLAGS_DRV_MODE,
             Hook::Xdp(XdpMode::Generic) => XDP_FLAGS_SKB_MODE,
         },
@@ -229,7 +234,7 @@ pub(super) fn link_detach(link: BorrowedFd<'_>) -> io::Result<()> {
     unsafe { bpf(bpf_cmd::BPF_LINK_DETACH, &mut link_fd) }.map(drop)
 }
 
-/// One member of a TCX chain.
+/// One member of a chain of TC programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChainMember {
     pub(super) program: u32,
@@ -237,8 +242,8 @@ pub(super) struct ChainMember {
     pub(super) link: u32,
 }
 
-/// The TCX chain of a device, in the order in which it runs.
-pub(super) fn tcx_chain(ifindex: u32, hook: Hook) -> io::Result<Vec<ChainMember>> {
+/// The chain of a device for an attach type, in the order in which it runs.
+pub(super) fn chain(ifindex: u32, attach_type: u32) -> io::Result<Vec<ChainMember>> {
     #[repr(C)]
     #[derive(Clone, Copy, Pod, Zeroable)]
     struct Attr {
@@ -258,7 +263,7 @@ pub(super) fn tcx_chain(ifindex: u32, hook: Hook) -> io::Result<Vec<ChainMember>
     let mut links = [0u32; MPROG_MAX];
     let mut attr = Attr {
         target_ifindex: ifindex,
-        attach_type: attach_type(hook),
+        attach_type,
         prog_ids: programs.as_mut_ptr() as u64,
         count: MPROG_MAX as u32,
         link_ids: links.as_mut_ptr() as u64,

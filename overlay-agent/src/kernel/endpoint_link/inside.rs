@@ -5,16 +5,22 @@ use std::{collections::BTreeSet, net::IpAddr};
 use ipnet::IpNet;
 use overlay_core::dataplane::{desired::Route, objects::EndpointLink};
 use overlay_ebpf::abi::MacAddr;
-use rtnetlink::{LinkUnspec, packet_route::address::AddressScope};
+use rtnetlink::{
+    LinkUnspec,
+    packet_route::{address::AddressScope, link::LinkAttribute},
+};
 
 use super::{EndpointLinkError, other_ways, routes};
 use crate::kernel::{
     addresses, ethtool,
-    links::{self, Kind, LinkDevice},
+    links::{self, LinkDevice},
     netns::Netns,
     rtnl::{self, Handle},
     sysctl,
 };
+
+/// Longer GSO packets fit no outer header. They are cut up before ESP, which costs TCP a third of its rate.
+const GSO_LIMIT: u32 = 65_536;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Inside {
@@ -44,6 +50,11 @@ pub(super) async fn examine(
                 Some(format!("{} is down in its namespace", device.name))
             } else if !matches!(ethtool::gro(&device.name), Ok(true)) {
                 Some(format!("GRO of {} is off in its namespace", device.name))
+            } else if exceeds_gso_limit(&device) {
+                Some(format!(
+                    "{} allows GSO packets beyond 64 KiB, which are slower in an overlay",
+                    device.name
+                ))
             } else {
                 None
             };
@@ -104,16 +115,15 @@ async fn other_end(
     host_side: &HostSide,
 ) -> Result<Option<LinkDevice>, EndpointLinkError> {
     let HostSide { device, netns } = host_side;
-    let Kind::Veth { peer: Some(index) } = device.kind else {
+    let Some(index) = device.kind.other_end() else {
         return Ok(None);
     };
     let Some(name) = links::name_of(handle, index).await? else {
         return Ok(None);
     };
-    let found = links::find(handle, &name).await?.filter(|found| {
-        found.index == index
-            && matches!(found.kind, Kind::Veth { peer } if peer == Some(device.index))
-    });
+    let found = links::find(handle, &name)
+        .await?
+        .filter(|found| found.index == index && found.kind.other_end() == Some(device.index));
     // Indices are of one namespace. Where hosts are nested, a stranger's pair may have the same two.
     match &found {
         Some(other) if other.other_netns != rtnl::number(handle, netns).await? => Ok(None),
@@ -148,6 +158,9 @@ pub(super) async fn complete(
                 let action = format!("set MAC and MTU of {interface} in {name}");
                 links::change(&handle, action, message).await?;
             }
+            if exceeds_gso_limit(&device) {
+                limit_gso(&handle, &device).await?;
+            }
             ethtool::set_gro(interface, true).map_err(|error| EndpointLinkError::Gro {
                 interface: interface.clone(),
                 netns: name.clone(),
@@ -162,6 +175,21 @@ pub(super) async fn complete(
             set_routes(&handle, index, &name, &wanted).await
         })
         .await?
+}
+
+fn exceeds_gso_limit(device: &LinkDevice) -> bool {
+    device.gso_max_size.max(device.gso_ipv4_max_size) > Some(GSO_LIMIT)
+}
+
+async fn limit_gso(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointLinkError> {
+    let limited = |size: Option<u32>| size.map_or(GSO_LIMIT, |size| size.min(GSO_LIMIT));
+    let message = LinkUnspec::new_with_index(device.index)
+        .append_extra_attribute(LinkAttribute::GsoMaxSize(limited(device.gso_max_size)))
+        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(limited(
+            device.gso_ipv4_max_size,
+        )))
+        .build();
+    Ok(links::change(handle, format!("limit GSO of {}", device.name), message).await?)
 }
 
 /// After the interface is up: going down takes IPv6 addresses away.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_core::dataplane::objects::{
-    Firewall, GRO, HOP, PacketMark, REENTRY, SHARED_GRO, SharedFirewall, XFRM,
+    DATAGRAMS, Firewall, GRO, HOP, PacketMark, REENTRY, SHARED_GRO, SharedFirewall, XFRM,
 };
 use serde_json::{Map, Value, json};
 
@@ -35,6 +35,8 @@ const PRIORITY: i32 = -300;
 const INJECTED: &str = "local processes must not inject into the overlay";
 /// Comment of the rule that names [`Firewall::esp_in_udp_port`].
 const SENT_ESP_IN_UDP: &str = "sent ESP in UDP";
+const RECEIVED_ESP: &str = "received ESP";
+const SENT_ESP: &str = "sent ESP";
 /// By number: names depend on /etc/protocols.
 pub(super) const ESP: u32 = 50;
 
@@ -48,10 +50,10 @@ pub(super) fn remove() -> Vec<Value> {
     TABLE.replace(Vec::new())
 }
 
-/// The objects of the table, in nft's JSON (libnftables-json(5)).
+/// The objects of the table, in nft's JSON (libnftables-json(5)); with [`Firewall::released`], those of release 0.3.
 ///
-/// They are those of the release before, word for word. An agent takes a table that is not as it sets it for altered, and
-/// closes the network for as long as it takes to set it.
+/// An agent takes a table that it does not know for altered, and closes encrypted networks until it has set its own. So
+/// one that is updated knows the table that it finds.
 fn objects(firewall: &Firewall) -> Vec<Value> {
     let port = firewall.port;
     let mut objects = vec![
@@ -63,6 +65,21 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
         TABLE.chain("filter", PREROUTING, PRIORITY),
         TABLE.chain("filter", OUTPUT, PRIORITY),
     ];
+    let esp = || matches(json!({ "meta": { "key": "l4proto" } }), json!(ESP));
+    let notrack = || json!({ "notrack": null });
+    if !firewall.released {
+        // First, because there is most of it: no other rule is for it.
+        for vtep in &firewall.local_vteps {
+            let protocol = if vtep.is_ipv4() { "ip" } else { "ip6" };
+            let is = |field| matches(payload(protocol, field), json!(vtep.to_string()));
+            let rule = |chain, comment, field| {
+                let accept = json!({ "accept": null });
+                TABLE.rule(chain, comment, vec![is(field), esp(), notrack(), accept])
+            };
+            objects.push(rule(PREROUTING, RECEIVED_ESP, "daddr"));
+            objects.push(rule(OUTPUT, SENT_ESP, "saddr"));
+        }
+    }
     let udp = || matches(payload("udp", "dport"), json!(port));
     let injected = |conditions: Vec<Value>| {
         let drop = [
@@ -73,6 +90,7 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
         TABLE.rule(OUTPUT, INJECTED, expr.collect())
     };
     let mut devices = vec![GRO, HOP, XFRM];
+    devices.extend((!firewall.released).then_some(DATAGRAMS));
     match firewall.shared {
         None => objects.push(injected(Vec::new())),
         Some(shared) => {
@@ -116,8 +134,6 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
     }
     for (protocol, vteps) in [("ip", VTEPS4), ("ip6", VTEPS6)] {
         let vtep = |field| among(protocol, field, vteps);
-        let esp = || matches(json!({ "meta": { "key": "l4proto" } }), json!(ESP));
-        let notrack = || json!({ "notrack": null });
         objects.extend([
             TABLE.rule(
                 PREROUTING,
@@ -129,13 +145,14 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
                 "received VXLAN",
                 vec![vtep("daddr"), udp(), notrack()],
             ),
-            TABLE.rule(
-                PREROUTING,
-                "received ESP",
-                vec![vtep("daddr"), esp(), notrack()],
-            ),
-            TABLE.rule(OUTPUT, "sent ESP", vec![vtep("saddr"), esp(), notrack()]),
         ]);
+        if firewall.released {
+            let rule = |chain, comment, field| {
+                TABLE.rule(chain, comment, vec![vtep(field), esp(), notrack()])
+            };
+            objects.push(rule(PREROUTING, RECEIVED_ESP, "daddr"));
+            objects.push(rule(OUTPUT, SENT_ESP, "saddr"));
+        }
         // What XFRM sends passes the output hook too, so that what local processes send to the port is
         // left to `underlay_audit`. Received, `underlay_rx` has made ESP of it.
         if let Some(port) = firewall.esp_in_udp_port {
@@ -225,8 +242,13 @@ pub(super) fn read(listing: &[Value]) -> Firewall {
         shared: shared(listing),
         ..Firewall::default()
     };
-    let difference = difference(listing, &objects(&firewall));
-    firewall.altered = difference.map(|difference| format!("the table inet overlay {difference}"));
+    if let Some(found) = difference(listing, &objects(&firewall)) {
+        firewall.released = true;
+        if difference(listing, &objects(&firewall)).is_some() {
+            firewall.released = false;
+            firewall.altered = Some(format!("the table inet overlay {found}"));
+        }
+    }
     firewall
 }
 
@@ -444,6 +466,15 @@ mod tests {
             };
             assert_eq!(read(&listed(&firewall)), firewall);
         }
+    }
+
+    #[test]
+    fn table_of_release_0_3_is_known() {
+        let firewall = Firewall {
+            released: true,
+            ..firewall()
+        };
+        assert_eq!(read(&listed(&firewall)), firewall);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::{fmt, net::IpAddr};
 
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoKind, InfoVxlan, InfoXfrm,
+    AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoData, InfoKind, InfoNetkit, InfoVxlan, InfoXfrm,
     LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage, LinkXdp,
 };
 
@@ -29,8 +29,12 @@ pub struct LinkDevice {
     pub alias: Option<String>,
     /// Longest GSO packet that it transmits whole, bytes.
     pub(crate) gso_max_size: Option<u32>,
+    /// The same for IPv4, from Linux 6.3 on.
+    pub(crate) gso_ipv4_max_size: Option<u32>,
     /// The XDP program that runs there, of whatever mode; 0 is none.
     pub(crate) xdp_program: u32,
+    /// Whether its driver is virtio_net.
+    pub(crate) virtio: bool,
     /// How it makes IPv6 addresses; `None` where IPv6 is off.
     pub(crate) addr_gen: Option<In6AddrGenMode>,
 }
@@ -66,6 +70,12 @@ pub enum Kind {
     Veth {
         peer: Option<u32>,
     },
+    /// `peer` as of a veth device.
+    Netkit {
+        peer: Option<u32>,
+        /// Bytes that packets have in front, for more headers.
+        headroom: u16,
+    },
     Xfrm {
         if_id: u32,
     },
@@ -88,10 +98,26 @@ pub struct Vxlan {
     pub zero_checksum6_rx: bool,
 }
 
+impl Kind {
+    /// Whether it is one of a pair of devices, of which each receives what the other one sends.
+    pub fn is_pair(&self) -> bool {
+        matches!(self, Self::Veth { .. } | Self::Netkit { .. })
+    }
+
+    /// Index of the other end of a pair, in its own namespace.
+    pub fn other_end(&self) -> Option<u32> {
+        match self {
+            Self::Veth { peer } | Self::Netkit { peer, .. } => *peer,
+            _ => None,
+        }
+    }
+}
+
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Veth { .. } => f.write_str("a veth device"),
+            Self::Netkit { .. } => f.write_str("a netkit device"),
             Self::Xfrm { if_id } => write!(f, "an xfrm interface with if_id {if_id:#x}"),
             Self::Vxlan(vxlan) => write!(f, "a vxlan device on port {}", vxlan.port),
             Self::Other(kind) => write!(f, "a {kind} device"),
@@ -124,7 +150,9 @@ impl LinkDevice {
             master: false,
             alias: None,
             gso_max_size: None,
+            gso_ipv4_max_size: None,
             xdp_program: 0,
+            virtio: false,
             addr_gen: None,
         };
         let mut link = None;
@@ -133,6 +161,7 @@ impl LinkDevice {
                 LinkAttribute::IfName(name) => device.name.clone_from(name),
                 LinkAttribute::Mtu(mtu) => device.mtu = *mtu,
                 LinkAttribute::GsoMaxSize(size) => device.gso_max_size = Some(*size),
+                LinkAttribute::GsoIpv4MaxSize(size) => device.gso_ipv4_max_size = Some(*size),
                 LinkAttribute::Address(address) => {
                     device.mac = address.as_slice().try_into().ok().map(MacAddr);
                 }
@@ -148,6 +177,7 @@ impl LinkDevice {
                         })
                         .unwrap_or(0);
                 }
+                LinkAttribute::ParentDevBusName(bus) => device.virtio = bus == "virtio",
                 LinkAttribute::IfAlias(alias) => device.alias = Some(alias.clone()),
                 LinkAttribute::LinkInfo(infos) => device.kind = kind(infos),
                 LinkAttribute::AfSpecUnspec(families) => {
@@ -163,7 +193,7 @@ impl LinkDevice {
                 _ => {}
             }
         }
-        if let Kind::Veth { peer } = &mut device.kind {
+        if let Kind::Veth { peer } | Kind::Netkit { peer, .. } = &mut device.kind {
             *peer = link;
         }
         device
@@ -175,6 +205,12 @@ fn kind(infos: &[LinkInfo]) -> Kind {
     for info in infos {
         match info {
             LinkInfo::Kind(InfoKind::Veth) => kind = Kind::Veth { peer: None },
+            LinkInfo::Kind(InfoKind::Netkit) => {
+                kind = Kind::Netkit {
+                    peer: None,
+                    headroom: 0,
+                };
+            }
             LinkInfo::Kind(InfoKind::Xfrm) => kind = Kind::Xfrm { if_id: 0 },
             LinkInfo::Kind(InfoKind::Vxlan) => kind = Kind::Vxlan(Vxlan::default()),
             LinkInfo::Kind(other) => kind = Kind::Other(other.to_string()),
@@ -183,6 +219,15 @@ fn kind(infos: &[LinkInfo]) -> Kind {
                 for item in data {
                     if let (Kind::Xfrm { if_id }, InfoXfrm::IfId(found)) = (&mut kind, item) {
                         *if_id = *found;
+                    }
+                }
+            }
+            LinkInfo::Data(InfoData::Netkit(data)) => {
+                for item in data {
+                    if let (Kind::Netkit { headroom, .. }, InfoNetkit::Headroom(found)) =
+                        (&mut kind, item)
+                    {
+                        *headroom = *found;
                     }
                 }
             }

@@ -3,6 +3,7 @@
 use std::{fmt, net::IpAddr};
 
 use netlink_packet_xfrm::{UserPolicyDefault, constants as nl};
+use overlay_core::dataplane::desired::datagrams_if_id;
 
 use super::{
     Ownership, policies,
@@ -179,7 +180,7 @@ pub(super) fn state(ours: &Ownership, vteps: &[IpAddr], found: &states::Found) -
             Severity::Notice,
             "it uses the overlay's reqid: set another for one of them",
         )
-    } else if found.if_id == ours.if_id && ours.if_id != 0 {
+    } else if [ours.if_id, datagrams_if_id(ours.if_id)].contains(&found.if_id) && ours.if_id != 0 {
         (
             Severity::Breaks,
             "it delivers to the overlay's xfrm interface, where its packets are dropped: set another if_id",

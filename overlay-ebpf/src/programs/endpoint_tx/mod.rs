@@ -1,4 +1,4 @@
-//! TC ingress of an endpoint's host-side veth: a frame leaves its container.
+//! An endpoint's netkit device, or TC ingress of its host-side veth: a frame leaves its container.
 //!
 //! ARP and ND are answered and the source is checked, once for each flow ([`sender`]). Then the frame goes
 //! to a local endpoint, to a peer ([`encapsulate`]) or, where the network replicates, to all of them
@@ -17,11 +17,11 @@ use core::ops::ControlFlow;
 
 use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Config, Direction, DropReason, NetworkFlags, Peer},
+    abi::{Config, ConfigFlags, Direction, DropReason, NetworkFlags, Peer},
     packet::mtu,
 };
 
-use super::{frame, maps, report::Drop};
+use super::{TC_DROP, frame, maps, report::Drop};
 use next_hop::NoWay;
 use route::{Flow, family};
 
@@ -67,6 +67,19 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     };
     maps::count_tx(to.peer_index, length);
     Ok(verdict)
+}
+
+/// Makes a drop on netkit a redirect to no device. Its sender would get `ENOBUFS`, which it gets on no wire, even for a
+/// broadcast whose copies are on their way.
+#[inline(always)]
+pub fn silently(verdict: i32) -> i32 {
+    if verdict == TC_DROP
+        && maps::config().is_some_and(|config| config.flags & ConfigFlags::NETKIT != 0)
+    {
+        // SAFETY: the helper has no preconditions.
+        return unsafe { bpf_redirect(0, 0) } as i32;
+    }
+    verdict
 }
 
 /// Largest inner packet that fits the path to `peer` now, or that is sent there whether it fits or not.

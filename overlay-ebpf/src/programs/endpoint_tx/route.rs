@@ -90,7 +90,8 @@ pub fn inner_flow(ctx: &TcContext, vni: u32, network: &Network) -> Result<Flow, 
         ether_type::IPV4 => {
             let header = ctx.bytes::<20>(l3).ok_or(DropReason::TooShort)?;
             let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
-            if u32::from(ip.total_len) > whole {
+            // The length of a GSO packet beyond 64 KiB is 0, and that of no other.
+            if u32::from(ip.total_len) > whole || (ip.total_len == 0 && whole <= 0xffff) {
                 return Err(DropReason::TooShort);
             }
             // Fragments of one datagram must stay on one lane: only the first has ports.

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use anyhow::Result;
 
-use crate::lab::Netns;
+use crate::lab::{Netns, checks::allow_big_tcp};
 
 /// Whatever waits for a packet gives up after this: it was lost.
 const LOST: Duration = Duration::from_millis(200);
@@ -46,6 +46,8 @@ pub enum Load {
     /// Eight streams of iperf3, bit/s.
     #[value(name = "tcp-8")]
     Tcp8,
+    /// One stream from an interface that allows GSO packets of 192 KiB, bit/s. Runs only by name, and last.
+    BigTcp,
     /// Datagrams of 64 bytes that arrive, per second.
     #[value(name = "udp-64")]
     Udp64,
@@ -80,6 +82,7 @@ impl Load {
         match self {
             Self::Tcp1 => "tcp-1",
             Self::Tcp8 => "tcp-8",
+            Self::BigTcp => "big-tcp",
             Self::Udp64 => "udp-64",
             Self::Udp1400 => "udp-1400",
             Self::TcpRoundTrip => "tcp-round-trip",
@@ -94,6 +97,7 @@ impl Load {
         match self {
             Self::Tcp1 => bulk::run(ends, 1, duration),
             Self::Tcp8 => bulk::run(ends, 8, duration),
+            Self::BigTcp => allow_big_tcp(ends.client).and_then(|()| bulk::run(ends, 1, duration)),
             Self::Udp64 => packets::run(ends, 64, duration),
             // The largest datagram of the smallest network here: 1384 bytes fit an encrypted one.
             Self::Udp1400 => packets::run(ends, packets::LARGE, duration),

@@ -1,6 +1,7 @@
 //! This project: the lab's nodes, as the `overlay` command sets them up.
 
 use anyhow::Result;
+use overlay_core::key::rotation::RotationSettings;
 
 use super::VNI;
 use crate::{
@@ -11,8 +12,7 @@ use crate::{
 
 pub(super) const NETWORK: &str = "net";
 
-/// Settings are the defaults, but for one lane, as the others have one SA. What an agent would renew is there for
-/// good.
+/// Settings and lanes are an agent's defaults. What it would renew is there for good.
 pub(super) fn build(cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
     let network = if cipher.is_encrypted() {
         NetworkSpec::encrypted(NETWORK, VNI)
@@ -21,6 +21,7 @@ pub(super) fn build(cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
     };
     let mut spec = Spec::new()
         .cabled()
+        .lanes(RotationSettings::default().lanes)
         .mtu(wire_mtu)
         .network(network.only(Family::V4))
         .node(NodeSpec::new().container("a", &[NETWORK]))

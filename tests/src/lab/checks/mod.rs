@@ -1,11 +1,13 @@
 //! What must hold between two containers of a network, however their nodes are connected.
 
+mod big_tcp;
 mod frames;
 pub mod netfilter;
 pub mod other_vxlan;
 mod path_mtu;
 
 pub use self::{
+    big_tcp::{allow_big_tcp, big_tcp_passes},
     frames::{GROUPS, frames_of_every_length, replicated, send_to_group},
     path_mtu::{a_false_mtu_closes_nothing, narrowing_is_told},
 };

@@ -87,7 +87,8 @@ impl Accel {
             ],
             Self::Tcg => &[
                 "-accel",
-                "tcg,thread=multi",
+                // Side by side, CPUs of QEMU 7.2 crash where the kernel patches its own code.
+                "tcg,thread=single",
                 "-cpu",
                 EMULATED_CPU,
                 "-smp",

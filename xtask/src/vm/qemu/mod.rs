@@ -147,6 +147,11 @@ fn arguments(qemu: &mut Command, options: &Options, parts: &Parts<'_>, console: 
             .arg("-device")
             .arg(format!("virtserialport,chardev={name},name=xtask.{name}"));
     }
+    // Two NICs with one queue each and a cable between them, for who loads virtio_net.
+    for nic in ["nic0", "nic1"] {
+        qemu.args(["-netdev", &format!("hubport,id={nic},hubid=0")])
+            .args(["-device", &format!("virtio-net-pci,netdev={nic},romfile=")]);
+    }
     if parts.display.terminal {
         qemu.args(["-chardev", "stdio,id=terminal,signal=off"])
             .args(["-device", "virtconsole,chardev=terminal"]);

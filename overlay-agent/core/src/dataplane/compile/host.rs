@@ -6,11 +6,11 @@ use overlay_ebpf::packet::mtu::MIN_INNER_IPV6;
 
 use super::plan::Plan;
 use crate::dataplane::{
-    desired::{NetnsRef, XdpMode},
+    desired::{NetnsRef, XdpMode, datagrams_if_id},
     endpoint_name::host_device_name,
     objects::{
-        Attachment, DeviceAddress, EndpointLink, Firewall, FlowTable, GRO, HOP, Link, Neighbour,
-        Objects, Passing, Program, REENTRY, SHARED_GRO, XFRM,
+        Attachment, DATAGRAMS, DeviceAddress, EndpointLink, Firewall, FlowTable, GRO, HOP, Link,
+        Neighbour, Objects, Passing, Program, REENTRY, SHARED_GRO, XFRM,
     },
     problem::{Problem, ProblemSubject},
 };
@@ -59,6 +59,7 @@ fn firewall(plan: &Plan<'_>) -> Firewall {
         shared: plan.shared_firewall(),
         esp_from: peers.map(|peer| peer.peer.vtep).collect(),
         accepts,
+        released: false,
         altered: None,
         displaced: None,
     }
@@ -82,13 +83,13 @@ fn links(plan: &Plan<'_>, objects: &mut Objects) {
     if !plan.ipsec {
         return;
     }
-    objects.links.insert(
-        XFRM.into(),
-        Link::Xfrm {
-            if_id: settings.if_id,
-            mtu: DEVICE_MTU,
-        },
-    );
+    for (name, if_id) in [
+        (XFRM, settings.if_id),
+        (DATAGRAMS, datagrams_if_id(settings.if_id)),
+    ] {
+        let mtu = DEVICE_MTU;
+        objects.links.insert(name.into(), Link::Xfrm { if_id, mtu });
+    }
     if has_family(plan, true) {
         objects.addresses.insert(DeviceAddress {
             device: REENTRY.into(),
@@ -242,6 +243,7 @@ fn attachments(
     attach(Program::Reentry, REENTRY);
     if plan.ipsec {
         attach(Program::DecryptedRx, XFRM);
+        attach(Program::DecryptedRx, DATAGRAMS);
     }
     for device in &plan.facts.devices {
         // Where it cannot read a packet it lets nothing out that was to be encrypted.
@@ -273,12 +275,23 @@ fn attachments(
         let program = match plan.desired.settings.xdp {
             XdpMode::Native => Program::UnderlayRxXdpNative,
             XdpMode::Generic => Program::UnderlayRxXdpGeneric,
-            // Many drivers reset the link to take a program off.
-            XdpMode::Auto if known.attachments.contains(&native) => Program::UnderlayRxXdpNative,
-            XdpMode::Auto | XdpMode::Off => continue,
+            XdpMode::Auto => {
+                let wanted = match plan.facts.hitless_xdp.contains(device) {
+                    true => plan.facts.spread.processors > 0,
+                    // The driver may reset the link to take a program off.
+                    false => known.attachments.contains(&native),
+                };
+                if !wanted {
+                    continue;
+                }
+                Program::UnderlayRxXdpNative
+            }
+            XdpMode::Off => continue,
         };
         match plan.facts.refused_xdp.get(device) {
             None => attach(program, device),
+            // Nobody has asked for it.
+            Some(_) if plan.desired.settings.xdp == XdpMode::Auto => {}
             Some(why) => problems.push(Problem::warning(
                 ProblemSubject::Node,
                 format!("{device} runs without XDP, at some cost in speed: {why}"),

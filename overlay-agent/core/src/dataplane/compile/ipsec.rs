@@ -1,5 +1,7 @@
 //! Block policies, SAs and the policies that lead to them.
 
+use std::collections::BTreeMap;
+
 use overlay_ebpf::abi::{self, SaDirection};
 
 use super::{
@@ -7,7 +9,7 @@ use super::{
     same_or_new,
 };
 use crate::dataplane::{
-    desired::{Direction, Keying, SecurityAssociation},
+    desired::{Direction, Keying, SecurityAssociation, datagrams_if_id},
     guard::{block_policy_key, marked_block_policy_key},
     key_id::KeyId,
     objects::{Encap, Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
@@ -40,7 +42,7 @@ pub fn compile(
     let sas = || {
         peers().flat_map(move |peer| {
             let sas = peer.peer.sas.iter();
-            sas.map(move |sa| Installed::new(plan, peer, sa))
+            sas.map(move |sa| Installed::new(plan, peer, sa, &known.states))
         })
     };
     let about = sas().count();
@@ -75,10 +77,16 @@ struct Installed<'a> {
     peer: &'a PeerPlan<'a>,
     sa: &'a SecurityAssociation,
     key: StateKey,
+    known: &'a BTreeMap<StateKey, XfrmState>,
 }
 
 impl<'a> Installed<'a> {
-    fn new(plan: &'a Plan<'a>, peer: &'a PeerPlan<'a>, sa: &'a SecurityAssociation) -> Self {
+    fn new(
+        plan: &'a Plan<'a>,
+        peer: &'a PeerPlan<'a>,
+        sa: &'a SecurityAssociation,
+        known: &'a BTreeMap<StateKey, XfrmState>,
+    ) -> Self {
         let (own, other) = (peer.local_vtep, peer.peer.vtep);
         let (source, destination) = match sa.direction {
             Direction::Out => (own, other),
@@ -94,6 +102,7 @@ impl<'a> Installed<'a> {
             peer,
             sa,
             key,
+            known,
         }
     }
 
@@ -106,8 +115,10 @@ impl<'a> Installed<'a> {
                 (StateMode::Transport, encap)
             }
             Direction::In => {
-                let if_id = settings.if_id;
-                (StateMode::Beet { if_id }, None)
+                let mode = StateMode::Beet {
+                    if_id: self.if_id(),
+                };
+                (mode, None)
             }
         };
         let state = XfrmState {
@@ -119,6 +130,21 @@ impl<'a> Installed<'a> {
             keying: self.sa.keying.clone(),
         };
         (self.key, state)
+    }
+
+    /// The interface behind an inbound one.
+    fn if_id(&self) -> u32 {
+        let settings = &self.plan.desired.settings;
+        let known = self.known.get(&self.key).map(|state| state.mode);
+        // Release 0.3 has one interface for all lanes, and SAs stay where they are.
+        let stays = known
+            == Some(StateMode::Beet {
+                if_id: settings.if_id,
+            });
+        match self.sa.lane.carries_datagrams() {
+            true if !stays => datagrams_if_id(settings.if_id),
+            _ => settings.if_id,
+        }
     }
 
     fn entry(&self) -> (abi::SecurityAssociationKey, abi::SecurityAssociation) {

@@ -16,7 +16,7 @@ use overlay_ebpf::abi::ConfigFlags;
 
 use super::{
     copy_on_write::CopyOnWrite,
-    desired::DataPlane,
+    desired::{DataPlane, XdpMode},
     endpoint_name::host_device_name,
     objects::{ConfigEntry, Objects},
     problem::{Problem, ProblemSubject},
@@ -123,7 +123,10 @@ fn config(desired: &DataPlane, facts: &UnderlayFacts, objects: &Objects) -> Conf
     if facts.features.decap_l3 {
         flags |= ConfigFlags::DECAP_L3;
     }
-    if native {
+    let only_spreads = settings.xdp == XdpMode::Auto && facts.spread.processors > 0;
+    if facts.features.netkit {
+        flags |= ConfigFlags::NETKIT;
+    } else if native && !only_spreads {
         flags |= ConfigFlags::XDP_DECAP;
     }
     if facts.shared_port.is_some() {
@@ -136,6 +139,7 @@ fn config(desired: &DataPlane, facts: &UnderlayFacts, objects: &Objects) -> Conf
         mark: settings.mark,
         port: settings.port,
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
+        processors: if native { facts.spread.processors } else { 0 },
     }
 }
 

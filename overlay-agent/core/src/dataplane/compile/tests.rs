@@ -501,6 +501,28 @@ fn xdp_is_attached_as_the_setting_says() {
 }
 
 #[test]
+fn auto_attaches_xdp_only_to_spread_and_only_without_a_reset() {
+    let desired = example();
+    let mut facts = facts(&desired);
+    let mut known = Objects::default();
+    for (hitless, wanted, processors) in [(false, 4, 0), (true, 4, 4), (true, 0, 0)] {
+        facts.hitless_xdp.extend(hitless.then(|| "eth0".to_owned()));
+        facts.spread.processors = wanted;
+        let compiled = compile_beside(&desired, &facts, &known).unwrap();
+        let config = compiled.objects.maps.config.unwrap();
+        assert_eq!(
+            (config.processors, config.flags & ConfigFlags::XDP_DECAP),
+            (processors, 0)
+        );
+        assert_eq!(
+            attached(&compiled, Program::UnderlayRxXdpNative).is_empty(),
+            processors == 0
+        );
+        known = compiled.objects;
+    }
+}
+
+#[test]
 fn device_that_refuses_xdp_is_named_and_works_without() {
     let mut desired = example();
     desired.settings.xdp = XdpMode::Native;

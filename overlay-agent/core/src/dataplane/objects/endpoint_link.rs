@@ -1,4 +1,4 @@
-//! The veth pairs of local endpoints.
+//! The pairs of devices of local endpoints.
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
@@ -7,7 +7,7 @@ use overlay_ebpf::abi::MacAddr;
 use super::{Change, Drift};
 use crate::dataplane::desired::{NetnsRef, Route};
 
-/// The veth pair of a local endpoint. The name of its host-side device is its key in [`Objects`](super::Objects).
+/// The netkit or veth pair of a local endpoint. The name of its host-side device is its key in [`Objects`](super::Objects).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndpointLink {
     pub netns: NetnsRef,

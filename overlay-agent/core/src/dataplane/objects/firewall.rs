@@ -21,6 +21,8 @@ pub struct Firewall {
     /// agent's own chain does not override a drop in another. All of
     /// [`UnderlayFacts::foreign_chains`](crate::dataplane::underlay::UnderlayFacts::foreign_chains) are wanted here.
     pub accepts: BTreeSet<ForeignChain>,
+    /// Whether the table is as release 0.3 sets it, which is as safe and slower; `false` in wanted objects.
+    pub released: bool,
     /// What others have changed in the table; `None` in wanted objects. Applying the firewall
     /// repairs it, and until then its rules count as missing.
     pub altered: Option<String>,

@@ -11,6 +11,8 @@ pub const HOP: &str = "ovl-hop";
 pub const REENTRY: &str = "ovl-in";
 /// The xfrm interface on which decrypted packets appear.
 pub const XFRM: &str = "ovl-xfrm";
+/// The same for lanes [without TCP](overlay_ebpf::abi::Lane::carries_datagrams). It has no GRO.
+pub const DATAGRAMS: &str = "ovl-datagrams";
 /// A kernel VXLAN device that exists only to register VXLAN GRO. Packets that reach it are dropped.
 pub const GRO: &str = "ovl-gro";
 

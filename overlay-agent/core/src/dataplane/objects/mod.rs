@@ -37,7 +37,7 @@ pub use self::{
         ChainFamily, Firewall, ForeignChain, OwnedTable, PacketMark, Passing, SharedFirewall,
     },
     flow_table::FlowTable,
-    link::{GRO, HOP, Link, REENTRY, SHARED_GRO, XFRM},
+    link::{DATAGRAMS, GRO, HOP, Link, REENTRY, SHARED_GRO, XFRM},
     map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry},
     neighbour::Neighbour,
     policy::{Policy, PolicyAction, PolicyKey, policies_between},

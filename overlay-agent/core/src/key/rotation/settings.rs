@@ -42,7 +42,7 @@ pub struct RotationSettings {
 impl Default for RotationSettings {
     fn default() -> Self {
         Self {
-            lanes: 4,
+            lanes: 8,
             drain: Duration::from_secs(2),
             linger: Duration::from_secs(15),
             overtime: Duration::from_secs(10),

@@ -1,0 +1,122 @@
+//! Making the pair: of netkit devices where the kernel leaves room for headers on them (Linux 6.14), else
+//! of veth devices.
+//!
+//! A netkit device runs `endpoint_tx` where the container transmits, which spares a pass through a queue. With
+//! room in front, no packet is copied to a larger buffer for the outer headers.
+
+use std::os::fd::{AsFd as _, AsRawFd as _};
+
+use overlay_core::dataplane::objects::EndpointLink;
+use rtnetlink::{
+    LinkMessageBuilder, LinkUnspec,
+    packet_route::link::{
+        InfoData, InfoKind, InfoNetkit, InfoVeth, LinkMessage, NetkitMode, NetkitPolicy,
+    },
+};
+use tokio::sync::OnceCell;
+
+use super::EndpointLinkError;
+use crate::kernel::{
+    links::{self, Kind, LinkError},
+    netns::Netns,
+    probe_thread::{on_thread, unshare_network},
+    rtnl::{Handle, RtnlError, Tolerate as _},
+};
+
+/// Room for the headers of VXLAN and ESP over IPv6, and for those of the device that sends them.
+const HEADROOM: u16 = 128;
+
+/// One request makes both ends, the other one in its namespace from its first instant: no name
+/// stands on the host, and none is left when it fails.
+pub(super) async fn add(
+    handle: &Handle,
+    device: &str,
+    netns: Option<&Netns>,
+    wanted: &EndpointLink,
+) -> Result<(), EndpointLinkError> {
+    let mut peer = LinkMessageBuilder::<LinkUnspec>::new()
+        .name(wanted.interface.as_str())
+        .address(wanted.mac.0.to_vec())
+        .mtu(wanted.mtu);
+    if let Some(netns) = netns {
+        peer = peer.setns_by_fd(netns.as_fd().as_raw_fd());
+    }
+    let peer = peer.build();
+    let place = || netns.map_or_else(|| "the host".to_owned(), ToString::to_string);
+    let (kind, data) = match has_netkit().await {
+        true => (InfoKind::Netkit, netkit(peer)),
+        false => (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(peer))),
+    };
+    let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
+        .set_info_data(data)
+        .name(device)
+        .address(links::new_mac(device)?)
+        .mtu(wanted.mtu)
+        .build();
+    handle
+        .inner()
+        .link()
+        .add(message)
+        .execute()
+        .await
+        .tolerate(
+            || {
+                format!(
+                    "create endpoint {device} with {} in {}",
+                    wanted.interface,
+                    place()
+                )
+            },
+            &[libc::EEXIST],
+        )?
+        // The host side's name was free a moment ago.
+        .ok_or_else(|| EndpointLinkError::InterfaceTaken {
+            interface: wanted.interface.clone(),
+            netns: place(),
+        })
+}
+
+/// What the container sends is dropped where no program runs; what is for the container passes.
+fn netkit(peer: LinkMessage) -> InfoData {
+    InfoData::Netkit(vec![
+        InfoNetkit::Mode(NetkitMode::L2),
+        InfoNetkit::Policy(NetkitPolicy::Pass),
+        InfoNetkit::PeerPolicy(NetkitPolicy::Drop),
+        InfoNetkit::Headroom(HEADROOM),
+        InfoNetkit::Peer(peer),
+    ])
+}
+
+/// Whether endpoints get netkit devices. It is a property of the kernel, which is asked once.
+pub async fn has_netkit() -> bool {
+    static FOUND: OnceCell<bool> = OnceCell::const_new();
+    let ask = async || match on_thread(attempt).await {
+        Ok(Ok(room)) => room >= HEADROOM,
+        Ok(Err(error)) => missing(&error),
+        Err(error) => missing(&error),
+    };
+    *FOUND.get_or_init(ask).await
+}
+
+fn missing(error: &dyn std::error::Error) -> bool {
+    tracing::debug!(%error, "netkit");
+    false
+}
+
+/// The room that a kernel leaves which is asked for it, in a network namespace that ends with the attempt. Older
+/// kernels make the device and ignore the question.
+async fn attempt() -> Result<u16, LinkError> {
+    const DEVICE: &str = "probe";
+    unshare_network().map_err(RtnlError::Open)?;
+    let handle = Handle::open()?;
+    let peer = LinkMessageBuilder::<LinkUnspec>::new().build();
+    let message = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(InfoKind::Netkit)
+        .set_info_data(netkit(peer))
+        .name(DEVICE)
+        .build();
+    links::add(&handle, DEVICE, message).await?;
+    match links::get(&handle, DEVICE).await?.kind {
+        Kind::Netkit { headroom, .. } => Ok(headroom),
+        _ => Ok(0),
+    }
+}

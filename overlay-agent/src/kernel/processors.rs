@@ -1,0 +1,65 @@
+//! What each processor does for received packets, and whether ESP is spread over them.
+
+use std::{fs, time::Duration};
+
+use overlay_core::dataplane::spreading::{ProcessorLoad, Spread, Spreading};
+use procfs_core::{ExplicitSystemInfo, FromReadSI as _, KernelStats};
+
+use super::{bpf, host::Host};
+
+/// Looks at the processors. Where that fails, ESP stays where it arrives.
+pub(super) fn spread(host: &mut Host, is_possible: bool) -> Spread {
+    look(host, is_possible).unwrap_or_else(|error| {
+        tracing::debug!(%error, "the processors are not looked at");
+        Spread::default()
+    })
+}
+
+fn look(host: &mut Host, is_possible: bool) -> anyhow::Result<Spread> {
+    let Some(maps) = host.programs.pinned().map(bpf::Pinned::maps) else {
+        return Ok(Spread::default());
+    };
+    let online = aya::util::online_cpus().map_err(|(_, error)| error)?;
+    let decrypted = maps.processors.decrypted()?;
+    let mut loads = Vec::new();
+    for (processor, soft_interrupts) in online.into_iter().zip(soft_interrupts()?) {
+        // Those that are off have done nothing.
+        loads.resize(processor as usize, ProcessorLoad::default());
+        let decrypted = decrypted.get(loads.len()).copied().unwrap_or_default();
+        loads.push(ProcessorLoad {
+            soft_interrupts,
+            decrypted,
+        });
+    }
+    let is_on = maps
+        .config
+        .get()?
+        .is_some_and(|config| config.processors > 0);
+    let spreading = host.spreading.get_or_insert(Spreading::new(is_on));
+    Ok(spreading.look(bpf::since_boot(), loads, is_possible))
+}
+
+/// The time that each processor which is online has spent in soft interrupts.
+fn soft_interrupts() -> anyhow::Result<Vec<Duration>> {
+    let system = ExplicitSystemInfo {
+        boot_time_secs: 0,
+        ticks_per_second: rustix::param::clock_ticks_per_second(),
+        page_size: rustix::param::page_size() as u64,
+        is_little_endian: cfg!(target_endian = "little"),
+    };
+    let stats = KernelStats::from_read(fs::File::open("/proc/stat")?, &system)?;
+    let times = stats.cpu_time.iter().map(|time| time.softirq_duration());
+    Ok(times.map(Option::unwrap_or_default).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn soft_interrupts_are_read_for_each_processor_that_is_online() {
+        let times = soft_interrupts().unwrap();
+        assert_eq!(times.len(), aya::util::online_cpus().unwrap().len());
+        assert!(times.iter().all(|time| *time < bpf::since_boot()));
+    }
+}

@@ -1,0 +1,64 @@
+//! GSO packets beyond 64 KiB, which a container sends once it raises the limit of its interface.
+
+use anyhow::{Context as _, Result, ensure};
+use aya::util::KernelVersion;
+use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
+
+use super::{MARKER, drops};
+use crate::lab::{Counters, Family, Lab, Netns, command, traffic::transfer};
+
+const LIMIT: u32 = 192 << 10;
+
+/// Raises the limit of `eth0` for both families. The `ip` of Debian 12 knows only that of IPv6.
+pub fn allow_big_tcp(netns: &Netns) -> Result<()> {
+    let message = LinkUnspec::new_with_name("eth0")
+        .append_extra_attribute(LinkAttribute::GsoMaxSize(LIMIT))
+        .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(LIMIT))
+        .build();
+    netns.enter(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_io()
+            .build()?;
+        runtime.block_on(async {
+            let (connection, handle, _) = rtnetlink::new_connection()?;
+            tokio::spawn(connection);
+            handle
+                .link()
+                .set(message)
+                .execute()
+                .await
+                .context("raise the limit of GSO")
+        })
+    })?
+}
+
+/// Such packets are sent, and neither the programs nor the hosts drop one for its length.
+pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<()> {
+    let (a, b) = (lab.netns(from)?, lab.netns(to)?);
+    allow_big_tcp(a)?;
+    // However slow the machine is.
+    a.set_sysctl("net/ipv4/tcp_min_tso_segs", "100")?;
+    let table = "table inet big {
+        counter sent {}
+        chain out { type filter hook postrouting priority 0; meta length > 65536 counter name sent; }
+    }\n";
+    command::feed(a.command("nft").args(["-f", "-"]), table)?;
+    for family in Family::BOTH {
+        // IPv4 has none before Linux 6.3.
+        if family == Family::V4 && KernelVersion::current()? < KernelVersion::new(6, 3, 0) {
+            continue;
+        }
+        let counted = Counters::of(a)?;
+        transfer(a, b, lab.ip_of(to, network, family)?, 2 << 20, MARKER)?;
+        let sent = a.run("nft", "reset counter inet big sent")?;
+        ensure!(!sent.contains("packets 0 "), "{family:?}: none was sent");
+        let again = Counters::of(a)?.get("Tcp RetransSegs")? - counted.get("Tcp RetransSegs")?;
+        // One such packet has more segments.
+        ensure!(
+            again < 45,
+            "{family:?}: {again} segments were sent again: {}",
+            drops(lab)
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,67 @@
+//! TCP and all else have lanes of their own, and interfaces of their own behind IPsec.
+
+use anyhow::{Result, ensure};
+use overlay_core::dataplane::objects::{DATAGRAMS, XFRM};
+use overlay_tests::{
+    hostile::{Siege, damage},
+    lab::{
+        Family, Lab, NetworkSpec, NodeSpec, Spec, checks,
+        wire::{Capture, Direction},
+    },
+};
+
+/// Whether something appears on the interface with GRO, and on that without.
+fn used(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(bool, bool)> {
+    let netns = &lab.node(2)?.netns;
+    let capture = |device: &str| Capture::start(netns, &[device.to_owned()], Direction::Received);
+    let (with, without) = (capture(XFRM)?, capture(DATAGRAMS)?);
+    work()?;
+    Ok((with.stop()?.largest() > 0, without.stop()?.largest() > 0))
+}
+
+#[test]
+fn only_tcp_passes_gro_behind_esp() -> Result<()> {
+    let lab = Lab::up(
+        Spec::new()
+            .lanes(8)
+            .network(NetworkSpec::encrypted("blue", 4096))
+            .node(NodeSpec::new().container("a", &["blue"]))
+            .node(NodeSpec::new().container("b", &["blue"])),
+    )?;
+    let features = lab
+        .node(2)?
+        .netns
+        .run("ethtool", &format!("-k {DATAGRAMS}"))?;
+    ensure!(
+        features.contains("generic-receive-offload: off"),
+        "{features}"
+    );
+    ensure!(used(&lab, || lab.reaches("a", "b", "blue"))? == (false, true));
+    ensure!(used(&lab, || checks::segments_are_joined(&lab, "a", "b", "blue"))? == (true, false));
+    Ok(())
+}
+
+#[test]
+fn datagrams_reach_nobody_past_their_interface_or_its_program() -> Result<()> {
+    let mut siege = Siege::lay(Family::V4)?;
+    let nothing_arrives = |siege: &Siege| {
+        // The kernel lets go of a program a moment after its pin.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        let ping = siege.lab.ping("b", "a", "blue")?.run()?;
+        ensure!(ping.received == 0, "{}", ping.output);
+        Ok(())
+    };
+    siege.strike("interface", |siege| {
+        damage::delete_device(siege.lab.node(1)?, DATAGRAMS)?;
+        nothing_arrives(siege)
+    });
+    siege.strike("program", |siege| {
+        let node = siege.lab.node(1)?;
+        if !damage::unpin(node, "decrypted_rx")? {
+            node.netns
+                .run("tc", &format!("filter del dev {DATAGRAMS} ingress"))?;
+        }
+        nothing_arrives(siege)
+    });
+    siege.lift()
+}

@@ -1,0 +1,86 @@
+//! On the newest kernel endpoints are netkit devices, and all that is promised of veth holds for them.
+
+use std::{thread, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    cluster::previous_release,
+    hostile::{Siege, damage, maps},
+    lab::{
+        Family, Lab, NetworkSpec, Node, NodeSpec, RawSocket, Spec, checks, overlay_binary,
+        wire::{Capture, Direction},
+    },
+    promised,
+};
+
+/// The host's ends of the endpoints of a kind.
+fn devices(node: &Node, kind: &str) -> Result<Vec<String>> {
+    let listed = node.netns.ip(&format!("-brief link show type {kind}"))?;
+    let names = listed.lines().filter_map(|line| line.split('@').next());
+    Ok(names
+        .filter(|name| name.starts_with("ovle"))
+        .map(str::to_owned)
+        .collect())
+}
+
+#[test]
+fn whatever_is_taken_away_nothing_leaves_in_clear_or_reaches_the_host() -> Result<()> {
+    let mut siege = Siege::lay(Family::V4)?;
+    let netkit = devices(siege.lab.node(1)?, "netkit")?;
+    ensure!(netkit.len() == 1, "{netkit:?}");
+    siege.strike("program", |siege| {
+        let node = siege.lab.node(1)?;
+        let host = Capture::start(&node.netns, &netkit, Direction::Received)?;
+        ensure!(damage::unpin(node, "endpoint_tx")?);
+        thread::sleep(Duration::from_secs(1));
+        let ping = siege.lab.ping("b", "a", "blue")?.run()?;
+        ensure!(ping.received == 0, "the program is there: {}", ping.output);
+        let seen = siege.stop(host)?;
+        promised!(seen.largest() == 0, "the host got {}", seen.summary());
+        Ok(())
+    });
+    siege.strike("device", |siege| {
+        damage::delete_device(siege.lab.node(1)?, &netkit[0])
+    });
+    siege.strike("map", |siege| {
+        maps::empty(siege.lab.node(1)?, "local_ports")
+    });
+    siege.strike("policies", |siege| {
+        damage::flush_policies(siege.lab.node(1)?)
+    });
+    siege.strike("SAs", |siege| damage::flush_states(siege.lab.node(1)?));
+    siege.lift()
+}
+
+#[test]
+fn an_endpoint_of_the_release_before_stays_beside_new_ones() -> Result<()> {
+    let mut lab = Lab::new(
+        Spec::new()
+            .network(NetworkSpec::plain("green", 4097).replicate())
+            .node(
+                NodeSpec::new()
+                    .container("a", &["green"])
+                    .container("b", &["green"]),
+            )
+            .node(NodeSpec::new().container("c", &["green"])),
+    )?;
+    let node = lab.node_mut(1)?;
+    node.release = previous_release().context("no OVERLAY_PREVIOUS_BIN")?;
+    let later = node.desired.endpoints.pop();
+    lab.apply()?;
+    let node = lab.node_mut(1)?;
+    node.release = overlay_binary()?;
+    node.desired.endpoints.extend(later);
+    lab.apply()?;
+
+    let node = lab.node(1)?;
+    ensure!((devices(node, "veth")?.len(), devices(node, "netkit")?.len()) == (1, 1));
+    ensure!(node.apply(&lab.keyring)?.changes()? == 0);
+    checks::replicated(&lab, "green", "b", &["a", "c"])?;
+    checks::frames_of_every_length(&lab, "green", &[("a", "b"), ("b", "a"), ("b", "c")])?;
+    checks::traffic(&lab, "b", "c", "green", checks::Load::LIGHT)?;
+    // As on a wire, the sender of a frame that is dropped gets no error.
+    RawSocket::open(lab.netns("b")?, "eth0")?.send(&[2; 60])?;
+    ensure!(node.drops("SpoofedMac")? == 1);
+    Ok(())
+}

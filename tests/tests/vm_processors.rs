@@ -1,0 +1,159 @@
+//! Received ESP is spread over four processors, from a virtio NIC with one queue.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_agent::kernel::bpf::Pinned;
+use overlay_tests::{
+    hostile::{Siege, VNI, damage, maps, stays_encrypted},
+    lab::{Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually, traffic::Iperf},
+    promised,
+};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Each takes its lane by its ports, which are the same in each run.
+const STREAMS: &str = "--parallel 32 --cport 40000 --bitrate 200K --length 8K";
+
+/// The processor that decrypts most of the streams, and its share of their bytes.
+fn busiest(lab: &Lab, options: &str) -> Result<(usize, f64)> {
+    let pinned = Pinned::open(lab.node(2)?.pins())?.context("no data plane")?;
+    let before = pinned.maps().processors.decrypted()?;
+    let iperf = Iperf::new(lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
+    iperf.options(options).seconds(3).run()?;
+    let after = pinned.maps().processors.decrypted()?;
+    let bytes = after
+        .iter()
+        .zip(before)
+        .map(|(after, before)| after.bytes - before.bytes);
+    let bytes: Vec<u64> = bytes.collect();
+    let most = (0..bytes.len())
+        .max_by_key(|at| bytes[*at])
+        .context("no processor")?;
+    let share = bytes[most] as f64 / bytes.iter().sum::<u64>() as f64;
+    println!("{options}: {bytes:?}, {share:.2}");
+    Ok((most, share))
+}
+
+/// Stands in the place of /proc/stat: emulated processors take turns, and none is ever the bottleneck.
+struct Times(String);
+
+impl Times {
+    fn mount(lab: &Lab) -> Result<Self> {
+        let times = Self(lab.directory().join("stat").display().to_string());
+        times.set(0, Duration::ZERO)?;
+        command::shell("mount", &format!("--bind {} /proc/stat", times.0))?;
+        Ok(times)
+    }
+
+    fn set(&self, processor: usize, soft_interrupts: Duration) -> Result<()> {
+        let mut text = "cpu  0 0 0 0\n".to_owned();
+        for number in 0..4 {
+            let ticks = u128::from(number == processor) * soft_interrupts.as_millis() / 10;
+            text += &format!("cpu{number} 0 0 0 0 0 0 {ticks}\n");
+        }
+        Ok(fs::write(&self.0, text + "ctxt 0\nbtime 0\nprocesses 0\n")?)
+    }
+}
+
+impl Drop for Times {
+    fn drop(&mut self) {
+        let _gone = command::shell("umount", "/proc/stat");
+    }
+}
+
+fn has_xdp(node: &Node) -> Result<bool> {
+    Ok(node
+        .netns
+        .ip(&format!("link show {WIRE}"))?
+        .contains(" xdp "))
+}
+
+/// Lets node 2 see a bottleneck, and kills its agent in the middle of the trial.
+fn begin_trial(lab: &Lab) -> Result<()> {
+    let (node, times) = (lab.node(2)?, Times::mount(lab)?);
+    let watcher = node.watch(&lab.keyring)?;
+    let began = Instant::now();
+    lab.reaches("a", "b", "blue")?;
+    let (processor, share) = busiest(lab, "--parallel 8 --bitrate 800K --length 8K")?;
+    ensure!(
+        share > 0.9 && !has_xdp(node)?,
+        "spread without a need: {share}"
+    );
+    let pinned = Pinned::open(node.pins())?.context("no data plane")?;
+    eventually(PATIENCE, || {
+        times.set(processor, 2 * began.elapsed())?;
+        let config = pinned.maps().config.get()?.context("no configuration")?;
+        ensure!(config.processors == 4, "{}", watcher.said(began));
+        Ok(())
+    })?;
+    let named = format!("processor {processor} is the bottleneck");
+    watcher
+        .heard(began, &[&named, "as a trial"], 2 * PATIENCE)
+        .map(drop)
+}
+
+#[test]
+fn all_processors_decrypt_while_one_would_be_the_bottleneck() -> Result<()> {
+    let receiver = NodeSpec {
+        virtio: true,
+        ..NodeSpec::new()
+    };
+    let lab = Lab::new(
+        Spec::new()
+            .lanes(8)
+            .network(NetworkSpec::encrypted("blue", VNI))
+            .node(NodeSpec::new().container("a", &["blue"]))
+            .node(receiver.container("b", &["blue"])),
+    )?;
+    lab.node(1)?.apply(&lab.keyring)?;
+    let siege = Siege::with(lab)?;
+    let (lab, node) = (&siege.lab, siege.lab.node(2)?);
+    begin_trial(lab)?;
+
+    let capture = lab.capture()?;
+    let (_, share) = siege.pressure.paused(|| busiest(lab, STREAMS))?;
+    ensure!(share <= 0.35, "the busiest processor has {share:.2}");
+    // Other processors ask the same of a packet as the first.
+    maps::set_sa_peer(node, 9)?;
+    let ping = lab.ping("a", "b", "blue")?.run()?;
+    promised!(
+        ping.received == 0,
+        "accepted by a foreign SA: {}",
+        ping.output
+    );
+    maps::set_sa_peer(node, 1)?;
+    // Packets for a processor that is gone stay where they arrive.
+    let map = node.map("processors");
+    for processor in 0..3 {
+        let delete = format!("map delete pinned {} key {processor} 0 0 0", map.display());
+        command::shell("bpftool", &delete)?;
+    }
+    siege.flows().context("without the map")?;
+    ensure!(damage::unpin(node, "underlay_rx_xdp")?);
+    siege.flows().context("without the program")?;
+    node.apply(&lab.keyring)?;
+    ensure!(has_xdp(node)?, "the program is not attached again");
+    damage::flush_policies(node)?;
+    damage::delete_device(node, "ovl-datagrams")?;
+    damage::flush_states(node)?;
+    let ping = lab.ping("a", "b", "blue")?.run()?;
+    promised!(
+        ping.received == 0,
+        "accepted without an SA: {}",
+        ping.output
+    );
+    let wire = siege.stop(capture)?;
+    stays_encrypted(&wire)?;
+    promised!(wire.repeated_nonces().is_empty(), "nonces repeat");
+
+    let began = Instant::now();
+    let watcher = node.watch(&lab.keyring)?;
+    watcher.heard(began, &["XDP stops spreading"], PATIENCE)?;
+    eventually(PATIENCE, || {
+        ensure!(!has_xdp(node)?, "the program stays");
+        Ok(())
+    })
+}
