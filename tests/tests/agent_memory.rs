@@ -63,7 +63,7 @@ const EACH: u32 = 50;
 /// Bytes for each endpoint: 7 % more than the 486 that were measured with this line.
 const BUDGET: usize = 520;
 
-/// Bytes for each peer with one endpoint and 32 SAs (2 epochs, 2 directions, 8 lanes): 7 % more than the 9,003 that
+/// Bytes for each peer with one endpoint and 16 SAs (2 epochs, 2 directions, 4 lanes): 7 % more than the 9,003 that
 /// were measured with this line.
 const PAIR_BUDGET: usize = 9_600;
 /// More than the messages of a rotation take.
@@ -122,13 +122,21 @@ fn a_peer_in_the_middle_of_a_rotation_costs_no_more_than_its_budget() -> Result<
     }
     drop(others);
     let sas = held.desired.peers.values().map(|peer| peer.sas.len());
-    ensure!(sas.eq((0..MEMBERS).map(|_| 32)), "not all SAs are there");
+    ensure!(sas.eq((0..MEMBERS).map(|_| 16)), "not all SAs are there");
     held.objects = objects(&held.desired)?;
-    ensure!(held.objects.states.len() == 32 * MEMBERS as usize);
+    ensure!(held.objects.states.len() == 16 * MEMBERS as usize);
     let grown = in_use().saturating_sub(before);
     let each = grown / MEMBERS as usize;
-    println!("{each} bytes for each of {MEMBERS} peers with 32 SAs");
+    println!("{each} bytes for each of {MEMBERS} peers with 16 SAs");
     within(each, PAIR_BUDGET, "peer with its SAs")
+}
+
+/// Memory matters where a node has more than few peers.
+fn as_in_a_large_cluster() -> rotation::RotationSettings {
+    rotation::RotationSettings {
+        few_peers: 0,
+        ..Default::default()
+    }
 }
 
 fn within(each: usize, budget: usize, what: &str) -> Result<()> {
@@ -225,7 +233,7 @@ impl Other {
             generation: Generation(1),
         };
         let now = Instant::default();
-        let mut rotation = Rotation::new(rotation::RotationSettings::default(), identity, now);
+        let mut rotation = Rotation::new(as_in_a_large_cluster(), identity, now);
         let counted = view.peers.get(&view.node).context("the node")?.index;
         let peers = [(counted, rotation::RotationMember { node: view.node })];
         let log = LogView {
@@ -469,7 +477,7 @@ fn new_member(view: ClusterView) -> Result<Member> {
         seed: [1; 32],
         newest: None,
         host: HostSettings::default(),
-        rotation: rotation::RotationSettings::default(),
+        rotation: as_in_a_large_cluster(),
     };
     Ok(Member::new(
         settings,

@@ -20,6 +20,7 @@ use overlay_core::dataplane::{
     objects::{Change, Objects, Program},
     probes::PathKind,
     reconcile::{self, Kernel, KnownKernel, ReconcileError, Report},
+    spreading::Decision,
     step::Step,
     underlay::UnderlayFacts,
 };
@@ -207,6 +208,8 @@ pub struct Reconciler {
     /// The polled state after the last check; `None` while a check is due anyway.
     polled: Option<PolledState>,
     problems: BTreeSet<String>,
+    /// The last one about spreading ESP that was reported.
+    decision: Option<Decision>,
     /// Host-side devices of the endpoints whose namespace is gone.
     gone: BTreeSet<String>,
     /// A process in the namespace of each endpoint that cannot be reached by its name any more, by host-side device.
@@ -227,6 +230,7 @@ impl Reconciler {
             wanted_anew: false,
             polled: None,
             problems: BTreeSet::new(),
+            decision: None,
             gone: BTreeSet::new(),
             moved: BTreeMap::new(),
         }
@@ -472,7 +476,6 @@ impl Reconciler {
             }
             *asked = Some(scope);
         };
-        let spread = self.known.as_ref().map(|known| known.facts.spread);
         let known = &mut self.known;
         let outcome =
             reconcile::reconcile_from(&mut interruptible, &desired, known, stop, told).await;
@@ -483,9 +486,9 @@ impl Reconciler {
                 return Err(error);
             }
         };
+        let decided = self.tell_decision(tell);
         if !first && !self.wanted_anew {
             let facts = self.known.as_ref().map(|known| &known.facts);
-            let decided = facts.map(|facts| facts.spread) != spread;
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 tell(match step {
@@ -563,6 +566,20 @@ impl Reconciler {
             NetnsRef::Pid(_) => self.namespaces.get(&device(endpoint)) == Some(&netns.id()),
             NetnsRef::Name(_) | NetnsRef::Path(_) | NetnsRef::Engine(_) => true,
         }
+    }
+
+    /// Reports a new decision about spreading ESP; whether there is one.
+    fn tell_decision(&mut self, tell: &mut dyn FnMut(DriftEvent)) -> bool {
+        let last = self
+            .known
+            .as_ref()
+            .and_then(|known| known.facts.spread.decision);
+        let new = last.filter(|_| last != self.decision);
+        self.decision = last;
+        if let Some(decision) = new {
+            tell(DriftEvent::Underlay(decision.to_string()));
+        }
+        new.is_some()
     }
 
     /// Reports which problems are new and which are solved.

@@ -275,6 +275,7 @@ impl World {
             holders: BTreeMap::new(),
             settings: RotationSettings {
                 lanes: 2,
+                few_peers: 0,
                 ..RotationSettings::default()
             },
             by_id: BTreeMap::new(),

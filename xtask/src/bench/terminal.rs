@@ -85,7 +85,7 @@ pub fn rows(run: &Run) -> Vec<Vec<String>> {
 /// Unit of a load's value in a table, and how much of the measured unit that is.
 pub fn unit(load: &str) -> (&'static str, f64) {
     match load {
-        "tcp-1" | "tcp-8" => ("Mbit/s", 1e6),
+        "tcp-1" | "tcp-8" | "big-tcp" => ("Mbit/s", 1e6),
         "udp-64" | "udp-1400" => ("kpacket/s", 1e3),
         "connections" => ("1/s", 1.0),
         _ => ("round trips/s", 1.0),

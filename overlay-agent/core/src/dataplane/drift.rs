@@ -107,9 +107,6 @@ pub fn underlay(
             out.push(format!("VTEP {vtep} is on no device any more"));
         }
     }
-    if now.spread != before.spread {
-        out.extend(now.spread.decision.map(|decision| decision.to_string()));
-    }
     out
 }
 

@@ -11,7 +11,7 @@ use overlay_ebpf::abi::PacketCount;
 use super::{desired::XdpMode, underlay::UnderlayFacts};
 
 /// Over less time a rate says little.
-const SHORTEST: Duration = Duration::from_secs(2);
+const SHORTEST: Duration = Duration::from_secs(5);
 /// A bottleneck spends this share of its time in soft interrupts.
 const BUSY: f64 = 0.85;
 /// A processor that decrypts fewer bytes a second is busy with something else.

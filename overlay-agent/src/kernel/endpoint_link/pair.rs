@@ -24,7 +24,7 @@ use crate::kernel::{
 };
 
 /// Room for the headers of VXLAN and ESP over IPv6, and for those of the device that sends them.
-const HEADROOM: u16 = 128;
+const HEADROOM: u16 = 192;
 
 /// One request makes both ends, the other one in its namespace from its first instant: no name
 /// stands on the host, and none is left when it fails.

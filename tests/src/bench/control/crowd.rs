@@ -55,7 +55,7 @@ use crate::cluster::{
 /// Endpoints of each member, if its block has as many addresses.
 const EACH: usize = 50;
 /// SAs of each pair, epoch and direction.
-pub const LANES: u8 = 8;
+pub const LANES: u8 = 4;
 /// Members in one network: a subnet has 256 blocks of addresses.
 pub const TOGETHER: u32 = 200;
 /// Of each member's only start.

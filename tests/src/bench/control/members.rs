@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use overlay_core::key::rotation::RotationSettings;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -226,7 +227,8 @@ impl Bench {
 
     /// What all agents hold once their kernels hold the SAs of so many epochs with the whole crowd, and have settled.
     fn settled(&self, what: &str, epochs: u32, cluster: &Cluster) -> Result<()> {
-        let wanted = self.count * 2 * u32::from(LANES) * epochs;
+        let inbound = RotationSettings::default().inbound_lanes(self.count as usize + 1);
+        let wanted = self.count * u32::from(inbound + LANES) * epochs;
         for node in AGENTS {
             eventually(crate::cluster::SETTLE, || {
                 let held = sas(cluster, node)?;

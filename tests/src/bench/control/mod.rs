@@ -57,7 +57,7 @@ pub struct Control {
     #[arg(long, value_delimiter = ',')]
     pub rotate: Vec<u32>,
     /// SAs of each of them in each direction
-    #[arg(long, default_value_t = crowd::LANES, value_parser = clap::value_parser!(u8).range(1..=16))]
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub lanes: u8,
     /// Members with 50 endpoints each, whose records come by gossip
     #[arg(long, value_delimiter = ',', num_args = 0.., default_values_t = [1000])]

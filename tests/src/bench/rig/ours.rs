@@ -21,7 +21,7 @@ pub(super) fn build(cipher: Cipher, wire_mtu: u32) -> Result<Lab> {
     };
     let mut spec = Spec::new()
         .cabled()
-        .lanes(RotationSettings::default().lanes)
+        .lanes(RotationSettings::default().inbound_lanes(1))
         .mtu(wire_mtu)
         .network(network.only(Family::V4))
         .node(NodeSpec::new().container("a", &[NETWORK]))

@@ -594,6 +594,7 @@ impl Rotation {
 
     /// Runs `work` with a peer and its context, and then updates the peer's deadline.
     fn lend(&mut self, index: PeerIndex, work: impl FnOnce(&mut PeerRotation, &mut Context<'_>)) {
+        let inbound_lanes = self.settings.inbound_lanes(self.peers.len());
         let Some(peer) = self.peers.get_mut(&index) else {
             return;
         };
@@ -608,6 +609,7 @@ impl Rotation {
         } = self.identity;
         let mut context = Context {
             settings: &self.settings,
+            inbound_lanes,
             cluster,
             node,
             index: own,

@@ -7,6 +7,9 @@ use std::time::Duration;
 pub struct RotationSettings {
     /// The number of lanes that this node asks for, 1 to 16.
     pub lanes: u8,
+    /// With up to this many peers a node receives on twice as many, so that TCP has its own. With more, the SAs
+    /// would take too much memory.
+    pub few_peers: usize,
     /// How long a sender keeps SAs after it has switched to others, for packets that still carry
     /// their mark.
     pub drain: Duration,
@@ -39,10 +42,22 @@ pub struct RotationSettings {
     pub byte_limit: u64,
 }
 
+impl RotationSettings {
+    /// On how many lanes a node with so many peers receives, unless the sender asks for more.
+    pub fn inbound_lanes(&self, peers: usize) -> u8 {
+        if peers <= self.few_peers {
+            (2 * self.lanes).min(16)
+        } else {
+            self.lanes
+        }
+    }
+}
+
 impl Default for RotationSettings {
     fn default() -> Self {
         Self {
-            lanes: 8,
+            lanes: 4,
+            few_peers: 500,
             drain: Duration::from_secs(2),
             linger: Duration::from_secs(15),
             overtime: Duration::from_secs(10),

@@ -36,6 +36,7 @@ fn machine(node: usize, generation: u64) -> Rotation {
     };
     let settings = RotationSettings {
         lanes: 2,
+        few_peers: 0,
         ..RotationSettings::default()
     };
     Rotation::new(settings, identity, Instant::default())
@@ -429,4 +430,15 @@ fn sas_refused_at_different_times_are_made_again_together() {
     }
     let first = again[0].expect("it is made again");
     assert_eq!(again[1], Some(first));
+}
+
+#[test]
+fn a_node_with_few_peers_receives_on_twice_as_many_lanes() {
+    let mut pair = Pair::new();
+    pair.nodes[1] = machine(1, 2);
+    pair.nodes[1].settings.few_peers = 1;
+    pair.see(1);
+    pair.run();
+    let lanes = |from: usize, to| pair.nodes[from].transmit(index(to)).map(|it| it.lanes);
+    assert_eq!((lanes(0, 1), lanes(1, 0)), (Some(4), Some(2)));
 }

@@ -26,6 +26,7 @@ use crate::{
 /// The parts of the node's state machine that each peer uses.
 pub(crate) struct Context<'a> {
     pub settings: &'a RotationSettings,
+    pub inbound_lanes: u8,
     pub cluster: ClusterId,
     pub node: NodeId,
     pub index: PeerIndex,

@@ -281,14 +281,14 @@ impl PeerRotation {
         self.push(Direction::Out, sa_name, keys, ctx);
     }
 
-    /// The pair secret, the peer's public key, and the number of lanes of the pair.
+    /// The pair secret, the peer's public key, and the number of lanes from the peer.
     fn pair_secret(
         &self,
         name: EpochName,
         ctx: &Context<'_>,
     ) -> Option<(&PairSecret, crate::key::schedule::PublicKey, u8)> {
         let theirs = self.theirs.iter().find(|theirs| theirs.epoch == name)?;
-        let lanes = theirs.lanes.max(ctx.settings.lanes);
+        let lanes = theirs.lanes.max(ctx.inbound_lanes);
         Some((theirs.secret.as_ref()?, theirs.public, lanes))
     }
 
