@@ -102,7 +102,9 @@ pub fn words<const N: usize>(ctx: &TcContext, offset: usize) -> Option<&[u16; N]
 #[inline(always)]
 pub fn copy_ethernet(ctx: &TcContext, from: usize, to: usize) -> bool {
     let start = ctx.data();
-    if start + from.max(to) + 14 > ctx.data_end() {
+    // Each by itself: Linux 7.3 merges paths with two offsets, and where that hides a bound it verifies the whole program
+    // 16 times.
+    if start + from + 14 > ctx.data_end() || start + to + 14 > ctx.data_end() {
         return false;
     }
     let (source, copy) = ((start + from) as *const u16, (start + to) as *mut u16);
