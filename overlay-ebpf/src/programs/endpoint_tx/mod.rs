@@ -5,6 +5,7 @@
 //! ([`replicate`]).
 
 mod encapsulate;
+mod jumbo;
 mod neighbour;
 mod next_hop;
 mod renewed;
@@ -41,6 +42,9 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         peer: to.peer_index,
         ..drop(reason)
     };
+    if ctx.len() > 0xffff && to.peer_index != 0 && !jumbo::strip(ctx) {
+        return Err(drop(DropReason::EncapFailed));
+    }
     let flow = route::inner_flow(ctx, to.vni, &to.network).map_err(drop)?;
     if flow.packet_len > to.network.mtu {
         return too_big::tell(ctx, to.network.mtu).ok_or(drop(DropReason::FrameTooBig));

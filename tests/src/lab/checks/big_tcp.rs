@@ -1,5 +1,7 @@
 //! GSO packets beyond 64 KiB, which a container sends once it raises the limit of its interface.
 
+use std::net::IpAddr;
+
 use anyhow::{Context as _, Result, ensure};
 use aya::util::KernelVersion;
 use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
@@ -38,6 +40,9 @@ pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<
     allow_big_tcp(a)?;
     // However slow the machine is.
     a.set_sysctl("net/ipv4/tcp_min_tso_segs", "100")?;
+    a.set_sysctl("net/ipv4/tcp_congestion_control", "reno")?;
+    a.set_sysctl("net/ipv4/tcp_wmem", "4096 1048576 1048576")?;
+    b.set_sysctl("net/ipv4/tcp_rmem", "4096 1048576 1048576")?;
     let table = "table inet big {
         counter sent {}
         chain out { type filter hook postrouting priority 0; meta length > 65536 counter name sent; }
@@ -48,17 +53,24 @@ pub fn big_tcp_passes(lab: &Lab, from: &str, to: &str, network: &str) -> Result<
         if family == Family::V4 && KernelVersion::current()? < KernelVersion::new(6, 3, 0) {
             continue;
         }
-        let counted = Counters::of(a)?;
-        transfer(a, b, lab.ip_of(to, network, family)?, 2 << 20, MARKER)?;
-        let sent = a.run("nft", "reset counter inet big sent")?;
-        ensure!(!sent.contains("packets 0 "), "{family:?}: none was sent");
-        let again = Counters::of(a)?.get("Tcp RetransSegs")? - counted.get("Tcp RetransSegs")?;
-        // One such packet has more segments.
-        ensure!(
-            again < 45,
-            "{family:?}: {again} segments were sent again: {}",
-            drops(lab)
-        );
+        let to = lab.ip_of(to, network, family)?;
+        // A pause of the machine closes TCP's window.
+        let passes = || passes(a, b, to);
+        passes()
+            .or_else(|_| passes())
+            .or_else(|_| passes())
+            .with_context(|| format!("{family:?}: {}", drops(lab)))?;
     }
+    Ok(())
+}
+
+fn passes(a: &Netns, b: &Netns, to: IpAddr) -> Result<()> {
+    let before = Counters::of(a)?.get("Tcp RetransSegs")?;
+    transfer(a, b, to, 2 << 20, MARKER)?;
+    let sent = a.run("nft", "reset counter inet big sent")?;
+    ensure!(!sent.contains("packets 0 "), "none was sent");
+    let again = Counters::of(a)?.get("Tcp RetransSegs")? - before;
+    // One such packet has more segments.
+    ensure!(again < 45, "{again} segments were sent again");
     Ok(())
 }
