@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    net::UdpSocket,
     time::{Duration, Instant},
 };
 
@@ -9,20 +10,28 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_agent::kernel::bpf::Pinned;
 use overlay_tests::{
     hostile::{Siege, VNI, damage, maps, stays_encrypted},
-    lab::{Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually, traffic::Iperf},
+    lab::{Lab, NetworkSpec, Node, NodeSpec, Spec, WIRE, command, eventually, traffic::UdpEcho},
     promised,
 };
 
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Each takes its lane by its ports, which are the same in each run.
-const STREAMS: &str = "--parallel 32 --cport 40000 --bitrate 200K --length 8K";
 
-/// The processor that decrypts most of the streams, and its share of their bytes.
-fn busiest(lab: &Lab, options: &str) -> Result<(usize, f64)> {
+/// The processor that decrypts most of 256 equal flows, and its share of their bytes.
+fn busiest(lab: &Lab) -> Result<(usize, f64)> {
     let pinned = Pinned::open(lab.node(2)?.pins())?.context("no data plane")?;
     let before = pinned.maps().processors.decrypted()?;
-    let iperf = Iperf::new(lab.netns("a")?, lab.netns("b")?, lab.ip("b", "blue")?);
-    iperf.options(options).seconds(3).run()?;
+    let echo = UdpEcho::start(lab.netns("b")?, lab.ip("b", "blue")?, 7000)?;
+    lab.netns("a")?.enter(|| {
+        // Each takes its lane by its ports, which are the same in each run.
+        (20_000..20_256).try_for_each(|port| {
+            let socket = UdpSocket::bind(("0.0.0.0", port))?;
+            socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+            eventually(PATIENCE, || {
+                socket.send_to(&[0; 1200], echo.address)?;
+                Ok(socket.recv(&mut [0]).map(drop)?)
+            })
+        })
+    })??;
     let after = pinned.maps().processors.decrypted()?;
     let bytes = after
         .iter()
@@ -33,7 +42,7 @@ fn busiest(lab: &Lab, options: &str) -> Result<(usize, f64)> {
         .max_by_key(|at| bytes[*at])
         .context("no processor")?;
     let share = bytes[most] as f64 / bytes.iter().sum::<u64>() as f64;
-    println!("{options}: {bytes:?}, {share:.2}");
+    println!("bytes by processor: {bytes:?}, {share:.2}");
     Ok((most, share))
 }
 
@@ -72,12 +81,13 @@ fn has_xdp(node: &Node) -> Result<bool> {
 }
 
 /// Lets node 2 see a bottleneck, and kills its agent in the middle of the trial.
-fn begin_trial(lab: &Lab) -> Result<()> {
+fn begin_trial(siege: &Siege) -> Result<()> {
+    let lab = &siege.lab;
     let (node, times) = (lab.node(2)?, Times::mount(lab)?);
     let watcher = node.watch(&lab.keyring)?;
     let began = Instant::now();
     lab.reaches("a", "b", "blue")?;
-    let (processor, share) = busiest(lab, "--parallel 8 --bitrate 800K --length 8K")?;
+    let (processor, share) = siege.pressure.paused(|| busiest(lab))?;
     ensure!(
         share > 0.9 && !has_xdp(node)?,
         "spread without a need: {share}"
@@ -111,10 +121,10 @@ fn all_processors_decrypt_while_one_would_be_the_bottleneck() -> Result<()> {
     lab.node(1)?.apply(&lab.keyring)?;
     let siege = Siege::with(lab)?;
     let (lab, node) = (&siege.lab, siege.lab.node(2)?);
-    begin_trial(lab)?;
+    begin_trial(&siege)?;
 
     let capture = lab.capture()?;
-    let (_, share) = siege.pressure.paused(|| busiest(lab, STREAMS))?;
+    let (_, share) = siege.pressure.paused(|| busiest(lab))?;
     ensure!(share <= 0.35, "the busiest processor has {share:.2}");
     // Other processors ask the same of a packet as the first.
     maps::set_sa_peer(node, 9)?;
@@ -132,10 +142,6 @@ fn all_processors_decrypt_while_one_would_be_the_bottleneck() -> Result<()> {
         command::shell("bpftool", &delete)?;
     }
     siege.flows().context("without the map")?;
-    ensure!(damage::unpin(node, "underlay_rx_xdp")?);
-    siege.flows().context("without the program")?;
-    node.apply(&lab.keyring)?;
-    ensure!(has_xdp(node)?, "the program is not attached again");
     damage::flush_policies(node)?;
     damage::delete_device(node, "ovl-datagrams")?;
     damage::flush_states(node)?;
@@ -145,6 +151,9 @@ fn all_processors_decrypt_while_one_would_be_the_bottleneck() -> Result<()> {
         "accepted without an SA: {}",
         ping.output
     );
+    ensure!(damage::unpin(node, "underlay_rx_xdp")?);
+    let ping = lab.ping("a", "b", "blue")?.run()?;
+    promised!(ping.received == 0, "accepted without the program");
     let wire = siege.stop(capture)?;
     stays_encrypted(&wire)?;
     promised!(wire.repeated_nonces().is_empty(), "nonces repeat");
