@@ -171,6 +171,7 @@ fn learn(member: &mut Member, records: &[Vec<u8>]) -> Result<Held> {
         routes: Vec::new(),
         labels: Labels::default(),
         managed: false,
+        exposed: Default::default(),
     };
     member.attach(request, false, now, &mut rng)?;
     let bringer = key(2).node_id();

@@ -1,6 +1,7 @@
 //! The verb `build`: the BPF object, then the agent with the object inside.
 
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
@@ -41,7 +42,23 @@ pub fn build(workspace: &Workspace, arguments: Arguments) -> Result<()> {
 /// Builds both and returns the path of the `overlay` command.
 pub fn run(workspace: &Workspace, options: Options) -> Result<PathBuf> {
     bpf::build(workspace, options.log)?;
+    plugin(workspace, options.release)?;
     agent(workspace, options)
+}
+
+/// Makes a command of cargo build the plugin `ovl`. It is static: runtimes may have other libraries than the host.
+pub fn as_plugin<'a>(cargo: &'a mut Command, options: &[&str]) -> &'a mut Command {
+    cargo
+        .args(["rustc", "--package=overlay-cni", "--bin=ovl"])
+        .args(options)
+        .args(["--", "-Ctarget-feature=+crt-static"])
+}
+
+/// Builds the plugin, beside the agent.
+pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
+    let mut cargo = command::cargo();
+    as_plugin(&mut cargo, release.then_some("--release").as_slice());
+    command::run(cargo.current_dir(&workspace.root)).context("build the plugin")
 }
 
 /// Builds a program of the crate `tests` and returns its path.

@@ -442,13 +442,22 @@ pub mod answer {
         }
     }
 
-    /// The engine moves `interface` into the container, and names it `eth` and a number. Without a way out it adds no
-    /// bridge of its own.
-    pub fn joined(interface: &str, has_way_out: bool) -> Value {
-        json!({
+    /// The engine moves `interface` into the container, and names it `eth` and a number. It adds a bridge of its own for a
+    /// way out without `gateways`.
+    pub fn joined(interface: &str, has_way_out: bool, gateways: &[std::net::IpAddr]) -> Value {
+        let mut joined = json!({
             "InterfaceName": {"SrcName": interface, "DstPrefix": "eth"},
             "DisableGatewayService": !has_way_out,
-        })
+        });
+        for gateway in gateways {
+            let field = if gateway.is_ipv4() {
+                "Gateway"
+            } else {
+                "GatewayIPv6"
+            };
+            joined[field] = json!(gateway);
+        }
+        joined
     }
 
     /// Network drivers say `Err`, IPAM drivers `Error`. The engine keeps the message as the reason why a container does not

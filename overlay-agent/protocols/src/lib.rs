@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod api;
+pub mod cni;
 pub mod config;
 pub mod dns;
 pub mod docker;

@@ -72,8 +72,12 @@ macro_rules! each_call {
             /// One endpoint of this node
             Node GET "/v1/endpoints/{network}/{name}": sync endpoint([network: String, name: String]) -> Endpoint, NotFound;
             /// Detach a container
-            Node DELETE "/v1/endpoints/{network}/{name}": async detach([network: String, name: String]) -> Empty, NotFound;
+            Node DELETE "/v1/endpoints/{network}/{name}": async detach([network: String, name: String]) -> Empty, NotFound Conflict;
 
+            /// Keep a gateway on this host, also without endpoints and after a reboot, until it is detached
+            Node PUT "/v1/gateways/{network}": async attach_host([network: String]) -> Endpoint, NotFound Conflict NoQuorum;
+            /// A call of a container runtime, which the plugin `ovl` passes on
+            Host POST "/v1/cni": async cni(call: PluginCall) -> PluginAnswer, NotMember Unavailable NotFound Conflict NoQuorum Unsupported;
             /// The addresses that this node keeps for who names them
             Node GET "/v1/addresses": sync reservations() -> Vec<Reservation>;
             /// Keep an address on this node, across containers and reboots

@@ -3,7 +3,7 @@ use std::{net::IpAddr, path::PathBuf};
 use anyhow::anyhow;
 use clap::Subcommand;
 use overlay_core::{
-    endpoint::attach::is_label,
+    endpoint::{attach::is_label, port::PublishedPort},
     text::subnet::{self, NoSubnet},
 };
 use overlay_ebpf::abi::MacAddr;
@@ -14,7 +14,7 @@ use super::{
     table, values,
 };
 use crate::api::endpoint::{
-    DEFAULT_INTERFACE, Endpoint, EndpointAttach, EndpointQuery, Netns, RouteSpec,
+    DEFAULT_INTERFACE, Endpoint, EndpointAttach, EndpointQuery, Netns, OwnedSpec, RouteSpec,
 };
 
 #[derive(Debug, Subcommand)]
@@ -43,6 +43,9 @@ struct Place {
     /// Network namespace at a path, such as /var/run/docker/netns/…
     #[arg(long, value_name = "FILE")]
     path: Option<PathBuf>,
+    /// This host itself: it keeps its gateway without endpoints, too
+    #[arg(long, conflicts_with_all = ["ip", "mac", "interface", "name", "labels", "routes", "publish", "owns"])]
+    host: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -79,6 +82,12 @@ pub struct AttachOptions {
     /// Route over the interface, beside those to the network's subnets
     #[arg(long = "route", value_name = "NET[,via=ADDR]", value_parser = route)]
     routes: Vec<RouteSpec>,
+    /// Port of this host that leads to one of the endpoint, in a network with `--opt gateway`
+    #[arg(short, long, value_name = "[ADDR:]HOST:ENDPOINT[/udp]")]
+    publish: Vec<PublishedPort>,
+    /// Subnet behind the endpoint, which gets the packets for it and may send from it
+    #[arg(long, value_name = "NET", value_parser = values::net)]
+    owns: Vec<ipnet::IpNet>,
     /// How the result is printed
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
@@ -140,8 +149,14 @@ pub struct InspectArguments {
 
 pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outcome, Failure> {
     match command {
+        EndpointCommand::Attach(arguments) if arguments.place.host => {
+            let gateway = context.client.attach_host(&arguments.network).await?;
+            print_attached(context, &gateway, arguments.options.format)
+        }
         EndpointCommand::Attach(arguments) => {
-            let Place { netns, pid, path } = arguments.place;
+            let Place {
+                netns, pid, path, ..
+            } = arguments.place;
             let netns = match (netns, pid, path) {
                 (Some(name), ..) => Netns::Name(name),
                 (_, Some(pid), _) => Netns::Pid(pid),
@@ -201,6 +216,8 @@ pub async fn attach(
         addresses: options.ip,
         routes: options.routes,
         labels: values::labels(&options.labels)?,
+        publish: options.publish,
+        owns: options.owns.into_iter().map(OwnedSpec).collect(),
         managed,
     };
     // Its refusals need no agent.
@@ -212,8 +229,16 @@ pub async fn attach(
         )));
     }
     let endpoint = context.client.attach(&request).await?;
+    print_attached(context, &endpoint, format)
+}
+
+fn print_attached(
+    context: &mut Context,
+    endpoint: &Endpoint,
+    format: Format,
+) -> Result<Outcome, Failure> {
     let text = match format {
-        Format::Json => json(&endpoint)?,
+        Format::Json => json(endpoint)?,
         Format::Table => format!(
             "{}   {}   {}\n",
             endpoint.name,
@@ -257,6 +282,8 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Fa
             "NODE",
             "NAMESPACE",
             "STATE",
+            "PORTS",
+            "OWNS",
         ],
         |endpoint| {
             let Endpoint {
@@ -275,8 +302,13 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Fa
                 joined(addresses),
                 mac.to_string(),
                 node.clone(),
-                table::optional(netns.as_ref()),
+                match endpoint.gateway {
+                    true => "(host)".into(),
+                    false => table::optional(netns.as_ref()),
+                },
                 if problem.is_some() { "closed" } else { "open" }.into(),
+                joined(&endpoint.published),
+                joined(&endpoint.owns),
             ]
         },
     )?;

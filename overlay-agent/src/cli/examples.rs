@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// What follows `overlay`.
-const EXAMPLES: [&str; 58] = [
+const EXAMPLES: [&str; 59] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -32,6 +32,7 @@ const EXAMPLES: [&str; 58] = [
     "node rm node-3",
     "token show worker -q",
     "token rotate worker",
+    "cni install my-net",
     "status",
     "peers",
     "ping node-2",

@@ -6,6 +6,7 @@ mod backup;
 mod capture;
 mod clear;
 mod cluster_events;
+mod cni;
 mod complete;
 mod confirm_time;
 mod docker;
@@ -144,6 +145,9 @@ enum Command {
     /// The Docker engine of this host
     #[command(subcommand)]
     Docker(docker::DockerCommand),
+    /// podman and containerd on this host
+    #[command(subcommand)]
+    Cni(cni::CniCommand),
     /// The data plane of this node, without a cluster
     #[command(subcommand)]
     Dataplane(Dataplane),
@@ -310,7 +314,7 @@ async fn run(arguments: Arguments) -> Result<Outcome, Failure> {
         .socket
         .unwrap_or_else(|| arguments.run_dir.join(SOCKET_NAME));
     let context = Context {
-        client: ApiClient::new(socket),
+        client: ApiClient::new(socket.clone()),
         terminal: Terminal::standard(),
     };
     let directories = Directories {
@@ -322,6 +326,7 @@ async fn run(arguments: Arguments) -> Result<Outcome, Failure> {
         Command::Dataplane(command) => dataplane(directories, command).await,
         Command::Doctor(arguments) => doctor::run(context, &directories, &arguments).await,
         Command::Docker(command) => docker::run(context, &directories, command).await,
+        Command::Cni(command) => cni::run(context, &socket, command),
         Command::Capture(arguments) => capture::run(context, &directories, &arguments).await,
         Command::Completions { shell } => {
             print!("{}", pages::live_completions("overlay", shell)?);
@@ -362,6 +367,7 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, Failure>
         Command::Dataplane(_)
         | Command::Doctor(_)
         | Command::Docker(_)
+        | Command::Cni(_)
         | Command::Capture(_)
         | Command::Completions { .. }
         | Command::Man { .. } => Err(Failure::Host(anyhow!(

@@ -318,13 +318,16 @@ fn endpoints(observed: &Objects) -> Vec<Endpoint> {
                 .collect(),
             location: match entry {
                 EndpointEntry::Local { device } => format!("local {device}"),
+                EndpointEntry::Gateway { device } => format!("gateway {device}"),
                 EndpointEntry::Remote { peer } => format!("peer {peer}"),
             },
             altered: match entry {
-                EndpointEntry::Local { device } => match observed.endpoints.get(device) {
-                    Some(link) => link.altered.clone(),
-                    None => Some("its device is gone".into()),
-                },
+                EndpointEntry::Local { device } | EndpointEntry::Gateway { device } => {
+                    match observed.endpoints.get(device) {
+                        Some(link) => link.altered.clone(),
+                        None => Some("its device is gone".into()),
+                    }
+                }
                 EndpointEntry::Remote { .. } => None,
             },
         })

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use overlay_core::cluster::identity::Role;
 
-use super::{Context, Failure, Format, FormatArguments, Outcome, human, listing::json, table};
+use super::{
+    Context, Failure, Format, FormatArguments, Outcome, human,
+    listing::{joined, json},
+    table,
+};
 use crate::api::{
     Time,
     status::{Encryption, State, Status},
@@ -122,6 +126,13 @@ fn render(status: &Status, now: Time) -> String {
                 "{} here, {} on other nodes",
                 status.endpoints.local, status.endpoints.remote
             ),
+        );
+    }
+    for endpoint in &status.published {
+        let ports = joined(&endpoint.published);
+        row(
+            "Published",
+            &format!("{ports} of {} in {}", endpoint.name, endpoint.network),
         );
     }
     if let Some(vxlan) = &status.vxlan

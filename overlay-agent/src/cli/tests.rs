@@ -120,7 +120,7 @@ ID               NAME      STATUS    AVAILABILITY   MANAGER STATUS   ADDRESSES  
     assert_eq!(
         good(&running, "endpoint ls --all").await,
         "\
-NAME      NETWORK   ADDRESSES   MAC                 NODE      NAMESPACE   STATE
+NAME      NETWORK   ADDRESSES   MAC                 NODE      NAMESPACE   STATE     PORTS     OWNS
 web-1     my-net    10.0.9.2    02:42:0a:00:09:02   n1        ns-web-1    open
 web-2     my-net    10.0.9.2    02:42:0a:00:09:02   n2        –           open
 "

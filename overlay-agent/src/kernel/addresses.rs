@@ -11,7 +11,9 @@ use overlay_core::{
 };
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
-    address::{AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope},
+    address::{
+        AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
+    },
 };
 
 use super::{
@@ -151,6 +153,14 @@ pub(super) async fn set(
         AddressAttribute::Flags(AddressFlags::Nodad),
         AddressAttribute::Protocol(PROTOCOL),
     ]);
+    if prefix_length == 128 && device.starts_with(overlay_core::dataplane::endpoint_name::GATEWAY) {
+        // All hosts have this address. Without a preferred lifetime none chooses it as a source.
+        let mut lifetimes = CacheInfo::default();
+        lifetimes.ifa_valid = u32::MAX;
+        message
+            .attributes
+            .push(AddressAttribute::CacheInfo(lifetimes));
+    }
     request.execute().await.map_err(|error| {
         rtnl::RtnlError::new(
             format!("add address {address}/{prefix_length} to {device}"),

@@ -38,7 +38,10 @@ pub(super) async fn find(
     desired: &DataPlane,
 ) -> Vec<RouteClash> {
     let local = desired.local_endpoints.iter();
-    let subnets: BTreeSet<IpNet> = local.flat_map(LocalEndpoint::subnets).collect();
+    let subnets: BTreeSet<IpNet> = local
+        .flat_map(LocalEndpoint::subnets)
+        .chain(desired.routing.enclosed.iter().copied())
+        .collect();
     let began = Instant::now();
     if subnets.is_empty() {
         return Vec::new();

@@ -5,6 +5,7 @@
 //! that an answer was seen: else the host's NAT would be asked about the first packet.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, Ipv4Addr, SocketAddrV4},
 };
@@ -15,7 +16,7 @@ use super::{
     firewall::flows::ZONE,
     xfrm::{
         socket::{ACKNOWLEDGE, BATCH, Refusal, Socket},
-        wire::{Request, append_attribute},
+        wire::{Request, append_attribute, attributes},
     },
 };
 
@@ -24,6 +25,7 @@ const TIMEOUT: u32 = 120;
 
 /// `IPCTNL_MSG_CT_NEW` of `NFNL_SUBSYS_CTNETLINK` (include/uapi/linux/netfilter/nfnetlink_conntrack.h).
 const NEW: u16 = 1 << 8;
+const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
 const CREATE: u16 = libc::NLM_F_CREATE as u16;
 /// `IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED` (nf_conntrack_common.h). An assured entry makes no room
@@ -111,6 +113,43 @@ pub(super) fn forget(destination: SocketAddrV4) -> Request {
 pub(super) fn forget_answered_by(server: Ipv4Addr) -> Request {
     let server = tuple((server.into(), 0), ANYWHERE);
     forgetting(0, counts::SOURCE | counts::PROTOCOL).attribute(TUPLE_REPLY, &[&server])
+}
+
+/// Forgets the flows of UDP to these ports, but those that the host masquerades on their way elsewhere. A client that
+/// never pauses would else stay with where the port led before.
+pub(super) async fn forget_ports(ports: &BTreeSet<u16>) -> io::Result<()> {
+    let mut socket = Socket::open(NETLINK_NETFILTER)?;
+    let all = Request::with_body(GET, libc::NLM_F_DUMP as u16, &[0; 4]);
+    let mut pick = |entry: &[u8]| Ok(forget_entry(entry, ports));
+    let requests = socket
+        .dump_once(all, &mut pick)
+        .await
+        .map_err(io::Error::other)?;
+    // Entries end at any time.
+    let _gone = socket.transact(requests.unwrap_or_default()).await;
+    Ok(())
+}
+
+fn forget_entry(entry: &[u8], ports: &BTreeSet<u16>) -> Option<Request> {
+    /// `IPS_SRC_NAT` and `IPS_DST_NAT`.
+    const SOURCE_NAT: u32 = 1 << 4;
+    const DESTINATION_NAT: u32 = 1 << 5;
+    fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+        attributes(bytes)
+            .flatten()
+            .find_map(|(kind, value)| (kind == wanted & !NESTED).then_some(value))
+    }
+    let (header, entry) = entry.split_at_checked(4)?;
+    let original = find(entry, TUPLE_ORIGINAL)?;
+    let protocol = find(original, TUPLE_PROTOCOL)?;
+    let port = u16::from_be_bytes(find(protocol, 3)?.try_into().ok()?);
+    let status = u32::from_be_bytes(find(entry, ATTRIBUTE_STATUS)?.try_into().ok()?);
+    let is_meant = find(protocol, 1)? == [libc::IPPROTO_UDP as u8]
+        && ports.contains(&port)
+        && status & (SOURCE_NAT | DESTINATION_NAT) != SOURCE_NAT;
+    is_meant.then(|| {
+        Request::with_body(DELETE, ACKNOWLEDGE, header).attribute(TUPLE_ORIGINAL, &[original])
+    })
 }
 
 const ANYWHERE: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);

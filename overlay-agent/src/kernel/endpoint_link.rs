@@ -61,8 +61,8 @@ pub enum EndpointLinkError {
     RouteTaken { route: Route, netns: String },
     #[error("the namespace and interface of an endpoint must fit {limit} bytes together, {length} do not: give the namespace a shorter path", limit = alias::LIMIT)]
     AliasTooLong { length: usize },
-    #[error("cannot switch GRO on for {interface} in {netns}: {error}")]
-    Gro {
+    #[error("cannot set the offloads of {interface} in {netns}: {error}")]
+    Offloads {
         interface: String,
         netns: String,
         error: io::Error,
@@ -87,6 +87,14 @@ const HOST_SIDE: [(&str, &str, &str); 7] = [
 /// What was changed on a pair, or cannot be examined any more, is in [`EndpointLink::altered`].
 pub async fn observe(handle: &Handle) -> Result<BTreeMap<String, EndpointLink>, EndpointLinkError> {
     observe_beside(&links::all(handle).await?, Seen::default()).await
+}
+
+/// The pair with this host side.
+pub async fn observe_one(device: &str) -> Result<Option<EndpointLink>, EndpointLinkError> {
+    let Some(device) = find(&Handle::open()?, device).await? else {
+        return Ok(None);
+    };
+    endpoint(&device, look_inside(&device).await?).map(Some)
 }
 
 /// As [`observe`] among these devices, without a look into the namespaces that were looked into
@@ -254,6 +262,7 @@ fn endpoint(device: &LinkDevice, found: Found) -> Result<EndpointLink, EndpointL
                 routes: Default::default(),
                 mtu: device.mtu,
                 altered: host_side_altered(device, device.mtu)?,
+                implied_routes: Default::default(),
             });
         }
         Found::Lost(Alias { netns, interface }, why) => {
@@ -271,6 +280,7 @@ fn endpoint(device: &LinkDevice, found: Found) -> Result<EndpointLink, EndpointL
         mtu,
         addresses,
         routes,
+        implied_routes,
         altered,
     } = inside;
     let altered = match altered {
@@ -283,6 +293,7 @@ fn endpoint(device: &LinkDevice, found: Found) -> Result<EndpointLink, EndpointL
         mac,
         addresses,
         routes,
+        implied_routes,
         mtu,
         altered,
     })
@@ -298,6 +309,7 @@ fn unknown(device: &LinkDevice, why: String) -> EndpointLink {
         routes: Default::default(),
         mtu: device.mtu,
         altered: Some(why),
+        implied_routes: Default::default(),
     }
 }
 
@@ -355,7 +367,7 @@ pub async fn create(
         return create_for_engine(handle, device, &alias, wanted).await;
     }
     let netns = Netns::open(&wanted.netns)?;
-    if netns.id() == Netns::current()?.id() {
+    if netns.id() == Netns::current()?.id() && wanted.netns != NetnsRef::Host {
         return Err(EndpointLinkError::HostNetns {
             device: device.to_owned(),
             netns: netns.to_string(),

@@ -1,20 +1,22 @@
-//! Generic receive offload of a device, by the ethtool ioctl: rtnetlink does not carry it.
+//! Offloads of a device, by the ethtool ioctl: rtnetlink does not carry them.
 
 use std::{
     io,
     os::{fd::AsRawFd as _, unix::net::UnixDatagram},
 };
 
-/// `struct ethtool_value` (linux/ethtool.h).
-#[repr(C)]
-struct EthtoolValue {
-    command: u32,
-    data: u32,
-}
-
+const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GGRO: u32 = 0x2b;
 const ETHTOOL_SGRO: u32 = 0x2c;
+const ETHTOOL_GSSET_INFO: u32 = 0x37;
+const ETHTOOL_SFEATURES: u32 = 0x3b;
+const ETH_SS_FEATURES: u32 = 4;
+/// `ETH_GSTRING_LEN` in words.
+const NAME: usize = 8;
 const SIOCETHTOOL: libc::Ioctl = 0x8946;
+
+/// How the names begin of the features by which a device takes GSO packets of a tunnel.
+const TUNNELS: [&[u8]; 3] = [b"tx-gre-", b"tx-ipxip", b"tx-udp_tnl-"];
 
 /// Whether GRO is on, for a device of the calling thread's network namespace.
 pub fn gro(device: &str) -> io::Result<bool> {
@@ -27,15 +29,49 @@ pub fn set_gro(device: &str, on: bool) -> io::Result<()> {
     call(device, ETHTOOL_SGRO, u32::from(on)).map(|_| ())
 }
 
+/// Has the kernel cut GSO packets of tunnels up before they reach the device: it can't do so in a second tunnel.
+pub fn segment_tunnels(device: &str) -> io::Result<()> {
+    let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
+    info[2..4].copy_from_slice(&bytemuck::cast::<u64, [u32; 2]>(1 << ETH_SS_FEATURES));
+    // SAFETY: `struct ethtool_sset_info` with room for the size of the one set that it names.
+    unsafe { ioctl(device, &mut info) }?;
+    let count = info[4];
+    let mut names = vec![ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
+    names.resize(3 + NAME * count as usize, 0);
+    // SAFETY: `struct ethtool_gstrings` with room for all features, whose number is a constant of the kernel.
+    unsafe { ioctl(device, &mut names) }?;
+    let blocks = count.div_ceil(32);
+    let mut features = vec![ETHTOOL_SFEATURES, blocks];
+    features.resize(2 + 2 * blocks as usize, 0);
+    for (bit, name) in names[3..].chunks(NAME).enumerate() {
+        let name: &[u8] = bytemuck::cast_slice(name);
+        if TUNNELS.iter().any(|tunnel| name.starts_with(tunnel)) {
+            // Valid, and not requested.
+            features[2 + bit / 32 * 2] |= 1 << (bit % 32);
+        }
+    }
+    // SAFETY: `struct ethtool_sfeatures` with as many blocks as it says.
+    unsafe { ioctl(device, &mut features) }
+}
+
 fn call(device: &str, command: u32, data: u32) -> io::Result<u32> {
+    let mut value = [command, data];
+    // SAFETY: the commands for GRO take a `struct ethtool_value`.
+    unsafe { ioctl(device, &mut value) }?;
+    Ok(value[1])
+}
+
+/// # Safety
+///
+/// `words` must be as long as what the kernel reads and writes for the command in the first (linux/ethtool.h).
+unsafe fn ioctl(device: &str, words: &mut [u32]) -> io::Result<()> {
     // A socket of any family will do (`sock_do_ioctl` in net/socket.c), and this one needs no
     // address in a namespace that may have none.
     let socket = UnixDatagram::unbound()?;
-    let mut value = EthtoolValue { command, data };
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: libc::__c_anonymous_ifr_ifru {
-            ifru_data: (&raw mut value).cast(),
+            ifru_data: words.as_mut_ptr().cast(),
         },
     };
     let name = device.as_bytes();
@@ -45,13 +81,13 @@ fn call(device: &str, command: u32, data: u32) -> io::Result<u32> {
     for (to, from) in request.ifr_name.iter_mut().zip(name) {
         *to = *from as libc::c_char;
     }
-    // SAFETY: the kernel reads the NUL-terminated name from `request`, and reads and writes 8 bytes
-    // at `ifru_data`, which points to `value`; both live until the call returns.
+    // SAFETY: the kernel reads the NUL-terminated name from `request`, and reads and writes
+    // at `ifru_data`, which points to `words`; both live until the call returns.
     let done = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL, &raw mut request) };
     if done < 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok(value.data)
+    Ok(())
 }
 
 #[cfg(test)]

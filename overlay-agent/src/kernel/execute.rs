@@ -5,7 +5,7 @@ use overlay_core::dataplane::{objects::Change, step::Step};
 use super::{
     addresses, attachments, endpoint_link, firewall,
     host::{Host, HostError},
-    links, map_entries, neighbours, sysctl, xfrm,
+    links, map_entries, neighbours, sysctl, unreachable, xfrm,
 };
 
 pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
@@ -18,6 +18,8 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         },
         Step::FlowTable(Change::Set(..)) => host.set_flow_table().await?,
         Step::FlowTable(Change::Remove(())) => firewall::remove_flow_table().await?,
+        Step::GatewayTable(change) => firewall::gateway::change(host, change.value()).await?,
+        Step::Unreachable(change) => unreachable::change(host, change).await?,
         Step::Link(Change::Set(name, link)) => links::create(&host.rtnl, name, link).await?,
         Step::Link(Change::Remove(name)) => links::delete(&host.rtnl, name).await?,
         Step::DeviceAddress(Change::Set(it, ())) => addresses::add(&host.rtnl, it).await?,
@@ -44,6 +46,7 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         }
         Step::Network(change) => host.change_maps(|maps| maps.networks.change(change))?,
         Step::Address(change) => host.change_maps(|maps| maps.addresses.change(change))?,
+        Step::Prefix(change) => host.change_maps(|maps| maps.prefixes.change(change))?,
         Step::Vtep(change) => host.change_maps(|maps| maps.vteps.change(change))?,
         Step::Membership(change) => host.change_maps(|maps| maps.memberships.change(change))?,
         Step::Sa(change) => host.change_maps(|maps| maps.sas.change(change))?,

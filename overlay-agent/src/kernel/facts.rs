@@ -5,7 +5,9 @@ use std::{
     net::IpAddr,
 };
 
+use overlay_core::address::family::Family;
 use overlay_core::dataplane::{
+    compile::routing::forwarding,
     desired::{DataPlane, NetnsRef},
     endpoint_name::host_device_name,
     spreading,
@@ -57,6 +59,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
         features,
         rp_filter_all: number("net/ipv4/conf/all/rp_filter")?,
         accept_ra: accept_ra(host, &devices)?,
+        not_forwarding: not_forwarding(host, &candidates, desired)?,
         disable_xfrm: disable_xfrm(&devices)?,
         refused_flow_table: host.flows.are_refused(),
         // Other drivers reset the link, or take queues away.
@@ -87,6 +90,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
     facts.spread = processors::spread(host, can_spread);
     if features.nft {
         facts.foreign_chains = host.firewall.foreign_chains().await?;
+        facts.forward_chains = host.firewall.forward_chains().await?;
         facts.owned_tables = host.firewall.owned_tables().await?;
     }
     if desired.networks.values().any(|network| network.encrypted) {
@@ -150,6 +154,33 @@ fn gone(devices: &BTreeMap<String, LinkDevice>, desired: &DataPlane) -> BTreeSet
         })
         .map(|(_, device)| device)
         .collect()
+}
+
+/// As [`UnderlayFacts::not_forwarding`].
+fn not_forwarding(
+    host: &Host,
+    devices: &[&LinkDevice],
+    desired: &DataPlane,
+) -> Result<BTreeMap<(Family, String), u32>, HostError> {
+    let mut found = BTreeMap::new();
+    for family in desired.routing.forwarded() {
+        let all = match family {
+            Family::V4 => sysctl::IPV4_FORWARDING,
+            Family::V6 => sysctl::IPV6_FORWARDING,
+        };
+        if number(all)? > 0 {
+            continue;
+        }
+        let mut originals = host.originals.read()?;
+        for device in devices.iter().filter(|device| !device.master) {
+            let path = forwarding(family, &device.name);
+            let before = sysctl::read(&path)?.map(|now| originals.remove(&path).unwrap_or(now));
+            if before.as_deref() == Some("0") {
+                found.insert((family, device.name.clone()), device.index);
+            }
+        }
+    }
+    Ok(found)
 }
 
 fn number(path: &str) -> Result<u8, HostError> {

@@ -12,7 +12,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use futures_util::future::{join4, try_join_all};
+use futures_util::future::{join5, try_join_all};
 use overlay_core::dataplane::objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY};
 use serde_json::Value;
 
@@ -22,6 +22,8 @@ mod command;
 mod esp;
 pub mod flows;
 mod foreign;
+pub mod gateway;
+mod gateway_rules;
 mod generation;
 mod legacy;
 mod nft;
@@ -94,7 +96,7 @@ fn hint(said: &str) -> &'static str {
 /// Rules of ours found in a foreign chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Accept {
-    /// The first rule, once, and as we set it.
+    /// Before all rules of others, once, and as we set it.
     in_force: bool,
     /// nftables handles; of legacy iptables the rules as printed.
     rules: Vec<String>,
@@ -109,6 +111,10 @@ struct Listed {
     esp: Option<Vec<Value>>,
     /// The table that remembers flows, if it is there.
     flows: Option<Vec<Value>>,
+    /// Digest of the table for gateways, if it is there.
+    gateway: Option<[u8; 32]>,
+    /// Those of `foreign` that filter what the host forwards.
+    forward: BTreeSet<ForeignChain>,
     /// The rules of the foreign chains that packets of the overlay pass, but those in `owned`.
     foreign: BTreeMap<ForeignChain, Vec<Value>>,
     /// Tables that only their owners can change, and that may drop packets of the overlay.
@@ -133,6 +139,7 @@ impl Listed {
                 passed = others;
             }
         }
+        let forward = &foreign::forward_chains(&chains) & &passed;
         let foreign = try_join_all(passed.into_iter().map(async |chain| {
             let rules = nft::list_chain(&chain).await?;
             Ok((chain, rules))
@@ -142,11 +149,14 @@ impl Listed {
             false => Ok(None),
         };
         let (table, esp, flows) = (ours(table::NAME), ours(esp::NAME), ours(flows::NAME));
-        let (foreign, table, esp, flows) = join4(foreign, table, esp, flows).await;
+        let (foreign, table, esp, flows, gateway) =
+            join5(foreign, table, esp, flows, ours(gateway::NAME)).await;
         Ok(Self {
             table: table?,
             esp: esp?,
             flows: flows?,
+            gateway: gateway?.as_deref().map(gateway::digest),
+            forward,
             foreign: foreign?.into_iter().collect(),
             owned,
         })
@@ -204,6 +214,13 @@ impl FirewallView {
     /// Every foreign chain that packets of the overlay pass and that can be changed.
     pub async fn foreign_chains(&self) -> Result<BTreeSet<ForeignChain>, FirewallError> {
         passed(&*self.listed().await?)
+    }
+
+    /// Those of them that filter what the host forwards.
+    pub async fn forward_chains(&self) -> Result<BTreeSet<ForeignChain>, FirewallError> {
+        let mut chains = legacy::chains()?;
+        chains.retain(|chain| chain.chain == "FORWARD");
+        Ok(&chains | &self.listed().await?.forward)
     }
 
     /// The tables that cannot be changed, and may drop packets of the overlay.
@@ -322,17 +339,20 @@ async fn look(
 pub(super) async fn observe(
     host: &Host,
 ) -> Result<(Option<Firewall>, Option<FlowTable>), HostError> {
-    let works = match host.features {
-        Some(features) => features.nft,
-        None => host.firewall.works().await,
-    };
-    if !works {
+    if !has_nft(host).await {
         return Ok((None, None));
     }
     match host.firewall.observe().await {
         // `nft` was removed a moment ago.
         Err(FirewallError::NftMissing) => Ok((None, None)),
         observed => Ok((observed?, host.firewall.flow_table().await?)),
+    }
+}
+
+async fn has_nft(host: &Host) -> bool {
+    match host.features {
+        Some(features) => features.nft,
+        None => host.firewall.works().await,
     }
 }
 
@@ -419,8 +439,8 @@ pub async fn counters() -> Result<Option<Counters>, FirewallError> {
 async fn accepts(listed: &Listed) -> Result<BTreeMap<ForeignChain, Accept>, FirewallError> {
     let mut accepts = BTreeMap::new();
     for (chain, rules) in &listed.foreign {
-        if let Some(accept) = foreign::find(chain.passing, rules) {
-            accepts.insert(chain.clone(), accept);
+        for chain in chain.for_gateways().into_iter().chain([chain.clone()]) {
+            accepts.extend(foreign::find(chain.passing, rules).map(|accept| (chain, accept)));
         }
     }
     accepts.extend(legacy::find().await?);

@@ -440,8 +440,12 @@ pub fn underlay_candidates(
 ) -> impl Iterator<Item = &LinkDevice> {
     devices.values().filter(|device| {
         let name = device.name.as_str();
-        let named =
-            name.starts_with(endpoint_name::PREFIX) || name.starts_with(endpoint_name::WAITING);
+        let ours = [
+            endpoint_name::PREFIX,
+            endpoint_name::WAITING,
+            endpoint_name::GATEWAY,
+        ];
+        let named = ours.iter().any(|prefix| name.starts_with(prefix));
         let endpoint = named && device.kind.is_pair();
         !device.loopback && !OURS.contains(&name) && !endpoint
     })

@@ -39,6 +39,9 @@ pub(super) fn observe(
         underlay_mtu: value.underlay_mtu,
     };
     let entry = |location, ifindex, peer| match location {
+        Location::Local if peer == Endpoint::GATEWAY => EndpointEntry::Gateway {
+            device: name(ifindex),
+        },
         Location::Local => EndpointEntry::Local {
             device: name(ifindex),
         },
@@ -59,6 +62,7 @@ pub(super) fn observe(
         addresses: maps
             .addresses
             .read_beside(&known.addresses, |value| value)?,
+        prefixes: maps.prefixes.read()?,
         peers: maps.peers.read_beside(&known.peers, peer)?,
         vteps: maps.vteps.read_beside(&known.vteps, |value| value)?,
         memberships: maps
@@ -167,6 +171,10 @@ async fn located<K: Copy, V>(
     Ok(match change {
         Change::Set(key, EndpointEntry::Local { device }) => {
             Change::Set(*key, entry(Location::Local, host.index(device).await?, 0))
+        }
+        Change::Set(key, EndpointEntry::Gateway { device }) => {
+            let ifindex = host.index(device).await?;
+            Change::Set(*key, entry(Location::Local, ifindex, Endpoint::GATEWAY))
         }
         Change::Set(key, EndpointEntry::Remote { peer }) => {
             Change::Set(*key, entry(Location::Remote, 0, *peer))

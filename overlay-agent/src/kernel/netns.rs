@@ -75,6 +75,7 @@ impl fmt::Display for NetnsDisplay {
             NetnsRef::Pid(pid) => write!(f, "the network namespace of process {pid}"),
             NetnsRef::Path(path) => write!(f, "network namespace {}", path.display()),
             NetnsRef::Engine(mac) => write!(f, "the container that an engine starts for {mac}"),
+            NetnsRef::Host => f.write_str("the host"),
         }
     }
 }
@@ -114,6 +115,7 @@ fn path(netns: &NetnsRef) -> Result<PathBuf, NetnsError> {
         }
         NetnsRef::Pid(pid) => PathBuf::from(format!("/proc/{pid}/ns/net")),
         NetnsRef::Path(path) => path.clone(),
+        NetnsRef::Host => "/proc/thread-self/ns/net".into(),
         NetnsRef::Engine(mac) => return Err(NetnsError::NotStarted(*mac)),
     })
 }

@@ -9,7 +9,7 @@ use super::{
     bpf::{MapsDigest, Pinned},
     endpoint_link, firewall,
     host::{Host, HostError, map_sizes},
-    links, map_entries, neighbours, sysctl, xfrm,
+    links, map_entries, neighbours, sysctl, unreachable, xfrm,
 };
 
 /// Observes all objects. Those whose number grows with the cluster are copied from `known` if they
@@ -28,6 +28,8 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         states,
         firewall,
         flow_table,
+        gateway_table: firewall::gateway::observe(host).await?,
+        unreachable: unreachable::observe(host).await?,
         sysctls: sysctl::observe(host.originals.read()?.keys().map(String::as_str))?,
         links: links::ours(&devices)?,
         addresses: addresses::observe(&host.rtnl, &devices).await?,

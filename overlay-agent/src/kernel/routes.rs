@@ -4,12 +4,14 @@ use std::{collections::BTreeMap, net::IpAddr, pin::pin};
 
 use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
-use overlay_core::dataplane::{objects::Neighbour, underlay::UnderlayRoute};
+use overlay_core::dataplane::{
+    endpoint_name::GATEWAY, objects::Neighbour, underlay::UnderlayRoute,
+};
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{
         RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
-        RouteNextHop, RouteNextHopFlags, RouteType, RouteVia,
+        RouteNextHop, RouteNextHopFlags, RouteProtocol, RouteType, RouteVia,
     },
     rule::{RuleAttribute, RuleMessage},
 };
@@ -217,7 +219,10 @@ pub async fn main_table(
             let hop = Answer::of(&route).next_hops.into_iter().next();
             let device = hop.and_then(|hop| names.get(&hop.device));
             let device = device.copied().unwrap_or("no device");
-            (!links::OURS.contains(&device)).then(|| (net, device.to_owned()))
+            let is_ours = links::OURS.contains(&device)
+                || device.starts_with(GATEWAY)
+                || super::unreachable::is_ours(&route);
+            (!is_ours).then(|| (net, device.to_owned()))
         };
         let question = RouteNetlinkMessage::GetRoute(question);
         found.extend(handle.dump("routes", question, route).await?);
@@ -225,8 +230,19 @@ pub async fn main_table(
     Ok(found)
 }
 
+/// Of the routes that we set: the kernel keeps it and says it back, so that those of other software are told apart. No name
+/// stands for it in `/etc/iproute2/rt_protos`.
+pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x6f);
+
+pub(super) const fn family(address: IpAddr) -> AddressFamily {
+    match address {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
+    }
+}
+
 /// Where a route of the main table leads, unless it is a default route.
-fn destination(route: &RouteMessage) -> Option<IpNet> {
+pub(super) fn destination(route: &RouteMessage) -> Option<IpNet> {
     let table = route
         .attributes
         .iter()

@@ -14,6 +14,7 @@ const ROOT: &str = "/proc/sys";
 /// Writing it writes the same to every device and to `default` (`addrconf_fixup_forwarding`,
 /// net/ipv6/addrconf.c).
 pub const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
+pub const IPV4_FORWARDING: &str = "net/ipv4/conf/all/forwarding";
 
 #[derive(Debug, thiserror::Error)]
 pub enum SysctlError {
@@ -123,8 +124,12 @@ pub(super) fn restore(originals: &OriginalSysctls, path: &str) -> Result<(), Hos
         let own = links::OURS
             .iter()
             .any(|device| path.contains(&format!("/{device}/")));
+        // Somebody has made the host a router since, such as a Docker engine.
+        let overruled = path.starts_with("net/ipv4/")
+            && path.ends_with("/forwarding")
+            && read(IPV4_FORWARDING)?.as_deref() == Some("1");
         // A device that is gone took its settings along; ours goes next.
-        if !own && read(&path)?.is_some() {
+        if !own && !overruled && read(&path)?.is_some() {
             write(&path, &value)?;
         }
     }

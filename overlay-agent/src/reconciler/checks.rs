@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
+use overlay_core::address::family::Family;
 use overlay_core::dataplane::{
     desired::{DataPlane, Keying, LocalEndpoint, NetnsRef},
     drift::{self, CheckPace, Checked},
@@ -173,6 +174,8 @@ impl Kernel for Interruptible<'_> {
 struct FactsScope {
     vteps: BTreeSet<IpAddr>,
     encrypted: bool,
+    forwarded: BTreeSet<Family>,
+    enclosed: BTreeSet<ipnet::IpNet>,
 }
 
 impl FactsScope {
@@ -180,12 +183,17 @@ impl FactsScope {
         Self {
             vteps: desired.peers.values().map(|peer| peer.vtep).collect(),
             encrypted: desired.networks.values().any(|network| network.encrypted),
+            forwarded: desired.routing.forwarded(),
+            enclosed: desired.routing.enclosed.clone(),
         }
     }
 
     fn covers(&self, desired: &DataPlane) -> bool {
         let now = Self::of(desired);
-        now.vteps.is_subset(&self.vteps) && (self.encrypted || !now.encrypted)
+        now.vteps.is_subset(&self.vteps)
+            && (self.encrypted || !now.encrypted)
+            && now.forwarded.is_subset(&self.forwarded)
+            && now.enclosed.is_subset(&self.enclosed)
     }
 }
 
@@ -564,7 +572,7 @@ impl Reconciler {
         match endpoint.netns {
             // The kernel may have given the PID of an ended process to another one.
             NetnsRef::Pid(_) => self.namespaces.get(&device(endpoint)) == Some(&netns.id()),
-            NetnsRef::Name(_) | NetnsRef::Path(_) | NetnsRef::Engine(_) => true,
+            NetnsRef::Name(_) | NetnsRef::Path(_) | NetnsRef::Engine(_) | NetnsRef::Host => true,
         }
     }
 

@@ -13,6 +13,7 @@ use overlay_core::dataplane::{
     probes::{self, PathKind},
     problem::{ProblemSubject, in_cluster},
     reconcile::{self, Failure, ReconcileError, Report, Why},
+    step::Step,
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex, Vni};
 
@@ -326,9 +327,14 @@ impl HostDataPath {
             for failure in &report.failed {
                 let (Why::Refused(why) | Why::Blocked(why)) = &failure.why;
                 outcome.problems.insert(format!("{}: {why}", failure.step));
-                if let Some(device) = failure.step.endpoint() {
-                    let refused = outcome.refused.entry(device.to_owned());
-                    refused.or_insert(why.clone());
+                let of_ports = matches!(failure.step, Step::GatewayTable(_));
+                let published = desired
+                    .local_endpoints
+                    .iter()
+                    .filter(|it| of_ports && !it.exposed.ports.is_empty());
+                let published = published.map(|it| host_device_name(it.vni, it.mac));
+                for device in published.chain(failure.step.endpoint().map(str::to_owned)) {
+                    outcome.refused.entry(device).or_insert(why.clone());
                 }
             }
             for step in &report.unsettled {

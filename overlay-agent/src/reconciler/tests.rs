@@ -63,6 +63,7 @@ impl Containers {
             addresses: vec![(ip.into(), 32)],
             routes: Vec::new(),
             labels: Default::default(),
+            exposed: Default::default(),
         }
     }
 }
@@ -130,6 +131,7 @@ fn desired(peers: u8) -> DataPlane {
         remote_endpoints: Default::default(),
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
+        routing: Default::default(),
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use overlay_core::{
     cluster::log::names::Labels,
     dataplane::{
-        desired::{self, LocalEndpoint},
+        desired::{self, Exposed, LocalEndpoint},
         file::schema::{Destination, Mac, Netns, Prefix, Route},
     },
 };
@@ -32,6 +32,8 @@ struct Kept {
     /// Left out if there are none, as release 0.3 reads it.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     labels: Labels,
+    #[serde(default, skip_serializing_if = "Exposed::is_empty")]
+    exposed: Exposed,
 }
 
 impl From<&LocalEndpoint> for Kept {
@@ -49,6 +51,7 @@ impl From<&LocalEndpoint> for Kept {
                 .collect(),
             routes: endpoint.routes.iter().copied().map(Into::into).collect(),
             labels: endpoint.labels.clone(),
+            exposed: endpoint.exposed.clone(),
         }
     }
 }
@@ -75,6 +78,7 @@ impl Kept {
                 .collect(),
             routes: routes.collect::<Result<_, _>>()?,
             labels: self.labels,
+            exposed: self.exposed,
         })
     }
 }

@@ -7,6 +7,7 @@ use overlay_core::dataplane::{
     desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
     file::{Each, File, FileError, FileOf, SettingsSection},
     key_id::KeyId,
+    routing::Routing,
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
@@ -25,6 +26,9 @@ pub struct LastDesired {
     /// since.
     #[serde(default)]
     before: Vec<SettingsSection>,
+    /// Left out if there is none, as release 0.3 reads it.
+    #[serde(default)]
+    routing: Routing,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -108,6 +112,9 @@ impl Serialize for Record<'_> {
         record.serialize_field("sas", &Each(sas))?;
         let before = self.before.iter().map(SettingsSection::from);
         record.serialize_field("before", &Each(before))?;
+        if !self.desired.routing.is_empty() {
+            record.serialize_field("routing", &self.desired.routing)?;
+        }
         record.end()
     }
 }
@@ -128,6 +135,7 @@ impl LastDesired {
     /// The data plane. Its SAs count as adopted, because the file does not contain their keys.
     pub fn desired(&self) -> Result<DataPlane, FileError> {
         let mut desired = self.file.desired(&[])?;
+        desired.routing = self.routing.clone();
         for sa in &self.sas {
             let index = PeerIndex::new(sa.peer).ok();
             let peer = index.and_then(|index| desired.peers.get_mut(&index));

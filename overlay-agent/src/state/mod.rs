@@ -5,6 +5,7 @@ pub mod backup;
 mod copies;
 pub mod endpoints;
 pub mod engine;
+pub mod gateways;
 pub mod key_file;
 pub mod last_desired;
 pub mod log_mark;

@@ -1,4 +1,4 @@
-//! `local_ports`, `endpoints`, `addresses`: who is where.
+//! `local_ports`, `endpoints`, `addresses`, `prefixes`: who is where.
 
 use bytemuck::{CheckedBitPattern, NoUninit, Pod, Zeroable};
 
@@ -45,8 +45,13 @@ pub struct Endpoint {
     pub location: Location,
     /// Host-side device of a local endpoint, else 0.
     pub ifindex: u32,
-    /// Node index of a remote endpoint, else 0.
+    /// Node index of a remote endpoint; of a local one 0, or [`Self::GATEWAY`].
     pub peer: u32,
+}
+
+impl Endpoint {
+    /// Both ends of the pair are on the host, so that `bpf_redirect_peer` refuses it. No device index has this bit.
+    pub const GATEWAY: u32 = 1 << 31;
 }
 
 /// Key of `addresses`.
@@ -63,4 +68,21 @@ pub struct AddressKey {
 pub struct Address {
     pub mac: [u8; 6],
     pub reserved: [u8; 2],
+}
+
+/// Key of `prefixes`, whose [`Address`] may send from those of them that are not in `addresses`.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
+pub struct PrefixKey {
+    /// Bits of `first` that count: [`Self::VNI_BITS`], and those of the address.
+    pub length: u32,
+    pub first: AddressKey,
+}
+
+impl PrefixKey {
+    pub const VNI_BITS: u32 = 32;
+    /// Length of one address.
+    pub const WHOLE: u32 = Self::VNI_BITS + 128;
+    /// Entries of the map.
+    pub const MOST: usize = 16_384;
 }

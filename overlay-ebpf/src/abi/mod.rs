@@ -21,7 +21,9 @@ pub mod stats;
 
 pub use config::{Config, ConfigFlags, MarkLayout};
 pub use drop_reason::{Direction, DropReason};
-pub use endpoint::{Address, AddressKey, Endpoint, EndpointKey, LocalPort, LocalPortKey, Location};
+pub use endpoint::{
+    Address, AddressKey, Endpoint, EndpointKey, LocalPort, LocalPortKey, Location, PrefixKey,
+};
 pub use event::{DropEvent, DroppedPacket, SHOWN, Watch};
 pub use flow_cache::{FLOWS, NEXT_HOPS, NextHop, ReceivedFlow, SentFlow};
 pub use flow_lease::FlowLease;
@@ -44,6 +46,7 @@ pub mod map {
     pub const LOCAL_PORTS: &str = "local_ports";
     pub const ENDPOINTS: &str = "endpoints";
     pub const ADDRESSES: &str = "addresses";
+    pub const PREFIXES: &str = "prefixes";
     pub const PEERS: &str = "peers";
     pub const VTEPS: &str = "vteps";
     pub const MEMBERSHIPS: &str = "memberships";
@@ -64,13 +67,14 @@ pub mod map {
     pub const DECRYPTED: &str = "decrypted";
 
     /// Every map of the object, in the order of the packet's path.
-    pub const ALL: [&str; 23] = [
+    pub const ALL: [&str; 24] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
         LOCAL_PORTS,
         NETWORKS,
         ADDRESSES,
+        PREFIXES,
         ENDPOINTS,
         PEERS,
         NEXT_HOPS,

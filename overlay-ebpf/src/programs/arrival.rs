@@ -28,7 +28,7 @@ pub struct Arrival {
 }
 
 pub enum Target {
-    /// One endpoint, behind this device.
+    /// One endpoint, behind this device; that of a gateway has [its bit](overlay_ebpf::abi::Endpoint::GATEWAY).
     Endpoint { ifindex: u32 },
     /// Every local endpoint of the network.
     Flood,
@@ -94,7 +94,7 @@ pub fn inspect<F: Frame, const INNER: usize, const L3: usize>(
             reserved: [0; 2],
         }) {
             Some(endpoint) if endpoint.location == Location::Local => Target::Endpoint {
-                ifindex: endpoint.ifindex,
+                ifindex: endpoint.ifindex | endpoint.peer,
             },
             _ => return Err(DropReason::DestinationNotLocal),
         }

@@ -12,7 +12,9 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use overlay_ebpf::{
-    abi::{Config, ConfigFlags, Direction, DropReason, FLOOD_TARGETS_MAX, FloodKey, Location},
+    abi::{
+        Config, ConfigFlags, Direction, DropReason, Endpoint, FLOOD_TARGETS_MAX, FloodKey, Location,
+    },
     packet::{checksum, ecn, ethernet::ether_type},
 };
 
@@ -83,11 +85,17 @@ extern "C" fn deliver(
     } else {
         decapsulate::<V4>(&ctx, config, &outer, kind)
     };
-    let delivered = delivered.and_then(|protocol_right| match ifindex {
+    let delivered = delivered.and_then(|protocol_right| match ifindex as i32 {
+        1.. => Ok(hand_over(&ctx, config, ifindex, protocol_right)),
         0 if flood(skb, outer.vni) != 0 => Err(DropReason::MulticastReplicationFailed),
         // The clones are on their way; the original ends here, which is no drop.
         0 => Ok(TC_DROP),
-        ifindex => Ok(hand_over(&ctx, config, ifindex, protocol_right)),
+        _ => Ok(transmit(
+            &ctx,
+            config,
+            ifindex & !Endpoint::GATEWAY,
+            protocol_right,
+        )),
     });
     delivered.unwrap_or_else(|reason| {
         let direction = match ether_type_flags & 1 << 17 {
@@ -198,6 +206,12 @@ fn hand_over(ctx: &TcContext, config: &Config, ifindex: u32, protocol_right: boo
         // SAFETY: the helper has no preconditions.
         return unsafe { bpf_redirect_peer(ifindex, 0) } as i32;
     }
+    transmit(ctx, config, ifindex, protocol_right)
+}
+
+/// The same through the transmit path of the device.
+#[inline(always)]
+fn transmit(ctx: &TcContext, config: &Config, ifindex: u32, protocol_right: bool) -> i32 {
     if !protocol_right && ctx.gso_size() != 0 {
         // `skb->protocol` is still the outer one and GSO would segment by it. A pass through a
         // device's receive path sets it from the new Ethernet header.

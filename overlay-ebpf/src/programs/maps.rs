@@ -5,15 +5,17 @@ use core::ptr;
 
 use aya_ebpf::{
     bindings::{BPF_F_NO_PREALLOC, xdp_action::XDP_PASS},
-    btf_maps::{Array, CpuMap, HashMap, PerCpuArray, PerCpuHashMap, RingBuf},
+    btf_maps::{
+        Array, CpuMap, HashMap, LpmTrie, PerCpuArray, PerCpuHashMap, RingBuf, lpm_trie::Key,
+    },
     helpers::bpf_ktime_get_coarse_ns,
     macros::btf_map,
 };
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, Config, CounterKey, Endpoint, EndpointKey, FLOWS, FloodKey,
     FloodTarget, FlowLease, LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network,
-    NetworkKey, NextHop, PacketCount, Peer, PeerKey, PeerStats, ReceivedFlow, SecurityAssociation,
-    SecurityAssociationKey, SentFlow, Vtep, VtepKey, Watch,
+    NetworkKey, NextHop, PacketCount, Peer, PeerKey, PeerStats, PrefixKey, ReceivedFlow,
+    SecurityAssociation, SecurityAssociationKey, SentFlow, Vtep, VtepKey, Watch,
 };
 
 /// Memory follows use, not size.
@@ -31,6 +33,9 @@ static LOCAL_PORTS: HashMap<LocalPortKey, LocalPort, 64, ON_DEMAND> = HashMap::n
 static NETWORKS: HashMap<NetworkKey, Network, 64, ON_DEMAND> = HashMap::new();
 #[btf_map(name = "addresses")]
 static ADDRESSES: HashMap<AddressKey, Address, 64, ON_DEMAND> = HashMap::new();
+#[btf_map(name = "prefixes")]
+static PREFIXES: LpmTrie<AddressKey, Address, { PrefixKey::MOST }> = LpmTrie::new();
+
 #[btf_map(name = "endpoints")]
 static ENDPOINTS: HashMap<EndpointKey, Endpoint, 64, ON_DEMAND> = HashMap::new();
 #[btf_map(name = "peers")]
@@ -135,6 +140,15 @@ lookup!(flood_target, FLOOD_LISTS, FloodKey => FloodTarget);
 lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation);
 lookup!(vtep, VTEPS, VtepKey => Vtep);
 lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
+
+/// Who may send from an address: the endpoint that has it, else the one with the longest prefix of it.
+#[inline(always)]
+pub fn sender(first: AddressKey) -> Option<&'static Address> {
+    let length = PrefixKey::WHOLE;
+    let key = PrefixKey { length, first };
+    // SAFETY: both are a `u32` and an `AddressKey` without padding, and `Key` needs no alignment.
+    address(&key.first).or_else(|| PREFIXES.get(unsafe { &*(&raw const key).cast::<Key<_>>() }))
+}
 
 /// Whether somebody watches the drops of a network.
 #[inline(always)]

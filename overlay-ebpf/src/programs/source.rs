@@ -102,7 +102,7 @@ pub fn is_own_link_local(address: &[u8; 16], mac: [u8; 6]) -> bool {
 
 #[inline(always)]
 fn owned(vni: u32, address: [u8; 16], mac: [u8; 6]) -> Result<(), DropReason> {
-    match maps::address(&AddressKey { vni, address }) {
+    match maps::sender(AddressKey { vni, address }) {
         Some(entry) if entry.mac == mac => Ok(()),
         _ => Err(DropReason::SpoofedAddress),
     }

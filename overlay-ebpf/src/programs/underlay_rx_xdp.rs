@@ -13,7 +13,7 @@ use aya_ebpf::{
     programs::XdpContext,
 };
 use overlay_ebpf::{
-    abi::{Config, ConfigFlags, Direction, DropReason},
+    abi::{Config, ConfigFlags, Direction, DropReason, Endpoint},
     packet::{esp::processor, ethernet::ether_type, ip_protocol},
 };
 
@@ -95,6 +95,7 @@ fn decapsulate<const OVERHEAD: usize>(
         return Ok(XDP_PASS);
     };
     if config.flags & ConfigFlags::XDP_DECAP == 0
+        || ifindex & Endpoint::GATEWAY != 0
         || outer.dscp_ecn & 3 != 0
         || !gains_by_xdp::<OVERHEAD>(ctx, arrival.ether_type, length)
     {

@@ -9,6 +9,8 @@ mod targets;
 
 #[path = "../../../overlay-agent/protocols/tests/noise/api.rs"]
 mod api;
+#[path = "../../../overlay-agent/protocols/tests/noise/cni.rs"]
+mod cni;
 #[path = "../../../overlay-agent/protocols/tests/noise/config.rs"]
 mod config;
 #[path = "../../../overlay-agent/core/tests/control_noise/targets.rs"]

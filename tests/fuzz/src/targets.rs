@@ -44,12 +44,14 @@ macro_rules! each_target {
             }
             protocols("overlay-protocols", "noise") {
                 api_request = api::any, 262_144;
+                cni_call = cni::call, 262_144;
                 config = config::config, 1_048_576;
                 dns_answer = dns::answer, 65_535;
                 dns_query = dns::query, 65_535;
                 docker_call = docker::call, 1_048_576;
                 manager_message = managers::message, 409_600;
                 metrics_accept = metrics::accept, 16_384;
+                published_port = cni::port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;
             }
             rotation("overlay-core", "rotation_noise") {

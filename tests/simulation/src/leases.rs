@@ -79,6 +79,7 @@ pub fn container(name: impl Into<String>) -> Request {
         routes: Vec::new(),
         labels: Labels::default(),
         managed: false,
+        exposed: Default::default(),
     }
 }
 

@@ -35,6 +35,7 @@ fn endpoint(netns: NetnsRef) -> EndpointLink {
         routes: BTreeSet::new(),
         mtu: 1420,
         altered: None,
+        implied_routes: Default::default(),
     }
 }
 

@@ -120,6 +120,7 @@ fn a_device_that_forwarded_before_is_not_made_to_accept_router_advertisements() 
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            routing: Default::default(),
         };
         let accepting = ["asked0".to_owned(), "host0".to_owned()].into();
         let mut host = state.host();

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 
 use super::release::Release;
 use super::target::Target;
-use super::tree::{self, CONFIGURATION, PROGRAMS};
+use super::tree::{self, CONFIGURATION, PLUGIN_FILES, PROGRAMS};
 use super::{Packing, libraries};
 use crate::command;
 
@@ -45,7 +45,7 @@ pub fn build(
     let own = stage.join("DEBIAN");
     let files = [
         ("control", control(stage, target, release)?),
-        ("conffiles", format!("/{CONFIGURATION}\n")),
+        ("conffiles", conffiles(stage)),
         ("md5sums", sums(stage)?),
     ];
     for (name, text) in &files {
@@ -74,6 +74,15 @@ pub fn build(
         .stdout(std::process::Stdio::null());
     command::run(&mut dpkg_deb)?;
     Ok(deb)
+}
+
+fn conffiles(stage: &Path) -> String {
+    let all = [CONFIGURATION]
+        .into_iter()
+        .chain(PLUGIN_FILES.map(|(_, at)| at));
+    all.filter(|at| stage.join(at).exists())
+        .map(|at| format!("/{at}\n"))
+        .collect()
 }
 
 fn control(stage: &Path, target: Target, release: &Release) -> Result<String> {

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use super::target::Target;
-use super::tree::PROGRAMS;
+use super::tree::{PLUGIN, PROGRAMS};
 use crate::workspace::{Workspace, make_dir_atomically};
 use crate::{bpf, build, command, kept, say};
 
@@ -26,17 +26,29 @@ pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
         "building optimised programs for {}",
         target.machine()
     ));
-    let mut cargo = command::plain_cargo();
-    target.prepare(workspace, &mut cargo)?;
-    cargo
-        .current_dir(&workspace.root)
-        .args(["build", "--locked", "--package=overlay-agent", "--bins"])
-        .args(["--profile", PROFILE, "--target", target.triple()])
-        // The same bytes on every machine, whatever its tools would make.
-        .env("OVERLAY_BPF_OBJECT", bpf_object)
-        .env("CARGO_ENCODED_RUSTFLAGS", nameless(workspace)?.join("\x1f"))
-        .env_remove("RUSTFLAGS");
-    command::run(&mut cargo).context("build the programs of the package")?;
+    let options = [
+        "--locked",
+        "--profile",
+        PROFILE,
+        "--target",
+        target.triple(),
+    ];
+    let (mut agent, mut plugin) = (command::plain_cargo(), command::plain_cargo());
+    target.prepare(workspace, &mut agent)?;
+    target.prepare(workspace, &mut plugin)?;
+    agent
+        .args(["build", "--package=overlay-agent", "--bins"])
+        .args(options);
+    build::as_plugin(&mut plugin, &options);
+    for mut cargo in [agent, plugin] {
+        cargo
+            .current_dir(&workspace.root)
+            // The same bytes on every machine, whatever its tools would make.
+            .env("OVERLAY_BPF_OBJECT", &bpf_object)
+            .env("CARGO_ENCODED_RUSTFLAGS", nameless(workspace)?.join("\x1f"))
+            .env_remove("RUSTFLAGS");
+        command::run(&mut cargo).context("build the programs of the package")?;
+    }
     Ok(workspace.target.join(target.triple()).join(PROFILE))
 }
 
@@ -51,7 +63,9 @@ pub fn unoptimised(workspace: &Workspace) -> Result<PathBuf> {
 pub fn stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
     let directory = workspace.cache().join("stripped");
     make_dir_atomically(&directory, |directory| {
-        for name in PROGRAMS {
+        // Release 0.3 has no plugin.
+        let plugin = Some(PLUGIN).filter(|name| programs.join(name).exists());
+        for name in PROGRAMS.into_iter().chain(plugin) {
             let mut strip = Command::new("strip");
             strip
                 .arg("-o")

@@ -20,6 +20,15 @@ pub const CONFIGURATION: &str = "etc/overlay/overlay-agent.toml";
 /// Both are in `usr/bin`.
 pub const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
 
+/// The plugin for podman and containerd, and where Debian's builds of them look for it.
+pub const PLUGIN: &str = "ovl";
+const PLUGIN_DIRECTORIES: [&str; 2] = ["usr/lib/cni", "usr/lib/netavark"];
+/// By these they know the network `ovl`.
+pub const PLUGIN_FILES: [(&str, &str); 2] = [
+    ("docs/cni/99-ovl.conflist", "etc/cni/net.d/99-ovl.conflist"),
+    ("docs/cni/ovl.json", "etc/containers/networks/ovl.json"),
+];
+
 /// Files of the repository, and where `docs/install.md` puts them.
 const FILES: [(&str, &str); 6] = [
     ("docs/overlay-agent.toml", CONFIGURATION),
@@ -97,7 +106,17 @@ pub fn collect(
     for name in PROGRAMS {
         files.program(name, programs.join(name));
     }
-    for (source, at) in FILES {
+    let mut copied = FILES.to_vec();
+    if programs.join(PLUGIN).exists() {
+        copied.extend(PLUGIN_FILES);
+        for directory in PLUGIN_DIRECTORIES {
+            files.0.insert(
+                format!("{directory}/{PLUGIN}"),
+                Content::Program(programs.join(PLUGIN)),
+            );
+        }
+    }
+    for (source, at) in copied {
         let source = workspace.root.join(source);
         let text = fs::read(&source).with_context(|| format!("read {}", source.display()))?;
         files.text(at, text);

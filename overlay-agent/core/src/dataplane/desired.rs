@@ -12,8 +12,10 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, MarkLayout, PeerIndex, Slot, Spi, Vni};
+use serde::{Deserialize, Serialize};
 
-use super::{copy_on_write::CopyOnWrite, probes::PathKind};
+use super::{copy_on_write::CopyOnWrite, probes::PathKind, routing::Routing};
+use crate::endpoint::port::PublishedPort;
 pub use crate::{
     cluster::{gossip::record::Addresses, log::names::Labels},
     key::rotation::{Direction, Keying, Transmit},
@@ -28,6 +30,7 @@ pub struct DataPlane {
     pub peers: BTreeMap<PeerIndex, Peer>,
     pub local_endpoints: Vec<LocalEndpoint>,
     pub remote_endpoints: CopyOnWrite<Vec<RemoteEndpoint>>,
+    pub routing: Routing,
     /// The network namespace in which this node answers and sends probes, by the networks that they are for; see
     /// [`super::probes`]. A network that is missing has no probes.
     pub probes: BTreeMap<PathKind, NetnsRef>,
@@ -175,9 +178,32 @@ pub struct LocalEndpoint {
     pub routes: Vec<Route>,
     /// For people and filters; nothing in the kernel follows from them.
     pub labels: Labels,
+    /// As it was asked for. What the kernel gets of it is in [`DataPlane::routing`].
+    pub exposed: Exposed,
+}
+
+/// What leads to an endpoint beside its name and its addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Exposed {
+    pub ports: Vec<PublishedPort>,
+    /// Subnets behind it.
+    pub owns: Vec<IpNet>,
+    /// Further names that no engine can be asked for again.
+    pub aliases: BTreeSet<String>,
+}
+
+impl Exposed {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl LocalEndpoint {
+    pub fn is_gateway(&self) -> bool {
+        self.netns == NetnsRef::Host
+    }
+
     /// The networks of its addresses.
     pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
         let addresses = self.addresses.iter();
@@ -216,6 +242,8 @@ pub enum NetnsRef {
     /// That of a container which its engine is about to start. The interface with this MAC address waits on the host until
     /// the engine moves it there, and gives it its name and addresses.
     Engine(MacAddr),
+    /// The host's own: the endpoint is a gateway.
+    Host,
 }
 
 /// An endpoint on a peer.

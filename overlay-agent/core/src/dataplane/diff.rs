@@ -15,7 +15,7 @@ use overlay_ebpf::abi::NetworkFlags;
 use super::{
     compile::CLOSED,
     desired::NetnsRef,
-    guard,
+    endpoint_name, guard,
     objects::{
         Attachment, Change, EndpointLink, GRO, Link, Objects, PeerEntry, PolicyAction, Program,
         SHARED_GRO, StateMode, Table,
@@ -158,6 +158,11 @@ impl Diff<'_> {
         let mut blocks = self.wanted.policies.changed_in(&self.current.policies);
         blocks.retain(|(_, policy)| policy.action == PolicyAction::Block);
         self.set_all(Step::Policy, blocks);
+        self.set(Step::Unreachable, |it| &it.unreachable);
+        self.set(
+            |it| Step::GatewayTable(Box::new(it)),
+            |it| &it.gateway_table,
+        );
         self.set(|it| Step::Firewall(Box::new(it)), |it| &it.firewall);
         self.attach(Program::is_audit);
     }
@@ -194,6 +199,7 @@ impl Diff<'_> {
         self.attach(|program| !program.is_audit() && program != Program::EndpointTx);
         self.set(Step::DeviceAddress, |it| &it.addresses);
         let mut sysctls = self.wanted.sysctls.changed_in(&self.current.sysctls);
+        sysctls.retain(|(path, _)| !path.contains(endpoint_name::GATEWAY));
         sysctls.sort_by_key(|(path, _)| forwards(path));
         self.set_all(Step::Sysctl, sysctls);
         self.set(Step::FlowTable, |it| &it.flow_table);
@@ -213,6 +219,8 @@ impl Diff<'_> {
             }
             self.emit(endpoint(Change::Set(name, link)));
         }
+        // Those of gateways are left.
+        self.set(Step::Sysctl, |it| &it.sysctls);
         self.attach(|program| program == Program::EndpointTx);
     }
 
@@ -238,6 +246,7 @@ impl Diff<'_> {
         self.set(Step::Membership, |it| &*it.maps.memberships);
         self.set(Step::Endpoint, |it| &*it.maps.endpoints);
         self.set(Step::Address, |it| &*it.maps.addresses);
+        self.set(Step::Prefix, |it| &it.maps.prefixes);
         self.set(Step::Flood, |it| &*it.maps.flood_lists);
         self.set(Step::Neighbour, |it| &*it.neighbours);
     }
@@ -255,6 +264,7 @@ impl Diff<'_> {
         // From the end, so that positions stay dense.
         floods.reverse();
         self.remove_all(Step::Flood, floods);
+        self.remove(Step::Prefix, |it| &it.maps.prefixes);
         self.remove(Step::Address, |it| &*it.maps.addresses);
         self.remove(Step::Endpoint, |it| &*it.maps.endpoints);
         self.remove(Step::Membership, |it| &*it.maps.memberships);
@@ -315,6 +325,11 @@ impl Diff<'_> {
 
     fn break_barriers(&mut self) {
         self.remove(|it| Step::Firewall(Box::new(it)), |it| &it.firewall);
+        self.remove(
+            |it| Step::GatewayTable(Box::new(it)),
+            |it| &it.gateway_table,
+        );
+        self.remove(Step::Unreachable, |it| &it.unreachable);
         self.remove(Step::Config, |it| &it.maps.config);
         self.remove(Step::Policy, |it| &*it.policies);
         self.remove(Step::Programs, |it| &it.programs);

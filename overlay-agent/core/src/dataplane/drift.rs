@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use super::{
     objects::{
-        Objects, Table as _, address, attachment, endpoint_link, firewall, flow_table, link,
-        map_entry, neighbour, policy, state, sysctl,
+        Objects, Table as _, address, attachment, endpoint_link, firewall, flow_table, gateway,
+        link, map_entry, neighbour, policy, state, sysctl,
     },
     underlay::UnderlayFacts,
 };
@@ -26,6 +26,10 @@ pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayFacts) -> Vec<
         left.links.alarms(&found.links, link::alarm),
         left.firewall.alarms(&found.firewall, firewall::alarm),
         left.flow_table.alarms(&found.flow_table, flow_table::alarm),
+        left.gateway_table
+            .alarms(&found.gateway_table, gateway::table_alarm),
+        left.unreachable
+            .alarms(&found.unreachable, gateway::route_alarm),
         left.sysctls.alarms(&found.sysctls, sysctl::alarm),
         left.attachments.alarms(&found.attachments, |it, drift| {
             attachment::alarm(it, drift, underlay)
@@ -41,6 +45,7 @@ pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayFacts) -> Vec<
         was.local_ports.alarms(&now.local_ports, map_entry::alarm),
         was.endpoints.alarms(&now.endpoints, map_entry::alarm),
         was.addresses.alarms(&now.addresses, map_entry::alarm),
+        was.prefixes.alarms(&now.prefixes, map_entry::alarm),
         was.peers.alarms(&now.peers, map_entry::alarm),
         was.vteps.alarms(&now.vteps, map_entry::alarm),
         was.memberships.alarms(&now.memberships, map_entry::alarm),

@@ -7,6 +7,13 @@ pub const PREFIX: &str = "ovle";
 /// First letters of the other end of a pair, as long as it waits on the host for a container engine.
 pub const WAITING: &str = "ovlw";
 
+/// First letters of the interface at which a host has its addresses in a network.
+pub const GATEWAY: &str = "ovlg";
+
+pub fn gateway_name(vni: Vni) -> String {
+    format!("{GATEWAY}{vni}")
+}
+
 /// The host-side device of the endpoint `mac` in network `vni`: [`PREFIX`] and ten hexadecimal
 /// digits, 14 characters (the kernel allows 15).
 ///

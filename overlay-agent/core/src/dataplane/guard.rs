@@ -8,6 +8,8 @@ use std::{cell::OnceCell, collections::BTreeMap, net::IpAddr};
 use overlay_ebpf::abi::{NetworkFlags, PeerKey, Spi, VtepRole};
 
 use super::{
+    desired::NetnsRef,
+    endpoint_name::gateway_name,
     objects::{
         Attachment, Change, Firewall, HOP, Link, Objects, PacketMark, PeerEntry, PolicyAction,
         PolicyKey, Program, REENTRY, StateKey, StateMode, XFRM, policies_between,
@@ -272,6 +274,15 @@ impl<'a> Guard<'a> {
 
 fn blocked(objects: &Objects, step: &Step) -> Option<String> {
     match step {
+        Step::EndpointLink(change) => {
+            let link = change.value().filter(|link| link.netns == NetnsRef::Host)?;
+            let mut judged = objects
+                .gateway_table
+                .iter()
+                .flat_map(|table| &table.gateways);
+            let stands = judged.any(|gateway| gateway_name(gateway.vni) == link.interface);
+            (!stands).then(|| "a gateway needs the table inet overlay_gateway, and so `nft` and a kernel with NAT".into())
+        }
         Step::Peer(Change::Set(_, entry)) => peer_blocked(objects, entry),
         Step::Network(Change::Set(key, network)) => {
             let known = objects.maps.networks.get(key).map(|network| network.flags);

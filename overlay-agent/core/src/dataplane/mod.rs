@@ -23,6 +23,7 @@ pub mod objects;
 pub mod probes;
 pub mod problem;
 pub mod reconcile;
+pub mod routing;
 pub mod spreading;
 pub mod step;
 pub mod testing;

@@ -117,6 +117,7 @@ impl PathKind {
             routes: routes.into(),
             mtu,
             altered: None,
+            implied_routes: Default::default(),
         }
     }
 }

@@ -8,8 +8,8 @@ use super::{
     desired::MapSizes,
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
-        FlowTable, Link, MapEntries, Neighbour, Objects, PeerEntry, Policy, PolicyKey, StateKey,
-        Table as _, XfrmState,
+        FlowTable, GatewayTable, Link, MapEntries, Neighbour, Objects, PeerEntry, Policy,
+        PolicyKey, StateKey, Table as _, Unreachable, XfrmState,
     },
 };
 
@@ -47,6 +47,8 @@ kinds! {
     Programs(Change<(), MapSizes>) in programs,
     Firewall(Box<Change<(), Firewall>>) in firewall,
     FlowTable(Change<(), FlowTable>) in flow_table,
+    GatewayTable(Box<Change<(), GatewayTable>>) in gateway_table,
+    Unreachable(Change<Unreachable>) in unreachable,
     /// Create the device, or repair it where others changed it.
     Link(Change<String, Link>) in links,
     DeviceAddress(Change<DeviceAddress>) in addresses,
@@ -64,6 +66,7 @@ kinds! {
     LocalPort(Change<String, abi::LocalPort>) in maps.local_ports,
     Endpoint(Change<abi::EndpointKey, EndpointEntry>) in maps.endpoints,
     Address(Change<abi::AddressKey, abi::Address>) in maps.addresses,
+    Prefix(Change<abi::PrefixKey, abi::Address>) in maps.prefixes,
     Peer(Change<abi::PeerKey, PeerEntry>) in maps.peers,
     Vtep(Change<abi::VtepKey, abi::Vtep>) in maps.vteps,
     Membership(Change<abi::MembershipKey, abi::Membership>) in maps.memberships,

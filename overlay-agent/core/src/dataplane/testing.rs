@@ -101,6 +101,7 @@ pub fn local(number: u32, host: u8) -> LocalEndpoint {
         addresses: vec![(format!("10.0.0.{host}").parse().unwrap(), 24)],
         routes: Vec::new(),
         labels: Default::default(),
+        exposed: Default::default(),
     }
 }
 
@@ -149,6 +150,7 @@ pub fn example() -> DataPlane {
         ]),
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
+        routing: Default::default(),
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::objects::{ForeignChain, Neighbour, OwnedTable};
-use crate::network::subnet::RouteClash;
+use crate::{address::family::Family, network::subnet::RouteClash};
 
 /// The observed state of the underlay, from which the wanted objects are derived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,6 +28,10 @@ pub struct UnderlayFacts {
     /// Base chains of other software through which packets of the overlay pass
     /// ([`Firewall::accepts`](super::objects::Firewall::accepts)).
     pub foreign_chains: BTreeSet<ForeignChain>,
+    /// Those of them that filter what the host forwards.
+    pub forward_chains: BTreeSet<ForeignChain>,
+    /// Devices that would not forward in a family in which gateways need it, with their indices.
+    pub not_forwarding: BTreeMap<(Family, String), u32>,
     /// Firewall tables of other software that may drop packets of the overlay, and that nobody but
     /// their owner can change.
     pub owned_tables: BTreeSet<OwnedTable>,
@@ -50,7 +54,7 @@ pub struct UnderlayFacts {
     pub hitless_xdp: BTreeSet<String>,
     /// Devices that refused the XDP program, with the reason.
     pub refused_xdp: BTreeMap<String, String>,
-    /// Subnets of local endpoints that this host reaches elsewhere.
+    /// Subnets of local endpoints, and of networks with gateways, that this host reaches elsewhere.
     pub clashes: Vec<RouteClash>,
     /// XFRM objects of other software that affect the traffic of the overlay.
     pub conflicts: Vec<Conflict>,

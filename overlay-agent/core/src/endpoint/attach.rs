@@ -1,6 +1,7 @@
 //! The endpoints of this node: which may attach, and with which addresses. The addresses come from
 //! blocks that the log leased to the node, so attaching seldom needs a manager: [`leases`].
 
+pub mod exposed;
 pub mod leases;
 pub mod reservation;
 pub mod search;
@@ -25,7 +26,7 @@ use crate::{
         log::{command::Command, names::Labels, view::ClusterView},
     },
     dataplane::{
-        desired::{LocalEndpoint, NetnsRef, Route},
+        desired::{Exposed, LocalEndpoint, NetnsRef, Route},
         validate::{self, Invalid},
     },
     network::{
@@ -59,6 +60,7 @@ pub struct Request {
     pub all_addresses: bool,
     pub routes: Vec<Route>,
     pub labels: Labels,
+    pub exposed: Exposed,
     /// Whether an orchestrator makes the request.
     pub managed: bool,
 }
@@ -80,6 +82,8 @@ pub enum EndpointError {
     /// The rules of the network exclude the endpoint.
     #[error(transparent)]
     Refused(#[from] AttachRefusal),
+    #[error(transparent)]
+    Exposed(#[from] exposed::ExposedError),
     /// The name is not a DNS label.
     #[error(
         "endpoint name `{0}` is no DNS label: use 1 to {MAX_NAME} letters, digits and hyphens, no hyphen first or last"
@@ -239,8 +243,13 @@ impl Endpoints {
         if own.is_some_and(|own| own.availability == Availability::Drain) {
             return Err(EndpointError::Drained);
         }
-        network.may_attach(request.managed, &view.labels, &request.labels)?;
+        // A node that sees a network may host it.
+        if request.netns != NetnsRef::Host {
+            network.may_attach(request.managed, &view.labels, &request.labels)?;
+        }
         self.check(network, &request)?;
+        self.check_ports(network, &request)?;
+        self.check_owned(network, &request)?;
         let mut given = Vec::new();
         let wanted = (&request, rested);
         let mac = self
@@ -267,6 +276,7 @@ impl Endpoints {
             addresses: given,
             routes: request.routes,
             labels: request.labels,
+            exposed: request.exposed,
         };
         if let Some(fault) = self.fault_of(&endpoint) {
             self.take_back(network.vni, &endpoint.addresses, now);
@@ -316,7 +326,9 @@ impl Endpoints {
             .networks
             .values()
             .find(|known| known.name.as_str() == network)
-            .map(|network| network.vni);
+            .map(|network| network.vni)
+            // One that is gone is known by its VNI.
+            .or_else(|| Vni::new(network.parse().ok()?).ok());
         let endpoint = vni.and_then(|vni| self.endpoints.remove(&(vni, name.to_owned())));
         let endpoint = endpoint.ok_or_else(|| NoEndpoint {
             name: name.to_owned(),
@@ -424,6 +436,15 @@ pub fn is_label(name: &str, others: &[u8]) -> bool {
         && !name.ends_with('-')
 }
 
+/// A container's name as a DNS label.
+pub fn label(container: &str) -> String {
+    let letters = container
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
+    let label: String = letters.take(63).collect();
+    label.trim_matches('-').to_owned()
+}
+
 /// The error of a pool, with the command that would give this node the address, if there is one.
 fn lease(
     view: &ClusterView,
@@ -495,6 +516,7 @@ mod tests {
             routes: Vec::new(),
             labels: Labels::default(),
             managed: false,
+            exposed: Default::default(),
         }
     }
 

@@ -5,4 +5,7 @@ pub mod aliases;
 pub mod attach;
 pub mod claims;
 pub mod doubts;
+pub mod gateway;
+pub mod owned;
+pub mod port;
 pub mod row;

@@ -5,3 +5,4 @@ pub mod row;
 pub mod rules;
 pub mod subnet;
 pub mod vnis;
+pub mod ways;

@@ -291,6 +291,7 @@ mod tests {
             addresses: vec![(testing::ip(testing::BLUE, 1, 9), 16)],
             routes: Vec::new(),
             labels: Labels::new([label].into()).expect("labels"),
+            exposed: Default::default(),
         }
     }
 

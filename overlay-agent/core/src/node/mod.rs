@@ -1033,6 +1033,7 @@ impl Member {
             remote_endpoints: Default::default(),
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            routing: Default::default(),
         }
     }
 }

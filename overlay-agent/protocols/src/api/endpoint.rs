@@ -3,8 +3,8 @@ use std::{fmt, net::IpAddr, path::PathBuf};
 use ipnet::IpNet;
 use overlay_core::{
     cluster::log::names::Labels,
-    dataplane::desired::{NetnsRef, Route},
-    endpoint::attach,
+    dataplane::desired::{Exposed, NetnsRef, Route},
+    endpoint::{attach, port::PublishedPort},
     text::{subnet, visible},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
@@ -39,6 +39,12 @@ pub struct EndpointAttach {
     pub routes: Vec<RouteSpec>,
     #[serde(default)]
     pub labels: Labels,
+    /// Ports of the host that lead to it, each `[ADDR:]HOST:ENDPOINT[/udp]`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub publish: Vec<PublishedPort>,
+    /// Subnets behind it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub owns: Vec<OwnedSpec>,
     /// Whether an orchestrator asks: networks that are not attachable take no others.
     #[serde(default)]
     pub managed: bool,
@@ -80,6 +86,11 @@ impl EndpointAttach {
             all_addresses: false,
             routes: routes.collect::<Result<_, _>>()?,
             labels: self.labels,
+            exposed: Exposed {
+                ports: self.publish,
+                owns: self.owns.into_iter().map(|it| it.0).collect(),
+                ..Exposed::default()
+            },
             managed: self.managed,
         })
     }
@@ -107,13 +118,13 @@ impl From<Netns> for NetnsRef {
 }
 
 impl Netns {
-    /// `None` as long as a container engine has not started the container.
+    /// `None` for a gateway, and as long as a container engine has not started the container.
     pub fn of(netns: NetnsRef) -> Option<Self> {
         match netns {
             NetnsRef::Name(name) => Some(Self::Name(name)),
             NetnsRef::Pid(pid) => Some(Self::Pid(pid)),
             NetnsRef::Path(path) => Some(Self::Path(path)),
-            NetnsRef::Engine(_) => None,
+            NetnsRef::Engine(_) | NetnsRef::Host => None,
         }
     }
 }
@@ -127,6 +138,10 @@ impl fmt::Display for Netns {
         }
     }
 }
+
+/// A subnet behind an endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnedSpec(#[serde(deserialize_with = "subnet::deserialize")] pub IpNet);
 
 /// A route in the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,6 +198,14 @@ pub struct Endpoint {
     pub interface: Option<String>,
     #[serde(default)]
     pub labels: Labels,
+    /// Whether it is its host.
+    #[serde(default)]
+    pub gateway: bool,
+    /// Of endpoints of this node.
+    #[serde(default)]
+    pub published: Vec<PublishedPort>,
+    #[serde(default)]
+    pub owns: Vec<IpNet>,
     /// What keeps it from sending and receiving, and what to do.
     #[serde(default)]
     pub problem: Option<String>,

@@ -41,6 +41,7 @@ pub mod types {
     pub use super::{
         address::*, cluster::*, endpoint::*, event::*, keys::*, network::*, node::*, status::*,
     };
+    pub use crate::cni::{PluginAnswer, PluginCall};
 }
 
 pub use body::parse;

@@ -2,13 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use overlay_core::cluster::log::names::{Labels, TextError};
+use overlay_core::network::ways::Ways;
 use overlay_ebpf::abi::Vni;
-
-/// Label of a network whose containers reach the outside over their host's Docker, or not: `true` or `false`.
-const EGRESS: &str = "overlay.egress";
-/// Label of a network that `docker network create --internal` made.
-const INTERNAL: &str = "overlay.internal";
 
 /// Options of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,8 +12,11 @@ pub struct NetworkOptions {
     pub replicate: bool,
     pub mtu: Option<u32>,
     pub vni: Option<Vni>,
-    /// Whether containers of Docker reach the outside; `None` leaves it to what the network is.
+    /// Whether endpoints reach the outside; `None` leaves it to what the network is.
     pub egress: Option<bool>,
+    /// Whether hosts are part of it; `None` is whether `egress` was asked for.
+    pub gateway: Option<bool>,
+    pub without_dns: bool,
 }
 
 impl NetworkOptions {
@@ -49,6 +47,8 @@ impl NetworkOptions {
                 "encrypted" => options.encrypted = switch(name, value)?,
                 "replicate" => options.replicate = switch(name, value)?,
                 "egress" => options.egress = Some(switch(name, value)?),
+                "gateway" => options.gateway = Some(switch(name, value)?),
+                "dns" => options.without_dns = !switch(name, value)?,
                 "mtu" => {
                     let mtu = value.and_then(|value| value.parse().ok()).ok_or_else(|| {
                         format!("option `{text}` has no number of bytes: write {name}=1400")
@@ -66,12 +66,24 @@ impl NetworkOptions {
                 }
                 _ => {
                     return Err(format!(
-                        "option `{name}` is not known: use encrypted, replicate, egress, mtu or vni"
+                        "option `{name}` is not known: use encrypted, replicate, gateway, egress, dns, mtu or vni"
                     ));
                 }
             }
         }
         Ok(options)
+    }
+
+    /// `internal` is Docker's `--internal`.
+    pub fn ways(&self, internal: bool) -> Ways {
+        Ways {
+            egress: self.egress,
+            internal,
+            gateway: self
+                .gateway
+                .unwrap_or(self.egress == Some(true) && !internal),
+            without_dns: self.without_dns,
+        }
     }
 }
 
@@ -85,82 +97,20 @@ fn switch(name: &str, value: Option<&str>) -> Result<bool, String> {
     }
 }
 
-/// How containers of Docker reach the outside from a network. The managers keep it as labels, which every release has.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WayOut {
-    pub egress: Option<bool>,
-    pub internal: bool,
-}
-
-impl WayOut {
-    pub fn of(labels: &Labels) -> Self {
-        let is_true = |key| labels.get(key).map(|value| value == "true");
-        Self {
-            egress: is_true(EGRESS),
-            internal: is_true(INTERNAL) == Some(true),
-        }
-    }
-
-    /// Whether there is one. An encrypted network has none unless somebody asked for it.
-    pub fn is_open(self, encrypted: bool) -> bool {
-        !self.internal && self.egress.unwrap_or(!encrypted)
-    }
-
-    /// Adds the labels that say so.
-    pub fn label(self, labels: Labels) -> Result<Labels, TextError> {
-        let mut labels = BTreeMap::from(labels);
-        if let Some(egress) = self.egress {
-            labels.insert(EGRESS.into(), egress.to_string());
-        }
-        if self.internal {
-            labels.insert(INTERNAL.into(), "true".into());
-        }
-        Labels::new(labels)
-    }
-
-    /// Whether a label is one of these.
-    pub fn is_label(key: &str) -> bool {
-        [EGRESS, INTERNAL].contains(&key)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_way_out_comes_back_from_the_labels() {
-        for way in [
-            WayOut::default(),
-            WayOut {
-                egress: Some(true),
-                internal: false,
-            },
-            WayOut {
-                egress: Some(false),
-                internal: true,
-            },
-        ] {
-            let labels = way.label(Labels::default()).expect("labels");
-            assert_eq!(WayOut::of(&labels), way);
-            assert!(labels.iter().all(|(key, _)| WayOut::is_label(key)));
-        }
-    }
-
-    #[test]
-    fn an_encrypted_network_is_open_only_if_somebody_asked() {
-        let plain = WayOut::default();
-        assert!(plain.is_open(false) && !plain.is_open(true));
-        let asked = WayOut {
-            egress: Some(true),
-            ..plain
+    fn egress_brings_a_gateway_unless_that_is_refused() {
+        let has_gateway = |given: &[_]| {
+            NetworkOptions::parse(given.to_vec())
+                .unwrap()
+                .ways(false)
+                .gateway
         };
-        assert!(asked.is_open(true));
-        let internal = WayOut {
-            internal: true,
-            ..asked
-        };
-        assert!(!internal.is_open(true) && !internal.is_open(false));
+        assert!(has_gateway(&[("gateway", None)]) && has_gateway(&[("egress", None)]));
+        assert!(!has_gateway(&[]) && !has_gateway(&[("egress", None), ("gateway", Some("false"))]));
     }
 
     #[test]

@@ -3,7 +3,10 @@
 use overlay_core::{
     address::pool::PoolError,
     cluster::log::{refusal::CommandRefusal, tokens::TokenRefusal},
-    endpoint::attach::{EndpointError, NoEndpoint},
+    endpoint::{
+        attach::{EndpointError, NoEndpoint, exposed::ExposedError},
+        owned::OwnedRefusal,
+    },
     key::epochs::EpochRefusal,
     network::networks::NetworkRefusal,
     node::roster::RosterRefusal,
@@ -54,7 +57,13 @@ impl From<&EndpointError> for ApiError {
         let code = match error {
             EndpointError::UnknownNetwork(_) => Code::NotFound,
             EndpointError::Refused(_) => Code::Forbidden,
+            EndpointError::Exposed(
+                ExposedError::NoGateway(_)
+                | ExposedError::PortTaken { .. }
+                | ExposedError::Owned(OwnedRefusal::Taken { .. }),
+            ) => Code::Conflict,
             EndpointError::Name(_)
+            | EndpointError::Exposed(_)
             | EndpointError::BadMac(_)
             | EndpointError::Family { .. }
             | EndpointError::NoFamily(_)

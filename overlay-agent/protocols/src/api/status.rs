@@ -68,6 +68,9 @@ pub struct Status {
     pub nodes: Nodes,
     #[serde(default)]
     pub endpoints: Endpoints,
+    /// The endpoints of this node that have published ports.
+    #[serde(default)]
+    pub published: Vec<super::endpoint::Endpoint>,
     #[serde(default)]
     pub vxlan: Option<VxlanPort>,
     /// Packets that were dropped since the data plane was loaded, by reason.

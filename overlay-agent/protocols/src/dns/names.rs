@@ -343,6 +343,7 @@ mod tests {
             addresses: vec![(ip(number, 1, host), 16)],
             routes: vec![],
             labels: Default::default(),
+            exposed: Default::default(),
         }
     }
 

@@ -17,6 +17,7 @@ use overlay_protocols::api::{
     network::{NetworkCreate, NetworkUpdate, PruneRequest},
     node::NodeUpdate,
     parse,
+    types::PluginCall,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -24,7 +25,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target, by the operation that takes such a body.
-pub const ALL: [Target; 14] = [
+pub const ALL: [Target; 15] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -39,6 +40,7 @@ pub const ALL: [Target; 14] = [
     ("reserve", body::<ReserveRequest>),
     ("update_node", body::<NodeUpdate>),
     ("set_key_policy", body::<PolicyRequest>),
+    ("cni", body::<PluginCall>),
 ];
 
 /// All of them: the kinds overlap, and a fuzzer that has one has the others.
@@ -73,7 +75,7 @@ fn attach(bytes: &[u8]) -> bool {
 }
 
 /// A body that each target accepts: seeds by name.
-pub const SEEDS: [(&str, &str); 14] = [
+pub const SEEDS: [(&str, &str); 15] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -101,7 +103,7 @@ pub const SEEDS: [(&str, &str); 14] = [
     ),
     (
         "attach",
-        r#"{"network":"my-net","name":"web-1","netns":{"path":"/proc/7/ns/net"},"interface":"eth0","mac":"02:42:0a:00:09:02","addresses":["10.0.9.2"],"routes":[{"to":"10.1.0.0/16","via":"10.0.9.1"}],"labels":{},"managed":true}"#,
+        r#"{"network":"my-net","name":"web-1","netns":{"path":"/proc/7/ns/net"},"interface":"eth0","mac":"02:42:0a:00:09:02","addresses":["10.0.9.2"],"routes":[{"to":"10.1.0.0/16","via":"10.0.9.1"}],"labels":{},"publish":["8080:80"],"owns":["10.20.0.0/24"],"managed":true}"#,
     ),
     (
         "reserve",
@@ -114,6 +116,10 @@ pub const SEEDS: [(&str, &str); 14] = [
     (
         "set_key_policy",
         r#"{"interval_seconds":43200,"grace_seconds":30}"#,
+    ),
+    (
+        "cni",
+        r#"{"arguments":[],"environment":{"CNI_COMMAND":"STATUS"},"input":"{}"}"#,
     ),
 ];
 

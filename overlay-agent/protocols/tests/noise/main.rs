@@ -14,6 +14,7 @@ use proptest::prelude::*;
 mod api;
 #[path = "../../../../tests/fuzz/noise/change.rs"]
 mod change;
+mod cni;
 mod config;
 mod dns;
 mod docker;
@@ -28,14 +29,16 @@ mod random;
 type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target, by the beginning of its seeds' names.
-const ALL: [Target; 8] = [
+const ALL: [Target; 10] = [
     ("api_request", api::any),
+    ("cni_call", cni::call),
     ("config", config::config),
     ("dns_answer", dns::answer),
     ("dns_query", dns::query),
     ("docker_call", docker::call),
     ("manager_message", managers::message),
     ("metrics_accept", metrics::accept),
+    ("published_port", cni::port),
     ("resolv_conf", dns::resolv_conf),
 ];
 
@@ -53,6 +56,7 @@ fn made_now() -> BTreeMap<String, Vec<u8>> {
     let mut counts = BTreeMap::new();
     [
         api::made_now(),
+        cni::made_now(),
         config::made_now(),
         dns::made_now(),
         docker::made_now(),

@@ -14,7 +14,7 @@ use overlay_core::{
 use super::{Context, Failure, Outcome, values};
 use crate::api::{
     network::{NetworkCreate, SubnetSpec},
-    network_options::{NetworkOptions, WayOut},
+    network_options::NetworkOptions,
 };
 
 #[derive(Debug, clap::Args)]
@@ -24,14 +24,14 @@ pub struct Arguments {
     /// Driver: `overlay` is the only one
     #[arg(short, long, default_value = "overlay", value_parser = driver)]
     driver: String,
-    /// Option: `encrypted`, `mtu=BYTES`, `vni=NUMBER`, `replicate`, `egress`, or docker's
+    /// Option: `encrypted`, `mtu=BYTES`, `vni=NUMBER`, `replicate`, `gateway`, `egress`, `dns=false`, or docker's
     /// `com.docker.network.driver.mtu=BYTES`, `com.docker.network.driver.overlay.vxlanid_list=NUMBER`
     #[arg(short, long = "opt", value_name = "NAME[=VALUE]")]
     options: Vec<String>,
     /// Subnet: one, or one of IPv4 and one of IPv6 [default: one of the cluster's pools]
     #[arg(long = "subnet", value_name = "NET", value_parser = values::net)]
     subnets: Vec<IpNet>,
-    /// Address that no endpoint gets [default: the first of the subnet]
+    /// Address that no endpoint gets; with `--opt gateway` that of its host [default: the first of the subnet]
     #[arg(long = "gateway", value_name = "ADDR", value_parser = values::address, requires = "subnets")]
     gateways: Vec<IpAddr>,
     /// Part of the subnet that addresses are given from
@@ -225,12 +225,10 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, Failure> {
         mtu: options.mtu,
         subnets: subnets(&arguments.subnets, &arguments.gateways, &arguments.ranges)?,
         rules: arguments.rules,
-        labels: WayOut {
-            egress: options.egress,
-            internal: false,
-        }
-        .label(values::labels(&arguments.labels)?)
-        .map_err(Failure::input)?,
+        labels: options
+            .ways(false)
+            .label(values::labels(&arguments.labels)?)
+            .map_err(Failure::input)?,
     };
     check(&request)?;
     Ok(request)

@@ -1,19 +1,20 @@
 //! The API's calls about endpoints, and the endpoints' names in DNS.
 
-use std::{net::IpAddr, path::Path, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, path::Path, sync::Arc};
 
 use overlay_core::{
     dataplane::{
         desired::{LocalEndpoint, NetnsRef},
         endpoint_name::host_device_name,
     },
-    endpoint::row::EndpointFacts,
+    endpoint::{attach, gateway, owned, row::EndpointFacts},
+    network::ways::Ways,
     node,
 };
 use overlay_ebpf::abi::Vni;
 use tokio::runtime::Handle;
 
-use super::{Agent, Node, errors};
+use super::{Agent, Node, errors, exposed, gateways};
 use crate::{
     api::{
         ApiError, Code,
@@ -55,6 +56,13 @@ impl Agent {
         if all {
             let view = running.view();
             let facts = running.look(|member| member.endpoint_facts(network));
+            let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for (node, grant) in owned::grants(&view.rows) {
+                owned
+                    .entry((node, grant.network, grant.mac))
+                    .or_default()
+                    .push(grant.subnet);
+            }
             for (node, endpoint) in running.everybody() {
                 if node == view.node || !is_meant(endpoint.vni) {
                     continue;
@@ -72,6 +80,11 @@ impl Agent {
                     netns: None,
                     interface: None,
                     labels: facts.map(EndpointFacts::labels).unwrap_or_default(),
+                    gateway: gateway::is_of(&view, &node, endpoint.mac),
+                    published: Vec::new(),
+                    owns: owned
+                        .remove(&(node, endpoint.vni, endpoint.mac))
+                        .unwrap_or_default(),
                     problem: None,
                 });
             }
@@ -82,11 +95,17 @@ impl Agent {
     pub(super) async fn attach(&self, request: EndpointAttach) -> Result<Endpoint, ApiError> {
         let running = self.running_in_place().await?;
         let request = request.into_request()?;
-        check_addresses(
-            &running,
-            &request.network,
-            request.addresses.iter().copied(),
-        )?;
+        exposed::check_ports(&running, &request.exposed.ports)?;
+        self.attach_container(&running, request).await
+    }
+
+    /// Attaches an endpoint with all that comes with it.
+    pub(super) async fn attach_container(
+        &self,
+        running: &Arc<Node>,
+        request: attach::Request,
+    ) -> Result<Endpoint, ApiError> {
+        check_addresses(running, &request.network, request.addresses.iter().copied())?;
         let netns =
             netns::Netns::open(&request.netns).map_err(|error| ApiError::bad_request(&error))?;
         if netns::Netns::current().is_ok_and(|own| own.id() == netns.id()) {
@@ -96,15 +115,42 @@ impl Agent {
                 "name that of a container",
             ));
         }
-        let attached = running.attach(request).await;
-        let endpoint = attached.map_err(|error| attach_error(&error))?;
-        let mut answer = local(&running, &endpoint);
-        self.update_names(&running);
+        let new_gateway = self.open_gateway(running, &request.network).await?;
+        let attached = self.attach_granted(running, request).await;
+        if let (Err(_), Some(gateway)) = (&attached, &new_gateway) {
+            self.take_gateway_back(running, gateway).await;
+        }
+        let endpoint = attached?;
+        let mut answer = local(running, &endpoint);
+        tell_aliases(running, &endpoint);
+        self.update_names(running);
         if let Err(error) = self.give_resolver(&endpoint).await {
             tracing::warn!(endpoint = %endpoint.name, %error, "an endpoint has no resolver");
             answer.problem = Some(error);
         }
         Ok(answer)
+    }
+
+    /// Attaches an endpoint if the managers grant it the subnets that it asks for.
+    async fn attach_granted(
+        &self,
+        running: &Arc<Node>,
+        request: attach::Request,
+    ) -> Result<LocalEndpoint, ApiError> {
+        let granting = match request.exposed.owns.is_empty() {
+            true => None,
+            false => Some(self.granting.lock().await),
+        };
+        let network = request.network.clone();
+        let attached = running.attach(request).await;
+        let endpoint = attached.map_err(|error| attach_error(&error))?;
+        if granting.is_some()
+            && let Err(error) = exposed::ask_for_grants(running).await
+        {
+            let _taken_back = running.detach(&network, &endpoint.name).await;
+            return Err(error);
+        }
+        Ok(endpoint)
     }
 
     pub(super) fn endpoint(&self, network: String, name: String) -> Result<Endpoint, ApiError> {
@@ -125,6 +171,12 @@ impl Agent {
 
     pub(super) async fn detach(&self, network: String, name: String) -> Result<(), ApiError> {
         let running = self.running()?;
+        let gateway = vni(&running, &network)
+            .ok()
+            .and_then(|vni| gateways::present(&running, vni));
+        if let Some(gateway) = gateway.filter(|gateway| gateway.name == name) {
+            return self.detach_host(&running, &gateway).await;
+        }
         let detached = running.detach(&network, &name).await;
         let endpoint = detached.map_err(|error| match error {
             DetachError::Member(node::MemberDetachError::Endpoint(_)) => {
@@ -136,6 +188,11 @@ impl Agent {
             dns.detach(endpoint.vni, &endpoint.name).await;
             self.update_names(&running);
         }
+        if !endpoint.exposed.owns.is_empty() && !running.is_abandoned() {
+            // Another node may ask for them next.
+            let _one = self.granting.lock().await;
+            let _later = exposed::ask_for_grants(&running).await;
+        }
         Ok(())
     }
 
@@ -144,6 +201,9 @@ impl Agent {
     pub(super) fn follow_names(self: &Arc<Self>, running: &Arc<Node>) {
         let (agent, running) = (self.clone(), running.clone());
         running.clone().spawn(async move {
+            for endpoint in running.endpoints() {
+                tell_aliases(&running, &endpoint);
+            }
             agent.update_names(&running);
             for endpoint in running.endpoints() {
                 agent.adopt_name(&endpoint).await;
@@ -161,9 +221,18 @@ impl Agent {
         }
     }
 
+    /// Whether containers of a network get a resolver.
+    pub(super) fn resolves_in(&self, vni: Vni) -> bool {
+        let ways = self
+            .running()
+            .ok()
+            .and_then(|running| Some(Ways::of(&running.view().networks.get(&vni)?.labels)));
+        self.dns.is_some() && !ways.unwrap_or_default().without_dns
+    }
+
     /// Opens the sockets of a container's resolver, in the container's namespace.
     async fn give_resolver(&self, endpoint: &LocalEndpoint) -> Result<(), String> {
-        let Some(dns) = self.dns.clone() else {
+        let Some(dns) = self.dns.clone().filter(|_| self.resolves_in(endpoint.vni)) else {
             // An earlier agent may have had one there.
             if let (NetnsRef::Path(path), Ok(netns)) =
                 (&endpoint.netns, netns::Netns::open(&endpoint.netns))
@@ -176,6 +245,7 @@ impl Agent {
         let place = match &endpoint.netns {
             // The container has not started: its resolver comes with its interface.
             NetnsRef::Engine(_) => return Ok(()),
+            NetnsRef::Host => return Ok(()),
             NetnsRef::Path(path) if is_of_docker(path) => ResolverPlace::BesideEngine,
             _ => ResolverPlace::Alone,
         };
@@ -230,6 +300,12 @@ impl Agent {
     }
 }
 
+fn tell_aliases(running: &Node, endpoint: &LocalEndpoint) {
+    if !endpoint.exposed.aliases.is_empty() {
+        running.set_aliases(endpoint.vni, &endpoint.name, &endpoint.exposed.aliases);
+    }
+}
+
 /// Whether a Docker engine made the namespace, and serves DNS in it.
 fn is_of_docker(netns: &Path) -> bool {
     ["/run/docker/netns", "/var/run/docker/netns"]
@@ -260,7 +336,7 @@ pub(super) fn attach_error(error: &AttachError) -> ApiError {
     ApiError::from_error(code, error)
 }
 
-fn local(running: &Node, endpoint: &LocalEndpoint) -> Endpoint {
+pub(super) fn local(running: &Node, endpoint: &LocalEndpoint) -> Endpoint {
     let view = running.view();
     let device = host_device_name(endpoint.vni, endpoint.mac);
     Endpoint {
@@ -278,6 +354,9 @@ fn local(running: &Node, endpoint: &LocalEndpoint) -> Endpoint {
         netns: Netns::of(endpoint.netns.clone()),
         interface: Some(endpoint.interface.clone()),
         labels: endpoint.labels.clone(),
+        gateway: endpoint.is_gateway(),
+        published: endpoint.exposed.ports.clone(),
+        owns: endpoint.exposed.owns.clone(),
         problem: running.problem_of(endpoint.vni, &device),
     }
 }
@@ -303,7 +382,7 @@ pub(super) fn network_name(running: &Node, vni: Vni) -> String {
     network.map_or_else(|| vni.to_string(), |network| network.name.to_string())
 }
 
-fn vni(running: &Node, wanted: &str) -> Result<Vni, ApiError> {
+pub(super) fn vni(running: &Node, wanted: &str) -> Result<Vni, ApiError> {
     let view = running.view();
     let found = view
         .networks

@@ -20,14 +20,14 @@ use overlay_core::{
         endpoint_name::{host_device_name, waiting_name},
     },
     endpoint::attach,
-    network::networks::ClusterNetwork,
+    network::{networks::ClusterNetwork, ways::Ways},
     node::member::Availability,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 
 use tokio::sync::watch;
 
-use super::{Agent, HostState, Node, endpoints, errors, networks};
+use super::{Agent, HostState, Node, endpoints, errors, gateways, networks};
 use crate::{
     api::{ApiError, Code, status::Problem},
     kernel::{endpoint_link, host::Directories},
@@ -171,6 +171,9 @@ impl Agent {
         request: EngineRequest,
     ) -> Result<LocalEndpoint, ApiError> {
         let running = self.running_in_place().await?;
+        if let Err(error) = self.open_gateway(&running, &request.network).await {
+            tracing::warn!(%error, "the engine's own bridge is the way out");
+        }
         let mac = request
             .mac
             .unwrap_or_else(|| attach::default_mac(request.addresses.first().copied()));
@@ -185,6 +188,7 @@ impl Agent {
             routes: Vec::new(),
             labels: request.labels,
             managed: request.managed,
+            exposed: Default::default(),
         };
         let attached = running.attach(request).await;
         let endpoint = attached.map_err(|error| endpoints::attach_error(&error))?;
@@ -194,6 +198,23 @@ impl Agent {
             return Err(ApiError::from_error(Code::Conflict, &problem));
         }
         Ok(endpoint)
+    }
+
+    /// The addresses at which this host's gateway leads an endpoint out.
+    pub(in crate::daemon) fn ways_out(
+        &self,
+        endpoint: &LocalEndpoint,
+    ) -> Result<Vec<IpAddr>, ApiError> {
+        let running = self.running()?;
+        let view = running.view();
+        let network =
+            gateways::present(&running, endpoint.vni).and_then(|it| view.networks.get(&it.vni));
+        let network = network.filter(|network| Ways::of(&network.labels).gateway_leads_out());
+        let subnets = network
+            .into_iter()
+            .flat_map(|network| network.subnets.values());
+        let own = subnets.filter(|subnet| endpoint.subnets().any(|own| own == subnet.net()));
+        Ok(own.map(|subnet| subnet.gateway()).collect())
     }
 
     /// Whether the engine has taken the interface from the host.

@@ -152,6 +152,9 @@ impl Agent {
         self.set(HostState::Node(running.clone()));
         self.follow_names(&running);
         self.follow_ended(&running);
+        self.follow_gateways(&running);
+        self.follow_grants(&running);
+        self.follow_left_calls(&running);
         Ok(running)
     }
 
@@ -624,7 +627,11 @@ where
 fn check_leave(running: &Node) -> Result<(), ApiError> {
     let refuse =
         |message: String, remedy: &str| Err(ApiError::new(Code::Conflict, message, remedy));
-    let endpoints = running.endpoints().len();
+    let endpoints = running
+        .endpoints()
+        .iter()
+        .filter(|it| !it.is_gateway())
+        .count();
     if endpoints > 0 {
         return refuse(
             format!("{endpoints} endpoints are attached on this node"),

@@ -9,17 +9,22 @@
 //! | [`keep_running`] | starts the node again when it could not start, or when the host has moved |
 //! | [`ended`] | detaches containers that have ended |
 //! | [`engine_endpoints`] | makes endpoints whose interfaces a container engine moves |
+//! | [`cni`] | answers podman and containerd |
+//! | [`gateways`], [`exposed`] | make this host a part of networks, and get endpoints their ports and subnets |
 //! | [`metrics`] | reads the values for Prometheus |
 //! | [`backend`] | answers the local API: networks, nodes, endpoints, keys, status |
 
 mod addresses;
 mod backend;
 mod backup;
+mod cni;
 mod drop_history;
 mod ended;
 mod endpoints;
 mod engine_endpoints;
 mod errors;
+mod exposed;
+mod gateways;
 mod going_over;
 mod host_addresses;
 mod keep_running;
@@ -88,6 +93,12 @@ pub struct Agent {
     changing: tokio::sync::Mutex<()>,
     /// Held while a subnet is chosen, so that the next request chooses another.
     choosing_subnet: tokio::sync::Mutex<()>,
+    /// Held while a gateway is made or removed.
+    gateways: tokio::sync::Mutex<gateways::Needed>,
+    /// Held while the managers are asked for subnets behind endpoints.
+    granting: tokio::sync::Mutex<()>,
+    /// Held while calls are done that the plugin has left.
+    catching_up: tokio::sync::Mutex<()>,
     dns: Option<Arc<Dns>>,
     /// What the configuration says of this host's data plane now.
     host: RwLock<HostSettings>,
@@ -108,6 +119,9 @@ impl Agent {
             state: RwLock::new(HostState::None),
             changing: tokio::sync::Mutex::new(()),
             choosing_subnet: tokio::sync::Mutex::new(()),
+            gateways: tokio::sync::Mutex::default(),
+            granting: tokio::sync::Mutex::new(()),
+            catching_up: tokio::sync::Mutex::new(()),
             dns: dns.map(Arc::new),
             of_containers: Mutex::default(),
             of_metrics: Mutex::default(),

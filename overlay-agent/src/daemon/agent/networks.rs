@@ -14,6 +14,7 @@ use overlay_core::{
         },
         rows::log::{self, Rows},
     },
+    endpoint::gateway,
     network::{
         networks::{ClusterNetwork, NetworkRefusal, NetworkRequest},
         row::NetworkFacts,
@@ -291,10 +292,13 @@ fn find(running: &Node, wanted: &str) -> Result<ClusterNetwork, ApiError> {
     })
 }
 
-/// Endpoints of a network on all nodes, as far as this one knows.
+/// Endpoints of a network on all nodes, as far as this one knows. Gateways go with their network.
 fn count(running: &Node, vni: Vni) -> u32 {
     let everybody = running.everybody();
-    let of = everybody.iter().filter(|(_, endpoint)| endpoint.vni == vni);
+    let view = running.view();
+    let of = everybody
+        .iter()
+        .filter(|(node, it)| it.vni == vni && !gateway::is_of(&view, node, it.mac));
     u32::try_from(of.count()).unwrap_or(u32::MAX)
 }
 
@@ -309,7 +313,7 @@ fn blocks(log: &Cluster, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
 }
 
 /// The networks that this host reaches, and by what.
-async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
+pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
     let host = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
     let devices = links::all(&host)
         .await
@@ -354,7 +358,7 @@ fn free_subnet(running: &Node, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> 
 }
 
 /// A subnet that this host reaches elsewhere would be cut off from it.
-fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<(), ApiError> {
+pub(super) fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<(), ApiError> {
     subnet::clashes(&subnet, routes).map_err(|RouteClash { route, what, .. }| {
         ApiError::new(
             Code::Conflict,

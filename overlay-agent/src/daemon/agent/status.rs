@@ -11,7 +11,7 @@ use overlay_core::{
     cluster::{gossip::engine::Counters, id::NodeId, log::view::ClusterView, rows},
     dataplane::{problem::is_warning, step::address_of},
     key::{epochs::Phase as LogPhase, rotation::status::PeerStatus},
-    network::networks::ClusterNetwork,
+    network::{networks::ClusterNetwork, ways::Ways},
     node::member::Availability,
 };
 use overlay_ebpf::abi::{DropReason, Vni};
@@ -23,7 +23,6 @@ use crate::{
         ApiError, Time,
         event::{Event, EventQuery, Kind},
         keys::Phase,
-        network_options::WayOut,
         status::{
             ClosedPeer, Drop, Encryption, Endpoints, EpochStatus, Layer, Managers, Nodes, Peer,
             Problem, SelfNode, Severity, State, Status, Version, VxlanPort,
@@ -58,6 +57,7 @@ impl Agent {
             managers: None,
             nodes: Nodes::default(),
             endpoints: Endpoints::default(),
+            published: Vec::new(),
             vxlan: None,
             drops,
             problems: Vec::new(),
@@ -125,6 +125,10 @@ impl Agent {
             local: running.endpoints().len(),
             remote: running.look(|member| member.accepted_endpoints().len()),
         };
+        status.published = self.endpoints_of(&running, None, false);
+        status
+            .published
+            .retain(|endpoint| !endpoint.published.is_empty());
         let port = view.settings.port;
         status.vxlan = Some(VxlanPort {
             port,
@@ -350,7 +354,7 @@ fn encryption(
         [BLOCK_POLICY, CLEARTEXT].contains(&drop.reason.as_str())
             || drop.reason == DropReason::CleartextEncryptedVni.name()
     };
-    let has_way_out = |network: &&&ClusterNetwork| WayOut::of(&network.labels).is_open(true);
+    let has_way_out = |network: &&&ClusterNetwork| Ways::of(&network.labels).is_open(true);
     Encryption {
         encrypted_networks: encrypted.len(),
         egress: encrypted

@@ -210,6 +210,9 @@ pub fn endpoint(text: &str, local: bool) -> Endpoint {
         interface: local.then(|| "eth0".into()),
         labels: Labels::default(),
         problem: None,
+        gateway: Default::default(),
+        owns: Default::default(),
+        published: Default::default(),
     }
 }
 
@@ -355,6 +358,7 @@ fn status(troubled: bool) -> Status {
         } else {
             vec![]
         },
+        published: Default::default(),
     }
 }
 

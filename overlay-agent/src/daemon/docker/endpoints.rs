@@ -12,7 +12,8 @@ use std::{
 use overlay_core::{
     cluster::log::names::Labels,
     dataplane::{desired::LocalEndpoint, endpoint_name::waiting_name},
-    network::networks::ClusterNetwork,
+    endpoint::attach::label,
+    network::{networks::ClusterNetwork, ways::Ways},
 };
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
@@ -25,7 +26,7 @@ use super::{
     translate::is_ours,
 };
 use crate::{
-    api::{ApiError, Code, network_options::WayOut},
+    api::{ApiError, Code},
     daemon::{
         agent::{Agent, EngineRequest},
         node::provisional_name,
@@ -149,7 +150,10 @@ impl Driver {
         let (driver, at) = (self.clone(), join.at.clone());
         let sandbox = sandbox(&join.sandbox);
         tokio::spawn(async move { driver.started(at, sandbox).await });
-        Ok(answer::joined(&interface, way_out))
+        // The engine publishes ports on its own bridge, which it adds only to a container without a gateway.
+        let mut gateways = self.agent.ways_out(&endpoint)?;
+        gateways.retain(|_| join.published().is_empty());
+        Ok(answer::joined(&interface, way_out, &gateways))
     }
 
     /// Whether a container that joins a network has another one with a way out. The engine offers the container's ports to one
@@ -410,7 +414,7 @@ fn unknown(id: &EngineId) -> ApiError {
 }
 
 fn has_way_out(network: &ClusterNetwork) -> bool {
-    WayOut::of(&network.labels).is_open(network.encrypted)
+    Ways::of(&network.labels).is_open(network.encrypted)
 }
 
 /// Where a container's namespace is: the engine names it below `/var/run`, which leads to `/run`.
@@ -420,15 +424,6 @@ pub fn sandbox(named: &str) -> PathBuf {
         Ok(rest) => Path::new("/run").join(rest),
         Err(_) => path.to_owned(),
     }
-}
-
-/// A container's name as a DNS label.
-fn label(container: &str) -> String {
-    let letters = container
-        .chars()
-        .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
-    let label: String = letters.take(63).collect();
-    label.trim_matches('-').to_owned()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use overlay_core::{
         id::NodeId,
         log::names::{Labels, NetworkName},
     },
-    network::networks::ClusterNetwork,
+    network::{networks::ClusterNetwork, ways::Ways},
 };
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ use super::{
 use crate::api::{
     ApiError, Code,
     network::{NetworkCreate, SubnetSpec},
-    network_options::{NetworkOptions, WayOut},
+    network_options::NetworkOptions,
 };
 
 /// Label of a network that a swarm made: engines make it by themselves where they need it.
@@ -42,7 +42,7 @@ const STANDS_FOR: &str = "overlay.vni";
 pub struct Wanted {
     pub id: EngineId,
     options: NetworkOptions,
-    way_out: WayOut,
+    ways: Ways,
     pools: Vec<PoolData>,
     stands_for: Option<Vni>,
 }
@@ -58,10 +58,7 @@ impl Wanted {
             .map_err(|why| ApiError::from_error(Code::BadRequest, &why))?;
         Ok(Self {
             id: create.network.clone(),
-            way_out: WayOut {
-                egress: options.egress,
-                internal: create.is_internal(),
-            },
+            ways: options.ways(create.is_internal()),
             options,
             pools: create.pools().cloned().collect(),
             stands_for: stands_for.and_then(|vni| Vni::new(vni).ok()),
@@ -107,14 +104,21 @@ impl Wanted {
                 "remove that with `overlay network rm` on a manager, or choose another subnet",
             )
         };
-        let is_open = |way_out: WayOut| way_out.is_open(network.encrypted);
+        let is_open = |ways: Ways| ways.is_open(network.encrypted);
         if self.options.encrypted && !network.encrypted {
             return Err(differs("it is not encrypted"));
         }
-        if is_open(self.way_out) != is_open(WayOut::of(&network.labels)) {
+        if is_open(self.ways) != is_open(Ways::of(&network.labels)) {
             return Err(differs(
                 "it has another way out (`--opt egress`, `--internal`)",
             ));
+        }
+        if self
+            .options
+            .gateway
+            .is_some_and(|wanted| wanted != Ways::of(&network.labels).gateway)
+        {
+            return Err(differs("`--opt gateway` differs"));
         }
         if self.options.mtu.is_some_and(|mtu| network.mtu != Some(mtu))
             || self.options.vni.is_some_and(|vni| network.vni != vni)
@@ -139,7 +143,7 @@ impl Wanted {
     }
 
     /// The network to make. It has no name yet.
-    pub fn unnamed(self, scope: Scope) -> Result<NetworkCreate, ApiError> {
+    pub fn unnamed(mut self, scope: Scope) -> Result<NetworkCreate, ApiError> {
         let chosen = |pool: &&PoolData| {
             scope == Scope::Local
                 && pool.address_space != ADDRESS_SPACE
@@ -157,9 +161,17 @@ impl Wanted {
         }
         let mut labels = BTreeMap::from([(UNNAMED.to_owned(), self.id.as_str().to_owned())]);
         if scope == Scope::Swarm {
+            if self.options.gateway == Some(true) {
+                return Err(ApiError::new(
+                    Code::BadRequest,
+                    "a swarm gives all addresses of its network by itself, and leaves none for gateways",
+                    "leave `--opt gateway` out",
+                ));
+            }
+            self.ways.gateway = false;
             labels.insert(SWARM.into(), "true".into());
         }
-        let labels = Labels::new(labels).and_then(|labels| self.way_out.label(labels));
+        let labels = Labels::new(labels).and_then(|labels| self.ways.label(labels));
         let name = NetworkName::new(format!("engine-{}", self.id.short()));
         let subnets = self.pools.into_iter().map(|pool| SubnetSpec {
             subnet: pool.pool,
@@ -237,9 +249,9 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
         }
         config
     });
-    let way_out = WayOut::of(&network.labels);
+    let ways = Ways::of(&network.labels);
     let mut options = BTreeMap::from([(STANDS_FOR, network.vni.to_string())]);
-    if let Some(egress) = way_out.egress {
+    if let Some(egress) = ways.egress {
         options.insert("egress", egress.to_string());
     }
     if network.encrypted {
@@ -254,7 +266,7 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
         "Name": network.name.as_str(),
         "CheckDuplicate": true,
         "Driver": DRIVER,
-        "Internal": way_out.internal,
+        "Internal": ways.internal,
         "EnableIPv4": has(true),
         "EnableIPv6": has(false),
         "IPAM": {"Driver": DRIVER, "Config": config.collect::<Vec<_>>()},
@@ -287,7 +299,7 @@ pub fn check_beside_engine(network: &ClusterNetwork, address: IpAddr) -> Result<
 fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels
         .iter()
-        .filter(|(key, _)| !WayOut::is_label(key) && ![UNNAMED, SWARM, SHARED].contains(key))
+        .filter(|(key, _)| !Ways::is_label(key) && ![UNNAMED, SWARM, SHARED].contains(key))
 }
 
 /// The network of the cluster in the place of one without a name, which the engine of node `own` has made.
@@ -310,7 +322,7 @@ pub fn named(
         tracing::warn!(network = %known.name, %error, "the cluster's network does not have Docker's labels");
         Labels::default()
     });
-    let labels = WayOut::of(&unnamed.labels).label(labels);
+    let labels = Ways::of(&unnamed.labels).label(labels);
     let subnets = unnamed.subnets.values().map(|subnet| {
         let mut configured = known.ipam.config.iter();
         let engines = configured.find(|config| config.subnet == Some(subnet.net()));

@@ -296,6 +296,11 @@ impl Node {
         })
     }
 
+    /// Waits until the kernel has what is wanted now.
+    pub async fn applied(&self) {
+        self.wait_for(self.wanted()).await;
+    }
+
     /// Waits for the outcome of an attempt. A node that stops has none.
     async fn wait_for(&self, attempt: u64) -> Option<Arc<ApplyOutcome>> {
         let mut outcomes = self.outcomes();

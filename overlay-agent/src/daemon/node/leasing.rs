@@ -62,6 +62,12 @@ impl Node {
             (Err(MemberAttachError::Endpoint(EndpointError::Lease { .. })), _) => {}
             (Err(error), _) => return Err(error.into()),
         }
+        // Nobody waits for managers that are known to be away.
+        if self.is_abandoned()
+            && let (Ok(found), wanted) = try_it(true)
+        {
+            return Ok((found, wanted));
+        }
         // One task at a time asks for a lease, because the next may find room in it.
         let _one = self.leasing.lock().await;
         let begun = Instant::now();
@@ -135,7 +141,7 @@ impl Node {
     }
 
     /// Whether a view that `is_wanted` comes soon.
-    async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
+    pub async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
         // The manager that answers may lag behind the one that decided.
         for wait in [0, 50, 200, 1000, 2000] {
             let mut views = self.view.subscribe();

@@ -357,7 +357,7 @@ impl Node {
     }
 
     /// Reports a problem of the agent, or with `None` that it is solved.
-    fn problem(&self, of: &'static str, error: Option<String>) {
+    pub fn problem(&self, of: &'static str, error: Option<String>) {
         let before = match &error {
             Some(error) => self.state().problems.insert(of, error.clone()),
             None => self.state().problems.remove(of),

@@ -312,6 +312,7 @@ fn empty(setup: &NodeSetup) -> Result<DataPlane, StartError> {
         remote_endpoints: Default::default(),
         probes: Default::default(),
         path_mtus: Default::default(),
+        routing: Default::default(),
     })
 }
 

@@ -560,6 +560,7 @@ impl World {
             routes: Vec::new(),
             labels: Labels::default(),
             managed: false,
+            exposed: Default::default(),
         };
         self.node(number).attach(request).await
     }
@@ -795,7 +796,7 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
                 })
                 .count()
         };
-        eventually("both receive", || staged(1) == 2 && staged(2) == 2).await;
+        eventually("both receive", || staged(1) == 4 && staged(2) == 4).await;
         world
             .log
             .apply(Command::ActivateEpoch {

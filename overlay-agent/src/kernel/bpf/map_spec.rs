@@ -24,8 +24,8 @@ pub(super) struct MapSpec {
 fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
     use bpf_map_type::{
         BPF_MAP_TYPE_ARRAY as ARRAY, BPF_MAP_TYPE_CPUMAP as CPUMAP, BPF_MAP_TYPE_HASH as HASH,
-        BPF_MAP_TYPE_PERCPU_ARRAY as PERCPU_ARRAY, BPF_MAP_TYPE_PERCPU_HASH as PERCPU_HASH,
-        BPF_MAP_TYPE_RINGBUF as RINGBUF,
+        BPF_MAP_TYPE_LPM_TRIE as LPM_TRIE, BPF_MAP_TYPE_PERCPU_ARRAY as PERCPU_ARRAY,
+        BPF_MAP_TYPE_PERCPU_HASH as PERCPU_HASH, BPF_MAP_TYPE_RINGBUF as RINGBUF,
     };
     const fn hash<K, V>() -> (bpf_map_type, usize, usize) {
         (HASH, size_of::<K>(), size_of::<V>())
@@ -41,6 +41,11 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::LOCAL_PORTS => hash::<abi::LocalPortKey, abi::LocalPort>(),
         map::NETWORKS => hash::<abi::NetworkKey, abi::Network>(),
         map::ADDRESSES => hash::<abi::AddressKey, abi::Address>(),
+        map::PREFIXES => (
+            LPM_TRIE,
+            size_of::<abi::PrefixKey>(),
+            size_of::<abi::Address>(),
+        ),
         map::ENDPOINTS => hash::<abi::EndpointKey, abi::Endpoint>(),
         map::PEERS => hash::<abi::PeerKey, abi::Peer>(),
         map::FLOOD_LISTS => hash::<abi::FloodKey, abi::FloodTarget>(),
@@ -189,6 +194,8 @@ mod tests {
                 map::CONFIG,
                 map::GENERATION,
                 map::SENT_FLOWS,
+                // The log has fewer rows than this has entries.
+                map::PREFIXES,
                 map::NEXT_HOPS,
                 map::FLOW_LEASE,
                 map::PROCESSORS,

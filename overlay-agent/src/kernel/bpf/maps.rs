@@ -15,6 +15,7 @@ use super::{
     flow_lease::FlowLeaseMap,
     map_spec,
     pin_root::PinRoot,
+    prefixes::Prefixes,
     processors::Processors,
     single::Single,
     table::{Table, TableDigest, from_array, to_array},
@@ -33,6 +34,7 @@ pub struct Maps {
     pub local_ports: table!(LocalPortKey => LocalPort),
     pub networks: table!(NetworkKey => Network),
     pub addresses: table!(AddressKey => Address),
+    pub prefixes: Prefixes,
     pub endpoints: table!(EndpointKey => Endpoint),
     pub peers: PeerMap,
     pub flood_lists: table!(FloodKey => FloodTarget),
@@ -47,6 +49,7 @@ pub struct Maps {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MapsDigest {
     config: Option<Config>,
+    prefixes: BTreeMap<abi::PrefixKey, Address>,
     tables: [TableDigest; 9],
 }
 
@@ -85,6 +88,7 @@ impl Maps {
             local_ports: table(pins, map::LOCAL_PORTS)?,
             networks: table(pins, map::NETWORKS)?,
             addresses: table(pins, map::ADDRESSES)?,
+            prefixes: Prefixes::open(pins)?,
             endpoints: table(pins, map::ENDPOINTS)?,
             peers: PeerMap {
                 // A frame in flight could go to another member of the cluster, which drops it; on an
@@ -124,6 +128,7 @@ impl Maps {
             local_ports,
             networks,
             addresses,
+            prefixes,
             endpoints,
             peers,
             flood_lists,
@@ -136,6 +141,7 @@ impl Maps {
         } = self;
         Ok(MapsDigest {
             config: config.get()?,
+            prefixes: prefixes.read()?,
             tables: [
                 local_ports.digest()?,
                 networks.digest()?,
@@ -257,7 +263,7 @@ fn differs_in_one_word_each(found: &Config, wanted: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 23,
+    abi::map::ALL.len() == 24,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

@@ -28,6 +28,7 @@ mod maps;
 mod netlink;
 mod pin_root;
 mod pinned;
+mod prefixes;
 mod probe;
 mod processors;
 mod single;

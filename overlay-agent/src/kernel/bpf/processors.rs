@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use aya::maps::{CpuMap, Map, MapData, MapError, PerCpuArray, xdp::XdpMapError};
+use aya::maps::{CpuMap, Map, MapData, PerCpuArray, xdp::XdpMapError};
 use overlay_ebpf::abi::{PacketCount, map};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
-use super::{error::BpfError, pin_root::PinRoot, table::from_array};
+use super::{error::BpfError, pin_root::PinRoot, single::failed, table::from_array};
 
 /// Packets that wait for a processor at the most: no more than the replay window, since others overtake them when
 /// spreading ends.
@@ -76,13 +76,5 @@ impl Processors {
             .iter()
             .map(|count| from_array(map::DECRYPTED, "value", &[], count))
             .collect()
-    }
-}
-
-fn failed(attempt: &'static str, map: &'static str) -> impl FnOnce(MapError) -> BpfError {
-    move |source| BpfError::Map {
-        attempt,
-        map,
-        source,
     }
 }

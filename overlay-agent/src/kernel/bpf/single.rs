@@ -39,7 +39,10 @@ impl<V: Pod> Single<V> {
     }
 }
 
-fn failed(attempt: &'static str, map: &'static str) -> impl FnOnce(MapError) -> BpfError {
+pub(super) fn failed(
+    attempt: &'static str,
+    map: &'static str,
+) -> impl FnOnce(MapError) -> BpfError {
     move |source| BpfError::Map {
         attempt,
         map,

@@ -27,6 +27,7 @@ impl Alias {
                 "pid" => NetnsRef::Pid(netns.parse().ok()?),
                 "path" => NetnsRef::Path(PathBuf::from(netns)),
                 "engine" => NetnsRef::Engine(netns.parse().ok()?),
+                "of" if netns == "host" => NetnsRef::Host,
                 _ => return None,
             },
         })
@@ -41,6 +42,7 @@ impl fmt::Display for Alias {
             NetnsRef::Pid(pid) => write!(f, "pid={pid}"),
             NetnsRef::Path(path) => write!(f, "path={}", path.display()),
             NetnsRef::Engine(mac) => write!(f, "engine={mac}"),
+            NetnsRef::Host => f.write_str("of=host"),
         }
     }
 }
@@ -57,6 +59,7 @@ mod tests {
             NetnsRef::Name("blue".to_owned()),
             NetnsRef::Pid(4711),
             NetnsRef::Path("/run/a b=c/ns".into()),
+            NetnsRef::Host,
             NetnsRef::Engine(MacAddr([2, 0x42, 10, 0, 9, 2])),
         ] {
             let alias = Alias {

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::dataplane::{desired::Route, objects::EndpointLink};
+use overlay_core::dataplane::{
+    desired::{NetnsRef, Route},
+    objects::EndpointLink,
+};
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::{
     LinkUnspec,
@@ -31,6 +34,7 @@ pub(super) struct Inside {
     pub(super) addresses: BTreeSet<(IpAddr, u8)>,
     /// Those that we set.
     pub(super) routes: BTreeSet<Route>,
+    pub(super) implied_routes: BTreeSet<Route>,
     pub(super) altered: Option<String>,
 }
 
@@ -58,11 +62,13 @@ pub(super) async fn examine(
             } else {
                 None
             };
+            let [routes, implied_routes] = routes::set_on(&handle, device.index).await?;
             Ok(Some(Inside {
                 mac: device.mac.unwrap_or(MacAddr([0; 6])),
                 mtu: device.mtu,
                 addresses: addresses::set_on(&handle, device.index).await?,
-                routes: routes::set_on(&handle, device.index).await?,
+                routes,
+                implied_routes,
                 interface: device.name,
                 altered,
             }))
@@ -126,6 +132,10 @@ async fn other_end(
         .filter(|found| found.index == index && found.kind.other_end() == Some(device.index));
     // Indices are of one namespace. Where hosts are nested, a stranger's pair may have the same two.
     match &found {
+        // Both ends of a gateway are on the host.
+        Some(other) if other.other_netns.is_none() && Netns::current()?.id() == netns.id() => {
+            Ok(found)
+        }
         Some(other) if other.other_netns != rtnl::number(handle, netns).await? => Ok(None),
         _ => Ok(found),
     }
@@ -161,7 +171,12 @@ pub(super) async fn complete(
             if exceeds_gso_limit(&device) {
                 limit_gso(&handle, &device).await?;
             }
-            ethtool::set_gro(interface, true).map_err(|error| EndpointLinkError::Gro {
+            if wanted.netns == NetnsRef::Host {
+                distrust(interface)?;
+            }
+            let offloads = ethtool::set_gro(interface, true)
+                .and_then(|()| ethtool::segment_tunnels(interface));
+            offloads.map_err(|error| EndpointLinkError::Offloads {
                 interface: interface.clone(),
                 netns: name.clone(),
                 error,
@@ -175,6 +190,17 @@ pub(super) async fn complete(
             set_routes(&handle, index, &name, &wanted).await
         })
         .await?
+}
+
+/// Endpoints give their host no routes and dispute none of its addresses.
+fn distrust(gateway: &str) -> Result<(), EndpointLinkError> {
+    for name in ["accept_ra", "accept_redirects", "accept_dad"] {
+        let path = format!("net/ipv6/conf/{gateway}/{name}");
+        if sysctl::read(&path)?.is_some() {
+            sysctl::write(&path, "0")?;
+        }
+    }
+    Ok(())
 }
 
 fn exceeds_gso_limit(device: &LinkDevice) -> bool {
@@ -240,16 +266,22 @@ async fn set_routes(
     wanted: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let interface = &wanted.interface;
-    let found = routes::set_on(handle, index).await?;
-    for route in found.difference(&wanted.routes) {
-        routes::unset(handle, index, interface, route).await?;
-    }
-    for &route in wanted.routes.difference(&found) {
-        if !routes::set(handle, index, interface, &route).await? {
-            return Err(EndpointLinkError::RouteTaken {
-                route,
-                netns: netns.to_owned(),
-            });
+    let [asked, implied] = routes::set_on(handle, index).await?;
+    for (implied, found, wanted) in [
+        (false, asked, &wanted.routes),
+        (true, implied, &wanted.implied_routes),
+    ] {
+        let over = routes::Over { index, implied };
+        for route in found.difference(wanted) {
+            routes::unset(handle, over, interface, route).await?;
+        }
+        for &route in wanted.difference(&found) {
+            if !routes::set(handle, over, interface, &route).await? {
+                return Err(EndpointLinkError::RouteTaken {
+                    route,
+                    netns: netns.to_owned(),
+                });
+            }
         }
     }
     Ok(())

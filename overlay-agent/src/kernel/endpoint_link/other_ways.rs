@@ -8,8 +8,10 @@ use rtnetlink::packet_route::{
     rule::{RuleAction, RuleAttribute},
 };
 
-use super::routes::family;
-use crate::kernel::rtnl::{self, Handle, Tolerate as _};
+use crate::kernel::{
+    routes::family,
+    rtnl::{self, Handle, Tolerate as _},
+};
 
 /// Before the rule for everything, which has 32766.
 const OWN_ROUTES: u32 = 32_764;

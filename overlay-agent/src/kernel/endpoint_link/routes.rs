@@ -9,23 +9,32 @@ use overlay_core::dataplane::desired::Route;
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{
-        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol,
-        RouteScope, RouteType,
+        RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteScope, RouteType,
     },
 };
 
-use crate::kernel::rtnl::{self, Handle, Tolerate as _};
+use crate::kernel::{
+    routes::{PROTOCOL, family},
+    rtnl::{self, Handle, Tolerate as _},
+};
 
-/// Of the routes that we set: the kernel keeps it and says it back, so that those of the container's
-/// own software are told apart. No name stands for it in `/etc/iproute2/rt_protos`.
-const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x6f);
+/// Above the metrics that routes have by default. The index of the interface is added, so that each has its own.
+const IMPLIED: u32 = 2000;
 
-/// What we set on one device.
+/// The routes of one kind over one interface.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Over {
+    pub(super) index: u32,
+    /// Whether they follow from the network, or were asked for.
+    pub(super) implied: bool,
+}
+
+/// What we set on one device: the routes that were asked for, then the implied ones.
 pub(super) async fn set_on(
     handle: &Handle,
     index: u32,
-) -> Result<BTreeSet<Route>, rtnl::RtnlError> {
-    let mut found = BTreeSet::new();
+) -> Result<[BTreeSet<Route>; 2], rtnl::RtnlError> {
+    let mut found = [BTreeSet::new(), BTreeSet::new()];
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut question = RouteMessage::default();
         question.header.address_family = family;
@@ -34,7 +43,9 @@ pub(super) async fn set_on(
             RouteNetlinkMessage::NewRoute(message) => ours(&message, index),
             _ => None,
         };
-        found.extend(handle.dump("routes", question, route).await?);
+        for (route, implied) in handle.dump("routes", question, route).await? {
+            found[usize::from(implied)].insert(route);
+        }
     }
     Ok(found)
 }
@@ -42,14 +53,14 @@ pub(super) async fn set_on(
 /// Sets a route; `false` if another has one to the same network.
 pub(super) async fn set(
     handle: &Handle,
-    index: u32,
+    over: Over,
     device: &str,
     route: &Route,
 ) -> Result<bool, rtnl::RtnlError> {
     let added = handle
         .inner()
         .route()
-        .add(message(index, route))
+        .add(message(over, route))
         .execute()
         .await
         .tolerate(
@@ -59,24 +70,17 @@ pub(super) async fn set(
     Ok(added.is_some())
 }
 
-pub(super) const fn family(address: IpAddr) -> AddressFamily {
-    match address {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    }
-}
-
 /// Removes a route of ours; one that is not there is removed already.
 pub(super) async fn unset(
     handle: &Handle,
-    index: u32,
+    over: Over,
     device: &str,
     route: &Route,
 ) -> Result<(), rtnl::RtnlError> {
     handle
         .inner()
         .route()
-        .del(message(index, route))
+        .del(message(over, route))
         .execute()
         .await
         .tolerate(
@@ -86,7 +90,7 @@ pub(super) async fn unset(
     Ok(())
 }
 
-fn message(index: u32, route: &Route) -> RouteMessage {
+fn message(Over { index, implied }: Over, route: &Route) -> RouteMessage {
     let (address, length) = route.to;
     let mut message = RouteMessage::default();
     message.header.address_family = family(address);
@@ -104,14 +108,19 @@ fn message(index: u32, route: &Route) -> RouteMessage {
         RouteAttribute::Destination(address.into()),
         RouteAttribute::Oif(index),
     ];
+    if implied {
+        message
+            .attributes
+            .push(RouteAttribute::Priority(IMPLIED + index));
+    }
     if let Some(via) = route.via {
         message.attributes.push(RouteAttribute::Gateway(via.into()));
     }
     message
 }
 
-/// The route, if it is one that we set on the device.
-fn ours(message: &RouteMessage, index: u32) -> Option<Route> {
+/// The route, if it is one that we set on the device, and whether it is implied.
+fn ours(message: &RouteMessage, index: u32) -> Option<(Route, bool)> {
     let header = &message.header;
     // A clone is what path-MTU discovery or a redirect has learnt for one destination.
     if header.protocol != PROTOCOL
@@ -135,10 +144,11 @@ fn ours(message: &RouteMessage, index: u32) -> Option<Route> {
             _ => {}
         }
     }
-    (device == Some(index)).then_some(Route {
-        to: (address, header.destination_prefix_length),
-        via,
-    })
+    let to = (address, header.destination_prefix_length);
+    let implied = message
+        .attributes
+        .contains(&RouteAttribute::Priority(IMPLIED + index));
+    (device == Some(index)).then_some((Route { to, via }, implied))
 }
 
 fn ip(address: &RouteAddress) -> Option<IpAddr> {
@@ -151,6 +161,8 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use rtnetlink::packet_route::route::RouteProtocol;
+
     use super::*;
 
     fn route(to: &str, length: u8, via: Option<&str>) -> Route {
@@ -168,8 +180,11 @@ mod tests {
             route("::", 0, Some("fd00:1::fe")),
             route("fd00:9::", 32, None),
         ] {
-            assert_eq!(ours(&message(7, &route), 7), Some(route), "{route}");
-            assert_eq!(ours(&message(7, &route), 8), None, "{route}");
+            for implied in [false, true] {
+                let message = message(Over { index: 7, implied }, &route);
+                assert_eq!(ours(&message, 7), Some((route, implied)), "{route}");
+                assert_eq!(ours(&message, 8), None, "{route}");
+            }
         }
     }
 
@@ -181,7 +196,11 @@ mod tests {
             |header| header.table = 7,
         ];
         for spoil in spoils {
-            let mut message = message(7, &route("10.9.0.0", 16, Some("10.1.0.254")));
+            let over = Over {
+                index: 7,
+                implied: false,
+            };
+            let mut message = message(over, &route("10.9.0.0", 16, Some("10.1.0.254")));
             spoil(&mut message.header);
             assert_eq!(ours(&message, 7), None);
         }

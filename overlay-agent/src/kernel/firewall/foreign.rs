@@ -2,16 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::dataplane::objects::{ChainFamily, ForeignChain, OwnedTable, Passing, REENTRY};
+use overlay_core::dataplane::{
+    endpoint_name::GATEWAY,
+    objects::{ChainFamily, ForeignChain, OwnedTable, Passing, REENTRY},
+};
 use serde_json::{Value, json};
 
-use super::{Accept, esp, flows, table};
+use super::{Accept, esp, flows, gateway, table};
+
+/// How each of the comments begins.
+pub(super) const OURS: &str = "overlay: ";
 
 /// By which our rules are found again.
 pub(super) const fn comment(passing: Passing) -> &'static str {
     match passing {
         Passing::Reentered => "overlay: re-entered packets",
         Passing::Esp => "overlay: ESP from peers",
+        Passing::FromGateway => "overlay: from gateways",
+        Passing::ToGateway => "overlay: to gateways",
     }
 }
 
@@ -52,9 +60,16 @@ pub(super) fn chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
         .collect()
 }
 
+pub(super) fn forward_chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
+    let forward = listing
+        .iter()
+        .filter(|object| object["chain"]["hook"] == "forward");
+    chains(&forward.cloned().collect::<Vec<_>>())
+}
+
 fn is_ours(family: &Value, table: &Value) -> bool {
     family == table::FAMILY
-        && [table::NAME, esp::NAME, flows::NAME]
+        && [table::NAME, esp::NAME, flows::NAME, gateway::NAME]
             .iter()
             .any(|name| table == name)
 }
@@ -96,6 +111,7 @@ pub(super) fn may_drop(
             let told = match chain.passing {
                 Passing::Reentered => REENTRY,
                 Passing::Esp => "esp accept",
+                Passing::FromGateway | Passing::ToGateway => GATEWAY,
             };
             drops && !table.contains(told)
         })
@@ -120,9 +136,13 @@ pub(super) fn find(passing: Passing, listing: &[Value]) -> Option<Accept> {
         .filter_map(|rule| rule["handle"].as_u64())
         .map(|handle| handle.to_string())
         .collect();
-    let first = rules.first()?;
-    let in_force =
-        ours.len() == 1 && first["comment"] == comment && is_accept(passing, &first["expr"]);
+    let mut first = rules.iter().take_while(|rule| {
+        rule["comment"]
+            .as_str()
+            .is_some_and(|it| it.starts_with(OURS))
+    });
+    let in_force = ours.len() == 1
+        && first.any(|rule| rule["comment"] == comment && is_accept(passing, &rule["expr"]));
     (!ours.is_empty()).then_some(Accept {
         in_force,
         rules: ours,
@@ -140,6 +160,8 @@ fn condition_of(passing: Passing) -> Value {
     let (key, value) = match passing {
         Passing::Reentered => ("iifname", json!(REENTRY)),
         Passing::Esp => ("mark", json!(esp::RECEIVED)),
+        Passing::FromGateway => ("iifname", json!(format!("{GATEWAY}*"))),
+        Passing::ToGateway => ("oifname", json!(format!("{GATEWAY}*"))),
     };
     table::matches(json!({ "meta": { "key": key } }), value)
 }

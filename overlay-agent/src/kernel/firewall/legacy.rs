@@ -5,9 +5,16 @@ use std::{
     fs, io,
 };
 
-use overlay_core::dataplane::objects::{ChainFamily, ForeignChain, Passing, REENTRY};
+use overlay_core::dataplane::{
+    endpoint_name::GATEWAY,
+    objects::{ChainFamily, ForeignChain, Passing, REENTRY},
+};
 
-use super::{Accept, FirewallError, command, esp::RECEIVED, foreign::comment};
+use super::{
+    Accept, FirewallError, command,
+    esp::RECEIVED,
+    foreign::{OURS, comment},
+};
 
 /// Chains that filter where packets of the overlay pass.
 const CHAINS: [(&str, &str, Passing); 6] = [
@@ -78,8 +85,8 @@ pub(super) async fn find() -> Result<BTreeMap<ForeignChain, Accept>, FirewallErr
         };
         if output.success {
             let listing = String::from_utf8_lossy(&output.stdout).into_owned();
-            if let Some(accept) = read(&chain, &listing) {
-                found.insert(chain, accept);
+            for chain in chain.for_gateways().into_iter().chain([chain]) {
+                found.extend(read(&chain, &listing).map(|accept| (chain, accept)));
             }
         }
     }
@@ -89,6 +96,8 @@ pub(super) async fn find() -> Result<BTreeMap<ForeignChain, Accept>, FirewallErr
 fn condition(passing: Passing) -> Vec<String> {
     match passing {
         Passing::Reentered => vec!["-i".into(), REENTRY.into()],
+        Passing::FromGateway => vec!["-i".into(), format!("{GATEWAY}+")],
+        Passing::ToGateway => vec!["-o".into(), format!("{GATEWAY}+")],
         Passing::Esp => ["-m", "mark", "--mark"]
             .map(str::to_owned)
             .into_iter()
@@ -111,8 +120,9 @@ fn read(chain: &ForeignChain, listing: &str) -> Option<Accept> {
         .collect();
     let rule = rule(chain.passing);
     let count = rules.iter().filter(|found| **found == rule).count();
+    let mut first = rules.iter().take_while(|found| found.contains(OURS));
     (count > 0).then(|| Accept {
-        in_force: count == 1 && rules.first() == Some(&rule.as_str()),
+        in_force: count == 1 && first.any(|found| *found == rule),
         rules: vec![rule; count],
     })
 }

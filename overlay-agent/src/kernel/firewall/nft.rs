@@ -74,6 +74,11 @@ pub(super) async fn apply(action: &str, commands: Vec<Value>) -> Result<(), Fire
     succeeded(&output, action)
 }
 
+/// The same for commands in nft's own language.
+pub(super) async fn run_script(action: &str, script: &str) -> Result<(), FirewallError> {
+    succeeded(&run(&["-f", "-"], script.as_bytes()).await?, action)
+}
+
 async fn run(arguments: &[&str], input: &[u8]) -> Result<Output, FirewallError> {
     command::run(NFT, arguments, input)
         .await?

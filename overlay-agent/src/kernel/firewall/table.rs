@@ -330,7 +330,7 @@ pub(super) fn elements(listing: &[Value], sets: [&str; 2]) -> BTreeSet<IpAddr> {
 
 /// The objects without what the kernel adds (handles, counts) and in an order that does not depend
 /// on when they were made; rules keep theirs.
-fn normal(objects: &[Value]) -> Vec<String> {
+pub(super) fn normal(objects: &[Value]) -> Vec<String> {
     let mut others = BTreeSet::new();
     let mut rules: Vec<(String, String)> = Vec::new();
     for object in objects {

@@ -228,7 +228,10 @@ impl Socket {
         mut parse: impl FnMut(&[u8]) -> Result<Option<T>, XfrmError>,
     ) -> Result<Vec<T>, XfrmError> {
         for _ in 0..DUMP_ATTEMPTS {
-            if let Some(found) = self.dump_once(kind, &mut parse).await? {
+            if let Some(found) = self
+                .dump_once(Request::without_body(kind, NLM_F_DUMP), &mut parse)
+                .await?
+            {
                 return Ok(found);
             }
         }
@@ -236,14 +239,13 @@ impl Socket {
     }
 
     /// `None` if the list changed while it was read.
-    async fn dump_once<T>(
+    pub(in crate::kernel) async fn dump_once<T>(
         &mut self,
-        kind: u16,
+        mut request: Request,
         parse: &mut impl FnMut(&[u8]) -> Result<Option<T>, XfrmError>,
     ) -> Result<Option<Vec<T>>, XfrmError> {
         self.sequence = self.sequence.wrapping_add(1);
         let sequence = self.sequence;
-        let mut request = Request::without_body(kind, NLM_F_DUMP);
         self.send(request.bytes_with_sequence(sequence))
             .await
             .map_err(XfrmError::Socket)?;

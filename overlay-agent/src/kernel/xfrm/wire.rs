@@ -124,7 +124,7 @@ pub(in crate::kernel) fn append_attribute(bytes: &mut Vec<u8>, kind: u16, parts:
 }
 
 /// The attributes of a message behind its fixed part.
-pub(super) fn attributes(
+pub(in crate::kernel) fn attributes(
     mut bytes: &[u8],
 ) -> impl Iterator<Item = Result<(u16, &[u8]), XfrmError>> {
     std::iter::from_fn(move || {

@@ -135,5 +135,7 @@ fn request(number: u32, name: &str, netns: &Netns) -> EndpointAttach {
         routes: Vec::new(),
         labels: Default::default(),
         managed: false,
+        owns: Default::default(),
+        publish: Default::default(),
     }
 }

@@ -57,5 +57,6 @@ pub fn base(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
         remote_endpoints: Default::default(),
         probes: Default::default(),
         path_mtus: Default::default(),
+        routing: Default::default(),
     })
 }

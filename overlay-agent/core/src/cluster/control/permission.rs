@@ -3,7 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{id::NodeId, identity::Role, log::command::Command};
+use crate::{
+    cluster::{id::NodeId, identity::Role, log::command::Command},
+    endpoint::owned,
+};
 
 /// Why a member may not propose a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -109,6 +112,10 @@ fn subject(command: &Command) -> (CommandKind, Subject) {
         | Command::ActivateEpoch { .. }
         | Command::RetireEpoch { .. }
         | Command::SetRotationPolicy(_) => (CommandKind::RotateKeys, Cluster),
-        Command::SetSettings(_) | Command::WriteRows(_) => (CommandKind::ChangeSettings, Cluster),
+        Command::SetSettings(_) => (CommandKind::ChangeSettings, Cluster),
+        Command::WriteRows(write) => match owned::writer(write) {
+            Some(node) => (CommandKind::ChangeAddresses, Own(node)),
+            None => (CommandKind::ChangeSettings, Cluster),
+        },
     }
 }

@@ -19,6 +19,7 @@ use crate::{
         family::Family,
     },
     cluster::{id::NodeId, rows::log as rows},
+    endpoint::owned,
     network::{
         networks::{NetworkRefusal, NetworkRequest},
         subnet::Subnet,
@@ -82,6 +83,7 @@ pub fn prepare(log: &Cluster, command: Command, heard: &Heard) -> Result<Prepare
             let members = log.roster().iter().map(|(_, member)| member);
             let members = members.filter(|member| member.is_present());
             rows::check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
+            owned::check(log, &write)?;
             vec![Command::WriteRows(write)]
         }
         Command::CreateNetwork(request) => {

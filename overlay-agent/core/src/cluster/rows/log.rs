@@ -14,6 +14,7 @@ use crate::{
         id::NodeId,
         log::names::{NodeName, SoftwareVersion},
     },
+    endpoint::owned::OwnedRefusal,
     text::visible::is_control,
 };
 
@@ -88,6 +89,8 @@ pub enum RowRefusal {
         minor: u32,
         names: String,
     },
+    #[error(transparent)]
+    Owned(#[from] OwnedRefusal),
 }
 
 fn is_proper(name: &CompactString) -> bool {

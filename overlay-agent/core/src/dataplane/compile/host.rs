@@ -4,13 +4,13 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_ebpf::packet::mtu::MIN_INNER_IPV6;
 
-use super::plan::Plan;
+use super::{plan::Plan, routing};
 use crate::dataplane::{
-    desired::{NetnsRef, XdpMode, datagrams_if_id},
+    desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
     endpoint_name::host_device_name,
     objects::{
-        Attachment, DATAGRAMS, DeviceAddress, EndpointLink, Firewall, FlowTable, GRO, HOP, Link,
-        Neighbour, Objects, Passing, Program, REENTRY, SHARED_GRO, XFRM,
+        Attachment, DATAGRAMS, DeviceAddress, EndpointLink, Firewall, FlowTable, ForeignChain, GRO,
+        HOP, Link, Neighbour, Objects, Passing, Program, REENTRY, SHARED_GRO, XFRM,
     },
     problem::{Problem, ProblemSubject},
 };
@@ -44,11 +44,19 @@ pub fn compile(
 }
 
 fn firewall(plan: &Plan<'_>) -> Firewall {
-    let accepts = if plan.ipsec {
+    let mut accepts = if plan.ipsec {
         plan.facts.foreign_chains.clone()
     } else {
         BTreeSet::new()
     };
+    if !plan.desired.routing.forwarded().is_empty() {
+        accepts.extend(
+            plan.facts
+                .forward_chains
+                .iter()
+                .flat_map(ForeignChain::for_gateways),
+        );
+    }
     let filters_esp = accepts.iter().any(|chain| chain.passing == Passing::Esp);
     let peers = plan.peers.values();
     let peers = peers.filter(|peer| filters_esp && peer.encrypted);
@@ -146,11 +154,17 @@ fn sysctls(plan: &Plan<'_>, objects: &mut Objects) {
         set(format!("net/ipv6/conf/{REENTRY}/force_forwarding"), "1");
         return;
     }
+    forward_all_ipv6(plan, objects);
+}
+
+/// Before Linux 6.17 no device forwards IPv6 unless all do.
+pub(super) fn forward_all_ipv6(plan: &Plan<'_>, objects: &mut Objects) {
+    let sysctls = &mut objects.sysctls;
     // A router ignores router advertisements unless told otherwise, and would lose its own routes.
     for device in &plan.facts.accept_ra {
-        set(format!("net/ipv6/conf/{device}/accept_ra"), "2");
+        sysctls.insert(format!("net/ipv6/conf/{device}/accept_ra"), "2".into());
     }
-    set("net/ipv6/conf/all/forwarding".into(), "1");
+    sysctls.insert("net/ipv6/conf/all/forwarding".into(), "1".into());
 }
 
 fn neighbours(plan: &Plan<'_>, objects: &mut Objects) {
@@ -183,11 +197,9 @@ fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>
     for endpoint in &plan.desired.local_endpoints {
         let mtu = plan.endpoint_mtu[&endpoint.vni];
         // The kernel takes IPv6 off a device with a smaller MTU (RFC 8200 section 5).
-        let (usable, lost): (BTreeSet<_>, BTreeSet<_>) = endpoint
-            .addresses
-            .iter()
-            .copied()
-            .partition(|(address, _)| address.is_ipv4() || mtu >= MIN_INNER_IPV6);
+        let (usable, lost): (BTreeSet<_>, BTreeSet<_>) =
+            routing::addresses(&plan.desired.routing, endpoint)
+                .partition(|(address, _)| address.is_ipv4() || mtu >= MIN_INNER_IPV6);
         if !lost.is_empty() {
             problems.push(Problem::warning(
                 ProblemSubject::Endpoint(endpoint.name.clone()),
@@ -197,10 +209,10 @@ fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>
                 "raise the MTU of the underlay, or leave them out",
             ));
         }
-        let routes = endpoint.routes.iter().copied();
-        let routes = routes.filter(|route| route.to.0.is_ipv4() || mtu >= MIN_INNER_IPV6);
         // The engine gives the interface its addresses when it has moved it into the container.
         let is_ours = !matches!(endpoint.netns, NetnsRef::Engine(_));
+        let is_set = |route: &Route| is_ours && (route.to.0.is_ipv4() || mtu >= MIN_INNER_IPV6);
+        let implied = routing::implied_routes(&plan.desired.routing, endpoint);
         objects.endpoints.insert(
             host_device_name(endpoint.vni, endpoint.mac),
             EndpointLink {
@@ -208,7 +220,8 @@ fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>
                 interface: endpoint.interface.clone(),
                 mac: endpoint.mac,
                 addresses: usable.into_iter().filter(|_| is_ours).collect(),
-                routes: routes.filter(|_| is_ours).collect(),
+                routes: endpoint.routes.iter().copied().filter(is_set).collect(),
+                implied_routes: implied.into_iter().filter(is_set).collect(),
                 mtu,
                 altered: None,
             },

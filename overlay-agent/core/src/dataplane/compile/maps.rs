@@ -6,7 +6,7 @@ use overlay_ebpf::abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole};
 
 use super::{
     plan::{FloodTo, PeerPlan, Plan, ProbeNetwork},
-    same_or_new,
+    routing, same_or_new,
 };
 use crate::dataplane::{
     desired::{MapSizes, RemoteEndpoint},
@@ -104,7 +104,10 @@ fn reached<'a>(plan: &'a Plan<'_>) -> impl Iterator<Item = &'a RemoteEndpoint> {
 fn endpoints(plan: &Plan<'_>) -> impl Iterator<Item = (abi::EndpointKey, EndpointEntry)> {
     let local = plan.desired.local_endpoints.iter().map(|endpoint| {
         let device = host_device_name(endpoint.vni, endpoint.mac);
-        let entry = EndpointEntry::Local { device };
+        let entry = match endpoint.is_gateway() {
+            true => EndpointEntry::Gateway { device },
+            false => EndpointEntry::Local { device },
+        };
         (endpoint_key(endpoint.vni, endpoint.mac), entry)
     });
     let remote = reached(plan).map(|endpoint| {
@@ -136,8 +139,8 @@ fn probed(plan: &Plan<'_>) -> impl Iterator<Item = (PathKind, PeerIndex)> {
 
 fn addresses(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Address)> {
     let local = plan.desired.local_endpoints.iter().flat_map(|endpoint| {
-        let addresses = endpoint.addresses.iter();
-        addresses.map(|(ip, _)| (endpoint.vni, endpoint.mac, *ip))
+        let addresses = routing::addresses(&plan.desired.routing, endpoint);
+        addresses.map(|(ip, _)| (endpoint.vni, endpoint.mac, ip))
     });
     let remote = reached(plan).flat_map(|endpoint| {
         let addresses = endpoint.addresses.iter();

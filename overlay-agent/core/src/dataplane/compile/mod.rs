@@ -6,6 +6,7 @@ pub mod host;
 mod ipsec;
 mod maps;
 mod plan;
+pub mod routing;
 
 pub use ipsec::REPLAY_WINDOW;
 pub use maps::CLOSED;
@@ -55,6 +56,7 @@ pub fn compile_beside(
     host::compile(&plan, known, &mut objects, &mut problems);
     ipsec::compile(&plan, known, &mut objects, &mut problems);
     maps::compile(&plan, &known.maps, &mut objects);
+    routing::compile(&plan, &mut objects);
     objects.maps.config = Some(config(desired, facts, &objects));
     let overfull = maps::overfull(&objects.maps, &desired.settings.map_sizes);
     if overfull.is_empty() {

@@ -9,8 +9,8 @@ use crate::{
         endpoint_name::host_device_name,
         guard::block_policy_key,
         objects::{
-            Attachment, ChainFamily, EndpointEntry, ForeignChain, HOP, Link, Neighbour, OwnedTable,
-            Passing, PolicyAction, Program, REENTRY, StateMode, XFRM,
+            Attachment, ChainFamily, DATAGRAMS, EndpointEntry, ForeignChain, HOP, Link, Neighbour,
+            OwnedTable, Passing, PolicyAction, Program, REENTRY, StateMode, XFRM,
         },
         problem::ProblemSubject,
         testing::*,
@@ -108,7 +108,10 @@ fn example_compiles_without_a_problem() {
         ["eth0", "eth1"].into()
     );
     assert_eq!(attached(&compiled, Program::UnderlayRx), ["eth0"].into());
-    assert_eq!(attached(&compiled, Program::DecryptedRx), [XFRM].into());
+    assert_eq!(
+        attached(&compiled, Program::DecryptedRx),
+        [XFRM, DATAGRAMS].into()
+    );
     assert_eq!(attached(&compiled, Program::EndpointTx).len(), 2);
     assert!(attached(&compiled, Program::Sink).contains(HOP));
 }

@@ -178,6 +178,7 @@ impl File {
                         })
                         .collect::<Result<_, _>>()?,
                     labels: Default::default(),
+                    exposed: Default::default(),
                 })
             })
             .collect::<Result<_, FileError>>()?;
@@ -208,6 +209,7 @@ impl File {
             remote_endpoints: remote_endpoints.into(),
             probes: BTreeMap::new(),
             path_mtus: BTreeMap::new(),
+            routing: Default::default(),
         })
     }
 

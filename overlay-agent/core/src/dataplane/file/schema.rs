@@ -304,6 +304,8 @@ impl From<Destination> for String {
 
 /// Before the MAC address of an interface that a container engine will take, in files of the agent itself.
 const OF_ENGINE: &str = "engine of ";
+/// The namespace of a gateway, in files of the agent itself. It is neither a name nor an absolute path.
+const OF_HOST: &str = "host/";
 
 /// A network namespace: `NAME` (below /run/netns), `pid:123` (or `/proc/123/ns/net`), or an
 /// absolute path.
@@ -333,6 +335,9 @@ impl TryFrom<String> for Netns {
         if let Some(Ok(mac)) = text.strip_prefix(OF_ENGINE).map(str::parse) {
             return Ok(Self(NetnsRef::Engine(mac)));
         }
+        if text == OF_HOST {
+            return Ok(Self(NetnsRef::Host));
+        }
         if text.is_empty() || text.contains('/') || text == "." || text == ".." {
             return Err(format!(
                 "`{text}` is no network namespace: write a name below /run/netns, pid:NUMBER, or an absolute path"
@@ -349,6 +354,7 @@ impl From<Netns> for String {
             NetnsRef::Pid(pid) => format!("pid:{pid}"),
             NetnsRef::Path(path) => path.to_string_lossy().into_owned(),
             NetnsRef::Engine(mac) => format!("{OF_ENGINE}{mac}"),
+            NetnsRef::Host => OF_HOST.to_owned(),
         }
     }
 }

@@ -15,6 +15,8 @@ pub struct EndpointLink {
     pub mac: MacAddr,
     pub addresses: BTreeSet<(IpAddr, u8)>,
     pub routes: BTreeSet<Route>,
+    /// Routes that follow from the network. Any other to the same destination comes first.
+    pub implied_routes: BTreeSet<Route>,
     pub mtu: u32,
     /// What others have changed on the pair; `None` in wanted objects. Creating the pair again
     /// repairs it.

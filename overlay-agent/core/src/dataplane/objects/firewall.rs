@@ -83,6 +83,19 @@ pub enum Passing {
     Reentered,
     /// ESP from peers.
     Esp,
+    /// What the host forwards from a gateway, or to one: the [`GatewayTable`](super::GatewayTable) judges that.
+    FromGateway,
+    ToGateway,
+}
+
+impl ForeignChain {
+    /// The same chain, as the packets of gateways pass it.
+    pub fn for_gateways(&self) -> [Self; 2] {
+        [Passing::FromGateway, Passing::ToGateway].map(|passing| Self {
+            passing,
+            ..self.clone()
+        })
+    }
 }
 
 /// An nftables table with an owner, such as that of firewalld: the kernel lets nobody else change it.

@@ -19,6 +19,7 @@ pub struct MapEntries {
     pub local_ports: BTreeMap<String, abi::LocalPort>,
     pub endpoints: CopyOnWrite<BTreeMap<abi::EndpointKey, EndpointEntry>>,
     pub addresses: CopyOnWrite<BTreeMap<abi::AddressKey, abi::Address>>,
+    pub prefixes: BTreeMap<abi::PrefixKey, abi::Address>,
     pub peers: CopyOnWrite<BTreeMap<abi::PeerKey, PeerEntry>>,
     pub vteps: CopyOnWrite<BTreeMap<abi::VtepKey, abi::Vtep>>,
     pub memberships: CopyOnWrite<BTreeMap<abi::MembershipKey, abi::Membership>>,
@@ -44,6 +45,7 @@ pub struct ConfigEntry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointEntry {
     Local { device: String },
+    Gateway { device: String },
     Remote { peer: u32 },
 }
 
@@ -98,6 +100,7 @@ entries! {
     String => abi::LocalPort: |it| format!("local_ports[{it}]");
     abi::EndpointKey => EndpointEntry: |it| format!("endpoints[{} {}]", it.vni, abi::MacAddr(it.mac));
     abi::AddressKey => abi::Address: |it| format!("addresses[{} {}]", it.vni, address_of(&it.address));
+    abi::PrefixKey => abi::Address: |it| format!("prefixes[{} {}]", it.first.vni, address_of(&it.first.address));
     abi::VtepKey => abi::Vtep: |it| format!("vteps[{}]", address_of(&it.address));
     abi::MembershipKey => abi::Membership: |it| format!("memberships[{} peer {}]", it.vni, it.peer);
     abi::FloodKey => EndpointEntry: |it| format!("flood_lists[{} {}]", it.vni, it.position);

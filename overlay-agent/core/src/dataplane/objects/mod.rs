@@ -20,6 +20,7 @@ mod change;
 pub mod endpoint_link;
 pub mod firewall;
 pub mod flow_table;
+pub mod gateway;
 pub mod link;
 pub mod map_entry;
 pub mod neighbour;
@@ -37,6 +38,7 @@ pub use self::{
         ChainFamily, Firewall, ForeignChain, OwnedTable, PacketMark, Passing, SharedFirewall,
     },
     flow_table::FlowTable,
+    gateway::{GatewayTable, Unreachable},
     link::{DATAGRAMS, GRO, HOP, Link, REENTRY, SHARED_GRO, XFRM},
     map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry},
     neighbour::Neighbour,
@@ -54,6 +56,8 @@ pub struct Objects {
     pub sysctls: BTreeMap<String, String>,
     pub firewall: Option<Firewall>,
     pub flow_table: Option<FlowTable>,
+    pub gateway_table: Option<GatewayTable>,
+    pub unreachable: BTreeSet<Unreachable>,
     pub links: BTreeMap<String, Link>,
     /// The addresses of the agent's devices.
     pub addresses: BTreeSet<DeviceAddress>,

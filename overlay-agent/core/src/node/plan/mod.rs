@@ -8,6 +8,7 @@
 
 pub mod epochs;
 pub mod pairs;
+mod routing;
 pub mod testing;
 
 use std::{
@@ -34,7 +35,7 @@ use crate::{
         },
         probes::PathKind,
     },
-    endpoint::claims::AcceptedEndpoints,
+    endpoint::{claims::AcceptedEndpoints, gateway::has_network},
     key::rotation::{self, PeerSas},
     network::networks::ClusterNetwork,
 };
@@ -133,10 +134,8 @@ impl Reached {
 
 /// The networks of the view in which this node has an endpoint.
 fn hosted(view: &ClusterView, local: &[LocalEndpoint]) -> BTreeSet<Vni> {
-    let networks = local.iter().map(|endpoint| endpoint.vni);
-    networks
-        .filter(|vni| view.networks.contains_key(vni))
-        .collect()
+    let local = local.iter().filter(|endpoint| has_network(view, endpoint));
+    local.map(|endpoint| endpoint.vni).collect()
 }
 
 /// The desired data plane of the node that owns `view`.
@@ -158,7 +157,7 @@ pub fn data_plane(
         .ok_or(PlanError::NotAMember(view.node))?;
     let local: Vec<_> = local
         .iter()
-        .filter(|endpoint| view.networks.contains_key(&endpoint.vni))
+        .filter(|endpoint| has_network(view, endpoint))
         .cloned()
         .collect();
     let hosted = hosted(view, &local);
@@ -183,6 +182,7 @@ pub fn data_plane(
             .filter_map(|vni| Some((*vni, of_network(view.networks.get(vni)?, &view.settings))))
             .collect(),
         peers,
+        routing: routing::of(view, &local, &reached.endpoints),
         local_endpoints: local,
         remote_endpoints: reached.endpoints.clone(),
         // Their namespace is the agent's.

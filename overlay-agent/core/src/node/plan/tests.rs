@@ -47,6 +47,7 @@ fn local(number: u32, host: u8) -> LocalEndpoint {
         addresses: vec![(address, 16)],
         routes: Vec::new(),
         labels: Default::default(),
+        exposed: Default::default(),
     }
 }
 

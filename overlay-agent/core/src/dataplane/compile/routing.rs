@@ -1,0 +1,161 @@
+//! The objects of gateways, published ports and owned subnets.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv6Addr},
+};
+
+use ipnet::IpNet;
+use overlay_ebpf::abi::{self, MacAddr, Vni};
+
+use super::{host::forward_all_ipv6, plan::Plan};
+use crate::{
+    address::family::{self, Family},
+    dataplane::{
+        desired::{LocalEndpoint, Route},
+        endpoint_name::gateway_name,
+        objects::{GatewayTable, Objects, Unreachable},
+        routing::{Gateway, Routing},
+        step::mapped_bytes,
+    },
+};
+
+pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
+    let routing = &plan.desired.routing;
+    objects.unreachable = unreachable(plan);
+    let owned = routing.owned.iter();
+    objects.maps.prefixes = owned.map(|it| prefix(it.vni, it.subnet, it.mac)).collect();
+    if routing.gateways.is_empty() {
+        return;
+    }
+    for gateway in &routing.gateways {
+        settings(plan, gateway, objects);
+        if gateway.forwards() {
+            // IPv4 is a part of it. Other nodes have their own gateway here, and take no such source from this one.
+            let anybody = IpNet::new_assert(Ipv6Addr::UNSPECIFIED.into(), 0);
+            objects
+                .maps
+                .prefixes
+                .extend([prefix(gateway.vni, anybody, gateway.mac)]);
+        }
+    }
+    objects.gateway_table = Some(GatewayTable {
+        gateways: routing.gateways.clone(),
+        inside: routing.inside.clone(),
+        port: plan.desired.settings.port,
+        opened: open_devices(plan, objects),
+    });
+}
+
+/// A host that has no part in a network keeps its own way to such addresses.
+fn unreachable(plan: &Plan<'_>) -> BTreeSet<Unreachable> {
+    let elsewhere = |subnet: &IpNet| plan.facts.clashes.iter().any(|it| it.subnet == *subnet);
+    let enclosed = plan.desired.routing.enclosed.iter().copied();
+    let gateways = plan
+        .desired
+        .local_endpoints
+        .iter()
+        .filter(|it| it.is_gateway());
+    let all = enclosed
+        .filter(|subnet| !elsewhere(subnet))
+        .chain(gateways.flat_map(LocalEndpoint::subnets));
+    all.filter(|subnet| subnet.addr().is_ipv4() || plan.facts.features.ipv6)
+        .map(Unreachable)
+        .collect()
+}
+
+fn prefix(vni: Vni, subnet: IpNet, mac: MacAddr) -> (abi::PrefixKey, abi::Address) {
+    let key = abi::PrefixKey {
+        length: abi::PrefixKey::WHOLE - u32::from(subnet.max_prefix_len() - subnet.prefix_len()),
+        first: abi::AddressKey {
+            vni: vni.get(),
+            address: mapped_bytes(subnet.addr()),
+        },
+    };
+    (
+        key,
+        abi::Address {
+            mac: mac.0,
+            reserved: [0; 2],
+        },
+    )
+}
+
+fn settings(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
+    let device = gateway_name(gateway.vni);
+    let mut set = |family: &str, name: &str, on: bool| {
+        let path = format!("net/{family}/conf/{device}/{name}");
+        objects.sysctls.insert(path, u8::from(on).to_string());
+    };
+    set("ipv4", "forwarding", gateway.forwards());
+    let mut ports = gateway.ports.iter();
+    set(
+        "ipv4",
+        "route_localnet",
+        ports.any(|(port, _)| port.only_at().is_none_or(|at| at.is_loopback())),
+    );
+    if plan.facts.features.force_forwarding && gateway.addresses.iter().any(IpAddr::is_ipv6) {
+        set("ipv6", "force_forwarding", gateway.forwards());
+    }
+}
+
+/// Lets the host's devices forward. Returns those that would not without gateways.
+fn open_devices(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, u32)> {
+    let mut families = plan.desired.routing.forwarded();
+    if !plan.facts.features.force_forwarding && families.remove(&Family::V6) {
+        forward_all_ipv6(plan, objects);
+    }
+    let mut opened = BTreeSet::new();
+    for ((family, device), index) in &plan.facts.not_forwarding {
+        if families.contains(family) {
+            objects
+                .sysctls
+                .insert(forwarding(*family, device), "1".into());
+            opened.insert((*family, *index));
+        }
+    }
+    opened
+}
+
+/// The sysctl by which one device forwards what comes in.
+pub fn forwarding(family: Family, device: &str) -> String {
+    match family {
+        Family::V4 => format!("net/ipv4/conf/{device}/forwarding"),
+        Family::V6 => format!("net/ipv6/conf/{device}/force_forwarding"),
+    }
+}
+
+/// The addresses of an endpoint's interface. A gateway has that of the network beside its own.
+pub(super) fn addresses(
+    routing: &Routing,
+    endpoint: &LocalEndpoint,
+) -> impl Iterator<Item = (IpAddr, u8)> {
+    let gateway = routing
+        .gateway(endpoint.vni)
+        .filter(|_| endpoint.is_gateway());
+    let shared = gateway.into_iter().flat_map(|gateway| &gateway.addresses);
+    let shared = shared.map(|address| (*address, Family::of(*address).bits()));
+    endpoint.addresses.iter().copied().chain(shared)
+}
+
+/// The routes that follow from the network. A host gets none: no endpoint decides where its packets go.
+pub(super) fn implied_routes(routing: &Routing, endpoint: &LocalEndpoint) -> BTreeSet<Route> {
+    if endpoint.is_gateway() {
+        return BTreeSet::new();
+    }
+    let has = |address: &IpAddr| endpoint.addresses.iter().any(|(own, _)| own == address);
+    let gateway = routing.gateway(endpoint.vni);
+    let gateway = gateway.filter(|it| it.egress || it.ports.iter().any(|(_, to)| has(to)));
+    let defaults = gateway.into_iter().flat_map(|gateway| &gateway.addresses);
+    let defaults = defaults.map(|via| ((family::address(Family::of(*via), 0), 0), *via));
+    let owned = routing
+        .owned
+        .iter()
+        .filter(|it| it.vni == endpoint.vni && it.mac != endpoint.mac);
+    let owned = owned.map(|it| ((it.subnet.addr(), it.subnet.prefix_len()), it.via));
+    defaults
+        .chain(owned)
+        .filter(|(_, via)| endpoint.subnets().any(|subnet| subnet.contains(via)))
+        .map(|(to, via)| Route { to, via: Some(via) })
+        .collect()
+}

@@ -1,0 +1,49 @@
+//! What a host has for its gateways beside their devices: the nftables table `inet overlay_gateway`, and routes that lead
+//! nowhere.
+
+use std::{collections::BTreeSet, fmt};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use super::{Change, Drift};
+use crate::{address::family::Family, dataplane::routing::Gateway};
+
+/// It says what passes gateways, and translates addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GatewayTable {
+    /// None in a table that others have changed.
+    pub gateways: Vec<Gateway>,
+    /// Subnets of all networks.
+    pub inside: BTreeSet<IpNet>,
+    /// UDP port of the underlay.
+    pub port: u16,
+    /// Indices of the devices that forward for gateways alone.
+    pub opened: BTreeSet<(Family, u32)>,
+}
+
+/// A route of the host, behind that of a gateway: without the gateway nothing takes the default route instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Unreachable(pub IpNet);
+
+impl fmt::Display for Change<(), GatewayTable> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = self.value().map_or("remove", |_| "set");
+        write!(f, "{verb} table inet overlay_gateway")
+    }
+}
+
+impl fmt::Display for Change<Unreachable> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = self.value().map_or("remove", |()| "add");
+        write!(f, "{verb} route unreachable {}", self.key().0)
+    }
+}
+
+pub fn table_alarm((): &(), drift: Drift<'_, GatewayTable>) -> Option<String> {
+    Some(format!("the table inet overlay_gateway {drift}"))
+}
+
+pub fn route_alarm(route: &Unreachable, drift: Drift<'_, ()>) -> Option<String> {
+    Some(format!("route unreachable {} {drift}", route.0))
+}

@@ -1,0 +1,71 @@
+//! What is desired beyond frames between endpoints: gateways, published ports, and subnets behind endpoints.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use ipnet::IpNet;
+use overlay_ebpf::abi::{MacAddr, Vni};
+use serde::{Deserialize, Serialize};
+
+use crate::{address::family::Family, endpoint::port::PublishedPort};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Routing {
+    /// Those of this host.
+    pub gateways: Vec<Gateway>,
+    /// Subnets that this host reaches by a gateway or not at all.
+    pub enclosed: BTreeSet<IpNet>,
+    /// Subnets of all networks: no gateway leads there. Empty without gateways.
+    pub inside: BTreeSet<IpNet>,
+    pub owned: Vec<OwnedSubnet>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gateway {
+    pub vni: Vni,
+    pub mac: MacAddr,
+    /// At which endpoints find their own host: the same on all.
+    pub addresses: Vec<IpAddr>,
+    /// Whether it is a way out.
+    pub egress: bool,
+    /// Each with an address of its endpoint.
+    pub ports: Vec<(PublishedPort, IpAddr)>,
+    /// Subnets behind endpoints of the network, whether those are there or not: it does not lead there.
+    pub granted: BTreeSet<IpNet>,
+}
+
+/// A subnet behind an endpoint that is there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnedSubnet {
+    pub vni: Vni,
+    pub subnet: IpNet,
+    pub mac: MacAddr,
+    /// The endpoint's address.
+    pub via: IpAddr,
+}
+
+impl Routing {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub fn gateway(&self, vni: Vni) -> Option<&Gateway> {
+        self.gateways.iter().find(|gateway| gateway.vni == vni)
+    }
+
+    /// The families in which the host passes packets on.
+    pub fn forwarded(&self) -> BTreeSet<Family> {
+        let gateways = self.gateways.iter().filter(|gateway| gateway.forwards());
+        gateways
+            .flat_map(|gateway| &gateway.addresses)
+            .copied()
+            .map(Family::of)
+            .collect()
+    }
+}
+
+impl Gateway {
+    /// Whether others than the host speak through it.
+    pub const fn forwards(&self) -> bool {
+        self.egress || !self.ports.is_empty()
+    }
+}

@@ -1,0 +1,106 @@
+//! Whether an endpoint may have the ports and subnets that it asks for, as far as its node knows.
+
+use ipnet::IpNet;
+
+use super::{Endpoints, Request};
+use crate::{
+    address::family::{Family, overlap},
+    endpoint::{
+        owned::{self, MAX_OWNED, OwnedRefusal},
+        port::{MAX_PORTS, PublishedPort},
+    },
+    network::{networks::ClusterNetwork, ways::Ways},
+};
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ExposedError {
+    #[error("network {0} is closed towards hosts and their ports: make it with `--opt gateway`")]
+    NoGateway(String),
+    #[error("port {port} is taken by {other} of endpoint {holder}: choose another")]
+    PortTaken {
+        port: PublishedPort,
+        other: PublishedPort,
+        holder: String,
+    },
+    #[error("{0} published ports are more than {MAX_PORTS}: leave some out")]
+    TooManyPorts(usize),
+    #[error("{what} needs {family}, which the network does not have: leave it out")]
+    Family { what: String, family: Family },
+    #[error(transparent)]
+    Owned(#[from] OwnedRefusal),
+}
+
+impl Endpoints {
+    pub(super) fn check_ports(
+        &self,
+        network: &ClusterNetwork,
+        request: &Request,
+    ) -> Result<(), ExposedError> {
+        let ports = &request.exposed.ports;
+        if ports.len() > MAX_PORTS {
+            return Err(ExposedError::TooManyPorts(ports.len()));
+        }
+        for (before, &port) in ports.iter().enumerate() {
+            if !Ways::of(&network.labels).gateway {
+                return Err(ExposedError::NoGateway(request.network.clone()));
+            }
+            if let Some(address) = port.address {
+                has_family(network, Family::of(address), &port)?;
+            }
+            let others = self.iter().map(|it| (&it.name, &it.exposed.ports[..]));
+            for (holder, ports) in others.chain([(&request.name, &ports[..before])]) {
+                if let Some(&other) = ports.iter().find(|other| other.overlaps(&port)) {
+                    return Err(ExposedError::PortTaken {
+                        port,
+                        other,
+                        holder: holder.clone(),
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_owned(
+        &self,
+        network: &ClusterNetwork,
+        request: &Request,
+    ) -> Result<(), ExposedError> {
+        let owns: &[IpNet] = &request.exposed.owns;
+        if owns.len() > MAX_OWNED {
+            return Err(OwnedRefusal::TooMany.into());
+        }
+        for (before, &subnet) in owns.iter().enumerate() {
+            owned::check_subnet(subnet, network)?;
+            has_family(network, Family::of(subnet.addr()), &subnet)?;
+            let others = self.iter().filter(|it| it.vni == network.vni);
+            let others = others.map(|it| (&it.name, &it.exposed.owns[..]));
+            for (holder, owns) in others.chain([(&request.name, &owns[..before])]) {
+                if let Some(&other) = owns.iter().find(|other| overlap(other, &subnet)) {
+                    let owner = format!("endpoint {holder}");
+                    return Err(OwnedRefusal::Taken {
+                        subnet,
+                        other,
+                        owner,
+                    }
+                    .into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_family(
+    network: &ClusterNetwork,
+    family: Family,
+    what: &impl ToString,
+) -> Result<(), ExposedError> {
+    match network.subnets.contains_key(&family) {
+        true => Ok(()),
+        false => Err(ExposedError::Family {
+            what: what.to_string(),
+            family,
+        }),
+    }
+}

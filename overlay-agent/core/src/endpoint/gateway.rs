@@ -1,0 +1,124 @@
+//! A gateway is the endpoint of a host. To other nodes it is one like all others.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
+
+use super::attach::{Endpoints, Request, leases::is_leased};
+use crate::{
+    address::family::{self, bounds},
+    cluster::{
+        gossip::record::MAX_NAME,
+        id::NodeId,
+        log::{names::Labels, view::ClusterView},
+    },
+    dataplane::{
+        desired::{Exposed, LocalEndpoint, NetnsRef},
+        endpoint_name::gateway_name,
+    },
+    network::{networks::ClusterNetwork, subnet::Subnet, ways::Ways},
+};
+
+/// Owner of the reservations by which a host keeps its gateway without endpoints.
+pub const OWNER: &str = "gateway of this host";
+
+/// By this others tell the gateway from the node's other endpoints.
+const fn mac(node: PeerIndex) -> MacAddr {
+    let [a, b, c, d] = node.get().to_be_bytes();
+    MacAddr([2, b'g', a, b, c, d])
+}
+
+/// Whether an endpoint of a node is its gateway.
+pub fn is_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bool {
+    view.peers
+        .get(node)
+        .is_some_and(|peer| mac(peer.index) == endpoint)
+}
+
+/// Whether an endpoint is of a network that the view has. A gateway may outlive its network, and meet another of its VNI.
+pub fn has_network(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
+    view.networks.get(&endpoint.vni).is_some_and(|network| {
+        let subnets = network.subnets.values().map(Subnet::net);
+        !endpoint.is_gateway()
+            || (Ways::of(&network.labels).gateway && subnets.eq(endpoint.subnets()))
+    })
+}
+
+/// A VTEP of the cluster that a route to this subnet would hide.
+pub fn hidden_vtep(view: &ClusterView, subnet: &Subnet) -> Option<IpAddr> {
+    let mut vteps = view
+        .peers
+        .values()
+        .flat_map(|peer| peer.contact.vteps.iter());
+    vteps.find(|vtep| subnet.net().contains(vtep))
+}
+
+impl Endpoints {
+    pub fn gateway(&self, vni: Vni) -> Option<&LocalEndpoint> {
+        self.iter().find(|it| it.vni == vni && it.is_gateway())
+    }
+
+    /// The addresses that are kept for the gateway.
+    pub fn kept_for_gateway(&self, vni: Vni) -> impl Iterator<Item = IpAddr> {
+        let kept = self
+            .reservations()
+            .filter(move |it| it.vni == vni && it.owner == OWNER);
+        kept.map(|it| it.address)
+    }
+
+    /// The networks in which this host shall have a gateway.
+    pub fn wanted_gateways(&self, view: &ClusterView) -> BTreeSet<Vni> {
+        let used = self.iter().filter(|it| !it.is_gateway()).map(|it| it.vni);
+        let kept = self.reservations().filter(|it| it.owner == OWNER);
+        let mut all: BTreeSet<_> = used.chain(kept.map(|it| it.vni)).collect();
+        all.retain(|vni| {
+            view.networks
+                .get(vni)
+                .is_some_and(|it| Ways::of(&it.labels).gateway)
+        });
+        all
+    }
+
+    /// The request for this host's gateway; `None` if it is no member.
+    pub fn gateway_request(&self, view: &ClusterView, network: &ClusterNetwork) -> Option<Request> {
+        let own = view.peers.get(&view.node)?;
+        let vni = network.vni;
+        let address = |subnet: &Subnet| {
+            let kept = self
+                .kept_for_gateway(vni)
+                .find(|it| subnet.net().contains(it));
+            kept.or_else(|| {
+                let address = from_the_end(subnet, own.index)?;
+                let is_kept = self
+                    .reservations()
+                    .any(|it| (it.vni, it.address) == (vni, address));
+                let is_ours = view.leased(&view.node, vni, address) && !is_kept;
+                (is_ours || !is_leased(view, vni, address)).then_some(address)
+            })
+        };
+        let mut name = format!("host-{}", own.name);
+        name.truncate(MAX_NAME);
+        Some(Request {
+            network: network.name.to_string(),
+            name: name.trim_end_matches('-').to_owned(),
+            netns: NetnsRef::Host,
+            interface: gateway_name(vni),
+            mac: Some(mac(own.index)),
+            addresses: network.subnets.values().filter_map(address).collect(),
+            all_addresses: false,
+            routes: Vec::new(),
+            labels: Labels::default(),
+            exposed: Exposed::default(),
+            managed: true,
+        })
+    }
+}
+
+/// People name the first addresses for their containers, so hosts take the last.
+fn from_the_end(subnet: &Subnet, node: PeerIndex) -> Option<IpAddr> {
+    let (first, last) = bounds(&subnet.range());
+    let number = last
+        .checked_sub(node.get().into())
+        .filter(|number| *number >= first)?;
+    Some(family::address(subnet.family(), number)).filter(|address| subnet.is_usable(*address))
+}

@@ -1,0 +1,214 @@
+//! Subnets behind endpoints. The managers grant each to one endpoint of a network, by a row of its node.
+
+use std::collections::BTreeMap;
+
+use ipnet::IpNet;
+use overlay_ebpf::abi::{MacAddr, Vni};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    address::family::overlap,
+    cluster::{
+        id::NodeId,
+        log::{state::Cluster, view::ClusterView},
+        rows::{
+            Facts, Fields, Readers, RowKey, Subject,
+            log::{self, RowRefusal, RowWrite, Rows},
+        },
+    },
+    dataplane::desired::LocalEndpoint,
+    endpoint::attach::is_label,
+    network::{networks::ClusterNetwork, subnet::special_use},
+};
+
+/// Most subnets behind the endpoints of one node.
+pub const MAX_OWNED: usize = 256;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    pub network: Vni,
+    pub subnet: IpNet,
+    pub mac: MacAddr,
+    pub endpoint: String,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct OwnedFacts {
+    grant: Option<Grant>,
+}
+
+impl Facts for OwnedFacts {
+    const KIND: &'static str = "owned subnet";
+}
+
+/// Why an endpoint cannot own a subnet.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum OwnedRefusal {
+    #[error("subnet {0} has bits behind its prefix: did you mean {meant}?", meant = .0.trunc())]
+    HostBits(IpNet),
+    #[error(
+        "subnet {0} has addresses of a special use, such as loopback or multicast: name a smaller one"
+    )]
+    Special(IpNet),
+    #[error("subnet {subnet} overlaps {other} of {owner}: choose another")]
+    Taken {
+        subnet: IpNet,
+        other: IpNet,
+        owner: String,
+    },
+    #[error("the endpoints of a node own {MAX_OWNED} subnets at most: join them to larger ones")]
+    TooMany,
+}
+
+/// What is wrong with a subnet whoever else owns one.
+pub fn check_subnet(subnet: IpNet, network: &ClusterNetwork) -> Result<(), OwnedRefusal> {
+    if subnet != subnet.trunc() {
+        return Err(OwnedRefusal::HostBits(subnet));
+    }
+    if special_use(&subnet).is_some() {
+        return Err(OwnedRefusal::Special(subnet));
+    }
+    let mut own = network.subnets.values().map(|own| own.net());
+    own.find(|own| overlap(own, &subnet))
+        .map_or(Ok(()), |other| {
+            let owner = format!("network {}", network.name);
+            Err(OwnedRefusal::Taken {
+                subnet,
+                other,
+                owner,
+            })
+        })
+}
+
+fn node_of(key: &RowKey) -> Option<NodeId> {
+    match key.of {
+        Subject::Node(node) if key.kind == OwnedFacts::KIND => Some(node),
+        _ => None,
+    }
+}
+
+fn read(key: &RowKey, fields: &Fields) -> Option<(NodeId, Grant)> {
+    Some((node_of(key)?, fields.read::<OwnedFacts>().grant?))
+}
+
+pub fn grants(rows: &Rows) -> impl Iterator<Item = (NodeId, Grant)> {
+    rows.iter().filter_map(|(key, row)| read(key, &row.fields))
+}
+
+/// The node whose grants a write changes, if it changes nothing else.
+pub fn writer(write: &RowWrite) -> Option<NodeId> {
+    let mut nodes = write
+        .rows
+        .keys()
+        .chain(write.decided_on.keys())
+        .map(node_of);
+    let first = nodes.next()??;
+    nodes.all(|node| node == Some(first)).then_some(first)
+}
+
+/// The write after which this node has the grants for its endpoints and no others, unless it has.
+pub fn due<'a>(
+    view: &ClusterView,
+    local: impl Iterator<Item = &'a LocalEndpoint>,
+) -> Option<RowWrite> {
+    let own = Subject::Node(view.node);
+    let granted = log::of(&view.rows, own).filter(|(key, _)| node_of(key).is_some());
+    let mut rows: BTreeMap<_, _> = granted.map(|(key, _)| (key.clone(), None)).collect();
+    for endpoint in local.filter(|it| view.networks.contains_key(&it.vni)) {
+        for &subnet in &endpoint.exposed.owns {
+            let key = RowKey::new::<OwnedFacts>(own, &format!("{subnet} in {}", endpoint.vni));
+            let grant = Some(Grant {
+                network: endpoint.vni,
+                subnet,
+                mac: endpoint.mac,
+                endpoint: endpoint.name.clone(),
+            });
+            match view.rows.get(&key) {
+                Some(row) if row.fields.read::<OwnedFacts>().grant == grant => rows.remove(&key),
+                _ => rows.insert(
+                    key,
+                    Some((Readers::Nodes, Fields::of(&OwnedFacts { grant }))),
+                ),
+            };
+        }
+    }
+    let version = |key: &RowKey| (key.clone(), view.rows.get(key).map_or(0, |row| row.version));
+    let decided_on = rows.keys().map(version).collect();
+    (!rows.is_empty()).then_some(RowWrite { decided_on, rows })
+}
+
+/// What the leader asks of a write: nodes propose their own grants.
+pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
+    let stay = log
+        .rows()
+        .iter()
+        .filter(|(key, _)| !write.rows.contains_key(key));
+    let mut granted: Vec<_> = stay
+        .filter_map(|(key, row)| read(key, &row.fields))
+        .collect();
+    let member = |node| {
+        log.roster()
+            .iter()
+            .find(|(id, _)| **id == node)
+            .map(|(_, it)| it)
+    };
+    for (key, row) in write.rows.iter().filter(|(key, _)| node_of(key).is_some()) {
+        let Some((_, fields)) = row else { continue };
+        let sound = read(key, fields).filter(|(_, new)| is_label(&new.endpoint, b"-"));
+        let (node, new) = sound.ok_or_else(|| RowRefusal::Malformed(Box::new(key.clone())))?;
+        let network = log.networks().get(new.network).ok();
+        let hosted = network
+            .filter(|it| member(node).is_some_and(|member| it.may_host(&member.labels).is_ok()));
+        check_subnet(
+            new.subnet,
+            hosted.ok_or(RowRefusal::Subject(Subject::Network(new.network)))?,
+        )?;
+        let mut beside = granted.iter().filter(|(_, it)| it.network == new.network);
+        if let Some((holder, held)) = beside.find(|(_, it)| overlap(&it.subnet, &new.subnet)) {
+            let holder =
+                member(*holder).map_or_else(|| holder.to_string(), |it| it.name.to_string());
+            let owner = format!("endpoint {} on {holder}", held.endpoint);
+            return Err(OwnedRefusal::Taken {
+                subnet: new.subnet,
+                other: held.subnet,
+                owner,
+            }
+            .into());
+        }
+        if granted.iter().filter(|(holder, _)| *holder == node).count() >= MAX_OWNED {
+            return Err(OwnedRefusal::TooMany.into());
+        }
+        granted.push((node, new));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        cluster::{control::permission::may_propose, identity::Role, log::command::Command},
+        network::row::NetworkFacts,
+    };
+
+    #[test]
+    fn a_worker_writes_its_own_grants_and_no_other_rows() {
+        let [own, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
+        let grant = |node| RowKey::new::<OwnedFacts>(Subject::Node(node), "");
+        let may = |keys: &[RowKey]| {
+            let rows = keys.iter().map(|key| (key.clone(), None)).collect();
+            let write = Command::WriteRows(RowWrite {
+                rows,
+                ..RowWrite::default()
+            });
+            may_propose(own, Role::Worker, &write).is_ok()
+        };
+        assert!(may(&[grant(own)]));
+        assert!(!may(&[]) && !may(&[grant(other)]) && !may(&[grant(own), grant(other)]));
+        assert!(!may(&[
+            grant(own),
+            RowKey::new::<NetworkFacts>(Subject::Node(own), "")
+        ]));
+    }
+}

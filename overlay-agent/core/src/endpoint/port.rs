@@ -1,0 +1,180 @@
+//! Published ports: what comes to a port of the host goes to one of an endpoint.
+
+use std::{fmt, net::IpAddr, num::NonZeroU16, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+/// Most ports of one endpoint.
+pub const MAX_PORTS: usize = 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protocol {
+    Tcp,
+    Udp,
+}
+
+/// Written `[ADDR:]HOST:ENDPOINT[/udp]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct PublishedPort {
+    /// Of the host. `None` is each; an unspecified one is each of its family.
+    pub address: Option<IpAddr>,
+    pub host: NonZeroU16,
+    pub endpoint: NonZeroU16,
+    pub protocol: Protocol,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NoPort {
+    #[error(
+        "no published port: write [ADDR:]HOST:ENDPOINT[/udp] with ports of 1 to 65535, such as 8080:80"
+    )]
+    Form,
+    #[error("no such protocol is published: use tcp or udp")]
+    Protocol,
+    #[error(
+        "the kernel passes nothing on that is for {0}: use 127.0.0.1, or an address of a device"
+    )]
+    Address(IpAddr),
+}
+
+impl PublishedPort {
+    /// Whether it is published in the family of this address.
+    pub fn serves(&self, other: IpAddr) -> bool {
+        self.address
+            .is_none_or(|own| own.is_ipv4() == other.is_ipv4())
+    }
+
+    /// The only address at which it is published.
+    pub fn only_at(&self) -> Option<IpAddr> {
+        self.address.filter(|address| !address.is_unspecified())
+    }
+
+    /// Whether a packet could be for both.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        (self.host, self.protocol) == (other.host, other.protocol)
+            && other.address.is_none_or(|address| self.serves(address))
+            && self
+                .only_at()
+                .zip(other.only_at())
+                .is_none_or(|(one, other)| one == other)
+    }
+}
+
+impl FromStr for PublishedPort {
+    type Err = NoPort;
+
+    fn from_str(text: &str) -> Result<Self, NoPort> {
+        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let mut parts = ports.rsplitn(3, ':');
+        let mut port = || {
+            parts
+                .next()
+                .and_then(|port| port.parse().ok())
+                .ok_or(NoPort::Form)
+        };
+        let (endpoint, host) = (port()?, port()?);
+        Ok(Self {
+            address: parts.next().map(address).transpose()?,
+            host,
+            endpoint,
+            protocol: match protocol.to_ascii_lowercase().as_str() {
+                "tcp" => Protocol::Tcp,
+                "udp" => Protocol::Udp,
+                _ => return Err(NoPort::Protocol),
+            },
+        })
+    }
+}
+
+fn address(text: &str) -> Result<IpAddr, NoPort> {
+    let bare = text
+        .strip_prefix('[')
+        .and_then(|text| text.strip_suffix(']'));
+    let address: IpAddr = bare.unwrap_or(text).parse().map_err(|_| NoPort::Form)?;
+    let address = address.to_canonical();
+    match address.is_multicast() || (address.is_ipv6() && address.is_loopback()) {
+        true => Err(NoPort::Address(address)),
+        false => Ok(address),
+    }
+}
+
+impl fmt::Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        })
+    }
+}
+
+impl fmt::Display for PublishedPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.address {
+            Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
+            Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
+            None => {}
+        }
+        write!(f, "{}:{}/{}", self.host, self.endpoint, self.protocol)
+    }
+}
+
+impl TryFrom<String> for PublishedPort {
+    type Error = NoPort;
+
+    fn try_from(text: String) -> Result<Self, NoPort> {
+        text.parse()
+    }
+}
+
+impl From<PublishedPort> for String {
+    fn from(port: PublishedPort) -> Self {
+        port.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn port(text: &str) -> PublishedPort {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn ports_are_read_as_docker_writes_them() {
+        assert_eq!(port("8080:80").to_string(), "8080:80/tcp");
+        assert_eq!(
+            port("[fd00::1]:53:5353/UDP").to_string(),
+            "[fd00::1]:53:5353/udp"
+        );
+        for wrong in [
+            "",
+            "80",
+            "0:80",
+            "80:65536",
+            ":80:80",
+            "host:80:80",
+            "80:80/sctp",
+            "[::1]:80:80",
+        ] {
+            assert!(wrong.parse::<PublishedPort>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn ports_overlap_where_a_packet_could_be_for_both() {
+        for (one, other, overlap) in [
+            ("80:1", "80:2", true),
+            ("80:1", "[fd00::1]:80:1", true),
+            ("0.0.0.0:80:1", "192.0.2.1:80:1", true),
+            ("0.0.0.0:80:1", "[::]:80:1", false),
+            ("192.0.2.2:80:1", "192.0.2.1:80:1", false),
+            ("80:1", "80:1/udp", false),
+            ("80:1", "81:1", false),
+        ] {
+            assert_eq!(port(one).overlaps(&port(other)), overlap, "{one} {other}");
+            assert_eq!(port(other).overlaps(&port(one)), overlap, "{other} {one}");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Gateways, published ports and owned subnets of this node's data plane.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use crate::{
+    cluster::{id::NodeId, log::view::ClusterView},
+    dataplane::{
+        desired::{LocalEndpoint, RemoteEndpoint},
+        routing::{Gateway, OwnedSubnet, Routing},
+    },
+    endpoint::{
+        gateway::hidden_vtep,
+        owned::{self, Grant},
+    },
+    network::{subnet::Subnet, ways::Ways},
+};
+
+/// `local` are in networks of the view.
+pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]) -> Routing {
+    let grants: Vec<_> = owned::grants(&view.rows).collect();
+    let gateways = local.iter().filter(|endpoint| endpoint.is_gateway());
+    let gateways: Vec<_> = gateways
+        .map(|own| gateway(view, own, local, &grants))
+        .collect();
+    let with_hosts = view
+        .networks
+        .values()
+        .filter(|it| Ways::of(&it.labels).gateway);
+    let enclosed = with_hosts.flat_map(|it| it.subnets.values());
+    let inside = view.networks.values().filter(|_| !gateways.is_empty());
+    Routing {
+        enclosed: enclosed
+            .filter(|it| hidden_vtep(view, it).is_none())
+            .map(Subnet::net)
+            .collect(),
+        inside: inside
+            .flat_map(|it| it.subnets.values())
+            .map(Subnet::net)
+            .collect(),
+        gateways,
+        owned: present(view, &grants, local, remote),
+    }
+}
+
+fn gateway(
+    view: &ClusterView,
+    own: &LocalEndpoint,
+    local: &[LocalEndpoint],
+    grants: &[(NodeId, Grant)],
+) -> Gateway {
+    let network = &view.networks[&own.vni];
+    let mut ports = Vec::new();
+    for endpoint in local.iter().filter(|it| it.vni == own.vni) {
+        for &(to, _) in &endpoint.addresses {
+            let published = endpoint.exposed.ports.iter().filter(|port| port.serves(to));
+            ports.extend(published.map(|port| (*port, to)));
+        }
+    }
+    let granted = grants.iter().filter(|(_, grant)| grant.network == own.vni);
+    Gateway {
+        vni: own.vni,
+        mac: own.mac,
+        addresses: network.subnets.values().map(Subnet::gateway).collect(),
+        egress: Ways::of(&network.labels).gateway_leads_out(),
+        ports,
+        granted: granted.map(|(_, grant)| grant.subnet).collect(),
+    }
+}
+
+/// The grants whose endpoint is on the node that has them.
+fn present(
+    view: &ClusterView,
+    grants: &[(NodeId, Grant)],
+    local: &[LocalEndpoint],
+    remote: &[RemoteEndpoint],
+) -> Vec<OwnedSubnet> {
+    if grants.is_empty() {
+        return Vec::new();
+    }
+    let mut owners: BTreeMap<_, _> = grants
+        .iter()
+        .map(|(_, it)| ((it.network, it.mac), None))
+        .collect();
+    for endpoint in remote {
+        if let Some(owner) = owners.get_mut(&(endpoint.vni, endpoint.mac)) {
+            *owner = Some(endpoint);
+        }
+    }
+    let owned = |(node, grant): &(NodeId, Grant)| {
+        let &Grant {
+            network: vni,
+            subnet,
+            mac,
+            ..
+        } = grant;
+        let fits = |address: &IpAddr| address.is_ipv4() == subnet.addr().is_ipv4();
+        let via = if *node == view.node {
+            let mut owners = local.iter().filter(|it| it.exposed.owns.contains(&subnet));
+            let owner = owners.find(|it| (it.vni, it.mac) == (vni, mac))?;
+            owner
+                .addresses
+                .iter()
+                .map(|(address, _)| *address)
+                .find(fits)?
+        } else {
+            let peer = view.peers.get(node)?.index;
+            let owner = owners[&(vni, mac)].filter(|it| it.peer == peer)?;
+            owner.addresses.iter().copied().find(fits)?
+        };
+        Some(OwnedSubnet {
+            vni,
+            subnet,
+            mac,
+            via,
+        })
+    };
+    grants.iter().filter_map(owned).collect()
+}

@@ -1,0 +1,111 @@
+//! The plugin interface of netavark, 1.0.0.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use overlay_core::endpoint::{
+    attach::exposed::ExposedError,
+    port::{MAX_PORTS, PublishedPort},
+};
+use overlay_ebpf::abi::MacAddr;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Add, Added, Attachment, Dialect, Operation, PluginCall, port, wrong};
+use crate::api::ApiError;
+
+#[derive(Deserialize)]
+struct Execution {
+    container_id: String,
+    container_name: String,
+    port_mappings: Option<Vec<Mapping>>,
+    network: Network,
+    network_options: Options,
+}
+
+#[derive(Deserialize)]
+struct Network {
+    name: String,
+    options: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+struct Options {
+    interface_name: String,
+    aliases: Option<Vec<String>>,
+    static_ips: Option<Vec<IpAddr>>,
+    static_mac: Option<MacAddr>,
+}
+
+#[derive(Deserialize)]
+struct Mapping {
+    host_ip: String,
+    host_port: u16,
+    container_port: u16,
+    /// With commas between them.
+    protocol: String,
+    /// How many ports there are.
+    range: u16,
+}
+
+pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
+    let Execution {
+        container_id,
+        container_name,
+        port_mappings,
+        network,
+        network_options: options,
+    } = call.input()?;
+    let attachment = Attachment {
+        configuration: network.name.clone(),
+        container: container_id,
+        interface: options.interface_name,
+    };
+    match &call.arguments[..] {
+        [verb, netns] if verb == "setup" => Ok(Operation::Add(Box::new(Add {
+            attachment,
+            network: network
+                .options
+                .and_then(|mut all| all.remove("network"))
+                .unwrap_or(network.name),
+            netns: netns.clone(),
+            name: container_name,
+            aliases: options.aliases.unwrap_or_default(),
+            addresses: options.static_ips.unwrap_or_default(),
+            mac: options.static_mac,
+            ports: ports(&port_mappings.unwrap_or_default())?,
+            is_pod: false,
+            dialect: Dialect::Netavark,
+        }))),
+        [verb, ..] if verb == "teardown" => Ok(Operation::Delete(attachment)),
+        _ => Err(wrong("it is neither `setup NETNS` nor `teardown NETNS`")),
+    }
+}
+
+fn ports(mappings: &[Mapping]) -> Result<Vec<PublishedPort>, ApiError> {
+    let ranges = mappings.iter().flat_map(|it| {
+        it.protocol
+            .split(',')
+            .map(move |protocol| (it, protocol, 0..u32::from(it.range.max(1))))
+    });
+    let count = ranges.clone().map(|(.., range)| range.len()).sum();
+    if count > MAX_PORTS {
+        return Err(ApiError::bad_request(&ExposedError::TooManyPorts(count)));
+    }
+    let each = ranges.flat_map(|(it, protocol, range)| {
+        let (host, container) = (u32::from(it.host_port), u32::from(it.container_port));
+        range.map(move |offset| port(&it.host_ip, host + offset, container + offset, protocol))
+    });
+    each.collect()
+}
+
+pub(super) fn output(add: &Add, added: &Added) -> Value {
+    let subnets = added.addresses.iter();
+    let subnets: Vec<_> = subnets
+        .map(|(address, gateway)| json!({"ipnet": address, "gateway": gateway}))
+        .collect();
+    json!({
+        "dns_search_domains": [],
+        "dns_server_ips": added.resolver.as_slice(),
+        "interfaces": {&add.attachment.interface: {"mac_address": added.mac, "subnets": subnets}},
+    })
+}

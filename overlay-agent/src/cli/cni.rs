@@ -1,0 +1,134 @@
+//! `cni install`: puts the plugin `ovl`, and a network for it, where podman and containerd look.
+
+use std::{
+    fs, io,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, anyhow};
+use clap::Subcommand;
+use overlay_core::cluster::log::names::NetworkName;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::{Context, Failure, Outcome};
+use crate::{api::SOCKET_NAME, state::DEFAULT_RUN_DIR};
+
+/// Where runtimes look for plugins: by CNI's convention, as Debian builds them, and netavark.
+const PLUGINS: [&str; 3] = ["opt/cni/bin/ovl", "usr/lib/cni/ovl", "usr/lib/netavark/ovl"];
+/// What the package installs for the network `ovl`.
+const LIST: &str = include_str!("../../../docs/cni/99-ovl.conflist");
+const PODMAN_NETWORK: &str = include_str!("../../../docs/cni/ovl.json");
+
+#[derive(Debug, Subcommand)]
+pub enum CniCommand {
+    /// Install the plugin `ovl`, and show a network to podman and containerd
+    Install(InstallArguments),
+}
+
+#[derive(Debug, clap::Args)]
+pub struct InstallArguments {
+    /// Network of the cluster; runtimes know it by the same name
+    #[arg(default_value = "ovl")]
+    network: String,
+    /// Directory that the runtimes have as their root
+    #[arg(long, value_name = "DIR", default_value = "/")]
+    root: PathBuf,
+    /// Replace files of that network which say something else
+    #[arg(short, long)]
+    force: bool,
+}
+
+pub fn run(
+    mut context: Context,
+    socket: &Path,
+    CniCommand::Install(arguments): CniCommand,
+) -> Result<Outcome, Failure> {
+    let InstallArguments {
+        network,
+        root,
+        force,
+    } = arguments;
+    let network = NetworkName::new(network).map_err(Failure::input)?;
+    let plugin = plugin()?;
+    let mut files: Vec<_> = PLUGINS
+        .iter()
+        .map(|at| (root.join(at), plugin.clone(), 0o755))
+        .collect();
+    for (at, wanted) in configurations(&network, &std::path::absolute(socket)?)? {
+        let at = root.join(at);
+        let text = match fs::read(&at) {
+            Ok(text)
+                if serde_json::from_slice::<Value>(&text).is_ok_and(|found| found == wanted) =>
+            {
+                text
+            }
+            Ok(_) if !force => {
+                return Err(anyhow!(
+                    "{} is there, and says something else: keep it, or replace it with `--force`",
+                    at.display()
+                )
+                .into());
+            }
+            _ => format!("{wanted:#}\n").into_bytes(),
+        };
+        files.push((at, text, 0o644));
+    }
+    for (at, content, mode) in files {
+        replace(&at, &content, mode).map_err(|error| {
+            let remedy = if error.kind() == io::ErrorKind::PermissionDenied {
+                ": run it as root"
+            } else {
+                ""
+            };
+            anyhow!("cannot write {}: {error}{remedy}", at.display())
+        })?;
+        context.terminal.line(at.display().to_string())?;
+    }
+    Ok(Outcome::Good)
+}
+
+/// The plugin of this release: beside this program where it was built, else where the package has it.
+fn plugin() -> anyhow::Result<Vec<u8>> {
+    let own = std::env::current_exe()?;
+    let [built, packed] = ["ovl", "../lib/cni/ovl"].map(|name| own.with_file_name(name));
+    let found = fs::read(&built).or_else(|_| fs::read(packed)).ok();
+    found.with_context(|| {
+        format!(
+            "the plugin is not at {}: `cargo xtask build` makes it",
+            built.display()
+        )
+    })
+}
+
+fn configurations(network: &NetworkName, socket: &Path) -> anyhow::Result<[(String, Value); 2]> {
+    let mut list: Value = serde_json::from_str(LIST)?;
+    let mut podman: Value = serde_json::from_str(PODMAN_NETWORK)?;
+    list["name"] = json!(network);
+    podman["name"] = json!(network);
+    let id = Sha256::digest(network.as_str())
+        .into_iter()
+        .map(|byte| format!("{byte:02x}"));
+    podman["id"] = id.collect::<String>().into();
+    if socket != Path::new(DEFAULT_RUN_DIR).join(SOCKET_NAME) {
+        list["plugins"][0]["socket"] = serde_json::to_value(socket)?;
+        podman["options"]["socket"] = serde_json::to_value(socket)?;
+    }
+    Ok([
+        (format!("etc/cni/net.d/99-{network}.conflist"), list),
+        (format!("etc/containers/networks/{network}.json"), podman),
+    ])
+}
+
+/// Runtimes read and run these files at any time.
+fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    if fs::read(path).is_ok_and(|found| found == content) {
+        return Ok(());
+    }
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let new = path.with_extension("new");
+    fs::write(&new, content)?;
+    fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
+    fs::rename(new, path)
+}

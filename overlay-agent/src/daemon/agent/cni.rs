@@ -1,0 +1,225 @@
+//! What the agent does for podman and containerd, whose calls the plugin `ovl` passes on.
+
+use std::{fs, sync::Arc};
+
+use ipnet::IpNet;
+use overlay_core::{
+    address::family::Family,
+    dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name},
+    network::ways::Ways,
+};
+use overlay_protocols::cni::{Add, Added, Attachment, Operation, PluginAnswer, PluginCall};
+
+use super::{
+    Agent, HostState, Node,
+    endpoints::{self, network_name},
+    errors, exposed,
+    gateways::RETRY,
+};
+use crate::{
+    api::{ApiError, Code, endpoint::Endpoint},
+    daemon::dns,
+    kernel::{endpoint_link, links, rtnl},
+};
+
+/// In the run directory: the calls to detach that no agent has answered.
+const LEFT_CALLS: &str = "gone";
+
+impl Agent {
+    pub(super) async fn cni(&self, call: PluginCall) -> Result<PluginAnswer, ApiError> {
+        let operation = call.operation()?;
+        if matches!(
+            (&operation, self.state()),
+            (
+                Operation::Delete(_) | Operation::Collect { .. },
+                HostState::None
+            )
+        ) {
+            return Ok(PluginAnswer::default());
+        }
+        let running = self.running_in_place().await?;
+        // Later, one of them could remove what this call makes.
+        self.catch_up(&running).await;
+        let mut output = None;
+        match operation {
+            Operation::Add(add) => output = Some(add.output(&self.add(&running, &add).await?)),
+            Operation::Delete(attachment) => self.remove(&running, |it| *it == attachment).await?,
+            Operation::Check(attachment, known) => check(&running, &attachment, &known).await?,
+            Operation::Collect {
+                configuration,
+                valid,
+            } => {
+                self.remove(&running, |it| {
+                    it.configuration == configuration && !valid.contains(it)
+                })
+                .await?;
+            }
+            Operation::Status { network } => {
+                endpoints::vni(&running, &network)?;
+                if !self.takes_endpoints() {
+                    return Err(ApiError::new(
+                        Code::Conflict,
+                        "this node is drained",
+                        "see `overlay node activate`",
+                    ));
+                }
+            }
+        }
+        Ok(PluginAnswer { output })
+    }
+
+    async fn add(&self, running: &Arc<Node>, add: &Add) -> Result<Added, ApiError> {
+        let vni = endpoints::vni(running, &add.network)?;
+        self.remove(running, |it| *it == add.attachment).await?;
+        let is_taken = |name: &str| {
+            running.look(|member| {
+                member
+                    .endpoints()
+                    .iter()
+                    .any(|it| it.vni == vni && it.name == name)
+            })
+        };
+        let request = add.request(is_taken)?;
+        if add.is_pod {
+            exposed::check_ports(running, &request.exposed.ports)?;
+        }
+        let name = request.name.clone();
+        let endpoint = match self.attach_container(running, request).await {
+            // Two of one name start together.
+            Err(_) if is_taken(&name) => {
+                self.attach_container(running, add.request(is_taken)?)
+                    .await?
+            }
+            attached => attached?,
+        };
+        let added = self.added(running, &endpoint).await;
+        if added.is_err() {
+            self.remove(running, |it| *it == add.attachment).await?;
+        }
+        added
+    }
+
+    async fn added(&self, running: &Node, endpoint: &Endpoint) -> Result<Added, ApiError> {
+        if let Some(problem) = &endpoint.problem {
+            return Err(ApiError::conflict(problem));
+        }
+        let view = running.view();
+        let network = view
+            .networks
+            .get(&endpoint.vni)
+            .ok_or_else(|| ApiError::unavailable("the network has gone"))?;
+        let ways = Ways::of(&network.labels);
+        let addresses = endpoint.addresses.iter().filter_map(|address| {
+            let subnet = network.subnets.get(&Family::of(*address))?;
+            let address = IpNet::new(*address, subnet.net().prefix_len()).ok()?;
+            Some((address, ways.gateway.then(|| subnet.gateway())))
+        });
+        let host_device = host_device_name(endpoint.vni, endpoint.mac);
+        let handle = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
+        let device = links::get(&handle, &host_device)
+            .await
+            .map_err(|error| errors::host(&error))?;
+        Ok(Added {
+            host_device,
+            mac: endpoint.mac,
+            mtu: device.mtu,
+            addresses: addresses.collect(),
+            has_default_route: ways.gateway_leads_out() || !endpoint.published.is_empty(),
+            resolver: self
+                .resolves_in(endpoint.vni)
+                .then(|| (*dns::ADDRESS.ip()).into()),
+        })
+    }
+
+    async fn remove(
+        &self,
+        running: &Node,
+        is_meant: impl Fn(&Attachment) -> bool,
+    ) -> Result<(), ApiError> {
+        for endpoint in find(running, is_meant) {
+            self.detach_for_engine(endpoint.vni, &endpoint.name).await?;
+        }
+        Ok(())
+    }
+
+    /// Does the calls that the plugin has left.
+    async fn catch_up(&self, running: &Node) {
+        let _one = self.catching_up.lock().await;
+        let left = fs::read_dir(self.options.directories.run.join(LEFT_CALLS));
+        let left = left
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
+        for path in left.filter(|path| path.extension().is_some_and(|it| it == "json")) {
+            let call = fs::read(&path)
+                .ok()
+                .and_then(|text| serde_json::from_slice::<PluginCall>(&text).ok());
+            if let Some(Ok(Operation::Delete(attachment))) = call.map(|call| call.operation())
+                && let Err(error) = self.remove(running, |it| *it == attachment).await
+            {
+                tracing::warn!(%error, "a container that has ended is still attached");
+            }
+            let _gone = fs::remove_file(path);
+        }
+    }
+
+    pub(super) fn follow_left_calls(self: &Arc<Self>, running: &Arc<Node>) {
+        let (agent, node) = (self.clone(), running.clone());
+        running.spawn(async move {
+            loop {
+                agent.catch_up(&node).await;
+                tokio::time::sleep(RETRY).await;
+            }
+        });
+    }
+}
+
+fn find(running: &Node, is_meant: impl Fn(&Attachment) -> bool) -> Vec<LocalEndpoint> {
+    running.look(|member| {
+        let all = member.endpoints().iter();
+        all.filter(|it| Attachment::of(it).is_some_and(|it| is_meant(&it)))
+            .cloned()
+            .collect()
+    })
+}
+
+async fn check(running: &Node, attachment: &Attachment, known: &[IpNet]) -> Result<(), ApiError> {
+    let refuse = |why: &str| {
+        let message = format!(
+            "{} of the container: {why}",
+            attachment.interface.escape_debug()
+        );
+        Err(ApiError::new(
+            Code::Conflict,
+            message,
+            "see `overlay status`, or start the container anew",
+        ))
+    };
+    let Some(endpoint) = find(running, |it| it == attachment).pop() else {
+        return refuse("it is not attached");
+    };
+    let is_known =
+        |(address, _): &(std::net::IpAddr, u8)| known.iter().any(|it| it.addr() == *address);
+    if !endpoint.addresses.iter().all(is_known) {
+        return refuse(&format!(
+            "it has other addresses in {}",
+            network_name(running, endpoint.vni)
+        ));
+    }
+    let device = host_device_name(endpoint.vni, endpoint.mac);
+    let link = endpoint_link::observe_one(&device)
+        .await
+        .map_err(|error| errors::host(&error))?;
+    let Some(link) = link.filter(|link| {
+        endpoint
+            .addresses
+            .iter()
+            .all(|it| link.addresses.contains(it))
+    }) else {
+        return refuse("it is gone, or has lost an address");
+    };
+    link.altered
+        .or_else(|| running.problem_of(endpoint.vni, &device))
+        .map_or(Ok(()), |why| refuse(&why))
+}

@@ -1,0 +1,119 @@
+//! What an endpoint's ports need of the host, and its subnets of the managers.
+
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+};
+
+use overlay_core::{
+    cluster::{control::member::ProposeRefused, log::command::Command, rows::log},
+    endpoint::{
+        owned,
+        port::{Protocol, PublishedPort},
+    },
+};
+use socket2::{Domain, Socket, Type};
+
+use super::{
+    Agent, Node, errors,
+    gateways::{LOOK, RETRY},
+};
+use crate::api::{ApiError, Code};
+
+/// Refuses ports that programs of the host have, and addresses that it lacks.
+pub(super) fn check_ports(running: &Node, ports: &[PublishedPort]) -> Result<(), ApiError> {
+    let settings = &running.view().settings;
+    let underlay = [Some(settings.port), settings.esp_in_udp_port];
+    for port in ports {
+        let refuse = |why: &str, remedy| {
+            Err(ApiError::new(
+                Code::Conflict,
+                format!("port {port} {why}"),
+                remedy,
+            ))
+        };
+        if port.protocol == Protocol::Udp && underlay.contains(&Some(port.host.get())) {
+            return refuse("is taken by the overlay's own tunnels", "choose another");
+        }
+        let each = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        for any in each.into_iter().filter(|any| port.serves(*any)) {
+            match bind(port, port.address.unwrap_or(any)).map_err(|error| error.kind()) {
+                Err(ErrorKind::AddrInUse) => {
+                    return refuse(
+                        "is taken by a program of this host",
+                        "choose another; `ss -tulnp` names the program",
+                    );
+                }
+                Err(ErrorKind::AddrNotAvailable) => {
+                    return refuse("is at no address of this host", "`ip address` lists them");
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+fn bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
+    let at = SocketAddr::new(address, port.host.get());
+    let is_tcp = port.protocol == Protocol::Tcp;
+    let socket = Socket::new(
+        Domain::for_address(at),
+        if is_tcp { Type::STREAM } else { Type::DGRAM },
+        None,
+    )?;
+    // Connections that have ended hold no port.
+    socket.set_reuse_address(is_tcp)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(true)?;
+    }
+    socket.bind(&at.into())
+}
+
+/// Has the managers grant the subnets of this node's endpoints, and take back others. The caller holds [`Agent::granting`].
+pub(super) async fn ask_for_grants(running: &Node) -> Result<(), ApiError> {
+    let Some(write) = running.look(|member| owned::due(member.view(), member.endpoints().iter()))
+    else {
+        return Ok(());
+    };
+    // A leader of the release before could not read the command.
+    let view = running.view();
+    log::check_releases(
+        view.peers
+            .values()
+            .map(|peer| (&peer.name, &peer.contact.software)),
+    )
+    .map_err(|refusal| errors::propose(&ProposeRefused::Log(refusal.into())))?;
+    let before = write.decided_on.clone();
+    running.upstream.propose(Command::WriteRows(write)).await?;
+    running
+        .comes(|view| {
+            before
+                .iter()
+                .all(|(key, version)| view.rows.get(key).map_or(0, |row| row.version) != *version)
+        })
+        .await;
+    running.applied().await;
+    Ok(())
+}
+
+impl Agent {
+    /// Gives grants back that were left by a reboot, or while the managers were away.
+    pub(super) fn follow_grants(self: &Arc<Self>, running: &Arc<Node>) {
+        let (agent, node) = (self.clone(), running.clone());
+        running.spawn(async move {
+            loop {
+                let one = agent.granting.lock().await;
+                let failed = ask_for_grants(&node).await.err();
+                drop(one);
+                let pause = if failed.is_none() { LOOK } else { RETRY };
+                let problem = failed.map(|error| {
+                    format!("the managers do not know which subnets endpoints own here: {error}")
+                });
+                node.problem("grants", problem);
+                tokio::time::sleep(pause).await;
+            }
+        });
+    }
+}

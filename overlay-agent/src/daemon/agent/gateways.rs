@@ -1,0 +1,243 @@
+//! This host's gateways: each comes with the first endpoint of its network, and goes a while after the last.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use overlay_core::{
+    dataplane::desired::LocalEndpoint,
+    endpoint::{
+        attach::{
+            self, EndpointError,
+            exposed::ExposedError,
+            reservation::{ReservationRequest, Wanted},
+        },
+        gateway::{self, OWNER},
+    },
+    network::{networks::ClusterNetwork, subnet::Subnet, ways::Ways},
+    node::MemberAttachError,
+};
+use overlay_ebpf::abi::Vni;
+
+use super::{
+    Agent, Node,
+    endpoints::{self, attach_error, network_name},
+    errors, networks,
+};
+use crate::{
+    api::{ApiError, Code, endpoint::Endpoint},
+    daemon::node::AttachError,
+    kernel::{addresses, links, rtnl},
+};
+
+/// How long a gateway stays without endpoints: containers that run one after the other need not wait for it.
+const LINGER: Duration = Duration::from_secs(60);
+/// The time between two looks at gateways and grants, and after one that failed.
+pub(super) const LOOK: Duration = Duration::from_secs(1);
+pub(super) const RETRY: Duration = Duration::from_secs(10);
+
+/// When each gateway was last needed.
+pub(super) type Needed = BTreeMap<Vni, Instant>;
+
+impl Agent {
+    /// Makes the gateway of a network that has them. Returns it if it is new.
+    pub(super) async fn open_gateway(
+        &self,
+        running: &Arc<Node>,
+        network: &str,
+    ) -> Result<Option<LocalEndpoint>, ApiError> {
+        let view = running.view();
+        let network = view
+            .networks
+            .values()
+            .find(|known| known.name.as_str() == network);
+        let Some(network) = network.filter(|network| Ways::of(&network.labels).gateway) else {
+            return Ok(None);
+        };
+        let mut needed = self.gateways.lock().await;
+        needed.insert(network.vni, Instant::now());
+        // One of a network that was just removed may have the same addresses.
+        close_unneeded(running, &mut needed).await?;
+        if present(running, network.vni).is_some() {
+            return Ok(None);
+        }
+        check_host(running, network).await?;
+        let request =
+            running.look(|member| member.endpoints().gateway_request(member.view(), network));
+        let request = request.ok_or_else(ApiError::not_member)?;
+        let attached = match running.attach(request.clone()).await {
+            Err(
+                AttachError::Lease { .. }
+                | AttachError::Member(MemberAttachError::Endpoint(EndpointError::Address(_))),
+            ) if !request.addresses.is_empty() => {
+                let addresses = Vec::new();
+                running
+                    .attach(attach::Request {
+                        addresses,
+                        ..request
+                    })
+                    .await
+            }
+            attached => attached,
+        };
+        attached.map(Some).map_err(|error| attach_error(&error))
+    }
+
+    /// Removes a gateway that was made for an endpoint which was then refused.
+    pub(super) async fn take_gateway_back(&self, running: &Arc<Node>, gateway: &LocalEndpoint) {
+        let _one = self.gateways.lock().await;
+        let wanted = running.look(|member| member.endpoints().wanted_gateways(member.view()));
+        if !wanted.contains(&gateway.vni) {
+            let _later = close(running, gateway).await;
+        }
+    }
+
+    pub(super) async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
+        let running = self.running_in_place().await?;
+        let vni = endpoints::vni(&running, &network)?;
+        self.open_gateway(&running, &network).await?;
+        let gateway = present(&running, vni)
+            .ok_or_else(|| ApiError::conflict(&ExposedError::NoGateway(network.clone())))?;
+        for &(address, _) in &gateway.addresses {
+            let request = ReservationRequest {
+                network: network.clone(),
+                address: Wanted::This(address),
+                owner: OWNER.to_owned(),
+            };
+            running
+                .reserve(request)
+                .await
+                .map_err(|error| attach_error(&error))?;
+        }
+        Ok(endpoints::local(&running, &gateway))
+    }
+
+    /// Undoes [`Self::attach_host`].
+    pub(super) async fn detach_host(
+        &self,
+        running: &Arc<Node>,
+        gateway: &LocalEndpoint,
+    ) -> Result<(), ApiError> {
+        let _one = self.gateways.lock().await;
+        let network = network_name(running, gateway.vni);
+        if running
+            .endpoints()
+            .iter()
+            .any(|it| it.vni == gateway.vni && !it.is_gateway())
+        {
+            let message = format!(
+                "{} is the gateway of this host's endpoints in {network}",
+                gateway.name
+            );
+            return Err(ApiError::new(Code::Conflict, message, "detach those first"));
+        }
+        let kept: Vec<_> =
+            running.look(|member| member.endpoints().kept_for_gateway(gateway.vni).collect());
+        for address in kept {
+            running
+                .unreserve(&network, address)
+                .await
+                .map_err(|error| errors::host(&error))?;
+        }
+        close(running, gateway).await
+    }
+
+    /// Makes and removes what is due, as long as the node runs.
+    pub(super) fn follow_gateways(self: &Arc<Self>, running: &Arc<Node>) {
+        let (agent, node) = (self.clone(), running.clone());
+        running.spawn(async move {
+            loop {
+                let mut done = close_unneeded(&node, &mut *agent.gateways.lock().await).await;
+                for vni in node.look(|member| member.endpoints().wanted_gateways(member.view())) {
+                    if present(&node, vni).is_none() {
+                        done = done.and(
+                            agent
+                                .open_gateway(&node, &network_name(&node, vni))
+                                .await
+                                .map(drop),
+                        );
+                    }
+                }
+                let pause = if done.is_ok() { LOOK } else { RETRY };
+                node.problem("gateways", done.err().map(|error| error.to_string()));
+                tokio::time::sleep(pause).await;
+            }
+        });
+    }
+}
+
+pub(super) fn present(running: &Node, vni: Vni) -> Option<LocalEndpoint> {
+    running.look(|member| member.endpoints().gateway(vni).cloned())
+}
+
+async fn close_unneeded(running: &Arc<Node>, needed: &mut Needed) -> Result<(), ApiError> {
+    let now = Instant::now();
+    let unneeded: Vec<_> = running.look(|member| {
+        let (view, endpoints) = (member.view(), member.endpoints());
+        needed.retain(|vni, _| view.networks.contains_key(vni));
+        needed.extend(
+            endpoints
+                .wanted_gateways(view)
+                .into_iter()
+                .map(|vni| (vni, now)),
+        );
+        let gateways = endpoints.iter().filter(|it| it.is_gateway());
+        gateways
+            .filter(|it| {
+                !gateway::has_network(view, it)
+                    || now - *needed.entry(it.vni).or_insert(now) > LINGER
+            })
+            .cloned()
+            .collect()
+    });
+    for gateway in &unneeded {
+        close(running, gateway).await?;
+    }
+    Ok(())
+}
+
+async fn close(running: &Arc<Node>, gateway: &LocalEndpoint) -> Result<(), ApiError> {
+    let closed = running
+        .detach(&network_name(running, gateway.vni), &gateway.name)
+        .await;
+    closed.map(drop).map_err(|error| errors::host(&error))
+}
+
+/// Refuses a gateway that would take something from the host.
+async fn check_host(running: &Node, network: &ClusterNetwork) -> Result<(), ApiError> {
+    let refuse = |why: String| {
+        let message = format!(
+            "this host can't have a gateway in network {}: {why}",
+            network.name
+        );
+        Err(ApiError::new(
+            Code::Conflict,
+            message,
+            "remove that, or make the network with another subnet",
+        ))
+    };
+    let handle = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
+    let devices = links::all(&handle)
+        .await
+        .map_err(|error| errors::host(&error))?;
+    let shared: Vec<_> = network.subnets.values().map(Subnet::gateway).collect();
+    let holders = addresses::holders(&handle, &devices, &shared).await;
+    if let Some((address, holder)) = holders.map_err(|error| errors::host(&error))?.pop_first() {
+        return refuse(format!(
+            "gateway address {address} is in use on {}",
+            holder.device
+        ));
+    }
+    let routes = networks::host_routes().await?;
+    for subnet in network.subnets.values() {
+        if let Some(vtep) = gateway::hidden_vtep(&running.view(), subnet) {
+            return refuse(format!("a node has address {vtep}"));
+        }
+        if let Err(clash) = networks::check_routes(subnet.net(), &routes) {
+            return refuse(clash.message);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,62 @@
+//! The map `prefixes`.
+
+use std::{collections::BTreeMap, fmt};
+
+use aya::maps::{LpmTrie, Map, MapData, MapError, lpm_trie::Key};
+use overlay_core::dataplane::objects::Change;
+use overlay_ebpf::abi::{Address, AddressKey, PrefixKey, map::PREFIXES};
+
+use super::{error::BpfError, pin_root::PinRoot, single::failed, table::to_array};
+
+type Trie = LpmTrie<MapData, [u8; size_of::<AddressKey>()], [u8; size_of::<Address>()]>;
+
+/// `None` in a data plane of release 0.3, which must open to be taken over.
+pub struct Prefixes(Option<Trie>);
+
+impl fmt::Debug for Prefixes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Prefixes").finish_non_exhaustive()
+    }
+}
+
+impl Prefixes {
+    pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
+        if !pins.map(PREFIXES).exists() {
+            return Ok(Self(None));
+        }
+        let trie = Map::from_map_data(pins.open_map(PREFIXES)?).and_then(Trie::try_from);
+        Ok(Self(Some(trie.map_err(failed("open", PREFIXES))?)))
+    }
+
+    pub fn read(&self) -> Result<BTreeMap<PrefixKey, Address>, BpfError> {
+        let entries = self.0.iter().flat_map(Trie::iter).map(|entry| {
+            let (key, value) = entry.map_err(failed("read", PREFIXES))?;
+            let key = PrefixKey {
+                length: key.prefix_len(),
+                first: bytemuck::cast(key.data()),
+            };
+            Ok((key, bytemuck::cast(value)))
+        });
+        entries.collect()
+    }
+
+    pub fn change(&mut self, change: &Change<PrefixKey, Address>) -> Result<(), BpfError> {
+        let trie = self.0.as_mut().ok_or(BpfError::Missing {
+            kind: "map",
+            name: PREFIXES,
+        })?;
+        let key = Key::new(change.key().length, to_array(&change.key().first));
+        let done = match change.value() {
+            Some(value) => trie.insert(&key, to_array(value), 0),
+            None => trie.remove(&key),
+        };
+        match done {
+            Err(MapError::SyscallError(error))
+                if error.io_error.raw_os_error() == Some(libc::ENOENT) =>
+            {
+                Ok(())
+            }
+            done => done.map_err(failed("write to", PREFIXES)),
+        }
+    }
+}

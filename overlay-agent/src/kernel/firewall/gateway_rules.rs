@@ -1,0 +1,163 @@
+//! The rules for gateways, in nft's own language. They are made of numbers and addresses alone.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+};
+
+use ipnet::IpNet;
+use overlay_core::{
+    address::family::Family,
+    dataplane::{endpoint_name::gateway_name, objects::GatewayTable, routing::Gateway},
+};
+
+const FROM: &str = r#"iifname "ovlg*""#;
+const TO: &str = r#"oifname "ovlg*""#;
+
+/// What stands between the braces of the table.
+pub(super) fn chains(table: &GatewayTable) -> String {
+    let mut text = String::new();
+    let mut chain = |name: &str, hook: &str, rules: Vec<String>| {
+        text += &format!("chain {name} {{\n{hook}\n{}\n}}\n", rules.join("\n"));
+    };
+    chain("from_endpoints", "", from_endpoints(table));
+    chain(
+        "prerouting",
+        "type filter hook prerouting priority -310;",
+        prerouting(table),
+    );
+    chain(
+        "forward",
+        "type filter hook forward priority -10;",
+        forward(table),
+    );
+    if table.gateways.iter().any(Gateway::forwards) {
+        chain("published", "", published(table));
+        let local = || "fib daddr type local jump published".to_owned();
+        chain(
+            "from_others",
+            "type nat hook prerouting priority -101;",
+            vec![local()],
+        );
+        chain(
+            "from_host",
+            "type nat hook output priority -101;",
+            vec!["ip6 daddr ::1 return".into(), local()],
+        );
+        chain(
+            "postrouting",
+            "type nat hook postrouting priority 99;",
+            postrouting(table),
+        );
+    }
+    text
+}
+
+fn prerouting(table: &GatewayTable) -> Vec<String> {
+    let mut rules = vec![format!("{FROM} goto from_endpoints")];
+    if table
+        .gateways
+        .iter()
+        .any(|gateway| !gateway.ports.is_empty())
+    {
+        // Translated, it would be no martian any more.
+        rules.push("iif != lo ip daddr 127.0.0.0/8 drop".into());
+    }
+    // Nobody speaks for an endpoint in clear.
+    let has_gateway = |subnet: &IpNet| {
+        let mut addresses = table.gateways.iter().flat_map(|gateway| &gateway.addresses);
+        addresses.any(|address| subnet.contains(address))
+    };
+    let own = table.inside.iter().copied().filter(has_gateway).collect();
+    rules.extend(among("saddr", &own).map(|own| format!("{own} iif != lo drop")));
+    rules
+}
+
+fn from_endpoints(table: &GatewayTable) -> Vec<String> {
+    vec![
+        // The mark of ESP from peers opens the host's firewall.
+        "meta mark set 0".into(),
+        "ip daddr 127.0.0.0/8 drop".into(),
+        // The owner of a subnet does not speak for those whom the host reaches elsewhere.
+        "fib saddr . iif oif missing drop".into(),
+        // With the host's address it would be a frame of any network.
+        format!("udp dport {} drop", table.port),
+    ]
+}
+
+fn forward(table: &GatewayTable) -> Vec<String> {
+    let mut rules = Vec::new();
+    if table.gateways.iter().any(Gateway::forwards) {
+        rules.extend([
+            format!("{TO} ct direction reply accept"),
+            format!("{TO} ct status dnat accept"),
+        ]);
+    }
+    rules.push(format!("{TO} drop"));
+    rules.extend(among("daddr", &table.inside).map(|inside| format!("{FROM} {inside} drop")));
+    for gateway in table.gateways.iter().filter(|gateway| gateway.forwards()) {
+        let from = from(gateway);
+        rules.extend(among("daddr", &gateway.granted).map(|owned| format!("{from} {owned} drop")));
+        rules.push(match gateway.egress {
+            // What is not tracked would keep its source.
+            true => format!("{from} ct state new,established,related accept"),
+            false => format!("{from} ct direction reply accept"),
+        });
+    }
+    rules.push(format!("{FROM} drop"));
+    let opened = table.opened.iter();
+    rules.extend(opened.map(|(family, index)| format!("{} iif {index} drop", of_family(*family))));
+    rules
+}
+
+fn published(table: &GatewayTable) -> Vec<String> {
+    let ports = table.gateways.iter().flat_map(|gateway| &gateway.ports);
+    let rules = ports.map(|(port, to)| {
+        let ip = header(*to);
+        let at = port.only_at().map_or_else(
+            || of_family(Family::of(*to)).into(),
+            |at| format!("{ip} daddr {at}"),
+        );
+        let to = SocketAddr::new(*to, port.endpoint.get());
+        format!(
+            "{at} {} dport {} dnat {ip} to {to}",
+            port.protocol, port.host
+        )
+    });
+    rules.collect()
+}
+
+fn postrouting(table: &GatewayTable) -> Vec<String> {
+    // Answers to loopback and to endpoints would not come back through the host.
+    let mut rules = vec![
+        format!("{TO} ip saddr 127.0.0.0/8 masquerade"),
+        format!("{FROM} {TO} masquerade"),
+    ];
+    let ways_out = table.gateways.iter().filter(|gateway| gateway.egress);
+    rules.extend(ways_out.map(|gateway| format!("{} masquerade", from(gateway))));
+    rules
+}
+
+fn from(gateway: &Gateway) -> String {
+    format!(r#"iifname "{}""#, gateway_name(gateway.vni))
+}
+
+/// Conditions that an address is in one of the subnets, one for each family.
+fn among(field: &str, subnets: &BTreeSet<IpNet>) -> impl Iterator<Item = String> {
+    ["ip", "ip6"].into_iter().filter_map(move |ip| {
+        let subnets = subnets.iter().filter(|subnet| header(subnet.addr()) == ip);
+        let subnets: Vec<_> = subnets.map(IpNet::to_string).collect();
+        (!subnets.is_empty()).then(|| format!("{ip} {field} {{ {} }}", subnets.join(", ")))
+    })
+}
+
+const fn header(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "ip" } else { "ip6" }
+}
+
+const fn of_family(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "meta nfproto ipv4",
+        Family::V6 => "meta nfproto ipv6",
+    }
+}
