@@ -741,7 +741,8 @@ fn how_long_a_start_takes_beside_docker_s_bridge_networks() -> Result<()> {
         let engines = Engines::up(&mut cluster, release)?;
         engines.docker(1, &["network", "create", "own"])?;
         for (name, subnet, egress) in [
-            ("plain", "10.0.9.0/24", "egress"),
+            ("plain", "10.0.9.0/24", "gateway=false"),
+            ("egress", "10.0.7.0/24", "egress"),
             ("closed", "10.0.8.0/24", "egress=false"),
         ] {
             let create = [
@@ -759,7 +760,7 @@ fn how_long_a_start_takes_beside_docker_s_bridge_networks() -> Result<()> {
         let mut took: BTreeMap<&str, Vec<Duration>> = BTreeMap::new();
         // In turns, so that the machine's other work is in all of them.
         for _ in 0..TIMES {
-            for network in ["bridge", "own", "plain", "closed"] {
+            for network in ["bridge", "own", "plain", "egress", "closed"] {
                 let begun = Instant::now();
                 engines.docker(1, &["run", "--rm", "--network", network, "box", "true"])?;
                 took.entry(network).or_default().push(begun.elapsed());

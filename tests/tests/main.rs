@@ -2,6 +2,7 @@
 //! `xtask/src/test/places.rs`.
 
 mod counted_paths;
+mod docker_and_cni;
 mod docker_calls;
 mod docker_driver;
 mod docker_engine;
@@ -11,6 +12,7 @@ mod encrypted_docker;
 mod encrypted_drift;
 mod encrypted_flows;
 mod encrypted_frames;
+mod encrypted_gateways;
 mod encrypted_host;
 mod encrypted_lanes;
 mod encrypted_never_accepted;
@@ -24,8 +26,10 @@ mod kernel_programs;
 mod kernel_verified_insns;
 mod plain_addresses;
 mod plain_cluster;
+mod plain_cni;
 mod plain_drift;
 mod plain_frames;
+mod plain_gateways;
 mod plain_host;
 mod plain_interop;
 mod plain_intruders;

@@ -30,8 +30,10 @@ const RECIPE: &str = "1";
 const LEFT_OUT: [&str; 4] = ["doc", "locale", "man", "perl"];
 
 /// Where the engine mounts or writes something.
-const DIRECTORIES: [&str; 9] = [
+const DIRECTORIES: [&str; 16] = [
     "dev",
+    "etc/cni/net.d",
+    "etc/containers/networks",
     "etc/docker",
     "opt",
     "proc",
@@ -39,7 +41,12 @@ const DIRECTORIES: [&str; 9] = [
     "run",
     "sys",
     "tmp",
+    "usr/lib/netavark",
+    "var/cache",
+    "var/lib/cni",
+    "var/lib/containers",
     "var/lib/docker",
+    "var/tmp",
 ];
 
 /// What an installation would have made.
@@ -63,16 +70,24 @@ impl Release {
         }
     }
 
-    /// The engine, and what the image of the tests is made of. Since Debian 13 the command `docker` has a package of its
+    /// The engine, podman, and what the image of the tests is made of. Since Debian 13 the command `docker` has a package of its
     /// own, and `docker compose` is a part of it.
     const fn packages(self) -> &'static [&'static str] {
         match self {
-            Self::Debian12 => &["docker.io", "busybox-static"],
+            Self::Debian12 => &[
+                "docker.io",
+                "busybox-static",
+                "podman",
+                "containernetworking-plugins",
+                "curl",
+            ],
             Self::Newest => &[
                 "docker.io",
                 "busybox-static",
                 "docker-cli",
                 "docker-compose",
+                "podman",
+                "netavark",
             ],
         }
     }

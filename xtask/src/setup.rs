@@ -427,6 +427,7 @@ mod tests {
         "apt-get",
         "bash",
         "cat",
+        "chroot",
         "dpkg",
         "getent",
         "sh",

@@ -282,6 +282,50 @@ impl Cluster {
         Ok(answer)
     }
 
+    /// Expects that a container is refused with these words, and that its node has the endpoints that it had.
+    pub fn attach_refused(
+        &mut self,
+        container: &str,
+        network: &str,
+        more: &[&str],
+        words: &str,
+    ) -> Result<()> {
+        let node = self.lab.container(container)?.node;
+        let before = self.endpoint_names(node)?;
+        let error = self
+            .attach(container, network, more)
+            .err()
+            .with_context(|| format!("{more:?} is taken"))?;
+        ensure!(format!("{error:#}").contains(words), "{more:?}: {error:#}");
+        ensure!(
+            self.endpoint_names(node)? == before,
+            "{more:?} leaves an endpoint"
+        );
+        ensure!(
+            !self.lab.netns(container)?.ip("link")?.contains("eth0"),
+            "{more:?} leaves an interface"
+        );
+        Ok(())
+    }
+
+    /// Those of a node, in order.
+    pub fn endpoint_names(&self, node: u32) -> Result<Vec<String>> {
+        let all: Vec<Value> = serde_json::from_str(&self.agent(node)?.answer("/v1/endpoints")?)?;
+        Ok(all
+            .iter()
+            .filter_map(|it| it["name"].as_str().map(str::to_owned))
+            .collect())
+    }
+
+    /// Waits until a node has these endpoints and no others.
+    pub fn has_endpoints(&self, node: u32, names: &[&str]) -> Result<()> {
+        eventually(SETTLE, || {
+            let found = self.endpoint_names(node)?;
+            ensure!(found == names, "node {node} has {found:?}");
+            Ok(())
+        })
+    }
+
     /// Lets the lab know the endpoints that a node lists, each named as its container.
     pub fn know_endpoints(&mut self, node: u32) -> Result<()> {
         let listed = self.json(node, &["endpoint", "ls", "--all"])?;

@@ -159,7 +159,7 @@ impl Engine {
         last_lines(&fs::read_to_string(&self.log).unwrap_or_default())
     }
 
-    fn spawn(&self, host: &Host, program: &str, arguments: &[&str]) -> Result<Process> {
+    pub(super) fn spawn(&self, host: &Host, program: &str, arguments: &[&str]) -> Result<Process> {
         let log = File::options().create(true).append(true).open(&self.log);
         let log = log.with_context(|| format!("open {}", self.log.display()))?;
         let mut command = self.command(host, program);
@@ -176,7 +176,7 @@ impl Engine {
     }
 
     /// Waits until a process that was started is ready.
-    fn until(&self, process: &mut Process, ready: impl Fn() -> bool) -> Result<()> {
+    pub(super) fn until(&self, process: &mut Process, ready: impl Fn() -> bool) -> Result<()> {
         let deadline = Instant::now() + LIMIT;
         while !ready() {
             if let Some(status) = process.0.try_wait()? {

@@ -22,12 +22,14 @@ mod engine;
 pub(crate) mod host;
 mod power;
 mod root;
+mod runtimes;
 
 use std::{fs, iter, path::PathBuf, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
+pub use self::runtimes::Pods;
 use self::{engine::Engine, host::Host};
 use crate::{
     cluster::{self, Cluster},

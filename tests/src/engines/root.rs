@@ -20,7 +20,18 @@ use super::host::{self, Host};
 const OF_THE_HOST: [&str; 4] = ["dev", "proc", "run", "sys"];
 /// What survives a reboot, and the names of the directories where it does.
 const KEPT: [(&str, &str); 2] = [("etc/docker", "settings"), ("var/lib/docker", "data")];
-const FORGOTTEN: [&str; 3] = ["opt", "root", "tmp"];
+const FORGOTTEN: [&str; 10] = [
+    "etc/cni/net.d",
+    "etc/containers/networks",
+    "opt",
+    "root",
+    "tmp",
+    "usr/lib/netavark",
+    "var/cache",
+    "var/lib/cni",
+    "var/lib/containers",
+    "var/tmp",
+];
 
 /// The mounts, for as long as the file is open. `packages` is the directory of an engine, `disk` that of one host.
 pub fn mount(host: &Host, packages: &Path, disk: &Path) -> Result<File> {

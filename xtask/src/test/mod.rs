@@ -61,6 +61,8 @@ const WITH_PREVIOUS: [&str; 5] = [
 
 /// The one that installs the Debian package.
 const WITH_PACKAGES: &str = "plain_package";
+/// Tests that run the plugin `ovl`.
+const WITH_PLUGIN: [&str; 3] = ["docker_and_cni", "plain_cni", WITH_PACKAGES];
 
 /// The test module that lets Prometheus judge.
 const METRICS_TESTS: &str = "plain_metrics";
@@ -262,6 +264,9 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
     let named = |names: &[&str]| targets.iter().any(|t| names.contains(&t.name.as_str()));
     if named(&[LOG_TESTS]) {
         bpf::build_log_object(workspace)?;
+    }
+    if named(&WITH_PLUGIN) {
+        crate::build::plugin(workspace, false)?;
     }
     let previous = match named(&WITH_PREVIOUS) {
         true => previous::build(workspace)?,

@@ -2,10 +2,12 @@
 
 mod iperf;
 mod ping;
+mod source;
 mod stream;
 mod tcp;
 mod udp;
 
+pub use self::source::{arrives_from, source_seen};
 pub use self::{
     iperf::{Iperf, IperfResult},
     ping::{Ping, PingResult},

@@ -1,0 +1,34 @@
+//! Who a server takes its client for.
+
+use std::{
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::lab::{Netns, eventually};
+
+/// The source of a connection to `address`, as port 80 of `server` sees it.
+pub fn source_seen(client: &Netns, address: &str, server: &Netns) -> Result<IpAddr> {
+    let to: SocketAddr = address.parse()?;
+    let listener = server.enter(|| TcpListener::bind("[::]:80"))??;
+    listener.set_nonblocking(true)?;
+    let connected = client.enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(700)))?;
+    let _stream = connected.with_context(|| format!("{} connects to {to}", client.name()))?;
+    eventually(Duration::from_secs(5), || {
+        Ok(listener.accept()?.1.ip().to_canonical())
+    })
+}
+
+/// Waits until such a connection is made, which must be from `source`.
+pub fn arrives_from(client: &Netns, address: &str, server: &Netns, source: &str) -> Result<()> {
+    let seen = eventually(Duration::from_secs(40), || {
+        source_seen(client, address, server)
+    })?;
+    ensure!(
+        seen == source.parse::<IpAddr>()?,
+        "{address} is reached from {seen}, not {source}"
+    );
+    Ok(())
+}

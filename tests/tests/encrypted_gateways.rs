@@ -1,0 +1,85 @@
+//! Gateways of an encrypted network: only what is for the world leaves in clear.
+
+use std::net::UdpSocket;
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    cluster::SETTLE,
+    lab::{
+        command, eventually,
+        traffic::{arrives_from, source_seen, transfer},
+    },
+    promised,
+};
+
+use crate::plain_gateways::{attach_both, cluster, gateway_device, places, tunnel_carries};
+
+const TEXT: &[u8] = b"for the network alone";
+
+#[test]
+fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
+    let mut cluster = cluster(&["--opt=encrypted", "--opt=egress"])?;
+    attach_both(&mut cluster, &["--owns=10.20.0.0/24", "--publish=8080:80"])?;
+    let status = cluster.overlay_or_reported(1, &["status"])?;
+    ensure!(
+        status.contains("a way out in clear by choice: blue"),
+        "{status}"
+    );
+    let capture = cluster.lab.capture()?;
+    let [a, b, host, world] = places(&cluster)?;
+    a.ip("address add 10.20.0.5 dev lo")?;
+    arrives_from(b, "10.20.0.5:80", a, "10.0.9.3")?;
+    arrives_from(a, "198.18.1.254:80", world, "198.18.1.1")?;
+    arrives_from(world, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")?;
+    for (from, to, address) in [
+        (host, b, "10.0.9.3"),
+        (host, b, "fd00:9::3"),
+        (b, host, "10.0.9.254"),
+        (b, host, "fd00:9::ffff:ffff:ffff:fffe"),
+        (b, a, "10.20.0.5"),
+    ] {
+        transfer(from, to, address.parse()?, 512 << 10, TEXT)?;
+    }
+    tunnel_carries(&cluster, TEXT)?;
+    // The host's firewall lets ESP in, and still judges what was in it.
+    let firewall = "table inet own { chain input { type filter hook input priority 0; tcp dport 80 drop; }; }\n";
+    command::feed(host.command("nft").args(["-f", "-"]), firewall)?;
+    eventually(SETTLE, || {
+        ensure!(
+            host.run("nft", "list table inet own")?
+                .contains("ESP from peers")
+        );
+        Ok(())
+    })?;
+    promised!(
+        source_seen(b, "10.0.9.254:80", host).is_err(),
+        "past the host's firewall"
+    );
+
+    for agent in &mut cluster.agents {
+        agent.kill()?;
+    }
+    let [a, b, host, _] = places(&cluster)?;
+    b.ip("route delete 10.20.0.0/24")?;
+    a.ip("route add 10.0.9.3 via 10.0.9.1")?;
+    for damage in [
+        "xfrm state flush".to_owned(),
+        format!("link delete {}", gateway_device(host)?),
+    ] {
+        host.ip(&damage)?;
+        for (from, to) in [
+            (host, "10.0.9.3"),
+            (host, "fd00:9::3"),
+            (a, "10.0.9.3"),
+            (b, "10.20.0.5"),
+        ] {
+            let _refused = from.enter(|| UdpSocket::bind("[::]:0")?.send_to(TEXT, (to, 9)))?;
+        }
+    }
+    let wire = capture.stop()?;
+    wire.complete()?;
+    ensure!(wire.esp() > 1000, "{}", wire.summary());
+    promised!(wire.frames_with(TEXT) == 0, "the text is on the wire");
+    promised!(wire.repeated_nonces().is_empty(), "nonces repeat");
+    Ok(())
+}

@@ -1,0 +1,434 @@
+//! Ways into and out of networks: gateways, the way out, published ports, owned subnets, tunnels.
+
+use std::{
+    io::ErrorKind,
+    net::{TcpListener, UdpSocket},
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    cluster::{Cluster, SETTLE},
+    lab::{
+        Netns, NodeSpec, Spec, WIRE, command, eventually,
+        traffic::{UdpEcho, UdpSink, arrives_from, source_seen, transfer},
+    },
+    promised,
+};
+
+pub const SUBNETS: [&str; 2] = ["--subnet=10.0.9.0/24", "--subnet=fd00:9::/64"];
+
+/// Node 1 with `a` and `c`, node 2 with `b` and `d`, and the network `blue`. The router between them is the world.
+pub fn cluster(options: &[&str]) -> Result<Cluster> {
+    let node = |one, other| {
+        NodeSpec::new()
+            .dual()
+            .container(one, &[])
+            .container(other, &[])
+    };
+    let cluster = Cluster::up(
+        Spec::new()
+            .routed()
+            .node(node("a", "c"))
+            .node(node("b", "d")),
+    )?;
+    for node in &cluster.lab.nodes {
+        // A new namespace has what this machine has.
+        node.netns.set_sysctl("net/ipv4/ip_forward", "0")?;
+    }
+    cluster.create("blue", &[&SUBNETS, options].concat())?;
+    Ok(cluster)
+}
+
+/// Attaches `a` as 10.0.9.2 with these options, and `b` as 10.0.9.3.
+pub fn attach_both(cluster: &mut Cluster, of_a: &[&str]) -> Result<()> {
+    cluster.attach(
+        "a",
+        "blue",
+        &[&["--ip=10.0.9.2", "--ip=fd00:9::2"], of_a].concat(),
+    )?;
+    cluster.attach("b", "blue", &["--ip=10.0.9.3", "--ip=fd00:9::3"])?;
+    cluster.reaches("a", "b", "blue")
+}
+
+/// `a`, `b`, node 1, the world.
+pub fn places(cluster: &Cluster) -> Result<[&Netns; 4]> {
+    let lab = &cluster.lab;
+    Ok([
+        lab.netns("a")?,
+        lab.netns("b")?,
+        &lab.node(1)?.netns,
+        &lab.underlay.netns,
+    ])
+}
+
+/// Whether a datagram from an address gets to port 9 of another, whatever would become of an answer.
+pub fn gets_through(client: &Netns, from: &str, server: &Netns, to: &str) -> Result<bool> {
+    let sink = server.enter(|| UdpSocket::bind("[::]:9"))??;
+    sink.set_read_timeout(Some(Duration::from_millis(500)))?;
+    client.enter(|| UdpSocket::bind((from, 0))?.send_to(b"through", (to, 9)))??;
+    Ok(sink.recv(&mut [0]).is_ok())
+}
+
+fn has_no_route(netns: &Netns, to: &str) -> Result<()> {
+    let routed = netns.enter(|| UdpSocket::bind("[::]:0")?.connect((to, 9)))?;
+    ensure!(
+        routed.is_err_and(|error| error.kind() == ErrorKind::HostUnreachable),
+        "{to} is routed"
+    );
+    Ok(())
+}
+
+#[test]
+fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    eventually(SETTLE, || {
+        has_no_route(&cluster.lab.node(2)?.netns, "10.0.9.2")
+    })?;
+    attach_both(&mut cluster, &[])?;
+    cluster.create("closed", &["--subnet=10.0.8.0/24"])?;
+    cluster.attach("c", "closed", &[])?;
+    cluster.has_endpoints(1, &["a", "host-node-1", "c"])?;
+    let [a, b, host, world] = places(&cluster)?;
+    arrives_from(host, "10.0.9.2:80", a, "10.0.9.254")?;
+    arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
+    arrives_from(host, "[fd00:9::3]:80", b, "fd00:9::ffff:ffff:ffff:fffe")?;
+    arrives_from(a, "10.0.9.1:80", host, "10.0.9.2")?;
+    arrives_from(a, "[fd00:9::1]:80", host, "fd00:9::2")?;
+    arrives_from(b, "10.0.9.1:80", &cluster.lab.node(2)?.netns, "10.0.9.3")?;
+    arrives_from(b, "10.0.9.254:80", host, "10.0.9.3")?;
+    ensure!(source_seen(cluster.lab.netns("c")?, "10.0.8.1:80", host).is_err());
+    // The kernel is as the record of the data plane says.
+    eventually(SETTLE, || cluster.overlay(1, &["dataplane", "show"]))?;
+    let events = cluster.overlay(1, &["events", "--filter=type=alarm"])?;
+    ensure!(events.trim().is_empty(), "{events}");
+
+    host.set_sysctl("net/ipv4/ip_forward", "1")?;
+    a.ip("route add default via 10.0.9.1")?;
+    world.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
+    world.ip("address add 10.0.9.77/32 dev lo")?;
+    promised!(
+        !gets_through(a, "10.0.9.2", world, "198.18.1.254")?,
+        "a way out"
+    );
+    promised!(
+        !gets_through(world, "198.18.1.254", a, "10.0.9.2")?,
+        "a way in"
+    );
+    promised!(
+        !gets_through(world, "10.0.9.77", host, "198.18.1.1")?,
+        "the world speaks as an endpoint"
+    );
+
+    cluster.agent_mut(1)?.kill()?;
+    let [_, b, host, _] = places(&cluster)?;
+    arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
+    host.ip(&format!("link delete {}", gateway_device(host)?))?;
+    has_no_route(host, "10.0.9.3")?;
+    has_no_route(host, "fd00:9::3")?;
+    cluster.agent_mut(1)?.start()?;
+    let [_, b, host, _] = places(&cluster)?;
+    arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")
+}
+
+pub fn gateway_device(host: &Netns) -> Result<String> {
+    let route = host.ip("route get 10.0.9.3")?;
+    Ok(route
+        .split(' ')
+        .filter(|word| word.starts_with("ovlg"))
+        .collect())
+}
+
+#[test]
+fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result<()> {
+    let mut cluster = cluster(&["--opt=egress"])?;
+    let host = &cluster.lab.node(1)?.netns;
+    host.ip(&format!("address add 10.0.9.1/32 dev {WIRE}"))?;
+    cluster.attach_refused(
+        "a",
+        "blue",
+        &[],
+        "gateway address 10.0.9.1 is in use on wire0",
+    )?;
+    cluster
+        .lab
+        .node(1)?
+        .netns
+        .ip(&format!("address delete 10.0.9.1/32 dev {WIRE}"))?;
+    for _twice in 0..2 {
+        cluster.overlay(1, &["endpoint", "attach", "blue", "--host"])?;
+    }
+    // As a reboot does.
+    cluster.agent_mut(1)?.stop()?;
+    std::fs::remove_file(cluster.agent(1)?.run().join("endpoints.json"))?;
+    cluster.overlay(1, &["dataplane", "clear", "--yes"])?;
+    cluster.agent_mut(1)?.start()?;
+    cluster.attach("b", "blue", &["--ip=10.0.9.3"])?;
+    let [_, b, host, _] = places(&cluster)?;
+    arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
+    cluster.overlay(1, &["endpoint", "detach", "blue", "host-node-1"])?;
+    let (_, said) = cluster.refused(2, &["endpoint", "detach", "blue", "host-node-2"])?;
+    ensure!(said.contains("detach those first"), "{said}");
+    cluster.overlay(2, &["endpoint", "detach", "blue", "b"])?;
+    cluster.has_endpoints(1, &[])?;
+    eventually(Duration::from_secs(40), || {
+        cluster.overlay(1, &["network", "rm", "--yes", "blue"])
+    })?;
+    for node in &cluster.lab.nodes {
+        cluster.has_endpoints(node.index, &[])?;
+        eventually(SETTLE, || {
+            let netns = &node.netns;
+            let left = netns.ip("link")?
+                + &netns.ip("route show table all")?
+                + &netns.run("nft", "list ruleset")?;
+            ensure!(
+                !left.contains("ovlg") && !left.contains("proto 111"),
+                "{left}"
+            );
+            ensure!(
+                netns
+                    .sysctl(&format!("net/ipv4/conf/{WIRE}/forwarding"))?
+                    .trim()
+                    == "0"
+            );
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
+    let mut cluster = cluster(&["--opt=egress"])?;
+    cluster.create("closed", &["--subnet=10.0.8.0/24"])?;
+    attach_both(&mut cluster, &[])?;
+    let [a, b, host, world] = places(&cluster)?;
+    arrives_from(a, "198.18.2.254:80", world, "198.18.1.1")?;
+    arrives_from(a, "[2001:db8:0:2::ffff]:80", world, "2001:db8:0:1::1")?;
+    arrives_from(a, "198.18.1.1:80", host, "10.0.9.2")?;
+    arrives_from(a, "10.0.9.3:80", b, "10.0.9.2")?;
+    transfer(a, world, "198.18.2.254".parse()?, 1 << 20, b"out")?;
+    world.ip("address add 10.0.8.5/32 dev lo")?;
+    world.ip("route add 10.0.9.0/24 via 198.18.1.1")?;
+    let vxlan = UdpSink::start(world, 4789, "port1", &[])?;
+    a.enter(|| UdpSocket::bind("0.0.0.0:0")?.send_to(&[8; 60], "198.18.1.254:4789"))??;
+    eventually(SETTLE, || {
+        ensure!(gets_through(a, "10.0.9.2", world, "198.18.1.254")?);
+        Ok(())
+    })?;
+    promised!(
+        vxlan.received().is_empty(),
+        "an endpoint sends VXLAN as its host"
+    );
+    promised!(
+        !gets_through(a, "10.0.9.2", world, "10.0.8.5")?,
+        "what is for a network leaves"
+    );
+    promised!(
+        !gets_through(world, "198.18.1.254", a, "10.0.9.2")?,
+        "a way in"
+    );
+
+    // The host is no router for others, until somebody makes it one.
+    let lan = cluster.lab.netns("c")?;
+    host.ip(&format!(
+        "link add lan up type veth peer name lan netns {}",
+        lan.name()
+    ))?;
+    host.ip("address add 203.0.113.1/24 dev lan")?;
+    for line in [
+        "link set lan up",
+        "address add 203.0.113.2/24 dev lan",
+        "route add default via 203.0.113.1",
+    ] {
+        lan.ip(line)?;
+    }
+    world.ip("route add 203.0.113.0/24 via 198.18.1.1")?;
+    arrives_from(a, "203.0.113.2:80", lan, "203.0.113.1")?;
+    ensure!(!gets_through(world, "198.18.1.254", lan, "203.0.113.2")?);
+    host.set_sysctl("net/ipv4/ip_forward", "1")?;
+    arrives_from(world, "203.0.113.2:80", lan, "198.18.1.254")
+}
+
+#[test]
+fn published_ports_keep_the_source_and_outlive_agent_and_firewalls() -> Result<()> {
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    attach_both(
+        &mut cluster,
+        &["--publish=8080:80", "--publish=127.0.0.1:8081:80"],
+    )?;
+    let reached = |cluster: &Cluster| {
+        let [a, _, _, world] = places(cluster)?;
+        arrives_from(world, "198.18.1.1:8080", a, "198.18.1.254")?;
+        arrives_from(world, "[2001:db8:0:1::1]:8080", a, "2001:db8:0:1::ffff")
+    };
+    reached(&cluster)?;
+    let [a, _, host, world] = places(&cluster)?;
+    arrives_from(host, "198.18.1.1:8080", a, "198.18.1.1")?;
+    ensure!(source_seen(world, "198.18.1.1:8081", a).is_err());
+    for (client, address) in [(host, "127.0.0.1:8081"), (a, "198.18.1.1:8080")] {
+        eventually(SETTLE, || source_seen(client, address, a))?;
+    }
+    promised!(
+        !gets_through(a, "10.0.9.2", world, "198.18.1.254")?,
+        "a port is a way out"
+    );
+    for listing in [&["endpoint", "ls"][..], &["status"]] {
+        let said = cluster.overlay_or_reported(1, listing)?;
+        ensure!(said.contains("127.0.0.1:8081:80/tcp"), "{said}");
+    }
+    // As firewalld reloads, and as ufw and Docker do.
+    let firewall = "flush ruleset
+        table inet firewalld { chain forward { type filter hook forward priority 10; reject; }; }
+        table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }\n";
+    command::feed(host.command("nft").args(["-f", "-"]), firewall)?;
+    reached(&cluster)?;
+    cluster.agent_mut(1)?.kill()?;
+    reached(&cluster)?;
+    cluster.agent_mut(1)?.start()?;
+    cluster.settled()?;
+    reached(&cluster)
+}
+
+#[test]
+fn a_udp_client_that_never_pauses_follows_its_port() -> Result<()> {
+    let mut cluster = cluster(&["--opt=egress"])?;
+    let client = cluster
+        .lab
+        .underlay
+        .netns
+        .enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+    client.set_read_timeout(Some(Duration::from_millis(200)))?;
+    for container in ["a", "c"] {
+        cluster.attach(container, "blue", &["--publish=5353:7/udp"])?;
+        let _echo = UdpEcho::start(
+            cluster.lab.netns(container)?,
+            cluster.lab.ip(container, "blue")?,
+            7,
+        )?;
+        eventually(Duration::from_secs(20), || {
+            client.send_to(container.as_bytes(), "198.18.1.1:5353")?;
+            let mut answer = [0];
+            client.recv(&mut answer)?;
+            ensure!(answer == container.as_bytes());
+            Ok(())
+        })?;
+        cluster.overlay(1, &["endpoint", "detach", "blue", container])?;
+        client.send_to(b"-", "198.18.1.1:5353")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
+    let mut cluster = cluster(&["--opt=gateway"])?;
+    cluster.create("closed", &[])?;
+    cluster.attach("a", "blue", &["-p8080:80", "--owns=10.20.0.0/24"])?;
+    let _program = cluster
+        .lab
+        .node(1)?
+        .netns
+        .enter(|| TcpListener::bind("127.0.0.1:2222"))??;
+    for (container, options, words) in [
+        (
+            "c",
+            "-p198.18.1.1:8080:81",
+            "taken by 8080:80/tcp of endpoint a",
+        ),
+        ("c", "-p81:80 -p81:82", "taken by 81:80/tcp of endpoint c"),
+        ("c", "-p2222:22", "taken by a program of this host"),
+        ("c", "-p4789:1/udp", "the overlay's own tunnels"),
+        ("c", "-p203.0.113.9:80:80", "at no address of this host"),
+        ("c", "-p80", "such as 8080:80"),
+        (
+            "c",
+            "--owns=10.20.0.128/25",
+            "overlaps 10.20.0.0/24 of endpoint a",
+        ),
+        (
+            "b",
+            "--owns=10.20.0.0/16",
+            "overlaps 10.20.0.0/24 of endpoint a on node-1",
+        ),
+        ("c", "--owns=10.0.9.64/26", "of network blue"),
+        ("c", "--owns=0.0.0.0/0", "special use"),
+    ] {
+        cluster.attach_refused(
+            container,
+            "blue",
+            &options.split(' ').collect::<Vec<_>>(),
+            words,
+        )?;
+    }
+    cluster.attach_refused("c", "closed", &["-p81:80"], "--opt gateway")?;
+    cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
+    cluster.attach("b", "blue", &["--owns=10.20.0.0/16"])?;
+    cluster.attach("c", "blue", &["-p8080:80"])?;
+    cluster.settled()
+}
+
+#[test]
+fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
+    let mut cluster = cluster(&[])?;
+    attach_both(
+        &mut cluster,
+        &["--owns=10.20.0.0/24", "--owns=fd00:20::/64"],
+    )?;
+    cluster.attach("c", "blue", &["--ip=10.0.9.4", "--ip=fd00:9::4"])?;
+    cluster.agent_mut(1)?.stop()?;
+    cluster.agent_mut(1)?.start()?;
+    let ([a, b, ..], c) = (places(&cluster)?, cluster.lab.netns("c")?);
+    for (source, to, is_owned) in [
+        ("10.20.0.0", "10.0.9.3", true),
+        ("10.20.0.255", "10.0.9.3", true),
+        ("10.20.1.0", "10.0.9.3", false),
+        ("10.19.255.255", "10.0.9.3", false),
+        ("fd00:20::5", "fd00:9::3", true),
+        ("fd00:20:0:1::", "fd00:9::3", false),
+    ] {
+        a.ip(&format!("address add {source} dev lo nodad"))?;
+        eventually(if is_owned { SETTLE } else { Duration::ZERO }, || {
+            ensure!(gets_through(a, source, b, to)? == is_owned, "from {source}");
+            Ok(())
+        })?;
+    }
+    ensure!(cluster.overlay(1, &["status"])?.contains("SpoofedAddress"));
+    arrives_from(b, "10.20.0.255:80", a, "10.0.9.3")?;
+    arrives_from(c, "[fd00:20::5]:80", a, "fd00:9::4")?;
+    c.ip("address add 10.20.0.7 dev lo")?;
+    promised!(
+        !gets_through(c, "10.20.0.7", b, "10.0.9.3")?,
+        "another sends from the subnet"
+    );
+    ensure!(
+        cluster
+            .overlay(2, &["endpoint", "ls", "--all"])?
+            .contains("10.20.0.0/24")
+    );
+    cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
+    eventually(SETTLE, || {
+        ensure!(!b.ip("route")?.contains("10.20."), "the route stays");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_tunnel_between_containers_carries_large_packets() -> Result<()> {
+    let mut cluster = cluster(&[])?;
+    attach_both(&mut cluster, &[])?;
+    tunnel_carries(&cluster, b"in two tunnels")
+}
+
+pub fn tunnel_carries(cluster: &Cluster, text: &'static [u8]) -> Result<()> {
+    let [a, b, ..] = places(cluster)?;
+    for (netns, own, other) in [(a, 2, 3), (b, 3, 2)] {
+        netns.ip(&format!(
+            "link add inner up type vxlan id 7 remote 10.0.9.{other} dstport 4789 dev eth0"
+        ))?;
+        netns.ip(&format!("address add 10.77.0.{own}/24 dev inner"))?;
+    }
+    transfer(a, b, "10.77.0.3".parse()?, 2 << 20, text)?;
+    let drops = cluster.status(1)?["drops"].to_string();
+    ensure!(!drops.contains("EncapFailed"), "{drops}");
+    Ok(())
+}
