@@ -227,7 +227,13 @@ fn how_long_an_add_takes() -> Result<()> {
 fn adds(count: usize) -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
     cluster.sees(2, "blue")?;
-    for has_manager in [true, false] {
+    let port =
+        json!({"runtimeConfig": {"portMappings": [{"hostPort": 8080, "containerPort": 80}]}});
+    for (case, wishes, has_manager) in [
+        ("with a manager", NOTHING, true),
+        ("with a port", &port, true),
+        ("without a manager", NOTHING, false),
+    ] {
         if !has_manager {
             cluster.agent_mut(1)?.kill()?;
         }
@@ -236,7 +242,7 @@ fn adds(count: usize) -> Result<()> {
             let netns = Netns::new(&format!("{}-{number}", cluster.lab.netns("b")?.name()))?;
             let container = Container::new(&cluster, 2, &number.to_string(), &netns)?;
             let begun = Instant::now();
-            container.succeeds("ADD", NOTHING)?;
+            container.succeeds("ADD", wishes)?;
             times.push(begun.elapsed());
             container.succeeds("DEL", NOTHING)?;
         }
@@ -246,7 +252,7 @@ fn adds(count: usize) -> Result<()> {
         // Not `println!`, which a test that succeeds keeps to itself.
         writeln!(
             stdout(),
-            "ADD, manager {has_manager}: median {median:?}, p99 {p99:?}, longest {longest:?}"
+            "ADD {case}: median {median:?}, p99 {p99:?}, longest {longest:?}"
         )?;
     }
     Ok(())

@@ -322,7 +322,7 @@ fn a_udp_client_that_never_pauses_follows_its_port() -> Result<()> {
 #[test]
 fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
     let mut cluster = cluster(&["--opt=gateway"])?;
-    cluster.create("closed", &[])?;
+    cluster.create("closed", &["--subnet=10.0.8.0/24"])?;
     cluster.attach("a", "blue", &["-p8080:80", "--owns=10.20.0.0/24"])?;
     let _program = cluster
         .lab
@@ -351,6 +351,7 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
             "overlaps 10.20.0.0/24 of endpoint a on node-1",
         ),
         ("c", "--owns=10.0.9.64/26", "of network blue"),
+        ("c", "--owns=10.0.8.0/25", "of network closed"),
         ("c", "--owns=0.0.0.0/0", "special use"),
     ] {
         cluster.attach_refused(
@@ -360,6 +361,7 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
             words,
         )?;
     }
+    cluster.attach_refused("b", "closed", &["--owns=10.20.0.0/25"], "of endpoint a")?;
     cluster.attach_refused("c", "closed", &["-p81:80"], "--opt gateway")?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
     cluster.attach("b", "blue", &["--owns=10.20.0.0/16"])?;
@@ -405,6 +407,14 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
             .overlay(2, &["endpoint", "ls", "--all"])?
             .contains("10.20.0.0/24")
     );
+    cluster.create("later", &["--subnet=fd00:20::/48"])?;
+    eventually(SETTLE, || {
+        ensure!(
+            !b.ip("-6 route")?.contains("fd00:20:"),
+            "a route into another network"
+        );
+        Ok(())
+    })?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "a"])?;
     eventually(SETTLE, || {
         ensure!(!b.ip("route")?.contains("10.20."), "the route stays");

@@ -1,4 +1,4 @@
-//! Subnets behind endpoints. The managers grant each to one endpoint of a network, by a row of its node.
+//! Subnets behind endpoints. The managers grant each to one endpoint of the cluster, by a row of its node.
 
 use std::collections::BTreeMap;
 
@@ -61,24 +61,30 @@ pub enum OwnedRefusal {
     TooMany,
 }
 
-/// What is wrong with a subnet whoever else owns one.
-pub fn check_subnet(subnet: IpNet, network: &ClusterNetwork) -> Result<(), OwnedRefusal> {
+/// What is wrong with a subnet whoever else owns one. In a container of two networks, the route to it would draw
+/// traffic from one into the other.
+pub fn check_subnet<'a>(
+    subnet: IpNet,
+    networks: impl IntoIterator<Item = &'a ClusterNetwork>,
+) -> Result<(), OwnedRefusal> {
     if subnet != subnet.trunc() {
         return Err(OwnedRefusal::HostBits(subnet));
     }
     if special_use(&subnet).is_some() {
         return Err(OwnedRefusal::Special(subnet));
     }
-    let mut own = network.subnets.values().map(|own| own.net());
-    own.find(|own| overlap(own, &subnet))
-        .map_or(Ok(()), |other| {
+    for network in networks {
+        let mut own = network.subnets.values().map(|own| own.net());
+        if let Some(other) = own.find(|own| overlap(own, &subnet)) {
             let owner = format!("network {}", network.name);
-            Err(OwnedRefusal::Taken {
+            return Err(OwnedRefusal::Taken {
                 subnet,
                 other,
                 owner,
-            })
-        })
+            });
+        }
+    }
+    Ok(())
 }
 
 fn node_of(key: &RowKey) -> Option<NodeId> {
@@ -160,12 +166,12 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
         let network = log.networks().get(new.network).ok();
         let hosted = network
             .filter(|it| member(node).is_some_and(|member| it.may_host(&member.labels).is_ok()));
-        check_subnet(
-            new.subnet,
-            hosted.ok_or(RowRefusal::Subject(Subject::Network(new.network)))?,
-        )?;
-        let mut beside = granted.iter().filter(|(_, it)| it.network == new.network);
-        if let Some((holder, held)) = beside.find(|(_, it)| overlap(&it.subnet, &new.subnet)) {
+        hosted.ok_or(RowRefusal::Subject(Subject::Network(new.network)))?;
+        check_subnet(new.subnet, log.networks().iter())?;
+        if let Some((holder, held)) = granted
+            .iter()
+            .find(|(_, it)| overlap(&it.subnet, &new.subnet))
+        {
             let holder =
                 member(*holder).map_or_else(|| holder.to_string(), |it| it.name.to_string());
             let owner = format!("endpoint {} on {holder}", held.endpoint);

@@ -71,10 +71,9 @@ impl Endpoints {
             return Err(OwnedRefusal::TooMany.into());
         }
         for (before, &subnet) in owns.iter().enumerate() {
-            owned::check_subnet(subnet, network)?;
+            owned::check_subnet(subnet, [network])?;
             has_family(network, Family::of(subnet.addr()), &subnet)?;
-            let others = self.iter().filter(|it| it.vni == network.vni);
-            let others = others.map(|it| (&it.name, &it.exposed.owns[..]));
+            let others = self.iter().map(|it| (&it.name, &it.exposed.owns[..]));
             for (holder, owns) in others.chain([(&request.name, &owns[..before])]) {
                 if let Some(&other) = owns.iter().find(|other| overlap(other, &subnet)) {
                     let owner = format!("endpoint {holder}");

@@ -17,7 +17,9 @@ use crate::{
 
 /// `local` are in networks of the view.
 pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]) -> Routing {
-    let grants: Vec<_> = owned::grants(&view.rows).collect();
+    let mut grants: Vec<_> = owned::grants(&view.rows).collect();
+    // A network that was made later comes first.
+    grants.retain(|(_, grant)| owned::check_subnet(grant.subnet, view.networks.values()).is_ok());
     let gateways = local.iter().filter(|endpoint| endpoint.is_gateway());
     let gateways: Vec<_> = gateways
         .map(|own| gateway(view, own, local, &grants))
