@@ -20,7 +20,7 @@ use crate::api::endpoint::{
 #[derive(Debug, Subcommand)]
 pub enum EndpointCommand {
     /// Attach a network namespace of this host to a network
-    Attach(AttachArguments),
+    Attach(Box<AttachArguments>),
     /// Detach endpoints of this node
     #[command(visible_alias = "rm")]
     Detach(DetachArguments),
