@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_ebpf::abi::map;
+use overlay_ebpf::abi::{Config, map};
 use serde_json::Value;
 
 use crate::lab::{
@@ -55,6 +55,26 @@ pub fn set_lanes(node: &Node, lanes: u8) -> Result<()> {
 pub fn set_sa_peer(node: &Node, peer: u32) -> Result<()> {
     change(node, "sas", |value| {
         value[SA_PEER..SA_PEER + 4].copy_from_slice(&peer.to_ne_bytes());
+    })
+}
+
+/// Has `underlay_rx_xdp` spread ESP over so many processors.
+pub fn spread(node: &Node, processors: u16) -> Result<()> {
+    let (path, queue) = (
+        node.map(map::PROCESSORS),
+        hex(&[1024_u32.to_ne_bytes(), [0; 4]].concat()),
+    );
+    let open = |processor: u32| {
+        format!(
+            "map update pinned {} key hex {} value hex {queue}",
+            path.display(),
+            hex(&processor.to_ne_bytes())
+        )
+    };
+    batch(node, (0..processors.into()).map(open).collect())?;
+    change(node, map::CONFIG, |value| {
+        value[std::mem::offset_of!(Config, processors)..][..2]
+            .copy_from_slice(&processors.to_ne_bytes())
     })
 }
 

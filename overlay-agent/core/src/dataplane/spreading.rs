@@ -118,6 +118,8 @@ impl Spreading {
             && let Some((decision, phase)) = decide(self.phase, now, &rates, is_possible)
         {
             (self.decision, self.phase) = (Some(decision), phase);
+            // It counts from the next look on, when it is in force: on a busy host that takes seconds.
+            self.last = None;
         }
         Spread {
             processors: match self.phase {
@@ -265,6 +267,7 @@ mod tests {
                     .look(now, self.loads.clone(), self.is_possible)
             };
             let spread = look(self.now);
+            assert_eq!(look(self.now), spread, "the pass after the steps");
             assert_eq!(look(self.now + CheckPace::GATHER), spread, "too soon");
             (spread.processors > 0, spread.decision)
         }
@@ -342,6 +345,26 @@ mod tests {
             host.after(ONE),
             (false, Some(Decision::Unable { processor: 1 }))
         );
+    }
+
+    #[test]
+    fn a_trial_is_not_judged_by_the_time_before_it_is_in_force() {
+        let Host {
+            mut spreading,
+            now,
+            mut loads,
+            ..
+        } = Host::new(false, 4);
+        for looks in 1..=2 {
+            loads[0].soft_interrupts += SHORTEST;
+            loads[0].decrypted.bytes += 1 << 30;
+            assert_eq!(
+                spreading
+                    .look(now + looks * SHORTEST, loads.clone(), true)
+                    .processors,
+                4
+            );
+        }
     }
 
     #[test]
