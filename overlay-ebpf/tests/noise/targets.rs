@@ -54,7 +54,8 @@ fn ip(frame: &[u8]) -> Option<(Ip, u8, usize)> {
         ether_type::IPV4 => {
             let header = field(frame, 14)?;
             let ip = Ipv4::parse(&header).ok()?;
-            assert!(ip.total_len >= ip.header_len as u16 && ip.header_len >= 20);
+            assert!(ip.header_len >= 20);
+            assert!(ip.total_len >= ip.header_len as u16 || ip.total_len == 0);
             if ip.has_options() {
                 return None;
             }
@@ -363,7 +364,7 @@ fn check_key(frame: &[u8]) {
     let ipv4 = field::<34>(frame, 0).and_then(|it| FlowKey::ipv4(&bytemuck::cast(it), 7));
     let ipv6 = field::<54>(frame, 0).and_then(|it| FlowKey::ipv6(&bytemuck::cast(it), 7));
     let (is_ipv4, is_ipv6) = match ip(frame) {
-        Some((Ip::V4(_), ..)) => (true, false),
+        Some((Ip::V4(ip), ..)) => (ip.total_len != 0, false),
         Some((Ip::V6(ip), protocol, _)) => (
             false,
             matches!(protocol, ip_protocol::TCP | ip_protocol::UDP) && ip.source[..8] != [0; 8],
