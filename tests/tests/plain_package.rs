@@ -17,7 +17,9 @@ use overlay_tests::{
 const THIS: &str = env!("CARGO_PKG_VERSION");
 
 /// Files that a removal leaves: configuration, and what the node must not forget.
-const KEPT: [&str; 4] = [
+const KEPT: [&str; 6] = [
+    "/etc/cni",
+    "/etc/containers",
     "/etc/group",
     "/etc/gshadow",
     "/etc/overlay",
@@ -95,6 +97,9 @@ fn a_package_carries_traffic_through_its_update_and_leaves_nothing_behind() -> R
             "node {node}: not enabled"
         );
         cluster.agent_mut(node)?.start()?;
+    }
+    for directory in ["cni", "netavark"] {
+        first.run(&format!("/usr/lib/{directory}/ovl"), "info")?;
     }
     cluster.init(1, &[])?;
     cluster.join(2, 1, "worker")?;
