@@ -254,7 +254,8 @@ fn a_stored_cluster_goes_on(release: &str) -> Result<()> {
     let kept = cluster.json(1, &["address", "ls"])?;
     let then = json!([{ "network": "green", "address": "10.7.4.77", "owner": "the database" }]);
     ensure!(covers(&kept, &then), "{kept} was {then}");
-    names_are_there(cluster)?;
+    // Paths have their metrics from the first probe on.
+    eventually(SETTLE, || names_are_there(cluster))?;
     // Something has happened by now, of which there are events.
     fields_are_there(cluster)
 }
