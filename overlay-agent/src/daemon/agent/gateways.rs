@@ -42,12 +42,12 @@ pub(super) const RETRY: Duration = Duration::from_secs(10);
 pub(super) type Needed = BTreeMap<Vni, Instant>;
 
 impl Agent {
-    /// Makes the gateway of a network that has them. Returns it if it is new.
+    /// Makes the gateway of a network that has them. Returns it, and when it was asked for, if it is new.
     pub(super) async fn open_gateway(
         &self,
         running: &Arc<Node>,
         network: &str,
-    ) -> Result<Option<LocalEndpoint>, ApiError> {
+    ) -> Result<Option<(LocalEndpoint, Instant)>, ApiError> {
         let view = running.view();
         let network = view
             .networks
@@ -82,14 +82,23 @@ impl Agent {
             }
             attached => attached,
         };
-        attached.map(Some).map_err(|error| attach_error(&error))
+        let asked = Instant::now();
+        needed.insert(network.vni, asked);
+        Ok(Some((
+            attached.map_err(|error| attach_error(&error))?,
+            asked,
+        )))
     }
 
-    /// Removes a gateway that was made for an endpoint which was then refused.
-    pub(super) async fn take_gateway_back(&self, running: &Arc<Node>, gateway: &LocalEndpoint) {
-        let _one = self.gateways.lock().await;
+    /// Removes a gateway that was made for an endpoint which was then refused, unless another has asked for it since.
+    pub(super) async fn take_gateway_back(
+        &self,
+        running: &Arc<Node>,
+        (gateway, asked): &(LocalEndpoint, Instant),
+    ) {
+        let needed = self.gateways.lock().await;
         let wanted = running.look(|member| member.endpoints().wanted_gateways(member.view()));
-        if !wanted.contains(&gateway.vni) {
+        if !wanted.contains(&gateway.vni) && needed.get(&gateway.vni) == Some(asked) {
             let _later = close(running, gateway).await;
         }
     }

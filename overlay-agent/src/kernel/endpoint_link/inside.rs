@@ -266,6 +266,16 @@ async fn set_routes(
     wanted: &EndpointLink,
 ) -> Result<(), EndpointLinkError> {
     let interface = &wanted.interface;
+    // The route to an owned subnet goes with its owner, and a default route that is not ours would take its place.
+    if wanted.implied_routes.iter().all(|route| route.to.1 > 0) {
+        for &Route {
+            to: (address, length),
+            ..
+        } in &wanted.implied_routes
+        {
+            other_ways::refuse(handle, &IpNet::new_assert(address, length)).await?;
+        }
+    }
     let [asked, implied] = routes::set_on(handle, index).await?;
     for (implied, found, wanted) in [
         (false, asked, &wanted.routes),

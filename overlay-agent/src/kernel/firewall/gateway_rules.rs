@@ -63,13 +63,14 @@ fn prerouting(table: &GatewayTable) -> Vec<String> {
         // Translated, it would be no martian any more.
         rules.push("iif != lo ip daddr 127.0.0.0/8 drop".into());
     }
-    // Nobody speaks for an endpoint in clear.
+    // Nobody speaks for an endpoint in clear, or to the gateway.
     let has_gateway = |subnet: &IpNet| {
         let mut addresses = table.gateways.iter().flat_map(|gateway| &gateway.addresses);
         addresses.any(|address| subnet.contains(address))
     };
     let own = table.inside.iter().copied().filter(has_gateway).collect();
-    rules.extend(among("saddr", &own).map(|own| format!("{own} iif != lo drop")));
+    let either = among("saddr", &own).chain(among("daddr", &own));
+    rules.extend(either.map(|own| format!("{own} iif != lo drop")));
     rules
 }
 
@@ -105,8 +106,14 @@ fn forward(table: &GatewayTable) -> Vec<String> {
         });
     }
     rules.push(format!("{FROM} drop"));
-    let opened = table.opened.iter();
-    rules.extend(opened.map(|(family, index)| format!("{} iif {index} drop", of_family(*family))));
+    for (family, index) in &table.opened {
+        let opened = format!("{} iif {index}", of_family(*family));
+        // With `br_netfilter`, what a bridge passes on comes by here, too.
+        rules.push(format!(
+            r#"{opened} oif {index} meta iifkind "bridge" accept"#
+        ));
+        rules.push(format!("{opened} drop"));
+    }
     rules
 }
 
