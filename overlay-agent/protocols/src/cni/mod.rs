@@ -82,8 +82,9 @@ pub struct Add {
     addresses: Vec<IpAddr>,
     mac: Option<MacAddr>,
     ports: Vec<PublishedPort>,
-    /// Whether it is a pod. podman itself sees to it that ports are free, and keeps sockets on them.
-    pub is_pod: bool,
+    is_pod: bool,
+    /// Whether the runtime itself keeps sockets on the ports, as podman does.
+    pub holds_ports: bool,
     dialect: Dialect,
 }
 

@@ -56,7 +56,8 @@ pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
         network_options: options,
     } = call.input()?;
     let attachment = Attachment {
-        configuration: network.name.clone(),
+        // A list of CNI may have the same name, and its `GC` knows none of these containers.
+        configuration: format!("netavark {}", network.name),
         container: container_id,
         interface: options.interface_name,
     };
@@ -74,6 +75,7 @@ pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
             mac: options.static_mac,
             ports: ports(&port_mappings.unwrap_or_default())?,
             is_pod: false,
+            holds_ports: true,
             dialect: Dialect::Netavark,
         }))),
         [verb, ..] if verb == "teardown" => Ok(Operation::Delete(attachment)),

@@ -176,6 +176,8 @@ fn add(call: &PluginCall, attachment: Attachment) -> Result<Add, ApiError> {
             .map(|it| port(&it.address, it.host, it.container, &it.protocol))
             .collect::<Result<_, _>>()?,
         is_pod: arguments.contains_key("K8S_POD_NAMESPACE"),
+        holds_ports: arguments.contains_key("K8S_POD_NAME")
+            && !arguments.contains_key("K8S_POD_NAMESPACE"),
         dialect: Dialect::Cni(Outcome {
             cni_version: configuration.cni_version,
             ..configuration.prev_result.unwrap_or_default()

@@ -80,9 +80,7 @@ impl Agent {
             })
         };
         let request = add.request(is_taken)?;
-        if add.is_pod {
-            exposed::check_ports(running, &request.exposed.ports)?;
-        }
+        exposed::check_ports(running, &request.exposed.ports, add.holds_ports)?;
         let name = request.name.clone();
         let endpoint = match self.attach_container(running, request).await {
             // Two of one name start together.

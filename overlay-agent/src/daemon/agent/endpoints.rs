@@ -95,7 +95,7 @@ impl Agent {
     pub(super) async fn attach(&self, request: EndpointAttach) -> Result<Endpoint, ApiError> {
         let running = self.running_in_place().await?;
         let request = request.into_request()?;
-        exposed::check_ports(&running, &request.exposed.ports)?;
+        exposed::check_ports(&running, &request.exposed.ports, false)?;
         self.attach_container(&running, request).await
     }
 

@@ -22,7 +22,11 @@ use super::{
 use crate::api::{ApiError, Code};
 
 /// Refuses ports that programs of the host have, and addresses that it lacks.
-pub(super) fn check_ports(running: &Node, ports: &[PublishedPort]) -> Result<(), ApiError> {
+pub(super) fn check_ports(
+    running: &Node,
+    ports: &[PublishedPort],
+    holds: bool,
+) -> Result<(), ApiError> {
     let settings = &running.view().settings;
     let underlay = [Some(settings.port), settings.esp_in_udp_port];
     for port in ports {
@@ -39,7 +43,7 @@ pub(super) fn check_ports(running: &Node, ports: &[PublishedPort]) -> Result<(),
         let each = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         for any in each.into_iter().filter(|any| port.serves(*any)) {
             match bind(port, port.address.unwrap_or(any)).map_err(|error| error.kind()) {
-                Err(ErrorKind::AddrInUse) => {
+                Err(ErrorKind::AddrInUse) if !holds => {
                     return refuse(
                         "is taken by a program of this host",
                         "choose another; `ss -tulnp` names the program",
