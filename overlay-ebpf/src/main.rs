@@ -1,6 +1,12 @@
 //! The XDP and TC programs. Each program's path is one file of [`programs`]; here they get their
 //! names, and a drop becomes a verdict.
 #![cfg_attr(target_arch = "bpf", no_std, no_main)]
+// The target does not offer compare-and-swap by `core::sync::atomic`.
+#![cfg_attr(
+    target_arch = "bpf",
+    feature(core_intrinsics),
+    allow(internal_features)
+)]
 
 #[cfg(not(target_arch = "bpf"))]
 fn main() {

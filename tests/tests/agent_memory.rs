@@ -194,6 +194,7 @@ fn learn(member: &mut Member, records: &[Vec<u8>]) -> Result<Held> {
         member.endpoints().iter(),
         member.accepted_endpoints(),
         member.aliases(),
+        member.services(),
         |node, _| member.gossip().membership().up().contains(node),
     );
     Ok(Held {

@@ -550,6 +550,40 @@ fn a_compose_project_joins_in_both_families() -> Result<()> {
     engines.docker(2, &["network", "inspect", "blue"]).map(drop)
 }
 
+#[test]
+fn a_scaled_service_of_compose_has_one_address() -> Result<()> {
+    let (mut cluster, engines) = two_hosts()?;
+    let project = r#"
+        services:
+          web: { image: box, networks: [blue], command: [sh, -c, "hostname > /index.html; exec httpd -f -h /"] }
+        networks:
+          blue: { name: blue, driver: ovl, driver_opts: { service: web }, ipam: { config: [subnet: 10.0.9.0/24] } }"#;
+    fs::write(engines.path(1, "/run/compose.yaml")?, project)?;
+    let compose = ["compose", "-f", "/run/compose.yaml", "-p", "shop"];
+    engines.docker(
+        1,
+        &[&compose[..], &["up", "-d", "--scale", "web=3"]].concat(),
+    )?;
+    has_network(&engines, 2, "blue")?;
+    run(&engines, 2, "client", &["--network=blue"])?;
+    let service = cluster.json(1, &["service", "inspect", "web"])?;
+    let address = service[0]["addresses"][0].as_str().context("an address")?;
+    let answers = |node, container, to: &str| {
+        let asks = format!("for n in $(seq 40); do wget -qO- -T5 {to} || exit; done");
+        let said = engines.docker(node, &["exec", container, "sh", "-c", &asks])?;
+        let backends: BTreeSet<_> = said.lines().collect();
+        ensure!(backends.len() == 3, "{said}");
+        Ok(())
+    };
+    eventually(SETTLE, || answers(2, "client", "web"))?;
+    let pinged = engines.docker(2, &["exec", "client", "ping", "-c1", "web"])?;
+    ensure!(pinged.contains(&format!("from {address}")), "{pinged}");
+    // The next agent hears the containers' names from the engine, and they stay backends meanwhile.
+    cluster.agent_mut(1)?.kill()?;
+    cluster.agent_mut(1)?.start()?;
+    answers(1, "shop-web-1", address)
+}
+
 /// As before the package is removed.
 #[test]
 fn a_host_that_has_left_the_cluster_has_no_network_of_it_in_docker() -> Result<()> {

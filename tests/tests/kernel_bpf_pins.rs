@@ -44,6 +44,7 @@ const SIZES: MapSizes = MapSizes {
     peers: 16,
     memberships: 64,
     flood_lists: 64,
+    connections: 64,
     sas: 64,
     events: 4096,
 };

@@ -119,6 +119,10 @@ fn hosts_and_endpoints_reach_each_other_and_nobody_else_does() -> Result<()> {
         !gets_through(world, "10.0.9.77", host, "198.18.1.1")?,
         "the world speaks as an endpoint"
     );
+    promised!(
+        !gets_through(world, "198.18.1.254", host, "10.0.9.254")?,
+        "the world speaks to the gateway"
+    );
 
     cluster.agent_mut(1)?.kill()?;
     let [_, b, host, _] = places(&cluster)?;
@@ -201,6 +205,7 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
 fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
     let mut cluster = cluster(&["--opt=egress"])?;
     cluster.create("closed", &["--subnet=10.0.8.0/24"])?;
+    cluster.attach("d", "closed", &["--owns=10.20.0.0/24"])?;
     attach_both(&mut cluster, &[])?;
     let [a, b, host, world] = places(&cluster)?;
     arrives_from(a, "198.18.2.254:80", world, "198.18.1.1")?;
@@ -223,6 +228,11 @@ fn the_way_out_leads_to_the_world_and_into_no_network() -> Result<()> {
     promised!(
         !gets_through(a, "10.0.9.2", world, "10.0.8.5")?,
         "what is for a network leaves"
+    );
+    world.ip("address add 10.20.0.5/32 dev lo")?;
+    promised!(
+        !gets_through(a, "10.0.9.2", world, "10.20.0.5")?,
+        "what is for a subnet behind another network leaves"
     );
     promised!(
         !gets_through(world, "198.18.1.254", a, "10.0.9.2")?,
@@ -419,7 +429,13 @@ fn an_owner_has_its_subnet_and_no_address_beside_it() -> Result<()> {
     eventually(SETTLE, || {
         ensure!(!b.ip("route")?.contains("10.20."), "the route stays");
         Ok(())
-    })
+    })?;
+    b.ip("route add default dev lo")?;
+    promised!(
+        b.ip("route get 10.20.0.5").is_err(),
+        "another way takes the subnet's packets"
+    );
+    Ok(())
 }
 
 #[test]

@@ -22,5 +22,6 @@ pub mod network;
 pub mod node;
 pub mod probe;
 pub mod secret;
+pub mod service;
 pub mod text;
 pub mod time;

@@ -85,6 +85,17 @@ macro_rules! each_call {
             /// Keep an address no longer; an endpoint that has it goes on to have it
             Node DELETE "/v1/addresses/{network}/{address}": async end_reservation([network: String, address: String]) -> Empty, NotFound;
 
+            /// All services, with their backends and the connections of this node's clients
+            Node GET "/v1/services": sync services() -> Vec<Service>;
+            /// Make a service
+            Manager POST "/v1/services": async create_service(request: ServiceCreate) -> Service, NotFound Conflict;
+            /// One service
+            Node GET "/v1/services/{network}/{name}": sync service([network: String, name: String]) -> Service, NotFound;
+            /// Change a service
+            Manager PATCH "/v1/services/{network}/{name}": async update_service([network: String, name: String] update: ServiceUpdate) -> Service, NotFound Conflict;
+            /// Remove a service
+            Manager DELETE "/v1/services/{network}/{name}": async remove_service([network: String, name: String]) -> Empty, NotFound Conflict;
+
             /// All nodes
             Node GET "/v1/nodes": sync nodes() -> Vec<Node>;
             /// One node, by name, id, the beginning of an id, or `self`

@@ -30,6 +30,9 @@ pub fn add(command: Command) -> Command {
             "node" | "nodes" => argument
                 .value_parser(name())
                 .add(ArgValueCompleter::new(nodes)),
+            "service" | "services" => argument
+                .value_parser(name())
+                .add(ArgValueCompleter::new(services)),
             "endpoint" | "endpoints" => argument.value_parser(name()),
             _ => argument,
         }
@@ -42,6 +45,14 @@ fn networks(begun: &OsStr) -> Vec<CompletionCandidate> {
         let networks = client.networks().await?;
         let networks = networks.into_iter();
         Ok(networks.map(|network| network.name.to_string()).collect())
+    };
+    ask(begun, names)
+}
+
+fn services(begun: &OsStr) -> Vec<CompletionCandidate> {
+    let names = async |client: ApiClient| {
+        let services = client.services().await?.into_iter();
+        Ok(services.map(|service| service.name).collect())
     };
     ask(begun, names)
 }

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// What follows `overlay`.
-const EXAMPLES: [&str; 59] = [
+const EXAMPLES: [&str; 64] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -19,6 +19,11 @@ const EXAMPLES: [&str; 59] = [
     "endpoint detach my-net web",
     "endpoint ls --filter network=my-net",
     "endpoint inspect my-net web",
+    "service create web --network my-net --port 80:8080",
+    "service ls --filter network=my-net",
+    "service inspect web --format table",
+    "service update web --affinity client",
+    "service rm web",
     "address reserve my-net --ip 10.0.9.20 --owner printer",
     "address release my-net 10.0.9.20",
     "address ls",

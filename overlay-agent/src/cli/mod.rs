@@ -29,6 +29,7 @@ mod peers;
 mod ping;
 mod report;
 mod secret_file;
+mod service;
 mod show;
 mod status;
 mod stop;
@@ -101,6 +102,9 @@ enum Command {
     /// Endpoints of this node
     #[command(subcommand)]
     Endpoint(endpoint::EndpointCommand),
+    /// Services: one address and name for many endpoints
+    #[command(subcommand)]
+    Service(service::ServiceCommand),
     /// Addresses that this node keeps for who names them
     #[command(subcommand)]
     Address(address::AddressCommand),
@@ -349,6 +353,7 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, Failure>
         Command::Leave(arguments) => membership::leave(context, &arguments).await,
         Command::Network(command) => network::run(context, command).await,
         Command::Endpoint(command) => endpoint::run(context, command).await,
+        Command::Service(command) => service::run(context, command).await,
         Command::Address(command) => address::run(context, command).await,
         Command::Node(command) => node::run(context, command).await,
         Command::Token(command) => token::run(context, &command).await,

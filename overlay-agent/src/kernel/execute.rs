@@ -47,6 +47,12 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         Step::Network(change) => host.change_maps(|maps| maps.networks.change(change))?,
         Step::Address(change) => host.change_maps(|maps| maps.addresses.change(change))?,
         Step::Prefix(change) => host.change_maps(|maps| maps.prefixes.change(change))?,
+        Step::Service(change) => {
+            host.change_maps(|maps| maps.service_maps()?.services.change(change))?
+        }
+        Step::Backend(change) => {
+            host.change_maps(|maps| maps.service_maps()?.backends.change(change))?
+        }
         Step::Vtep(change) => host.change_maps(|maps| maps.vteps.change(change))?,
         Step::Membership(change) => host.change_maps(|maps| maps.memberships.change(change))?,
         Step::Sa(change) => host.change_maps(|maps| maps.sas.change(change))?,

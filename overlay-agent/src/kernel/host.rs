@@ -111,7 +111,7 @@ pub struct Host {
     pub(super) features: Option<Features>,
     /// Whether an observation may load kernel modules.
     pub(super) load_modules: bool,
-    pub(super) events_size: u32,
+    pub(super) wanted_sizes: MapSizes,
     /// The names of devices by index at the last observation. Entries of devices that are gone are
     /// deleted by index.
     pub(super) devices: BTreeMap<u32, String>,
@@ -158,7 +158,7 @@ impl Host {
             originals: OriginalSysctls::new(&directories.run),
             features: None,
             load_modules: false,
-            events_size: settings.map_sizes.events,
+            wanted_sizes: settings.map_sizes,
             devices: BTreeMap::new(),
             refused_xdp: RefusedXdp::default(),
             flows: Flows::default(),
@@ -185,7 +185,7 @@ impl Host {
     pub fn take_over(&mut self) -> Result<(), HostError> {
         self.load_modules = true;
         if let Programs::Pinned(pinned) = &self.programs {
-            let sizes = map_sizes(pinned, self.events_size);
+            let sizes = map_sizes(pinned, &self.wanted_sizes);
             self.programs = Programs::None;
             let bpf = Bpf::load(&self.directories.pins, &sizes)?;
             self.programs = Programs::Owned(Box::new(bpf));
@@ -282,9 +282,9 @@ impl Host {
     }
 }
 
-/// The sizes of the loaded maps. The size of the map `events` cannot be read, so the argument gives
-/// it.
-pub(super) fn map_sizes(pinned: &Pinned, events: u32) -> MapSizes {
+/// The sizes of the loaded maps. That of `events` cannot be read, and release 0.3 has no `connections`: these are as
+/// `wanted`.
+pub(super) fn map_sizes(pinned: &Pinned, wanted: &MapSizes) -> MapSizes {
     let maps = pinned.maps();
     MapSizes {
         networks: maps.networks.capacity(),
@@ -295,6 +295,10 @@ pub(super) fn map_sizes(pinned: &Pinned, events: u32) -> MapSizes {
         memberships: maps.memberships.capacity(),
         flood_lists: maps.flood_lists.capacity(),
         sas: maps.sas.capacity(),
-        events,
+        connections: maps
+            .of_services
+            .as_ref()
+            .map_or(wanted.connections, |maps| maps.capacity()),
+        events: wanted.events,
     }
 }

@@ -49,6 +49,13 @@ pub(super) fn observe(
     };
     let endpoint = |value: Endpoint| entry(value.location, value.ifindex, value.peer);
     let flooded = |value: FloodTarget| entry(value.location, value.ifindex, value.peer);
+    let (services, backends) = match &maps.of_services {
+        Some(maps) => (
+            maps.services.read_beside(&known.services, |value| value)?,
+            maps.backends.read_beside(&known.backends, |value| value)?,
+        ),
+        None => Default::default(),
+    };
     Ok(MapEntries {
         config: maps.config.get()?.and_then(|config| own.entry(&config)),
         networks: maps.networks.read()?,
@@ -63,6 +70,8 @@ pub(super) fn observe(
             .addresses
             .read_beside(&known.addresses, |value| value)?,
         prefixes: maps.prefixes.read()?,
+        services,
+        backends,
         peers: maps.peers.read_beside(&known.peers, peer)?,
         vteps: maps.vteps.read_beside(&known.vteps, |value| value)?,
         memberships: maps

@@ -36,7 +36,7 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         neighbours: neighbours::observe(&host.rtnl, &devices).await?.into(),
         endpoints: endpoint_link::observe_beside(&devices, seen).await?,
         attachments: attachments::observe(host)?,
-        programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, host.events_size)),
+        programs: (host.programs.pinned()).map(|pinned| map_sizes(pinned, &host.wanted_sizes)),
         maps: map_entries::observe(host, &known.maps, &devices)?,
     })
 }

@@ -319,6 +319,7 @@ impl HostDataPath {
                 .left()
                 .map(|left| probes::paths(left, desired.node.index))
                 .unwrap_or_default(),
+            keyless: reconciler.left().map(probes::keyless).unwrap_or_default(),
             times: Box::new(self.times),
             maps: reconciler.left().map(map_use).unwrap_or_default(),
         };

@@ -1,7 +1,7 @@
 //! How full the BPF maps are, by what the reconciler left in them: nobody has to walk through the maps.
 
 use overlay_core::dataplane::objects::Objects;
-use overlay_ebpf::abi::map;
+use overlay_ebpf::abi::{BackendKey, ServiceKey, map};
 
 /// A map, its entries, and how many it can have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +27,12 @@ pub fn map_use(left: &Objects) -> Vec<MapUse> {
         (map::MEMBERSHIPS, maps.memberships.len(), sizes.memberships),
         (map::FLOOD_LISTS, maps.flood_lists.len(), sizes.flood_lists),
         (map::SAS, maps.sas.len(), sizes.sas),
+        (map::SERVICES, maps.services.len(), ServiceKey::MOST as u32),
+        (
+            map::BACKENDS,
+            maps.backends.len(),
+            BackendKey::MOST as u32 / 2,
+        ),
     ]
     .map(|(map, entries, capacity)| MapUse {
         map,

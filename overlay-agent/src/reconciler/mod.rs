@@ -59,6 +59,8 @@ pub struct ApplyOutcome {
     pub closed: BTreeMap<Vni, String>,
     /// The paths to peers that can be probed, each with the largest packet of its containers.
     pub paths: BTreeMap<PathId, u32>,
+    /// The peers that have no live outbound SA.
+    pub keyless: BTreeSet<PeerIndex>,
     /// Of all passes so far.
     pub times: Box<PassTimes>,
     pub maps: Vec<MapUse>,

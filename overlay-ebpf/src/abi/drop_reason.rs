@@ -106,6 +106,14 @@ reasons! {
     NotConfigured = 35, "data plane not configured";
     /// The kernel refused to clone the frame for a target of the flood list.
     MulticastReplicationFailed = 36, "replication to some targets failed";
+    /// A packet for a port that its service does not have; the client was told.
+    ServiceNoPort = 37, "service has no such port";
+    /// No endpoint stands behind a service, or none on a node that answers; the client was told.
+    ServiceNoBackend = 38, "service has no backend";
+    /// A TCP segment for a service whose connection is not known, or whose backend is gone; the client got a reset.
+    ServiceNoConnection = 39, "connection to a service has ended";
+    /// The map `connections` has no room for a new connection; the client was told, and running ones go on.
+    ServiceTableFull = 40, "table of connections to services is full";
 }
 
 /// Where in its path a packet was dropped.

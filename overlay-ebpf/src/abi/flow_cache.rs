@@ -28,7 +28,7 @@ pub struct SentFlow {
     pub key: FlowKey,
     pub vni: u32,
     pub network: Network,
-    /// Host-side device of a local destination, else 0.
+    /// Host-side device of a local destination, else 0; with the sign bit where its network has services.
     pub ifindex: u32,
     /// Node index of the peer that has the destination, else 0. Both are 0 for multicast.
     pub peer_index: u32,
@@ -51,7 +51,7 @@ pub struct ReceivedFlow {
     pub spi: u32,
     /// Node index of the peer.
     pub peer: u32,
-    /// Host-side device of the endpoint.
+    /// Host-side device of the endpoint, with bits for what else its frames need.
     pub ifindex: u32,
     pub reserved: u32,
 }

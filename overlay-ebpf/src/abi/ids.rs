@@ -242,6 +242,11 @@ impl MacAddr {
         self.0[0] & 1 != 0
     }
 
+    /// Whether an endpoint may have it.
+    pub fn is_for_endpoints(self) -> bool {
+        !self.is_multicast() && ![[0; 6], super::SERVICE_MAC].contains(&self.0)
+    }
+
     /// The interface identifier of a link-local address made from this MAC (RFC 4291 appendix A).
     pub const fn eui64(self) -> [u8; 8] {
         let m = self.0;

@@ -8,6 +8,7 @@
 //! A change of any layout or meaning advances [`ABI_VERSION`]; pins of another version are refused.
 
 pub mod config;
+pub mod connection;
 pub mod drop_reason;
 pub mod endpoint;
 pub mod event;
@@ -17,9 +18,13 @@ pub mod ids;
 pub mod network;
 pub mod peer;
 pub mod security_association;
+pub mod service;
 pub mod stats;
 
 pub use config::{Config, ConfigFlags, MarkLayout};
+pub use connection::{
+    CONNECTIONS_LENGTH, Connection, ConnectionKeys, FINISHED, FRAGMENTS, OPEN, Side, Translation,
+};
 pub use drop_reason::{Direction, DropReason};
 pub use endpoint::{
     Address, AddressKey, Endpoint, EndpointKey, LocalPort, LocalPortKey, Location, PrefixKey,
@@ -34,6 +39,7 @@ pub use network::{
 };
 pub use peer::{Peer, PeerKey, TxState, Vtep, VtepKey, VtepRole};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
+pub use service::{BackendKey, BackendStatsKey, Ip, SERVICE_MAC, Service, ServiceKey};
 pub use stats::{CounterKey, PacketCount, PeerStats};
 
 /// Version of the map ABI. It names the pin directory (`v1`) and stands in [`Config::abi_version`].
@@ -65,12 +71,26 @@ pub mod map {
     pub const NEXT_HOPS: &str = "next_hops";
     pub const PROCESSORS: &str = "processors";
     pub const DECRYPTED: &str = "decrypted";
+    pub const TRANSLATION: &str = "translation";
+    pub const FRAGMENTS: &str = "fragments";
+    pub const CONNECTION_KEYS: &str = "connection_keys";
+    pub const CONNECTIONS: &str = "connections";
+    pub const SERVICES: &str = "services";
+    pub const BACKENDS: &str = "backends";
+    pub const BACKEND_STATS: &str = "backend_stats";
 
     /// Every map of the object, in the order of the packet's path.
-    pub const ALL: [&str; 24] = [
+    pub const ALL: [&str; 31] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
+        TRANSLATION,
+        FRAGMENTS,
+        CONNECTIONS,
+        CONNECTION_KEYS,
+        SERVICES,
+        BACKENDS,
+        BACKEND_STATS,
         LOCAL_PORTS,
         NETWORKS,
         ADDRESSES,

@@ -29,6 +29,8 @@ impl NetworkFlags {
     pub const ENCRYPTED: u32 = 1 << 0;
     /// Broadcast and multicast are replicated to every entry of `flood_lists`.
     pub const REPLICATE: u32 = 1 << 1;
+    /// It has services: a frame for an endpoint may be a backend's answer.
+    pub const SERVICES: u32 = 1 << 2;
 }
 
 /// Key of `memberships`: a peer that hosts endpoints of a network.

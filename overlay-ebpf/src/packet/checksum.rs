@@ -54,6 +54,22 @@ pub const fn update(old_checksum: u16, old: u16, new: u16) -> u16 {
     finish(!old_checksum as u32 + !old as u32 + new as u32)
 }
 
+/// The checksum after `change` was added to the sum of its message, both in one byte order.
+#[inline(always)]
+pub const fn changed(old_checksum: u16, change: u32) -> u16 {
+    finish(!old_checksum as u32 + change)
+}
+
+/// Sum of words, in their own byte order.
+#[inline(always)]
+pub fn of_words<const N: usize>(words: &[u16; N]) -> u32 {
+    let mut sum = 0;
+    for word in words {
+        sum += u32::from(*word);
+    }
+    sum
+}
+
 /// Sum of the IPv6 pseudo-header (RFC 8200 section 8.1); `length` is the upper-layer length in
 /// bytes.
 #[inline(always)]

@@ -52,6 +52,12 @@ pub const fn mix(first: u64, second: u64) -> u32 {
     finalize(absorb(absorb(SEED, first), second))
 }
 
+/// The same of five.
+#[inline(always)]
+pub const fn mix_five([a, b, c, d, e]: [u64; 5]) -> u32 {
+    finalize(absorb(absorb(absorb(absorb(absorb(SEED, a), b), c), d), e))
+}
+
 /// Azure keeps this UDP source port for its hosts and drops what virtual machines send from it.
 const AZURE_HOST_PORT: u16 = 65330;
 

@@ -1,8 +1,10 @@
 //! "Packet too big", back to a container whose packet does not fit the path
-//! (RFC 1191 section 4, RFC 4443 section 3.2).
+//! (RFC 1191 section 4, RFC 4443 section 3.2), and "port unreachable" where a service has nobody for it.
 
 use super::{
-    bytes, checksum, icmpv6_type, ip_protocol,
+    bytes,
+    checksum::{self, of_words as word_sum},
+    icmpv6_type, ip_protocol,
     ipv4::{self, Ipv4},
     ipv6::{self, Ipv6},
     ndp,
@@ -31,6 +33,12 @@ pub const ORIGINAL_V6_LEN: usize = ipv6::HEADER_LEN + 8;
 
 const DESTINATION_UNREACHABLE: u8 = 3;
 const FRAGMENTATION_NEEDED: u8 = 4;
+const NO_PORT_V4: u8 = 3;
+const NO_PORT_V6: u8 = 4;
+
+/// In place of an MTU: the message says "port unreachable".
+pub const PORT_UNREACHABLE: u32 = 0;
+
 /// Precedence "internetwork control" (RFC 1812 section 4.3.2.5).
 const CLASS_SELECTOR_6: u8 = 48;
 
@@ -55,7 +63,10 @@ pub fn too_big_v4(original: &[u16; 10], quote: Quote, mtu: u16) -> [u16; HEADERS
     let length = (HEADERS_V4_LEN as u16 + quote.len).to_be();
     let fragment = 0x4000u16.to_be();
     let ttl = pair(64, ip_protocol::ICMP);
-    let kind = pair(DESTINATION_UNREACHABLE, FRAGMENTATION_NEEDED);
+    let kind = match u32::from(mtu) {
+        PORT_UNREACHABLE => pair(DESTINATION_UNREACHABLE, NO_PORT_V4),
+        _ => pair(DESTINATION_UNREACHABLE, FRAGMENTATION_NEEDED),
+    };
     // The one's complement sum does not depend on the byte order (RFC 1071 section 2(B)).
     let header = checksum::finish(word_sum(&[version, length, fragment, ttl, s0, s1, d0, d1]));
     let message = checksum::finish(word_sum(&[kind, mtu.to_be(), quote.sum]));
@@ -101,7 +112,10 @@ pub fn too_big_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; HEADERS
         s7,
     ] = original;
     let length = (8 + quote.len).to_be();
-    let kind = pair(icmpv6_type::PACKET_TOO_BIG, 0);
+    let kind = match mtu {
+        PORT_UNREACHABLE => pair(icmpv6_type::DESTINATION_UNREACHABLE, NO_PORT_V6),
+        _ => pair(icmpv6_type::PACKET_TOO_BIG, 0),
+    };
     let [m0, m1] = [((mtu >> 16) as u16).to_be(), (mtu as u16).to_be()];
     // With the pseudo-header of RFC 8200 section 8.1: addresses, length, next header.
     let message = checksum::finish(
@@ -142,15 +156,6 @@ pub fn too_big_v6(original: &[u16; 20], quote: Quote, mtu: u32) -> [u16; HEADERS
 #[inline(always)]
 const fn pair(first: u8, second: u8) -> u16 {
     u16::from_ne_bytes([first, second])
-}
-
-#[inline(always)]
-fn word_sum<const N: usize>(words: &[u16; N]) -> u32 {
-    let mut sum = 0;
-    for word in words {
-        sum += u32::from(*word);
-    }
-    sum
 }
 
 /// Whether an ICMP error may be sent about `original` (RFC 1122 section 3.2.2): not about an ICMP

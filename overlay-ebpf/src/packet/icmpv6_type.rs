@@ -1,5 +1,6 @@
 //! Values of the ICMPv6 type field (IANA registry "ICMPv6 Parameters").
 
+pub const DESTINATION_UNREACHABLE: u8 = 1;
 /// Packet too big (RFC 4443 section 3.2). Types below 128 are errors.
 pub const PACKET_TOO_BIG: u8 = 2;
 pub const ECHO_REQUEST: u8 = 128;

@@ -3,7 +3,10 @@
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
-    abi::{DropReason, EndpointKey, Location, MacAddr, MembershipKey, NetworkFlags, NetworkKey},
+    abi::{
+        DropReason, Endpoint, EndpointKey, Location, MacAddr, MembershipKey, NetworkFlags,
+        NetworkKey,
+    },
     packet::ethernet::{Ethernet, ether_type},
 };
 
@@ -28,10 +31,23 @@ pub struct Arrival {
 }
 
 pub enum Target {
-    /// One endpoint, behind this device; that of a gateway has [its bit](overlay_ebpf::abi::Endpoint::GATEWAY).
+    /// One endpoint, behind this device, with the bits of [`detour`].
     Endpoint { ifindex: u32 },
     /// Every local endpoint of the network.
     Flood,
+}
+
+/// Bits beside the index of a device, for frames that need more than to be handed over. No index has them.
+pub mod detour {
+    /// With each of the others: one comparison tells all frames that have none.
+    pub const ANY: u32 = 1 << 31;
+    /// The endpoint is a [gateway](overlay_ebpf::abi::Endpoint::GATEWAY).
+    pub const GATEWAY: u32 = 1 << 30;
+    /// It may be a client of services.
+    pub const CLIENT: u32 = 1 << 29;
+    /// After decapsulation `skb->protocol` is not that of the frame.
+    pub const OTHER_PROTOCOL: u32 = 1 << 28;
+    pub const ALL: u32 = ANY | GATEWAY | CLIENT | OTHER_PROTOCOL;
 }
 
 /// [`inspect`], wherever the outer headers of the packet end.
@@ -93,9 +109,15 @@ pub fn inspect<F: Frame, const INNER: usize, const L3: usize>(
             mac: ethernet.destination,
             reserved: [0; 2],
         }) {
-            Some(endpoint) if endpoint.location == Location::Local => Target::Endpoint {
-                ifindex: endpoint.ifindex | endpoint.peer,
-            },
+            Some(endpoint) if endpoint.location == Location::Local => {
+                // Without a branch, behind which the verifier would follow all once more.
+                let gateway = endpoint.peer / Endpoint::GATEWAY * (detour::ANY | detour::GATEWAY);
+                let services = network.flags / NetworkFlags::SERVICES % 2;
+                let client = services.wrapping_neg() & (detour::ANY | detour::CLIENT);
+                Target::Endpoint {
+                    ifindex: endpoint.ifindex | gateway | client,
+                }
+            }
             _ => return Err(DropReason::DestinationNotLocal),
         }
     };

@@ -12,19 +12,17 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use overlay_ebpf::{
-    abi::{
-        Config, ConfigFlags, Direction, DropReason, Endpoint, FLOOD_TARGETS_MAX, FloodKey, Location,
-    },
+    abi::{Config, ConfigFlags, Direction, DropReason, FLOOD_TARGETS_MAX, FloodKey, Location},
     packet::{checksum, ecn, ethernet::ether_type},
 };
 
 use super::{
     TC_DROP,
-    arrival::{Arrival, Target},
+    arrival::{Arrival, Target, detour},
     frame::{Frame as _, SkBuffFields as _, copy_ethernet, store},
     maps, origin,
     outer::Outer,
-    report,
+    report, service,
 };
 
 /// Offset of the inner Ethernet header behind IPv4, UDP and VXLAN: the bytes to take off, too.
@@ -46,17 +44,22 @@ pub fn frame(ctx: &TcContext, outer: &Outer, arrival: &Arrival, direction: Direc
         Target::Flood => 0,
     };
     let from_ipsec = matches!(direction, Direction::FromIpsec);
-    deliver(
+    let verdict = deliver(
         ctx.skb.skb,
         outer.peer,
         outer.vni | u32::from(outer.dscp_ecn) << 24,
         ifindex,
         u32::from(arrival.ether_type) | u32::from(outer.ipv6) << 16 | u32::from(from_ipsec) << 17,
-    )
+    );
+    if verdict >= 0 {
+        return verdict;
+    }
+    // From here, where the stack that decapsulation took is free again.
+    take_detour(ctx.skb.skb, verdict as u32)
 }
 
 /// A function of its own to the verifier, which takes scalars and no pointers but the context. `ifindex` is 0
-/// for every local endpoint.
+/// for every local endpoint. One with a [`detour`] is returned in place of a verdict.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn deliver(
@@ -90,12 +93,8 @@ extern "C" fn deliver(
         0 if flood(skb, outer.vni) != 0 => Err(DropReason::MulticastReplicationFailed),
         // The clones are on their way; the original ends here, which is no drop.
         0 => Ok(TC_DROP),
-        _ => Ok(transmit(
-            &ctx,
-            config,
-            ifindex & !Endpoint::GATEWAY,
-            protocol_right,
-        )),
+        _ if protocol_right => Ok(ifindex as i32),
+        _ => Ok((ifindex | detour::OTHER_PROTOCOL) as i32),
     });
     delivered.unwrap_or_else(|reason| {
         let direction = match ether_type_flags & 1 << 17 {
@@ -196,6 +195,26 @@ fn pad(ctx: &TcContext, overhead: u32, length: u32) -> bool {
         bpf_skb_load_bytes(skb.cast(), overhead, bytes.cast(), length) == 0
             && ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, flags).is_ok()
             && bpf_skb_store_bytes(skb, 0, bytes.cast(), PADDED, 0) == 0
+    }
+}
+
+/// [`hand_over`] for a device with bits of [`detour`].
+///
+/// A function of its own to the verifier.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn take_detour(skb: *mut __sk_buff, bits: u32) -> i32 {
+    let (false, Some(config)) = (skb.is_null(), maps::config()) else {
+        return TC_DROP;
+    };
+    let (ctx, ifindex) = (TcContext::new(skb), bits & !detour::ALL);
+    if bits & detour::CLIENT != 0 {
+        service::from_backend(skb, ifindex);
+    }
+    let protocol_right = bits & detour::OTHER_PROTOCOL == 0;
+    match bits & detour::GATEWAY {
+        0 => hand_over(&ctx, config, ifindex, protocol_right),
+        _ => transmit(&ctx, config, ifindex, protocol_right),
     }
 }
 

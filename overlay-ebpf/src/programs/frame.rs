@@ -86,6 +86,21 @@ pub fn store_words<const N: usize>(ctx: &TcContext, offset: usize, words: [u16; 
     true
 }
 
+/// [`store_words`] from memory. Word by word: as an array LLVM makes a call of it that goes byte by byte.
+#[inline(always)]
+pub fn copy_words<const N: usize>(ctx: &TcContext, offset: usize, words: &[u16; N]) -> bool {
+    let start = ctx.data();
+    if start + offset + 2 * N > ctx.data_end() {
+        return false;
+    }
+    let to = (start + offset) as *mut u16;
+    for (n, word) in words.iter().enumerate() {
+        // SAFETY: as in `store_words`.
+        unsafe { to.add(n).write_volatile(*word) };
+    }
+    true
+}
+
 /// `N` 16-bit words at the even `offset`, as [`Frame::bytes`].
 #[inline(always)]
 pub fn words<const N: usize>(ctx: &TcContext, offset: usize) -> Option<&[u16; N]> {

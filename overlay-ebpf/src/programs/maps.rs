@@ -4,7 +4,7 @@
 use core::ptr;
 
 use aya_ebpf::{
-    bindings::{BPF_F_NO_PREALLOC, xdp_action::XDP_PASS},
+    bindings::{BPF_F_NO_PREALLOC, BPF_NOEXIST, xdp_action::XDP_PASS},
     btf_maps::{
         Array, CpuMap, HashMap, LpmTrie, PerCpuArray, PerCpuHashMap, RingBuf, lpm_trie::Key,
     },
@@ -12,10 +12,12 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use overlay_ebpf::abi::{
-    ABI_VERSION, Address, AddressKey, Config, CounterKey, Endpoint, EndpointKey, FLOWS, FloodKey,
-    FloodTarget, FlowLease, LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network,
+    ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, Config, Connection,
+    ConnectionKeys, CounterKey, Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget,
+    FlowLease, Ip, LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network,
     NetworkKey, NextHop, PacketCount, Peer, PeerKey, PeerStats, PrefixKey, ReceivedFlow,
-    SecurityAssociation, SecurityAssociationKey, SentFlow, Vtep, VtepKey, Watch,
+    SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey, Translation, Vtep,
+    VtepKey, Watch,
 };
 
 /// Memory follows use, not size.
@@ -27,6 +29,25 @@ static CONFIG: Array<Config, 1> = Array::new();
 static GENERATION: Array<u64, 1> = Array::new();
 #[btf_map(name = "sent_flows")]
 static SENT_FLOWS: PerCpuArray<SentFlow, FLOWS> = PerCpuArray::new();
+#[btf_map(name = "translation")]
+static TRANSLATION: PerCpuArray<Translation, 1> = PerCpuArray::new();
+#[btf_map(name = "fragments")]
+static FIRST_FRAGMENTS: Array<u64, FRAGMENTS> = Array::new();
+#[btf_map(name = "connection_keys")]
+static CONNECTION_KEYS: Array<ConnectionKeys, { ConnectionKeys::length(64) as usize }> =
+    Array::new();
+#[btf_map(name = "connections")]
+static CONNECTIONS: Array<Connection, 64> = Array::new();
+/// The loader sets it with the size of the map.
+#[unsafe(no_mangle)]
+static CONNECTIONS_LENGTH: u32 = 64;
+#[btf_map(name = "services")]
+static SERVICES: HashMap<ServiceKey, Service, { ServiceKey::MOST }, ON_DEMAND> = HashMap::new();
+#[btf_map(name = "backends")]
+static BACKENDS: HashMap<BackendKey, Ip, { BackendKey::MOST }, ON_DEMAND> = HashMap::new();
+#[btf_map(name = "backend_stats")]
+static BACKEND_STATS: HashMap<BackendStatsKey, u64, { BackendKey::MOST / 2 }, ON_DEMAND> =
+    HashMap::new();
 #[btf_map(name = "local_ports")]
 static LOCAL_PORTS: HashMap<LocalPortKey, LocalPort, 64, ON_DEMAND> = HashMap::new();
 #[btf_map(name = "networks")]
@@ -118,6 +139,39 @@ macro_rules! cache {
 cache!(sent_flow, SENT_FLOWS, SentFlow);
 cache!(received_flow, RECEIVED_FLOWS, ReceivedFlow);
 cache!(next_hop, ROUTES, NextHop);
+cache!(translation, TRANSLATION, Translation);
+
+macro_rules! shared {
+    ($name:ident, $map:ident, $value:ty) => {
+        #[inline(always)]
+        pub fn $name(number: u32) -> Option<&'static mut $value> {
+            // SAFETY: other processors write the entry, too. What decides whose it is, is read by volatile loads
+            // and written atomically: see `service::table`.
+            $map.get_ptr_mut(number).map(|entry| unsafe { &mut *entry })
+        }
+    };
+}
+
+shared!(fragment, FIRST_FRAGMENTS, u64);
+shared!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
+shared!(connection, CONNECTIONS, Connection);
+
+/// Entries of `connections`.
+#[inline(always)]
+pub fn connections() -> u32 {
+    // SAFETY: the reference is valid.
+    unsafe { ptr::read_volatile(&CONNECTIONS_LENGTH) }
+}
+
+/// The count of a backend's connections, which begins with its first.
+#[inline(always)]
+pub fn backend_stats(key: &BackendStatsKey) -> Option<*mut u64> {
+    BACKEND_STATS.get_ptr_mut(key).or_else(|| {
+        // Another CPU may have inserted meanwhile.
+        let _ = BACKEND_STATS.insert(key, 0, BPF_NOEXIST.into());
+        BACKEND_STATS.get_ptr_mut(key)
+    })
+}
 
 macro_rules! lookup {
     ($(#[$doc:meta])* $name:ident, $map:ident, $key:ty => $value:ty) => {
@@ -135,6 +189,8 @@ lookup!(local_port, LOCAL_PORTS, LocalPortKey => LocalPort);
 lookup!(network, NETWORKS, NetworkKey => Network);
 lookup!(address, ADDRESSES, AddressKey => Address);
 lookup!(endpoint, ENDPOINTS, EndpointKey => Endpoint);
+lookup!(service, SERVICES, ServiceKey => Service);
+lookup!(backend, BACKENDS, BackendKey => Ip);
 lookup!(peer, PEERS, PeerKey => Peer);
 lookup!(flood_target, FLOOD_LISTS, FloodKey => FloodTarget);
 lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation);

@@ -4,8 +4,8 @@
 //! [`underlay_rx_xdp`] → [`underlay_rx`] (plain) or [`decrypted_rx`] (after IPsec).
 //!
 //! Shared steps: [`source`] (anti-spoofing), [`outer`] and [`arrival`] (what both receive paths
-//! check), [`recipient`] (what they remember of it), [`deliver`] (to a local endpoint), [`report`] (counting
-//! drops).
+//! check), [`recipient`] (what they remember of it), [`deliver`] (to a local endpoint), [`service`] (one address
+//! for many endpoints), [`report`] (counting drops).
 
 pub mod arrival;
 pub mod decrypted_rx;
@@ -18,6 +18,7 @@ pub mod outer;
 pub mod recipient;
 pub mod reentry;
 pub mod report;
+pub mod service;
 pub mod sink;
 pub mod source;
 pub mod underlay_audit;

@@ -13,12 +13,12 @@ use aya_ebpf::{
     programs::XdpContext,
 };
 use overlay_ebpf::{
-    abi::{Config, ConfigFlags, Direction, DropReason, Endpoint},
+    abi::{Config, ConfigFlags, Direction, DropReason},
     packet::{esp::processor, ethernet::ether_type, ip_protocol},
 };
 
 use super::{
-    arrival::{self, Arrival, Path, Target},
+    arrival::{self, Arrival, Path, Target, detour},
     deliver,
     frame::Frame,
     maps,
@@ -95,7 +95,7 @@ fn decapsulate<const OVERHEAD: usize>(
         return Ok(XDP_PASS);
     };
     if config.flags & ConfigFlags::XDP_DECAP == 0
-        || ifindex & Endpoint::GATEWAY != 0
+        || ifindex & detour::ANY != 0
         || outer.dscp_ecn & 3 != 0
         || !gains_by_xdp::<OVERHEAD>(ctx, arrival.ether_type, length)
     {

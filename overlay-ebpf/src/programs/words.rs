@@ -39,6 +39,16 @@ pub fn copy<T: Copy>(from: &T, to: &mut T) {
     }
 }
 
+/// `==` of two values of two words.
+#[inline(always)]
+pub fn are_same<T: Copy>(one: &T, other: &T) -> bool {
+    const { assert!(size_of::<T>() == 16 && align_of::<T>() == 8) };
+    // SAFETY: two words belong to both, and are aligned.
+    let ([a, b], [c, d]): ([u64; 2], [u64; 2]) =
+        unsafe { (*ptr::from_ref(one).cast(), *ptr::from_ref(other).cast()) };
+    (a ^ c) | (b ^ d) == 0
+}
+
 /// A peer's entry in words: the state of sending, its VTEP and ours in two each, device and MTU.
 #[inline(always)]
 pub fn of(peer: &Peer) -> &[u64; 6] {

@@ -4,9 +4,10 @@
 //! Each target walks an Ethernet frame as a program does, and checks of what it accepts that it
 //! means what it says. It returns whether it got to the end of the walk.
 
-use etherparse::{Icmpv4Slice, Icmpv6Slice};
+use bytemuck::Zeroable as _;
+use etherparse::{Icmpv4Slice, Icmpv6Slice, NetSlice, SlicedPacket, TransportSlice};
 use overlay_ebpf::{
-    abi::{Spi, Vni},
+    abi::{Spi, Vni, ids::mapped},
     packet::{
         arp::{self, Arp},
         bytes, checksum, ecn, esp,
@@ -19,6 +20,7 @@ use overlay_ebpf::{
         ipv6::Ipv6,
         ndp::{self, NeighbourAdvertisement, NeighbourSolicitation},
         outer::{self, Macs, Outer},
+        tuple::{Packet, Transport},
         udp::Udp,
         vxlan,
     },
@@ -28,13 +30,14 @@ use overlay_ebpf::{
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target, by the name of its fuzz binary.
-pub const ALL: [Target; 6] = [
+pub const ALL: [Target; 7] = [
     ("outer", outer),
     ("esp", esp),
     ("vxlan", vxlan),
     ("arp", arp),
     ("nd", nd),
     ("inner", inner),
+    ("tuple", tuple),
 ];
 
 /// The `N` bytes at `at`, if the frame has them.
@@ -356,6 +359,45 @@ fn walk_inner(frame: &[u8]) -> Option<()> {
             assert!(!icmp::answerable_v6(answer.first_chunk().unwrap()));
         }
     }
+    Some(())
+}
+
+/// `endpoint_tx` on a frame for a service.
+pub fn tuple(frame: &[u8]) -> bool {
+    walk_tuple(frame).is_some()
+}
+
+fn walk_tuple(frame: &[u8]) -> Option<()> {
+    let mut packet = Packet::zeroed();
+    let mut at = match Ethernet::parse(&field(frame, 0)?).ether_type {
+        ether_type::IPV4 if packet.read_ipv4(&bytemuck::cast(field::<20>(frame, 14)?)) => 34,
+        ether_type::IPV6 if packet.read_ipv6(&bytemuck::cast(field::<40>(frame, 14)?)) => 54,
+        _ => return None,
+    };
+    if packet.has(Packet::IPV6) && packet.has_fragment_header() {
+        packet.read_fragment_header(&bytemuck::cast(field::<8>(frame, at)?));
+        at += 8;
+    }
+    let transport = packet.read_transport(&bytemuck::cast(field::<8>(frame, at)?));
+    let tuple = packet.tuple;
+    assert!(tuple.reversed().reversed().is(&tuple));
+    let other = SlicedPacket::from_ethernet(frame).ok()?;
+    let addresses = match other.net? {
+        NetSlice::Ipv4(ip) => [ip.header().source(), ip.header().destination()].map(mapped),
+        NetSlice::Ipv6(ip) => [ip.header().source(), ip.header().destination()],
+        NetSlice::Arp(_) => return None,
+    };
+    assert_eq!([tuple.source.bytes, tuple.destination.bytes], addresses);
+    let (protocol, source, destination) = match other.transport? {
+        _ if transport != Transport::Ports => return None,
+        TransportSlice::Tcp(it) => (ip_protocol::TCP, it.source_port(), it.destination_port()),
+        TransportSlice::Udp(it) => (ip_protocol::UDP, it.source_port(), it.destination_port()),
+        _ => return None,
+    };
+    assert_eq!(
+        (tuple.protocol, tuple.source_port, tuple.destination_port),
+        (protocol.into(), source, destination)
+    );
     Some(())
 }
 

@@ -14,6 +14,7 @@ macro_rules! each_target {
                 inner = frames::inner, 1514;
                 nd = frames::nd, 1514;
                 outer = frames::outer, 1514;
+                tuple = frames::tuple, 1514;
                 vxlan = frames::vxlan, 1514;
             }
             gossip("overlay-core", "gossip_noise") {
@@ -53,6 +54,7 @@ macro_rules! each_target {
                 metrics_accept = metrics::accept, 16_384;
                 published_port = cni::port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;
+                service_port = cni::service_port, 1024;
             }
             rotation("overlay-core", "rotation_noise") {
                 acknowledgement = rotation::acknowledgement, 400;

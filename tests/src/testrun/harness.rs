@@ -42,6 +42,7 @@ const SIZES: MapSizes = MapSizes {
     memberships: 16,
     flood_lists: 128,
     sas: 16,
+    connections: 64,
     events: 1 << 16,
 };
 

@@ -7,8 +7,27 @@ use overlay_ebpf::abi::{DropReason, program};
 /// Where a packet has a security path, which a test run does not make.
 const NEVER_ACCEPTED: &str = include_str!("../encrypted_never_accepted.rs");
 
+/// Where the maps of services have entries, and connections have a history.
+const SERVICES: &str = include_str!("../plain_services.rs");
+
 /// Reasons out of reach of a test run: why, and the test that names them, if there is one.
-const ELSEWHERE: [(DropReason, &str, Option<&str>); 4] = [
+const ELSEWHERE: [(DropReason, &str, Option<&str>); 8] = [
+    (DropReason::ServiceNoPort, "needs a service", Some(SERVICES)),
+    (
+        DropReason::ServiceNoBackend,
+        "needs a service",
+        Some(SERVICES),
+    ),
+    (
+        DropReason::ServiceNoConnection,
+        "needs a service",
+        Some(SERVICES),
+    ),
+    (
+        DropReason::ServiceTableFull,
+        "needs a service",
+        Some(SERVICES),
+    ),
     (
         DropReason::PlainInEsp,
         "needs a security path",
@@ -44,10 +63,8 @@ fn every_drop_reason_has_a_row_or_a_place_elsewhere() {
             (false, None) => panic!("{name} has neither"),
             (true, Some((_, why, _))) => panic!("{name} has a row: \"{why}\" is wrong"),
             (false, Some((_, _, Some(test)))) => {
-                assert!(
-                    test.contains(&format!("Reason::{name},")),
-                    "{name} is not there"
-                );
+                let is_named = |end| test.contains(&format!("Reason::{name}{end}"));
+                assert!(is_named(',') || is_named(')'), "{name} is not there");
             }
             _ => {}
         }

@@ -71,7 +71,7 @@ const ON_THE_OLDEST: [(&str, &str); 2] = [
 ];
 
 /// Modules with a test of what newer kernels do in another way.
-const ON_THE_NEWEST: [(&str, &str); 5] = [
+const ON_THE_NEWEST: [(&str, &str); 6] = [
     (
         "encrypted_flows",
         "packets_are_looked_up_once_for_each_slot_and_lane",
@@ -80,6 +80,10 @@ const ON_THE_NEWEST: [(&str, &str); 5] = [
     (
         "encrypted_gateways",
         "hosts_and_owned_subnets_are_never_on_the_wire_in_clear",
+    ),
+    (
+        "encrypted_services",
+        "what_is_for_a_service_is_never_on_the_wire_in_clear",
     ),
     (
         "encrypted_docker",

@@ -105,6 +105,8 @@ pub struct MapSizes {
     pub flood_lists: u32,
     /// `sas`.
     pub sas: u32,
+    /// `connections`, and by it `connection_keys`.
+    pub connections: u32,
     /// `events` in bytes, which must be a power of two and a multiple of the page size.
     pub events: u32,
 }
@@ -291,6 +293,7 @@ impl Default for MapSizes {
             memberships: 131_072,
             flood_lists: 131_072,
             sas: 131_072,
+            connections: 100_000,
             events: 262_144,
         }
     }

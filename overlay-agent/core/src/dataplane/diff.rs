@@ -5,7 +5,7 @@
 //!    network that goes or changes encryption. A peer that only changes its slot stays open.
 //! 2. **Barriers**: block policies, firewall, `underlay_audit`; then devices and sysctls.
 //! 3. **Make**: endpoints behind `endpoint_tx`; inbound SAs, outbound SAs, their policies; maps.
-//! 4. **Open**: networks, then peers (one write moves a peer to its new slot), then local ports.
+//! 4. **Open**: networks, then peers (one write moves a peer to its new slot), services, and local ports.
 //! 5. **Break** what is no longer wanted, in the reverse order; barriers last.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use overlay_ebpf::abi::NetworkFlags;
 
 use super::{
-    compile::CLOSED,
+    compile::{CLOSED, routing::opens_device},
     desired::NetnsRef,
     endpoint_name, guard,
     objects::{
@@ -59,7 +59,12 @@ impl Diff<'_> {
         // that go are looked for once.
         let asked_for = !matches!(
             step,
-            Step::State(_) | Step::Sa(_) | Step::Endpoint(_) | Step::Address(_)
+            Step::State(_)
+                | Step::Sa(_)
+                | Step::Endpoint(_)
+                | Step::Address(_)
+                | Step::Service(_)
+                | Step::Backend(_)
         );
         if asked_for {
             self.current.apply(&step);
@@ -158,6 +163,10 @@ impl Diff<'_> {
         let mut blocks = self.wanted.policies.changed_in(&self.current.policies);
         blocks.retain(|(_, policy)| policy.action == PolicyAction::Block);
         self.set_all(Step::Policy, blocks);
+        // Before the table lets go of them.
+        let mut opened = self.wanted.sysctls.surplus_in(&self.current.sysctls);
+        opened.retain(|path| opens_device(path));
+        self.remove_all(Step::Sysctl, opened);
         self.set(Step::Unreachable, |it| &it.unreachable);
         self.set(
             |it| Step::GatewayTable(Box::new(it)),
@@ -247,6 +256,7 @@ impl Diff<'_> {
         self.set(Step::Endpoint, |it| &*it.maps.endpoints);
         self.set(Step::Address, |it| &*it.maps.addresses);
         self.set(Step::Prefix, |it| &it.maps.prefixes);
+        self.set(Step::Backend, |it| &*it.maps.backends);
         self.set(Step::Flood, |it| &*it.maps.flood_lists);
         self.set(Step::Neighbour, |it| &*it.neighbours);
     }
@@ -254,6 +264,7 @@ impl Diff<'_> {
     fn open(&mut self) {
         self.set(Step::Network, |it| &it.maps.networks);
         self.set(Step::Peer, |it| &*it.maps.peers);
+        self.set(Step::Service, |it| &*it.maps.services);
         self.set(Step::LocalPort, |it| &it.maps.local_ports);
     }
 
@@ -264,6 +275,8 @@ impl Diff<'_> {
         // From the end, so that positions stay dense.
         floods.reverse();
         self.remove_all(Step::Flood, floods);
+        self.remove(Step::Service, |it| &*it.maps.services);
+        self.remove(Step::Backend, |it| &*it.maps.backends);
         self.remove(Step::Prefix, |it| &it.maps.prefixes);
         self.remove(Step::Address, |it| &*it.maps.addresses);
         self.remove(Step::Endpoint, |it| &*it.maps.endpoints);

@@ -46,6 +46,8 @@ pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayFacts) -> Vec<
         was.endpoints.alarms(&now.endpoints, map_entry::alarm),
         was.addresses.alarms(&now.addresses, map_entry::alarm),
         was.prefixes.alarms(&now.prefixes, map_entry::alarm),
+        was.services.alarms(&now.services, map_entry::alarm),
+        was.backends.alarms(&now.backends, map_entry::alarm),
         was.peers.alarms(&now.peers, map_entry::alarm),
         was.vteps.alarms(&now.vteps, map_entry::alarm),
         was.memberships.alarms(&now.memberships, map_entry::alarm),

@@ -8,6 +8,7 @@ use std::{cell::OnceCell, collections::BTreeMap, net::IpAddr};
 use overlay_ebpf::abi::{NetworkFlags, PeerKey, Spi, VtepRole};
 
 use super::{
+    compile::routing::opens_device,
     desired::NetnsRef,
     endpoint_name::gateway_name,
     objects::{
@@ -282,6 +283,13 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
                 .flat_map(|table| &table.gateways);
             let stands = judged.any(|gateway| gateway_name(gateway.vni) == link.interface);
             (!stands).then(|| "a gateway needs the table inet overlay_gateway, and so `nft` and a kernel with NAT".into())
+        }
+        Step::Sysctl(Change::Set(path, _)) if opens_device(path) => {
+            let table = objects.gateway_table.as_ref();
+            let is_judged = table.is_some_and(|table| !table.opened.is_empty());
+            (!is_judged).then(|| {
+                "without the table inet overlay_gateway the host would route for anybody".into()
+            })
         }
         Step::Peer(Change::Set(_, entry)) => peer_blocked(objects, entry),
         Step::Network(Change::Set(key, network)) => {

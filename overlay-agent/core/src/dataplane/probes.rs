@@ -179,6 +179,14 @@ pub fn paths(objects: &Objects, own: PeerIndex) -> BTreeMap<PathId, u32> {
     paths
 }
 
+/// The peers to which encrypted paths are closed.
+pub fn keyless(objects: &Objects) -> BTreeSet<PeerIndex> {
+    let peers = objects.maps.peers.iter().filter(|(_, it)| it.tx.lanes == 0);
+    peers
+        .filter_map(|(key, _)| PeerIndex::new(key.peer).ok())
+        .collect()
+}
+
 /// The longest outer packets that reach peers, by the longest packets of containers that came back over narrow paths.
 pub fn path_mtus(desired: &DataPlane, narrow: &BTreeMap<PathId, u32>) -> BTreeMap<PeerIndex, u32> {
     let esp_in_udp_port = desired.settings.esp_in_udp_port.unwrap_or(0);

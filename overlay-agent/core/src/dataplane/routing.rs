@@ -1,4 +1,4 @@
-//! What is desired beyond frames between endpoints: gateways, published ports, and subnets behind endpoints.
+//! What is desired beyond frames between endpoints: gateways, published ports, subnets behind endpoints, and services.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -6,7 +6,8 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
-use crate::{address::family::Family, endpoint::port::PublishedPort};
+use super::copy_on_write::CopyOnWrite;
+use crate::{address::family::Family, endpoint::port::PublishedPort, service::port::ServicePort};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Routing {
@@ -17,6 +18,22 @@ pub struct Routing {
     /// Subnets of all networks: no gateway leads there. Empty without gateways.
     pub inside: BTreeSet<IpNet>,
     pub owned: Vec<OwnedSubnet>,
+    #[serde(default)]
+    pub services: CopyOnWrite<Vec<DesiredService>>,
+}
+
+/// A service of a network in which this node has endpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredService {
+    pub vni: Vni,
+    pub name: String,
+    pub addresses: Vec<IpAddr>,
+    /// Without any, each port leads to the same one of the backends.
+    pub ports: Vec<ServicePort>,
+    /// Whether a client's connections stay together.
+    pub affinity: bool,
+    /// The addresses, of both families, that get new connections.
+    pub backends: Vec<IpAddr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +46,7 @@ pub struct Gateway {
     pub egress: bool,
     /// Each with an address of its endpoint.
     pub ports: Vec<(PublishedPort, IpAddr)>,
-    /// Subnets behind endpoints of the network, whether those are there or not: it does not lead there.
+    /// Subnets behind endpoints of any network, whether those are there or not: it does not lead there.
     pub granted: BTreeSet<IpNet>,
 }
 

@@ -67,6 +67,8 @@ kinds! {
     Endpoint(Change<abi::EndpointKey, EndpointEntry>) in maps.endpoints,
     Address(Change<abi::AddressKey, abi::Address>) in maps.addresses,
     Prefix(Change<abi::PrefixKey, abi::Address>) in maps.prefixes,
+    Service(Change<abi::ServiceKey, abi::Service>) in maps.services,
+    Backend(Change<abi::BackendKey, abi::Ip>) in maps.backends,
     Peer(Change<abi::PeerKey, PeerEntry>) in maps.peers,
     Vtep(Change<abi::VtepKey, abi::Vtep>) in maps.vteps,
     Membership(Change<abi::MembershipKey, abi::Membership>) in maps.memberships,

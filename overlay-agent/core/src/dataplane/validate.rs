@@ -6,7 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use overlay_ebpf::abi::{Lane, MacAddr, PeerIndex, Slot, Vni};
+use overlay_ebpf::abi::{Connection, Lane, MacAddr, PeerIndex, Slot, Vni};
 
 use super::{
     desired::{
@@ -241,6 +241,13 @@ fn settings(settings: &DataPlaneSettings, errors: &mut Vec<Invalid>) {
             sizes.events
         ));
     }
+    if sizes.connections > Connection::MOST {
+        refuse(format!(
+            "map_sizes.connections = {}: the map holds at most {}",
+            sizes.connections,
+            Connection::MOST
+        ));
+    }
     for (name, size) in [
         ("networks", sizes.networks),
         ("local_ports", sizes.local_ports),
@@ -250,6 +257,7 @@ fn settings(settings: &DataPlaneSettings, errors: &mut Vec<Invalid>) {
         ("memberships", sizes.memberships),
         ("flood_lists", sizes.flood_lists),
         ("sas", sizes.sas),
+        ("connections", sizes.connections),
     ] {
         if size == 0 {
             refuse(format!(

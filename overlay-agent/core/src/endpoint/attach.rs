@@ -34,6 +34,7 @@ use crate::{
         subnet::Subnet,
     },
     node::member::Availability,
+    service,
     time::Instant,
 };
 
@@ -107,12 +108,14 @@ pub enum EndpointError {
         network: String,
         holder: String,
     },
-    /// The MAC is a group address or all zeros.
+    /// The MAC is a group address, all zeros, or that of services.
     #[error("{0} is no MAC address of a single interface: choose another")]
     BadMac(MacAddr),
     /// The address is kept for another owner.
     #[error("{address} is kept for {owner}: choose another, or end that reservation")]
     Reserved { address: IpAddr, owner: String },
+    #[error("{address} is the address of service {service}: choose another")]
+    Service { address: IpAddr, service: String },
     /// The network has no subnet of the wanted family.
     #[error("network {0} has no such addresses: ask for its other family")]
     NoFamily(String),
@@ -370,7 +373,7 @@ impl Endpoints {
     }
 
     fn check_mac(&self, network: &ClusterNetwork, mac: MacAddr) -> Result<(), EndpointError> {
-        if mac.is_multicast() || mac == MacAddr([0; 6]) {
+        if !mac.is_for_endpoints() {
             return Err(EndpointError::BadMac(mac));
         }
         let holder = self
@@ -456,7 +459,11 @@ fn lease(
     let command = match &reason {
         PoolError::Empty { .. } => another_block(view, network.vni, family),
         PoolError::NotOurs { address, .. } if subnet.is_usable(*address) => {
-            Command::claim_address(network.vni, view.node, *address)
+            let address = *address;
+            if let Some(service) = service::row::holder(&view.rows, network.vni, address) {
+                return EndpointError::Service { address, service };
+            }
+            Command::claim_address(network.vni, view.node, address)
         }
         _ => return EndpointError::Address(reason),
     };

@@ -132,7 +132,7 @@ pub enum RejectionReason {
     NotLeased(IpAddr),
     /// An address that no endpoint may have.
     NotUsable(IpAddr),
-    /// A group address, or all zeros.
+    /// A group address, all zeros, or that of services.
     BadMac,
     /// An endpoint of this node or of another one has the MAC.
     MacTaken(NodeId),
@@ -180,7 +180,7 @@ pub fn judge(
         let Some(network) = view.networks.get(&vni) else {
             continue;
         };
-        let bad_mac = mac.is_multicast() || mac == MacAddr([0; 6]);
+        let bad_mac = !mac.is_for_endpoints();
         let bad_address = endpoint.ips.iter().copied().find_map(|address| {
             let usable = network
                 .subnets

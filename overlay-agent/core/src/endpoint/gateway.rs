@@ -17,6 +17,7 @@ use crate::{
         endpoint_name::gateway_name,
     },
     network::{networks::ClusterNetwork, subnet::Subnet, ways::Ways},
+    service::row::holder,
 };
 
 /// Owner of the reservations by which a host keeps its gateway without endpoints.
@@ -93,7 +94,9 @@ impl Endpoints {
                     .reservations()
                     .any(|it| (it.vni, it.address) == (vni, address));
                 let is_ours = view.leased(&view.node, vni, address) && !is_kept;
-                (is_ours || !is_leased(view, vni, address)).then_some(address)
+                let is_free =
+                    || !is_leased(view, vni, address) && holder(&view.rows, vni, address).is_none();
+                (is_ours || is_free()).then_some(address)
             })
         };
         let mut name = format!("host-{}", own.name);

@@ -78,11 +78,7 @@ impl FromStr for PublishedPort {
             address: parts.next().map(address).transpose()?,
             host,
             endpoint,
-            protocol: match protocol.to_ascii_lowercase().as_str() {
-                "tcp" => Protocol::Tcp,
-                "udp" => Protocol::Udp,
-                _ => return Err(NoPort::Protocol),
-            },
+            protocol: Protocol::named(protocol).ok_or(NoPort::Protocol)?,
         })
     }
 }
@@ -96,6 +92,16 @@ fn address(text: &str) -> Result<IpAddr, NoPort> {
     match address.is_multicast() || (address.is_ipv6() && address.is_loopback()) {
         true => Err(NoPort::Address(address)),
         false => Ok(address),
+    }
+}
+
+impl Protocol {
+    pub fn named(text: &str) -> Option<Self> {
+        match text.to_ascii_lowercase().as_str() {
+            "tcp" => Some(Self::Tcp),
+            "udp" => Some(Self::Udp),
+            _ => None,
+        }
     }
 }
 

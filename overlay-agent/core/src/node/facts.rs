@@ -19,7 +19,6 @@ use crate::{
     dataplane::desired::LocalEndpoint,
     endpoint::{
         aliases::{ALIASES, Alias, is_name},
-        claims::AcceptedEndpoints,
         row::EndpointFacts,
     },
     time::Instant,
@@ -61,6 +60,7 @@ impl Member {
         // One that has ended has no names.
         let names = if known.is_none() { &none } else { names };
         let changes = self.aliases.set(vni, endpoint, &addresses, names);
+        self.backends_changed = true;
         for key in changes.withdrawn {
             let actions = self.gossip.withdraw(now, key)?;
             self.gossiped(actions, now);
@@ -202,33 +202,23 @@ impl Member {
     }
 }
 
-fn facts_of(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointFacts)> {
+pub(super) fn facts_of(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointFacts)> {
     match row.key.of {
         Subject::Endpoint { vni, mac } => Some((vni, mac, row.read()?)),
         _ => None,
     }
 }
 
-/// Further names by a row of their endpoint's owner, if that is accepted.
-pub(super) fn aliases_of<'a>(
-    owner: NodeId,
-    row: &NodeRow,
-    accepted: &'a AcceptedEndpoints,
-) -> impl Iterator<Item = (NodeId, Alias)> + use<'a> {
-    let known = facts_of(row).and_then(|(vni, mac, facts)| {
-        let endpoint = accepted.get(&owner, (vni, mac))?;
-        Some((endpoint, facts.names))
-    });
-    known.into_iter().flat_map(move |(endpoint, names)| {
-        let names = names.into_iter().filter(|name| is_name(name));
-        names.map(move |name| {
-            let alias = Alias {
-                vni: endpoint.vni,
-                name: name.into(),
-                addresses: endpoint.ips.clone(),
-            };
-            (owner, alias)
-        })
+/// The further names that are told of an endpoint.
+pub(super) fn aliases_of(
+    endpoint: &EndpointRecord,
+    facts: &EndpointFacts,
+) -> impl Iterator<Item = Alias> {
+    let names = facts.names.iter().filter(|name| is_name(name));
+    names.map(|name| Alias {
+        vni: endpoint.vni,
+        name: name.into(),
+        addresses: endpoint.ips.clone(),
     })
 }
 

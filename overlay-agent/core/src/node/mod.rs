@@ -9,6 +9,7 @@ pub mod member;
 pub mod plan;
 pub mod relocation;
 pub mod roster;
+mod services;
 pub mod unheard;
 
 use std::{
@@ -40,8 +41,10 @@ use crate::{
         },
     },
     dataplane::{
+        copy_on_write::CopyOnWrite,
         desired::{self, DataPlane, LocalEndpoint, NetnsRef},
         probes::PathKind,
+        routing::DesiredService,
         validate::Invalid,
     },
     endpoint::{
@@ -52,6 +55,7 @@ use crate::{
         },
         claims::{self, AcceptedEndpoints, RejectedEndpoint},
         doubts::Doubts,
+        row::EndpointFacts,
     },
     key::{
         rotation::{
@@ -61,6 +65,7 @@ use crate::{
         schedule::EpochSecrets,
     },
     secret::Secret,
+    service::backends::Services,
     time::Instant,
 };
 
@@ -144,6 +149,10 @@ pub struct Member {
     accepted: AcceptedEndpoints,
     others_aliases: Vec<(NodeId, Alias)>,
     reached: Reached,
+    services: Services,
+    desired_services: CopyOnWrite<Vec<DesiredService>>,
+    /// Whether the backends of this node, or those that get new connections, may have changed.
+    backends_changed: bool,
     /// The endpoints that the previous agent accepted, and the time until which they count.
     remembered: Option<(Vec<(NodeId, EndpointRecord)>, Instant)>,
     /// Whether an anti-entropy exchange has succeeded since the start.
@@ -244,6 +253,8 @@ impl Member {
         }
         let mut endpoints = Endpoints::default();
         endpoints.follow(&view, now);
+        let mut services = Services::default();
+        services.follow(&view);
         Ok(Self {
             own: plan::node(own),
             host,
@@ -258,6 +269,9 @@ impl Member {
             accepted: AcceptedEndpoints::default(),
             others_aliases: Vec::new(),
             reached: Reached::default(),
+            services,
+            desired_services: CopyOnWrite::default(),
+            backends_changed: false,
             remembered: None,
             informed: false,
             doubts: Doubts::default(),
@@ -392,6 +406,7 @@ impl Member {
         self.aliases.rename(vni, from, to);
         self.publish_endpoint(&endpoint, now)?;
         self.plan_changed = true;
+        self.backends_changed = true;
         self.settle(now, rng);
         Ok(true)
     }
@@ -494,12 +509,16 @@ impl Member {
     ) -> Result<(), UpdateError> {
         let of_members = update.tells_of_members();
         let of_leases = update.tells_of_leases();
+        let of_rows = update.tells_of_rows();
         self.view.take(update)?;
         if of_members {
             self.follow_members(now);
         } else if of_leases {
             self.endpoints.follow(&self.view, now);
             self.judge_soon(now);
+        }
+        if of_rows && self.services.follow(&self.view) {
+            self.judge_at_once();
         }
         self.follow_epochs();
         self.pairs_changed = true;
@@ -604,6 +623,7 @@ impl Member {
             .is_some_and(|(_, until)| *until <= now)
         {
             self.remembered = None;
+            self.services.remember(Default::default());
             self.judge_at_once();
         }
         self.settle(now, rng);
@@ -743,6 +763,9 @@ impl Member {
     /// are checked again only if one of them has the same MAC, because a check takes longer the
     /// more endpoints there are.
     fn own_changed(&mut self, endpoint: &LocalEndpoint) {
+        for (address, _) in &endpoint.addresses {
+            self.services.forget(endpoint.vni, *address);
+        }
         let of = (endpoint.vni, endpoint.mac);
         let accepted = |(_, endpoint): (_, &EndpointRecord)| (endpoint.vni, endpoint.mac) == of;
         if self.accepted.endpoints().any(accepted) || self.doubts.has(endpoint.vni, endpoint.mac) {
@@ -862,6 +885,10 @@ impl Member {
         if std::mem::take(&mut self.reach_changed) {
             self.reached = Reached::of(&self.view, &self.endpoints.to_vec(), &self.accepted);
             self.pairs_changed = true;
+            self.backends_changed = true;
+        }
+        if std::mem::take(&mut self.backends_changed) {
+            self.follow_backends();
         }
         if std::mem::take(&mut self.pairs_changed) {
             self.pair(now, rng);
@@ -876,6 +903,10 @@ impl Member {
                 &self.reached,
                 self.sas.wanted(),
             );
+            let data_plane = data_plane.map(|mut data_plane| {
+                data_plane.routing.services = self.desired_services.clone();
+                data_plane
+            });
             // A node that was removed gets an empty data plane; the rotation has raised an alarm
             // about it.
             let data_plane = data_plane.unwrap_or_else(|_removed| self.closed());
@@ -919,8 +950,18 @@ impl Member {
             })
             .chain(remembered.cloned());
         let (accepted, rejected) = claims::judge(&self.view, &self.accepted, &own, told);
-        for (owner, row) in &rows {
-            aliases.extend(facts::aliases_of(*owner, row, &accepted));
+        let mut for_services: BTreeMap<_, EndpointFacts> = BTreeMap::new();
+        for (owner, row) in rows {
+            let Some((vni, mac, told)) = facts::facts_of(&row) else {
+                continue;
+            };
+            if let Some(endpoint) = accepted.get(&owner, (vni, mac)) {
+                aliases.extend(facts::aliases_of(endpoint, &told).map(|alias| (owner, alias)));
+            }
+            if self.services.has_network(vni) {
+                let known = for_services.entry((owner, vni, mac)).or_default();
+                *known = std::mem::take(known).and(told);
+            }
         }
         // A node names its own endpoints alone.
         aliases.retain(|(owner, alias)| {
@@ -933,6 +974,7 @@ impl Member {
         self.others_aliases = aliases;
         self.accepted = accepted;
         self.doubts.set(rejected, now);
+        self.choose_others_backends(&for_services);
     }
 
     /// Passes the nodes that share an encrypted network with this one to the rotation.

@@ -13,6 +13,7 @@ words! {
         Node = "node",
         Network = "network",
         Endpoint = "endpoint",
+        Service = "service",
         /// Key epochs and SAs.
         Keys = "keys",
         /// A sampled dropped packet.
@@ -25,12 +26,13 @@ words! {
 }
 
 impl Kind {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Agent,
         Self::Cluster,
         Self::Node,
         Self::Network,
         Self::Endpoint,
+        Self::Service,
         Self::Keys,
         Self::Drop,
         Self::Alarm,

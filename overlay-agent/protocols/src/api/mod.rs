@@ -33,13 +33,15 @@ pub mod network_options;
 pub mod node;
 mod refused;
 pub mod secret;
+pub mod service;
 pub mod status;
 pub mod time;
 
 /// All of them.
 pub mod types {
     pub use super::{
-        address::*, cluster::*, endpoint::*, event::*, keys::*, network::*, node::*, status::*,
+        address::*, cluster::*, endpoint::*, event::*, keys::*, network::*, node::*, service::*,
+        status::*,
     };
     pub use crate::cni::{PluginAnswer, PluginCall};
 }

@@ -1,8 +1,12 @@
 //! What `--opt` says of a network, to `overlay network create` and to `docker network create -d ovl`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use overlay_core::network::ways::Ways;
+use overlay_core::{
+    cluster::log::names::{Labels, TextError},
+    network::ways::Ways,
+    service::{decide, row::MADE_WITH},
+};
 use overlay_ebpf::abi::Vni;
 
 /// Options of a network.
@@ -17,6 +21,8 @@ pub struct NetworkOptions {
     /// Whether hosts are part of it; `None` is whether `egress` was asked for.
     pub gateway: Option<bool>,
     pub without_dns: bool,
+    /// Names of the services that are made with it.
+    pub services: BTreeSet<String>,
 }
 
 impl NetworkOptions {
@@ -49,6 +55,20 @@ impl NetworkOptions {
                 "egress" => options.egress = Some(switch(name, value)?),
                 "gateway" => options.gateway = Some(switch(name, value)?),
                 "dns" => options.without_dns = !switch(name, value)?,
+                "service" => {
+                    let names = value.unwrap_or_default().split(',');
+                    let names = names.map(|name| decide::name(name.trim()));
+                    options.services = names
+                        .collect::<Result<_, _>>()
+                        .map_err(|refusal| format!("option `{text}`: {refusal}"))?;
+                    let length = options.made_with().map_or(0, |names| names.len());
+                    if length > Labels::MAX_VALUE {
+                        return Err(format!(
+                            "option `service` has more than {} characters: make the others with `overlay service create`",
+                            Labels::MAX_VALUE
+                        ));
+                    }
+                }
                 "mtu" => {
                     let mtu = value.and_then(|value| value.parse().ok()).ok_or_else(|| {
                         format!("option `{text}` has no number of bytes: write {name}=1400")
@@ -66,12 +86,25 @@ impl NetworkOptions {
                 }
                 _ => {
                     return Err(format!(
-                        "option `{name}` is not known: use encrypted, replicate, gateway, egress, dns, mtu or vni"
+                        "option `{name}` is not known: use encrypted, replicate, gateway, egress, dns, service, mtu or vni"
                     ));
                 }
             }
         }
         Ok(options)
+    }
+
+    /// The value of the label [`MADE_WITH`].
+    pub fn made_with(&self) -> Option<String> {
+        let names: Vec<_> = self.services.iter().map(String::as_str).collect();
+        Some(names.join(",")).filter(|names| !names.is_empty())
+    }
+
+    /// Adds the label that names its services.
+    pub fn label_services(&self, labels: Labels) -> Result<Labels, TextError> {
+        let mut labels = BTreeMap::from(labels);
+        labels.extend(self.made_with().map(|names| (MADE_WITH.to_owned(), names)));
+        Labels::new(labels)
     }
 
     /// `internal` is Docker's `--internal`.

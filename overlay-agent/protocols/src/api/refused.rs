@@ -2,7 +2,10 @@
 
 use overlay_core::{
     address::pool::PoolError,
-    cluster::log::{refusal::CommandRefusal, tokens::TokenRefusal},
+    cluster::{
+        log::{refusal::CommandRefusal, tokens::TokenRefusal},
+        rows::log::RowRefusal,
+    },
     endpoint::{
         attach::{EndpointError, NoEndpoint, exposed::ExposedError},
         owned::OwnedRefusal,
@@ -10,6 +13,7 @@ use overlay_core::{
     key::epochs::EpochRefusal,
     network::networks::NetworkRefusal,
     node::roster::RosterRefusal,
+    service::decide::ServiceRefusal,
 };
 
 use super::{ApiError, Code};
@@ -20,7 +24,13 @@ impl From<&CommandRefusal> for ApiError {
             CommandRefusal::NotInitialised => Code::NotMember,
             CommandRefusal::Roster(refusal) => of_roster(refusal),
             CommandRefusal::Network(refusal) => of_network(refusal),
-            CommandRefusal::Settings(_)
+            CommandRefusal::Row(RowRefusal::Service(
+                ServiceRefusal::Name(_)
+                | ServiceRefusal::PortTwice(_)
+                | ServiceRefusal::TooManyPorts(_)
+                | ServiceRefusal::NotUsable { .. },
+            ))
+            | CommandRefusal::Settings(_)
             | CommandRefusal::Token(TokenRefusal::Stillborn { .. })
             | CommandRefusal::Epoch(EpochRefusal::Interval { .. } | EpochRefusal::TooSlow { .. }) => {
                 Code::BadRequest
@@ -72,6 +82,7 @@ impl From<&EndpointError> for ApiError {
             | EndpointError::Invalid(_) => Code::BadRequest,
             EndpointError::Drained
             | EndpointError::Reserved { .. }
+            | EndpointError::Service { .. }
             | EndpointError::NameTaken { .. }
             | EndpointError::Attached { .. }
             | EndpointError::MacTaken { .. }

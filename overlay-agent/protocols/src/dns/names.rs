@@ -1,8 +1,10 @@
 //! Names of the networks that this node hosts endpoints of.
 //!
-//! A name is one of a network's: endpoints that share it, on one node or several, are one service. The
-//! same name in two networks is two services, and who is in both finds that of the network that was
+//! A name is one of a network's: endpoints on one node or several may share it. The
+//! same name in two networks is two names, and who is in both finds that of the network that was
 //! attached first, or asks for `NAME.NETWORK`.
+//!
+//! A [service](overlay_core::service) hides the endpoints of its name behind its own addresses; `tasks.NAME` has theirs.
 //!
 //! Endpoints of nodes that this one does not hear, or not on the data path, are answered only where there are no others:
 //! their host may be down or behind a firewall, and their address lead nowhere.
@@ -14,6 +16,7 @@ use overlay_core::{
     cluster::{id::NodeId, log::view::ClusterView},
     dataplane::{desired::LocalEndpoint, probes::PathKind},
     endpoint::{aliases::Alias, claims::AcceptedEndpoints},
+    service::backends::Services,
 };
 use overlay_ebpf::abi::Vni;
 
@@ -50,6 +53,8 @@ struct Named {
     length: u8,
     /// Whether its node is not heard.
     away: bool,
+    /// Whether it is the address of a service.
+    hides: bool,
     address: IpAddr,
 }
 
@@ -68,7 +73,7 @@ impl Network {
         self.pointers.reverse();
         self.pointers.sort_by_key(|named| named.address);
         self.pointers.dedup_by_key(|named| named.address);
-        let key = |named: &Named| (named.label(text), named.away, named.address);
+        let key = |named: &Named| (named.label(text), !named.hides, named.away, named.address);
         self.labels.sort_by(|one, other| key(one).cmp(&key(other)));
         self.labels.dedup_by(|one, other| key(one) == key(other));
         self.text.shrink_to_fit();
@@ -82,7 +87,11 @@ impl Network {
             .partition_point(|named| named.label(&self.text) < label);
         let rest = &self.labels[first..];
         let count = rest.partition_point(|named| named.label(&self.text) == label);
-        &rest[..count]
+        let all = &rest[..count];
+        match all.partition_point(|named| named.hides) {
+            0 => all,
+            of_service => &all[..of_service],
+        }
     }
 
     fn pointer(&self, address: IpAddr) -> Option<&str> {
@@ -130,9 +139,29 @@ impl Gathered {
             start,
             length,
             away,
+            hides: false,
             address,
         };
         network.labels.extend(addresses.into_iter().map(named));
+    }
+
+    /// Gives a name these addresses, whichever endpoints have it.
+    pub fn add_service(&mut self, vni: Vni, label: &str, addresses: &[IpAddr]) {
+        let before = self
+            .0
+            .networks
+            .get(&vni)
+            .map_or(0, |network| network.labels.len());
+        self.add(vni, label, false, addresses.iter().copied());
+        let added = self
+            .0
+            .networks
+            .get_mut(&vni)
+            .map(|network| &mut network.labels[before..]);
+        added
+            .into_iter()
+            .flatten()
+            .for_each(|named| named.hides = true);
     }
 
     pub fn done(mut self) -> Names {
@@ -169,6 +198,7 @@ impl Names {
         local: impl IntoIterator<Item = &'a LocalEndpoint>,
         remote: &AcceptedEndpoints,
         aliases: impl IntoIterator<Item = (NodeId, &'a Alias)>,
+        services: &Services,
         reaches: impl Fn(&NodeId, PathKind) -> bool,
     ) -> Self {
         let mut names = Gathered::default();
@@ -183,6 +213,20 @@ impl Names {
             }
         }
         // Before the endpoints: an address has the name of its endpoint.
+        for (service, backends) in services.iter() {
+            let Some(network) = view.networks.get(&service.network) else {
+                continue;
+            };
+            names.add_service(network.vni, &service.name, &service.facts.addresses);
+            let (tasks, kind) = (
+                format!("tasks.{}", service.name),
+                PathKind::of(network.encrypted),
+            );
+            for backend in backends {
+                let away = backend.node != view.node && !reaches(&backend.node, kind);
+                names.add(network.vni, &tasks, away, backend.addresses.iter().copied());
+            }
+        }
         for (node, alias) in aliases {
             let Some(network) = view.networks.get(&alias.vni) else {
                 continue;
@@ -362,7 +406,9 @@ mod tests {
         let (accepted, rejected) =
             claims::judge(&view, &AcceptedEndpoints::default(), &BTreeSet::new(), told);
         assert_eq!(rejected, []);
-        Names::of(&view, local, &accepted, [], |_, _| true)
+        Names::of(&view, local, &accepted, [], &Services::default(), |_, _| {
+            true
+        })
     }
 
     fn find(names: &Names, scope: &[u32], name: &str) -> Found<Vec<IpAddr>> {
@@ -421,7 +467,14 @@ mod tests {
                 assert_eq!(kind, PathKind::Encrypted);
                 up.iter().any(|n| id(*n) == *node)
             };
-            let names = Names::of(&view, &[local(BLUE, "db", 1)], &accepted, [], reaches);
+            let names = Names::of(
+                &view,
+                &[local(BLUE, "db", 1)],
+                &accepted,
+                [],
+                &Services::default(),
+                reaches,
+            );
             match names.addresses(&[vni(BLUE)], [b"web".as_slice()]) {
                 Found::Ours(service) => (service.heard, service.away),
                 other => panic!("{other:?}"),

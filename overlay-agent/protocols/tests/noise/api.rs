@@ -17,6 +17,7 @@ use overlay_protocols::api::{
     network::{NetworkCreate, NetworkUpdate, PruneRequest},
     node::NodeUpdate,
     parse,
+    service::{ServiceCreate, ServiceUpdate},
     types::PluginCall,
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -25,7 +26,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target, by the operation that takes such a body.
-pub const ALL: [Target; 15] = [
+pub const ALL: [Target; 17] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -41,6 +42,8 @@ pub const ALL: [Target; 15] = [
     ("update_node", body::<NodeUpdate>),
     ("set_key_policy", body::<PolicyRequest>),
     ("cni", body::<PluginCall>),
+    ("create_service", body::<ServiceCreate>),
+    ("update_service", body::<ServiceUpdate>),
 ];
 
 /// All of them: the kinds overlap, and a fuzzer that has one has the others.
@@ -75,7 +78,7 @@ fn attach(bytes: &[u8]) -> bool {
 }
 
 /// A body that each target accepts: seeds by name.
-pub const SEEDS: [(&str, &str); 15] = [
+pub const SEEDS: [(&str, &str); 17] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -121,6 +124,11 @@ pub const SEEDS: [(&str, &str); 15] = [
         "cni",
         r#"{"arguments":[],"environment":{"CNI_COMMAND":"STATUS"},"input":"{}"}"#,
     ),
+    (
+        "create_service",
+        r#"{"name":"web","network":"my-net","addresses":["10.0.9.200"],"ports":["80:8080","53/udp"],"selector":{"app":"web"},"affinity":"client"}"#,
+    ),
+    ("update_service", r#"{"ports":["443"],"affinity":"none"}"#),
 ];
 
 /// Seeds by name.

@@ -1,6 +1,6 @@
-//! What is done to bytes that claim to be a call of a runtime to the plugin, or a published port.
+//! What is done to bytes that claim to be a call of a runtime to the plugin, or a port.
 
-use overlay_core::endpoint::port::PublishedPort;
+use overlay_core::{endpoint::port::PublishedPort, service::port::ServicePort};
 use overlay_protocols::cni::{Operation, PluginCall};
 
 /// The command in the first line, `CNI_ARGS` in the second, and then the input; whether it is accepted.
@@ -43,6 +43,13 @@ pub fn port(bytes: &[u8]) -> bool {
         .is_ok()
 }
 
+/// The same of a service's port.
+pub fn service_port(bytes: &[u8]) -> bool {
+    let port = String::from_utf8_lossy(bytes).parse::<ServicePort>();
+    port.map(|port| assert_eq!(port.to_string().parse(), Ok(port)))
+        .is_ok()
+}
+
 /// Seeds by name.
 #[allow(dead_code, reason = "the fuzzer has the files")]
 pub fn made_now() -> Vec<(&'static str, Vec<u8>)> {
@@ -63,5 +70,6 @@ pub fn made_now() -> Vec<(&'static str, Vec<u8>)> {
     let calls = calls.map(|(head, input)| ("cni_call", format!("{head}\n{input}").into()));
     let ports =
         ["8080:80", "[2001:db8::1]:53:5353/udp"].map(|port| ("published_port", port.into()));
-    calls.into_iter().chain(ports).collect()
+    let of_service = ("service_port", "53:5353/udp".into());
+    calls.into_iter().chain(ports).chain([of_service]).collect()
 }

@@ -29,7 +29,7 @@ mod random;
 type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target, by the beginning of its seeds' names.
-const ALL: [Target; 10] = [
+const ALL: [Target; 11] = [
     ("api_request", api::any),
     ("cni_call", cni::call),
     ("config", config::config),
@@ -40,6 +40,7 @@ const ALL: [Target; 10] = [
     ("metrics_accept", metrics::accept),
     ("published_port", cni::port),
     ("resolv_conf", dns::resolv_conf),
+    ("service_port", cni::service_port),
 ];
 
 /// Random changes of each seed.

@@ -24,7 +24,7 @@ pub struct Arguments {
     /// Driver: `overlay` is the only one
     #[arg(short, long, default_value = "overlay", value_parser = driver)]
     driver: String,
-    /// Option: `encrypted`, `mtu=BYTES`, `vni=NUMBER`, `replicate`, `gateway`, `egress`, `dns=false`, or docker's
+    /// Option: `encrypted`, `mtu=BYTES`, `vni=NUMBER`, `replicate`, `gateway`, `egress`, `dns=false`, `service=NAME,…`, or docker's
     /// `com.docker.network.driver.mtu=BYTES`, `com.docker.network.driver.overlay.vxlanid_list=NUMBER`
     #[arg(short, long = "opt", value_name = "NAME[=VALUE]")]
     options: Vec<String>,
@@ -228,6 +228,7 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, Failure> {
         labels: options
             .ways(false)
             .label(values::labels(&arguments.labels)?)
+            .and_then(|labels| options.label_services(labels))
             .map_err(Failure::input)?,
     };
     check(&request)?;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{control::member::ProposeRefused, log::command::Command, rows::log},
+    cluster::log::command::Command,
     endpoint::{
         owned,
         port::{Protocol, PublishedPort},
@@ -16,12 +16,12 @@ use overlay_core::{
 use socket2::{Domain, Socket, Type};
 
 use super::{
-    Agent, Node, errors,
+    Agent, Node,
     gateways::{LOOK, RETRY},
 };
 use crate::api::{ApiError, Code};
 
-/// Refuses ports that programs of the host have, and addresses that it lacks.
+/// Refuses ports that programs of the host have, unless the caller `holds` them, and addresses that it lacks.
 pub(super) fn check_ports(
     running: &Node,
     ports: &[PublishedPort],
@@ -81,14 +81,7 @@ pub(super) async fn ask_for_grants(running: &Node) -> Result<(), ApiError> {
     else {
         return Ok(());
     };
-    // A leader of the release before could not read the command.
-    let view = running.view();
-    log::check_releases(
-        view.peers
-            .values()
-            .map(|peer| (&peer.name, &peer.contact.software)),
-    )
-    .map_err(|refusal| errors::propose(&ProposeRefused::Log(refusal.into())))?;
+    super::networks::check_rows_are_read(running)?;
     let before = write.decided_on.clone();
     running.upstream.propose(Command::WriteRows(write)).await?;
     running

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime},
 };
 
@@ -19,6 +19,7 @@ use super::{Agent, HostState, Node, status::refusals};
 use crate::{
     api::{
         Time,
+        service::Service,
         status::{Drop, Layer, Problem, Severity, State, Status},
     },
     daemon::{
@@ -106,7 +107,10 @@ impl Agent {
         readings.decrypted = decrypted_readings(&decrypted);
         if let HostState::Node(running) = self.state() {
             let counted = Counted { peers, endpoints };
-            readings.node = Some(node_readings(&running, &status, counted, meters));
+            readings.node = Some(NodeReadings {
+                services: service_readings(running.clone()).await,
+                ..node_readings(&running, &status, counted, meters)
+            });
         }
         readings
     }
@@ -129,6 +133,19 @@ impl Agent {
             Err(_) => Default::default(),
         }
     }
+}
+
+/// The services in networks of this node's endpoints.
+async fn service_readings(running: Arc<Node>) -> Vec<Service> {
+    let read = tokio::task::spawn_blocking(move || {
+        let counted = running.count_connections().unwrap_or_else(|error| {
+            tracing::warn!(%error, "the metrics lack the connections to services");
+            Default::default()
+        });
+        let hosted = running.look(|member| member.hosted());
+        running.services(&counted, |service| hosted.contains(&service.network))
+    });
+    read.await.unwrap_or_default()
 }
 
 fn decrypted_readings(counted: &[PacketCount]) -> Vec<DecryptedReading> {
@@ -166,6 +183,7 @@ fn node_readings(
         role: own_role.unwrap_or_default(),
         peers: peer_readings(running, &view, &node, &counted.peers, meters),
         networks: network_readings(running, &view, &outcome.closed, counted.endpoints, meters),
+        services: Vec::new(),
         keys: key_readings(running, &view, own.as_ref()),
         reconciler: ReconcilerReadings {
             times: *outcome.times,

@@ -12,7 +12,7 @@
 //! | [`cni`] | answers podman and containerd |
 //! | [`gateways`], [`exposed`] | make this host a part of networks, and get endpoints their ports and subnets |
 //! | [`metrics`] | reads the values for Prometheus |
-//! | [`backend`] | answers the local API: networks, nodes, endpoints, keys, status |
+//! | [`backend`] | answers the local API: networks, services, nodes, endpoints, keys, status |
 
 mod addresses;
 mod backend;
@@ -34,6 +34,7 @@ mod metrics;
 mod networks;
 mod nodes;
 mod paths;
+mod services;
 mod status;
 mod unheard;
 
@@ -93,6 +94,8 @@ pub struct Agent {
     changing: tokio::sync::Mutex<()>,
     /// Held while a subnet is chosen, so that the next request chooses another.
     choosing_subnet: tokio::sync::Mutex<()>,
+    /// The same for the address of a service.
+    choosing_address: tokio::sync::Mutex<()>,
     /// Held while a gateway is made or removed.
     gateways: tokio::sync::Mutex<gateways::Needed>,
     /// Held while the managers are asked for subnets behind endpoints.
@@ -119,6 +122,7 @@ impl Agent {
             state: RwLock::new(HostState::None),
             changing: tokio::sync::Mutex::new(()),
             choosing_subnet: tokio::sync::Mutex::new(()),
+            choosing_address: tokio::sync::Mutex::new(()),
             gateways: tokio::sync::Mutex::default(),
             granting: tokio::sync::Mutex::new(()),
             catching_up: tokio::sync::Mutex::new(()),

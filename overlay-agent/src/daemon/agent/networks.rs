@@ -20,6 +20,7 @@ use overlay_core::{
         row::NetworkFacts,
         subnet::{self, RouteClash},
     },
+    service::row::MADE_WITH,
 };
 use overlay_ebpf::abi::Vni;
 
@@ -48,6 +49,9 @@ impl Agent {
     ) -> Result<Network, ApiError> {
         let running = self.running()?;
         let name = request.name.clone();
+        if request.labels.get(MADE_WITH).is_some() {
+            check_rows_are_read(&running)?;
+        }
         let routes = host_routes().await?;
         for subnet in &request.subnets {
             check_routes(subnet.subnet, &routes)?;
@@ -66,10 +70,12 @@ impl Agent {
                 )));
             }
         };
-        let made = || known(&running).get(&vni).map(Network::from);
-        seen(&running, made).await.ok_or_else(|| {
+        let made = seen(&running, || known(&running).remove(&vni)).await;
+        let made = made.ok_or_else(|| {
             ApiError::unavailable(format!("network {name} is made, and not seen yet"))
-        })
+        })?;
+        self.create_services_of(&made).await?;
+        Ok(Network::from(&made))
     }
 
     /// Makes a network with a subnet that no other has. Others make networks at the same time, here and on other managers.
@@ -146,11 +152,7 @@ impl Agent {
         facts
             .check()
             .map_err(|error| ApiError::bad_request(&error))?;
-        // A leader of the release before could not read the command.
-        let peers = running.view();
-        let peers = peers.peers.values();
-        log::check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
-            .map_err(|refusal| errors::propose(&ProposeRefused::Log(refusal.into())))?;
+        check_rows_are_read(&running)?;
         let write = Command::WriteRows(facts.write(&rows, vni));
         running.upstream.propose(write).await?;
         let written = || (NetworkFacts::of(&self::rows(&running), vni) == facts).then_some(());
@@ -234,7 +236,7 @@ const SEEN: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Waits until this node sees a change that it has made, because the next request builds on it. A manager that does not lead
 /// may get the change a moment later; `None` if it does not.
-async fn seen<T>(running: &Node, look: impl Fn() -> Option<T>) -> Option<T> {
+pub(super) async fn seen<T>(running: &Node, look: impl Fn() -> Option<T>) -> Option<T> {
     let begun = std::time::Instant::now();
     loop {
         let _later = running.pull_view().await;
@@ -267,14 +269,22 @@ pub(super) fn known(running: &Node) -> BTreeMap<Vni, ClusterNetwork> {
 }
 
 /// The rows that this node may read: as a manager all.
-fn rows(running: &Node) -> Rows {
+pub(super) fn rows(running: &Node) -> Rows {
     let all = running.manager.managers();
     let all = all.and_then(|managers| managers.with_log(|log| Some(log?.rows().clone())));
     all.unwrap_or_else(|| running.view().rows.clone())
 }
 
+/// A leader of the release before could not read a command that writes rows.
+pub(super) fn check_rows_are_read(running: &Node) -> Result<(), ApiError> {
+    let view = running.view();
+    let peers = view.peers.values();
+    log::check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
+        .map_err(|refusal| errors::propose(&ProposeRefused::Log(refusal.into())))
+}
+
 /// A network by name, or else by VNI.
-fn find(running: &Node, wanted: &str) -> Result<ClusterNetwork, ApiError> {
+pub(super) fn find(running: &Node, wanted: &str) -> Result<ClusterNetwork, ApiError> {
     let mut known = known(running);
     let by_name = known
         .values()

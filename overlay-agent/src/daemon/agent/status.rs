@@ -17,7 +17,7 @@ use overlay_core::{
 use overlay_ebpf::abi::{DropReason, Vni};
 use tokio::sync::broadcast;
 
-use super::{Agent, HostState, errors, keys::name, nodes::by_gossip, paths, unheard};
+use super::{Agent, HostState, errors, keys::name, nodes::by_gossip, paths, services, unheard};
 use crate::{
     api::{
         ApiError, Time,
@@ -103,6 +103,7 @@ impl Agent {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .mark(&mut status.drops, Instant::now());
+        problems.extend(services::full_table(&status.drops));
         status.encryption = encryption(&running, &view, &node, &status.drops);
         let now = crate::clock::now();
         let interval = view.epochs.policy.interval;
@@ -522,6 +523,23 @@ fn event(event: node::NodeEvent) -> Event {
         }
         What::NetworkCreated { name } => (Kind::Network, "create", name),
         What::NetworkRemoved { name } => (Kind::Network, "remove", name),
+        What::Service {
+            action,
+            network,
+            name,
+        } => {
+            attribute("network", network);
+            (Kind::Service, action, name)
+        }
+        What::Backend(change) => {
+            attribute("network", change.network);
+            attribute("endpoint", change.endpoint);
+            attribute("node", change.node);
+            attribute("state", change.state.into());
+            attribute("open", change.connections.open.to_string());
+            attribute("total", change.connections.total.to_string());
+            (Kind::Service, "backend", change.service)
+        }
         What::EpochStaged { epoch } => (Kind::Keys, "stage", epoch.to_string()),
         What::EpochActivated { epoch } => (Kind::Keys, "activate", epoch.to_string()),
         What::EpochRetired { epoch } => (Kind::Keys, "retire", epoch.to_string()),

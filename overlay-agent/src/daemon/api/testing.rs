@@ -44,6 +44,7 @@ use crate::api::{
     },
     path::fill,
     secret::Blob,
+    service::{Service, ServiceCreate, ServiceUpdate},
     status::{
         ClosedPeer, Drop as DropView, Encryption, Endpoints, EpochStatus, Layer, Managers,
         NetworkKind, Nodes, Peer, PeerPath, Problem, SelfNode, Severity, State, Status, Version,
@@ -143,6 +144,21 @@ fn labels(labels: &[(&str, &str)]) -> Labels {
 pub const UNLOCK_KEY: &str = "OVLKEY-1-EXAMPLE";
 /// Not a token.
 pub const TOKEN: &str = "OVL1-W-EXAMPLE";
+
+pub fn service() -> Service {
+    let backend = r#"{"endpoint": "web-1", "node": "node-1", "addresses": ["10.0.9.2"], "state": "ready",
+        "connections": {"open": 2, "total": 7}}"#;
+    Service {
+        name: "web".into(),
+        network: "my-net".into(),
+        vni: Vni::new(4097).expect("a VNI"),
+        addresses: vec![[10, 0, 9, 224].into()],
+        ports: vec!["80:8080".parse().expect("a port")],
+        selector: Default::default(),
+        affinity: Default::default(),
+        backends: vec![serde_json::from_str(backend).expect("a backend")],
+    }
+}
 
 fn reservation(owner: &str) -> Reservation {
     Reservation {
@@ -496,6 +512,34 @@ impl Backend for Fake {
             networks: vec!["lab".parse().expect("a name")],
         };
         self.answer(format!("prune_networks {request:?}"), pruned)
+    }
+
+    fn services(&self) -> Answer<'_, Vec<Service>> {
+        self.answer("services", vec![service()])
+    }
+
+    fn create_service(&self, request: ServiceCreate) -> Answer<'_, Service> {
+        self.answer(format!("create_service {request:?}"), service())
+    }
+
+    fn service(&self, network: String, name: String) -> Answer<'_, Service> {
+        self.answer(format!("service {network} {name}"), service())
+    }
+
+    fn update_service(
+        &self,
+        network: String,
+        name: String,
+        update: ServiceUpdate,
+    ) -> Answer<'_, Service> {
+        self.answer(
+            format!("update_service {network} {name} {update:?}"),
+            service(),
+        )
+    }
+
+    fn remove_service(&self, network: String, name: String) -> Answer<'_, Empty> {
+        self.answer(format!("remove_service {network} {name}"), Empty {})
     }
 
     fn reservations(&self) -> Answer<'_, Vec<Reservation>> {

@@ -195,6 +195,7 @@ impl Driver {
                         is_same(known, network) && network.encrypted == unnamed.encrypted
                     });
                     if let Some(made) = same.next() {
+                        self.agent.create_services_of(made).await?;
                         return Ok(made.vni);
                     }
                     request.vni = None;

@@ -12,6 +12,7 @@ use overlay_core::{
         log::names::{Labels, NetworkName},
     },
     network::{networks::ClusterNetwork, ways::Ways},
+    service::row::MADE_WITH,
 };
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
@@ -120,6 +121,10 @@ impl Wanted {
         {
             return Err(differs("`--opt gateway` differs"));
         }
+        let services = self.options.made_with();
+        if services.is_some_and(|names| network.labels.get(MADE_WITH) != Some(&names)) {
+            return Err(differs("`--opt service` differs"));
+        }
         if self.options.mtu.is_some_and(|mtu| network.mtu != Some(mtu))
             || self.options.vni.is_some_and(|vni| network.vni != vni)
         {
@@ -172,6 +177,7 @@ impl Wanted {
             labels.insert(SWARM.into(), "true".into());
         }
         let labels = Labels::new(labels).and_then(|labels| self.ways.label(labels));
+        let labels = labels.and_then(|labels| self.options.label_services(labels));
         let name = NetworkName::new(format!("engine-{}", self.id.short()));
         let subnets = self.pools.into_iter().map(|pool| SubnetSpec {
             subnet: pool.pool,
@@ -297,9 +303,9 @@ pub fn check_beside_engine(network: &ClusterNetwork, address: IpAddr) -> Result<
 
 /// Labels that people gave.
 fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
-    labels
-        .iter()
-        .filter(|(key, _)| !Ways::is_label(key) && ![UNNAMED, SWARM, SHARED].contains(key))
+    labels.iter().filter(|(key, _)| {
+        !Ways::is_label(key) && ![UNNAMED, SWARM, SHARED, MADE_WITH].contains(key)
+    })
 }
 
 /// The network of the cluster in the place of one without a name, which the engine of node `own` has made.
@@ -309,8 +315,13 @@ pub fn named(
     own: &NodeId,
 ) -> Result<NetworkCreate, ApiError> {
     let mut labels = known.labels.clone();
-    if let Some(swarm) = unnamed.labels.get(SWARM) {
-        labels.insert(SWARM.into(), swarm.into());
+    for key in [SWARM, MADE_WITH] {
+        labels.extend(
+            unnamed
+                .labels
+                .get(key)
+                .map(|value| (key.into(), value.into())),
+        );
     }
     // Docker's own address management knows this host alone. It begins with the lowest addresses, so other hosts get the
     // upper half.

@@ -103,6 +103,13 @@ families! {
     NETWORK_CLOSED: Gauge "overlay_network_closed" "" ["network"]
         "1 if the network carries nothing on this node; `overlay status` says why.";
 
+    SERVICE_BACKENDS: Gauge "overlay_service_backends" "" ["network", "service", "state"]
+        "Endpoints behind a service, in networks of this node's endpoints.";
+    SERVICE_CONNECTIONS: Counter "overlay_service" "connections" ["network", "service", "endpoint", "host"]
+        "Connections that clients of this node have opened to a backend; absent before the first.";
+    SERVICE_OPEN: Gauge "overlay_service_open" "connections" ["network", "service", "endpoint", "host"]
+        "Those of them that TCP has not ended, or by which UDP has sent lately.";
+
     DECRYPTED_PACKETS: Counter "overlay_decrypted" "packets" ["cpu"]
         "Packets that a processor got from IPsec; a GRO packet counts as one.";
     DECRYPTED_BYTES: Counter "overlay_decrypted" "bytes" ["cpu"]

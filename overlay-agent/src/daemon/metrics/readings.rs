@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::reconciler::pass_times::PassTimes;
+use crate::{api::service::Service, reconciler::pass_times::PassTimes};
 
 /// The values of one scrape. What is not known is absent there, too.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,6 +28,7 @@ pub struct NodeReadings {
     pub role: &'static str,
     pub peers: Vec<PeerReading>,
     pub networks: Vec<NetworkReading>,
+    pub services: Vec<Service>,
     pub keys: KeyReadings,
     pub reconciler: ReconcilerReadings,
     /// Nodes of the cluster by state.

@@ -1,5 +1,7 @@
 //! Which values a reading gives to which family.
 
+use overlay_core::service::backends::BackendState;
+
 use super::{
     families::{self as f, Family},
     readings::{NodeReadings, PeerReading, Readings},
@@ -111,6 +113,7 @@ impl<'a> Builder<'a> {
     fn node(&mut self, node: &'a NodeReadings) {
         self.peers(&node.peers);
         self.networks(node);
+        self.services(node);
         self.keys(node);
         let times = &node.reconciler.times;
         let passes = [("follow", times.follow), ("check", times.check)];
@@ -238,6 +241,37 @@ impl<'a> Builder<'a> {
         self.each(
             &f::NETWORK_RECEIVED_BYTES,
             traffic().map(|(name, traffic)| (name, Value::Count(traffic.received_bytes))),
+        );
+    }
+
+    fn services(&mut self, node: &'a NodeReadings) {
+        let states = node.services.iter().flat_map(|service| {
+            BackendState::ALL.map(|state| {
+                let backends = service.backends.iter().filter(|it| it.state == state);
+                let labels = [&service.network, &service.name, state.name()];
+                (labels, number(backends.count() as u64))
+            })
+        });
+        self.each(&f::SERVICE_BACKENDS, states);
+        let used = || {
+            node.services.iter().flat_map(|service| {
+                let backends = service.backends.iter();
+                // Until its node has told it after a start, a backend has no name to tell it from others.
+                let used =
+                    backends.filter(|it| it.connections.total > 0 && !it.endpoint.is_empty());
+                used.map(|it| {
+                    let labels = [&service.network, &service.name, &it.endpoint, &it.node];
+                    (labels.map(String::as_str), it.connections)
+                })
+            })
+        };
+        self.each(
+            &f::SERVICE_CONNECTIONS,
+            used().map(|(labels, it)| (labels, Value::Count(it.total))),
+        );
+        self.each(
+            &f::SERVICE_OPEN,
+            used().map(|(labels, it)| (labels, number(it.open))),
         );
     }
 

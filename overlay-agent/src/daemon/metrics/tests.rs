@@ -49,6 +49,7 @@ fn everything(peers: usize) -> Readings {
             endpoints: 2,
             traffic,
         }],
+        services: vec![crate::daemon::api::testing::service()],
         keys: KeyReadings {
             lagging: vec!["node-1".into()],
             ..KeyReadings::default()

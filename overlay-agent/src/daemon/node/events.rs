@@ -11,15 +11,19 @@ use overlay_core::{
     cluster::{
         id::{EpochName, NodeId},
         log::view::ClusterView,
+        rows::{Facts as _, RowKey, Subject},
     },
     dataplane::dropped::Flow,
     key::epochs::Phase,
     network::networks::ClusterNetwork,
+    service::row::ServiceFacts,
     time::Timestamp,
 };
 use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_protocols::docker::is_unnamed;
 use tokio::sync::broadcast;
+
+use super::backends::BackendChange;
 
 /// How many events are kept for readers that start late or are slow, and beside them how many drops: a flood of these
 /// shall not take the others away.
@@ -65,6 +69,13 @@ pub enum What {
     NetworkRemoved {
         name: String,
     },
+    /// A service was made, changed or removed.
+    Service {
+        action: &'static str,
+        network: String,
+        name: String,
+    },
+    Backend(Box<BackendChange>),
     EpochStaged {
         epoch: EpochName,
     },
@@ -116,7 +127,10 @@ impl What {
         match self {
             Self::Alarm { .. } | Self::Evicted { .. } => tracing::error!("{self}"),
             Self::Rejected { .. } | Self::Problem { .. } => tracing::warn!("{self}"),
-            Self::EndpointAttached { .. } | Self::EndpointDetached { .. } | Self::Dropped(_) => {
+            Self::EndpointAttached { .. }
+            | Self::EndpointDetached { .. }
+            | Self::Backend(_)
+            | Self::Dropped(_) => {
                 tracing::debug!("{self}");
             }
             _ => tracing::info!("{self}"),
@@ -133,6 +147,8 @@ impl What {
             Self::Evicted { .. } => "evicted",
             Self::NetworkCreated { .. } => "network-created",
             Self::NetworkRemoved { .. } => "network-removed",
+            Self::Service { .. } => "service",
+            Self::Backend(_) => "backend",
             Self::EpochStaged { .. } => "epoch-staged",
             Self::EpochActivated { .. } => "epoch-activated",
             Self::EpochRetired { .. } => "epoch-retired",
@@ -165,6 +181,16 @@ impl fmt::Display for What {
             Self::Evicted { reason } => write!(f, "this node takes part no longer: {reason}"),
             Self::NetworkCreated { name } => write!(f, "network {name} created"),
             Self::NetworkRemoved { name } => write!(f, "network {name} removed"),
+            Self::Service {
+                action,
+                network,
+                name,
+            } => write!(f, "service {name} of network {network} {action}d"),
+            Self::Backend(it) => write!(
+                f,
+                "backend {} of service {} is {}",
+                it.endpoint, it.service, it.state
+            ),
             Self::EpochStaged { epoch } => write!(f, "epoch {epoch} staged"),
             Self::EpochActivated { epoch } => write!(f, "epoch {epoch} activated"),
             Self::EpochRetired { epoch } => write!(f, "epoch {epoch} retired"),
@@ -270,6 +296,7 @@ pub fn changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
             out.push(What::NetworkRemoved { name });
         }
     }
+    out.extend(service_changes(before, now));
     let staged = |view: &ClusterView| match view.epochs.phase {
         Phase::Staging { next, .. } => Some(next),
         _ => None,
@@ -285,6 +312,36 @@ pub fn changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
         if !now.epochs.kept.contains(epoch) {
             out.push(What::EpochRetired { epoch: *epoch });
         }
+    }
+    out
+}
+
+fn service_changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
+    let mut out = Vec::new();
+    let mut tell = |action, view: &ClusterView, key: &RowKey| {
+        if let Subject::Network(vni) = key.of
+            && let Some(network) = view
+                .networks
+                .get(&vni)
+                .filter(|_| key.kind == ServiceFacts::KIND)
+        {
+            let (network, name) = (network.name.to_string(), key.name.to_string());
+            out.push(What::Service {
+                action,
+                network,
+                name,
+            });
+        }
+    };
+    for (key, row) in &now.rows {
+        match before.rows.get(key) {
+            None => tell("create", now, key),
+            Some(old) if old.fields != row.fields => tell("update", now, key),
+            Some(_) => {}
+        }
+    }
+    for key in before.rows.keys().filter(|key| !now.rows.contains_key(key)) {
+        tell("remove", before, key);
     }
     out
 }

@@ -12,11 +12,13 @@
 //! | [`calls`] | queues acknowledgements and anti-entropy messages to peers |
 //! | [`node_files`] | keeps on disk what the next start needs |
 //! | [`probing`] | probes the data path to each peer |
+//! | [`backends`] | probes and counts the backends of services |
 //! | [`events`], [`drops`], [`status`] | report to the operator |
 //!
 //! [`crate::reconciler`] applies the node's data plane to the kernel.
 
 mod attaching;
+mod backends;
 mod calls;
 pub mod clock;
 mod datagrams;
@@ -66,6 +68,7 @@ use tokio::{
 
 pub use self::{
     attaching::{AttachError, DetachError, ReleaseError, provisional_name},
+    backends::Counted,
     events::{Dropped, NodeEvent, What},
     manager::{ManagerPart, ManagerStart, ManagerState},
     probing::Pinged,

@@ -112,7 +112,7 @@ impl Probing {
         Some(pinged)
     }
 
-    async fn socket(&self) -> Option<UdpSocket> {
+    pub(super) async fn socket(&self) -> Option<UdpSocket> {
         let opened = match self.space.socket().await {
             Ok(None) => return None,
             Ok(Some(socket)) => UdpSocket::from_std(socket).map_err(|error| error.to_string()),
@@ -166,7 +166,7 @@ async fn ask(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pinged> {
 }
 
 /// Whether the kernel took it.
-async fn send(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
+pub(super) async fn send(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
     let to = SocketAddr::new(path.address().into(), 0);
     let sent = socket.send_to(&echo::request(sequence, size), to).await;
     sent.inspect_err(|error| tracing::debug!(%to, size, %error, "a probe is not sent"))
@@ -174,7 +174,7 @@ async fn send(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> boo
 }
 
 /// The next answer and who gave it; `None` for anything else.
-async fn receive(socket: &UdpSocket) -> Option<(PathId, u16)> {
+pub(super) async fn receive(socket: &UdpSocket) -> Option<(PathId, u16)> {
     let mut header = [0; HEADER];
     // An error belongs to an earlier probe that did not get far.
     let (length, from) = socket.recv_from(&mut header).await.ok()?;

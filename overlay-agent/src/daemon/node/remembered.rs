@@ -1,4 +1,4 @@
-//! The endpoints of other nodes that an earlier agent had in the kernel, until gossip brings them anew.
+//! The endpoints of other nodes, and the backends of services, that an earlier agent had in the kernel, until gossip brings them anew.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -9,8 +9,12 @@ use overlay_core::{
         log::view::ClusterView,
     },
     dataplane::step::address_of,
+    service::backends::Earlier,
 };
-use overlay_ebpf::abi::{Location, MacAddr, Vni};
+use overlay_ebpf::{
+    abi::{BackendKey, Location, MacAddr, Service, Vni},
+    packet::ip_protocol::ICMP,
+};
 
 use super::start::LOG;
 use crate::{
@@ -90,4 +94,36 @@ fn on_record(run: &Path) -> Vec<(u32, EndpointRecord)> {
             (endpoint.peer.get(), remembered)
         })
         .collect()
+}
+
+/// Which endpoints the pinned maps have behind which services.
+pub fn remembered_backends(pins: &Path) -> Earlier {
+    backends_in_kernel(pins).unwrap_or_else(|error| {
+        tracing::warn!(target: LOG, %error, "services lack backends until other nodes have told of them");
+        Earlier::new()
+    })
+}
+
+fn backends_in_kernel(pins: &Path) -> Result<Earlier, BpfError> {
+    let mut earlier = Earlier::new();
+    let pinned = Pinned::open(pins)?;
+    let Some(maps) = pinned
+        .as_ref()
+        .and_then(|it| it.maps().of_services.as_ref())
+    else {
+        return Ok(earlier);
+    };
+    let backends = maps.backends.read()?;
+    // Each address of a service has one entry for echoes.
+    let mut services = maps.services.read()?;
+    services.retain(|key, _| key.protocol == u16::from(ICMP));
+    for (key, Service { list, .. }) in services {
+        let Ok(vni) = Vni::new(key.vni) else { continue };
+        let listed = backends.range(BackendKey { list, position: 0 }..);
+        for (_, backend) in listed.take_while(|(key, _)| key.list == list) {
+            let behind = earlier.entry((vni, address_of(&backend.bytes)));
+            behind.or_default().push(address_of(&key.address.bytes));
+        }
+    }
+    Ok(earlier)
 }

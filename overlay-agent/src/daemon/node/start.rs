@@ -37,7 +37,7 @@ use super::{
     manager::{self, ManagerPart, ManagerStart},
     node_files::NodeFiles,
     probing::Probing,
-    remembered::remembered,
+    remembered::{remembered, remembered_backends},
 };
 use crate::{
     daemon::{
@@ -219,6 +219,7 @@ impl Node {
         let generation = membership.start()?;
         let before = endpoints::read(&directories.run)?;
         let accepted = remembered(&directories, &stored.view);
+        let backends = remembered_backends(&directories.pins);
         let (reconciler, found, begin) = ReconcilerThread::start(path)
             .await
             .map_err(StartError::DataPath)?;
@@ -247,6 +248,7 @@ impl Node {
         }
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.remember(accepted, clock.now());
+        member.remember_backends(backends);
         member.announce(clock.now(), &mut rng)?;
         drop(rng);
 

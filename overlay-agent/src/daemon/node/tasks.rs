@@ -60,6 +60,8 @@ impl Node {
         self.spawn(self.clone().tidy());
         self.spawn(self.clone().keep_leases());
         self.spawn(self.clone().probe());
+        self.spawn(self.clone().probe_backends());
+        self.spawn(self.clone().tell_backends());
         self.spawn(self.clone().call_unheard());
         self.spawn(self.clone().tell_drops());
         for _ in 0..WORKERS {

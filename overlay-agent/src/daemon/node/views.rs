@@ -157,6 +157,7 @@ impl Node {
                 member.endpoints().iter(),
                 member.accepted_endpoints(),
                 member.aliases(),
+                member.services(),
                 |node, kind| self.reaches(member, node, kind),
             );
             names.partial = !member.is_informed();

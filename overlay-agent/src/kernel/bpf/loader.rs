@@ -14,7 +14,7 @@ use aya::{
 };
 use aya_obj::Object;
 use overlay_core::dataplane::desired::MapSizes;
-use overlay_ebpf::abi::map;
+use overlay_ebpf::abi::{CONNECTIONS_LENGTH, map};
 use sha2::{Digest as _, Sha256};
 
 use super::{
@@ -206,6 +206,9 @@ fn verified<'a>(
     loader.btf(None);
     for spec in specs {
         loader.map_max_entries(spec.name, spec.max_entries);
+        if spec.name == map::CONNECTIONS {
+            loader.override_global(CONNECTIONS_LENGTH, &spec.max_entries, true);
+        }
     }
     let mut ebpf = loader.load(bytes).map_err(BpfError::Load)?;
     verify::load_programs(&mut ebpf)?;

@@ -64,6 +64,13 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         // `struct bpf_cpumap_val`: length of the queue, program.
         map::PROCESSORS => (CPUMAP, size_of::<u32>(), 2 * size_of::<u32>()),
         map::DECRYPTED => cache::<abi::PacketCount>(),
+        map::TRANSLATION => cache::<abi::Translation>(),
+        map::FRAGMENTS => (ARRAY, size_of::<u32>(), size_of::<u64>()),
+        map::CONNECTION_KEYS => (ARRAY, size_of::<u32>(), size_of::<abi::ConnectionKeys>()),
+        map::CONNECTIONS => (ARRAY, size_of::<u32>(), size_of::<abi::Connection>()),
+        map::SERVICES => hash::<abi::ServiceKey, abi::Service>(),
+        map::BACKENDS => hash::<abi::BackendKey, abi::Ip>(),
+        map::BACKEND_STATS => hash::<abi::BackendStatsKey, u64>(),
         _ => unreachable!("{name} is not in map::ALL"),
     }
 }
@@ -79,6 +86,7 @@ pub(super) fn size(name: &str, sizes: &MapSizes) -> Option<(&'static str, u32)> 
         map::MEMBERSHIPS => ("memberships", sizes.memberships),
         map::FLOOD_LISTS => ("flood_lists", sizes.flood_lists),
         map::SAS => ("sas", sizes.sas),
+        map::CONNECTIONS => ("connections", sizes.connections),
         map::EVENTS => ("events", ring_size(sizes.events)),
         _ => return None,
     })
@@ -112,6 +120,9 @@ pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, B
                 max_entries: match size {
                     Some((_, size)) => size,
                     None if name == map::PROCESSORS => processors,
+                    None if name == map::CONNECTION_KEYS => {
+                        abi::ConnectionKeys::length(sizes.connections)
+                    }
                     None => definition.max_entries(),
                 },
                 flags: definition.map_flags(),
@@ -194,6 +205,14 @@ mod tests {
                 map::CONFIG,
                 map::GENERATION,
                 map::SENT_FLOWS,
+                map::TRANSLATION,
+                map::FRAGMENTS,
+                // It goes by `connections`.
+                map::CONNECTION_KEYS,
+                // The managers refuse more services, and what has no room of their backends is named.
+                map::SERVICES,
+                map::BACKENDS,
+                map::BACKEND_STATS,
                 // The log has fewer rows than this has entries.
                 map::PREFIXES,
                 map::NEXT_HOPS,

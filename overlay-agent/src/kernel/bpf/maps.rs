@@ -17,6 +17,7 @@ use super::{
     pin_root::PinRoot,
     prefixes::Prefixes,
     processors::Processors,
+    services::ServiceMaps,
     single::Single,
     table::{Table, TableDigest, from_array, to_array},
 };
@@ -25,6 +26,20 @@ macro_rules! table {
     ($key:ty => $value:ty) => {
         Table<$key, $value, { size_of::<$key>() }, { size_of::<$value>() }>
     };
+}
+
+pub(super) use table;
+
+pub(super) fn open_table<K, V, const KS: usize, const VS: usize>(
+    pins: &PinRoot,
+    name: &'static str,
+) -> Result<Table<K, V, KS, VS>, BpfError>
+where
+    K: bytemuck::NoUninit + bytemuck::CheckedBitPattern + Ord,
+    V: bytemuck::NoUninit + bytemuck::CheckedBitPattern,
+{
+    let setting = map_spec::size(name, &MapSizes::default()).map_or("", |(setting, _)| setting);
+    Table::new(name, setting, pins.open_map(name)?)
 }
 
 /// The maps by name.
@@ -43,6 +58,7 @@ pub struct Maps {
     pub memberships: table!(MembershipKey => Membership),
     pub flow_lease: FlowLeaseMap,
     pub processors: Processors,
+    pub of_services: Option<ServiceMaps>,
 }
 
 /// What stands for everything that the maps hold: equal where nothing has changed.
@@ -51,6 +67,7 @@ pub struct MapsDigest {
     config: Option<Config>,
     prefixes: BTreeMap<abi::PrefixKey, Address>,
     tables: [TableDigest; 9],
+    of_services: Option<[TableDigest; 2]>,
 }
 
 /// What the maps hold, with device indices as they stand there.
@@ -71,37 +88,26 @@ pub struct ObservedMaps {
 
 impl Maps {
     pub(super) fn open(pins: &PinRoot) -> Result<Self, BpfError> {
-        fn table<K, V, const KS: usize, const VS: usize>(
-            pins: &PinRoot,
-            name: &'static str,
-        ) -> Result<Table<K, V, KS, VS>, BpfError>
-        where
-            K: bytemuck::NoUninit + bytemuck::CheckedBitPattern + Ord,
-            V: bytemuck::NoUninit + bytemuck::CheckedBitPattern,
-        {
-            let setting =
-                map_spec::size(name, &MapSizes::default()).map_or("", |(setting, _)| setting);
-            Table::new(name, setting, pins.open_map(name)?)
-        }
         Ok(Self {
             config: ConfigMap(Single::open(pins, map::CONFIG)?),
-            local_ports: table(pins, map::LOCAL_PORTS)?,
-            networks: table(pins, map::NETWORKS)?,
-            addresses: table(pins, map::ADDRESSES)?,
+            local_ports: open_table(pins, map::LOCAL_PORTS)?,
+            networks: open_table(pins, map::NETWORKS)?,
+            addresses: open_table(pins, map::ADDRESSES)?,
             prefixes: Prefixes::open(pins)?,
-            endpoints: table(pins, map::ENDPOINTS)?,
+            endpoints: open_table(pins, map::ENDPOINTS)?,
             peers: PeerMap {
                 // A frame in flight could go to another member of the cluster, which drops it; on an
                 // encrypted network under that member's own SA. And a new epoch replaces them all.
-                peers: table(pins, map::PEERS)?.harmless(),
+                peers: open_table(pins, map::PEERS)?.harmless(),
                 counters: PeerCounters::open(pins)?,
             },
-            flood_lists: table(pins, map::FLOOD_LISTS)?,
-            sas: table(pins, map::SAS)?,
-            vteps: table(pins, map::VTEPS)?,
-            memberships: table(pins, map::MEMBERSHIPS)?,
+            flood_lists: open_table(pins, map::FLOOD_LISTS)?,
+            sas: open_table(pins, map::SAS)?,
+            vteps: open_table(pins, map::VTEPS)?,
+            memberships: open_table(pins, map::MEMBERSHIPS)?,
             flow_lease: FlowLeaseMap::open(pins)?,
             processors: Processors::open(pins)?,
+            of_services: ServiceMaps::open(pins)?,
         })
     }
 
@@ -135,6 +141,7 @@ impl Maps {
             sas,
             vteps,
             memberships,
+            of_services,
             // Of these nothing is wanted: the lease runs out by itself, and `config` says how many processors there are.
             flow_lease: _,
             processors: _,
@@ -153,6 +160,10 @@ impl Maps {
                 vteps.digest()?,
                 memberships.digest()?,
             ],
+            of_services: match of_services {
+                Some(maps) => Some([maps.services.digest()?, maps.backends.digest()?]),
+                None => None,
+            },
         })
     }
 }
@@ -263,7 +274,7 @@ fn differs_in_one_word_each(found: &Config, wanted: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 24,
+    abi::map::ALL.len() == 31,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

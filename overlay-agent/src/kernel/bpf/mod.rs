@@ -31,6 +31,7 @@ mod pinned;
 mod prefixes;
 mod probe;
 mod processors;
+mod services;
 mod single;
 mod sys;
 mod table;

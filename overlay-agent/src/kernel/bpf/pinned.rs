@@ -10,7 +10,9 @@ use std::{
 use aya::programs::{Program as AyaProgram, ProgramError, ProgramFd, SchedClassifier, Xdp};
 use aya_obj::programs::XdpAttachType;
 use overlay_core::dataplane::objects::{Attachment, Program};
-use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerKey, PeerStats, program};
+use overlay_ebpf::abi::{
+    BackendStatsKey, Direction, DropReason, PacketCount, PeerKey, PeerStats, program,
+};
 
 use super::{
     clsact,
@@ -152,6 +154,19 @@ impl Pinned {
     /// Frames and bytes exchanged with each peer since it was added.
     pub fn peer_stats(&self) -> Result<BTreeMap<PeerKey, PeerStats>, BpfError> {
         self.maps.peers.stats()
+    }
+
+    /// Removes the counts of all other backends. No program acts upon them.
+    pub fn keep_backend_stats(&mut self, kept: &BTreeSet<BackendStatsKey>) -> Result<(), BpfError> {
+        let Some(maps) = &mut self.maps.of_services else {
+            return Ok(());
+        };
+        let mut gone = maps
+            .stats
+            .read()?
+            .into_keys()
+            .filter(|key| !kept.contains(key));
+        gone.try_for_each(|key| maps.stats.delete(&key).map(drop))
     }
 
     /// Sampled drops as they happen; must be called within a tokio runtime.

@@ -322,7 +322,7 @@ pub(super) fn array_read(map: BorrowedFd<'_>, index: u32, value: &mut [u8]) -> i
     unsafe { bpf(bpf_cmd::BPF_MAP_LOOKUP_ELEM, &mut attr) }.map(drop)
 }
 
-/// A part of a hash map: `keys` and `values` are filled from the start.
+/// A part of a map: `keys` and `values` are filled from the start.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Batch {
     pub(super) entries: usize,
@@ -330,9 +330,9 @@ pub(super) struct Batch {
     pub(super) next: Option<u32>,
 }
 
-/// Reads the entries of a hash map from a bucket on, whole buckets only. `ENOSPC` if the first one has
+/// Reads the entries of an array, or of a hash map from a bucket on, whole buckets only. `ENOSPC` if the first one has
 /// more entries than fit.
-pub(super) fn hash_read<const KS: usize, const VS: usize>(
+pub(super) fn batch_read<const KS: usize, const VS: usize>(
     map: BorrowedFd<'_>,
     from: Option<u32>,
     keys: &mut [[u8; KS]],
@@ -352,7 +352,11 @@ pub(super) fn hash_read<const KS: usize, const VS: usize>(
     }
     let mut info = MapInfo::zeroed();
     object_info(map, &mut info)?;
-    if info.kind != bpf_map_type::BPF_MAP_TYPE_HASH as u32
+    let kinds = [
+        bpf_map_type::BPF_MAP_TYPE_HASH,
+        bpf_map_type::BPF_MAP_TYPE_ARRAY,
+    ];
+    if !kinds.iter().any(|kind| info.kind == *kind as u32)
         || (info.key_size as usize, info.value_size as usize) != (KS, VS)
     {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -369,7 +373,7 @@ pub(super) fn hash_read<const KS: usize, const VS: usize>(
         map_fd: fd_number(map),
         ..Attr::zeroed()
     };
-    // SAFETY: the positions of a hash map have four bytes; `keys` and `values` are writable for
+    // SAFETY: the positions of both kinds have four bytes; `keys` and `values` are writable for
     // `count` entries of the sizes that the kernel has just told; all outlive the call.
     let result = unsafe { bpf(bpf_cmd::BPF_MAP_LOOKUP_BATCH, &mut attr) };
     let entries = attr.count as usize;

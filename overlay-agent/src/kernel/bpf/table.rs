@@ -238,7 +238,7 @@ where
         let mut values = vec![[0; VS]; AT_A_TIME];
         let mut from = None;
         loop {
-            let batch = match sys::hash_read(self.fd.as_fd(), from, &mut keys, &mut values) {
+            let batch = match sys::batch_read(self.fd.as_fd(), from, &mut keys, &mut values) {
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
                     // A bucket that holds more.
                     keys.resize(2 * keys.len(), [0; KS]);

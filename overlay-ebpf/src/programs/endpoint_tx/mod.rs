@@ -5,6 +5,7 @@
 //! ([`replicate`]).
 
 mod encapsulate;
+pub mod icmp_error;
 mod jumbo;
 mod neighbour;
 mod next_hop;
@@ -12,17 +13,22 @@ mod renewed;
 mod replicate;
 mod route;
 mod sender;
-mod too_big;
 
 use core::ops::ControlFlow;
 
-use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Config, ConfigFlags, Direction, DropReason, NetworkFlags, Peer},
+    abi::{Config, ConfigFlags, Direction, DropReason, Network, NetworkFlags, Peer},
     packet::mtu,
 };
 
-use super::{TC_DROP, frame, maps, report::Drop};
+use super::{
+    TC_DROP,
+    frame::{self, SkBuffFields as _},
+    maps,
+    report::{self, Drop},
+    service,
+};
 use next_hop::NoWay;
 use route::{Flow, family};
 
@@ -47,13 +53,19 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     }
     let flow = route::inner_flow(ctx, to.vni, &to.network).map_err(drop)?;
     if flow.packet_len > to.network.mtu {
-        return too_big::tell(ctx, to.network.mtu).ok_or(drop(DropReason::FrameTooBig));
+        return too_big(ctx, to.network.mtu, &to.network).ok_or(drop(DropReason::FrameTooBig));
     }
-    if to.ifindex != 0 {
+    if to.ifindex as i32 > 0 {
         // SAFETY: the helper has no preconditions.
         return Ok(unsafe { bpf_redirect(to.ifindex, 0) } as i32);
     }
     if to.peer_index == 0 {
+        if to.ifindex != 0 {
+            let ifindex = to.ifindex & !sender::OF_CLIENT;
+            service::from_backend(ctx.skb.skb, ifindex);
+            // SAFETY: the helper has no preconditions.
+            return Ok(unsafe { bpf_redirect(ifindex, 0) } as i32);
+        }
         if to.network.flags & NetworkFlags::REPLICATE == 0 {
             return Err(drop(DropReason::MulticastNotReplicated));
         }
@@ -65,12 +77,43 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
         // The path to this peer is narrower than the network's MTU.
         Err(DropReason::FrameTooBig) => {
             let mtu = path_mtu(ctx, config, &to.peer, &flow);
-            return too_big::tell(ctx, mtu).ok_or(drop(DropReason::FrameTooBig));
+            return too_big(ctx, mtu, &to.network).ok_or(drop(DropReason::FrameTooBig));
         }
         Err(reason) => return Err(drop(reason)),
     };
     maps::count_tx(to.peer_index, length);
     Ok(verdict)
+}
+
+/// Tells the container how much fits; `None` where no message may be sent.
+#[inline(always)]
+fn too_big(ctx: &TcContext, mtu: u32, network: &Network) -> Option<i32> {
+    let verdict = tell_too_big(ctx.skb.skb, mtu, network.flags);
+    (verdict >= 0).then_some(verdict)
+}
+
+/// A function of its own to the verifier. Returns a verdict, or −1.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn tell_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) -> i32 {
+    if skb.is_null() {
+        return -1;
+    }
+    let ctx = TcContext::new(skb);
+    let length = ctx.len();
+    let Some(verdict) = icmp_error::send(&ctx, mtu) else {
+        return -1;
+    };
+    // The packet is gone all the same.
+    report::count(
+        &Drop::new(DropReason::FrameTooBig, Direction::FromEndpoint),
+        length,
+    );
+    if network_flags & NetworkFlags::SERVICES != 0 {
+        // It may quote a backend's address, which the container does not know.
+        service::from_backend(skb, ctx.ifindex());
+    }
+    verdict
 }
 
 /// Makes a drop on netkit a redirect to no device. Its sender would get `ENOBUFS`, which it gets on no wire, even for a

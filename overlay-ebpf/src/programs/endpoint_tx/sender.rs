@@ -24,7 +24,7 @@ use crate::programs::{
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
     report::{self, Drop},
-    source, words,
+    service, source, words,
 };
 
 /// The maps' answers hold for all frames with the same key.
@@ -32,9 +32,18 @@ const OF_FLOW: i32 = -1;
 /// They hold for this frame.
 const OF_FRAME: i32 = -2;
 
+/// In [`SentFlow::ifindex`]: the endpoint may be a client of services.
+pub const OF_CLIENT: u32 = 1 << 31;
+
 /// The answers for a frame, or the verdict where nothing is left to do.
 #[inline(always)]
 pub fn look_up(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Drop> {
+    if service::is_addressed(ctx) {
+        let verdict = service::to_backend(ctx.skb.skb);
+        if verdict != service::GO_ON {
+            return Ok(ControlFlow::Break(verdict));
+        }
+    }
     let (key, generation) = match key(ctx) {
         Some(key) => (key, maps::generation()),
         None => (FlowKey::NONE, 0),
@@ -140,6 +149,9 @@ fn answers(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
     };
     if endpoint.location == Location::Local {
         flow.ifindex = endpoint.ifindex;
+        if network.flags & NetworkFlags::SERVICES != 0 {
+            flow.ifindex |= OF_CLIENT;
+        }
         return Ok(answers);
     }
     let peer = maps::peer(&PeerKey {

@@ -1,5 +1,6 @@
 //! Traffic between namespaces, and what came of it.
 
+mod backend;
 mod iperf;
 mod ping;
 mod source;
@@ -9,6 +10,7 @@ mod udp;
 
 pub use self::source::{arrives_from, source_seen};
 pub use self::{
+    backend::{Asker, Backend, Greeting, Session},
     iperf::{Iperf, IperfResult},
     ping::{Ping, PingResult},
     stream::{Stream, StreamResult},

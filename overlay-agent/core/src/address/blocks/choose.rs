@@ -4,15 +4,22 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
+use overlay_ebpf::abi::Vni;
 
 use super::{Blocks, ClusterNetwork, SubnetBlocks, has_usable};
-use crate::address::family::{self, Family, bounds, number};
+use crate::{
+    address::family::{self, Family, bounds, number},
+    cluster::id::NodeId,
+    network::subnet::Subnet,
+};
 
 /// A block has at most one in so many of the free addresses that there are for each member, so that all can have some.
 const SHARE: u128 = 4;
 /// A block has at least one in so many of the addresses that its node holds already, so that a node with many endpoints
 /// asks seldom and has few blocks.
 const GROWTH: u128 = 8;
+/// Services leave so many addresses at the end of a large network to gateways.
+const GATEWAYS: u128 = 4095;
 
 impl Blocks {
     /// The block that a node gets next in a cluster of `members`: large while most of the network is free, and down to a
@@ -54,6 +61,33 @@ impl Blocks {
             let (_, at) = fits.rev().max_by_key(|(length, _)| *length)?;
             family::net(family, at, family.bits() - host_bits)
         })
+    }
+
+    /// An address that is neither leased nor `used`. People name the first ones for containers, and gateways have the
+    /// last: services go down from below those.
+    pub fn for_service(
+        &self,
+        vni: Vni,
+        subnet: &Subnet,
+        used: &BTreeSet<IpAddr>,
+    ) -> Option<IpAddr> {
+        let (family, none) = (subnet.family(), SubnetBlocks::default());
+        let blocks = self.of(vni, family).unwrap_or(&none);
+        let (first, last) = bounds(&subnet.range());
+        let top = last - ((last - first) / 8).min(GATEWAYS);
+        [top, last].into_iter().find_map(|last| {
+            let gaps = blocks.gaps(family, (first, last), used).into_iter().rev();
+            let numbers = gaps.flat_map(|(first, last)| (first..=last).rev());
+            let mut addresses = numbers.map(|number| family::address(family, number));
+            addresses.find(|address| subnet.is_usable(*address))
+        })
+    }
+
+    /// The block that has an address, and its node.
+    pub fn around(&self, vni: Vni, address: IpAddr) -> Option<(IpNet, NodeId)> {
+        let blocks = self.of(vni, Family::of(address))?;
+        let lease = blocks.overlapping(number(address), number(address))?;
+        Some((lease.block, lease.node))
     }
 }
 
@@ -98,10 +132,8 @@ impl SubnetBlocks {
 
 #[cfg(test)]
 mod tests {
-    use overlay_ebpf::abi::Vni;
-
     use super::*;
-    use crate::{address::blocks::tests::made, cluster::id::NodeId};
+    use crate::address::blocks::tests::made;
 
     fn node(n: u32) -> NodeId {
         let mut bytes = [0; 16];

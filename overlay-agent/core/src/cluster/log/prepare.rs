@@ -18,13 +18,17 @@ use crate::{
         blocks::{BlockRefusal, Blocks, has_usable},
         family::Family,
     },
-    cluster::{id::NodeId, rows::log as rows},
+    cluster::{
+        id::NodeId,
+        rows::log::{self as rows, RowRefusal},
+    },
     endpoint::owned,
     network::{
         networks::{NetworkRefusal, NetworkRequest},
         subnet::Subnet,
     },
     node::member::{Availability, Contact},
+    service,
 };
 
 /// What the leader does for a command.
@@ -76,7 +80,10 @@ pub fn prepare(log: &Cluster, command: Command, heard: &Heard) -> Result<Prepare
             network,
             node,
             block,
-        } => claim(log, network, node, block),
+        } => {
+            service::decide::check_block(log, network, block).map_err(RowRefusal::from)?;
+            claim(log, network, node, block)
+        }
         Command::Leave { node } => leave(log, node),
         Command::Renew { node, contact } => renew(log, node, contact, heard.alive.as_ref()),
         Command::WriteRows(write) => {
@@ -84,6 +91,7 @@ pub fn prepare(log: &Cluster, command: Command, heard: &Heard) -> Result<Prepare
             let members = members.filter(|member| member.is_present());
             rows::check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
             owned::check(log, &write)?;
+            service::decide::check(log, &write).map_err(RowRefusal::from)?;
             vec![Command::WriteRows(write)]
         }
         Command::CreateNetwork(request) => {
@@ -126,9 +134,11 @@ fn lease(
         return Ok(Prepared::Decided(CommandOutcome::Leased { blocks }));
     }
     let members = log.roster().iter().filter(|(_, it)| it.is_present());
+    let services = service::row::addresses(log.rows(), vni).map(|(address, _)| address);
+    let used = used.iter().copied().chain(services).collect();
     let chosen = log
         .blocks()
-        .choose(network, family, &blocks, members.count(), used);
+        .choose(network, family, &blocks, members.count(), &used);
     match chosen {
         Some(block) => Ok(Prepared::Write(vec![Command::ClaimBlock {
             network: vni,

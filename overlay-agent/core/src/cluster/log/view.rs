@@ -188,6 +188,14 @@ impl Update {
         }
     }
 
+    /// Whether the update changes rows, which also end with their network.
+    pub fn tells_of_rows(&self) -> bool {
+        match self {
+            Self::Whole(_) => true,
+            Self::Delta(delta) => !(delta.rows.is_empty() && delta.networks.is_empty()),
+        }
+    }
+
     /// Whether the update changes who may have which address.
     pub fn tells_of_leases(&self) -> bool {
         match self {

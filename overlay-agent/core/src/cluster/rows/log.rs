@@ -15,6 +15,7 @@ use crate::{
         log::names::{NodeName, SoftwareVersion},
     },
     endpoint::owned::OwnedRefusal,
+    service::decide::ServiceRefusal,
     text::visible::is_control,
 };
 
@@ -91,6 +92,8 @@ pub enum RowRefusal {
     },
     #[error(transparent)]
     Owned(#[from] OwnedRefusal),
+    #[error(transparent)]
+    Service(#[from] ServiceRefusal),
 }
 
 fn is_proper(name: &CompactString) -> bool {

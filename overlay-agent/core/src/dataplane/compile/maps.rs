@@ -6,7 +6,7 @@ use overlay_ebpf::abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole};
 
 use super::{
     plan::{FloodTo, PeerPlan, Plan, ProbeNetwork},
-    routing, same_or_new,
+    routing, same_or_new, services,
 };
 use crate::dataplane::{
     desired::{MapSizes, RemoteEndpoint},
@@ -153,17 +153,23 @@ fn addresses(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Add
     });
     let probes = probes.chain(next_hops);
     let probes = probes.map(|(vni, mac, address)| (vni, mac, IpAddr::from(address)));
-    local.chain(remote).chain(probes).map(|(vni, mac, ip)| {
-        let key = abi::AddressKey {
-            vni: vni.get(),
-            address: mapped_bytes(ip),
-        };
-        let address = abi::Address {
-            mac: mac.0,
-            reserved: [0; 2],
-        };
-        (key, address)
-    })
+    // Should an endpoint have the address of a service, after a restore, it keeps it.
+    let services = services::addresses(&plan.desired.routing.services);
+    services
+        .chain(local)
+        .chain(remote)
+        .chain(probes)
+        .map(|(vni, mac, ip)| {
+            let key = abi::AddressKey {
+                vni: vni.get(),
+                address: mapped_bytes(ip),
+            };
+            let address = abi::Address {
+                mac: mac.0,
+                reserved: [0; 2],
+            };
+            (key, address)
+        })
 }
 
 fn memberships(plan: &Plan<'_>, maps: &mut MapEntries) {

@@ -7,6 +7,7 @@ mod ipsec;
 mod maps;
 mod plan;
 pub mod routing;
+pub mod services;
 
 pub use ipsec::REPLAY_WINDOW;
 pub use maps::CLOSED;
@@ -57,6 +58,7 @@ pub fn compile_beside(
     ipsec::compile(&plan, known, &mut objects, &mut problems);
     maps::compile(&plan, &known.maps, &mut objects);
     routing::compile(&plan, &mut objects);
+    services::compile(&desired.routing.services, &mut objects.maps, &mut problems);
     objects.maps.config = Some(config(desired, facts, &objects));
     let overfull = maps::overfull(&objects.maps, &desired.settings.map_sizes);
     if overfull.is_empty() {

@@ -125,6 +125,13 @@ pub fn forwarding(family: Family, device: &str) -> String {
     }
 }
 
+/// Whether a sysctl lets a device of others forward.
+pub fn opens_device(path: &str) -> bool {
+    let device = path.split('/').nth(3).unwrap_or_default();
+    let mut own = [Family::V4, Family::V6].into_iter();
+    own.any(|family| path == forwarding(family, device)) && !device.starts_with("ovl")
+}
+
 /// The addresses of an endpoint's interface. A gateway has that of the network beside its own.
 pub(super) fn addresses(
     routing: &Routing,

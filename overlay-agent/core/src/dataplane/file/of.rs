@@ -154,6 +154,7 @@ impl From<desired::MapSizes> for MapSizes {
             memberships,
             flood_lists,
             sas,
+            connections,
             events,
         } = sizes;
         Self {
@@ -165,6 +166,7 @@ impl From<desired::MapSizes> for MapSizes {
             memberships,
             flood_lists,
             sas,
+            connections,
             events,
         }
     }

@@ -86,7 +86,14 @@ pub struct MapSizes {
     pub memberships: u32,
     pub flood_lists: u32,
     pub sas: u32,
+    /// Left out if it is the default, as release 0.3 reads it.
+    #[serde(skip_serializing_if = "is_default_connections")]
+    pub connections: u32,
     pub events: u32,
+}
+
+fn is_default_connections(connections: &u32) -> bool {
+    *connections == desired::MapSizes::default().connections
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -410,6 +417,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
             memberships,
             flood_lists,
             sas,
+            connections,
             events,
         } = settings.map_sizes;
         let Mark { value, mask, shift } = settings.mark;
@@ -433,6 +441,7 @@ impl From<SettingsSection> for desired::DataPlaneSettings {
                 memberships,
                 flood_lists,
                 sas,
+                connections,
                 events,
             },
         }

@@ -20,6 +20,8 @@ pub struct MapEntries {
     pub endpoints: CopyOnWrite<BTreeMap<abi::EndpointKey, EndpointEntry>>,
     pub addresses: CopyOnWrite<BTreeMap<abi::AddressKey, abi::Address>>,
     pub prefixes: BTreeMap<abi::PrefixKey, abi::Address>,
+    pub services: CopyOnWrite<BTreeMap<abi::ServiceKey, abi::Service>>,
+    pub backends: CopyOnWrite<BTreeMap<abi::BackendKey, abi::Ip>>,
     pub peers: CopyOnWrite<BTreeMap<abi::PeerKey, PeerEntry>>,
     pub vteps: CopyOnWrite<BTreeMap<abi::VtepKey, abi::Vtep>>,
     pub memberships: CopyOnWrite<BTreeMap<abi::MembershipKey, abi::Membership>>,
@@ -101,6 +103,8 @@ entries! {
     abi::EndpointKey => EndpointEntry: |it| format!("endpoints[{} {}]", it.vni, abi::MacAddr(it.mac));
     abi::AddressKey => abi::Address: |it| format!("addresses[{} {}]", it.vni, address_of(&it.address));
     abi::PrefixKey => abi::Address: |it| format!("prefixes[{} {}]", it.first.vni, address_of(&it.first.address));
+    abi::ServiceKey => abi::Service: |it| format!("services[{} {} protocol {} port {}]", it.vni, address_of(&it.address.bytes), it.protocol, it.port);
+    abi::BackendKey => abi::Ip: |it| format!("backends[{:#018x} {}]", it.list, it.position);
     abi::VtepKey => abi::Vtep: |it| format!("vteps[{}]", address_of(&it.address));
     abi::MembershipKey => abi::Membership: |it| format!("memberships[{} peer {}]", it.vni, it.peer);
     abi::FloodKey => EndpointEntry: |it| format!("flood_lists[{} {}]", it.vni, it.position);

@@ -41,6 +41,8 @@ pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]
             .collect(),
         gateways,
         owned: present(view, &grants, local, remote),
+        // The member has them at hand.
+        services: Default::default(),
     }
 }
 
@@ -58,14 +60,13 @@ fn gateway(
             ports.extend(published.map(|port| (*port, to)));
         }
     }
-    let granted = grants.iter().filter(|(_, grant)| grant.network == own.vni);
     Gateway {
         vni: own.vni,
         mac: own.mac,
         addresses: network.subnets.values().map(Subnet::gateway).collect(),
         egress: Ways::of(&network.labels).gateway_leads_out(),
         ports,
-        granted: granted.map(|(_, grant)| grant.subnet).collect(),
+        granted: grants.iter().map(|(_, grant)| grant.subnet).collect(),
     }
 }
 

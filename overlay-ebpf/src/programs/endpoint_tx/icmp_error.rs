@@ -1,4 +1,4 @@
-//! A packet too large for the path: the container is told (RFC 1191, RFC 8201).
+//! A packet that is too large for the path (RFC 1191, RFC 8201), or that no backend gets: the container is told.
 
 use core::ptr;
 
@@ -7,54 +7,37 @@ use aya_ebpf::{
     helpers::{bpf_csum_diff, bpf_redirect, bpf_skb_change_head, bpf_skb_change_tail},
     programs::TcContext,
 };
-use overlay_ebpf::{
-    abi::{Direction, DropReason},
-    packet::{
-        checksum,
-        ethernet::{Ethernet, ether_type},
-        icmp::{
-            self, HEADERS_V4_LEN, HEADERS_V6_LEN, MESSAGE_V4_MAX, MESSAGE_V6_MAX, Quote,
-            SHORT_MESSAGE_V4, SHORT_MESSAGE_V6,
-        },
+use overlay_ebpf::packet::{
+    checksum,
+    ethernet::{Ethernet, ether_type},
+    icmp::{
+        self, HEADERS_V4_LEN, HEADERS_V6_LEN, MESSAGE_V4_MAX, MESSAGE_V6_MAX, Quote,
+        SHORT_MESSAGE_V4, SHORT_MESSAGE_V6,
     },
 };
 
-use crate::programs::{
-    frame::{Frame as _, SkBuffFields as _, store, store_words, words},
-    report::{Drop, count},
-};
+use crate::programs::frame::{Frame as _, SkBuffFields as _, store, store_words, words};
 
-/// Turns the frame into a "packet too big" message and sends it back into the container.
+/// Turns the frame into a "packet too big" message, or one of [`icmp::PORT_UNREACHABLE`], and sends it back into the
+/// container.
 ///
 /// `None` where no message may be sent: not IP, a later fragment, a multicast destination (RFC 1122
 /// section 3.2.2, RFC 4443 section 2.4). An IPv4 packet that may be fragmented is answered as well: its
 /// sender takes the MTU and makes the fragments.
 #[inline(always)]
-pub fn tell(ctx: &TcContext, mtu: u32) -> Option<i32> {
-    let verdict = tell_too_big(ctx.skb.skb, mtu);
+pub fn send(ctx: &TcContext, mtu: u32) -> Option<i32> {
+    let verdict = send_icmp_error(ctx.skb.skb, mtu);
     (verdict >= 0).then_some(verdict)
 }
 
 /// A function of its own to the verifier, with a stack frame of its own. Returns a verdict, or −1.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn tell_too_big(skb: *mut __sk_buff, mtu: u32) -> i32 {
+extern "C" fn send_icmp_error(skb: *mut __sk_buff, mtu: u32) -> i32 {
     if skb.is_null() {
         return -1;
     }
-    let ctx = TcContext::new(skb);
-    let length = ctx.len();
-    match answer(&ctx, mtu) {
-        Some(verdict) => {
-            // The packet is gone all the same.
-            count(
-                &Drop::new(DropReason::FrameTooBig, Direction::FromEndpoint),
-                length,
-            );
-            verdict
-        }
-        None => -1,
-    }
+    answer(&TcContext::new(skb), mtu).unwrap_or(-1)
 }
 
 #[inline(always)]

@@ -1,0 +1,219 @@
+//! The entries of `services` and `backends`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use overlay_ebpf::{
+    abi::{self, BackendKey, Ip, NetworkFlags, SERVICE_MAC, Service, ServiceKey},
+    packet::ip_protocol::{ICMP, TCP, UDP},
+};
+use sha2::{Digest as _, Sha256};
+
+use crate::{
+    dataplane::{
+        objects::MapEntries,
+        problem::{Problem, ProblemSubject},
+        routing::DesiredService,
+        step::mapped_bytes,
+    },
+    endpoint::port::Protocol,
+};
+
+/// Most entries of `backends`: until the old lists go, the new ones need room beside them.
+const MOST_BACKENDS: usize = BackendKey::MOST / 2;
+
+/// Adds services to maps that have their networks and addresses.
+pub fn compile(services: &[DesiredService], maps: &mut MapEntries, problems: &mut Vec<Problem>) {
+    let mut entries = Vec::new();
+    let mut lists: BTreeMap<u64, Vec<Ip>> = BTreeMap::new();
+    let (mut room, mut cut) = (MOST_BACKENDS, BTreeSet::new());
+    for service in services {
+        let vni = service.vni.get();
+        let Some(network) = maps.networks.get_mut(&abi::NetworkKey { vni }) else {
+            continue;
+        };
+        network.flags |= NetworkFlags::SERVICES;
+        for &address in &service.addresses {
+            let mut backends = backends(service, address, maps);
+            if backends.len() > room && !lists.contains_key(&name(&backends)) {
+                backends.truncate(room);
+                cut.insert(service.name.as_str());
+            }
+            let (list, count) = (name(&backends), backends.len());
+            if lists.insert(list, backends).is_none() {
+                room -= count;
+            }
+            entries.extend(ports(service).map(|(protocol, port, target_port)| {
+                let key = ServiceKey {
+                    address: ip(address),
+                    vni,
+                    port,
+                    protocol: protocol.into(),
+                };
+                let value = Service {
+                    list,
+                    backends: count as u32,
+                    target_port,
+                    affinity: service.affinity.into(),
+                };
+                (key, value)
+            }));
+        }
+    }
+    maps.services = entries.into_iter().collect();
+    let backends = lists.into_iter().flat_map(|(list, backends)| {
+        let keys = (0..).map(move |position| BackendKey { list, position });
+        keys.zip(backends)
+    });
+    maps.backends = backends.collect();
+    if let Some(first) = cut.first() {
+        problems.push(Problem::warning(
+            ProblemSubject::Node,
+            format!(
+                "map backends holds {MOST_BACKENDS} addresses: {} services lack backends here, {first} among them",
+                cut.len()
+            ),
+            "remove services, or attach this node to fewer networks",
+        ));
+    }
+}
+
+/// The entries of `addresses` by which endpoints find services.
+pub fn addresses(
+    services: &[DesiredService],
+) -> impl Iterator<Item = (abi::Vni, abi::MacAddr, IpAddr)> {
+    services.iter().flat_map(|service| {
+        let addresses = service.addresses.iter();
+        addresses.map(|address| (service.vni, abi::MacAddr(SERVICE_MAC), *address))
+    })
+}
+
+fn ip(address: IpAddr) -> Ip {
+    Ip {
+        bytes: mapped_bytes(address),
+    }
+}
+
+/// Those in the family of `address` that this node can send to, in the order in which programs search them.
+fn backends(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Vec<Ip> {
+    let backends = service.backends.iter().copied();
+    let of_family = backends.filter(|backend| backend.is_ipv4() == address.is_ipv4());
+    let mut backends: Vec<_> = of_family.map(ip).collect();
+    backends.retain(|backend| {
+        let (vni, address) = (service.vni.get(), backend.bytes);
+        maps.addresses
+            .contains_key(&abi::AddressKey { vni, address })
+    });
+    backends.sort_unstable_by_key(|backend| *backend.words());
+    backends.dedup();
+    backends
+}
+
+/// See [`BackendKey`].
+fn name(list: &[Ip]) -> u64 {
+    let hash = list.iter().fold(Sha256::new(), |hash, backend| {
+        hash.chain_update(backend.bytes)
+    });
+    let mut first = [0; 8];
+    first.copy_from_slice(&hash.finalize()[..8]);
+    u64::from_be_bytes(first)
+}
+
+/// Protocol, port and target of each entry.
+fn ports(service: &DesiredService) -> impl Iterator<Item = (u8, u16, u16)> {
+    let named = service.ports.iter().map(|port| {
+        let protocol = match port.protocol {
+            Protocol::Tcp => TCP,
+            Protocol::Udp => UDP,
+        };
+        (protocol, port.port.get(), port.target.get())
+    });
+    let each = [TCP, UDP].into_iter().filter(|_| service.ports.is_empty());
+    named.chain(each.chain([ICMP]).map(|protocol| (protocol, 0, 0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::dataplane::{
+        compile::compile,
+        diff::diff,
+        objects::{Change, Objects},
+        step::Step,
+        testing::{example, facts},
+    };
+
+    /// The objects with a service on the first so many remote endpoints of a network, and on one that is not there.
+    fn objects(backends: usize) -> Objects {
+        let mut desired = example();
+        let vni = desired.remote_endpoints[0].vni;
+        let remote = desired.remote_endpoints.iter().filter(|it| it.vni == vni);
+        let addresses = remote.take(backends).map(|it| it.addresses[0]);
+        let service = DesiredService {
+            vni,
+            name: "web".into(),
+            addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
+            ports: vec!["80:8080".parse().unwrap()],
+            affinity: false,
+            backends: addresses.chain([[10, 99, 0, 2].into()]).collect(),
+        };
+        desired.routing.services = vec![service].into();
+        compile(&desired, &facts(&desired)).unwrap().objects
+    }
+
+    #[test]
+    fn after_each_step_of_a_change_every_service_has_its_whole_list() {
+        let mut now = Objects::default();
+        for count in [1, 0, 1] {
+            let wanted = objects(count);
+            assert_eq!(wanted.maps.backends.len(), count);
+            for step in diff(&wanted, &now) {
+                if let Step::Backend(Change::Set(key, _)) = &step {
+                    assert!(!now.maps.backends.contains_key(key), "a list changes");
+                }
+                now.apply(&step);
+                for (key, service) in &now.maps.services {
+                    let network = now.maps.networks[&abi::NetworkKey { vni: key.vni }];
+                    assert_ne!(network.flags & NetworkFlags::SERVICES, 0, "{step}");
+                    let listed = now
+                        .maps
+                        .backends
+                        .keys()
+                        .filter(|it| it.list == service.list);
+                    assert_eq!(listed.count(), service.backends as usize, "{step}");
+                }
+            }
+            assert_eq!(now.maps, wanted.maps);
+        }
+    }
+
+    #[test]
+    fn backends_beyond_the_map_are_left_out_by_name() {
+        let mut maps = objects(0).maps;
+        let vni = maps.services.keys().next().unwrap().vni;
+        let service = |number: u32| {
+            let backends = (0..20_000).map(|n| Ipv4Addr::from_bits(number << 24 | n).into());
+            DesiredService {
+                vni: abi::Vni::new(vni).unwrap(),
+                name: format!("s{number}"),
+                addresses: vec![Ipv4Addr::from_bits(number).into()],
+                ports: Vec::new(),
+                affinity: false,
+                backends: backends.collect(),
+            }
+        };
+        let (services, mut problems) = ([service(1), service(2)], Vec::new());
+        let any = *maps.addresses.values().next().unwrap();
+        for address in services.iter().flat_map(|it| &it.backends) {
+            let address = mapped_bytes(*address);
+            maps.addresses.insert(abi::AddressKey { vni, address }, any);
+        }
+        super::compile(&services, &mut maps, &mut problems);
+        assert_eq!(maps.backends.len(), MOST_BACKENDS);
+        assert!(problems[0].reason.contains("s2 among"), "{problems:?}");
+    }
+}

@@ -1,0 +1,181 @@
+//! Which addresses a service gets, and what the managers refuse of one.
+//!
+//! Its addresses are leased to no node: the leader writes no service into a block, and no block over a service.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use ipnet::IpNet;
+use overlay_ebpf::abi::{ServiceKey, Vni};
+use serde::{Deserialize, Serialize};
+
+use super::row::{self, ClusterService, ServiceFacts};
+use crate::{
+    address::family::Family,
+    cluster::{
+        log::{names::quoted, state::Cluster},
+        rows::log::RowWrite,
+    },
+    endpoint::attach::is_label,
+    network::networks::ClusterNetwork,
+};
+
+/// Most ports of one service.
+pub const MAX_PORTS: usize = 64;
+
+/// Why there is no such service.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum ServiceRefusal {
+    #[error(
+        "`{0}` cannot name a service: use 1 to 63 letters, digits, `_` and `-`, with no `-` at either end"
+    )]
+    Name(String),
+    #[error("port {0} of the service is given twice: it leads to one port of the backends")]
+    PortTwice(String),
+    #[error(
+        "{0} ports are more than {MAX_PORTS}: give none, and each port leads to the same one of the backends"
+    )]
+    TooManyPorts(usize),
+    #[error(
+        "{address} is no address for a service of network {network}: give at most one of each of its subnets, without their first and last address and gateway"
+    )]
+    NotUsable { address: IpAddr, network: String },
+    #[error("{address} is the address of service {service}: choose another")]
+    Taken { address: IpAddr, service: String },
+    #[error(
+        "{address} is in {block}, from which node {node} gives addresses to endpoints: choose another, or leave it out"
+    )]
+    Leased {
+        address: IpAddr,
+        block: IpNet,
+        node: String,
+    },
+    #[error(
+        "no address of {0} is free for a service: nodes have leased all; detach endpoints, or make a larger network"
+    )]
+    Exhausted(IpNet),
+    #[error(
+        "all services together would have more than {} addresses and ports: remove some",
+        ServiceKey::MOST
+    )]
+    Full,
+}
+
+/// The name that a service has if somebody calls it so.
+pub fn name(text: &str) -> Result<String, ServiceRefusal> {
+    match is_label(text, b"-_") {
+        true => Ok(text.to_ascii_lowercase()),
+        false => Err(ServiceRefusal::Name(quoted(text))),
+    }
+}
+
+impl ServiceFacts {
+    /// What is wrong with the ports.
+    pub fn check_ports(&self) -> Result<(), ServiceRefusal> {
+        let mut seen = BTreeSet::new();
+        match self
+            .ports
+            .iter()
+            .find(|it| !seen.insert((it.port, it.protocol)))
+        {
+            Some(twice) => Err(ServiceRefusal::PortTwice(format!(
+                "{}/{}",
+                twice.port, twice.protocol
+            ))),
+            None if self.ports.len() > MAX_PORTS => {
+                Err(ServiceRefusal::TooManyPorts(self.ports.len()))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Its entries in the map `services`, at the most.
+    fn entries(&self) -> usize {
+        self.addresses.len() * (self.ports.len().max(2) + 1)
+    }
+}
+
+/// An address of each family of the network: the `named` one, or a free one that no endpoint has `used`.
+pub fn addresses(
+    log: &Cluster,
+    network: &ClusterNetwork,
+    named: &[IpAddr],
+    mut used: BTreeSet<IpAddr>,
+) -> Result<Vec<IpAddr>, ServiceRefusal> {
+    check_usable(network, named)?;
+    used.extend(row::addresses(log.rows(), network.vni).map(|(address, _)| address));
+    let of_family = network.subnets.iter().map(|(family, subnet)| {
+        let named = named.iter().find(|it| Family::of(**it) == *family);
+        let free = || log.blocks().for_service(network.vni, subnet, &used);
+        let address = named.copied().or_else(free);
+        address.ok_or(ServiceRefusal::Exhausted(subnet.range()))
+    });
+    of_family.collect()
+}
+
+fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), ServiceRefusal> {
+    let mut families = BTreeSet::new();
+    let unusable = addresses.iter().find(|address| {
+        let family = Family::of(**address);
+        let subnet = network.subnets.get(&family);
+        !(subnet.is_some_and(|it| it.is_usable(**address)) && families.insert(family))
+    });
+    unusable.map_or(Ok(()), |&address| {
+        let network = network.name.to_string();
+        Err(ServiceRefusal::NotUsable { address, network })
+    })
+}
+
+/// What the leader asks of a write.
+pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), ServiceRefusal> {
+    let written = write.rows.iter();
+    let written = written.filter_map(|(key, row)| ClusterService::of(key, &row.as_ref()?.1));
+    let mut written = written.peekable();
+    if written.peek().is_none() {
+        return Ok(());
+    }
+    let mut others: Vec<_> = row::all(log.rows()).collect();
+    others.retain(|it| {
+        !write
+            .rows
+            .contains_key(&ClusterService::key(it.network, &it.name))
+    });
+    for service in written {
+        // The log refuses a row of no network.
+        let Ok(network) = log.networks().get(service.network) else {
+            continue;
+        };
+        name(&service.name)?;
+        service.facts.check_ports()?;
+        check_usable(network, &service.facts.addresses)?;
+        for &address in &service.facts.addresses {
+            let mut beside = others.iter().filter(|it| it.network == service.network);
+            if let Some(other) = beside.find(|it| it.facts.addresses.contains(&address)) {
+                let service = other.name.clone();
+                return Err(ServiceRefusal::Taken { address, service });
+            }
+            if let Some((block, node)) = log.blocks().around(service.network, address) {
+                let member = log.roster().iter().find(|(id, _)| **id == node);
+                let node = member.map_or_else(|| node.to_string(), |(_, it)| it.name.to_string());
+                return Err(ServiceRefusal::Leased {
+                    address,
+                    block,
+                    node,
+                });
+            }
+        }
+        others.push(service);
+    }
+    let entries: usize = others.iter().map(|it| it.facts.entries()).sum();
+    (entries <= ServiceKey::MOST)
+        .then_some(())
+        .ok_or(ServiceRefusal::Full)
+}
+
+/// What the leader asks of a block that a node claims.
+pub fn check_block(log: &Cluster, network: Vni, block: IpNet) -> Result<(), ServiceRefusal> {
+    let mut addresses = row::addresses(log.rows(), network);
+    let within = addresses.find(|(address, _)| block.contains(address));
+    within.map_or(Ok(()), |(address, service)| {
+        Err(ServiceRefusal::Taken { address, service })
+    })
+}

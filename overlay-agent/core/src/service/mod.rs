@@ -1,0 +1,14 @@
+//! Services: one address and name for many endpoints of a network.
+//!
+//! | part | says |
+//! |---|---|
+//! | [`row`], [`port`] | what the managers store of one |
+//! | [`decide`] | which address it gets, and what is refused |
+//! | [`backends`] | which endpoints stand behind it, and which of them get new connections |
+//! | [`health`] | which nodes of these answer |
+
+pub mod backends;
+pub mod decide;
+pub mod health;
+pub mod port;
+pub mod row;

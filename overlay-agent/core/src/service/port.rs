@@ -1,0 +1,71 @@
+//! A port of a service, and the one of its backends that it leads to.
+
+use std::{fmt, num::NonZeroU16, str::FromStr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::endpoint::port::Protocol;
+
+/// Written `PORT[:TARGET][/udp]`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ServicePort {
+    pub port: NonZeroU16,
+    pub protocol: Protocol,
+    pub target: NonZeroU16,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "no port of a service: write PORT[:TARGET][/tcp|/udp] with ports of 1 to 65535, such as 80:8080"
+)]
+pub struct NoServicePort;
+
+impl FromStr for ServicePort {
+    type Err = NoServicePort;
+
+    fn from_str(text: &str) -> Result<Self, NoServicePort> {
+        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let (port, target) = ports.split_once(':').unwrap_or((ports, ports));
+        Ok(Self {
+            port: port.parse().map_err(|_| NoServicePort)?,
+            protocol: Protocol::named(protocol).ok_or(NoServicePort)?,
+            target: target.parse().map_err(|_| NoServicePort)?,
+        })
+    }
+}
+
+impl fmt::Display for ServicePort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}/{}", self.port, self.target, self.protocol)
+    }
+}
+
+impl TryFrom<String> for ServicePort {
+    type Error = NoServicePort;
+
+    fn try_from(text: String) -> Result<Self, NoServicePort> {
+        text.parse()
+    }
+}
+
+impl From<ServicePort> for String {
+    fn from(port: ServicePort) -> Self {
+        port.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_and_protocol_may_be_left_out() {
+        let read = |text: &str| text.parse::<ServicePort>().map(|port| port.to_string());
+        assert_eq!(read("80").unwrap(), "80:80/tcp");
+        assert_eq!(read("53:5353/UDP").unwrap(), "53:5353/udp");
+        for wrong in ["", "0", "80:", ":80", "1:2:3", "65536", "80/sctp", "80/"] {
+            assert_eq!(read(wrong), Err(NoServicePort), "{wrong}");
+        }
+    }
+}

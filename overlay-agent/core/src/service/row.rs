@@ -1,0 +1,111 @@
+//! What managers store of a service: a row of its network, which has the service's name.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use overlay_ebpf::abi::Vni;
+use serde::{Deserialize, Serialize};
+
+use super::port::ServicePort;
+use crate::cluster::{
+    log::names::Labels,
+    rows::{
+        Facts, ManagersFacts, Readers, RowKey, Subject,
+        log::{self, RowWrite, Rows},
+    },
+};
+
+/// Label of a network with the names of the services that are made with it, with commas between them.
+pub const MADE_WITH: &str = "overlay.services";
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceFacts {
+    /// One of each family of the network.
+    pub addresses: Vec<IpAddr>,
+    /// Without any, each port leads to the same one of the backends.
+    pub ports: BTreeSet<ServicePort>,
+    /// The labels of its backends. Without any, they are the endpoints that have its name.
+    pub selector: Labels,
+    pub affinity: Affinity,
+}
+
+/// Which connections have the same backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Affinity {
+    #[default]
+    None,
+    /// Those of one address.
+    Client,
+}
+
+impl Facts for ServiceFacts {
+    const KIND: &'static str = "service";
+}
+
+impl ManagersFacts for ServiceFacts {
+    const READERS: Readers = Readers::Nodes;
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterService {
+    pub network: Vni,
+    /// In lower case.
+    pub name: String,
+    pub facts: ServiceFacts,
+}
+
+impl ClusterService {
+    pub fn key(network: Vni, name: &str) -> RowKey {
+        RowKey::new::<ServiceFacts>(Subject::Network(network), name)
+    }
+
+    /// `None` if the row is of another kind.
+    pub(super) fn of(key: &RowKey, fields: &crate::cluster::rows::Fields) -> Option<Self> {
+        match key.of {
+            Subject::Network(network) if key.kind == ServiceFacts::KIND => Some(Self {
+                network,
+                name: key.name.to_string(),
+                facts: fields.read(),
+            }),
+            _ => None,
+        }
+    }
+
+    pub fn named(rows: &Rows, network: Vni, name: &str) -> Option<Self> {
+        let (key, row) = rows.get_key_value(&Self::key(network, name))?;
+        Self::of(key, &row.fields)
+    }
+
+    pub fn write(&self, rows: &Rows) -> RowWrite {
+        let network = Subject::Network(self.network);
+        RowWrite::set(rows, network, &self.name, &self.facts)
+    }
+
+    pub fn remove(&self, rows: &Rows) -> RowWrite {
+        let mut write = self.write(rows);
+        write.rows.values_mut().for_each(|row| *row = None);
+        write
+    }
+}
+
+/// Ascending by network and name.
+pub fn all(rows: &Rows) -> impl Iterator<Item = ClusterService> {
+    rows.iter()
+        .filter_map(|(key, row)| ClusterService::of(key, &row.fields))
+}
+
+/// The addresses of a network's services, each with the name of its own.
+pub fn addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpAddr, String)> {
+    let rows = log::of(rows, Subject::Network(network));
+    let services = rows.filter_map(|(key, row)| ClusterService::of(key, &row.fields));
+    services.flat_map(|ClusterService { name, facts, .. }| {
+        let addresses = facts.addresses.into_iter();
+        addresses.map(move |address| (address, name.clone()))
+    })
+}
+
+/// The name of the service that has an address.
+pub fn holder(rows: &Rows, network: Vni, address: IpAddr) -> Option<String> {
+    addresses(rows, network).find_map(|(own, name)| (own == address).then_some(name))
+}

@@ -1,0 +1,296 @@
+//! `overlay service`: one address and name for many endpoints.
+
+use std::net::IpAddr;
+
+use anyhow::anyhow;
+use clap::{ArgGroup, Subcommand, ValueEnum};
+use overlay_core::service::{
+    backends::BackendState,
+    decide,
+    port::ServicePort,
+    row::{Affinity, ServiceFacts},
+};
+
+use super::{
+    Context, Failure, Format, Outcome,
+    listing::{Listing, joined, json, labels},
+    table, values,
+};
+use crate::api::service::{Service, ServiceCreate, ServiceUpdate};
+
+#[derive(Debug, Subcommand)]
+pub enum ServiceCommand {
+    /// Give the endpoints of a name, or with some labels, one address
+    Create(CreateArguments),
+    /// List services
+    #[command(visible_alias = "list")]
+    Ls(Listing),
+    /// Show services with their backends, and the connections of this node's clients to each
+    Inspect(InspectArguments),
+    /// Change a service; running TCP connections go on
+    Update(UpdateArguments),
+    /// Remove services, which ends their connections
+    #[command(visible_alias = "remove")]
+    Rm(RmArguments),
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum AffinityArgument {
+    /// Each connection has a backend of its own
+    None,
+    /// The connections of one address have the same
+    Client,
+}
+
+#[derive(Debug, clap::Args)]
+struct Choices {
+    /// Port of the service, and the one of the backends that it leads to [default: each leads to the same]
+    #[arg(short, long = "port", value_name = "PORT[:TARGET][/udp]")]
+    ports: Vec<ServicePort>,
+    /// Label that its backends have, each of those given [default: they have the service's name]
+    #[arg(long = "selector", value_name = "KEY=VALUE", value_parser = values::label)]
+    selector: Vec<(String, String)>,
+    /// Which connections stay together [default: none]
+    #[arg(long, value_enum)]
+    affinity: Option<AffinityArgument>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct CreateArguments {
+    /// Name, which the network's resolver answers with the service's address
+    #[arg(value_parser = decide::name)]
+    name: String,
+    /// Network, by name or VNI
+    #[arg(long)]
+    network: String,
+    /// Address, of one family or one of each [default: a free one]
+    #[arg(long = "ip", visible_alias = "ip6", value_name = "ADDR", value_parser = values::address)]
+    addresses: Vec<IpAddr>,
+    #[command(flatten)]
+    choices: Choices,
+    /// How the result is printed
+    #[arg(long, value_enum, default_value_t = Format::Table)]
+    format: Format,
+}
+
+#[derive(Debug, clap::Args)]
+struct Place {
+    /// Network, by name or VNI, where several have a service of the name
+    #[arg(long)]
+    network: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct InspectArguments {
+    /// Services
+    #[arg(required = true, value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    place: Place,
+    #[arg(long, value_enum, default_value_t = Format::Json)]
+    format: Format,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true)
+    .args(["ports", "selector", "affinity", "all_ports", "by_name"]))]
+pub struct UpdateArguments {
+    /// Service; what is given takes the place of all that it has of that kind
+    service: String,
+    #[command(flatten)]
+    place: Place,
+    #[command(flatten)]
+    choices: Choices,
+    /// Let each port lead to the same one of the backends
+    #[arg(long, conflicts_with = "ports")]
+    all_ports: bool,
+    /// Take the endpoints that have the service's name
+    #[arg(long, conflicts_with = "selector")]
+    by_name: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct RmArguments {
+    /// Services
+    #[arg(required = true, value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    place: Place,
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl Choices {
+    /// What is given. Its refusals need no agent.
+    fn update(&self) -> Result<ServiceUpdate, Failure> {
+        let facts = ServiceFacts {
+            ports: self.ports.iter().copied().collect(),
+            ..ServiceFacts::default()
+        };
+        facts.check_ports().map_err(Failure::input)?;
+        Ok(ServiceUpdate {
+            ports: Some(self.ports.clone()).filter(|ports| !ports.is_empty()),
+            selector: Some(values::labels(&self.selector)?).filter(|labels| !labels.is_empty()),
+            affinity: self.affinity.map(|affinity| match affinity {
+                AffinityArgument::None => Affinity::None,
+                AffinityArgument::Client => Affinity::Client,
+            }),
+        })
+    }
+}
+
+pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outcome, Failure> {
+    match command {
+        ServiceCommand::Create(arguments) => create(context, arguments).await?,
+        ServiceCommand::Ls(listing) => return ls(context, &listing).await,
+        ServiceCommand::Inspect(arguments) => {
+            let found = find(context, &arguments.services, &arguments.place).await?;
+            context.terminal.print(match arguments.format {
+                Format::Json => json(&found)?,
+                Format::Table => found.iter().map(pretty).collect::<Vec<_>>().join("\n"),
+            })?;
+        }
+        ServiceCommand::Update(arguments) => {
+            let mut update = arguments.choices.update()?;
+            update.ports = update.ports.or(arguments.all_ports.then(Vec::new));
+            update.selector = update.selector.or(arguments.by_name.then(Default::default));
+            for it in find(context, &[arguments.service], &arguments.place).await? {
+                let client = &context.client;
+                client
+                    .update_service(&it.network, &it.name, &update)
+                    .await?;
+                context.terminal.line(it.name)?;
+            }
+        }
+        ServiceCommand::Rm(arguments) => {
+            let found = find(context, &arguments.services, &arguments.place).await?;
+            let names = arguments.services.join(", ");
+            let warning = format!("This removes {names}, and ends the connections.");
+            context.terminal.confirm(arguments.yes, &warning)?;
+            for it in found {
+                context.client.remove_service(&it.network, &it.name).await?;
+                context.terminal.line(it.name)?;
+            }
+        }
+    }
+    Ok(Outcome::Good)
+}
+
+async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(), Failure> {
+    let given = arguments.choices.update()?;
+    let request = ServiceCreate {
+        name: arguments.name,
+        network: arguments.network,
+        addresses: arguments.addresses,
+        ports: given.ports.unwrap_or_default(),
+        selector: given.selector.unwrap_or_default(),
+        affinity: given.affinity.unwrap_or_default(),
+    };
+    let made = context.client.create_service(&request).await?;
+    Ok(context.terminal.print(match arguments.format {
+        Format::Json => json(&made)?,
+        Format::Table => made.addresses.iter().map(|it| format!("{it}\n")).collect(),
+    })?)
+}
+
+/// The services of these names, each once.
+async fn find(context: &Context, names: &[String], place: &Place) -> Result<Vec<Service>, Failure> {
+    let all = match place.network {
+        Some(_) => Vec::new(),
+        None => context.client.services().await?,
+    };
+    let mut found: Vec<Service> = Vec::new();
+    for name in names {
+        let named: Vec<_> = all
+            .iter()
+            .filter(|it| it.name.eq_ignore_ascii_case(name))
+            .collect();
+        let service = match (&place.network, &named[..]) {
+            (Some(network), _) => context.client.service(network, name).await?,
+            (None, [service]) => (*service).clone(),
+            (None, []) => {
+                let error = anyhow!("there is no service {name}: `overlay service ls` lists them");
+                return Err(Failure::Host(error));
+            }
+            (None, several) => {
+                let networks = joined(several.iter().map(|it| &it.network));
+                return Err(Failure::Input(anyhow!(
+                    "networks {networks} have a service {name}: say --network"
+                )));
+            }
+        };
+        if !found.iter().any(|it| it.name == service.name) {
+            found.push(service);
+        }
+    }
+    Ok(found)
+}
+
+async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
+    let filters = &listing.filters;
+    filters.check(&["name", "network"])?;
+    let mut services = context.client.services().await?;
+    services.retain(|it| {
+        filters.takes("name", |part| it.name.contains(part))
+            && filters.takes("network", |network| it.network == network)
+    });
+    listing.print(
+        context,
+        &services,
+        |it| it.name.clone(),
+        ["NAME", "NETWORK", "ADDRESSES", "PORTS", "READY"],
+        |it| {
+            let ready = it
+                .backends
+                .iter()
+                .filter(|it| it.state == BackendState::Ready);
+            [
+                it.name.clone(),
+                it.network.clone(),
+                joined(&it.addresses),
+                ports(it),
+                format!("{}/{}", ready.count(), it.backends.len()),
+            ]
+        },
+    )
+}
+
+fn ports(service: &Service) -> String {
+    match service.ports.is_empty() {
+        true => "all".into(),
+        false => joined(&service.ports),
+    }
+}
+
+fn pretty(service: &Service) -> String {
+    let backends = match service.selector.is_empty() {
+        true => format!("named {}", service.name),
+        false => format!("with {}", labels(&service.selector)),
+    };
+    let affinity = match service.affinity {
+        Affinity::None => "none",
+        Affinity::Client => "client",
+    };
+    let head = [
+        ("Name:", service.name.clone()),
+        ("Network:", service.network.clone()),
+        ("Addresses:", joined(&service.addresses)),
+        ("Ports:", ports(service)),
+        ("Backends:", backends),
+        ("Affinity:", affinity.into()),
+    ];
+    let head = head.map(|(name, value)| format!("{name:<14}{value}\n"));
+    let rows = service.backends.iter().map(|it| {
+        [
+            it.endpoint.clone(),
+            it.node.clone(),
+            joined(&it.addresses),
+            it.state.name().into(),
+            it.connections.open.to_string(),
+            it.connections.total.to_string(),
+        ]
+    });
+    let titles = ["ENDPOINT", "NODE", "ADDRESSES", "STATE", "OPEN", "TOTAL"];
+    head.concat() + "\n" + &table::columns(titles, &rows.collect::<Vec<_>>())
+}

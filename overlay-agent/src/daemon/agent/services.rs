@@ -1,0 +1,264 @@
+//! The API's calls about services.
+
+use overlay_core::{
+    cluster::{
+        control::member::ProposeRefused,
+        log::{command::Command, refusal::CommandRefusal},
+        rows::log::{RowRefusal, RowWrite},
+    },
+    network::networks::ClusterNetwork,
+    service::{
+        decide::{self, ServiceRefusal},
+        row::{self, ClusterService, MADE_WITH, ServiceFacts},
+    },
+};
+use overlay_ebpf::abi::DropReason;
+use overlay_protocols::docker::is_unnamed;
+
+use super::{
+    Agent, Node, errors,
+    networks::{check_rows_are_read, find, known, manager, rows, seen},
+};
+use crate::{
+    api::{
+        ApiError, Code,
+        service::{Service, ServiceCreate, ServiceUpdate},
+        status::{Drop, Problem, Severity},
+    },
+    daemon::docker::check_beside_engine,
+};
+
+/// How often an address is chosen, while nodes lease and other managers choose at the same time.
+const TRIES: u32 = 8;
+
+impl Agent {
+    pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
+        let running = self.running()?;
+        let counted = running.count_connections();
+        let mut all = running.services(&counted.map_err(|error| errors::host(&error))?, |_| true);
+        // A manager also knows those of networks that it may not host.
+        let (view, networks) = (running.view(), known(&running));
+        if networks.len() > view.networks.len() {
+            let rows = rows(&running);
+            let others = row::all(&rows).filter(|it| !view.networks.contains_key(&it.network));
+            all.extend(others.filter_map(|it| Some(Service::of(&it, networks.get(&it.network)?))));
+        }
+        all.sort_by_cached_key(|service| (service.name.clone(), service.network.clone()));
+        Ok(all)
+    }
+
+    pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
+        let running = self.running()?;
+        let (network, service) = named(&running, &network, &name)?;
+        describe(&running, &network, &service)
+    }
+
+    pub(super) async fn create_service(&self, request: ServiceCreate) -> Result<Service, ApiError> {
+        let running = self.running()?;
+        let managers = manager(&running)?;
+        let network = find(&running, &request.network)?;
+        for address in &request.addresses {
+            check_beside_engine(&network, *address)?;
+        }
+        let mut service = ClusterService {
+            network: network.vni,
+            name: decide::name(&request.name).map_err(refused)?,
+            facts: ServiceFacts {
+                addresses: Vec::new(),
+                ports: request.ports.into_iter().collect(),
+                selector: request.selector,
+                affinity: request.affinity,
+            },
+        };
+        let _one = self.choosing_address.lock().await;
+        let mut used = running.look(|member| member.used_addresses(network.vni));
+        for tries in 1.. {
+            let write = managers.with_log(|log| {
+                let log = log.ok_or_else(ApiError::not_member)?;
+                if ClusterService::named(log.rows(), network.vni, &service.name).is_some() {
+                    return Err(ApiError::new(
+                        Code::Conflict,
+                        format!("network {} has a service {}", network.name, service.name),
+                        "`overlay service update` changes it",
+                    ));
+                }
+                let addresses = decide::addresses(log, &network, &request.addresses, used.clone());
+                service.facts.addresses = addresses.map_err(refused)?;
+                Ok(service.write(log.rows()))
+            })?;
+            check_rows_are_read(&running)?;
+            let Err(error) = running.upstream.propose(Command::WriteRows(write)).await else {
+                break;
+            };
+            match error.refusal() {
+                Some(CommandRefusal::Row(RowRefusal::Service(
+                    ServiceRefusal::Taken { address, .. } | ServiceRefusal::Leased { address, .. },
+                ))) if tries < TRIES && !request.addresses.contains(address) => {
+                    used.insert(*address)
+                }
+                _ => return Err(error.into()),
+            };
+        }
+        in_force(&running, &service, true).await;
+        Ok(describe_uncounted(&running, &network, &service))
+    }
+
+    /// Makes the services that `--opt service` names, unless they are there.
+    pub(in crate::daemon) async fn create_services_of(
+        &self,
+        network: &ClusterNetwork,
+    ) -> Result<(), ApiError> {
+        let names = network
+            .labels
+            .get(MADE_WITH)
+            .filter(|_| !is_unnamed(network));
+        for name in names.into_iter().flat_map(|names| names.split(',')) {
+            if ClusterService::named(&rows(&*self.running()?), network.vni, name).is_some() {
+                continue;
+            }
+            let request = ServiceCreate {
+                name: name.to_owned(),
+                network: network.name.to_string(),
+                ..ServiceCreate::default()
+            };
+            self.create_service(request).await.map_err(|mut error| {
+                error.message = format!(
+                    "network {} is made without service {name}: {}",
+                    network.name, error.message
+                );
+                error
+            })?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn update_service(
+        &self,
+        network: String,
+        name: String,
+        update: ServiceUpdate,
+    ) -> Result<Service, ApiError> {
+        let running = self.running()?;
+        manager(&running)?;
+        let rows = rows(&running);
+        let network = find(&running, &network)?;
+        let service = ClusterService::named(&rows, network.vni, &name.to_ascii_lowercase());
+        let mut service = service.ok_or_else(|| unknown(&network, &name))?;
+        let facts = &mut service.facts;
+        if let Some(ports) = update.ports {
+            facts.ports = ports.into_iter().collect();
+        }
+        if let Some(selector) = update.selector {
+            facts.selector = selector;
+        }
+        facts.affinity = update.affinity.unwrap_or(facts.affinity);
+        write(&running, service.write(&rows)).await?;
+        in_force(&running, &service, true).await;
+        describe(&running, &network, &service)
+    }
+
+    pub(super) async fn remove_service(
+        &self,
+        network: String,
+        name: String,
+    ) -> Result<(), ApiError> {
+        let running = self.running()?;
+        manager(&running)?;
+        let (_, service) = named(&running, &network, &name)?;
+        write(&running, service.remove(&rows(&running))).await?;
+        in_force(&running, &service, false).await;
+        Ok(())
+    }
+}
+
+fn named(
+    running: &Node,
+    network: &str,
+    name: &str,
+) -> Result<(ClusterNetwork, ClusterService), ApiError> {
+    let network = find(running, network)?;
+    match ClusterService::named(&rows(running), network.vni, &name.to_ascii_lowercase()) {
+        Some(service) => Ok((network, service)),
+        None => Err(unknown(&network, name)),
+    }
+}
+
+fn unknown(network: &ClusterNetwork, name: &str) -> ApiError {
+    ApiError::new(
+        Code::NotFound,
+        format!("network {} has no service {name}", network.name),
+        "`overlay service ls` lists them",
+    )
+}
+
+fn refused(refusal: ServiceRefusal) -> ApiError {
+    errors::propose(&ProposeRefused::Log(RowRefusal::from(refusal).into()))
+}
+
+async fn write(running: &Node, write: RowWrite) -> Result<(), ApiError> {
+    check_rows_are_read(running)?;
+    running.upstream.propose(Command::WriteRows(write)).await?;
+    Ok(())
+}
+
+/// Returns when this node, and its kernel, has the service as it is or no longer.
+async fn in_force(running: &Node, service: &ClusterService, is_there: bool) {
+    let is_seen = || {
+        let view = running.view();
+        let found = match view.networks.contains_key(&service.network) {
+            true => ClusterService::named(&view.rows, service.network, &service.name),
+            false => ClusterService::named(&rows(running), service.network, &service.name),
+        };
+        (found.as_ref() == is_there.then_some(service)).then_some(())
+    };
+    let _seen = seen(running, is_seen).await;
+    running.applied().await;
+}
+
+fn describe(
+    running: &Node,
+    network: &ClusterNetwork,
+    service: &ClusterService,
+) -> Result<Service, ApiError> {
+    let counted = running
+        .count_connections()
+        .map_err(|error| errors::host(&error))?;
+    Ok(with_backends(running, network, service, &counted))
+}
+
+fn describe_uncounted(
+    running: &Node,
+    network: &ClusterNetwork,
+    service: &ClusterService,
+) -> Service {
+    with_backends(running, network, service, &Default::default())
+}
+
+fn with_backends(
+    running: &Node,
+    network: &ClusterNetwork,
+    service: &ClusterService,
+    counted: &crate::daemon::node::Counted,
+) -> Service {
+    let is_it = |it: &ClusterService| (it.network, &it.name) == (service.network, &service.name);
+    let seen = running.services(counted, is_it).pop();
+    Service {
+        backends: seen.map(|seen| seen.backends).unwrap_or_default(),
+        ..Service::of(service, network)
+    }
+}
+
+/// Says so if connections were refused for lack of room within the last hour.
+pub(super) fn full_table(drops: &[Drop]) -> Option<Problem> {
+    let mut drops = drops.iter();
+    let full = drops.find(|drop| drop.reason == DropReason::ServiceTableFull.name())?;
+    let refused = full.lately.filter(|refused| *refused > 0)?;
+    Some(Problem {
+        severity: Severity::Error,
+        message: format!(
+            "map connections was full, and has refused {refused} new connections to services within the last hour; running ones go on"
+        ),
+        remedy: "raise `data_plane.map_sizes.connections`, or let clients keep their connections"
+            .into(),
+    })
+}

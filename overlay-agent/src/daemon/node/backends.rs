@@ -1,0 +1,311 @@
+//! The backends of services: whether their nodes answer, which connections they have, and when they come and go.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::FutureExt as _;
+use overlay_core::{
+    cluster::id::NodeId,
+    dataplane::step::mapped_bytes,
+    probe::PathKind,
+    probe::{SMALL, TICK},
+    service::{
+        backends::Backend,
+        health::{Called, Health},
+        row::ClusterService,
+    },
+};
+use overlay_ebpf::abi::{BackendStatsKey, Ip, PeerIndex, Vni};
+use tokio::{
+    net::{TcpStream, UdpSocket},
+    task::{JoinSet, spawn_blocking},
+    time::{MissedTickBehavior, interval, sleep, timeout},
+};
+
+use super::{
+    Node, What,
+    probing::{receive, send},
+};
+use crate::{
+    api::service::{Connections, Service, ServiceBackend},
+    daemon::control::client::ClientError,
+    kernel::bpf::{BpfError, Pinned},
+};
+
+/// How long an agent may take to answer a call, and after that its host. Both fit before a path is silent.
+const AGENT: Duration = Duration::from_millis(900);
+const HOST: Duration = Duration::from_millis(600);
+/// The least time between two looks at who has come and gone.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// What the programs have counted of connections.
+#[derive(Debug, Default)]
+pub struct Counted {
+    open: BTreeMap<BackendStatsKey, u64>,
+    total: BTreeMap<BackendStatsKey, u64>,
+}
+
+impl Counted {
+    fn of(&self, vni: Vni, service: &[IpAddr], backend: &[IpAddr]) -> Connections {
+        let sum = |counts: &BTreeMap<_, u64>| {
+            let keys = keys(vni, service, backend);
+            keys.filter_map(|key| counts.get(&key)).sum()
+        };
+        Connections {
+            open: sum(&self.open),
+            total: sum(&self.total),
+        }
+    }
+}
+
+/// One for each family.
+fn keys(vni: Vni, service: &[IpAddr], backend: &[IpAddr]) -> impl Iterator<Item = BackendStatsKey> {
+    let ip = |address: &IpAddr| Ip {
+        bytes: mapped_bytes(*address),
+    };
+    service.iter().filter_map(move |own| {
+        Some(BackendStatsKey {
+            service: ip(own),
+            backend: ip(backend.iter().find(|it| it.is_ipv4() == own.is_ipv4())?),
+            vni: vni.get().into(),
+        })
+    })
+}
+
+impl Node {
+    /// Reads the whole table of connections, unless no service is known.
+    pub fn count_connections(&self) -> Result<Counted, BpfError> {
+        if self.look(|member| member.services().is_empty()) {
+            return Ok(Counted::default());
+        }
+        let Some(pinned) = Pinned::open(self.probing.pins())? else {
+            return Ok(Counted::default());
+        };
+        let maps = pinned.maps();
+        let total = maps.of_services.as_ref().map(|maps| maps.stats.read());
+        Ok(Counted {
+            open: maps.open_connections()?,
+            total: total.transpose()?.unwrap_or_default(),
+        })
+    }
+
+    /// The services that are `wanted`, in networks that this node may host.
+    pub fn services(
+        &self,
+        counted: &Counted,
+        wanted: impl Fn(&ClusterService) -> bool,
+    ) -> Vec<Service> {
+        self.look(|member| {
+            let (view, services) = (member.view(), member.services());
+            let all = services.iter().filter(|(service, _)| wanted(service));
+            let all = all.filter_map(|(service, backends)| {
+                let (vni, own) = (service.network, &service.facts.addresses);
+                let backend = |it: &Backend| {
+                    Some(ServiceBackend {
+                        endpoint: it.name.to_string(),
+                        node: view.peers.get(&it.node)?.name.to_string(),
+                        addresses: it.addresses.to_vec(),
+                        state: services.state(view, vni, it),
+                        connections: counted.of(vni, own, &it.addresses),
+                    })
+                };
+                let mut described = Service::of(service, view.networks.get(&vni)?);
+                described.backends = backends.filter_map(backend).collect();
+                let order = |it: &ServiceBackend| (it.node.clone(), it.endpoint.clone());
+                described.backends.sort_by_cached_key(order);
+                Some(described)
+            });
+            all.collect()
+        })
+    }
+
+    /// Probes the paths to backends for as long as the node runs.
+    pub(super) async fn probe_backends(self: Arc<Self>) {
+        let mut outcomes = self.outcomes();
+        loop {
+            if self.look(|member| member.services().is_empty()) {
+                if outcomes.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            match self.probing.socket().await {
+                Some(socket) => self.exchange_backend_probes(&socket).await,
+                None => sleep(TICK).await,
+            }
+        }
+    }
+
+    /// Sends and receives until there is no service.
+    async fn exchange_backend_probes(self: &Arc<Self>, socket: &UdpSocket) {
+        let (mut health, mut calls) = (Health::default(), JoinSet::new());
+        let mut silent = BTreeSet::new();
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                // What has come while this task was held up counts before the round that would miss it.
+                biased;
+                answer = receive(socket) => {
+                    if let Some((path, _)) = answer {
+                        health.answered(path);
+                    }
+                }
+                Some(Ok((peer, called))) = calls.join_next() => health.called(peer, called),
+                _ = ticks.tick() => {
+                    let outcome = self.outcome.borrow().clone();
+                    let paths = self.look(|member| member.backend_paths()).into_iter().filter_map(|path| {
+                        let is_closed = path.kind == PathKind::Encrypted && outcome.keyless.contains(&path.peer);
+                        (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
+                    });
+                    let round = health.round(&paths.collect());
+                    for (number, path) in round.probes.into_iter().enumerate() {
+                        send(socket, path, number as u16, SMALL).await;
+                        // The socket has room for some 250 answers.
+                        while let Some(Some((path, _))) = receive(socket).now_or_never() {
+                            health.answered(path);
+                        }
+                    }
+                    let view = self.view();
+                    for (id, peer) in view.peers.iter().filter(|(_, it)| round.calls.contains(&it.index)) {
+                        calls.spawn(self.clone().call(*id, peer.index, peer.contact.control));
+                    }
+                    let now = health.silent();
+                    if now != silent {
+                        silent.clone_from(&now);
+                        self.with(|member, time, rng| member.set_silent(now, time, rng));
+                    }
+                    if self.look(|member| member.services().is_empty()) {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn call(
+        self: Arc<Self>,
+        id: NodeId,
+        peer: PeerIndex,
+        at: SocketAddr,
+    ) -> (PeerIndex, Called) {
+        let is_up = match timeout(AGENT, self.upstream.client().connect(at, id)).await {
+            Ok(Ok(_)) => return (peer, Called::Agent),
+            Ok(Err(ClientError::Connect { error, .. })) => {
+                error.kind() == ErrorKind::ConnectionRefused
+            }
+            // An agent that starts listens before it answers, and one that ends breaks off.
+            Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
+                let connected = timeout(HOST, TcpStream::connect(at)).await;
+                connected.is_ok_and(|connected| {
+                    connected.map_or_else(
+                        |error| error.kind() == ErrorKind::ConnectionRefused,
+                        |_| true,
+                    )
+                })
+            }
+            Ok(Err(_)) => false,
+        };
+        (
+            peer,
+            if is_up {
+                Called::HostAlone
+            } else {
+                Called::Nobody
+            },
+        )
+    }
+
+    /// Tells of backends that come, go or change their state, and removes the counts of those that are gone.
+    pub(super) async fn tell_backends(self: Arc<Self>) {
+        let mut outcomes = self.outcomes();
+        let mut known: Option<Vec<Service>> = None;
+        while outcomes.changed().await.is_ok() {
+            if !self.look(|member| member.is_informed()) {
+                continue;
+            }
+            let now = self.services(&Counted::default(), |_| true);
+            if known.as_ref().unwrap_or(&Vec::new()) != &now {
+                let (node, before, after) = (self.clone(), known.take(), now.clone());
+                let told = spawn_blocking(move || node.tell_changes(before.as_deref(), &after));
+                if let Ok(Err(error)) = told.await {
+                    tracing::warn!(%error, "events lack the changes of backends");
+                }
+            }
+            known = Some(now);
+            sleep(LOOK).await;
+        }
+    }
+
+    /// Without a state `before`, the agent has just started, and nothing is news.
+    fn tell_changes(&self, before: Option<&[Service]>, now: &[Service]) -> Result<(), BpfError> {
+        let (old, new) = (by_address(before.unwrap_or(now)), by_address(now));
+        let gone = old.iter().filter(|(key, _)| !new.contains_key(key));
+        let gone = gone.map(|(_, (service, backend))| (*service, *backend, "gone"));
+        let changed = new.iter().filter(|(key, (_, backend))| {
+            old.get(key)
+                .is_none_or(|(_, old)| old.state != backend.state)
+        });
+        let changed = changed.map(|(_, (service, it))| (*service, *it, it.state.name()));
+        let changes: Vec<_> = gone.chain(changed).collect();
+        // One that comes has no connections.
+        let had_any = old
+            .iter()
+            .any(|(key, (_, it))| new.get(key).is_none_or(|(_, new)| new.state != it.state));
+        let counted = match had_any {
+            true => self.count_connections()?,
+            false => Counted::default(),
+        };
+        for (service, backend, state) in changes {
+            self.tell(What::Backend(Box::new(BackendChange {
+                service: service.name.clone(),
+                network: service.network.clone(),
+                endpoint: backend.endpoint.clone(),
+                node: backend.node.clone(),
+                state,
+                connections: counted.of(service.vni, &service.addresses, &backend.addresses),
+            })));
+        }
+        if !had_any && before.is_some() {
+            return Ok(());
+        }
+        let backends = new.values();
+        let kept: BTreeSet<_> = backends
+            .flat_map(|(service, it)| keys(service.vni, &service.addresses, &it.addresses))
+            .collect();
+        let pinned = Pinned::open(self.probing.pins())?;
+        pinned.map_or(Ok(()), |mut pinned| pinned.keep_backend_stats(&kept))
+    }
+}
+
+/// A backend that has come or gone, or has another state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackendChange {
+    pub service: String,
+    pub network: String,
+    pub endpoint: String,
+    pub node: String,
+    /// The name of its state, or `gone`.
+    pub state: &'static str,
+    pub connections: Connections,
+}
+
+type BackendId<'a> = (Vni, &'a str, &'a [IpAddr]);
+
+fn by_address(services: &[Service]) -> BTreeMap<BackendId<'_>, (&Service, &ServiceBackend)> {
+    let all = services.iter().flat_map(|service| {
+        let backends = service.backends.iter();
+        backends.map(move |it| {
+            (
+                (service.vni, service.name.as_str(), &it.addresses[..]),
+                (service, it),
+            )
+        })
+    });
+    all.collect()
+}

@@ -1,0 +1,122 @@
+//! The maps of services: those that the agent fills, and what the programs keep of connections.
+
+use std::{collections::BTreeMap, os::fd::AsFd as _};
+
+use aya::maps::MapData;
+use overlay_ebpf::{
+    abi::{BackendKey, BackendStatsKey, Connection, Ip, Service, ServiceKey, map},
+    packet::ip_protocol::{TCP, UDP},
+};
+use rustix::time::{ClockId, clock_gettime};
+
+use super::{
+    error::BpfError,
+    maps::{Maps, open_table, table},
+    pin_root::PinRoot,
+    single::failed,
+    sys,
+    table::Table,
+};
+
+const CONNECTION: usize = size_of::<Connection>();
+/// Connections that one system call reads.
+const AT_A_TIME: usize = 1024;
+
+#[derive(Debug)]
+pub struct ServiceMaps {
+    pub services: table!(ServiceKey => Service),
+    pub backends: table!(BackendKey => Ip),
+    /// The programs add entries, and the agent removes those of backends that are gone.
+    pub stats: table!(BackendStatsKey => u64),
+    connections: MapData,
+    capacity: u32,
+}
+
+impl ServiceMaps {
+    /// `None` in a data plane of release 0.3, which must open to be taken over.
+    pub(super) fn open(pins: &PinRoot) -> Result<Option<Self>, BpfError> {
+        let names = [
+            map::SERVICES,
+            map::BACKENDS,
+            map::BACKEND_STATS,
+            map::CONNECTIONS,
+        ];
+        if !names.iter().all(|name| pins.map(name).exists()) {
+            return Ok(None);
+        }
+        let connections = pins.open_map(map::CONNECTIONS)?;
+        let info = connections
+            .info()
+            .map_err(failed("open", map::CONNECTIONS))?;
+        Ok(Some(Self {
+            // The programs read an entry twice. A node that is lost replaces those of many services.
+            services: open_table(pins, map::SERVICES)?.harmless(),
+            backends: open_table(pins, map::BACKENDS)?,
+            stats: open_table(pins, map::BACKEND_STATS)?,
+            capacity: info.max_entries(),
+            connections,
+        }))
+    }
+
+    /// Connections that fit.
+    pub const fn capacity(&self) -> u32 {
+        self.capacity
+    }
+
+    /// Passes on each entry of `connections` that is not another's to take.
+    fn for_each_live(&self, mut take: impl FnMut(&Connection)) -> Result<(), BpfError> {
+        let time = clock_gettime(ClockId::Monotonic);
+        let now = Connection::tick(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64);
+        let (mut keys, mut values) = (vec![[0; 4]; AT_A_TIME], vec![[0; CONNECTION]; AT_A_TIME]);
+        let mut from = None;
+        loop {
+            let batch =
+                sys::batch_read(self.connections.fd().as_fd(), from, &mut keys, &mut values)
+                    .map_err(|error| failed("read", map::CONNECTIONS)(error.into()))?;
+            for value in &values[..batch.entries] {
+                let entry: Connection = bytemuck::pod_read_unaligned(value);
+                if entry.seen > Connection::CLAIMED && !entry.has_expired(entry.seen, now) {
+                    take(&entry);
+                }
+            }
+            from = batch.next;
+            if from.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl Maps {
+    /// The connections of this node's endpoints that TCP has not ended, or by which UDP has sent lately.
+    pub fn open_connections(&self) -> Result<BTreeMap<BackendStatsKey, u64>, BpfError> {
+        let mut open = BTreeMap::new();
+        let Some(maps) = &self.of_services else {
+            return Ok(open);
+        };
+        let ports = self.local_ports.read()?;
+        maps.for_each_live(|connection| {
+            let ifindex = connection.device;
+            if let Some(port) = ports.get(&overlay_ebpf::abi::LocalPortKey { ifindex })
+                && matches!(connection.protocol, TCP | UDP)
+                && !connection.is_closed()
+            {
+                let key = BackendStatsKey {
+                    service: connection.service,
+                    backend: connection.backend,
+                    vni: port.vni.into(),
+                };
+                *open.entry(key).or_default() += 1;
+            }
+        })?;
+        Ok(open)
+    }
+
+    /// For who changes them: the data plane is this release's then.
+    pub fn service_maps(&mut self) -> Result<&mut ServiceMaps, BpfError> {
+        self.of_services.as_mut().ok_or(BpfError::Missing {
+            kind: "map",
+            name: map::SERVICES,
+        })
+    }
+}

@@ -1,0 +1,96 @@
+//! The short way of most packets: TCP or UDP over IPv4, whole, of a connection that has had one in this tick.
+//!
+//! It does what the other parts would, in one function and without [`Translation`](overlay_ebpf::abi::Translation).
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use overlay_ebpf::{
+    abi::{Connection, Ip, Side},
+    packet::{
+        ethernet::ether_type,
+        ip_protocol::{TCP, UDP},
+        tcp,
+        tuple::{Packet, Tuple},
+    },
+};
+
+use super::{GO_ON, now, read::L3, rewrite, table};
+use crate::programs::{
+    TC_DROP,
+    frame::{Frame as _, SkBuffFields as _, copy_words, words},
+    maps,
+};
+
+/// In place of a verdict: the frame is as it was, and must take the long way.
+pub const OTHER: i32 = -2;
+
+const L4: usize = L3 + 20;
+
+/// Returns [`GO_ON`], [`OTHER`] or a verdict.
+#[unsafe(export_name = "ordinary_to_backend")]
+#[inline(never)]
+pub extern "C" fn to_backend(skb: *mut __sk_buff) -> i32 {
+    if skb.is_null() {
+        return OTHER;
+    }
+    let ctx = TcContext::new(skb);
+    translate(&ctx, ctx.ifindex(), Side::Client).unwrap_or(OTHER)
+}
+
+/// The same for a frame to the endpoint behind `device`.
+#[unsafe(export_name = "ordinary_from_backend")]
+#[inline(never)]
+pub extern "C" fn from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
+    if skb.is_null() {
+        return OTHER;
+    }
+    translate(&TcContext::new(skb), device, Side::Backend).unwrap_or(OTHER)
+}
+
+#[inline(always)]
+fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<i32> {
+    let packet = read(ctx, device)?;
+    if side == Side::Backend && u32::from(packet.tuple.destination_port) >= Connection::CHOSEN {
+        return Some(GO_ON);
+    }
+    let Some(number) = table::first_candidate(packet.tuple.hash()) else {
+        // It opens a connection, or is no answer.
+        return (side == Side::Backend).then_some(GO_ON);
+    };
+    let (now, connection) = (now(), maps::connection(number)?);
+    let is_its = table::read(&connection.seen) == now
+        && connection.hairpin == 0
+        && connection.sent_by(side).is(&packet.tuple);
+    let is_settled =
+        || connection.generation == maps::generation() as u32 && !tcp::opens(packet.flags as u8);
+    (is_its && (side == Side::Backend || is_settled())).then_some(())?;
+    let new = rewrite::translate(&packet, connection, side);
+    let is_done = rewrite::headers::<false, L4>(ctx, &packet, &new).is_some()
+        && (side == Side::Backend || copy_words(ctx, 0, &connection.backend_mac));
+    Some(if is_done { GO_ON } else { TC_DROP })
+}
+
+#[inline(always)]
+fn read(ctx: &TcContext, device: u32) -> Option<Packet> {
+    let &[kind, ref header @ .., source_port, destination_port] = words::<13>(ctx, L3 - 2)?;
+    let mut packet = Packet {
+        tuple: Tuple {
+            source: Ip::of([0; 2]),
+            destination: Ip::of([0; 2]),
+            device,
+            source_port: u16::from_be(source_port),
+            destination_port: u16::from_be(destination_port),
+            protocol: 0,
+        },
+        identification: 0,
+        form: 0,
+        flags: 0,
+    };
+    let is_whole = kind == ether_type::IPV4.to_be() && packet.read_ipv4(header) && packet.form == 0;
+    is_whole.then_some(())?;
+    match packet.tuple.protocol as u8 {
+        TCP => packet.flags = ctx.bytes::<1>(L4 + 13)?[0].into(),
+        UDP => {}
+        _ => return None,
+    }
+    Some(packet)
+}

@@ -1,0 +1,115 @@
+//! The tuple of a frame: from its headers, from what an ICMP error quotes, or from the first fragment of its datagram.
+
+use core::ptr;
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use overlay_ebpf::{
+    abi::FRAGMENTS,
+    packet::{
+        ethernet::ether_type,
+        icmp::{HEADERS_V4_LEN, HEADERS_V6_LEN},
+        ip_protocol::TCP,
+        tuple::{Packet, Transport},
+    },
+};
+
+use super::given;
+use crate::programs::{
+    frame::{self, Frame as _, words},
+    maps,
+};
+
+pub const L3: usize = 14;
+/// Where the packet begins that an ICMP error quotes.
+pub const QUOTE_V4: usize = L3 + HEADERS_V4_LEN;
+pub const QUOTE_V6: usize = L3 + HEADERS_V6_LEN;
+
+/// Fills in all but the device. Returns 0 if the frame has no tuple.
+#[unsafe(export_name = "read_tuple")]
+#[inline(never)]
+pub extern "C" fn headers(skb: *mut __sk_buff, packet: *mut Packet) -> i32 {
+    let (false, Some(packet)) = (skb.is_null(), given(packet)) else {
+        return 0;
+    };
+    i32::from(frame(&TcContext::new(skb), packet).is_some())
+}
+
+#[inline(always)]
+fn frame(ctx: &TcContext, packet: &mut Packet) -> Option<()> {
+    packet.flags = 0;
+    let &[kind] = words(ctx, 12)?;
+    let transport = match u16::from_be(kind) {
+        ether_type::IPV4 => ipv4::<L3>(ctx, packet)?,
+        ether_type::IPV6 => ipv6::<L3>(ctx, packet)?,
+        _ => return None,
+    };
+    match transport {
+        Transport::Ports if packet.has(Packet::FRAGMENT) => fragment(packet),
+        Transport::Ports => Some(()),
+        Transport::Error => error(ctx, packet),
+        Transport::Other => None,
+    }
+}
+
+#[inline(always)]
+fn ipv4<const AT: usize>(ctx: &TcContext, packet: &mut Packet) -> Option<Transport> {
+    packet.read_ipv4(words(ctx, AT)?).then_some(())?;
+    transport(ctx, packet, AT + 20)
+}
+
+#[inline(always)]
+fn ipv6<const AT: usize>(ctx: &TcContext, packet: &mut Packet) -> Option<Transport> {
+    packet.read_ipv6(words(ctx, AT)?).then_some(())?;
+    if !packet.has_fragment_header() {
+        return transport(ctx, packet, AT + 40);
+    }
+    packet.read_fragment_header(words(ctx, AT + 40)?);
+    transport(ctx, packet, AT + 48)
+}
+
+#[inline(always)]
+fn transport(ctx: &TcContext, packet: &mut Packet, at: usize) -> Option<Transport> {
+    if packet.has(Packet::LATER) {
+        return Some(Transport::Ports);
+    }
+    // A quote may end after eight bytes.
+    let is_quoted = at > QUOTE_V6 || at == QUOTE_V4 + 20 && !packet.has(Packet::IPV6);
+    if packet.tuple.protocol == u64::from(TCP) && !is_quoted {
+        let &[flags] = ctx.bytes(at + 13)?;
+        packet.flags = flags.into();
+    }
+    Some(packet.read_transport(words(ctx, at)?))
+}
+
+/// The first fragment leaves its ports for the others.
+#[inline(always)]
+fn fragment(packet: &mut Packet) -> Option<()> {
+    let datagram = packet.datagram();
+    let entry = maps::fragment(datagram % FRAGMENTS as u32)?;
+    if !packet.has(Packet::LATER) {
+        let tuple = &packet.tuple;
+        let ports = u64::from(tuple.source_port) << 16 | u64::from(tuple.destination_port);
+        // SAFETY: a map value, which all processors read and write as a whole.
+        unsafe { ptr::write_volatile(entry, u64::from(datagram) << 32 | ports) };
+        return Some(());
+    }
+    // SAFETY: as above.
+    let first = unsafe { ptr::read_volatile(entry) };
+    packet.set_ports((first >> 16) as u16, first as u16);
+    ((first >> 32) as u32 == datagram).then_some(())
+}
+
+/// An error goes the way of the answers to what it quotes.
+#[inline(always)]
+fn error(ctx: &TcContext, packet: &mut Packet) -> Option<()> {
+    frame::make_linear(ctx, QUOTE_V6 + 48 + 8);
+    let receiver = packet.tuple.destination;
+    let quoted = match packet.has(Packet::IPV6) {
+        true => ipv6::<QUOTE_V6>(ctx, packet)?,
+        false => ipv4::<QUOTE_V4>(ctx, packet)?,
+    };
+    packet.tuple = packet.tuple.reversed();
+    packet.form |= Packet::ERROR;
+    let is_for_sender = packet.tuple.destination.difference(&receiver) == 0;
+    (quoted == Transport::Ports && !packet.has(Packet::LATER) && is_for_sender).then_some(())
+}

@@ -1,0 +1,115 @@
+//! A packet that no backend gets: its client is told at once, by a TCP reset or by "port unreachable".
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_PSEUDO_HDR},
+    helpers::{bpf_l4_csum_replace, bpf_redirect, bpf_skb_change_tail},
+    programs::TcContext,
+};
+use overlay_ebpf::{
+    abi::{Direction, DropReason, Translation},
+    packet::{
+        checksum, icmp,
+        ip_protocol::TCP,
+        tcp,
+        tuple::{Packet, address_words},
+    },
+};
+
+use super::{GO_ON, MAC, choose, given, read::L3};
+use crate::programs::{
+    TC_DROP,
+    endpoint_tx::icmp_error,
+    frame::{SkBuffFields as _, copy_words, store_words, words},
+    report::{self, Drop},
+};
+
+/// In place of a connection: why there is none.
+#[inline(always)]
+pub const fn code(reason: DropReason) -> i32 {
+    -(reason as i32)
+}
+
+/// Returns the verdict on a packet that has this [`code`], or [`GO_ON`] if that says nothing.
+#[unsafe(export_name = "refuse_packet")]
+#[inline(never)]
+pub extern "C" fn answer(skb: *mut __sk_buff, work: *mut Translation, why: i32) -> i32 {
+    let (false, Some(work)) = (skb.is_null(), given(work)) else {
+        return TC_DROP;
+    };
+    let reason = match why {
+        _ if why == code(DropReason::ServiceNoPort) => DropReason::ServiceNoPort,
+        _ if why == code(DropReason::ServiceNoBackend) => DropReason::ServiceNoBackend,
+        _ if why == code(DropReason::ServiceNoConnection) => DropReason::ServiceNoConnection,
+        _ if why == code(DropReason::ServiceTableFull) => DropReason::ServiceTableFull,
+        _ => return GO_ON,
+    };
+    if choose::find_owner(work) == choose::ENDPOINT {
+        // The address was a service's, and is an endpoint's now.
+        return GO_ON;
+    }
+    let ctx = TcContext::new(skb);
+    let drop = Drop::new(reason, Direction::FromEndpoint);
+    report::count(&drop, ctx.len());
+    if work.packet.tuple.protocol != u64::from(TCP) {
+        return icmp_error::send(&ctx, icmp::PORT_UNREACHABLE).unwrap_or(TC_DROP);
+    }
+    // ICMP that comes while `connect` has the socket is only noted, and a reset is obeyed.
+    if work.packet.flags as u8 & tcp::RST != 0 || work.packet.has(Packet::FRAGMENT) {
+        return TC_DROP;
+    }
+    send_reset(skb, work)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn send_reset(skb: *mut __sk_buff, work: *mut Translation) -> i32 {
+    let (false, Some(work)) = (skb.is_null(), given(work)) else {
+        return TC_DROP;
+    };
+    let ctx = TcContext::new(skb);
+    let made = match work.packet.has(Packet::IPV6) {
+        true => reset::<true, { L3 + 40 }>(&ctx, &work.packet),
+        false => reset::<false, { L3 + 20 }>(&ctx, &work.packet),
+    };
+    // SAFETY: the helper has no preconditions.
+    made.map_or(TC_DROP, |()| unsafe {
+        bpf_redirect(ctx.ifindex(), 0) as i32
+    })
+}
+
+#[inline(always)]
+fn reset<const IPV6: bool, const L4: usize>(ctx: &TcContext, packet: &Packet) -> Option<()> {
+    const LENGTH: u16 = tcp::HEADER_LEN as u16;
+    let skb = ctx.skb.skb;
+    let header = tcp::reset(words(ctx, L4)?, ctx.len() - L4 as u32);
+    let header_sum = checksum::of_words(&header);
+    store_words(ctx, L4, header).then_some(())?;
+    let &client = words::<3>(ctx, 6)?;
+    (copy_words(ctx, 0, &client) && store_words(ctx, 6, MAC)).then_some(())?;
+    let source = address_words(&packet.tuple.destination);
+    let destination = address_words(&packet.tuple.source);
+    let address_sum = if IPV6 {
+        let stored = store_words(ctx, L3 + 4, [LENGTH.to_be()])
+            && copy_words(ctx, L3 + 8, source)
+            && copy_words(ctx, L3 + 24, destination);
+        stored.then_some(checksum::of_words(source) + checksum::of_words(destination))?
+    } else {
+        let (&[.., s0, s1], &[.., d0, d1]) = (source, destination);
+        let &[_, old, _, _, _, sum] = words(ctx, L3)?;
+        let new = (20 + LENGTH).to_be();
+        let sum = checksum::update(sum, old, new);
+        let stored =
+            store_words(ctx, L3 + 2, [new]) && store_words(ctx, L3 + 10, [sum, s0, s1, d0, d1]);
+        stored.then_some(checksum::of_words(&[s0, s1, d0, d1]))?
+    };
+    let pseudo_sum = address_sum + u32::from((LENGTH + u16::from(TCP)).to_be());
+    let at = (L4 + tcp::CHECKSUM) as u32;
+    // Added to 0 by the kernel, which leaves the second part to the device where that was to sum the packet.
+    // SAFETY: the context is the program's own.
+    let done = unsafe {
+        bpf_skb_change_tail(skb, (L4 + tcp::HEADER_LEN) as u32, 0) == 0
+            && bpf_l4_csum_replace(skb, at, 0, pseudo_sum.into(), BPF_F_PSEUDO_HDR.into()) == 0
+            && bpf_l4_csum_replace(skb, at, 0, header_sum.into(), 0) == 0
+    };
+    done.then_some(())
+}

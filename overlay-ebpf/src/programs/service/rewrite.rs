@@ -1,0 +1,192 @@
+//! Gives a packet the addresses and ports that the other side of its connection knows.
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR},
+    helpers::{bpf_l4_csum_replace, generated::bpf_csum_update},
+    programs::TcContext,
+};
+use overlay_ebpf::{
+    abi::{Connection, Ip, Side, Translation},
+    packet::{
+        checksum,
+        ip_protocol::{ICMP, TCP, UDP},
+        tcp,
+        tuple::{Packet, Tuple, address_change, address_words},
+    },
+};
+
+use super::{
+    given,
+    read::{L3, QUOTE_V4, QUOTE_V6},
+    table::Found,
+};
+use crate::programs::frame::{copy_words, store_words, words};
+
+/// Also notes what the packet says of its connection. Returns 0 if the kernel refuses.
+#[inline(always)]
+pub fn packet(skb: *mut __sk_buff, work: &mut Translation, found: i32) -> i32 {
+    if translate_tuple(work, found) == 0 {
+        return 0;
+    }
+    if work.packet.has(Packet::ERROR) {
+        return rewrite_error(skb, work);
+    }
+    rewrite_headers(skb, work)
+}
+
+/// Leaves the new tuple in [`Translation::wanted`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn translate_tuple(work: *mut Translation, found: i32) -> i32 {
+    let (Some(work), Some(connection)) = (given(work), Found(found).connection()) else {
+        return 0;
+    };
+    match Found(found).side() {
+        Side::Client => work.wanted = translate(&work.packet, connection, Side::Client),
+        Side::Backend => work.wanted = translate(&work.packet, connection, Side::Backend),
+    }
+    1
+}
+
+/// Notes what the packet says of its connection, and returns its new tuple.
+#[inline(always)]
+pub fn translate(packet: &Packet, connection: &mut Connection, side: Side) -> Tuple {
+    if packet.flags != 0 {
+        let state = &mut connection.states[side as usize];
+        let new = Connection::after(*state, side, packet.flags as u8);
+        // The other side's processor reads the same line of memory.
+        if new != *state {
+            *state = new;
+        }
+    }
+    connection.translated(side)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn rewrite_headers(skb: *mut __sk_buff, work: *mut Translation) -> i32 {
+    let (false, Some(work)) = (skb.is_null(), given(work)) else {
+        return 0;
+    };
+    let (ctx, old, new) = (TcContext::new(skb), &work.packet, &work.wanted);
+    let done = if !old.has(Packet::IPV6) {
+        headers::<false, { L3 + 20 }>(&ctx, old, new)
+    } else if old.has(Packet::FRAGMENT) {
+        headers::<true, { L3 + 48 }>(&ctx, old, new)
+    } else {
+        headers::<true, { L3 + 40 }>(&ctx, old, new)
+    };
+    i32::from(done.is_some())
+}
+
+#[inline(always)]
+pub fn headers<const IPV6: bool, const L4: usize>(
+    ctx: &TcContext,
+    old: &Packet,
+    new: &Tuple,
+) -> Option<()> {
+    let skb = ctx.skb.skb;
+    let change = addresses::<IPV6, L3>(ctx, &old.tuple, &new.source, &new.destination)?;
+    if IPV6 {
+        // A NIC may have summed the whole packet, and here no checksum of the header makes up for the change.
+        // SAFETY: the context is the program's own.
+        unsafe { bpf_csum_update(skb, change) };
+    }
+    if old.has(Packet::LATER) {
+        return Some(());
+    }
+    ports::<L4>(ctx, new)?;
+    let (at, flags) = match new.protocol as u8 {
+        TCP => (L4 + tcp::CHECKSUM, 0),
+        // It may have none.
+        UDP => (L4 + 6, BPF_F_MARK_MANGLED_0),
+        _ => (L4 + 2, 0),
+    };
+    // Where a device is still to sum the packet, the field has the addresses alone: the kernel knows.
+    let add = |change: u32, flags: u32| {
+        // SAFETY: the context is the program's own.
+        unsafe { bpf_l4_csum_replace(skb, at as u32, 0, change.into(), flags.into()) == 0 }
+    };
+    let sums_addresses = IPV6 || new.protocol != u64::from(ICMP);
+    if sums_addresses {
+        let &[before] = words(ctx, at)?;
+        add(change, flags | BPF_F_PSEUDO_HDR).then_some(())?;
+        let &[after] = words(ctx, at)?;
+        // It has not moved as a checksum does: the kernel would leave the ports to the device, too.
+        if after % 0xffff != checksum::changed(before, change) % 0xffff {
+            return Some(());
+        }
+    }
+    add(old.tuple.port_change(new), flags).then_some(())
+}
+
+/// Writes the addresses of the IP header at `AT`, and returns what that adds to checksums.
+#[inline(always)]
+fn addresses<const IPV6: bool, const AT: usize>(
+    ctx: &TcContext,
+    old: &Tuple,
+    source: &Ip,
+    destination: &Ip,
+) -> Option<u32> {
+    let change = address_change::<IPV6>(&old.source, source)
+        + address_change::<IPV6>(&old.destination, destination);
+    let (source, destination) = (address_words(source), address_words(destination));
+    let stored = if IPV6 {
+        copy_words(ctx, AT + 8, source) && copy_words(ctx, AT + 24, destination)
+    } else {
+        let (&[sum], &[.., s0, s1], &[.., d0, d1]) = (words(ctx, AT + 10)?, source, destination);
+        let sum = checksum::changed(sum, change);
+        store_words(ctx, AT + 10, [sum, s0, s1, d0, d1])
+    };
+    stored.then_some(change)
+}
+
+#[inline(always)]
+fn ports<const AT: usize>(ctx: &TcContext, new: &Tuple) -> Option<()> {
+    let [source, destination] = new.ports();
+    let stored = match new.protocol as u8 {
+        ICMP => store_words(ctx, AT + 4, [source | destination]),
+        _ => store_words(ctx, AT, [source, destination]),
+    };
+    stored.then_some(())
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn rewrite_error(skb: *mut __sk_buff, work: *mut Translation) -> i32 {
+    let (false, Some(work)) = (skb.is_null(), given(work)) else {
+        return 0;
+    };
+    let ctx = TcContext::new(skb);
+    let done = if !work.packet.has(Packet::IPV6) {
+        error::<false, QUOTE_V4, { QUOTE_V4 + 20 }>(&ctx, work)
+    } else if work.packet.has(Packet::FRAGMENT) {
+        error::<true, QUOTE_V6, { QUOTE_V6 + 48 }>(&ctx, work)
+    } else {
+        error::<true, QUOTE_V6, { QUOTE_V6 + 40 }>(&ctx, work)
+    };
+    i32::from(done.is_some())
+}
+
+/// The checksum of the quoted TCP or UDP stays as it is: nobody can verify it.
+#[inline(always)]
+fn error<const IPV6: bool, const QUOTE: usize, const L4: usize>(
+    ctx: &TcContext,
+    work: &mut Translation,
+) -> Option<()> {
+    let (old, new) = (&mut work.packet, &work.wanted);
+    let mut change = old.tuple.port_change(new);
+    let quoted = addresses::<IPV6, QUOTE>(ctx, &old.tuple, &new.destination, &new.source)?;
+    ports::<L4>(ctx, &new.reversed())?;
+    // Anybody on the way may have sent it.
+    match IPV6 {
+        true => old.read_ipv6(words(ctx, L3)?),
+        false => old.read_ipv4(words(ctx, L3)?),
+    };
+    let own = addresses::<IPV6, L3>(ctx, &old.tuple, &new.source, &new.destination)?;
+    if IPV6 {
+        change += quoted + own;
+    }
+    let &[sum] = words(ctx, QUOTE - 6)?;
+    store_words(ctx, QUOTE - 6, [checksum::changed(sum, change)]).then_some(())
+}

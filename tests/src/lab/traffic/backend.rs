@@ -1,0 +1,171 @@
+//! A server that says who it is, and its clients: what stands behind a service.
+
+use std::{
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use rustix::net::{Shutdown, shutdown};
+
+use crate::lab::Netns;
+
+/// For an answer on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Answers on port 8080 of TCP and UDP until it is dropped: a line with its name and the client's address, and then what it got.
+#[derive(Debug)]
+pub struct Backend {
+    over: Arc<AtomicBool>,
+    listener: TcpListener,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Backend {
+    pub fn start(netns: &Netns, name: &str) -> Result<Self> {
+        let bound = || {
+            io::Result::Ok((
+                TcpListener::bind("[::]:8080")?,
+                UdpSocket::bind("[::]:8080")?,
+            ))
+        };
+        let (listener, socket) = netns.enter(bound)??;
+        socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+        let over = Arc::new(AtomicBool::new(false));
+        let greeting = {
+            let name = name.to_owned();
+            move |client: SocketAddr| format!("{name} {}\n", client.ip().to_canonical())
+        };
+        let tcp = thread::spawn({
+            let (listener, greeting) = (listener.try_clone()?, greeting.clone());
+            move || {
+                while let Ok((mut stream, client)) = listener.accept() {
+                    let greeting = greeting(client);
+                    thread::spawn(move || {
+                        stream.set_read_timeout(Some(10 * PATIENCE))?;
+                        stream.write_all(greeting.as_bytes())?;
+                        io::copy(&mut &stream, &mut &stream)
+                    });
+                }
+            }
+        });
+        let udp = thread::spawn({
+            let over = over.clone();
+            move || {
+                let mut datagram = vec![0; 1 << 16];
+                while !over.load(Ordering::Relaxed) {
+                    if let Ok((length, client)) = socket.recv_from(&mut datagram) {
+                        let answer = [greeting(client).as_bytes(), &datagram[..length]].concat();
+                        let _lost = socket.send_to(&answer, client);
+                    }
+                }
+            }
+        });
+        Ok(Self {
+            over,
+            listener,
+            threads: vec![tcp, udp],
+        })
+    }
+}
+
+impl Drop for Backend {
+    fn drop(&mut self) {
+        self.over.store(true, Ordering::Relaxed);
+        let _closed = shutdown(&self.listener, Shutdown::Both);
+        for thread in self.threads.drain(..) {
+            // Its panic has been printed.
+            let _panicked = thread.join();
+        }
+    }
+}
+
+/// Who has answered, and whom it takes the client for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Greeting {
+    pub backend: String,
+    pub client: IpAddr,
+}
+
+impl Greeting {
+    fn of(line: &[u8]) -> Result<Self> {
+        let line = String::from_utf8_lossy(line);
+        let (backend, client) = line.trim().split_once(' ').context("no greeting")?;
+        Ok(Self {
+            backend: backend.to_owned(),
+            client: client.parse()?,
+        })
+    }
+}
+
+/// A TCP connection to a [`Backend`].
+#[derive(Debug)]
+pub struct Session {
+    pub greeting: Greeting,
+    stream: TcpStream,
+}
+
+impl Session {
+    /// From the network namespace of the calling thread.
+    pub fn open(to: SocketAddr) -> Result<Self> {
+        Self::of(TcpStream::connect_timeout(&to, PATIENCE)?)
+    }
+
+    pub fn of(stream: TcpStream) -> Result<Self> {
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_write_timeout(Some(PATIENCE))?;
+        let mut line = Vec::new();
+        BufReader::new(&stream).read_until(b'\n', &mut line)?;
+        let greeting = Greeting::of(&line)?;
+        Ok(Self { greeting, stream })
+    }
+
+    /// Sends the bytes, and expects them back.
+    pub fn echo(&self, bytes: &[u8]) -> Result<()> {
+        let mut back = vec![0; bytes.len()];
+        thread::scope(|scope| {
+            let sent = scope.spawn(|| (&self.stream).write_all(bytes));
+            let read = (&self.stream).read_exact(&mut back);
+            sent.join().expect("no panic").and(read)
+        })?;
+        ensure!(back == bytes, "other bytes came back");
+        Ok(())
+    }
+}
+
+/// A UDP socket that takes answers from one address alone.
+#[derive(Debug)]
+pub struct Asker(UdpSocket);
+
+impl Asker {
+    pub fn new(netns: &Netns, port: u16, to: SocketAddr) -> Result<Self> {
+        let any: IpAddr = if to.is_ipv4() {
+            [0; 4].into()
+        } else {
+            [0; 16].into()
+        };
+        let socket = netns.enter(|| UdpSocket::bind((any, port)))??;
+        socket.connect(to)?;
+        socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+        Ok(Self(socket))
+    }
+
+    /// Sends a datagram, and expects it back within a second.
+    pub fn ask(&self, bytes: &[u8]) -> Result<Greeting> {
+        self.0.send(bytes)?;
+        let mut answer = vec![0; 1 << 16];
+        loop {
+            let length = self.0.recv(&mut answer)?;
+            // Else it is a late answer to an earlier one.
+            if let Some(line) = answer[..length].strip_suffix(bytes) {
+                return Greeting::of(line);
+            }
+        }
+    }
+}

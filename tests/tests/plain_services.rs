@@ -1,0 +1,625 @@
+//! Services: one address for many containers, as these come and go.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    io::{self, ErrorKind},
+    net::{IpAddr, SocketAddr},
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_ebpf::abi::DropReason;
+use overlay_tests::{
+    cluster::{Cluster, SETTLE, resolve},
+    lab::{
+        Family, Netns, NodeSpec, Spec, WIRE, eventually,
+        traffic::{Asker, Backend, Ping, Session},
+    },
+    promised,
+};
+use rustix::net::{AddressFamily, SocketType, sockopt};
+use serde_json::Value;
+
+use crate::plain_gateways::SUBNETS;
+
+const PORTS: [&str; 2] = ["--port=80:8080", "--port=53:8080/udp"];
+/// Within which a backend that is lost gets no connection.
+const LOST: Duration = Duration::from_secs(5);
+
+/// A cluster with the network `blue` and the service `web`. All containers but `client` are its backends.
+pub struct Shop {
+    backends: BTreeMap<String, Backend>,
+    /// Of IPv4 and of IPv6.
+    pub addresses: [IpAddr; 2],
+    pub cluster: Cluster,
+}
+
+impl Shop {
+    pub fn open(nodes: &[&[&str]], network: &[&str]) -> Result<Self> {
+        let node = |names: &[&str]| {
+            let with = |node: NodeSpec, name: &&str| node.container(name, &[]);
+            names.iter().fold(NodeSpec::new(), with)
+        };
+        let spec = nodes.iter().map(|names| node(names));
+        Self::of(Cluster::up(spec.fold(Spec::new(), Spec::node))?, network)
+    }
+
+    fn of(cluster: Cluster, network: &[&str]) -> Result<Self> {
+        cluster.create("blue", &[&SUBNETS, network].concat())?;
+        let addresses = create(
+            &cluster,
+            "web",
+            &[&PORTS[..], &["--selector=app=web"]].concat(),
+        )?;
+        let mut shop = Self {
+            backends: BTreeMap::new(),
+            addresses,
+            cluster,
+        };
+        let names = shop
+            .cluster
+            .lab
+            .all_containers()
+            .map(|(name, _)| name.to_owned());
+        for name in names.collect::<Vec<_>>() {
+            shop.attach(&name)?;
+        }
+        let all: Vec<&str> = shop.backends.keys().map(String::as_str).collect();
+        for backend in &all {
+            shop.cluster.reaches("client", backend, "blue")?;
+        }
+        shop.spreads_over(&all)?;
+        Ok(shop)
+    }
+
+    fn attach(&mut self, name: &str) -> Result<()> {
+        if name == "client" {
+            return self.cluster.attach(name, "blue", &[]).map(drop);
+        }
+        let backend = Backend::start(self.cluster.lab.netns(name)?, name)?;
+        self.backends.insert(name.to_owned(), backend);
+        self.cluster
+            .attach(name, "blue", &["--label=app=web"])
+            .map(drop)
+    }
+
+    fn detach(&self, name: &str) -> Result<()> {
+        let node = self.cluster.lab.container(name)?.node;
+        self.cluster
+            .overlay(node, &["endpoint", "detach", "blue", name])
+            .map(drop)
+    }
+
+    pub fn client(&self) -> Result<&Netns> {
+        self.cluster.lab.netns("client")
+    }
+
+    fn at(&self, port: u16) -> SocketAddr {
+        (self.addresses[0], port).into()
+    }
+
+    /// Which backends so many new connections have, and how often.
+    fn spread(&self, connections: usize) -> Result<BTreeMap<String, usize>> {
+        spread(self.client()?, self.at(80), connections)
+    }
+
+    /// Waits until new connections go to these and no others.
+    fn spreads_over(&self, backends: &[&str]) -> Result<()> {
+        eventually(SETTLE, || {
+            let spread = self.spread(20 * backends.len())?;
+            ensure!(
+                spread.keys().eq(backends),
+                "{spread:?}, and not {backends:?}"
+            );
+            Ok(())
+        })
+    }
+
+    /// A connection to each backend.
+    fn sessions(&self) -> Result<BTreeMap<String, Session>> {
+        let sessions = (0..20 * self.backends.len()).map(|_| {
+            let session = self.client()?.enter(|| Session::open(self.at(80)))??;
+            Ok((session.greeting.backend.clone(), session))
+        });
+        sessions.collect()
+    }
+
+    /// A UDP client whose datagrams this backend gets.
+    fn asker_of(&self, backend: &str) -> Result<Asker> {
+        eventually(SETTLE, || {
+            let asker = Asker::new(self.client()?, 0, self.at(53))?;
+            ensure!(asker.ask(b"who")?.backend == backend);
+            Ok(asker)
+        })
+    }
+
+    fn has_counted(&self, reason: DropReason) -> Result<()> {
+        let shown = self.cluster.overlay_or_reported(1, &["status"])?;
+        ensure!(shown.contains(reason.name()), "{reason:?}: {shown}");
+        Ok(())
+    }
+
+    /// As the client's node sees them, by name.
+    fn inspect(&self) -> Result<BTreeMap<String, Value>> {
+        let shown = self.cluster.json(1, &["service", "inspect", "web"])?;
+        let backends = shown[0]["backends"].as_array().into_iter().flatten();
+        let named = |it: &Value| {
+            (
+                it["endpoint"].as_str().unwrap_or_default().to_owned(),
+                it.clone(),
+            )
+        };
+        Ok(backends.map(named).collect())
+    }
+}
+
+fn create(cluster: &Cluster, name: &str, more: &[&str]) -> Result<[IpAddr; 2]> {
+    let said = cluster.overlay(
+        1,
+        &[&["service", "create", name, "--network=blue"], more].concat(),
+    )?;
+    let addresses: Vec<IpAddr> = said.lines().map(str::parse).collect::<Result<_, _>>()?;
+    addresses.try_into().ok().context(said)
+}
+
+fn spread(client: &Netns, to: SocketAddr, connections: usize) -> Result<BTreeMap<String, usize>> {
+    client.enter(|| {
+        let mut spread = BTreeMap::new();
+        for _ in 0..connections {
+            *spread
+                .entry(Session::open(to)?.greeting.backend)
+                .or_default() += 1;
+        }
+        Ok(spread)
+    })?
+}
+
+/// Over IPv4, from a port that is free again as soon as it is dropped.
+fn session_from(client: &Netns, port: u16, to: SocketAddr) -> Result<Session> {
+    let socket =
+        client.enter(|| rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None))??;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?;
+    sockopt::set_socket_timeout(&socket, sockopt::Timeout::Send, Some(LOST))?;
+    rustix::net::bind(&socket, &SocketAddr::from(([0; 4], port)))?;
+    rustix::net::connect(&socket, &to)?;
+    Session::of(socket.into())
+}
+
+/// Expects this answer, and sooner than TCP would try again.
+fn fails_with<T>(kind: ErrorKind, attempt: impl FnOnce() -> Result<T>) -> Result<()> {
+    let begun = Instant::now();
+    let error = attempt().err().context("it is answered")?;
+    let found = error.downcast_ref::<io::Error>().map(io::Error::kind);
+    ensure!(found == Some(kind), "{error:#}");
+    ensure!(
+        begun.elapsed() < Duration::from_secs(1),
+        "after {:?}",
+        begun.elapsed()
+    );
+    Ok(())
+}
+
+fn is_refused(client: &Netns, address: IpAddr, [tcp, udp]: [u16; 2]) -> Result<()> {
+    let refused = ErrorKind::ConnectionRefused;
+    fails_with(refused, || {
+        client.enter(|| Session::open((address, tcp).into()))?
+    })?;
+    fails_with(refused, || {
+        Asker::new(client, 0, (address, udp).into())?.ask(b"anybody")
+    })
+}
+
+/// Small and large packets of each protocol and family reach this backend, which takes the client for `source`.
+pub fn carries_all(
+    client: &Netns,
+    service: [IpAddr; 2],
+    backend: &str,
+    source: [IpAddr; 2],
+    text: &[u8],
+) -> Result<()> {
+    for (address, source) in service.into_iter().zip(source) {
+        let session = client.enter(|| Session::open((address, 80).into()))??;
+        session.echo(&text.repeat((1 << 20) / text.len()))?;
+        let asker = Asker::new(client, 0, (address, 53).into())?;
+        let in_fragments = text.repeat(5000 / text.len());
+        for greeting in [
+            session.greeting,
+            asker.ask(text)?,
+            asker.ask(&in_fragments)?,
+        ] {
+            ensure!(
+                (&*greeting.backend, greeting.client) == (backend, source),
+                "{greeting:?}"
+            );
+        }
+        for size in [56, 3000] {
+            Ping::new(client, address)
+                .size(size)
+                .option("-M")
+                .option("dont")
+                .count(2)
+                .lossless()?;
+        }
+    }
+    Ok(())
+}
+
+pub fn addresses_of(cluster: &Cluster, container: &str) -> Result<[IpAddr; 2]> {
+    let of = |family| cluster.lab.ip_of(container, "blue", family);
+    Ok([of(Family::V4)?, of(Family::V6)?])
+}
+
+#[test]
+fn ten_containers_have_one_address_and_each_its_share() -> Result<()> {
+    let names: Vec<String> = (0..10).map(|number| format!("web-{number}")).collect();
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let here = [&["client"], &names[..4]].concat();
+    let mut shop = Shop::open(&[&here, &names[4..]], &[])?;
+    let before = shop.inspect()?;
+    let spread = shop.spread(10_000)?;
+    println!("{spread:?}");
+    let shares = spread
+        .values()
+        .filter(|count| (850..=1150).contains(*count));
+    ensure!(shares.count() == 10, "{spread:?}");
+    let count =
+        |backend: &Value, what: &str| backend["connections"][what].as_u64().unwrap_or(u64::MAX);
+    for (name, now) in shop.inspect()? {
+        let opened = count(&now, "total") - count(&before[&name], "total");
+        ensure!(
+            opened == spread[&name] as u64,
+            "{name}: {opened}, and not {spread:?}"
+        );
+    }
+    let sessions = shop.sessions()?;
+    eventually(SETTLE, || {
+        let backends = shop.inspect()?;
+        ensure!(
+            backends.values().all(|it| count(it, "open") == 1),
+            "{backends:?}"
+        );
+        Ok(())
+    })?;
+
+    ensure!(resolve(shop.client()?, "web")? == [shop.addresses[0]]);
+    ensure!(resolve(shop.client()?, "tasks.web")?.len() == 10);
+    let listed = shop.cluster.overlay(2, &["service", "ls"])?;
+    ensure!(
+        listed.contains("53:8080/udp,80:8080/tcp") && listed.contains("10/10"),
+        "{listed}"
+    );
+    shop.cluster.agent(1)?.serve_metrics()?;
+    shop.cluster.agent_mut(1)?.stop()?;
+    shop.cluster.agent_mut(1)?.start()?;
+    eventually(SETTLE, || {
+        let metrics = shop.cluster.scrape(1)?;
+        let open = r#"overlay_service_open_connections{network="blue",service="web",endpoint="web-7",host="node-2"} 1"#;
+        ensure!(metrics.contains(open), "{metrics}");
+        shop.cluster.overlay(1, &["dataplane", "show"])
+    })?;
+    shop.cluster
+        .overlay(1, &["service", "update", "web", "--affinity=client"])?;
+    let together = shop.spread(50)?;
+    ensure!(together.len() == 1, "{together:?}");
+    let chosen = together.keys().next().context("a backend")?;
+    let mut others = names.iter().filter(|name| *name != chosen);
+    others
+        .by_ref()
+        .take(5)
+        .try_for_each(|name| shop.detach(name))?;
+    ensure!(shop.spread(50)? == together && shop.asker_of(chosen).is_ok());
+    shop.detach(chosen)?;
+    eventually(SETTLE, || {
+        let moved = shop.spread(50)?;
+        ensure!(moved.len() == 1 && !moved.contains_key(chosen), "{moved:?}");
+        let events = shop
+            .cluster
+            .overlay(1, &["events", "--filter=type=service"])?;
+        let is_told = |line: &str| {
+            ["state=gone", "total=", &format!("endpoint={chosen}")]
+                .iter()
+                .all(|it| line.contains(it))
+        };
+        ensure!(
+            events.lines().any(is_told) && events.contains("update"),
+            "{events}"
+        );
+        Ok(())
+    })?;
+    others.try_for_each(|name| sessions[*name].echo(b"still there"))
+}
+
+#[test]
+fn each_kind_of_packet_reaches_a_backend_anywhere_and_comes_back() -> Result<()> {
+    let mut shop = Shop::open(&[&["client", "near"], &["far"]], &["--opt=gateway"])?;
+    let (cluster, client) = (&shop.cluster, shop.client()?);
+    let source = addresses_of(cluster, "client")?;
+    let near = create(cluster, "near", &PORTS)?;
+    let far = create(cluster, "Far", &[PORTS[0], PORTS[1], "--port=9/udp"])?;
+    carries_all(client, near, "near", source, b"on one host")?;
+    carries_all(client, far, "far", source, b"on another")?;
+    carries_all(cluster.lab.netns("near")?, near, "near", near, b"to itself")?;
+    let host = &cluster.lab.node(1)?.netns;
+    carries_all(host, far, "far", addresses_of_host()?, b"from a host")?;
+    for (address, own) in far.into_iter().zip(addresses_of(cluster, "far")?) {
+        // The backend's own "port unreachable" comes back, and the service's for a port that it lacks.
+        is_refused(client, address, [81, 9])?;
+        is_refused(client, address, [53, 80])?;
+        // Its own address works beside that of the service.
+        client
+            .enter(|| Session::open((own, 8080).into()))??
+            .echo(b"directly")?;
+    }
+
+    shop.has_counted(DropReason::ServiceNoPort)?;
+
+    // One port of a client, two services, one backend.
+    let twin = create(cluster, "twin", &[PORTS[0], "--selector=app=web"])?[0];
+    shop.detach("near")?;
+    let from_one_port = |address: IpAddr| session_from(client, 40_000, (address, 80).into());
+    let both = [from_one_port(far[0])?, from_one_port(twin)?];
+    both.iter().try_for_each(|session| session.echo(b"apart"))?;
+
+    // The path is narrower than the network says, and the client hears that of the service's address.
+    shop.cluster.agent_mut(1)?.kill()?;
+    let host = &shop.cluster.lab.node(1)?.netns;
+    let peer = shop.cluster.address(2)?;
+    host.ip(&format!("route add {peer} dev {WIRE} mtu lock 1400"))?;
+    for address in far {
+        let client = shop.client()?;
+        client
+            .enter(|| Session::open((address, 80).into()))??
+            .echo(&[7; 100_000])?;
+        let route = client.ip(&format!("route get {address}"))?;
+        ensure!(route.contains("mtu 1350"), "{route}");
+    }
+    Ok(())
+}
+
+fn addresses_of_host() -> Result<[IpAddr; 2]> {
+    Ok([
+        "10.0.9.254".parse()?,
+        "fd00:9::ffff:ffff:ffff:fffe".parse()?,
+    ])
+}
+
+#[test]
+fn no_client_notices_containers_agents_and_a_drain() -> Result<()> {
+    let mut shop = Shop::open(&[&["client", "a"], &["b", "late"]], &[])?;
+    shop.detach("late")?;
+    shop.spreads_over(&["a", "b"])?;
+    let (sessions, asker) = (shop.sessions()?, shop.asker_of("b")?);
+    // Its only backend is known by its name, which the maps do not have.
+    let alone = SocketAddr::new(create(&shop.cluster, "b", &[])?[0], 8080);
+    let over = std::sync::Arc::new(AtomicBool::new(false));
+    let clients = shop.client()?.spawn({
+        let (over, web) = (over.clone(), shop.at(80));
+        move || {
+            let begun = Instant::now();
+            while !over.load(Ordering::Relaxed) && begun.elapsed() < 5 * SETTLE {
+                Session::open(web)?.echo(b"new")?;
+                Session::open(alone)?.echo(b"new")?;
+                thread::sleep(Duration::from_millis(20));
+            }
+            anyhow::Ok(())
+        }
+    })?;
+    let stays = || {
+        promised!(asker.ask(b"again")?.backend == "b", "UDP has moved");
+        sessions
+            .values()
+            .try_for_each(|session| session.echo(b"again"))
+    };
+    let done = (|| {
+        shop.cluster.agent_mut(2)?.kill()?;
+        thread::sleep(LOST + Duration::from_secs(1));
+        stays()?;
+        shop.cluster.agent_mut(2)?.start()?;
+        shop.cluster.agent_mut(1)?.stop()?;
+        shop.cluster.agent_mut(1)?.start()?;
+        stays()?;
+        shop.cluster.attach("late", "blue", &["--label=app=web"])?;
+        shop.spreads_over(&["a", "b", "late"])?;
+        stays()?;
+        shop.cluster.overlay(1, &["node", "drain", "node-2"])?;
+        shop.spreads_over(&["a"])?;
+        ensure!(shop.inspect()?["b"]["state"] == "drained");
+        ensure!(asker.ask(b"moved")?.backend == "a");
+        sessions["b"].echo(b"to its end")
+    })();
+    over.store(true, Ordering::Relaxed);
+    let clients = clients.join().expect("no panic");
+    done.and(clients?.context("a client has noticed"))
+}
+
+#[test]
+fn what_is_lost_gets_no_connection_and_with_all_gone_nobody_waits() -> Result<()> {
+    let shop = Shop::open(&[&["client", "a"], &["b"], &["c"]], &[])?;
+    let (cluster, client) = (&shop.cluster, shop.client()?);
+    let is_left_out = |lost: &str, since: Instant| {
+        thread::sleep(LOST.saturating_sub(since.elapsed()));
+        let before = shop.inspect()?;
+        let spread = shop.spread(40)?;
+        // A SYN that gets no answer would try another backend, and be counted.
+        ensure!(
+            before.get(lost) == shop.inspect()?.get(lost),
+            "{lost} is tried: {before:?}"
+        );
+        ensure!(!spread.contains_key(lost), "{spread:?}");
+        Ok(())
+    };
+    let (asker, sessions) = (shop.asker_of("b")?, shop.sessions()?);
+    let mut to_b =
+        (2000..2100).filter_map(|port| Some((port, session_from(client, port, shop.at(80)).ok()?)));
+    let to_b = to_b.find(|(_, session)| session.greeting.backend == "b");
+    let (port, lost) = to_b.context("no connection to b")?;
+    cluster.block(&format!("ip saddr {} udp dport 4789", cluster.address(2)?))?;
+    is_left_out("b", Instant::now())?;
+    ensure!(shop.inspect()?["b"]["state"] == "unreachable" && asker.ask(b"moved")?.backend != "b");
+    // The table still has the old connection of this port, which nobody has ended.
+    let rule = format!("type filter hook output priority 0; tcp sport {port} tcp flags rst drop;");
+    client.run(
+        "nft",
+        &format!("table ip quiet {{ chain output {{ {rule} }}; }}"),
+    )?;
+    drop(lost);
+    ensure!(session_from(client, port, shop.at(80))?.greeting.backend != "b");
+    cluster.unblock()?;
+    shop.spreads_over(&["a", "b", "c"])?;
+    sessions["b"].echo(b"the path is back")?;
+
+    cluster.lab.underlay.cut_off(&[3])?;
+    let cut = Instant::now();
+    // Until that is known, the second SYN goes to another.
+    shop.spread(6)?;
+    is_left_out("c", cut)?;
+
+    let asker = shop.asker_of("b")?;
+    shop.detach("b")?;
+    is_left_out("b", Instant::now())?;
+    ensure!(asker.ask(b"moved")?.backend == "a");
+    fails_with(ErrorKind::ConnectionReset, || {
+        sessions["b"].echo(b"anybody")
+    })?;
+    shop.detach("a")?;
+    for address in shop.addresses {
+        is_refused(client, address, [80, 53])?;
+    }
+    fails_with(ErrorKind::ConnectionRefused, || asker.ask(b"anybody"))?;
+    shop.has_counted(DropReason::ServiceNoConnection)?;
+    shop.has_counted(DropReason::ServiceNoBackend)
+}
+
+#[test]
+fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> {
+    let node = NodeSpec::new().container("client", &[]).container("a", &[]);
+    let mut cluster = Cluster::new(Spec::new().node(node))?;
+    let config = cluster.agent(1)?.config();
+    let small = "\n[data_plane.map_sizes]\nconnections = 64\n";
+    fs::write(&config, fs::read_to_string(&config)? + small)?;
+    cluster.agent_mut(1)?.start()?;
+    cluster.init(1, &[])?;
+    let mut shop = Shop::of(cluster, &[])?;
+    let open = || shop.client()?.enter(|| Session::open(shop.at(80)))?;
+    let mut sessions = Vec::new();
+    eventually(SETTLE, || {
+        sessions.extend((0..64).filter_map(|_| open().ok()));
+        ensure!(sessions.len() == 64, "{} connections", sessions.len());
+        Ok(())
+    })?;
+    for _ in 0..100 {
+        is_refused(shop.client()?, shop.addresses[0], [80, 53])?;
+    }
+    for session in &sessions {
+        promised!(
+            session.echo(b"still there").is_ok(),
+            "a connection is broken"
+        );
+    }
+    let status = shop.cluster.overlay_or_reported(1, &["status"])?;
+    ensure!(status.contains("map connections was full"), "{status}");
+    shop.has_counted(DropReason::ServiceTableFull)?;
+    // Entries become free without an agent.
+    shop.cluster.agent_mut(1)?.kill()?;
+    drop(sessions);
+    eventually(SETTLE, || shop.spread(30)).map(drop)
+}
+
+#[test]
+fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
+    let mut shop = Shop::open(&[&["client", "a"], &["b"]], &["--opt=service=db,Cache"])?;
+    let cluster = &shop.cluster;
+    let (web, own) = (shop.addresses[0], cluster.lab.ip("b", "blue")?);
+    for (node, line, status, words) in [
+        (1, "create web --network blue", 1, "has a service web"),
+        (1, "create a.b --network blue", 2, "cannot name a service"),
+        (1, "create x --network red", 1, "no network red"),
+        (2, "create x --network blue", 1, "manager"),
+        (1, "create x --network blue -p 0", 2, "such as 80:8080"),
+        (
+            1,
+            "create x --network blue -p 80 -p 80:81",
+            2,
+            "80/tcp of the service is given twice",
+        ),
+        (
+            1,
+            "create x --network blue --ip 10.9.9.9",
+            2,
+            "no address for a service",
+        ),
+        (
+            1,
+            &format!("create x --network blue --ip {web}"),
+            1,
+            "of service web",
+        ),
+        (
+            1,
+            &format!("create x --network blue --ip {own}"),
+            1,
+            "node node-2 gives addresses",
+        ),
+        (1, "update web", 2, "--affinity"),
+        (1, "rm --yes nobody", 1, "no service nobody"),
+    ] {
+        let words_of_line: Vec<_> = ["service"].into_iter().chain(line.split(' ')).collect();
+        let (found, said) = cluster.refused(node, &words_of_line)?;
+        ensure!(
+            found == status && said.contains(words),
+            "{line}: {found}, {said}"
+        );
+    }
+    let listed = cluster.overlay(2, &["service", "ls", "-q"])?;
+    ensure!(listed.lines().eq(["cache", "db", "web"]), "{listed}");
+    cluster.create("red", &["--subnet=10.0.8.0/24", "--opt=service=web"])?;
+    ensure!(
+        cluster
+            .refused(1, &["service", "inspect", "web"])?
+            .1
+            .contains("say --network")
+    );
+    cluster.overlay(1, &["network", "rm", "--yes", "red"])?;
+
+    // No node gets the address of a service, however many it leases.
+    let reserve = ["address", "reserve", "blue"];
+    cluster.create("small", &["--subnet=10.0.7.0/28", "--opt=service=one"])?;
+    let one = cluster.json(1, &["service", "inspect", "one"])?[0]["addresses"][0].clone();
+    let all = (0..16).map_while(|_| cluster.overlay(1, &[reserve[0], reserve[1], "small"]).ok());
+    let all: BTreeSet<String> = all.map(|it| it.trim().to_owned()).collect();
+    ensure!(
+        all.len() == 12 && !all.contains(one.as_str().unwrap_or_default()),
+        "{one} and {all:?}"
+    );
+    let (_, said) = cluster.refused(1, &["service", "create", "two", "--network=small"])?;
+    ensure!(said.contains("no address of 10.0.7.0/28 is free"), "{said}");
+    shop.detach("b")?;
+    let named = format!("--ip={web}");
+    shop.cluster
+        .attach_refused("b", "blue", &[&named], "the address of service web")?;
+    shop.cluster
+        .attach_refused("b", "blue", &["--mac=02:73:76:63:00:00"], "choose another")?;
+
+    // A running connection outlives a change, and the address is an endpoint's at once after the removal.
+    shop.spreads_over(&["a"])?;
+    let sessions = shop.sessions()?;
+    shop.cluster
+        .overlay(1, &["service", "update", "web", "--all-ports"])?;
+    sessions["a"].echo(b"after a change")?;
+    ensure!(spread(shop.client()?, shop.at(8080), 1)?.contains_key("a"));
+    shop.cluster
+        .overlay(1, &["service", "rm", "--yes", "web"])?;
+    fails_with(ErrorKind::ConnectionReset, || {
+        sessions["a"].echo(b"after the end")
+    })?;
+    eventually(SETTLE, || shop.cluster.attach("b", "blue", &[&named]))?;
+    let reached = eventually(Duration::from_secs(10), || {
+        spread(shop.client()?, shop.at(8080), 1)
+    })?;
+    ensure!(reached.contains_key("b"), "{reached:?}");
+    Ok(())
+}
