@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_tests::bench::{Cipher, Competitor, Load, Rig, WIRE_MTU, path_costs};
+use overlay_tests::bench::{Cipher, Competitor, Ends, Load, Rig, WIRE_MTU, balancer, path_costs};
 
 /// Growth that is refused, per cent.
 const ALLOWANCE: u64 = 3;
@@ -69,18 +69,26 @@ fn costs() -> Result<Costs> {
         .into_iter()
         .map(|(path, cost)| (path, u64::from(cost)))
         .collect();
+    let cost = |load: Load, ends: &Ends<'_>| {
+        // What else the guest has to do now and then only adds to it.
+        (0..ROUNDS).try_fold(u64::MAX, |cost, _| {
+            let measured = load.run(ends, Duration::from_millis(50))?;
+            // A nanosecond is an instruction.
+            anyhow::Ok(cost.min((1e9 / measured.value) as u64))
+        })
+    };
     for cipher in [Cipher::Plain, Cipher::Null] {
         let rig = Rig::build(Competitor::Ours, cipher, WIRE_MTU)?;
         rig.passes_traffic()?;
         for load in [Load::Udp64, Load::Udp1400, Load::UdpRoundTrip] {
-            // What else the guest has to do now and then only adds to it.
-            let mut cost = u64::MAX;
-            for _ in 0..ROUNDS {
-                let measured = load.run(&rig.ends()?, Duration::from_millis(50))?;
-                // A nanosecond is an instruction.
-                cost = cost.min((1e9 / measured.value) as u64);
-            }
-            costs.insert(format!("{} {}", load.name(), cipher.name()), cost);
+            let path = format!("{} {}", load.name(), cipher.name());
+            costs.insert(path, cost(load, &rig.ends()?)?);
+        }
+        if cipher == Cipher::Plain {
+            rig.add_services()?;
+            let mut ends = rig.ends()?;
+            ends.service = Some(balancer::measured(&ends));
+            costs.insert("udp-64 by a service".into(), cost(Load::Udp64, &ends)?);
         }
     }
     Ok(costs)

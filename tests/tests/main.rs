@@ -2,6 +2,7 @@
 //! `xtask/src/test/places.rs`.
 
 mod counted_paths;
+mod counted_services;
 mod docker_and_cni;
 mod docker_calls;
 mod docker_driver;

@@ -192,6 +192,11 @@ pub const NETWORK: &[Tool] = &[
         purpose: "the firewall of hosts that have not moved to nftables",
     },
     Tool {
+        probe: &["ipvsadm"],
+        packages: &["ipvsadm"],
+        purpose: "what services are compared with",
+    },
+    Tool {
         probe: &["ethtool"],
         packages: &["ethtool"],
         purpose: "offloads of test links",

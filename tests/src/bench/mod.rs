@@ -20,7 +20,7 @@ pub use self::{
     control::{Control, control},
     load::{Ends, Load, Measured},
     programs::{Growth, Programs, growth, path_costs, programs},
-    rig::{Rig, WIRE_MTU},
+    rig::{Rig, WIRE_MTU, balancer},
     sample::Sample,
     traffic::{Traffic, traffic},
 };

@@ -8,6 +8,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use overlay_agent::kernel::host::Directories;
+use overlay_core::dataplane::{
+    desired::DataPlane,
+    file::{File, Format, keys},
+};
 use serde_json::Value;
 
 use super::{
@@ -80,6 +85,24 @@ impl Node {
             .join(format!("v{}", overlay_ebpf::abi::ABI_VERSION))
             .join("maps")
             .join(name)
+    }
+
+    /// Those of its `overlay` command.
+    pub fn directories(&self) -> Directories {
+        Directories {
+            pins: self.pins.clone(),
+            state: self.files.join("state"),
+            run: self.files.join("run"),
+        }
+    }
+
+    /// What is desired, as a reconciler takes it.
+    pub fn data_plane(&self, keyring: &Keyring) -> Result<DataPlane> {
+        let path = self.files.join("keys.toml");
+        keyring.write(self.index, &path)?;
+        let keys = keys::parse(&fs::read_to_string(path)?)?;
+        let file = self.desired.to_json("keys.toml").to_string();
+        Ok(File::parse(&file, Format::Json)?.desired(&keys)?)
     }
 
     /// The `overlay` command for this node, to be given a verb.

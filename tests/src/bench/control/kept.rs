@@ -3,22 +3,12 @@
 use std::net::Ipv4Addr;
 
 use anyhow::Result;
-use overlay_agent::kernel::host::Directories;
 use overlay_core::dataplane::desired::{
     DataPlane, DataPlaneSettings, DesiredNetwork, OwnNode, Peer,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 
-use crate::lab::{self, Family, Lab};
-
-/// Those of a node's reconciler.
-pub fn directories(lab: &Lab, node: &lab::Node) -> Directories {
-    Directories {
-        pins: node.pins().to_owned(),
-        state: lab.directory().join("state"),
-        run: lab.directory().join("run"),
-    }
-}
+use crate::lab::{Family, Lab};
 
 /// What the reconciler on node 1 begins with: so many peers, from 2 on, without an SA, on one network.
 pub fn base(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {

@@ -7,12 +7,14 @@ mod kept;
 mod members;
 mod remote;
 mod rotation;
+mod services;
 mod start;
 mod times;
 
 use std::{
     fs,
     net::{IpAddr, Ipv4Addr},
+    path::Path,
     process::Command,
     thread,
     time::{Duration, Instant},
@@ -53,6 +55,9 @@ pub struct Control {
     /// Remote endpoints that come at once, on a thousand peers
     #[arg(long, value_delimiter = ',', num_args = 0.., default_values_t = [1000, 50_000])]
     pub remote: Vec<u32>,
+    /// Services of ten remote endpoints each, of which one changes
+    #[arg(long, value_delimiter = ',')]
+    pub services: Vec<u32>,
     /// Peers whose SAs are staged, switched to and retired; needs ESP
     #[arg(long, value_delimiter = ',')]
     pub rotate: Vec<u32>,
@@ -80,6 +85,9 @@ pub fn control(options: &Control) -> Result<()> {
     }
     for &count in &options.remote {
         remote::measure(count, options.rounds)?;
+    }
+    for &count in &options.services {
+        services::measure(count)?;
     }
     for &count in &options.rotate {
         rotation::measure(count, options.lanes, options.rounds)?;
@@ -197,15 +205,17 @@ fn maps_kib(node: &Node) -> Result<u64> {
     for entry in fs::read_dir(&directory)
         .with_context(|| format!("list the maps in {}", directory.display()))?
     {
-        let mut bpftool = Command::new("bpftool");
-        bpftool
-            .args(["-j", "map", "show", "pinned"])
-            .arg(entry?.path());
-        let shown: Value = serde_json::from_str(&command::capture(&mut bpftool, QUICK)?)
-            .context("read what bpftool says of a map")?;
-        bytes += shown["bytes_memlock"].as_u64().unwrap_or(0);
+        bytes += locked_bytes(&entry?.path())?;
     }
     Ok(bytes / 1024)
+}
+
+fn locked_bytes(map: &Path) -> Result<u64> {
+    let mut bpftool = Command::new("bpftool");
+    bpftool.args(["-j", "map", "show", "pinned"]).arg(map);
+    let shown: Value = serde_json::from_str(&command::capture(&mut bpftool, QUICK)?)
+        .context("read what bpftool says of a map")?;
+    Ok(shown["bytes_memlock"].as_u64().unwrap_or(0))
 }
 
 /// Of peer 2, on the plain network.

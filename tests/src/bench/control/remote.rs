@@ -27,13 +27,13 @@ use serde_json::{Map, Value, json};
 use super::{kept, times};
 use crate::process_memory;
 
-const PEERS: u32 = 1000;
+pub const PEERS: u32 = 1000;
 
 /// Lets them come and go so many times.
 pub fn measure(count: u32, rounds: u32) -> Result<()> {
     let lab = super::lab(false)?;
     let node = lab.node(1)?;
-    let directories = kept::directories(&lab, node);
+    let directories = node.directories();
     let rows = node.netns.enter(|| {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -106,7 +106,7 @@ async fn run(directories: &Directories, base: &DataPlane, count: u32, rounds: u3
     Ok((rows.into_iter().collect(), grown))
 }
 
-async fn check(reconciler: &mut Reconciler) -> Result<()> {
+pub async fn check(reconciler: &mut Reconciler) -> Result<()> {
     let report = reconciler
         .check(pending(), || false, |_| false, &mut |_| {})
         .await?;
@@ -115,7 +115,7 @@ async fn check(reconciler: &mut Reconciler) -> Result<()> {
 }
 
 /// From a data plane that is handed over to the kernel that has it.
-async fn follow(reconciler: &mut Reconciler, desired: &DataPlane) -> Result<Duration> {
+pub async fn follow(reconciler: &mut Reconciler, desired: &DataPlane) -> Result<Duration> {
     let desired = desired.clone();
     let began = Instant::now();
     reconciler.want(desired);
@@ -126,11 +126,11 @@ async fn follow(reconciler: &mut Reconciler, desired: &DataPlane) -> Result<Dura
     Ok(took)
 }
 
-fn vni() -> Result<Vni> {
+pub fn vni() -> Result<Vni> {
     Ok(Vni::new(4097)?)
 }
 
-fn endpoint(number: u32) -> Result<RemoteEndpoint> {
+pub fn endpoint(number: u32) -> Result<RemoteEndpoint> {
     let [_, b, c, d] = (number + 0x0200).to_be_bytes();
     Ok(RemoteEndpoint {
         vni: vni()?,

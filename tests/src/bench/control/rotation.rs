@@ -35,7 +35,7 @@ const TICK: Duration = Duration::from_millis(10);
 pub fn measure(peers: u32, lanes: u8, rounds: u32) -> Result<()> {
     let lab = super::lab(true)?;
     let node = lab.node(1)?;
-    let directories = kept::directories(&lab, node);
+    let directories = node.directories();
     let rows = node.netns.enter(|| {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()

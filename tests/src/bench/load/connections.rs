@@ -58,9 +58,9 @@ impl Server {
     pub(super) fn start(ends: &Ends<'_>) -> Result<Self> {
         let listener = ends
             .server
-            .enter(|| TcpListener::bind((ends.address, 0)))?
+            .enter(|| TcpListener::bind(ends.to_bind()))?
             .context("listen")?;
-        let address = listener.local_addr()?;
+        let address = ends.service.unwrap_or(listener.local_addr()?);
         let over = Arc::new(AtomicBool::new(false));
         let thread = thread::spawn({
             let (over, listener) = (Arc::clone(&over), listener.try_clone()?);

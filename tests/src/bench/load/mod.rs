@@ -7,7 +7,11 @@ mod mix;
 mod packets;
 mod round_trip;
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use anyhow::Result;
 
@@ -25,6 +29,14 @@ pub struct Ends<'a> {
     pub server: &'a Netns,
     /// Of the server.
     pub address: IpAddr,
+    /// What connections and datagrams go to in its place. The server has the same port then.
+    pub service: Option<SocketAddr>,
+}
+
+impl Ends<'_> {
+    fn to_bind(self) -> (IpAddr, u16) {
+        (self.address, self.service.map_or(0, |it| it.port()))
+    }
 }
 
 /// What came out.

@@ -62,10 +62,10 @@ struct Counts {
 pub(super) fn sockets(ends: &Ends<'_>) -> Result<(UdpSocket, UdpSocket)> {
     let receiver = ends
         .server
-        .enter(|| UdpSocket::bind((ends.address, 0)))?
+        .enter(|| UdpSocket::bind(ends.to_bind()))?
         .context("open the receiving socket")?;
     receiver.set_read_timeout(Some(LOST))?;
-    let address: SocketAddr = receiver.local_addr()?;
+    let address: SocketAddr = ends.service.unwrap_or(receiver.local_addr()?);
     let sender = ends
         .client
         .enter(|| {

@@ -4,6 +4,7 @@
 //! to its hosts costs the others nothing. A cable is a veth pair that sends what a NIC would: frames
 //! of 1,514 bytes with checksums.
 
+pub mod balancer;
 mod ours;
 mod pair;
 mod stock;
@@ -11,7 +12,7 @@ mod wireguard;
 
 use std::{net::IpAddr, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 
 use self::pair::Pair;
 use super::{Cipher, Competitor, Ends, cipher::Sa};
@@ -70,6 +71,7 @@ impl Rig {
                 client: lab.netns("a")?,
                 server: lab.netns("b")?,
                 address: lab.ip("b", ours::NETWORK)?,
+                service: None,
             },
             Held::Pair(pair) => {
                 let [client, server] = if self.competitor == Competitor::Raw {
@@ -86,9 +88,18 @@ impl Rig {
                     client,
                     server,
                     address,
+                    service: None,
                 }
             }
         })
+    }
+
+    /// Puts our services in front of the server. See [`balancer::measured`].
+    pub fn add_services(&self) -> Result<()> {
+        match &self.held {
+            Held::Lab(lab) => balancer::ours(lab, &self.ends()?),
+            Held::Pair(_) => bail!("{} has none of our services", self.competitor.name()),
+        }
     }
 
     /// Waits until packets get through.

@@ -1,0 +1,86 @@
+//! What services of ten backends each take of the kernel's memory, and how long a change of one takes.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use overlay_agent::{kernel::host::Host, reconciler::checks::Reconciler};
+use overlay_core::dataplane::{desired::DataPlane, routing::DesiredService};
+use overlay_ebpf::abi::map;
+use serde_json::{Map, Value, json};
+
+use super::{
+    kept,
+    remote::{PEERS, check, endpoint, follow, vni},
+    times,
+};
+use crate::lab::Node;
+
+const BACKENDS: u32 = 10;
+const CHANGES: usize = 50;
+
+const MAPS: [&str; 7] = [
+    map::SERVICES,
+    map::BACKENDS,
+    map::BACKEND_STATS,
+    map::CONNECTIONS,
+    map::CONNECTION_KEYS,
+    map::FRAGMENTS,
+    map::TRANSLATION,
+];
+
+pub fn measure(count: u32) -> Result<()> {
+    let lab = super::lab(false)?;
+    let node = lab.node(1)?;
+    let mut desired = kept::base(&lab, PEERS, false)?;
+    let endpoints = (0..count * BACKENDS).map(endpoint);
+    desired.remote_endpoints = endpoints.collect::<Result<_>>()?;
+    let services = desired
+        .remote_endpoints
+        .chunks(BACKENDS as usize)
+        .zip(0_u32..);
+    let services = services.map(|(backends, number)| {
+        let [_, b, c, d] = number.to_be_bytes();
+        Ok(DesiredService {
+            vni: vni()?,
+            name: format!("s{number}"),
+            addresses: vec![[12, b, c, d].into()],
+            ports: vec!["80:8080".parse()?],
+            affinity: false,
+            backends: backends.iter().map(|it| it.addresses[0]).collect(),
+        })
+    });
+    desired.routing.services = services.collect::<Result<Vec<_>>>()?.into();
+    let mut took = node.netns.enter(|| {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(change(node, desired))
+    })??;
+    let bytes = MAPS.map(|name| super::locked_bytes(&node.map(name)));
+    let mut line = Map::new();
+    line.insert("services".into(), json!(count));
+    line.insert("endpoints".into(), json!(count * BACKENDS));
+    line.insert(
+        "maps_kib".into(),
+        json!(bytes.into_iter().sum::<Result<u64>>()? / 1024),
+    );
+    line.extend(times::columns(&mut took).map(|(name, value)| (name.to_owned(), value)));
+    println!("{}", Value::Object(line));
+    Ok(())
+}
+
+/// One service after the other loses a backend.
+async fn change(node: &Node, mut desired: DataPlane) -> Result<Vec<Duration>> {
+    let mut host = Host::open(node.directories(), &desired.settings, &[])?;
+    host.take_over()?;
+    let mut reconciler = Reconciler::new(host, desired.clone());
+    check(&mut reconciler).await?;
+    let mut took = Vec::new();
+    for number in 0..CHANGES.min(desired.routing.services.len()) {
+        let mut services = desired.routing.services.to_vec();
+        services[number].backends.pop();
+        desired.routing.services = services.into();
+        took.push(follow(&mut reconciler, &desired).await?);
+    }
+    Ok(took)
+}

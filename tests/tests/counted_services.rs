@@ -1,0 +1,68 @@
+//! What a service costs, ours and the kernel's, in a VM whose time counts instructions.
+
+use std::{
+    io::{Write as _, stdout},
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use overlay_tests::bench::{Cipher, Competitor, Ends, Load, Rig, WIRE_MTU, balancer};
+
+/// Instructions of a connection and of a small datagram: the fewest of some rounds.
+fn costs(name: &str, ends: &Ends<'_>) -> Result<[f64; 2]> {
+    let mut costs = [f64::MAX; 2];
+    for _ in 0..5 {
+        for (cost, load) in costs.iter_mut().zip([Load::Connections, Load::Udp64]) {
+            *cost = cost.min(1e9 / load.run(ends, Duration::from_millis(50))?.value);
+        }
+    }
+    let [connection, datagram] = costs;
+    // Not by `println!`, which only a failure shows.
+    writeln!(
+        stdout(),
+        "{name}: connection {connection:.0}, udp-64 {datagram:.0}"
+    )?;
+    Ok(costs)
+}
+
+fn by_service(ends: Ends<'_>) -> Ends<'_> {
+    let service = Some(balancer::measured(&ends));
+    Ends { service, ..ends }
+}
+
+fn rig(competitor: Competitor) -> Result<Rig> {
+    let rig = Rig::build(competitor, Cipher::Plain, WIRE_MTU)?;
+    rig.passes_traffic()?;
+    Ok(rig)
+}
+
+#[test]
+#[ignore = "a benchmark: `cargo xtask test counted_services --long`"]
+fn a_service_costs_little_and_less_than_the_kernels() -> Result<()> {
+    let [ours, ipvs, iptables] =
+        [Competitor::Ours, Competitor::Kernel, Competitor::Kernel].map(rig);
+    let (ours, ipvs, iptables) = (ours?, ipvs?, iptables?);
+    // First: what they switch on in the kernel is on for all.
+    balancer::ipvs(&ipvs.ends()?)?;
+    balancer::iptables(&iptables.ends()?)?;
+    costs("the kernel's path alone", &rig(Competitor::Kernel)?.ends()?)?;
+    let ipvs = costs("IPVS", &by_service(ipvs.ends()?))?;
+    let iptables = costs("iptables", &by_service(iptables.ends()?))?;
+    let without = costs("no service", &ours.ends()?)?;
+    ours.add_services()?;
+    costs("beside services", &ours.ends()?)?;
+    let with = costs("by a service", &by_service(ours.ends()?))?;
+    let mut missed = Vec::new();
+    for (what, ratio, least) in [
+        // The goal is 0.97: docs/development/benchmarks/README.md.
+        ("connections, against none", without[0] / with[0], 0.94),
+        ("connections, against IPVS", ipvs[0] / with[0], 1.2),
+        ("connections, against iptables", iptables[0] / with[0], 1.3),
+        ("udp-64, against none", without[1] / with[1], 0.95),
+    ] {
+        writeln!(stdout(), "{what}: {ratio:.3}")?;
+        missed.extend((ratio < least).then_some(what));
+    }
+    ensure!(missed.is_empty(), "{missed:?}");
+    Ok(())
+}
