@@ -68,6 +68,7 @@ pub struct ApplyOutcome {
 
 /// What the reconciler reports to the node.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most events are outcomes")]
 pub enum ReconcilerEvent {
     Outcome(ApplyOutcome),
     /// What other software changed, or what was repaired.
