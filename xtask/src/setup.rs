@@ -197,6 +197,11 @@ pub const NETWORK: &[Tool] = &[
         purpose: "what services are compared with",
     },
     Tool {
+        probe: &["iptables-restore"],
+        packages: &["iptables"],
+        purpose: "what services are compared with",
+    },
+    Tool {
         probe: &["ethtool"],
         packages: &["ethtool"],
         purpose: "offloads of test links",
