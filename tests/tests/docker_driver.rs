@@ -17,8 +17,12 @@ use overlay_tests::{
 
 /// Node 1 is a manager with the oldest engine, node 2 a worker with the newest.
 fn two_hosts() -> Result<(Cluster, Engines)> {
+    two_hosts_with([Release::Debian12, Release::Newest])
+}
+
+fn two_hosts_with(releases: [Release; 2]) -> Result<(Cluster, Engines)> {
     let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
-    let mut engines = Engines::new(&mut cluster, &[Release::Debian12, Release::Newest])?;
+    let mut engines = Engines::new(&mut cluster, &releases)?;
     for node in [1, 2] {
         engines.start(node, &[])?;
     }
@@ -552,7 +556,8 @@ fn a_compose_project_joins_in_both_families() -> Result<()> {
 
 #[test]
 fn a_scaled_service_of_compose_has_one_address() -> Result<()> {
-    let (mut cluster, engines) = two_hosts()?;
+    // The newest has compose, and a manager makes the network.
+    let (mut cluster, engines) = two_hosts_with([Release::Newest, Release::Debian12])?;
     let project = r#"
         services:
           web: { image: box, networks: [blue], command: [sh, -c, "hostname > /index.html; exec httpd -f -h /"] }
@@ -569,7 +574,7 @@ fn a_scaled_service_of_compose_has_one_address() -> Result<()> {
     let service = cluster.json(1, &["service", "inspect", "web"])?;
     let address = service[0]["addresses"][0].as_str().context("an address")?;
     let answers = |node, container, to: &str| {
-        let asks = format!("for n in $(seq 40); do wget -qO- -T5 {to} || exit; done");
+        let asks = format!("for n in $(seq 40); do timeout 5 wget -qO- {to} || exit; done");
         let said = engines.docker(node, &["exec", container, "sh", "-c", &asks])?;
         let backends: BTreeSet<_> = said.lines().collect();
         ensure!(backends.len() == 3, "{said}");
@@ -693,7 +698,11 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
     let create = ["network", "create", "-d", "ovl:latest", "--scope=swarm"];
     engines.docker(
         1,
-        &[&create[..], &["--subnet=10.0.9.0/24", "blue"]].concat(),
+        &[
+            &create[..],
+            &["--subnet=10.0.9.0/24", "--opt=service=web", "blue"],
+        ]
+        .concat(),
     )?;
     let service = [
         "service",
@@ -720,8 +729,7 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
     };
     let tasks = [task(1)?, task(2)?];
     eventually(SETTLE, || {
-        // The service's name has the addresses of all its containers.
-        let found = engines.docker(2, &["exec", &tasks[1], "nslookup", "web"])?;
+        let found = engines.docker(2, &["exec", &tasks[1], "nslookup", "tasks.web"])?;
         let addresses: BTreeSet<_> = found
             .split_whitespace()
             .filter(|word| word.starts_with("10.0.9."))
@@ -730,6 +738,17 @@ fn services_of_a_swarm_reach_each_other() -> Result<()> {
         for address in addresses {
             ping(&engines, 1, &tasks[0], address)?;
         }
+        Ok(())
+    })?;
+    let shown = cluster.json(1, &["service", "inspect", "web"])?;
+    let address = shown[0]["addresses"][0].as_str().context("an address")?;
+    eventually(SETTLE, || {
+        let listed = cluster.overlay(2, &["service", "ls"])?;
+        let pinged = engines.docker(2, &["exec", &tasks[1], "ping", "-c1", "web"])?;
+        ensure!(
+            listed.contains("2/2") && pinged.contains(&format!("from {address}")),
+            "{listed}{pinged}"
+        );
         Ok(())
     })?;
     // The network outlives the last container of its service, and goes with `docker network rm`.
