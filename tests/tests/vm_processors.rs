@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::{Write as _, stdout},
     net::UdpSocket,
     time::{Duration, Instant},
 };
@@ -42,7 +43,8 @@ fn busiest(lab: &Lab) -> Result<(usize, f64)> {
         .max_by_key(|at| bytes[*at])
         .context("no processor")?;
     let share = bytes[most] as f64 / bytes.iter().sum::<u64>() as f64;
-    println!("bytes by processor: {bytes:?}, {share:.2}");
+    // Not by `println!`, which only a failure shows.
+    writeln!(stdout(), "bytes by processor: {bytes:?}, {share:.2}")?;
     Ok((most, share))
 }
 
