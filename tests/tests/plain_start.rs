@@ -58,6 +58,15 @@ impl Recorder {
     }
 }
 
+/// Whether these are the runs of nft, but for one that samples its counters a second after an agent's start.
+fn are(runs: &[&String], expected: &[&str]) -> bool {
+    let without = |sample| {
+        let (before, after) = (&runs[..sample], &runs[sample + 1..]);
+        runs[sample] == LOOK_AT_OURS && [before, after].concat() == expected
+    };
+    runs == expected || (0..runs.len()).any(without)
+}
+
 fn search_path() -> String {
     let path = env::var("PATH").unwrap_or_default();
     format!("{path}:/usr/sbin:/sbin")
@@ -89,14 +98,14 @@ fn a_start_runs_nft_four_times_and_an_attach_runs_nothing() -> Result<()> {
     let runs = recorder.take()?;
     let (modprobe, nft): (Vec<_>, Vec<_>) =
         runs.iter().partition(|run| run.starts_with("modprobe"));
-    ensure!(nft == [LOOK, CHANGE, LOOK, LOOK_AT_OURS], "{runs:#?}");
+    ensure!(are(&nft, &[LOOK, CHANGE, LOOK, LOOK_AT_OURS]), "{runs:#?}");
     ensure!(modprobe.len() <= 1, "{runs:#?}");
 
     for container in others {
         cluster.attach(container, "green", &[])?;
     }
     let runs = recorder.take()?;
-    ensure!(runs.is_empty(), "{runs:#?}");
+    ensure!(are(&Vec::from_iter(&runs), &[]), "{runs:#?}");
 
     let agent = cluster.agent_mut(1)?;
     agent.stop()?;
@@ -105,6 +114,9 @@ fn a_start_runs_nft_four_times_and_an_attach_runs_nothing() -> Result<()> {
     let runs = recorder.take()?;
     let nft = runs.iter().filter(|run| !run.starts_with("modprobe"));
     let nft: Vec<_> = nft.collect();
-    ensure!(nft == [LOOK, LOOK_AT_OURS], "of the next agent: {runs:#?}");
+    ensure!(
+        are(&nft, &[LOOK, LOOK_AT_OURS]),
+        "of the next agent: {runs:#?}"
+    );
     Ok(())
 }
