@@ -4,7 +4,7 @@ use overlay_core::{
     cluster::{
         control::member::ProposeRefused,
         log::{command::Command, refusal::CommandRefusal},
-        rows::log::{RowRefusal, RowWrite},
+        rows::log::{RowRefusal, RowWrite, Rows},
     },
     network::networks::ClusterNetwork,
     service::{
@@ -25,7 +25,7 @@ use crate::{
         service::{Service, ServiceCreate, ServiceUpdate},
         status::{Drop, Problem, Severity},
     },
-    daemon::docker::check_beside_engine,
+    daemon::{docker::check_beside_engine, node::Counted},
 };
 
 /// How often an address is chosen, while nodes lease and other managers choose at the same time.
@@ -49,7 +49,7 @@ impl Agent {
 
     pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
         let running = self.running()?;
-        let (network, service) = named(&running, &network, &name)?;
+        let (network, service) = named(&running, &rows(&running), &network, &name)?;
         describe(&running, &network, &service)
     }
 
@@ -100,7 +100,12 @@ impl Agent {
             };
         }
         in_force(&running, &service, true).await;
-        Ok(describe_uncounted(&running, &network, &service))
+        Ok(with_backends(
+            &running,
+            &network,
+            &service,
+            &Counted::default(),
+        ))
     }
 
     /// Makes the services that `--opt service` names, unless they are there.
@@ -141,9 +146,7 @@ impl Agent {
         let running = self.running()?;
         manager(&running)?;
         let rows = rows(&running);
-        let network = find(&running, &network)?;
-        let service = ClusterService::named(&rows, network.vni, &name.to_ascii_lowercase());
-        let mut service = service.ok_or_else(|| unknown(&network, &name))?;
+        let (network, mut service) = named(&running, &rows, &network, &name)?;
         let facts = &mut service.facts;
         if let Some(ports) = update.ports {
             facts.ports = ports.into_iter().collect();
@@ -164,8 +167,9 @@ impl Agent {
     ) -> Result<(), ApiError> {
         let running = self.running()?;
         manager(&running)?;
-        let (_, service) = named(&running, &network, &name)?;
-        write(&running, service.remove(&rows(&running))).await?;
+        let rows = rows(&running);
+        let (_, service) = named(&running, &rows, &network, &name)?;
+        write(&running, service.remove(&rows)).await?;
         in_force(&running, &service, false).await;
         Ok(())
     }
@@ -173,22 +177,19 @@ impl Agent {
 
 fn named(
     running: &Node,
+    rows: &Rows,
     network: &str,
     name: &str,
 ) -> Result<(ClusterNetwork, ClusterService), ApiError> {
     let network = find(running, network)?;
-    match ClusterService::named(&rows(running), network.vni, &name.to_ascii_lowercase()) {
+    match ClusterService::named(rows, network.vni, &name.to_ascii_lowercase()) {
         Some(service) => Ok((network, service)),
-        None => Err(unknown(&network, name)),
+        None => Err(ApiError::new(
+            Code::NotFound,
+            format!("network {} has no service {name}", network.name),
+            "`overlay service ls` lists them",
+        )),
     }
-}
-
-fn unknown(network: &ClusterNetwork, name: &str) -> ApiError {
-    ApiError::new(
-        Code::NotFound,
-        format!("network {} has no service {name}", network.name),
-        "`overlay service ls` lists them",
-    )
 }
 
 fn refused(refusal: ServiceRefusal) -> ApiError {
@@ -226,19 +227,11 @@ fn describe(
     Ok(with_backends(running, network, service, &counted))
 }
 
-fn describe_uncounted(
-    running: &Node,
-    network: &ClusterNetwork,
-    service: &ClusterService,
-) -> Service {
-    with_backends(running, network, service, &Default::default())
-}
-
 fn with_backends(
     running: &Node,
     network: &ClusterNetwork,
     service: &ClusterService,
-    counted: &crate::daemon::node::Counted,
+    counted: &Counted,
 ) -> Service {
     let is_it = |it: &ClusterService| (it.network, &it.name) == (service.network, &service.name);
     let seen = running.services(counted, is_it).pop();

@@ -12,8 +12,7 @@ use futures_util::FutureExt as _;
 use overlay_core::{
     cluster::id::NodeId,
     dataplane::step::mapped_bytes,
-    probe::PathKind,
-    probe::{SMALL, TICK},
+    probe::{PathKind, SMALL, TICK},
     service::{
         backends::Backend,
         health::{Called, Health},
@@ -194,31 +193,21 @@ impl Node {
         peer: PeerIndex,
         at: SocketAddr,
     ) -> (PeerIndex, Called) {
+        let refuses = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
         let is_up = match timeout(AGENT, self.upstream.client().connect(at, id)).await {
             Ok(Ok(_)) => return (peer, Called::Agent),
-            Ok(Err(ClientError::Connect { error, .. })) => {
-                error.kind() == ErrorKind::ConnectionRefused
-            }
+            Ok(Err(ClientError::Connect { error, .. })) => refuses(error),
             // An agent that starts listens before it answers, and one that ends breaks off.
             Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
                 let connected = timeout(HOST, TcpStream::connect(at)).await;
-                connected.is_ok_and(|connected| {
-                    connected.map_or_else(
-                        |error| error.kind() == ErrorKind::ConnectionRefused,
-                        |_| true,
-                    )
-                })
+                connected.is_ok_and(|connected| connected.err().is_none_or(refuses))
             }
             Ok(Err(_)) => false,
         };
-        (
-            peer,
-            if is_up {
-                Called::HostAlone
-            } else {
-                Called::Nobody
-            },
-        )
+        match is_up {
+            true => (peer, Called::HostAlone),
+            false => (peer, Called::Nobody),
+        }
     }
 
     /// Tells of backends that come, go or change their state, and removes the counts of those that are gone.
