@@ -123,6 +123,16 @@ impl Netns {
         })
     }
 
+    /// As [`Netns::enter`], on a runtime of its own.
+    pub fn block_on<T: Send>(&self, work: impl AsyncFnOnce() -> Result<T> + Send) -> Result<T> {
+        self.enter(|| {
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?
+                .block_on(work())
+        })?
+    }
+
     /// As [`Netns::enter`], in the background.
     pub fn spawn<T: Send + 'static>(
         &self,

@@ -362,10 +362,5 @@ fn address(number: u32) -> SocketAddr {
 
 /// In the namespace of the manager.
 fn inside<T: Send>(cluster: &Cluster, work: impl AsyncFnOnce() -> Result<T> + Send) -> Result<T> {
-    cluster.lab.node(1)?.netns.enter(|| {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?
-            .block_on(work())
-    })?
+    cluster.lab.node(1)?.netns.block_on(work)
 }

@@ -34,17 +34,15 @@ pub fn measure(count: u32, rounds: u32) -> Result<()> {
     let lab = super::lab(false)?;
     let node = lab.node(1)?;
     let directories = node.directories();
-    let rows = node.netns.enter(|| {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?
-            .block_on(run(
-                &directories,
-                &kept::base(&lab, PEERS, false)?,
-                count,
-                rounds,
-            ))
-    })??;
+    let rows = node.netns.block_on(async || {
+        run(
+            &directories,
+            &kept::base(&lab, PEERS, false)?,
+            count,
+            rounds,
+        )
+        .await
+    })?;
     let (rows, grown) = rows;
     println!(
         "{}",
@@ -71,10 +69,7 @@ async fn run(directories: &Directories, base: &DataPlane, count: u32, rounds: u3
     let mut grown = 0;
     let mut full = base.clone();
     full.remote_endpoints = (0..count).map(endpoint).collect::<Result<_>>()?;
-    let mut host = Host::open(directories.clone(), &base.settings, &[])?;
-    host.take_over()?;
-    let mut reconciler = Reconciler::new(host, base.clone());
-    check(&mut reconciler).await?;
+    let mut reconciler = take_over(directories.clone(), base.clone()).await?;
     // Looks on, beside the reconciler.
     let mut beside = Host::open(directories.clone(), &base.settings, &[])?;
     let facts = beside.facts(&full).await?;
@@ -106,7 +101,16 @@ async fn run(directories: &Directories, base: &DataPlane, count: u32, rounds: u3
     Ok((rows.into_iter().collect(), grown))
 }
 
-pub async fn check(reconciler: &mut Reconciler) -> Result<()> {
+/// A reconciler that has made the kernel as desired.
+pub async fn take_over(directories: Directories, desired: DataPlane) -> Result<Reconciler> {
+    let mut host = Host::open(directories, &desired.settings, &[])?;
+    host.take_over()?;
+    let mut reconciler = Reconciler::new(host, desired);
+    check(&mut reconciler).await?;
+    Ok(reconciler)
+}
+
+async fn check(reconciler: &mut Reconciler) -> Result<()> {
     let report = reconciler
         .check(pending(), || false, |_| false, &mut |_| {})
         .await?;

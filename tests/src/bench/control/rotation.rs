@@ -36,12 +36,9 @@ pub fn measure(peers: u32, lanes: u8, rounds: u32) -> Result<()> {
     let lab = super::lab(true)?;
     let node = lab.node(1)?;
     let directories = node.directories();
-    let rows = node.netns.enter(|| {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?
-            .block_on(run(&directories, &lab, peers, lanes, rounds))
-    })??;
+    let rows = node
+        .netns
+        .block_on(async || run(&directories, &lab, peers, lanes, rounds).await)?;
     for (does, all) in rows {
         all.print(does, peers, lanes);
     }

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use overlay_agent::{kernel::host::Host, reconciler::checks::Reconciler};
 use overlay_core::dataplane::{desired::DataPlane, routing::DesiredService};
 use overlay_ebpf::abi::map;
 use serde_json::{Map, Value, json};
 
 use super::{
     kept,
-    remote::{PEERS, check, endpoint, follow, vni},
+    remote::{PEERS, endpoint, follow, take_over, vni},
     times,
 };
 use crate::lab::Node;
@@ -50,12 +49,7 @@ pub fn measure(count: u32) -> Result<()> {
         })
     });
     desired.routing.services = services.collect::<Result<Vec<_>>>()?.into();
-    let mut took = node.netns.enter(|| {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?
-            .block_on(change(node, desired))
-    })??;
+    let mut took = node.netns.block_on(async || change(node, desired).await)?;
     let bytes = MAPS.map(|name| super::locked_bytes(&node.map(name)));
     let mut line = Map::new();
     line.insert("services".into(), json!(count));
@@ -71,10 +65,7 @@ pub fn measure(count: u32) -> Result<()> {
 
 /// One service after the other loses a backend.
 async fn change(node: &Node, mut desired: DataPlane) -> Result<Vec<Duration>> {
-    let mut host = Host::open(node.directories(), &desired.settings, &[])?;
-    host.take_over()?;
-    let mut reconciler = Reconciler::new(host, desired.clone());
-    check(&mut reconciler).await?;
+    let mut reconciler = take_over(node.directories(), desired.clone()).await?;
     let mut took = Vec::new();
     for number in 0..CHANGES.min(desired.routing.services.len()) {
         let mut services = desired.routing.services.to_vec();

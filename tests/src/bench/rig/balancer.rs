@@ -5,18 +5,16 @@
 
 use std::{
     fmt::Write as _,
-    future::pending,
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use anyhow::{Result, ensure};
-use overlay_agent::{kernel::host::Host, reconciler::checks::Reconciler};
+use anyhow::Result;
 use overlay_core::dataplane::routing::DesiredService;
 use overlay_ebpf::abi::Vni;
 
 use super::VNI;
 use crate::{
-    bench::Ends,
+    bench::{Ends, control::take_over},
     lab::{Lab, command::feed},
 };
 
@@ -56,22 +54,8 @@ pub(super) fn ours(lab: &Lab, ends: &Ends<'_>) -> Result<()> {
     for node in &lab.nodes {
         let mut desired = node.data_plane(&lab.keyring)?;
         desired.routing.services = services.clone().into();
-        let directories = node.directories();
-        let apply = || async {
-            let mut host = Host::open(directories, &desired.settings, &[])?;
-            host.take_over()?;
-            let report = Reconciler::new(host, desired)
-                .check(pending(), || false, |_| false, &mut |_| {})
-                .await?;
-            ensure!(report.is_complete(), "{:?}", report.failed);
-            Ok(())
-        };
-        node.netns.enter(|| {
-            tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?
-                .block_on(apply())
-        })??;
+        node.netns
+            .block_on(async || take_over(node.directories(), desired).await.map(drop))?;
     }
     Ok(())
 }
