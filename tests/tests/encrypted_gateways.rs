@@ -8,6 +8,7 @@ use overlay_tests::{
     lab::{
         command, eventually,
         traffic::{arrives_from, source_seen, transfer},
+        wire::Capture,
     },
     promised,
 };
@@ -76,10 +77,15 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
             let _refused = from.enter(|| UdpSocket::bind("[::]:0")?.send_to(TEXT, (to, 9)))?;
         }
     }
+    was_encrypted(capture, TEXT)
+}
+
+/// Much has crossed the wire: not the text, and no nonce twice.
+pub fn was_encrypted(capture: Capture, text: &[u8]) -> Result<()> {
     let wire = capture.stop()?;
     wire.complete()?;
     ensure!(wire.esp() > 1000, "{}", wire.summary());
-    promised!(wire.frames_with(TEXT) == 0, "the text is on the wire");
+    promised!(wire.frames_with(text) == 0, "the text is on the wire");
     promised!(wire.repeated_nonces().is_empty(), "nonces repeat");
     Ok(())
 }
