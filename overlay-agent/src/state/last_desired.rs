@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 use super::{StateError, atomic_file};
 
 const NAME: &str = "desired.json";
+const REMEDY: &str = "remove it and apply the data plane again";
 
 /// The last data plane. Its SAs have the names of their keys instead of the keys.
 #[derive(Debug, Clone, Deserialize)]
@@ -159,8 +160,17 @@ impl LastDesired {
     }
 
     pub fn read(run_dir: &Path) -> Result<Option<Self>, StateError> {
-        let remedy = "remove it and apply the data plane again";
-        atomic_file::read_json(&path(run_dir), remedy)
+        atomic_file::read_json(&path(run_dir), REMEDY)
+    }
+
+    /// Reads that part alone: the others grow with the cluster.
+    pub fn routing(run_dir: &Path) -> Result<Option<Routing>, StateError> {
+        #[derive(Deserialize)]
+        struct Part {
+            routing: Option<Routing>,
+        }
+        let part: Option<Part> = atomic_file::read_json(&path(run_dir), REMEDY)?;
+        Ok(part.and_then(|part| part.routing))
     }
 
     pub fn remove(run_dir: &Path) -> Result<(), StateError> {

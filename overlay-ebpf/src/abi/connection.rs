@@ -45,7 +45,8 @@ pub struct Connection {
     /// 1 if the backend is the client's own endpoint. It then sees the service as the source, or its answers would not
     /// leave it.
     pub hairpin: u8,
-    pub reserved: [u8; 2],
+    /// As in [`Service`].
+    pub affinity: u16,
 }
 
 /// Who sends a packet of a connection.
@@ -137,7 +138,7 @@ impl Connection {
             TCP => 3600,
             UDP if client == OPEN => 180,
             UDP | ICMP => 30,
-            _ => 3 * 3600,
+            _ => 2 * self.affinity as u64,
         }
     }
 

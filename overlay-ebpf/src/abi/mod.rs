@@ -39,7 +39,7 @@ pub use network::{
 };
 pub use peer::{Peer, PeerKey, TxState, Vtep, VtepKey, VtepRole};
 pub use security_association::{SaDirection, SecurityAssociation, SecurityAssociationKey};
-pub use service::{BackendKey, BackendStatsKey, Ip, SERVICE_MAC, Service, ServiceKey};
+pub use service::{BackendKey, BackendStatsKey, GATEWAY_MAC, Ip, SERVICE_MAC, Service, ServiceKey};
 pub use stats::{CounterKey, PacketCount, PeerStats};
 
 /// Version of the map ABI. It names the pin directory (`v1`) and stands in [`Config::abi_version`].

@@ -5,6 +5,9 @@ use bytemuck::{Pod, Zeroable};
 /// The MAC of every service's addresses. No endpoint has it, so one comparison tells the frames for services.
 pub const SERVICE_MAC: [u8; 6] = [2, b's', b'v', b'c', 0, 0];
 
+/// How the MAC of every gateway begins. Endpoints send there what is for a service outside their subnet.
+pub const GATEWAY_MAC: [u8; 2] = [2, b'g'];
+
 /// An address, an IPv4 one as IPv4-mapped, that programs read in two words.
 #[repr(C, align(8))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Pod, Zeroable)]
@@ -53,7 +56,8 @@ pub struct Service {
     pub backends: u32,
     /// Port of the backends; 0 is the one that the client asked for.
     pub target_port: u16,
-    /// 1 if a client's connections stay together.
+    /// For how many pairs of [ticks](super::Connection::tick) after its last one a client's connections stay together; 0
+    /// if they do not.
     pub affinity: u16,
 }
 

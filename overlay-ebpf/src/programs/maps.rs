@@ -16,8 +16,8 @@ use overlay_ebpf::abi::{
     ConnectionKeys, CounterKey, Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget,
     FlowLease, Ip, LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network,
     NetworkKey, NextHop, PacketCount, Peer, PeerKey, PeerStats, PrefixKey, ReceivedFlow,
-    SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey, Translation, Vtep,
-    VtepKey, Watch,
+    SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey,
+    Translation, Vtep, VtepKey, Watch,
 };
 
 /// Memory follows use, not size.
@@ -197,13 +197,15 @@ lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation
 lookup!(vtep, VTEPS, VtepKey => Vtep);
 lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 
-/// Who may send from an address: the endpoint that has it, else the one with the longest prefix of it.
+/// Who may send from an address: the endpoint that has it, else the one with the longest prefix of it. A
+/// gateway answers for the services that its host serves.
 #[inline(always)]
 pub fn sender(first: AddressKey) -> Option<&'static Address> {
     let length = PrefixKey::WHOLE;
     let key = PrefixKey { length, first };
+    let owner = address(&key.first).filter(|owner| owner.mac != SERVICE_MAC);
     // SAFETY: both are a `u32` and an `AddressKey` without padding, and `Key` needs no alignment.
-    address(&key.first).or_else(|| PREFIXES.get(unsafe { &*(&raw const key).cast::<Key<_>>() }))
+    owner.or_else(|| PREFIXES.get(unsafe { &*(&raw const key).cast::<Key<_>>() }))
 }
 
 /// Whether somebody watches the drops of a network.

@@ -20,6 +20,27 @@ pub struct Routing {
     pub owned: Vec<OwnedSubnet>,
     #[serde(default)]
     pub services: CopyOnWrite<Vec<DesiredService>>,
+    #[serde(default)]
+    pub orchestration: Option<Orchestration>,
+}
+
+/// What Kubernetes adds to one network. Each node hears it from there, and nobody passes it on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Orchestration {
+    pub passage: Passage,
+    /// Their addresses are outside the network's subnets. The host gets what is for another port of theirs, and for
+    /// those that the maps have no room for.
+    pub services: CopyOnWrite<Vec<DesiredService>>,
+}
+
+/// A gateway behind which others translate addresses, too.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Passage {
+    pub vni: Vni,
+    /// What is for them and was not translated does not take the way out.
+    pub service_subnets: BTreeSet<IpNet>,
+    /// Of containers in another network of the host, which reach endpoints under the host's address.
+    pub former_subnets: BTreeSet<IpNet>,
 }
 
 /// A service of a network in which this node has endpoints.
@@ -30,8 +51,8 @@ pub struct DesiredService {
     pub addresses: Vec<IpAddr>,
     /// Without any, each port leads to the same one of the backends.
     pub ports: Vec<ServicePort>,
-    /// Whether a client's connections stay together.
-    pub affinity: bool,
+    /// For how many seconds after its last one a client's connections stay together; 0 if they do not.
+    pub affinity_seconds: u32,
     /// The addresses, of both families, that get new connections.
     pub backends: Vec<IpAddr>,
 }
@@ -63,6 +84,10 @@ pub struct OwnedSubnet {
 impl Routing {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    pub fn routed_services(&self) -> &[DesiredService] {
+        self.orchestration.as_ref().map_or(&[], |it| &it.services)
     }
 
     pub fn gateway(&self, vni: Vni) -> Option<&Gateway> {

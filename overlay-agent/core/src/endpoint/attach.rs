@@ -310,6 +310,12 @@ impl Endpoints {
         Some(self.endpoints.entry(key).or_insert(endpoint))
     }
 
+    pub fn relabel(&mut self, vni: Vni, name: &str, labels: Labels) -> Option<&LocalEndpoint> {
+        let endpoint = self.endpoints.get_mut(&(vni, name.to_owned()))?;
+        endpoint.labels = labels;
+        Some(endpoint)
+    }
+
     /// What is wrong with a new endpoint, by itself or beside the others in its namespace.
     fn fault_of(&self, new: &LocalEndpoint) -> Option<Invalid> {
         let beside = self.iter().filter(|endpoint| endpoint.netns == new.netns);

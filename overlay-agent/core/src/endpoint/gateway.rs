@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
+use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr, PeerIndex, Vni};
 
 use super::attach::{Endpoints, Request, leases::is_leased};
 use crate::{
@@ -26,7 +26,8 @@ pub const OWNER: &str = "gateway of this host";
 /// By this others tell the gateway from the node's other endpoints.
 const fn mac(node: PeerIndex) -> MacAddr {
     let [a, b, c, d] = node.get().to_be_bytes();
-    MacAddr([2, b'g', a, b, c, d])
+    let [local, gateway] = GATEWAY_MAC;
+    MacAddr([local, gateway, a, b, c, d])
 }
 
 /// Whether an endpoint of a node is its gateway.

@@ -43,6 +43,23 @@ impl Member {
         Ok(())
     }
 
+    /// Gives an endpoint these labels instead of those that it had. The network's rules are not asked again.
+    pub fn relabel(
+        &mut self,
+        vni: Vni,
+        endpoint: &str,
+        labels: Labels,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<(), PublishError> {
+        if let Some(endpoint) = self.endpoints.relabel(vni, endpoint, labels).cloned() {
+            self.publish_facts(&endpoint, now)?;
+            self.backends_changed = true;
+            self.settle(now, rng);
+        }
+        Ok(())
+    }
+
     pub(super) fn publish_aliases(
         &mut self,
         vni: Vni,

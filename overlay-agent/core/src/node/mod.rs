@@ -44,7 +44,7 @@ use crate::{
         copy_on_write::CopyOnWrite,
         desired::{self, DataPlane, LocalEndpoint, NetnsRef},
         probes::PathKind,
-        routing::DesiredService,
+        routing::{DesiredService, Orchestration},
         validate::Invalid,
     },
     endpoint::{
@@ -151,6 +151,7 @@ pub struct Member {
     reached: Reached,
     services: Services,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
+    orchestration: Option<Orchestration>,
     /// Whether the backends of this node, or those that get new connections, may have changed.
     backends_changed: bool,
     /// The endpoints that the previous agent accepted, and the time until which they count.
@@ -271,6 +272,7 @@ impl Member {
             reached: Reached::default(),
             services,
             desired_services: CopyOnWrite::default(),
+            orchestration: None,
             backends_changed: false,
             remembered: None,
             informed: false,
@@ -905,6 +907,8 @@ impl Member {
             );
             let data_plane = data_plane.map(|mut data_plane| {
                 data_plane.routing.services = self.desired_services.clone();
+                let is_hosted = |it: &Orchestration| self.hosted().contains(&it.passage.vni);
+                data_plane.routing.orchestration = self.orchestration.clone().filter(is_hosted);
                 data_plane
             });
             // A node that was removed gets an empty data plane; the rotation has raised an alarm

@@ -8,6 +8,7 @@ use rand::CryptoRng;
 use super::Member;
 use crate::{
     cluster::id::NodeId,
+    dataplane::routing::Orchestration,
     endpoint::row::EndpointFacts,
     probe::PathId,
     service::backends::{Backend, Candidate, Earlier, Services},
@@ -22,6 +23,21 @@ impl Member {
     /// Takes over the backends that the previous agent left in the kernel, for as long as [`Self::remember`] its endpoints.
     pub fn remember_backends(&mut self, earlier: Earlier) {
         self.services.remember(earlier);
+    }
+
+    /// Takes over what the previous agent was told: the orchestrator may be away. It must be called before [`Self::announce`].
+    pub fn remember_orchestration(&mut self, earlier: Option<Orchestration>) {
+        self.orchestration = earlier;
+    }
+
+    pub const fn orchestration(&self) -> Option<&Orchestration> {
+        self.orchestration.as_ref()
+    }
+
+    pub fn orchestrate(&mut self, wanted: Orchestration, now: Instant, rng: &mut impl CryptoRng) {
+        self.orchestration = Some(wanted);
+        self.plan_changed = true;
+        self.settle(now, rng);
     }
 
     /// The paths to the backends of this node's endpoints.

@@ -233,7 +233,10 @@ impl Services {
                 name: service.name.clone(),
                 addresses: service.facts.addresses.clone(),
                 ports: service.facts.ports.iter().copied().collect(),
-                affinity: service.facts.affinity == Affinity::Client,
+                affinity_seconds: match service.facts.affinity {
+                    Affinity::None => 0,
+                    Affinity::Client => 3 * 3600,
+                },
                 backends: chosen
                     .flat_map(|(_, it)| it.addresses.iter().copied())
                     .collect(),

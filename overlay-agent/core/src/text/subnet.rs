@@ -51,6 +51,15 @@ pub fn deserialize_option<'de, D: Deserializer<'de>>(
         .transpose()
 }
 
+/// For `#[serde(deserialize_with)]` of a list.
+pub fn deserialize_list<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<IpNet>, D::Error> {
+    let texts = Vec::<String>::deserialize(deserializer)?;
+    let subnets = texts.iter().map(|text| parse(text));
+    subnets.map(|it| it.map_err(de::Error::custom)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc, time::Durat
 
 use overlay_core::{
     address::pool::PoolError,
+    cluster::log::names::Labels,
     dataplane::{
         desired::{LocalEndpoint, NetnsRef},
         endpoint_name::host_device_name,
@@ -230,6 +231,20 @@ impl Node {
             self.tell(attached(network.name.to_string(), &endpoint));
         }
         renamed
+    }
+
+    /// Gives an endpoint these labels instead of those that it had.
+    pub async fn relabel(
+        self: &Arc<Self>,
+        vni: Vni,
+        endpoint: &str,
+        labels: Labels,
+    ) -> Result<(), StateError> {
+        let set = self.with(|member, now, rng| member.relabel(vni, endpoint, labels, now, rng));
+        if let Err(error) = set {
+            tracing::warn!(%error, endpoint, "the other nodes do not hear of all its labels");
+        }
+        self.keep_endpoints().await
     }
 
     /// Gives an endpoint these further names instead of those that it had.

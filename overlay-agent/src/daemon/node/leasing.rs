@@ -186,7 +186,7 @@ impl Node {
     }
 
     /// Whether all changes that are due were made.
-    async fn change_leases(&self) -> bool {
+    pub async fn change_leases(&self) -> bool {
         let _one = self.leasing.lock().await;
         while self.has_let_go()
             && let Some(command) = self.with(|member, now, _| member.due_lease(now))

@@ -8,7 +8,7 @@ use overlay_core::{
         id::NodeId,
         log::view::ClusterView,
     },
-    dataplane::step::address_of,
+    dataplane::{routing::Orchestration, step::address_of},
     service::backends::Earlier,
 };
 use overlay_ebpf::{
@@ -94,6 +94,15 @@ fn on_record(run: &Path) -> Vec<(u32, EndpointRecord)> {
             (endpoint.peer.get(), remembered)
         })
         .collect()
+}
+
+/// What Kubernetes had told.
+pub fn remembered_orchestration(run: &Path) -> Option<Orchestration> {
+    let routing = LastDesired::routing(run).unwrap_or_else(|error| {
+        tracing::warn!(target: LOG, %error, "what an orchestrator had told is lost until it tells it again");
+        None
+    });
+    routing?.orchestration
 }
 
 /// Which endpoints the pinned maps have behind which services.

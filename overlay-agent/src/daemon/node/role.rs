@@ -60,6 +60,11 @@ impl Node {
         *misplaced.unwrap_or_else(PoisonError::into_inner) = why;
     }
 
+    /// Whether the managers have said that this node is no member any more.
+    pub fn is_put_out(&self) -> bool {
+        self.state().put_out.is_some()
+    }
+
     /// Whether the managers of this node do not answer or cannot decide. They have not evicted it.
     pub fn is_abandoned(&self) -> bool {
         let status = self.status();

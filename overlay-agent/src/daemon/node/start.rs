@@ -37,7 +37,7 @@ use super::{
     manager::{self, ManagerPart, ManagerStart},
     node_files::NodeFiles,
     probing::Probing,
-    remembered::{remembered, remembered_backends},
+    remembered::{remembered, remembered_backends, remembered_orchestration},
 };
 use crate::{
     daemon::{
@@ -220,6 +220,7 @@ impl Node {
         let before = endpoints::read(&directories.run)?;
         let accepted = remembered(&directories, &stored.view);
         let backends = remembered_backends(&directories.pins);
+        let orchestration = remembered_orchestration(&directories.run);
         let (reconciler, found, begin) = ReconcilerThread::start(path)
             .await
             .map_err(StartError::DataPath)?;
@@ -249,6 +250,7 @@ impl Node {
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.remember(accepted, clock.now());
         member.remember_backends(backends);
+        member.remember_orchestration(orchestration);
         member.announce(clock.now(), &mut rng)?;
         drop(rng);
 

@@ -3,12 +3,17 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
+    slice,
 };
 
 use ipnet::IpNet;
 use overlay_core::{
     address::family::Family,
-    dataplane::{endpoint_name::gateway_name, objects::GatewayTable, routing::Gateway},
+    dataplane::{
+        endpoint_name::gateway_name,
+        objects::GatewayTable,
+        routing::{Gateway, Passage},
+    },
 };
 
 const FROM: &str = r#"iifname "ovlg*""#;
@@ -64,14 +69,28 @@ fn prerouting(table: &GatewayTable) -> Vec<String> {
         rules.push("iif != lo ip daddr 127.0.0.0/8 drop".into());
     }
     // Nobody speaks for an endpoint in clear, or to the gateway.
-    let has_gateway = |subnet: &IpNet| {
-        let mut addresses = table.gateways.iter().flat_map(|gateway| &gateway.addresses);
-        addresses.any(|address| subnet.contains(address))
-    };
-    let own = table.inside.iter().copied().filter(has_gateway).collect();
+    let own = subnets_of(table, &table.gateways);
+    if let Some((passage, _)) = passage(table) {
+        rules.extend(among("saddr", &passage.former_subnets).map(|it| format!("{it} accept")));
+    }
     let either = among("saddr", &own).chain(among("daddr", &own));
     rules.extend(either.map(|own| format!("{own} iif != lo drop")));
     rules
+}
+
+/// Those of these gateways' networks.
+fn subnets_of(table: &GatewayTable, gateways: &[Gateway]) -> BTreeSet<IpNet> {
+    let has_gateway = |subnet: &IpNet| {
+        let mut addresses = gateways.iter().flat_map(|gateway| &gateway.addresses);
+        addresses.any(|address| subnet.contains(address))
+    };
+    table.inside.iter().copied().filter(has_gateway).collect()
+}
+
+fn passage(table: &GatewayTable) -> Option<(&Passage, &Gateway)> {
+    let passage = table.passage.as_ref()?;
+    let gateway = table.gateways.iter().find(|it| it.vni == passage.vni)?;
+    Some((passage, gateway))
 }
 
 fn from_endpoints(table: &GatewayTable) -> Vec<String> {
@@ -93,6 +112,13 @@ fn forward(table: &GatewayTable) -> Vec<String> {
             format!("{TO} ct direction reply accept"),
             format!("{TO} ct status dnat accept"),
         ]);
+    }
+    if let Some((passage, gateway)) = passage(table) {
+        let (from, to) = (from(gateway), to(gateway));
+        let former = among("saddr", &passage.former_subnets);
+        rules.extend(former.map(|former| format!("{to} {former} accept")));
+        let services = among("daddr", &passage.service_subnets);
+        rules.extend(services.map(|services| format!("{from} {services} drop")));
     }
     rules.push(format!("{TO} drop"));
     rules.extend(among("daddr", &table.inside).map(|inside| format!("{FROM} {inside} drop")));
@@ -140,6 +166,14 @@ fn postrouting(table: &GatewayTable) -> Vec<String> {
         format!("{TO} ip saddr 127.0.0.0/8 masquerade"),
         format!("{FROM} {TO} masquerade"),
     ];
+    if let Some((passage, gateway)) = passage(table) {
+        // Other nodes take no source from outside the network. The host has chosen its own before a service was translated.
+        let (to, own) = (to(gateway), subnets_of(table, slice::from_ref(gateway)));
+        let others = among("saddr !=", &own);
+        rules.extend(others.map(|other| format!("{to} {other} fib saddr type local masquerade")));
+        let former = among("saddr", &passage.former_subnets);
+        rules.extend(former.map(|former| format!("{to} {former} masquerade")));
+    }
     let ways_out = table.gateways.iter().filter(|gateway| gateway.egress);
     rules.extend(ways_out.map(|gateway| format!("{} masquerade", from(gateway))));
     rules
@@ -147,6 +181,10 @@ fn postrouting(table: &GatewayTable) -> Vec<String> {
 
 fn from(gateway: &Gateway) -> String {
     format!(r#"iifname "{}""#, gateway_name(gateway.vni))
+}
+
+fn to(gateway: &Gateway) -> String {
+    format!(r#"oifname "{}""#, gateway_name(gateway.vni))
 }
 
 /// Conditions that an address is in one of the subnets, one for each family.

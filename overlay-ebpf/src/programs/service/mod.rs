@@ -2,13 +2,14 @@
 //!
 //! A packet is [`read`], its connection is found in the [`table`], or [`choose`] makes one, and then comes
 //! [`rewrite`] or [`refuse`]. Each step is a function of its own to the verifier, which so follows it once.
-//! [`ordinary`] packets have a shorter way.
+//! [`ordinary`] packets have a shorter way. Those for an address outside the subnet are [`routed`].
 
 mod choose;
 mod ordinary;
 mod read;
 mod refuse;
 mod rewrite;
+mod routed;
 mod table;
 
 use aya_ebpf::{
@@ -17,7 +18,7 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use overlay_ebpf::{
-    abi::{Connection, SERVICE_MAC, Side, Translation},
+    abi::{Connection, GATEWAY_MAC, SERVICE_MAC, Side, Translation},
     packet::{tcp, tuple::Packet},
 };
 
@@ -46,7 +47,10 @@ const MAC: [u16; 3] = {
 pub fn is_addressed(ctx: &TcContext) -> bool {
     frame::words(ctx, 0).is_some_and(|mac: &[u16; 3]| {
         // One word tells it of nearly all.
-        mac[0] == MAC[0] && is_same_mac(mac, &MAC)
+        match mac[0] == u16::from_ne_bytes(GATEWAY_MAC) {
+            true => routed::is_for_service(ctx.skb.skb) != 0,
+            false => mac[0] == MAC[0] && is_same_mac(mac, &MAC),
+        }
     })
 }
 

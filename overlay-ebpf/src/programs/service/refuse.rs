@@ -15,7 +15,7 @@ use overlay_ebpf::{
     },
 };
 
-use super::{GO_ON, MAC, choose, given, read::L3};
+use super::{GO_ON, MAC, choose, given, read::L3, routed};
 use crate::programs::{
     TC_DROP,
     endpoint_tx::icmp_error,
@@ -48,6 +48,9 @@ pub extern "C" fn answer(skb: *mut __sk_buff, work: *mut Translation, why: i32) 
         return GO_ON;
     }
     let ctx = TcContext::new(skb);
+    if reason != DropReason::ServiceNoBackend && routed::is_by_gateway(&ctx) {
+        return GO_ON;
+    }
     let drop = Drop::new(reason, Direction::FromEndpoint);
     report::count(&drop, ctx.len());
     if work.packet.tuple.protocol != u64::from(TCP) {

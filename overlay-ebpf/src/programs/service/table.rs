@@ -206,6 +206,7 @@ pub extern "C" fn open(work: *mut Translation) -> i32 {
     connection.states = [0; 2];
     connection.protocol = wanted.protocol as u8;
     connection.hairpin = work.hairpin as u8;
+    connection.affinity = work.service.affinity;
     let found = number << 1;
     let is_linked = link_connection(work, found) != 0
         && (connection.protocol == Connection::AFFINITY

@@ -44,7 +44,7 @@ pub fn measure(count: u32) -> Result<()> {
             name: format!("s{number}"),
             addresses: vec![[12, b, c, d].into()],
             ports: vec!["80:8080".parse()?],
-            affinity: false,
+            affinity_seconds: 0,
             backends: backends.iter().map(|it| it.addresses[0]).collect(),
         })
     });

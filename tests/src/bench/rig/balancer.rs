@@ -46,7 +46,7 @@ pub(super) fn ours(lab: &Lab, ends: &Ends<'_>) -> Result<()> {
             name: format!("s{number}"),
             addresses: vec![address(ends, number).into()],
             ports: vec![PORT.to_string().parse()?, format!("{PORT}/udp").parse()?],
-            affinity: false,
+            affinity_seconds: 0,
             backends: vec![ends.address],
         })
     };

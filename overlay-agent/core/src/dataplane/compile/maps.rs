@@ -154,7 +154,7 @@ fn addresses(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Add
     let probes = probes.chain(next_hops);
     let probes = probes.map(|(vni, mac, address)| (vni, mac, IpAddr::from(address)));
     // Should an endpoint have the address of a service, after a restore, it keeps it.
-    let services = services::addresses(&plan.desired.routing.services);
+    let services = services::addresses(&plan.desired.routing);
     services
         .chain(local)
         .chain(remote)

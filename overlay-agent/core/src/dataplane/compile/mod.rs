@@ -58,7 +58,7 @@ pub fn compile_beside(
     ipsec::compile(&plan, known, &mut objects, &mut problems);
     maps::compile(&plan, &known.maps, &mut objects);
     routing::compile(&plan, &mut objects);
-    services::compile(&desired.routing.services, &mut objects.maps, &mut problems);
+    services::compile(&desired.routing, &mut objects.maps, &mut problems);
     objects.maps.config = Some(config(desired, facts, &objects));
     let overfull = maps::overfull(&objects.maps, &desired.settings.map_sizes);
     if overfull.is_empty() {

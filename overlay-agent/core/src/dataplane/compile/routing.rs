@@ -44,6 +44,7 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         inside: routing.inside.clone(),
         port: plan.desired.settings.port,
         opened: open_devices(plan, objects),
+        passage: routing.orchestration.as_ref().map(|it| it.passage.clone()),
     });
 }
 

@@ -15,7 +15,7 @@ use crate::{
     dataplane::{
         objects::MapEntries,
         problem::{Problem, ProblemSubject},
-        routing::DesiredService,
+        routing::{DesiredService, Routing},
         step::mapped_bytes,
     },
     endpoint::port::Protocol,
@@ -23,13 +23,17 @@ use crate::{
 
 /// Most entries of `backends`: until the old lists go, the new ones need room beside them.
 const MOST_BACKENDS: usize = BackendKey::MOST / 2;
+/// Entries of `services` up to which routed ones are added. Nobody has counted those before, and new ones come before
+/// the old ones go.
+const MOST_ROUTED: usize = ServiceKey::MOST / 4 * 3;
 
 /// Adds services to maps that have their networks and addresses.
-pub fn compile(services: &[DesiredService], maps: &mut MapEntries, problems: &mut Vec<Problem>) {
+pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
     let mut entries = Vec::new();
     let mut lists: BTreeMap<u64, Vec<Ip>> = BTreeMap::new();
-    let (mut room, mut cut) = (MOST_BACKENDS, BTreeSet::new());
-    for service in services {
+    let (mut room, mut cut, mut left) = (MOST_BACKENDS, BTreeSet::new(), BTreeSet::new());
+    let own = routing.services.iter().map(|it| (it, false));
+    for (service, is_routed) in own.chain(routing.routed_services().iter().map(|it| (it, true))) {
         let vni = service.vni.get();
         let Some(network) = maps.networks.get_mut(&abi::NetworkKey { vni }) else {
             continue;
@@ -37,7 +41,12 @@ pub fn compile(services: &[DesiredService], maps: &mut MapEntries, problems: &mu
         network.flags |= NetworkFlags::SERVICES;
         for &address in &service.addresses {
             let mut backends = backends(service, address, maps);
-            if backends.len() > room && !lists.contains_key(&name(&backends)) {
+            let fits = backends.len() <= room || lists.contains_key(&name(&backends));
+            if is_routed && (!fits || entries.len() + service.ports.len() > MOST_ROUTED) {
+                left.insert(service.name.as_str());
+                continue;
+            }
+            if !fits {
                 backends.truncate(room);
                 cut.insert(service.name.as_str());
             }
@@ -45,7 +54,8 @@ pub fn compile(services: &[DesiredService], maps: &mut MapEntries, problems: &mu
             if lists.insert(list, backends).is_none() {
                 room -= count;
             }
-            entries.extend(ports(service).map(|(protocol, port, target_port)| {
+            let ports = ports(service).filter(|(_, port, _)| !is_routed || *port != 0);
+            entries.extend(ports.map(|(protocol, port, target_port)| {
                 let key = ServiceKey {
                     address: ip(address),
                     vni,
@@ -56,7 +66,7 @@ pub fn compile(services: &[DesiredService], maps: &mut MapEntries, problems: &mu
                     list,
                     backends: count as u32,
                     target_port,
-                    affinity: service.affinity.into(),
+                    affinity: pairs_of_ticks(service.affinity_seconds),
                 };
                 (key, value)
             }));
@@ -78,16 +88,31 @@ pub fn compile(services: &[DesiredService], maps: &mut MapEntries, problems: &mu
             "remove services, or attach this node to fewer networks",
         ));
     }
+    if let Some(first) = left.first() {
+        problems.push(Problem::warning(
+            ProblemSubject::Node,
+            format!(
+                "the programs hold {MOST_ROUTED} ports of services and {MOST_BACKENDS} backends: the host's own rules serve {} more, {first} among them, and hide their clients' addresses",
+                left.len()
+            ),
+            "remove services, if that matters",
+        ));
+    }
 }
 
 /// The entries of `addresses` by which endpoints find services.
-pub fn addresses(
-    services: &[DesiredService],
-) -> impl Iterator<Item = (abi::Vni, abi::MacAddr, IpAddr)> {
-    services.iter().flat_map(|service| {
-        let addresses = service.addresses.iter();
-        addresses.map(|address| (service.vni, abi::MacAddr(SERVICE_MAC), *address))
-    })
+pub fn addresses(routing: &Routing) -> impl Iterator<Item = (abi::Vni, abi::MacAddr, IpAddr)> {
+    let all = routing.services.iter().chain(routing.routed_services());
+    let all = all.flat_map(|service| service.addresses.iter().map(|it| (service.vni, *it)));
+    // Ports with other backends are services of their own.
+    let distinct: BTreeSet<_> = all.collect();
+    let entry = |(vni, address)| (vni, abi::MacAddr(SERVICE_MAC), address);
+    distinct.into_iter().map(entry)
+}
+
+fn pairs_of_ticks(seconds: u32) -> u16 {
+    let pairs = (u64::from(seconds) * 1_000_000_000).div_ceil(2 << 30);
+    u16::try_from(pairs).unwrap_or(u16::MAX)
 }
 
 fn ip(address: IpAddr) -> Ip {
@@ -143,6 +168,7 @@ mod tests {
         compile::compile,
         diff::diff,
         objects::{Change, Objects},
+        routing::{Orchestration, Passage},
         step::Step,
         testing::{example, facts},
     };
@@ -158,7 +184,7 @@ mod tests {
             name: "web".into(),
             addresses: vec![Ipv4Addr::new(10, 99, 0, 1).into()],
             ports: vec!["80:8080".parse().unwrap()],
-            affinity: false,
+            affinity_seconds: 0,
             backends: addresses.chain([[10, 99, 0, 2].into()]).collect(),
         };
         desired.routing.services = vec![service].into();
@@ -202,7 +228,7 @@ mod tests {
                 name: format!("s{number}"),
                 addresses: vec![Ipv4Addr::from_bits(number).into()],
                 ports: Vec::new(),
-                affinity: false,
+                affinity_seconds: 0,
                 backends: backends.collect(),
             }
         };
@@ -212,8 +238,30 @@ mod tests {
             let address = mapped_bytes(*address);
             maps.addresses.insert(abi::AddressKey { vni, address }, any);
         }
-        super::compile(&services, &mut maps, &mut problems);
+        let mut routing = Routing {
+            services: services.to_vec().into(),
+            ..Routing::default()
+        };
+        super::compile(&routing, &mut maps, &mut problems);
         assert_eq!(maps.backends.len(), MOST_BACKENDS);
         assert!(problems[0].reason.contains("s2 among"), "{problems:?}");
+
+        // The host serves a routed one whole.
+        let routed = services.map(|service| DesiredService {
+            ports: vec!["80".parse().unwrap()],
+            ..service
+        });
+        routing.services = Default::default();
+        routing.orchestration = Some(Orchestration {
+            passage: Passage {
+                vni: routed[0].vni,
+                service_subnets: BTreeSet::new(),
+                former_subnets: BTreeSet::new(),
+            },
+            services: routed.to_vec().into(),
+        });
+        super::compile(&routing, &mut maps, &mut problems);
+        assert_eq!((maps.services.len(), maps.backends.len()), (1, 20_000));
+        assert!(problems[1].reason.contains("s2 among"), "{problems:?}");
     }
 }

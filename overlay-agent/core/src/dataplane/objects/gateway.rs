@@ -7,7 +7,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Drift};
-use crate::{address::family::Family, dataplane::routing::Gateway};
+use crate::{
+    address::family::Family,
+    dataplane::routing::{Gateway, Passage},
+};
 
 /// It says what passes gateways, and translates addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +23,8 @@ pub struct GatewayTable {
     pub port: u16,
     /// Indices of the devices that forward for gateways alone.
     pub opened: BTreeSet<(Family, u32)>,
+    #[serde(default)]
+    pub passage: Option<Passage>,
 }
 
 /// A route of the host, behind that of a gateway: without the gateway nothing takes the default route instead.

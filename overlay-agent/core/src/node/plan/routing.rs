@@ -43,6 +43,7 @@ pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]
         owned: present(view, &grants, local, remote),
         // The member has them at hand.
         services: Default::default(),
+        orchestration: None,
     }
 }
 

@@ -1,0 +1,43 @@
+//! Services with an address outside their network's subnet, as Kubernetes has them. Clients send to the gateway, and
+//! the host gets what the programs have no entry for.
+
+use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use overlay_ebpf::{
+    abi::{AddressKey, LocalPortKey, SERVICE_MAC},
+    packet::ethernet::ether_type,
+};
+
+use super::{MAC, is_same_mac, read::L3};
+use crate::programs::{
+    frame::{self, Frame as _, SkBuffFields as _},
+    maps,
+    words::mapped,
+};
+
+/// Whether the frame's packet is for the address of a service.
+#[unsafe(export_name = "is_routed_to_service")]
+#[inline(never)]
+pub extern "C" fn is_for_service(skb: *mut __sk_buff) -> i32 {
+    if skb.is_null() {
+        return 0;
+    }
+    i32::from(owner(&TcContext::new(skb)).is_some_and(|mac| *mac == SERVICE_MAC))
+}
+
+#[inline(always)]
+fn owner(ctx: &TcContext) -> Option<&'static [u8; 6]> {
+    let ifindex = ctx.ifindex();
+    let vni = maps::local_port(&LocalPortKey { ifindex })?.vni;
+    let address = match u16::from_be_bytes(*ctx.bytes(L3 - 2)?) {
+        ether_type::IPV4 => mapped(*ctx.bytes(L3 + 16)?),
+        ether_type::IPV6 => *ctx.bytes(L3 + 24)?,
+        _ => return None,
+    };
+    Some(&maps::address(&AddressKey { vni, address })?.mac)
+}
+
+/// Whether a frame for a service is addressed to the gateway.
+#[inline(always)]
+pub fn is_by_gateway(ctx: &TcContext) -> bool {
+    frame::words(ctx, 0).is_some_and(|mac| !is_same_mac(mac, &MAC))
+}
