@@ -18,6 +18,7 @@ pub mod kernel;
 mod log_layer;
 pub mod memory;
 pub mod pages;
+mod plugin;
 pub mod reconciler;
 pub mod state;
 mod text_file;

@@ -36,7 +36,7 @@ fn ask_once(socket: &Path, call: &Value) -> Result<Value, Failure> {
         // Without the system's words: runtimes take some of them for success.
         match error.kind() {
             ErrorKind::PermissionDenied => Failure(Code::Refused, format!("this user may not ask the overlay's agent at {socket}: run the container as root")),
-            _ => Failure(Code::TryAgainLater, format!("no agent of the overlay answers at {socket}: start it (`systemctl start overlay-agent`)")),
+            _ => Failure(Code::TryAgainLater, format!("no agent of the overlay answers at {socket}: start it (`systemctl start overlay-agent`), or look at its pod in overlay-system")),
         }
     })?;
     if succeeded {

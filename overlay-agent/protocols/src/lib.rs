@@ -8,5 +8,6 @@ pub mod cni;
 pub mod config;
 pub mod dns;
 pub mod docker;
+pub mod kubernetes;
 pub mod managers;
 pub mod metrics;

@@ -2,18 +2,17 @@
 
 use std::{
     fs, io,
-    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use clap::Subcommand;
 use overlay_core::cluster::log::names::NetworkName;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{Context, Failure, Outcome};
-use crate::{api::SOCKET_NAME, state::DEFAULT_RUN_DIR};
+use crate::{api::SOCKET_NAME, plugin, state::DEFAULT_RUN_DIR};
 
 /// Where runtimes look for plugins: by CNI's convention, as Debian builds them, and netavark.
 const PLUGINS: [&str; 3] = ["opt/cni/bin/ovl", "usr/lib/cni/ovl", "usr/lib/netavark/ovl"];
@@ -51,10 +50,10 @@ pub fn run(
         force,
     } = arguments;
     let network = NetworkName::new(network).map_err(Failure::input)?;
-    let plugin = plugin()?;
+    let program = plugin::program()?;
     let mut files: Vec<_> = PLUGINS
         .iter()
-        .map(|at| (root.join(at), plugin.clone(), 0o755))
+        .map(|at| (root.join(at), program.clone(), 0o755))
         .collect();
     for (at, wanted) in configurations(&network, &std::path::absolute(socket)?)? {
         let at = root.join(at);
@@ -76,7 +75,7 @@ pub fn run(
         files.push((at, text, 0o644));
     }
     for (at, content, mode) in files {
-        replace(&at, &content, mode).map_err(|error| {
+        plugin::replace(&at, &content, mode).map_err(|error| {
             let remedy = if error.kind() == io::ErrorKind::PermissionDenied {
                 ": run it as root"
             } else {
@@ -87,19 +86,6 @@ pub fn run(
         context.terminal.line(at.display().to_string())?;
     }
     Ok(Outcome::Good)
-}
-
-/// The plugin of this release: beside this program where it was built, else where the package has it.
-fn plugin() -> anyhow::Result<Vec<u8>> {
-    let own = std::env::current_exe()?;
-    let [built, packed] = ["ovl", "../lib/cni/ovl"].map(|name| own.with_file_name(name));
-    let found = fs::read(&built).or_else(|_| fs::read(packed)).ok();
-    found.with_context(|| {
-        format!(
-            "the plugin is not at {}: `cargo xtask build` makes it",
-            built.display()
-        )
-    })
 }
 
 fn configurations(network: &NetworkName, socket: &Path) -> anyhow::Result<[(String, Value); 2]> {
@@ -119,16 +105,4 @@ fn configurations(network: &NetworkName, socket: &Path) -> anyhow::Result<[(Stri
         (format!("etc/cni/net.d/99-{network}.conflist"), list),
         (format!("etc/containers/networks/{network}.json"), podman),
     ])
-}
-
-/// Runtimes read and run these files at any time.
-fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    if fs::read(path).is_ok_and(|found| found == content) {
-        return Ok(());
-    }
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let new = path.with_extension("new");
-    fs::write(&new, content)?;
-    fs::set_permissions(&new, fs::Permissions::from_mode(mode))?;
-    fs::rename(new, path)
 }

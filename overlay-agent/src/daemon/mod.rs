@@ -11,6 +11,7 @@ pub mod config;
 pub mod control;
 pub mod dns;
 pub mod docker;
+mod kubernetes;
 pub mod listening;
 pub mod logging;
 pub mod managers;
@@ -53,6 +54,7 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
     let dns = config.dns.enabled.then(|| Dns::start(&config.dns));
     let agent = Agent::start(options(config)?, dns).await;
     let docker = Docker::start(&agent, &config.docker);
+    let kubernetes = kubernetes::start(&agent, config);
     let server = api::ApiServer::new(
         Arc::new(AgentBackend(agent.clone())),
         access,
@@ -86,6 +88,9 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
         && let Err(error) = metrics.await
     {
         tracing::warn!(%error, "the metrics did not end in order");
+    }
+    if let Some(kubernetes) = kubernetes {
+        kubernetes.abort();
     }
     docker.stop().await;
     agent.stop().await;

@@ -23,11 +23,19 @@ use overlay_ebpf::abi::MacAddr;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::api::{ApiError, Code};
+use crate::{
+    api::{ApiError, Code},
+    kubernetes::labels,
+};
 
 /// Labels by which the endpoints of runtimes are found again.
 const CONTAINER: &str = "cni.container";
 const CONFIGURATION: &str = "cni.configuration";
+
+/// Whether a label is one of these.
+pub fn is_label(key: &str) -> bool {
+    [CONTAINER, CONFIGURATION].contains(&key)
+}
 
 /// `POST /v1/cni`: how the plugin was run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +90,8 @@ pub struct Add {
     addresses: Vec<IpAddr>,
     mac: Option<MacAddr>,
     ports: Vec<PublishedPort>,
-    is_pod: bool,
+    /// That of Kubernetes, if it is a pod.
+    namespace: Option<String>,
     /// Whether the runtime itself keeps sockets on the ports, as podman does.
     pub holds_ports: bool,
     dialect: Dialect,
@@ -184,6 +193,8 @@ impl Add {
             (CONFIGURATION.into(), configuration),
             (CONTAINER.into(), container),
         ];
+        let namespace = self.namespace.iter();
+        let of_pod = namespace.flat_map(|namespace| labels::naming(namespace, &self.name));
         Ok(attach::Request {
             network: self.network.clone(),
             name,
@@ -193,13 +204,13 @@ impl Add {
             addresses: self.addresses.clone(),
             all_addresses: false,
             routes: Vec::new(),
-            labels: Labels::new(labels.into()).map_err(wrong)?,
+            labels: Labels::new(of_pod.chain(labels).collect()).map_err(wrong)?,
             exposed: Exposed {
                 ports: self.ports.clone(),
                 owns: Vec::new(),
                 aliases,
             },
-            managed: self.is_pod,
+            managed: self.namespace.is_some(),
         })
     }
 

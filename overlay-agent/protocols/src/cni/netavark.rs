@@ -74,7 +74,7 @@ pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
             addresses: options.static_ips.unwrap_or_default(),
             mac: options.static_mac,
             ports: ports(&port_mappings.unwrap_or_default())?,
-            is_pod: false,
+            namespace: None,
             holds_ports: true,
             dialect: Dialect::Netavark,
         }))),

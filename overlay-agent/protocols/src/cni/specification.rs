@@ -175,7 +175,7 @@ fn add(call: &PluginCall, attachment: Attachment) -> Result<Add, ApiError> {
         ports: ports
             .map(|it| port(&it.address, it.host, it.container, &it.protocol))
             .collect::<Result<_, _>>()?,
-        is_pod: arguments.contains_key("K8S_POD_NAMESPACE"),
+        namespace: arguments.get("K8S_POD_NAMESPACE").map(|it| it.to_string()),
         holds_ports: arguments.contains_key("K8S_POD_NAME")
             && !arguments.contains_key("K8S_POD_NAMESPACE"),
         dialect: Dialect::Cni(Outcome {

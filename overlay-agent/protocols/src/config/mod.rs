@@ -11,14 +11,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use ipnet::IpNet;
 use overlay_core::{
+    address::family::overlap,
     cluster::log::names::NodeName,
     dataplane::{
         desired,
         file::{self, MapSizes, XdpMode},
     },
     node::plan::HostSettings,
-    text::refused,
+    text::{refused, subnet},
 };
 use serde::{Deserialize, Serialize};
 use toml::Value;
@@ -82,6 +84,7 @@ pub struct Config {
     pub data_plane: DataPlane,
     pub dns: Dns,
     pub docker: Docker,
+    pub kubernetes: Kubernetes,
     pub metrics: Metrics,
 }
 
@@ -231,6 +234,35 @@ impl Default for Docker {
     }
 }
 
+/// The pod network of Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Kubernetes {
+    pub enabled: bool,
+    pub encrypted: bool,
+    /// Of the pods.
+    #[serde(deserialize_with = "subnet::deserialize_list")]
+    pub subnets: Vec<IpNet>,
+    /// Of ClusterIPs, beside those that the API server tells.
+    #[serde(deserialize_with = "subnet::deserialize_list")]
+    pub service_subnets: Vec<IpNet>,
+    /// Of the pod network that the cluster moves away from.
+    #[serde(deserialize_with = "subnet::deserialize_list")]
+    pub former_subnets: Vec<IpNet>,
+}
+
+impl Default for Kubernetes {
+    fn default() -> Self {
+        Self {
+            enabled: false,
+            encrypted: true,
+            subnets: Vec::new(),
+            service_subnets: Vec::new(),
+            former_subnets: Vec::new(),
+        }
+    }
+}
+
 /// The metrics for Prometheus.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -270,6 +302,17 @@ impl Config {
                     first.display()
                 ));
             }
+        }
+        let Kubernetes {
+            subnets,
+            former_subnets,
+            ..
+        } = &self.kubernetes;
+        let is_used = |former| subnets.is_empty() || subnets.iter().any(|it| overlap(it, former));
+        if former_subnets.iter().any(is_used) {
+            return Some(
+                "with `kubernetes.former_subnets` the pods need other addresses: name them by `kubernetes.subnets`".into(),
+            );
         }
         let upstream = self.dns.upstream.len();
         (upstream > Dns::MAX_UPSTREAM).then(|| {

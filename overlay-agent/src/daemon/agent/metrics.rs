@@ -20,7 +20,7 @@ use crate::{
     api::{
         Time,
         service::Service,
-        status::{Drop, Layer, Problem, Severity, State, Status},
+        status::{Drop, Layer, Severity, State, Status},
     },
     daemon::{
         managers::status::{ManagerPlace, RaftStatus},
@@ -55,15 +55,6 @@ impl Default for Meters {
 }
 
 impl Agent {
-    /// Shows in the status why the metrics are not served, or with `None` that they are.
-    pub(in crate::daemon) fn report_metrics(&self, problem: Option<Problem>) {
-        *lock(&self.of_metrics) = problem;
-    }
-
-    pub(super) fn metrics_problem(&self) -> Option<Problem> {
-        lock(&self.of_metrics).clone()
-    }
-
     /// The values of all metrics.
     pub(in crate::daemon) async fn readings(&self, meters: &Meters) -> Readings {
         let mut readings = Readings {

@@ -11,6 +11,7 @@
 //! | [`engine_endpoints`] | makes endpoints whose interfaces a container engine moves |
 //! | [`cni`] | answers podman and containerd |
 //! | [`gateways`], [`exposed`] | make this host a part of networks, and get endpoints their ports and subnets |
+//! | [`orchestrator`] | does for Kubernetes what the API has no call for |
 //! | [`metrics`] | reads the values for Prometheus |
 //! | [`backend`] | answers the local API: networks, services, nodes, endpoints, keys, status |
 
@@ -33,12 +34,14 @@ mod membership;
 mod metrics;
 mod networks;
 mod nodes;
+mod orchestrator;
 mod paths;
 mod services;
 mod status;
 mod unheard;
 
 use std::{
+    collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex, PoisonError, RwLock},
 };
@@ -50,6 +53,7 @@ pub use self::{
     backend::AgentBackend,
     engine_endpoints::{EngineRequest, Membership, Networks, Views},
     metrics::Meters,
+    orchestrator::Standing,
 };
 use crate::{
     api::{ApiError, status::Problem},
@@ -107,8 +111,8 @@ pub struct Agent {
     host: RwLock<HostSettings>,
     /// Problems with the container engine of this host.
     of_containers: Mutex<Vec<Problem>>,
-    /// Why the metrics are not served.
-    of_metrics: Mutex<Option<Problem>>,
+    /// What is wrong beside the node, by who says so.
+    reported: Mutex<BTreeMap<&'static str, Problem>>,
     drop_history: Mutex<DropHistory>,
 }
 
@@ -128,7 +132,7 @@ impl Agent {
             catching_up: tokio::sync::Mutex::new(()),
             dns: dns.map(Arc::new),
             of_containers: Mutex::default(),
-            of_metrics: Mutex::default(),
+            reported: Mutex::default(),
             drop_history: Mutex::default(),
         });
         let _turn = agent.changing.lock().await;
@@ -165,6 +169,28 @@ impl Agent {
         if let HostState::Node(running) = self.state() {
             running.with(|member, now, rng| member.set_host(host, now, rng));
         }
+    }
+
+    /// Shows a problem in the status, or with `None` that it is solved.
+    pub(in crate::daemon) fn report(&self, of: &'static str, problem: Option<Problem>) {
+        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(problem) = problem else {
+            reported.remove(of);
+            return;
+        };
+        if !reported.values().any(|known| *known == problem) {
+            tracing::warn!("{}: {}", problem.message, problem.remedy);
+        }
+        reported.insert(of, problem);
+    }
+
+    /// Each once.
+    fn reported(&self) -> Vec<Problem> {
+        let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all: Vec<_> = reported.values().cloned().collect();
+        all.sort_by(|a, b| a.message.cmp(&b.message));
+        all.dedup();
+        all
     }
 
     fn state(&self) -> HostState {

@@ -46,7 +46,7 @@ impl Agent {
 
     pub(super) async fn status(&self) -> Result<Status, ApiError> {
         let (drops, mut problems) = self.drops().await;
-        problems.extend(self.metrics_problem());
+        problems.extend(self.reported());
         let mut status = Status {
             version: env!("CARGO_PKG_VERSION").into(),
             state: State::NoCluster,

@@ -56,28 +56,17 @@ pub async fn serve(agent: Arc<Agent>, address: SocketAddr, mut stop: watch::Rece
         meters: Meters::default(),
     };
     let agent = &source.agent;
-    let mut told = None;
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
-            Err(error) => {
-                let problem = unserved(address, &error);
-                if told.as_ref() != Some(&problem) {
-                    let Problem {
-                        message, remedy, ..
-                    } = &problem;
-                    tracing::error!("{message}: {remedy}");
-                    agent.report_metrics(Some(problem.clone()));
-                    told = Some(problem);
-                }
-            }
+            Err(error) => agent.report("metrics", Some(unserved(address, &error))),
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
             () = sleep(AGAIN) => {}
         }
     };
-    agent.report_metrics(None);
+    agent.report("metrics", None);
     tracing::info!(%address, "metrics are served");
     MetricsServer::new(source).serve(listener, stop).await;
 }

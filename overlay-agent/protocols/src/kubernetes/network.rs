@@ -1,0 +1,101 @@
+//! The network of the pods.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+use overlay_core::{
+    cluster::log::names::{Labels, NetworkName, TextError},
+    network::ways::Ways,
+};
+
+use crate::{
+    api::network::{Network, NetworkCreate, SubnetSpec},
+    config::Kubernetes,
+};
+
+pub const NAME: &str = "pods";
+
+/// Where nobody names any: what most guides give to `kubeadm init`.
+const USUAL: [IpNet; 2] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 244, 0, 0)), 16),
+    IpNet::new_assert(
+        IpAddr::V6(Ipv6Addr::new(0xfd00, 0x10, 0x244, 0, 0, 0, 0, 0)),
+        64,
+    ),
+];
+
+const WAYS: Ways = Ways {
+    egress: Some(true),
+    internal: false,
+    gateway: true,
+    without_dns: true,
+};
+
+/// `of_proxy` is what kube-proxy takes for the pods' subnets. `families` are those that the cluster has.
+pub fn request(
+    settings: &Kubernetes,
+    of_proxy: &[IpNet],
+    families: &[IpAddr],
+) -> Result<NetworkCreate, TextError> {
+    let has_family = |subnet: &IpNet| {
+        let mut all = families.iter();
+        all.any(|address| address.is_ipv4() == subnet.addr().is_ipv4())
+    };
+    let subnets = match (&settings.subnets[..], of_proxy) {
+        ([], []) => USUAL.into_iter().filter(has_family).collect(),
+        ([], named) | (named, _) => named.to_vec(),
+    };
+    let subnets = subnets.into_iter().map(|subnet| SubnetSpec {
+        subnet,
+        gateway: None,
+        ip_range: None,
+        block_prefix: None,
+    });
+    Ok(NetworkCreate {
+        name: NetworkName::new(NAME)?,
+        vni: None,
+        encrypted: settings.encrypted,
+        attachable: false,
+        replicate: false,
+        mtu: None,
+        subnets: subnets.collect(),
+        rules: Vec::new(),
+        labels: WAYS.label(Labels::default())?,
+    })
+}
+
+/// How the network that is there differs from the settings.
+pub fn difference(settings: &Kubernetes, network: &Network) -> Option<&'static str> {
+    let has = |subnet: &IpNet| network.subnets.iter().any(|it| it.subnet == *subnet);
+    match (settings.encrypted, network.encrypted) {
+        (true, false) => Some("is not encrypted, against `kubernetes.encrypted`"),
+        (false, true) => Some("is encrypted, against `kubernetes.encrypted`"),
+        _ if !settings.subnets.iter().all(has) => Some("lacks one of `kubernetes.subnets`"),
+        _ if Ways::of(&network.labels) != WAYS => Some("lacks `--opt egress` or `--opt dns=false`"),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subnets_are_those_of_the_settings_or_of_kube_proxy_or_the_usual_ones() {
+        let chosen = |set: &[IpNet], of_proxy: &[IpNet], families: &[&str]| {
+            let settings = Kubernetes {
+                subnets: set.to_vec(),
+                ..Kubernetes::default()
+            };
+            let families: Vec<_> = families.iter().map(|it| it.parse().unwrap()).collect();
+            let request = request(&settings, of_proxy, &families).unwrap();
+            assert!(request.encrypted);
+            Vec::from_iter(request.subnets.iter().map(|it| it.subnet))
+        };
+        let [a, b]: [IpNet; 2] = ["10.1.0.0/16", "10.2.0.0/16"].map(|it| it.parse().unwrap());
+        assert_eq!(chosen(&[a], &[b], &["::1"]), [a]);
+        assert_eq!(chosen(&[], &[b], &["::1"]), [b]);
+        assert_eq!(chosen(&[], &[], &["::1"]), USUAL[1..]);
+        assert_eq!(chosen(&[], &[], &["::1", "192.0.2.1"]), USUAL);
+    }
+}

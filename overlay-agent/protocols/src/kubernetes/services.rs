@@ -1,0 +1,228 @@
+//! Which ports of ClusterIPs the programs serve, and by which backends. kube-proxy serves the others.
+
+use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
+
+use ipnet::IpNet;
+use overlay_core::{
+    dataplane::routing::DesiredService, endpoint::port::Protocol, service::port::ServicePort,
+};
+use overlay_ebpf::abi::Vni;
+
+use super::Name;
+
+/// A Service with a ClusterIP.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Service {
+    pub addresses: Vec<IpAddr>,
+    /// Those of TCP and UDP, with their names.
+    pub ports: Vec<(String, Protocol, NonZeroU16)>,
+    /// 0 without affinity.
+    pub affinity_seconds: u32,
+    /// Whether clients reach the backends of their own node alone.
+    pub is_local: bool,
+}
+
+/// Backends with the same ports: an EndpointSlice, or a subset of Endpoints.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Slice {
+    pub service: Name,
+    /// By the names that they have in the service.
+    pub ports: Vec<(String, NonZeroU16)>,
+    pub backends: Vec<Backend>,
+}
+
+/// One that serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backend {
+    pub address: IpAddr,
+    /// Else it is terminating.
+    pub is_ready: bool,
+    pub is_here: bool,
+    /// Whether it is meant for this node, and for its zone; `None` without such hints.
+    pub hints: [Option<bool>; 2],
+}
+
+/// What the kernel needs of them in a network with these subnets.
+pub fn desired<'a>(
+    vni: Vni,
+    subnets: &[IpNet],
+    services: &BTreeMap<Name, Service>,
+    slices: impl Iterator<Item = &'a Slice>,
+) -> Vec<DesiredService> {
+    let mut of_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for slice in slices {
+        of_service.entry(&slice.service).or_default().push(slice);
+    }
+    let is_inside = |address: &IpAddr| subnets.iter().any(|subnet| subnet.contains(address));
+    let mut desired = Vec::new();
+    for (name, service) in services {
+        let slices = of_service.remove(name).unwrap_or_default();
+        for &address in service.addresses.iter().filter(|it| !is_inside(it)) {
+            let mut by_backends: BTreeMap<Vec<IpAddr>, Vec<ServicePort>> = BTreeMap::new();
+            for (port_name, protocol, port) in &service.ports {
+                let chosen = choose(service, offered(&slices, port_name, address));
+                let target = chosen.first().map_or(*port, |(_, target)| *target);
+                // The programs reach endpoints alone, and have one target for a port.
+                if chosen
+                    .iter()
+                    .all(|(it, port)| is_inside(&it.address) && *port == target)
+                {
+                    let backends = chosen.iter().map(|(it, _)| it.address).collect();
+                    by_backends.entry(backends).or_default().push(ServicePort {
+                        port: *port,
+                        protocol: *protocol,
+                        target,
+                    });
+                }
+            }
+            if by_backends.is_empty() {
+                // Connections that the programs have go on.
+                by_backends.insert(Vec::new(), Vec::new());
+            }
+            let each = by_backends.into_iter();
+            desired.extend(each.map(|(backends, ports)| DesiredService {
+                vni,
+                name: format!("{}/{}", name.0, name.1),
+                addresses: vec![address],
+                ports,
+                affinity_seconds: service.affinity_seconds,
+                backends,
+            }));
+        }
+    }
+    desired
+}
+
+/// A backend, with the port at which it listens.
+type Offer = (Backend, NonZeroU16);
+
+fn offered(slices: &[&Slice], port: &str, family: IpAddr) -> Vec<Offer> {
+    let of_slices = slices.iter().filter_map(|slice| {
+        let (_, target) = slice.ports.iter().find(|(name, _)| name == port)?;
+        Some(slice.backends.iter().map(|backend| (*backend, *target)))
+    });
+    let is_of_family = |(it, _): &Offer| it.address.is_ipv4() == family.is_ipv4();
+    of_slices.flatten().filter(is_of_family).collect()
+}
+
+/// Those that get new connections, by kube-proxy's rules.
+fn choose(service: &Service, mut offers: Vec<Offer>) -> Vec<Offer> {
+    offers.retain(|(it, _)| it.is_here || !service.is_local);
+    if !offers.iter().any(|(it, _)| it.is_ready) {
+        return offers;
+    }
+    offers.retain(|(it, _)| it.is_ready);
+    let counts = |kind: &usize| {
+        let hints = || offers.iter().map(|(it, _)| it.hints[*kind]);
+        hints().all(|hint| hint.is_some()) && hints().any(|hint| hint == Some(true))
+    };
+    if let Some(kind) = (0..2).find(counts).filter(|_| !service.is_local) {
+        offers.retain(|(it, _)| it.hints[kind] == Some(true));
+    }
+    offers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn number(port: u16) -> NonZeroU16 {
+        NonZeroU16::new(port).unwrap()
+    }
+
+    fn backend(address: &str) -> Backend {
+        Backend {
+            address: address.parse().unwrap(),
+            is_ready: true,
+            is_here: false,
+            hints: [None; 2],
+        }
+    }
+
+    /// For each entry: its address, ports and backends.
+    fn served(is_local: bool, slices: &[(&str, u16, &[Backend])]) -> Vec<String> {
+        let name = ("shop".to_owned(), "web".to_owned());
+        let service = Service {
+            addresses: vec!["10.96.0.7".parse().unwrap()],
+            ports: vec![
+                ("http".into(), Protocol::Tcp, number(80)),
+                ("dns".into(), Protocol::Udp, number(53)),
+            ],
+            affinity_seconds: 0,
+            is_local,
+        };
+        let slices = slices.iter().map(|&(port, target, backends)| Slice {
+            service: name.clone(),
+            ports: vec![(port.into(), number(target))],
+            backends: backends.to_vec(),
+        });
+        let slices: Vec<_> = slices.collect();
+        let (vni, subnets) = (Vni::new(4097).unwrap(), ["10.0.0.0/24".parse().unwrap()]);
+        let all = desired(vni, &subnets, &[(name, service)].into(), slices.iter());
+        let text = |it: &DesiredService| {
+            let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
+            format!("{} {:?}", ports.join(" "), it.backends)
+        };
+        all.iter().map(text).collect()
+    }
+
+    #[test]
+    fn each_port_has_its_own_backends_of_the_family_and_one_without_any_refuses() {
+        let [a, b, six] = ["10.0.0.1", "10.0.0.2", "fd00::1"].map(backend);
+        assert_eq!(
+            served(false, &[("http", 8080, &[a, six]), ("http", 8080, &[b])]),
+            ["53:53/udp []", "80:8080/tcp [10.0.0.1, 10.0.0.2]"]
+        );
+        assert_eq!(
+            served(false, &[("http", 8080, &[a]), ("dns", 5353, &[a])]),
+            ["80:8080/tcp 53:5353/udp [10.0.0.1]"]
+        );
+    }
+
+    #[test]
+    fn a_port_with_a_backend_elsewhere_or_with_two_targets_is_left_to_the_host() {
+        let [a, b, host] = ["10.0.0.1", "10.0.0.2", "192.0.2.1"].map(backend);
+        let slices: [(_, _, &[_]); 3] =
+            [("http", 1, &[a, host]), ("dns", 1, &[a]), ("dns", 2, &[b])];
+        assert_eq!(served(false, &slices), [" []"]);
+    }
+
+    #[test]
+    fn backends_are_chosen_by_readiness_policy_and_hints() {
+        let [a, b] = ["10.0.0.1", "10.0.0.2"].map(backend);
+        let ending = |it| Backend {
+            is_ready: false,
+            ..it
+        };
+        let here = |it| Backend {
+            is_here: true,
+            ..it
+        };
+        let hinted = |it, hints| Backend { hints, ..it };
+        let (yes, no) = (Some(true), Some(false));
+        for (is_local, backends, chosen) in [
+            (false, [ending(a), b], "[10.0.0.2]"),
+            (false, [ending(a), ending(b)], "[10.0.0.1, 10.0.0.2]"),
+            (true, [ending(here(a)), b], "[10.0.0.1]"),
+            (true, [a, b], "[]"),
+            (
+                false,
+                [hinted(a, [yes, no]), hinted(b, [no, yes])],
+                "[10.0.0.1]",
+            ),
+            (
+                false,
+                [hinted(a, [no, no]), hinted(b, [no, yes])],
+                "[10.0.0.2]",
+            ),
+            (false, [hinted(a, [None, yes]), b], "[10.0.0.1, 10.0.0.2]"),
+        ] {
+            let all = served(is_local, &[("http", 80, &backends), ("dns", 53, &backends)]);
+            assert_eq!(
+                all,
+                [format!("80:80/tcp 53:53/udp {chosen}")],
+                "{backends:?}"
+            );
+        }
+    }
+}

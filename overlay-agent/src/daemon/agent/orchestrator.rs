@@ -1,0 +1,82 @@
+//! What Kubernetes needs of the agent beside the calls of the API.
+
+use overlay_core::{
+    cluster::{
+        id::{ClusterId, NodeId},
+        log::names::Labels,
+    },
+    dataplane::routing::Orchestration,
+};
+use overlay_ebpf::abi::Vni;
+
+use super::{Agent, HostState, endpoints::network_name, errors};
+use crate::{api::ApiError, daemon::managers::status::ManagerPlace};
+
+/// What this host is to a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Standing {
+    Outside,
+    Member {
+        cluster: ClusterId,
+        /// The managers that have a vote, if this one leads them.
+        voters: Option<Vec<NodeId>>,
+    },
+    /// The managers have removed it.
+    PutOut,
+    /// It is a member, and does not run now.
+    Stopped,
+}
+
+impl Agent {
+    pub(in crate::daemon) fn standing(&self) -> Standing {
+        let running = match self.state() {
+            HostState::None => return Standing::Outside,
+            HostState::Node(running) if running.is_put_out() => return Standing::PutOut,
+            HostState::Node(running) => running,
+            _ => return Standing::Stopped,
+        };
+        let status = running.manager.managers().map(|it| it.status());
+        let voters = status.filter(|it| it.leads && it.quorum).map(|status| {
+            let all = status.managers.into_iter();
+            let voters = all.filter(|it| it.place == ManagerPlace::Voter);
+            voters.filter_map(|it| it.node).collect()
+        });
+        let cluster = running.view().cluster;
+        Standing::Member { cluster, voters }
+    }
+
+    pub(in crate::daemon) fn orchestrate(&self, wanted: &Orchestration) {
+        if let Ok(running) = self.running()
+            && running.look(|member| member.orchestration() != Some(wanted))
+        {
+            running.with(|member, now, rng| member.orchestrate(wanted.clone(), now, rng));
+        }
+    }
+
+    /// Makes this host a part of a network for good, with addresses in reserve, unless it is.
+    pub(in crate::daemon) async fn keep_gateway(&self, vni: Vni) -> Result<(), ApiError> {
+        let running = self.running()?;
+        if running.look(|member| member.endpoints().kept_for_gateway(vni).next().is_none()) {
+            self.attach_host(network_name(&running, vni)).await?;
+            let _later = running.change_leases().await;
+        }
+        Ok(())
+    }
+
+    /// The names of this host's endpoints in a network, each with its labels.
+    pub(in crate::daemon) fn labels_in(&self, vni: Vni) -> Vec<(String, Labels)> {
+        let all = self.running().map(|it| it.endpoints()).unwrap_or_default();
+        let within = all.into_iter().filter(|it| it.vni == vni);
+        within.map(|it| (it.name, it.labels)).collect()
+    }
+
+    pub(in crate::daemon) async fn relabel(
+        &self,
+        vni: Vni,
+        endpoint: &str,
+        labels: Labels,
+    ) -> Result<(), ApiError> {
+        let relabelled = self.running()?.relabel(vni, endpoint, labels).await;
+        relabelled.map_err(|error| errors::host(&error))
+    }
+}

@@ -1,0 +1,127 @@
+//! The Secret by which hosts join, and the Lease of who may write it. The manifest makes both empty, so that agents
+//! need no right to create anything.
+
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+use k8s_openapi::{
+    ByteString,
+    api::{
+        coordination::v1::{Lease, LeaseSpec},
+        core::v1::Secret,
+    },
+    apimachinery::pkg::apis::meta::v1::MicroTime,
+    jiff::Timestamp,
+};
+use kube::{Api, Resource, api::PostParams, core::NamespaceResourceScope};
+use serde::de::DeserializeOwned;
+
+use super::{Door, ask, trouble};
+use crate::api::{SecretText, status::Severity};
+
+/// Of both, in the namespace of the agents.
+const NAME: &str = "overlay";
+/// For how long a Lease holds that nobody renews.
+pub const LEASE: Duration = Duration::from_secs(40);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Invitation {
+    pub cluster: String,
+    /// That of workers.
+    pub token: SecretText,
+    pub managers: Vec<SocketAddr>,
+}
+
+/// A version of the Lease, and since when this host sees it. The clocks of others do not count.
+pub type SeenLease = Option<(Option<String>, Instant)>;
+
+impl Invitation {
+    fn of(secret: &Secret) -> Option<Self> {
+        let field = |name| str::from_utf8(&secret.data.as_ref()?.get(name)?.0).ok();
+        let managers = field("managers")?
+            .split(',')
+            .filter_map(|it| it.parse().ok());
+        Some(Self {
+            cluster: field("cluster")?.into(),
+            token: field("token")?.to_owned().into(),
+            managers: managers.collect(),
+        })
+    }
+}
+
+impl Door {
+    /// `None` until somebody has begun.
+    pub(super) async fn invitation(&self) -> Result<Option<Invitation>> {
+        Ok(Invitation::of(&self.ours::<Secret>().await?.1))
+    }
+
+    /// Writes it, unless the Secret is that of another cluster. Returns what the Secret says then.
+    pub(super) async fn invite(&self, wanted: &Invitation) -> Result<Option<Invitation>> {
+        let (api, mut secret) = self.ours::<Secret>().await?;
+        let found = Invitation::of(&secret);
+        if found
+            .as_ref()
+            .is_some_and(|it| it == wanted || it.cluster != wanted.cluster)
+        {
+            return Ok(found);
+        }
+        let managers = Vec::from_iter(wanted.managers.iter().map(ToString::to_string));
+        let fields = [
+            ("cluster", wanted.cluster.as_str()),
+            ("token", wanted.token.expose()),
+            ("managers", &managers.join(",")),
+        ];
+        let fields = fields.map(|(name, text)| (name.to_owned(), ByteString(text.into())));
+        secret.data = Some(fields.into());
+        let written = ask(api.replace(NAME, &PostParams::default(), &secret)).await?;
+        Ok(written.as_ref().and_then(Invitation::of))
+    }
+
+    /// Takes the Lease if nobody holds it; whether this host has it then.
+    pub(super) async fn claim_lease(&self, seen: &mut SeenLease) -> Result<bool> {
+        let (api, lease) = self.ours::<Lease>().await?;
+        let version = lease.metadata.resource_version.clone();
+        seen.take_if(|(known, _)| *known != version);
+        let (_, since) = seen.get_or_insert((version, Instant::now()));
+        let holder = lease
+            .spec
+            .as_ref()
+            .and_then(|it| it.holder_identity.as_ref());
+        let is_free = holder.is_none_or(|it| *it == self.node) || since.elapsed() > LEASE;
+        Ok(is_free && self.hold(&api, lease).await?)
+    }
+
+    /// The leader holds it, so that nobody begins a second cluster should the Secret be emptied.
+    pub(super) async fn renew_lease(&self) -> Result<()> {
+        let (api, lease) = self.ours().await?;
+        self.hold(&api, lease).await.map(drop)
+    }
+
+    async fn hold(&self, api: &Api<Lease>, mut lease: Lease) -> Result<bool> {
+        lease.spec = Some(LeaseSpec {
+            holder_identity: Some(self.node.clone()),
+            lease_duration_seconds: LEASE.as_secs().try_into().ok(),
+            renew_time: Some(MicroTime(Timestamp::now())),
+            ..LeaseSpec::default()
+        });
+        let written = ask(api.replace(NAME, &PostParams::default(), &lease)).await?;
+        Ok(written.is_some())
+    }
+
+    async fn ours<K>(&self) -> Result<(Api<K>, K)>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+        K: Clone + DeserializeOwned + std::fmt::Debug,
+    {
+        let api = Api::<K>::default_namespaced(self.client.clone());
+        let object = ask(api.get(NAME)).await?.ok_or_else(|| {
+            let (kind, namespace) = (K::kind(&()), self.client.default_namespace());
+            let message = format!("there is no {kind} {namespace}/{NAME}, so no node can join");
+            trouble(Severity::Error, &message, "`kubectl apply -f overlay.yaml`")
+        })?;
+        Ok((api, object))
+    }
+}

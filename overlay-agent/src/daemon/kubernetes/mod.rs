@@ -1,0 +1,196 @@
+//! The pod network of Kubernetes. Each agent asks the API server by itself, and goes on with what it knows while that
+//! is away. [`overlay_protocols::kubernetes`] decides.
+//!
+//! | part | does |
+//! |---|---|
+//! | [`mirror`] | keeps what matters of the objects of one kind |
+//! | [`objects`] | says what that is, without I/O |
+//! | [`invitation`] | reads and writes the Secret by which hosts join, and the Lease of who writes it |
+//! | [`membership`] | makes this host a member |
+//! | [`duties`] | on the leader: invites, makes the network, and keeps members and managers equal to the Nodes |
+//! | [`pods`] | shows the network to the runtime, and labels endpoints |
+//! | [`services`] | hands ClusterIPs to the programs |
+
+mod duties;
+mod invitation;
+mod membership;
+mod mirror;
+mod objects;
+mod pods;
+mod services;
+
+use std::{fmt::Display, path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use k8s_openapi::api::{core::v1::Node, networking::v1::NetworkPolicy};
+use kube::{Api, Client, core::PartialObjectMeta};
+use overlay_protocols::{config::Kubernetes, kubernetes::network};
+use tokio::{
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
+
+use self::{mirror::Mirror, objects::OwnNode};
+use super::{
+    agent::{Agent, AgentBackend},
+    api::Backend as _,
+    config::Config,
+};
+use crate::api::{
+    network::Network,
+    status::{Problem, Severity},
+};
+
+/// Names the Node of this host.
+const NODE_NAME: &str = "OVERLAY_KUBERNETES_NODE";
+/// Between two looks at what is due.
+const LOOK: Duration = Duration::from_millis(500);
+/// The same after one that failed.
+const RETRY: Duration = Duration::from_secs(3);
+/// How long the API server may take for an answer.
+const ANSWER: Duration = Duration::from_secs(30);
+
+/// What all parts share.
+struct Door {
+    agent: Arc<Agent>,
+    api: AgentBackend,
+    client: Client,
+    settings: Kubernetes,
+    socket: PathBuf,
+    node: String,
+    own: Mirror<OwnNode>,
+}
+
+/// Runs until the task is aborted; `None` if the configuration does not ask for it.
+pub fn start(agent: &Arc<Agent>, config: &Config) -> Option<JoinHandle<()>> {
+    if !config.kubernetes.enabled {
+        return None;
+    }
+    let (agent, config) = (agent.clone(), config.clone());
+    let run = async move {
+        match Door::open(agent.clone(), config).await {
+            Ok(door) => door.serve().await,
+            Err(error) => {
+                let problem = problem(Severity::Error, &format!("{error:#}"), "see overlay.yaml");
+                agent.report("kubernetes", Some(problem));
+            }
+        }
+    };
+    Some(tokio::spawn(run))
+}
+
+impl Door {
+    async fn open(agent: Arc<Agent>, config: Config) -> anyhow::Result<Self> {
+        let node = std::env::var(NODE_NAME);
+        let node = node.with_context(|| format!("{NODE_NAME} names no Node"))?;
+        let client = Client::try_default().await;
+        let client = client.context("the way to the API server is not known")?;
+        let only = format!("metadata.name={node}");
+        let nodes = Api::<Node>::all(client.clone());
+        Ok(Self {
+            own: Mirror::start(nodes, &only, |node| Some(OwnNode::of(&node))),
+            api: AgentBackend(agent.clone()),
+            settings: config.kubernetes,
+            socket: config.api.socket.to_path_buf(),
+            agent,
+            client,
+            node,
+        })
+    }
+
+    async fn serve(&self) {
+        tokio::join!(
+            self.keep_membership(),
+            self.do_duties(),
+            self.follow_pods(),
+            self.follow_services(),
+            self.name_policies(),
+        );
+    }
+
+    /// `None` while the API server has not said so, or has no such Node.
+    fn own(&self) -> Option<OwnNode> {
+        self.own.look(|all| all.values().next().cloned())?
+    }
+
+    /// `None` until this host is a member that sees it.
+    async fn network(&self) -> Option<Network> {
+        let mut all = self.api.networks().await.ok()?.into_iter();
+        all.find(|it| it.name.as_str() == network::NAME)
+    }
+
+    /// Shows in the status why something was not done, and waits for the next time.
+    async fn pause_after(&self, what: &'static str, done: anyhow::Result<()>) {
+        let pause = if done.is_ok() { LOOK } else { RETRY };
+        self.report(what, done);
+        sleep(pause).await;
+    }
+
+    fn report(&self, what: &'static str, done: anyhow::Result<()>) {
+        let problem = done.err().map(|error| match error.downcast::<Trouble>() {
+            Ok(Trouble(problem)) => problem,
+            Err(error) => Problem::new(Severity::Error, &format!("{error:#}")),
+        });
+        self.agent.report(what, problem);
+    }
+
+    async fn name_policies(&self) {
+        const NAMED: usize = 5;
+        let api = Api::<PartialObjectMeta<NetworkPolicy>>::all(self.client.clone());
+        let policies = Mirror::start(api, "", |_| Some(()));
+        loop {
+            let named = policies.look(|all| {
+                let names = all.keys().take(NAMED).map(|(a, b)| format!("{a}/{b}"));
+                let mut names: Vec<_> = names.collect();
+                if all.len() > NAMED {
+                    names.push(format!("and {} more", all.len() - NAMED));
+                }
+                names.join(", ")
+            });
+            let done = match named.filter(|names| !names.is_empty()) {
+                Some(names) => Err(trouble(
+                    Severity::Warning,
+                    &format!("nothing enforces the NetworkPolicies {names}"),
+                    "every pod reaches every other, so keep apart by other means what must not meet",
+                )),
+                None => policies.check(),
+            };
+            self.pause_after("policies", done).await;
+        }
+    }
+}
+
+/// An error that knows its severity and remedy.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.message)]
+struct Trouble(Problem);
+
+fn problem(severity: Severity, message: &str, remedy: &str) -> Problem {
+    Problem {
+        severity,
+        message: message.into(),
+        remedy: remedy.into(),
+    }
+}
+
+fn trouble(severity: Severity, message: &str, remedy: &str) -> anyhow::Error {
+    Trouble(problem(severity, message, remedy)).into()
+}
+
+fn unanswered(why: &dyn Display) -> anyhow::Error {
+    trouble(
+        Severity::Warning,
+        &format!("the API server of Kubernetes does not answer ({why})"),
+        "pods go on with the services that are known; if it runs, look at kube-proxy and at the roles of overlay.yaml",
+    )
+}
+
+/// The API server's answer; `None` if it has no such object or kind, or another has changed the object meanwhile.
+async fn ask<T>(request: impl Future<Output = kube::Result<T>>) -> anyhow::Result<Option<T>> {
+    match timeout(ANSWER, request).await {
+        Ok(Ok(answer)) => Ok(Some(answer)),
+        Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => Ok(None),
+        Ok(Err(error)) => Err(unanswered(&mirror::in_short(&error))),
+        Err(late) => Err(unanswered(&late)),
+    }
+}

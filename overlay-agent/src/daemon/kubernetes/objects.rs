@@ -1,0 +1,291 @@
+//! What matters of the API server's objects. No I/O.
+
+use std::{net::IpAddr, num::NonZeroU16};
+
+use ipnet::IpNet;
+use k8s_openapi::api::{
+    core::v1::{self as core, ConfigMap, Endpoints, Node, NodeCondition},
+    discovery::v1::{Endpoint, EndpointSlice},
+    networking::v1::ServiceCIDR,
+};
+use kube::ResourceExt as _;
+use overlay_core::endpoint::port::Protocol;
+use overlay_protocols::kubernetes::{
+    members::Machine,
+    services::{Backend, Service, Slice},
+};
+use serde::Deserialize;
+
+pub const CONTROL_PLANE: [&str; 2] = [
+    "node-role.kubernetes.io/control-plane",
+    "node-role.kubernetes.io/master",
+];
+/// The condition that keeps pods off a Node, and its reason where the managers refuse the Node's agent.
+pub const UNAVAILABLE: &str = "NetworkUnavailable";
+pub const REFUSED: &str = "OverlayRefused";
+/// Label of a Node whose new pods take this network while there is a former one.
+const MOVED: &str = "overlay/moved";
+/// Taints by which autoscalers announce the end of a Node.
+const ENDING: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
+
+/// The Node of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnNode {
+    pub machine: Machine,
+    /// At most one of each family.
+    pub addresses: Vec<IpAddr>,
+    /// An address of each family that its pods are to have.
+    pub families: Vec<IpAddr>,
+    pub zone: Option<String>,
+    pub is_unavailable: bool,
+    pub is_moved: bool,
+}
+
+impl OwnNode {
+    pub fn of(node: &Node) -> Self {
+        let of_kind = |kind: &str| {
+            let all = node
+                .status
+                .iter()
+                .flat_map(|it| it.addresses.iter().flatten());
+            let all = all.filter(|it| it.type_ == kind);
+            Vec::from_iter(all.filter_map(|it| it.address.parse::<IpAddr>().ok()))
+        };
+        let mut addresses = of_kind("InternalIP");
+        if addresses.is_empty() {
+            addresses = of_kind("ExternalIP");
+        }
+        // `dedup` leaves the families in turns.
+        addresses.dedup_by_key(|it| it.is_ipv4());
+        addresses.truncate(2);
+        let subnets = node
+            .spec
+            .iter()
+            .flat_map(|it| it.pod_cidrs.iter().flatten());
+        let mut families = Vec::from_iter(subnets_of(subnets).iter().map(IpNet::addr));
+        if families.is_empty() {
+            families.clone_from(&addresses);
+        }
+        Self {
+            machine: machine(node),
+            addresses,
+            families,
+            zone: node.labels().get("topology.kubernetes.io/zone").cloned(),
+            is_unavailable: holds(node, UNAVAILABLE).is_some(),
+            is_moved: node.labels().get(MOVED).is_some_and(|it| it != "false"),
+        }
+    }
+}
+
+pub fn machine(node: &Node) -> Machine {
+    let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
+    let reason = holds(node, UNAVAILABLE).and_then(|it| it.reason.as_deref());
+    Machine {
+        is_control_plane: CONTROL_PLANE
+            .iter()
+            .any(|it| node.labels().contains_key(*it)),
+        is_ready: holds(node, "Ready").is_some(),
+        is_leaving: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true)
+            || node.metadata.deletion_timestamp.is_some()
+            || taints.any(|it| ENDING.contains(&it.key.as_str())),
+        is_refused: reason == Some(REFUSED),
+    }
+}
+
+fn holds<'a>(node: &'a Node, condition: &str) -> Option<&'a NodeCondition> {
+    let mut all = node.status.as_ref()?.conditions.as_ref()?.iter();
+    all.find(|it| it.type_ == condition && it.status == "True")
+}
+
+/// `None` if it has no ClusterIP, or is for another than kube-proxy.
+pub fn service(service: core::Service) -> Option<Service> {
+    const USUAL_AFFINITY: i32 = 10_800;
+    if service
+        .labels()
+        .contains_key("service.kubernetes.io/service-proxy-name")
+    {
+        return None;
+    }
+    let spec = service.spec?;
+    let addresses = spec.cluster_ips.unwrap_or(Vec::from_iter(spec.cluster_ip));
+    let addresses = Vec::from_iter(addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok()));
+    let ports = spec.ports.into_iter().flatten().filter_map(|it| {
+        let protocol = Protocol::named(it.protocol.as_deref().unwrap_or("TCP"))?;
+        Some((it.name.unwrap_or_default(), protocol, port(it.port)?))
+    });
+    let seconds = spec
+        .session_affinity_config
+        .and_then(|it| it.client_ip?.timeout_seconds);
+    (!addresses.is_empty()).then(|| Service {
+        addresses,
+        ports: ports.collect(),
+        affinity_seconds: match spec.session_affinity.as_deref() {
+            Some("ClientIP") => seconds.unwrap_or(USUAL_AFFINITY).unsigned_abs(),
+            _ => 0,
+        },
+        is_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
+    })
+}
+
+fn port(number: i32) -> Option<NonZeroU16> {
+    NonZeroU16::new(number.try_into().ok()?)
+}
+
+/// As the Node `node` in `zone` sees it.
+pub fn slice(slice: EndpointSlice, node: &str, zone: Option<&str>) -> Option<Vec<Slice>> {
+    let service = slice.labels().get("kubernetes.io/service-name")?.clone();
+    let backend = |endpoint: &Endpoint| {
+        let conditions = endpoint.conditions.clone().unwrap_or_default();
+        let is_ready = conditions.ready != Some(false);
+        let drains = conditions.serving != Some(false) && conditions.terminating == Some(true);
+        let hints = endpoint.hints.as_ref();
+        let nodes = hints.and_then(|it| it.for_nodes.as_ref());
+        let zones = hints.and_then(|it| it.for_zones.as_ref());
+        (is_ready || drains).then_some(Backend {
+            address: endpoint.addresses.first()?.parse().ok()?,
+            is_ready,
+            is_here: endpoint.node_name.as_deref() == Some(node),
+            hints: [
+                nodes.map(|all| all.iter().any(|it| it.name == node)),
+                zones.map(|all| all.iter().any(|it| Some(it.name.as_str()) == zone)),
+            ],
+        })
+    };
+    let ports = slice.ports.iter().flatten();
+    let ports = ports.filter_map(|it| Some((it.name.clone().unwrap_or_default(), port(it.port?)?)));
+    Some(vec![Slice {
+        service: (slice.namespace()?, service),
+        ports: ports.collect(),
+        backends: slice.endpoints.iter().filter_map(backend).collect(),
+    }])
+}
+
+/// The same before Kubernetes 1.21.
+pub fn subsets(endpoints: Endpoints, node: &str) -> Option<Vec<Slice>> {
+    let service = (endpoints.namespace()?, endpoints.name_any());
+    let slices = endpoints.subsets?.into_iter().map(|subset| {
+        let ports = subset.ports.into_iter().flatten();
+        let ports = ports.filter_map(|it| Some((it.name.unwrap_or_default(), port(it.port)?)));
+        let backends = subset.addresses.into_iter().flatten().filter_map(|it| {
+            Some(Backend {
+                address: it.ip.parse().ok()?,
+                is_ready: true,
+                is_here: it.node_name.as_deref() == Some(node),
+                hints: [None; 2],
+            })
+        });
+        Slice {
+            service: service.clone(),
+            ports: ports.collect(),
+            backends: backends.collect(),
+        }
+    });
+    Some(slices.collect())
+}
+
+pub fn service_subnets(range: ServiceCIDR) -> Option<Vec<IpNet>> {
+    Some(subnets_of(&range.spec?.cidrs?))
+}
+
+/// The pods' subnets in the configuration that kubeadm has written for kube-proxy.
+pub fn pod_subnets(of_proxy: ConfigMap) -> Option<Vec<IpNet>> {
+    #[derive(Deserialize)]
+    struct Proxy {
+        #[serde(rename = "clusterCIDR")]
+        subnets: String,
+    }
+    let Proxy { subnets } = serde_saphyr::from_str(of_proxy.data?.get("config.conf")?).ok()?;
+    Some(subnets_of(subnets.split(',')))
+}
+
+fn subnets_of(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<IpNet> {
+    let subnets = texts.into_iter().map(|it| it.as_ref().trim().parse());
+    subnets.flatten().map(|it: IpNet| it.trunc()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+
+    fn object<T: DeserializeOwned>(yaml: &str) -> T {
+        serde_saphyr::from_str(yaml).unwrap()
+    }
+
+    #[test]
+    fn a_slice_has_the_backends_that_serve_and_silence_means_ready() {
+        let yaml = "
+            metadata: {name: web-1, namespace: shop, labels: {kubernetes.io/service-name: web}}
+            addressType: IPv4
+            ports: [{name: http, port: 8080}, {port: 53, protocol: UDP}, {name: all}]
+            endpoints:
+            - {addresses: [10.0.0.1, 10.0.0.9], nodeName: here, hints: {forZones: [{name: east}]}}
+            - {addresses: [10.0.0.2], conditions: {ready: false, terminating: true}, hints: {forNodes: [{name: there}]}}
+            - {addresses: [10.0.0.3], conditions: {ready: false}}
+            - {addresses: [10.0.0.4], conditions: {ready: false, serving: false, terminating: true}}
+            - {addresses: [db.example]}";
+        let read = slice(object(yaml), "here", Some("east")).unwrap().remove(0);
+        assert_eq!(read.service, ("shop".into(), "web".into()));
+        assert_eq!(format!("{:?}", read.ports), r#"[("http", 8080), ("", 53)]"#);
+        let backends = read.backends.iter();
+        let backends =
+            backends.map(|it| (it.address.to_string(), it.is_ready, it.is_here, it.hints));
+        assert_eq!(
+            Vec::from_iter(backends),
+            [
+                ("10.0.0.1".into(), true, true, [None, Some(true)]),
+                ("10.0.0.2".into(), false, false, [Some(false), None]),
+            ]
+        );
+    }
+
+    #[test]
+    fn a_service_needs_an_address_and_has_its_ports_of_tcp_and_udp() {
+        for none in [
+            "spec: {clusterIP: None, clusterIPs: [None]}",
+            "spec: {type: ExternalName}",
+            "{metadata: {labels: {service.kubernetes.io/service-proxy-name: x}}, spec: {clusterIP: 10.96.0.7}}",
+        ] {
+            assert_eq!(service(object(none)), None, "{none}");
+        }
+        let read = service(object(
+            "spec: {clusterIP: 10.96.0.7, sessionAffinity: ClientIP, ports: [{port: 80}, {port: 9, protocol: SCTP}]}",
+        ));
+        let read = read.unwrap();
+        assert_eq!((read.ports.len(), read.affinity_seconds), (1, 10_800));
+    }
+
+    #[test]
+    fn a_node_advertises_its_first_address_of_each_family() {
+        let node = OwnNode::of(&object(
+            "
+            metadata: {labels: {node-role.kubernetes.io/master: ''}}
+            spec: {podCIDRs: [10.244.1.0/24], taints: [{key: karpenter.sh/disrupted, effect: NoSchedule}]}
+            status:
+              addresses: [{type: ExternalIP, address: 198.51.100.1}, {type: InternalIP, address: 192.0.2.1},
+                {type: InternalIP, address: 192.0.2.2}, {type: InternalIP, address: '2001:db8::1'},
+                {type: InternalIP, address: 192.0.2.3}]",
+        ));
+        assert_eq!(format!("{:?}", node.addresses), "[192.0.2.1, 2001:db8::1]");
+        assert_eq!(format!("{:?}", node.families), "[10.244.1.0]");
+        assert!(node.machine.is_control_plane && node.machine.is_leaving && !node.machine.is_ready);
+    }
+
+    #[test]
+    fn the_subnets_of_kube_proxy_are_read_where_it_has_any() {
+        let read = |text: &str| {
+            let data = Some([("config.conf".into(), text.into())].into());
+            let subnets = pod_subnets(ConfigMap {
+                data,
+                ..ConfigMap::default()
+            });
+            format!("{:?}", subnets.unwrap_or_default())
+        };
+        let both = "mode: ''\nclusterCIDR: 10.1.0.0/16,fd00:1::/56\n";
+        assert_eq!(read(both), "[10.1.0.0/16, fd00:1::/56]");
+        for none in ["clusterCIDR: ''", "mode: ipvs", "{"] {
+            assert_eq!(read(none), "[]");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Shows the network to this host's runtime, and gives endpoints the labels of their pods.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use kube::{Api, core::PartialObjectMeta};
+use overlay_protocols::kubernetes::{labels, network};
+use serde_json::json;
+
+use super::{Door, mirror::Mirror, trouble};
+use crate::{
+    api::{network::Network, status::Severity},
+    plugin,
+};
+
+const PLUGIN: &str = "/opt/cni/bin/ovl";
+/// Runtimes take the first list by name.
+const LIST: &str = "/etc/cni/net.d/00-ovl.conflist";
+
+/// Of pods or of namespaces.
+type Labelled = Mirror<BTreeMap<String, String>>;
+
+impl Door {
+    pub(super) async fn follow_pods(&self) {
+        let here = format!("spec.nodeName={}", self.node);
+        let pods = Api::<PartialObjectMeta<Pod>>::all(self.client.clone());
+        let pods = Mirror::start(pods, &here, |it| {
+            Some(it.metadata.labels.unwrap_or_default())
+        });
+        let namespaces = Api::<PartialObjectMeta<Namespace>>::all(self.client.clone());
+        let namespaces = Mirror::start(namespaces, "", |it| it.metadata.labels);
+        let mut is_shown = None;
+        loop {
+            let done = async {
+                let Some(network) = self.network().await else {
+                    return Ok(());
+                };
+                self.label(&network, &pods, &namespaces).await?;
+                self.offer(&network, &mut is_shown).await?;
+                pods.check().and(namespaces.check())
+            };
+            self.pause_after("pods", done.await).await;
+        }
+    }
+
+    /// With the list kubelet finds its Node ready, so it comes last.
+    async fn offer(&self, network: &Network, is_shown: &mut Option<bool>) -> Result<()> {
+        if let Some(difference) = network::difference(&self.settings, network) {
+            return Err(trouble(
+                Severity::Error,
+                &format!("the network {} {difference}", network.name),
+                "a network stays as it was made, so take the setting back, or uninstall and begin anew",
+            ));
+        }
+        // Services reach pods from every Node, also from one without any.
+        self.agent.keep_gateway(network.vni).await?;
+        let has_moved = match self.settings.former_subnets.is_empty() {
+            true => Some(true),
+            false => self.own().map(|own| own.is_moved),
+        };
+        if has_moved.is_some() && has_moved != *is_shown {
+            let shown = self.show(has_moved == Some(true));
+            shown.with_context(|| format!("{PLUGIN} and {LIST} cannot be written"))?;
+            *is_shown = has_moved;
+        }
+        Ok(())
+    }
+
+    fn show(&self, is_shown: bool) -> Result<()> {
+        plugin::replace(PLUGIN.as_ref(), &plugin::program()?, 0o755)?;
+        // With 1.1.0 runtimes would ask for STATUS, and the Node would not be ready while its agent is away.
+        let list = json!({
+            "cniVersion": "1.0.0",
+            "name": network::NAME,
+            "plugins": [{"type": "ovl", "socket": self.socket, "capabilities": {"portMappings": true}}],
+        });
+        if is_shown {
+            plugin::replace(LIST.as_ref(), format!("{list:#}\n").as_bytes(), 0o644)?;
+        } else if Path::new(LIST).exists() {
+            fs::remove_file(LIST)?;
+        }
+        Ok(())
+    }
+
+    async fn label(&self, network: &Network, pods: &Labelled, namespaces: &Labelled) -> Result<()> {
+        for (endpoint, present) in self.agent.labels_in(network.vni) {
+            let wanted = labels::pod_of(&present).and_then(|name| {
+                let of_namespace = (String::new(), name.0.clone());
+                let namespace = namespaces.look(|all| all.get(&of_namespace).cloned())?;
+                pods.look(|all| {
+                    let ((of, pod), found) = all.range(name.clone()..).next()?;
+                    let is_it = (of, labels::shortened(pod)) == (&name.0, &name.1);
+                    let namespace = namespace.unwrap_or_default();
+                    is_it.then(|| labels::of_endpoint(&present, found, &namespace))
+                })?
+            });
+            if let Some(wanted) = wanted.filter(|wanted| *wanted != present) {
+                self.agent.relabel(network.vni, &endpoint, wanted).await?;
+            }
+        }
+        Ok(())
+    }
+}

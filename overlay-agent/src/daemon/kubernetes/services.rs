@@ -1,0 +1,124 @@
+//! Hands the ClusterIPs to the programs.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use ipnet::IpNet;
+use k8s_openapi::api::{
+    core::v1::{self as core, Endpoints},
+    discovery::v1::EndpointSlice,
+    networking::v1::ServiceCIDR,
+};
+use kube::{Api, Resource, api::ListParams};
+use overlay_core::dataplane::routing::{Orchestration, Passage};
+use overlay_protocols::kubernetes::services::{self, Service, Slice};
+use serde::de::DeserializeOwned;
+use tokio::time::sleep;
+
+use super::{Door, LOOK, ask, mirror::Mirror, objects};
+use crate::api::network::Network;
+
+/// Changes come in bursts: the least time from one that is taken to the next.
+const GATHER: Duration = Duration::from_millis(20);
+
+struct Mirrors {
+    services: Mirror<Service>,
+    slices: Mirror<Vec<Slice>>,
+    /// Kubernetes tells them since 1.33.
+    subnets: Option<Mirror<Vec<IpNet>>>,
+}
+
+impl Door {
+    pub(super) async fn follow_services(&self) {
+        let mut mirrors = loop {
+            match self.watch_services().await {
+                Ok(Some(mirrors)) => break mirrors,
+                waits => self.pause_after("services", waits.map(drop)).await,
+            }
+        };
+        let mut wanted: Option<(Network, Orchestration)> = None;
+        loop {
+            let begun = Instant::now();
+            let has_news = mirrors.services.take_news()
+                | mirrors.slices.take_news()
+                | mirrors.subnets.as_mut().is_some_and(Mirror::take_news);
+            let network = self.network().await;
+            if has_news || wanted.as_ref().map(|(known, _)| known) != network.as_ref() {
+                wanted = network.and_then(|it| Some((it.clone(), self.wanted(&it, &mirrors)?)));
+            }
+            if let Some((_, wanted)) = &wanted {
+                self.agent.orchestrate(wanted);
+            }
+            let checked = mirrors.services.check().and(mirrors.slices.check());
+            self.report("services", checked);
+            sleep(GATHER.max(begun.elapsed() * 10).min(LOOK * 2)).await;
+            tokio::select! {
+                () = mirrors.services.news() => {}
+                () = mirrors.slices.news() => {}
+                () = sleep(LOOK) => {}
+            }
+        }
+    }
+
+    /// `None` until this host's Node is known.
+    async fn watch_services(&self) -> Result<Option<Mirrors>> {
+        let Some(own) = self.own() else {
+            return Ok(None);
+        };
+        let (node, zone) = (self.node.clone(), own.zone);
+        let slices = self.served::<EndpointSlice>().await?;
+        let subnets = self.served::<ServiceCIDR>().await?;
+        // Endpoints have the first family alone.
+        let families = if slices.is_some() { 2 } else { 1 };
+        let services = Api::<core::Service>::all(self.client.clone());
+        Ok(Some(Mirrors {
+            services: Mirror::start(services, "", move |service| {
+                let mut service = objects::service(service)?;
+                service.addresses.truncate(families);
+                Some(service)
+            }),
+            slices: match slices {
+                Some(api) => Mirror::start(api, "", move |it| {
+                    objects::slice(it, &node, zone.as_deref())
+                }),
+                None => Mirror::start(Api::<Endpoints>::all(self.client.clone()), "", move |it| {
+                    objects::subsets(it, &node)
+                }),
+            },
+            subnets: subnets.map(|api| Mirror::start(api, "", objects::service_subnets)),
+        }))
+    }
+
+    /// `None` if the API server does not know the kind.
+    async fn served<K>(&self) -> Result<Option<Api<K>>>
+    where
+        K: Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug,
+    {
+        let api = Api::all(self.client.clone());
+        let listed = ask(api.list_metadata(&ListParams::default().limit(1))).await?;
+        Ok(listed.map(|_| api))
+    }
+
+    /// `None` until all is listed: the kernel keeps what it has.
+    fn wanted(&self, network: &Network, mirrors: &Mirrors) -> Option<Orchestration> {
+        let subnets = Vec::from_iter(network.subnets.iter().map(|it| it.subnet));
+        let services = mirrors.services.look(|all| {
+            let slices = &mirrors.slices;
+            slices.look(|it| services::desired(network.vni, &subnets, all, it.values().flatten()))
+        })??;
+        let mut service_subnets = self.settings.service_subnets.clone();
+        if let Some(told) = &mirrors.subnets {
+            told.look(|all| service_subnets.extend(all.values().flatten()))?;
+        }
+        // nft takes no set whose parts overlap.
+        let apart = |subnets| IpNet::aggregate(subnets).into_iter().collect();
+        Some(Orchestration {
+            passage: Passage {
+                vni: network.vni,
+                service_subnets: apart(&service_subnets),
+                former_subnets: apart(&self.settings.former_subnets),
+            },
+            services: services.into(),
+        })
+    }
+}
