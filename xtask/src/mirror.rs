@@ -34,10 +34,29 @@ pub fn download(suites: &[&str], metapackage: &str, prefix: &str, dir: &Path) ->
 }
 
 /// Downloads into `dir` the `packages` of a suite and all that they depend on, down to the C library.
-pub fn download_all(suite: &str, packages: &[&str], dir: &Path) -> Result<Vec<PathBuf>> {
-    from_first_suite(&[suite], &packages.join(" with "), dir, |apt| {
-        apt.download_all(packages)
-    })
+pub fn download_all(
+    suite: &str,
+    architecture: &str,
+    packages: &[&str],
+    dir: &Path,
+) -> Result<Vec<PathBuf>> {
+    let mut apt = PrivateApt::new(dir)?;
+    apt.options = Vec::from(["", "s"].map(|s| format!("APT::Architecture{s}={architecture}")));
+    apt.update(&sources_list(suite)?)?;
+    apt.download_all(packages)
+}
+
+/// Downloads into `dir` the source of a package; its description, as `dpkg-source` takes it.
+pub fn download_source(suite: &str, package: &str, dir: &Path) -> Result<PathBuf> {
+    let apt = PrivateApt::new(dir)?;
+    apt.update(&sources_list(suite)?.replacen("deb ", "deb-src ", 1))?;
+    apt.run("apt-get", &["-qq", "--download-only", "source", package])?;
+    let mut files = fs::read_dir(dir.join("debs"))?
+        .flatten()
+        .map(|it| it.path());
+    files
+        .find(|path| path.extension().is_some_and(|it| it == "dsc"))
+        .with_context(|| format!("apt-get left no source of {package}"))
 }
 
 /// The package that `metapackage` of one of the `suites` depends on today, with its version; nothing is downloaded.
@@ -59,6 +78,12 @@ pub fn sources_list(suite: &str) -> Result<String> {
 }
 
 fn source_and_key() -> Result<(Source, Option<String>)> {
+    if command::find_program("apt-get").is_none() || command::find_program("dpkg-deb").is_none() {
+        bail!(
+            "this needs Debian's packages, and there is no apt here: run it on Debian, or in a Debian \
+             container"
+        );
+    }
     let source = match Source::of_this_machine() {
         // Container images come without lists.
         Err(_) if setup::is_root() => {
@@ -86,12 +111,6 @@ fn from_first_suite<T>(
     dir: &Path,
     get: impl Fn(&PrivateApt) -> Result<T>,
 ) -> Result<T> {
-    if command::find_program("apt-get").is_none() || command::find_program("dpkg-deb").is_none() {
-        bail!(
-            "{wanted} is for Debian, and there is no apt here: run this on Debian, or in a Debian \
-             container"
-        );
-    }
     let (source, key) = source_and_key()?;
     let mut refused = Vec::new();
     for suite in suites {
@@ -199,6 +218,7 @@ fn signed_by(text: &str, number: usize) -> Option<String> {
 /// its directory.
 struct PrivateApt {
     dir: PathBuf,
+    options: Vec<String>,
 }
 
 impl PrivateApt {
@@ -210,6 +230,7 @@ impl PrivateApt {
         fs::write(dir.join("status"), "").context("write an empty package status")?;
         Ok(Self {
             dir: dir.to_owned(),
+            options: Vec::new(),
         })
     }
 
@@ -232,6 +253,9 @@ impl PrivateApt {
             "Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false",
             "Acquire::IndexTargets::deb::CNF::DefaultEnabled=false",
         ] {
+            apt.args(["-o", option]);
+        }
+        for option in &self.options {
             apt.args(["-o", option]);
         }
         if setup::is_root() {

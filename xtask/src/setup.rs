@@ -9,7 +9,9 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
-use crate::{bpf_linker, command, dist, engines, fuzz, promtool, say, test, toolchain, vm};
+use crate::{
+    bpf_linker, command, dist, engines, fuzz, kubernetes, promtool, say, test, toolchain, vm,
+};
 
 /// Something a verb needs on this machine.
 #[derive(Debug, Clone, Copy)]
@@ -285,6 +287,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     engines::fetch(workspace)?;
     test::debian(workspace)?;
     promtool::fetch(workspace)?;
+    kubernetes::fetch(workspace, true)?;
     Ok(())
 }
 

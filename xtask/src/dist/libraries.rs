@@ -13,6 +13,19 @@ const PACKAGES: [(&str, &str); 2] = [("GLIBC_", "libc6"), ("GCC_", "libgcc-s1")]
 
 /// Such as `libc6 (>= 2.34)`.
 pub fn packages(programs: &[PathBuf]) -> Result<Vec<String>> {
+    let written = |(package, version): (&str, Vec<u32>)| {
+        let version: Vec<String> = version.iter().map(u32::to_string).collect();
+        format!("{package} (>= {})", version.join("."))
+    };
+    Ok(versions(programs)?.into_iter().map(written).collect())
+}
+
+/// The numbers of the oldest one that does.
+pub fn c_library(programs: &[PathBuf]) -> Result<Vec<u32>> {
+    Ok(versions(programs)?.remove("libc6").unwrap_or_default())
+}
+
+fn versions(programs: &[PathBuf]) -> Result<BTreeMap<&'static str, Vec<u32>>> {
     let mut newest: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for program in programs {
         let bytes = fs::read(program).with_context(|| format!("read {}", program.display()))?;
@@ -31,11 +44,7 @@ pub fn packages(programs: &[PathBuf]) -> Result<Vec<String>> {
     if !newest.contains_key("libc6") {
         bail!("the programs name no version of the C library: are they linked to another one?");
     }
-    let written = |(package, version): (&str, Vec<u32>)| {
-        let version: Vec<String> = version.iter().map(u32::to_string).collect();
-        format!("{package} (>= {})", version.join("."))
-    };
-    Ok(newest.into_iter().map(written).collect())
+    Ok(newest)
 }
 
 fn package(symbols: &str) -> Result<(&'static str, Vec<u32>)> {

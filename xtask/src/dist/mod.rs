@@ -1,8 +1,9 @@
-//! The verb `dist`: what a host installs, as a Debian package and as an archive of the same files.
+//! The verb `dist`: what a host installs, as a Debian package and as an archive of the same files, and what Kubernetes runs.
 
 mod archive;
 mod crates;
 mod deb;
+mod kubernetes;
 mod libraries;
 mod licences;
 mod parts;
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 pub use self::release::Release;
-use self::target::Target;
+pub use self::target::Target;
 use self::tree::{Files, Sources};
 use crate::workspace::{Workspace, make_dir_atomically};
 use crate::{command, say, setup};
@@ -42,6 +43,7 @@ pub const TOOLS: &[setup::Tool] = &[
 ];
 
 const SUMS: &str = "SHA256SUMS";
+const ENDS: [&str; 4] = [".deb", ".tar.gz", ".oci.tar", ".yaml"];
 
 /// Arguments of `dist`.
 #[derive(Debug, clap::Args)]
@@ -52,6 +54,9 @@ pub struct Arguments {
     /// Pack the programs of `cargo xtask build`: soon made, large and slow
     #[arg(long, conflicts_with = "target")]
     dev: bool,
+    /// Name of the image for Kubernetes, as its nodes find it [default: localhost/overlay:VERSION]
+    #[arg(long, value_name = "REGISTRY/NAME:TAG", value_parser = kubernetes::image_name)]
+    image: Option<String>,
 }
 
 /// How the files are packed.
@@ -91,11 +96,26 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
     remove_earlier(&out, target)?;
     let stage = workspace.cache().join("dist");
-    for package in pack(&files, target, &release, packing, &stage, &out)? {
-        let size = fs::metadata(&package)?.len() as f64 / 1e6;
-        say::note(format_args!("{} ({size:.1} MB)", package.display()));
+    let mut made = pack(&files, target, &release, packing, &stage, &out)?.to_vec();
+    let name = arguments.image.as_deref();
+    match kubernetes::build(workspace, &files, target, &release, name, &out) {
+        Ok(both) => made.extend(both),
+        // It is made of Debian's packages, and the others are made on Ubuntu, too.
+        Err(error) if name.is_none() => say::warn(format_args!("no image is made: {error:#}")),
+        Err(error) => return Err(error),
+    }
+    for file in made {
+        let size = fs::metadata(&file)?.len() as f64 / 1e6;
+        say::note(format_args!("{} ({size:.1} MB)", file.display()));
     }
     write_sums(&out)
+}
+
+/// Image and manifest alone, of programs that are there already: for tests.
+pub fn kubernetes_for_tests(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
+    let release = Release::find(workspace)?;
+    let files = files_for_tests(workspace, &release, programs, None)?;
+    kubernetes::build(workspace, &files, Target::here()?, &release, None, out).map(drop)
 }
 
 /// The Debian package alone, of programs that are there already: for tests.
@@ -106,20 +126,28 @@ pub fn deb_for_tests(
     configuration: Option<Vec<u8>>,
     out: &Path,
 ) -> Result<PathBuf> {
+    let files = files_for_tests(workspace, release, programs, configuration)?;
+    let stage = workspace.cache().join("dist-for-tests");
+    make_dir_atomically(&stage, |stage| files.write(stage))?;
+    let deb = deb::build(&stage, Target::here()?, release, Packing::Fast, out)?;
+    fs::remove_dir_all(&stage).with_context(|| format!("remove {}", stage.display()))?;
+    Ok(deb)
+}
+
+fn files_for_tests(
+    workspace: &Workspace,
+    release: &Release,
+    programs: &Path,
+    configuration: Option<Vec<u8>>,
+) -> Result<Files> {
     setup::ensure(workspace, TOOLS)?;
-    let target = Target::here()?;
     let programs = programs::stripped(workspace, programs)?;
     let sources = Sources {
         programs: &programs,
         pages_of: &programs,
         configuration,
     };
-    let files = tree::collect(workspace, target, release, sources)?;
-    let stage = workspace.cache().join("dist-for-tests");
-    make_dir_atomically(&stage, |stage| files.write(stage))?;
-    let deb = deb::build(&stage, target, release, Packing::Fast, out)?;
-    fs::remove_dir_all(&stage).with_context(|| format!("remove {}", stage.display()))?;
-    Ok(deb)
+    tree::collect(workspace, Target::here()?, release, sources)
 }
 
 /// Writes both packages into `out`, by way of the directory `stage`.
@@ -146,7 +174,7 @@ fn packages(out: &Path) -> Result<Vec<String>> {
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut packages: Vec<String> = names
         .filter(|name| name.starts_with("overlay"))
-        .filter(|name| name.ends_with(".deb") || name.ends_with(".tar.gz"))
+        .filter(|name| ENDS.iter().any(|end| name.ends_with(end)))
         .collect();
     packages.sort();
     Ok(packages)
@@ -157,6 +185,7 @@ fn remove_earlier(out: &Path, target: Target) -> Result<()> {
     let ends = [
         format!("_{}.deb", target.debian()),
         format!("-{}-linux.tar.gz", target.machine()),
+        format!("-{}.oci.tar", target.machine()),
     ];
     for package in packages(out)? {
         if ends.iter().any(|end| package.ends_with(end)) {

@@ -38,7 +38,7 @@ use self::summary::Summary;
 use self::targets::{Selection, TESTS, Target};
 use self::task::Task;
 use crate::workspace::Workspace;
-use crate::{bpf, command, engines, previous, promtool, say, setup, vm};
+use crate::{bpf, command, engines, kubernetes, previous, promtool, say, setup, vm};
 
 /// The test module that loads the programs with logging.
 const LOG_TESTS: &str = "plain_log";
@@ -69,6 +69,10 @@ const METRICS_TESTS: &str = "plain_metrics";
 
 /// Part of the names of test modules that run Docker engines.
 const WITH_ENGINES: &str = "docker";
+
+/// The same for Kubernetes, and the module that runs its own suite.
+const WITH_KUBERNETES: &str = "kubernetes";
+const WITH_SUITE: &str = "plain_kubernetes_suite";
 
 /// The crate whose documentation has examples that run.
 const DOCUMENTED: &str = "overlay-ebpf";
@@ -279,6 +283,9 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
     if let Some(previous) = previous.as_deref().filter(|_| named(&[WITH_PACKAGES])) {
         let overlay = workspace.overlay(false);
         fetched.extend(packages::make(workspace, &overlay, previous)?);
+    }
+    if targets.iter().any(|t| t.name.contains(WITH_KUBERNETES)) {
+        fetched.extend(kubernetes::equip(workspace, named(&[WITH_SUITE]))?);
     }
     if named(&[METRICS_TESTS]) {
         fetched.push((promtool::VARIABLE, promtool::fetch(workspace)?));

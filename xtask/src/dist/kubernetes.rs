@@ -1,0 +1,95 @@
+//! For Kubernetes: an image with the files of the package and what they run, and the manifest that names it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+
+use super::tree::{Files, PROGRAMS};
+use super::{Release, Target, libraries};
+use crate::image::Image;
+use crate::unpacked;
+use crate::workspace::{Workspace, make_dir_atomically};
+
+const MANIFEST: &str = include_str!("overlay.yaml");
+/// Debian's suites, each with its C library.
+const SUITES: [(&str, [u32; 2]); 2] = [("bookworm", [2, 36]), ("trixie", [2, 41])];
+const PACKAGES: [&str; 5] = ["nftables", "iptables", "kmod", "ethtool", "libgcc-s1"];
+
+/// Writes both into `out`.
+pub fn build(
+    workspace: &Workspace,
+    files: &Files,
+    target: Target,
+    release: &Release,
+    name: Option<&str>,
+    out: &Path,
+) -> Result<[PathBuf; 2]> {
+    let usual = format!(
+        "localhost/overlay:{}",
+        release.version.replace(['+', '~'], "-")
+    );
+    let image = Image {
+        name: name.unwrap_or(&usual),
+        architecture: target.debian(),
+        config: json!({"Entrypoint": ["overlay-agent"], "Cmd": ["run"], "Env": ["PATH=/usr/sbin:/usr/bin"]}),
+        epoch: release.epoch,
+    };
+    let root = workspace.cache().join("image");
+    make_dir_atomically(&root, |root| {
+        files.write(root)?;
+        fs::write(root.join("etc/passwd"), "root:x:0:0::/:\n")?;
+        fs::write(root.join("etc/group"), "root:x:0:\n")?;
+        let needed = libraries::c_library(&PROGRAMS.map(|it| root.join("usr/bin").join(it)))?;
+        let suite = SUITES.iter().find(|(_, has)| needed[..] <= has[..]);
+        let (suite, _) = suite.context("no Debian has a C library as new as this machine's")?;
+        unpacked::copy(&unpacked::bare(workspace, suite, target, &PACKAGES)?, root)
+    })?;
+    let archive = out.join(format!(
+        "overlay-{}-{}.oci.tar",
+        release.version,
+        target.machine()
+    ));
+    image.pack(&root, &archive)?;
+    fs::remove_dir_all(&root).with_context(|| format!("remove {}", root.display()))?;
+    let manifest = out.join("overlay.yaml");
+    fs::write(&manifest, MANIFEST.replace("@IMAGE@", image.name))
+        .with_context(|| format!("write {}", manifest.display()))?;
+    Ok([archive, manifest])
+}
+
+/// For clap. Runtimes would complete a shorter name each in their own way.
+pub fn image_name(text: &str) -> Result<String> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:/".contains(c);
+    let has_parts = text.split_once('/').is_some_and(|(registry, rest)| {
+        (registry == "localhost" || registry.contains(['.', ':']))
+            && rest.split_once(':').is_some_and(|(name, tag)| {
+                !name.is_empty() && !tag.is_empty() && name == name.to_lowercase()
+            })
+    });
+    ensure!(
+        has_parts && text.chars().all(is_plain),
+        "give registry, name in lower case and tag, such as registry.example/overlay:1"
+    );
+    Ok(text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_an_image_is_whole_and_stays_one_word_of_the_manifest() {
+        assert!(image_name("registry.example:5000/team/overlay:0.4").is_ok());
+        for wrong in [
+            "overlay:1",
+            "team/overlay:1",
+            "a.b/overlay",
+            "a.b/O:1",
+            "a.b/o:1\n x: y",
+        ] {
+            assert!(image_name(wrong).is_err(), "{wrong}");
+        }
+    }
+}

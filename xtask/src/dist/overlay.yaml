@@ -1,0 +1,137 @@
+# The encrypted overlay as the pod network of Kubernetes: kubectl apply -f overlay.yaml
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: overlay-system
+  labels: { pod-security.kubernetes.io/enforce: privileged }
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: overlay, namespace: overlay-system }
+data:
+  # Agents read it when they start: kubectl -n overlay-system rollout restart daemonset/overlay
+  overlay-agent.toml: |
+    dns.enabled = false
+    docker.enabled = false
+    [kubernetes]
+    enabled = true
+    # These two count when the network is made. Without subnets it has those that kubeadm has told kube-proxy, or else
+    # 10.244.0.0/16 and fd00:10:244::/64, as far as the nodes have these families.
+    encrypted = true
+    subnets = []
+    # Before Kubernetes 1.33: the subnets of ClusterIPs.
+    service_subnets = []
+    # While the cluster moves over from another pod network: its subnets.
+    former_subnets = []
+---
+# By which nodes join. The leading agent fills it.
+apiVersion: v1
+kind: Secret
+metadata: { name: overlay, namespace: overlay-system }
+---
+# Who holds it begins the cluster.
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata: { name: overlay, namespace: overlay-system }
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: { name: overlay, namespace: overlay-system }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: overlay, namespace: overlay-system }
+rules:
+  - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get, update] }
+  - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get, update] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: overlay, namespace: overlay-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlay }
+subjects: [{ kind: ServiceAccount, name: overlay, namespace: overlay-system }]
+---
+# For the subnets of the pods.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: { name: overlay, namespace: kube-system }
+rules:
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [kube-proxy], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: { name: overlay, namespace: kube-system }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlay }
+subjects: [{ kind: ServiceAccount, name: overlay, namespace: overlay-system }]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: overlay }
+rules:
+  - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
+  # For the condition NetworkUnavailable.
+  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
+  - { apiGroups: [""], resources: [endpoints, namespaces, pods, services], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.io], resources: [networkpolicies, servicecidrs], verbs: [list, watch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: { name: overlay }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: overlay }
+subjects: [{ kind: ServiceAccount, name: overlay, namespace: overlay-system }]
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: { name: overlay, namespace: overlay-system }
+spec:
+  selector:
+    matchLabels: { app.kubernetes.io/name: overlay }
+  template:
+    metadata:
+      labels: { app.kubernetes.io/name: overlay }
+    spec:
+      serviceAccountName: overlay
+      priorityClassName: system-node-critical
+      nodeSelector: { kubernetes.io/os: linux }
+      tolerations: [{ operator: Exists }]
+      hostNetwork: true
+      # Some runtimes name the namespace of a pod by a process.
+      hostPID: true
+      containers:
+        - name: agent
+          image: @IMAGE@
+          imagePullPolicy: IfNotPresent
+          env:
+            - name: OVERLAY_KUBERNETES_NODE
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+          # It sets sysctls of the host, and loads modules.
+          securityContext: { privileged: true }
+          resources:
+            requests: { cpu: 50m, memory: 64Mi }
+          readinessProbe:
+            exec: { command: [overlay, endpoint, ls, --quiet, pods] }
+            periodSeconds: 5
+            timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - { name: settings, mountPath: /etc/overlay, readOnly: true }
+            - { name: state, mountPath: /var/lib/overlay }
+            - { name: run, mountPath: /run/overlay }
+            - { name: pins, mountPath: /sys/fs/bpf }
+            - { name: namespaces, mountPath: /run/netns, mountPropagation: HostToContainer }
+            - { name: plugins, mountPath: /opt/cni/bin }
+            - { name: lists, mountPath: /etc/cni/net.d }
+            - { name: modules, mountPath: /usr/lib/modules, readOnly: true }
+            - { name: iptables-lock, mountPath: /run/xtables.lock }
+      volumes:
+        - { name: settings, configMap: { name: overlay } }
+        - { name: state, hostPath: { path: /var/lib/overlay, type: DirectoryOrCreate } }
+        - { name: run, hostPath: { path: /run/overlay, type: DirectoryOrCreate } }
+        - { name: pins, hostPath: { path: /sys/fs/bpf, type: Directory } }
+        - { name: namespaces, hostPath: { path: /run/netns, type: DirectoryOrCreate } }
+        # Where the runtime looks for these two.
+        - { name: plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
+        - { name: lists, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }
+        - { name: modules, hostPath: { path: /lib/modules } }
+        - { name: iptables-lock, hostPath: { path: /run/xtables.lock, type: FileOrCreate } }

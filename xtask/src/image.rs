@@ -1,0 +1,103 @@
+//! Images of containers, as archives in the OCI's layout. `docker load` takes them, too.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+use serde_json::{Value, json};
+
+use crate::command;
+
+const TYPE: &str = "application/vnd.oci.image";
+
+/// An image of one layer.
+#[derive(Debug)]
+pub struct Image<'a> {
+    /// With registry and tag.
+    pub name: &'a str,
+    /// As Debian names it.
+    pub architecture: &'a str,
+    /// What containers run, and how.
+    pub config: Value,
+    /// The time of its files.
+    pub epoch: u64,
+}
+
+impl Image<'_> {
+    /// The same files make the same archive.
+    pub fn pack(&self, files: &Path, archive: &Path) -> Result<()> {
+        let layout = archive.with_extension("layout");
+        fs::create_dir_all(layout.join("blobs/sha256"))
+            .with_context(|| format!("create {}", layout.display()))?;
+        let new = layout.join("new");
+        let blob = |kind: &str| -> Result<(Value, String)> {
+            let sum = command::capture(Command::new("sha256sum").arg(&new))?;
+            let sum = sum.trim_start_matches('\\').get(..64).context("no sum")?;
+            let (path, size) = (format!("blobs/sha256/{sum}"), fs::metadata(&new)?.len());
+            fs::rename(&new, layout.join(&path))?;
+            let (kind, digest) = (format!("{TYPE}.{kind}"), format!("sha256:{sum}"));
+            Ok((
+                json!({"mediaType": kind, "digest": digest, "size": size}),
+                path,
+            ))
+        };
+        self.tar(files, &new)?;
+        let (layer, layer_path) = blob("layer.v1.tar")?;
+        let config = json!({
+            "architecture": self.architecture,
+            "os": "linux",
+            "config": self.config,
+            "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
+        });
+        fs::write(&new, config.to_string())?;
+        let (config, config_path) = blob("config.v1+json")?;
+        let kind = format!("{TYPE}.manifest.v1+json");
+        let manifest =
+            json!({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer]});
+        fs::write(&new, manifest.to_string())?;
+        let (mut manifest, _) = blob("manifest.v1+json")?;
+        manifest["annotations"] = json!({
+            "io.containerd.image.name": self.name,
+            "org.opencontainers.image.ref.name": self.name,
+        });
+        for (name, content) in [
+            ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
+            (
+                "index.json",
+                json!({"schemaVersion": 2, "manifests": [manifest]}),
+            ),
+            (
+                "manifest.json",
+                json!([{"Config": config_path, "RepoTags": [self.name], "Layers": [layer_path]}]),
+            ),
+        ] {
+            fs::write(layout.join(name), content.to_string())?;
+        }
+        self.tar(&layout, archive)?;
+        fs::remove_dir_all(&layout).with_context(|| format!("remove {}", layout.display()))
+    }
+
+    fn tar(&self, directory: &Path, archive: &Path) -> Result<()> {
+        let mut tar = Command::new("tar");
+        tar.args([
+            "--create",
+            "--format=gnu",
+            "--sort=name",
+            "--owner=root:0",
+            "--group=root:0",
+        ])
+        .args([
+            "--mode=go-w,a+rX",
+            &format!("--mtime=@{}", self.epoch),
+            "--file",
+        ])
+        .arg(archive)
+        .arg("--directory")
+        .arg(directory);
+        let entries = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name()));
+        let mut names = entries.collect::<Result<Vec<_>>>()?;
+        names.sort();
+        command::run(tar.args(names))
+    }
+}

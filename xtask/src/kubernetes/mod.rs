@@ -1,0 +1,109 @@
+//! Kubernetes for tests: its programs from conda-forge, the rest of a node from Debian. All is kept in the store.
+
+mod suite;
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::workspace::{Workspace, make_dir_atomically};
+use crate::{build, command, dist, say, unpacked};
+
+const NEWEST: &str = "1.34.3";
+/// That of [`suite`]. It has no EndpointSlice of version 1.
+const OLDEST: &str = "1.20.3";
+
+const PROGRAMS: [&str; 7] = [
+    "coredns",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-proxy",
+    "kube-scheduler",
+    "kubectl",
+    "kubelet",
+];
+
+const NODE: [&str; 17] = [
+    "containerd",
+    "runc",
+    "containernetworking-plugins",
+    "etcd-server",
+    "busybox-static",
+    "conntrack",
+    "coreutils",
+    "curl",
+    "dash",
+    "findutils",
+    "grep",
+    "iproute2",
+    "iptables",
+    "mount",
+    "nftables",
+    "openssl",
+    "sed",
+];
+
+/// What is not of this release, each by the variable that names it to tests.
+pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
+    let mut all = vec![
+        (
+            "OVERLAY_KUBERNETES_ROOT",
+            unpacked::host(workspace, "bookworm", &NODE)?,
+        ),
+        ("OVERLAY_KUBERNETES_NEWEST", programs(workspace, NEWEST)?),
+    ];
+    if with_suite {
+        all.push(("OVERLAY_KUBERNETES_OLDEST", programs(workspace, OLDEST)?));
+        all.push(("OVERLAY_KUBERNETES_SUITE", suite::build(workspace)?));
+    }
+    Ok(all)
+}
+
+/// The same, and image and manifest of this release.
+pub fn equip(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
+    let mut all = fetch(workspace, with_suite)?;
+    build::plugin(workspace, false)?;
+    let _timed = say::timed("packing the image");
+    let (overlay, out) = (
+        workspace.overlay(false),
+        workspace.cache().join("kubernetes"),
+    );
+    let programs = overlay.parent().context("a program without a directory")?;
+    make_dir_atomically(&out, |out| {
+        dist::kubernetes_for_tests(workspace, programs, out)
+    })?;
+    all.push(("OVERLAY_KUBERNETES_DIST", out));
+    Ok(all)
+}
+
+fn programs(workspace: &Workspace, version: &str) -> Result<PathBuf> {
+    workspace
+        .store
+        .get_or_make("kubernetes", &[version], |entry| {
+            let micromamba = command::find_program("micromamba").context(
+                "the tests of Kubernetes get its programs from conda-forge: install micromamba",
+            )?;
+            let _timed = say::timed(format_args!("fetching Kubernetes {version}"));
+            let scratch = entry.join("conda");
+            let mut create = Command::new(micromamba);
+            create
+                .args([
+                    "create",
+                    "--quiet",
+                    "--yes",
+                    "--no-deps",
+                    "--channel=conda-forge",
+                ])
+                .args(["server", "node", "client"].map(|it| format!("kubernetes-{it}={version}")))
+                .args(["coredns=1.8.4", "--prefix"])
+                .arg(&scratch);
+            command::capture(&mut create)?;
+            for name in PROGRAMS {
+                fs::rename(scratch.join("bin").join(name), entry.join(name))
+                    .with_context(|| format!("find {name} of Kubernetes {version}"))?;
+            }
+            fs::remove_dir_all(&scratch).with_context(|| format!("remove {}", scratch.display()))
+        })
+}

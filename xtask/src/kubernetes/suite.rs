@@ -1,0 +1,135 @@
+//! Kubernetes' own suite and the image that it runs. Only Debian 12's source package has them, of release 1.20.2.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+use serde_json::json;
+
+use crate::dist::Target;
+use crate::image::Image;
+use crate::workspace::Workspace;
+use crate::{command, mirror, say, setup, unpacked};
+
+const DEBIAN: &str = "bookworm";
+/// Changes whenever [`build`] makes something else.
+const RECIPE: &str = "1";
+
+const TOOLS: &[setup::Tool] = &[setup::Tool {
+    probe: &["dpkg-source"],
+    packages: &["dpkg-dev"],
+    purpose: "unpacks the source of Kubernetes' suite",
+}];
+
+/// What specs run in their pods beside `agnhost`.
+const IN_PODS: [&str; 13] = [
+    "bind9-dnsutils",
+    "bash",
+    "coreutils",
+    "curl",
+    "dash",
+    "gawk",
+    "grep",
+    "hostname",
+    "iproute2",
+    "iputils-ping",
+    "libc-bin",
+    "netcat-openbsd",
+    "sed",
+];
+
+/// A directory with `e2e.test` and `agnhost.tar`.
+pub fn build(workspace: &Workspace) -> Result<PathBuf> {
+    workspace
+        .store
+        .get_or_make("kubernetes-suite", &[RECIPE], |entry| {
+            setup::ensure(workspace, TOOLS)?;
+            let _timed = say::timed("building Kubernetes' suite, once for this machine");
+            let scratch = entry.join("scratch");
+            let source = scratch.join("src/k8s.io/kubernetes");
+            fs::create_dir_all(scratch.join("src/k8s.io"))?;
+            let description = mirror::download_source(DEBIAN, "kubernetes", &scratch.join("apt"))?;
+            let mut unpack = Command::new("dpkg-source");
+            command::capture(
+                unpack
+                    .args(["--no-check", "-x"])
+                    .args([&description, &source]),
+            )?;
+            let files = scratch.join("image");
+            unpacked::copy(
+                &unpacked::bare(workspace, DEBIAN, Target::here()?, &IN_PODS)?,
+                &files,
+            )?;
+            compile(workspace, &scratch, &source, [&files, entry])?;
+            image(&source, &files, &entry.join("agnhost.tar"))?;
+            fs::remove_dir_all(&scratch).with_context(|| format!("remove {}", scratch.display()))
+        })
+}
+
+fn compile(
+    workspace: &Workspace,
+    scratch: &Path,
+    source: &Path,
+    [for_agnhost, for_suite]: [&Path; 2],
+) -> Result<()> {
+    let root = unpacked::bare(workspace, DEBIAN, Target::here()?, &["golang-1.19-go"])?;
+    let root = root.join("usr/lib/go-1.19");
+    let cache = std::env::var_os("GOCACHE").map_or_else(|| scratch.join("cache"), PathBuf::from);
+    let go = |verb: &[&str], package: &str, out: PathBuf| {
+        let mut go = Command::new(root.join("bin/go"));
+        go.args(verb)
+            .args(["-trimpath", "-ldflags=-s -w", "-o"])
+            .args([out.as_os_str(), package.as_ref()])
+            .current_dir(source)
+            .envs([("GOROOT", &*root), ("GOPATH", scratch), ("GOCACHE", &cache)])
+            .envs([
+                ("GO111MODULE", "off"),
+                ("CGO_ENABLED", "0"),
+                ("GOFLAGS", ""),
+            ]);
+        command::run(&mut go)
+    };
+    // Files that specs of other groups read.
+    let none = "package generated\nimport \"os\"\n\
+                func Asset(string) ([]byte, error) { return nil, os.ErrNotExist }\n\
+                func AssetNames() []string { return nil }\n";
+    fs::write(source.join("test/e2e/generated/bindata.go"), none)?;
+    go(
+        &["build"],
+        "./test/images/agnhost",
+        for_agnhost.join("agnhost"),
+    )?;
+    go(
+        &["test", "-c", "-vet=off"],
+        "./test/e2e",
+        for_suite.join("e2e.test"),
+    )
+}
+
+fn image(source: &Path, files: &Path, archive: &Path) -> Result<()> {
+    for (to, link) in [
+        ("agnhost", "agnhost-2"),
+        ("gawk", "usr/bin/awk"),
+        ("nc.openbsd", "usr/bin/nc"),
+    ] {
+        symlink(to, files.join(link))?;
+    }
+    for directory in ["tmp", "uploads"] {
+        fs::create_dir_all(files.join(directory))?;
+    }
+    for name in ["localhost.crt", "localhost.key"] {
+        fs::copy(
+            source.join("test/images/agnhost/porter").join(name),
+            files.join(name),
+        )?;
+    }
+    let image = Image {
+        name: "localhost/agnhost:2.21",
+        architecture: Target::here()?.debian(),
+        config: json!({"Entrypoint": ["/agnhost"], "Cmd": ["pause"], "Env": ["PATH=/usr/sbin:/usr/bin:/"]}),
+        epoch: 0,
+    };
+    image.pack(files, archive)
+}

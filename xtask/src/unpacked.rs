@@ -1,0 +1,173 @@
+//! Root directories of Debian's packages with all that they need, unpacked side by side in the store. Nothing is
+//! installed on this machine.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+
+use crate::dist::Target;
+use crate::image::Image;
+use crate::workspace::Workspace;
+use crate::{command, mirror, say};
+
+/// Changes whenever this module makes something else of the same packages.
+const RECIPE: &str = "2";
+
+/// What no program reads. The licences stay.
+const LEFT_OUT: [&str; 5] = ["doc/*/*.gz", "doc/*/examples", "locale", "man", "perl"];
+
+/// Where an engine mounts or writes something.
+const DIRECTORIES: [&str; 16] = [
+    "dev",
+    "etc/cni/net.d",
+    "etc/containers/networks",
+    "etc/docker",
+    "opt",
+    "proc",
+    "root",
+    "run",
+    "sys",
+    "tmp",
+    "usr/lib/netavark",
+    "var/cache",
+    "var/lib/cni",
+    "var/lib/containers",
+    "var/lib/docker",
+    "var/tmp",
+];
+
+/// What an installation would have made.
+const FILES: [(&str, &str); 5] = [
+    ("etc/passwd", "root:x:0:0:root:/root:/bin/sh\n"),
+    ("etc/group", "root:x:0:\ndocker:x:999:\n"),
+    ("etc/hosts", "127.0.0.1 localhost\n"),
+    // Of a documentation network: nobody answers.
+    ("etc/resolv.conf", "nameserver 192.0.2.53\n"),
+    ("usr/lib/os-release", "PRETTY_NAME=Debian\n"),
+];
+
+/// The packages alone, as an image needs them.
+pub fn bare(
+    workspace: &Workspace,
+    suite: &str,
+    target: Target,
+    packages: &[&str],
+) -> Result<PathBuf> {
+    fetch(workspace, "packages", suite, target, packages, |_| Ok(()))
+}
+
+/// With what a host of tests needs beside them. One of them must be `busybox-static`.
+pub fn host(workspace: &Workspace, suite: &str, packages: &[&str]) -> Result<PathBuf> {
+    fetch(workspace, "host", suite, Target::here()?, packages, furnish)
+}
+
+fn fetch(
+    workspace: &Workspace,
+    kind: &str,
+    suite: &str,
+    target: Target,
+    packages: &[&str],
+    finish: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
+    let what = format!("{} of Debian {suite}", packages[0]);
+    let parts = [&[RECIPE, suite, target.debian()], packages].concat();
+    let root = workspace.store.get_or_make(kind, &parts, |root| {
+        let _timed = say::timed(format_args!("fetching {what}"));
+        let download = root.join("apt");
+        for merged in ["bin", "lib", "lib64", "sbin"] {
+            fs::create_dir_all(root.join("usr").join(merged))?;
+            symlink(Path::new("usr").join(merged), root.join(merged))?;
+        }
+        for deb in mirror::download_all(suite, target.debian(), packages, &download)? {
+            unpack_one(&deb, root).with_context(|| format!("unpack {}", deb.display()))?;
+        }
+        fs::remove_dir_all(&download).with_context(|| format!("remove {}", download.display()))?;
+        fs::create_dir_all(root.join("var"))?;
+        symlink("/run", root.join("var/run"))?;
+        finish(root)
+    });
+    root.with_context(|| format!("get {what}"))
+}
+
+/// Copies all that is in a directory into another.
+pub fn copy(from: &Path, to: &Path) -> Result<()> {
+    let mut cp = Command::new("cp");
+    command::run(
+        cp.args(["--archive", "--no-target-directory"])
+            .args([from, to]),
+    )
+}
+
+fn furnish(root: &Path) -> Result<()> {
+    for directory in DIRECTORIES {
+        let directory = root.join(directory);
+        fs::create_dir_all(&directory)
+            .with_context(|| format!("create {}", directory.display()))?;
+    }
+    for (name, text) in FILES {
+        let file = root.join(name);
+        // Some are links that lead out of here.
+        let _none = fs::remove_file(&file);
+        fs::write(&file, text).with_context(|| format!("write {}", file.display()))?;
+    }
+    let verbs = ["", "-save", "-restore"];
+    for name in verbs
+        .iter()
+        .flat_map(|it| [format!("iptables{it}"), format!("ip6tables{it}")])
+    {
+        symlink("xtables-nft-multi", root.join("usr/sbin").join(&name))
+            .with_context(|| format!("link {name}"))?;
+    }
+    image(root).context("make the image of the tests")
+}
+
+fn unpack_one(deb: &Path, root: &Path) -> Result<()> {
+    let mut archive = Command::new("dpkg-deb")
+        .arg("--fsys-tarfile")
+        .arg(deb)
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("start dpkg-deb")?;
+    let mut tar = Command::new("tar");
+    tar.args(["-x", "--keep-directory-symlink"])
+        .args(LEFT_OUT.map(|name| format!("--exclude=./usr/share/{name}")))
+        .arg("-C")
+        .arg(root)
+        .stdin(archive.stdout.take().context("no output of dpkg-deb")?);
+    let unpacked = command::run(&mut tar);
+    let status = archive.wait().context("wait for dpkg-deb")?;
+    unpacked?;
+    ensure!(status.success(), "dpkg-deb ended with {status}");
+    Ok(())
+}
+
+/// Puts `box.tar` into the root directory: an image that has busybox and its commands.
+fn image(root: &Path) -> Result<()> {
+    let files = root.join("box");
+    let bin = files.join("bin");
+    fs::create_dir_all(&bin)?;
+    let busybox = bin.join("busybox");
+    fs::copy(root.join("usr/bin/busybox"), &busybox)?;
+    let commands = command::capture(Command::new(&busybox).arg("--list"))?;
+    for name in commands.lines().filter(|name| *name != "busybox") {
+        symlink("busybox", bin.join(name))?;
+    }
+    let image = Image {
+        name: "docker.io/library/box:latest",
+        architecture: Target::here()?.debian(),
+        config: json!({
+            "Cmd": ["sleep", "1000000000"],
+            "Env": ["PATH=/bin"],
+            // No other signal ends a first process that does not ask for it.
+            "StopSignal": "KILL",
+        }),
+        epoch: 0,
+    };
+    image.pack(&files, &root.join("box.tar"))?;
+    fs::remove_dir_all(&files)?;
+    Ok(())
+}
