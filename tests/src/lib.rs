@@ -7,6 +7,7 @@ pub mod demo;
 pub mod engines;
 pub mod hostile;
 pub mod http;
+pub mod kubernetes;
 pub mod lab;
 mod log_tail;
 pub mod process_memory;

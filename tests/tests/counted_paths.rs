@@ -12,7 +12,7 @@ const ALLOWANCE: u64 = 3;
 const ALLOWANCE_ELSEWHERE: u64 = 10;
 
 /// Of which the shortest counts.
-const ROUNDS: usize = 3;
+const ROUNDS: u32 = 3;
 
 /// Instructions by path.
 type Costs = BTreeMap<String, u64>;
@@ -70,12 +70,7 @@ fn costs() -> Result<Costs> {
         .map(|(path, cost)| (path, u64::from(cost)))
         .collect();
     let cost = |load: Load, ends: &Ends<'_>| {
-        // What else the guest has to do now and then only adds to it.
-        (0..ROUNDS).try_fold(u64::MAX, |cost, _| {
-            let measured = load.run(ends, Duration::from_millis(50))?;
-            // A nanosecond is an instruction.
-            anyhow::Ok(cost.min((1e9 / measured.value) as u64))
-        })
+        anyhow::Ok(load.cost(ends, ROUNDS, Duration::from_millis(50))? as u64)
     };
     for cipher in [Cipher::Plain, Cipher::Null] {
         let rig = Rig::build(Competitor::Ours, cipher, WIRE_MTU)?;

@@ -10,19 +10,14 @@ use overlay_tests::bench::{Cipher, Competitor, Ends, Load, Rig, WIRE_MTU, balanc
 
 /// Instructions of a connection and of a small datagram: the fewest of some rounds.
 fn costs(name: &str, ends: &Ends<'_>) -> Result<[f64; 2]> {
-    let mut costs = [f64::MAX; 2];
-    for _ in 0..5 {
-        for (cost, load) in costs.iter_mut().zip([Load::Connections, Load::Udp64]) {
-            *cost = cost.min(1e9 / load.run(ends, Duration::from_millis(50))?.value);
-        }
-    }
-    let [connection, datagram] = costs;
+    let cost = |load: Load| load.cost(ends, 5, Duration::from_millis(50));
+    let (connection, datagram) = (cost(Load::Connections)?, cost(Load::Udp64)?);
     // Not by `println!`, which only a failure shows.
     writeln!(
         stdout(),
         "{name}: connection {connection:.0}, udp-64 {datagram:.0}"
     )?;
-    Ok(costs)
+    Ok([connection, datagram])
 }
 
 fn by_service(ends: Ends<'_>) -> Ends<'_> {

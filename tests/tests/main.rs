@@ -1,6 +1,7 @@
 //! Tests with root, the BPF programs and real kernels. The prefix of a module's name says what they need:
 //! `xtask/src/test/places.rs`.
 
+mod counted_flannel;
 mod counted_paths;
 mod counted_services;
 mod docker_and_cni;
@@ -15,6 +16,7 @@ mod encrypted_flows;
 mod encrypted_frames;
 mod encrypted_gateways;
 mod encrypted_host;
+mod encrypted_kubernetes;
 mod encrypted_lanes;
 mod encrypted_never_accepted;
 mod encrypted_never_in_clear;
@@ -35,6 +37,8 @@ mod plain_gateways;
 mod plain_host;
 mod plain_interop;
 mod plain_intruders;
+mod plain_kubernetes;
+mod plain_kubernetes_suite;
 mod plain_lab;
 mod plain_layer3;
 mod plain_lifecycle;

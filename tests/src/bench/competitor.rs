@@ -17,6 +17,8 @@ pub enum Competitor {
     WireguardVxlan,
     /// Containers routed through a WireGuard device: no layer 2.
     WireguardRouted,
+    /// Flannel's way: a bridge, the host's routes and its translation of addresses, and vxlan. Runs only by name.
+    Flannel,
     /// No overlay: from host to host.
     Raw,
 }
@@ -40,6 +42,7 @@ impl Competitor {
             Self::Kernel => "kernel",
             Self::WireguardVxlan => "wireguard-vxlan",
             Self::WireguardRouted => "wireguard-routed",
+            Self::Flannel => "flannel",
             Self::Raw => "raw",
         }
     }
@@ -52,6 +55,7 @@ impl Competitor {
             Self::Kernel => "k",
             Self::WireguardVxlan => "wv",
             Self::WireguardRouted => "wr",
+            Self::Flannel => "f",
             Self::Raw => "r",
         }
     }
@@ -61,6 +65,7 @@ impl Competitor {
         match self {
             Self::Ours | Self::Docker | Self::Kernel => true,
             Self::WireguardVxlan | Self::WireguardRouted => cipher == Cipher::AesGcm,
+            Self::Flannel => cipher == Cipher::Plain,
             Self::Raw => cipher != Cipher::Null,
         }
     }

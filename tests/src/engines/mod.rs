@@ -20,7 +20,7 @@
 pub(crate) mod cgroups;
 mod engine;
 pub(crate) mod host;
-mod power;
+pub(crate) mod power;
 mod root;
 mod runtimes;
 

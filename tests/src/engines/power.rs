@@ -17,15 +17,18 @@ pub fn forget(cluster: &Cluster, node: u32) -> Result<()> {
     for directory in [&run, node.pins()] {
         let _none = fs::remove_dir_all(directory);
     }
-    devices(&node.netns)?;
+    clear(&node.netns)
+}
+
+/// The kernel's part of that.
+pub fn clear(netns: &Netns) -> Result<()> {
+    devices(netns)?;
     // Some kernels have no IPsec, and some hosts no programs at the wire.
     for arguments in ["xfrm state flush", "xfrm policy flush"] {
-        let _none = node.netns.ip(arguments);
+        let _none = netns.ip(arguments);
     }
-    let _none = node
-        .netns
-        .run("tc", &format!("qdisc del dev {WIRE} clsact"));
-    node.netns.run("nft", "flush ruleset").map(drop)
+    let _none = netns.run("tc", &format!("qdisc del dev {WIRE} clsact"));
+    netns.run("nft", "flush ruleset").map(drop)
 }
 
 fn devices(netns: &Netns) -> Result<()> {

@@ -104,6 +104,14 @@ impl Load {
         }
     }
 
+    /// Instructions for one of its units, where time counts them: the fewest of some rounds. What else the guest has to do
+    /// now and then only adds to it.
+    pub fn cost(self, ends: &Ends<'_>, rounds: u32, duration: Duration) -> Result<f64> {
+        (0..rounds).try_fold(f64::MAX, |cost, _| {
+            Ok(cost.min(1e9 / self.run(ends, duration)?.value))
+        })
+    }
+
     /// Runs it for about this long.
     pub fn run(self, ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
         match self {

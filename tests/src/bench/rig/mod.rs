@@ -51,6 +51,7 @@ impl Rig {
                     Competitor::Ours | Competitor::Raw => {}
                     Competitor::Docker => stock::docker(&pair, cipher)?,
                     Competitor::Kernel => stock::kernel(&pair, cipher)?,
+                    Competitor::Flannel => stock::flannel(&pair)?,
                     Competitor::WireguardVxlan => wireguard::vxlan(&pair)?,
                     Competitor::WireguardRouted => wireguard::routed(&pair)?,
                 }

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, bail};
 
 use super::{
     ENCRYPTED, PORT, VNI, VXLAN,
-    pair::{HOST, Pair},
+    pair::{CONTAINER, HOST, Pair},
 };
 use crate::{
     bench::{Cipher, cipher::Sa},
@@ -113,6 +113,42 @@ pub(super) fn kernel(pair: &Pair, cipher: Cipher) -> Result<()> {
                 spi(at)
             ))?;
         }
+    }
+    Ok(())
+}
+
+/// Each host routes the subnet of its bridge. It has one rule, for the way out, and none of kube-proxy; what the bridge
+/// passes up meets the firewall once.
+pub(super) fn flannel(pair: &Pair) -> Result<()> {
+    let mtu = mtu(pair, Cipher::Plain);
+    for (at, other) in [(0, 1), (1, 0)] {
+        let (host, [own, far]) = (&pair.hosts[at], [at + 1, other + 1]);
+        pair.plug(host, at, mtu, &format!("{}/24", CONTAINER[at]))?;
+        for line in [
+            format!(
+                "link add vx0 address 02:00:00:00:00:0{own} mtu {mtu} up type vxlan id {VNI} local {} dev {WIRE} \
+                 dstport {PORT} nolearning",
+                HOST[at]
+            ),
+            "link add br0 up type bridge".into(),
+            "link set c0 master br0".into(),
+            format!("addr add 10.64.{own}.254/24 dev br0"),
+            format!("addr add 10.64.{own}.0/32 dev vx0"),
+            format!("neigh add 10.64.{far}.0 lladdr 02:00:00:00:00:0{far} dev vx0 nud permanent"),
+            format!("route add 10.64.{far}.0/24 via 10.64.{far}.0 dev vx0 onlink"),
+        ] {
+            host.ip(&line)?;
+        }
+        let to = HOST[other];
+        host.run(
+            "bridge",
+            &format!("fdb add 02:00:00:00:00:0{far} dev vx0 dst {to} self permanent"),
+        )?;
+        host.set_sysctl("net/ipv4/ip_forward", "1")?;
+        let _not_loaded = host.set_sysctl("net/bridge/bridge-nf-call-iptables", "0");
+        let way_out = "-t nat -A POSTROUTING -s 10.64.0.0/16 ! -d 10.64.0.0/16 -j MASQUERADE";
+        iptables(host, "iptables", way_out)?;
+        pair.containers[at].ip(&format!("route add default via 10.64.{own}.254"))?;
     }
     Ok(())
 }

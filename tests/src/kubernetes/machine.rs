@@ -1,0 +1,174 @@
+//! A host with a root directory of its own: Debian's packages, and above them all that it writes, in memory.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result};
+use rustix::{
+    mount::{
+        MountPropagationFlags, UnmountFlags, mount_bind, mount_bind_recursive, mount_change,
+        unmount,
+    },
+    process::{chdir, pivot_root},
+};
+
+use super::{Release, given};
+use crate::{
+    engines::host::{self, Host, Process},
+    lab::{Netns, command},
+    log_tail::last_lines,
+};
+
+/// kubelet sets these for the whole machine, unless it finds them so.
+const SYSCTLS: [(&str, &str); 6] = [
+    ("vm/overcommit_memory", "1"),
+    ("vm/panic_on_oom", "0"),
+    ("kernel/panic", "10"),
+    ("kernel/panic_on_oops", "1"),
+    ("kernel/keys/root_maxkeys", "1000000"),
+    ("kernel/keys/root_maxbytes", "25000000"),
+];
+
+/// Everything on it ends when it is dropped.
+#[derive(Debug)]
+pub struct Machine {
+    /// Reaped before the host ends all that is left.
+    daemons: Vec<(String, Process)>,
+    host: Host,
+}
+
+impl Machine {
+    /// `directory` is an empty one of this machine, on which it mounts.
+    pub fn boot(netns: &Netns, name: &str, release: Release, directory: &Path) -> Result<Self> {
+        let packages = given("ROOT")?;
+        let mut shared = vec![
+            (release.programs()?, "opt/kubernetes"),
+            (given("DIST")?, "opt/dist"),
+        ];
+        shared.extend(given("SUITE").map(|suite| (suite, "opt/suite")));
+        fs::create_dir_all(directory)?;
+        let host = Host::new(netns.name(), name, netns)?;
+        host.enter(|| mount(&packages, &shared, directory))?;
+        let daemons = Vec::new();
+        let machine = Self { daemons, host };
+        machine.write(
+            "/etc/machine-id",
+            &format!("{:032x}\n", rand::random::<u128>()),
+        )?;
+        machine.write("/etc/resolv.conf", "")?;
+        fs::create_dir_all(machine.path("/var/log"))?;
+        Ok(machine)
+    }
+
+    /// One of its files, as the test finds it.
+    pub fn path(&self, path: &str) -> PathBuf {
+        self.host.path(path)
+    }
+
+    pub fn write(&self, path: &str, text: &str) -> Result<()> {
+        let path = self.path(path);
+        fs::create_dir_all(path.parent().context("a file without a directory")?)?;
+        fs::write(&path, text).with_context(|| format!("write {}", path.display()))
+    }
+
+    /// A line of shell, to be run there.
+    pub fn command(&self, line: &str) -> Result<Command> {
+        let mut shell = self.host.command(None, "/bin/sh");
+        shell
+            .args(["-ec", line])
+            .env_clear()
+            .env("PATH", "/usr/sbin:/usr/bin:/opt/kubernetes:/opt/suite")
+            .env("HOME", "/root")
+            .env("KUBECONFIG", "/etc/kubernetes/admin");
+        self.host.adopt(&mut shell)?;
+        Ok(shell)
+    }
+
+    /// Runs it; what it prints. An error unless it succeeds.
+    pub fn shell(&self, line: &str) -> Result<String> {
+        let said = command::capture(&mut self.command(line)?, Duration::from_secs(300))?;
+        Ok(said.trim().to_owned())
+    }
+
+    /// Starts a program that goes on; its name is the line's first word.
+    pub fn start(&mut self, line: &str) -> Result<()> {
+        let name = line.split(' ').next().unwrap_or_default();
+        let log = File::create(self.path(&format!("/var/log/{name}.log")))?;
+        let mut command = self.command(&format!("exec {line}"))?;
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        let child = command.spawn().with_context(|| format!("start {name}"))?;
+        self.daemons.push((line.to_owned(), Process(child)));
+        Ok(())
+    }
+
+    /// Returns the line that has started it.
+    pub fn kill(&mut self, name: &str) -> Result<String> {
+        let at = self
+            .daemons
+            .iter()
+            .position(|(line, _)| line.starts_with(name));
+        Ok(self.daemons.remove(at.context("no such program")?).0)
+    }
+
+    /// The last lines of its programs, and of the overlay's agents.
+    pub fn logs(&self) -> String {
+        let found = self.shell("find /var/log -name '*.log' -type f ! -path '*/default_*'");
+        let tail = |path| {
+            let text = fs::read_to_string(self.path(path)).unwrap_or_default();
+            format!("--- {path}\n{}\n", last_lines(&text))
+        };
+        found.unwrap_or_default().lines().map(tail).collect()
+    }
+}
+
+fn mount(packages: &Path, shared: &[(PathBuf, &str)], directory: &Path) -> Result<()> {
+    host::new("tmpfs", directory, "mode=755")?;
+    let made = |path: PathBuf| fs::create_dir_all(&path).map(|()| path);
+    let [upper, work, root] = ["upper", "work", "root"].map(|name| made(directory.join(name)));
+    let (upper, work, root) = (upper?, work?, root?);
+    let [lower, upper, work] = [packages, &upper, &work].map(Path::display);
+    host::new(
+        "overlay",
+        &root,
+        &format!("lowerdir={lower},upperdir={upper},workdir={work}"),
+    )?;
+    for name in ["dev", "proc", "sys"] {
+        mount_bind_recursive(Path::new("/").join(name), root.join(name))?;
+    }
+    host::new("bpf", root.join("sys/fs/bpf"), "mode=700")?;
+    // containerd's snapshots can't be on an overlay.
+    for name in ["run", "tmp", "var/lib/containerd", "var/lib/kubelet"] {
+        host::new("tmpfs", made(root.join(name))?, "mode=755")?;
+    }
+    let modules = Some(PathBuf::from("/lib/modules")).filter(|it| it.exists());
+    let modules = modules.map(|modules| (modules, "usr/lib/modules"));
+    made(root.join("usr/lib/modules"))?;
+    for (from, at) in shared.iter().chain(&modules) {
+        mount_bind_recursive(from, made(root.join(at))?)?;
+    }
+    for (name, value) in SYSCTLS {
+        let (file, at) = (
+            directory.join(name.replace('/', ".")),
+            root.join("proc/sys").join(name),
+        );
+        fs::write(&file, value)?;
+        if at.exists() {
+            mount_bind(&file, &at)?;
+        }
+    }
+    chdir(&root)?;
+    pivot_root(".", ".").context("change the root directory of a host")?;
+    unmount(".", UnmountFlags::DETACH)?;
+    mount_change(
+        "/",
+        MountPropagationFlags::SHARED | MountPropagationFlags::REC,
+    )?;
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! How the programs of Kubernetes are started.
+
+use std::{fs, net::IpAddr, path::Path};
+
+use anyhow::Result;
+
+use super::{Release, SETTLE, machine::Machine};
+use crate::lab::eventually;
+
+const CERTIFICATES: &str = "mkdir -p /etc/kubernetes; cd /etc/kubernetes
+new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -config /dev/null'
+$new -subj /CN=ca -keyout ca.key -out ca.crt -addext basicConstraints=CA:TRUE
+$new -subj /CN=api -keyout api.key -out api.crt -CA ca.crt -CAkey ca.key \
+  -addext subjectAltName=IP:192.0.2.1,IP:10.96.0.1,DNS:kubernetes.default
+openssl pkey -in api.key -pubout -out api.pub
+echo admin,admin,admin,system:masters >tokens";
+
+const ADMIN: &str = "
+apiVersion: v1
+kind: Config
+clusters: [{name: test, cluster: {server: 'https://192.0.2.1:6443', certificate-authority: /etc/kubernetes/ca.crt}}]
+users: [{name: admin, user: {token: admin}}]
+contexts: [{name: test, context: {cluster: test, user: admin}}]
+current-context: test";
+
+/// Root may lack `CAP_SYS_RESOURCE`, and a guest's kernel lacks most control groups.
+const CONTAINERD: &str = r#"
+version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "box:latest"
+disable_apparmor = true
+disable_cgroup = true
+restrict_oom_score_adj = true
+"#;
+
+/// User-mode Linux has no namespaces of IPC.
+const RUNC_WITHOUT_IPC: &str = r#"#!/bin/sh
+case "$*" in *" create "*) sed -i 's/{"type":"ipc"[^}]*},//; s/"type":"mqueue"/"type":"tmpfs"/' config.json;; esac
+exec /usr/sbin/runc.real "$@"
+"#;
+
+const KUBELET: &str = "
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
+authorization: {mode: AlwaysAllow}
+cgroupsPerQOS: false
+enforceNodeAllocatable: []
+failSwapOn: false
+clusterDNS: [10.96.0.10]
+clusterDomain: cluster.local
+evictionHard: {memory.available: 10Mi}
+imageGCHighThresholdPercent: 100
+staticPodPath: /etc/kubernetes/manifests
+nodeStatusUpdateFrequency: 2s";
+
+const PROXY: &str = "
+apiVersion: kubeproxy.config.k8s.io/v1alpha1
+kind: KubeProxyConfiguration
+clientConnection: {kubeconfig: /etc/kubernetes/admin}
+conntrack: {maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}";
+
+fn is_user_mode() -> bool {
+    !Path::new("/proc/self/ns/ipc").exists()
+}
+
+pub fn control_plane(machine: &mut Machine, release: Release) -> Result<()> {
+    machine.shell(CERTIFICATES)?;
+    machine.write("/etc/kubernetes/admin", ADMIN)?;
+    machine.start("etcd --data-dir /run/etcd --log-level warn --logger zap")?;
+    api_server(machine, release)?;
+    let usual = "--kubeconfig=$KUBECONFIG --leader-elect=false --secure-port=0 --kube-api-qps=200 --kube-api-burst=200";
+    let controllers = "daemonset,deployment,endpoint,endpointslice,endpointslicemirroring,garbagecollector,job,namespace,\
+        nodelifecycle,podgc,replicaset,replicationcontroller,root-ca-cert-publisher,serviceaccount,serviceaccount-token";
+    machine.start(&format!(
+        "kube-controller-manager {usual} --controllers={controllers} --root-ca-file=/etc/kubernetes/ca.crt \
+         --service-account-private-key-file=/etc/kubernetes/api.key"
+    ))?;
+    machine.start(&format!("kube-scheduler {usual}"))
+}
+
+/// Returns when it is ready.
+pub fn api_server(machine: &mut Machine, release: Release) -> Result<()> {
+    let subnets = release.of_families(["10.96.0.0/16", "fd00:96::/112"]);
+    let at = "/etc/kubernetes";
+    machine.start(&format!(
+        "kube-apiserver --etcd-servers=http://127.0.0.1:2379 --advertise-address=192.0.2.1 --allow-privileged \
+         --service-cluster-ip-range={subnets} --authorization-mode=RBAC --token-auth-file={at}/tokens \
+         --tls-cert-file={at}/api.crt --tls-private-key-file={at}/api.key --service-account-issuer=https://kubernetes.default \
+         --service-account-key-file={at}/api.pub --service-account-signing-key-file={at}/api.key \
+         --kubelet-preferred-address-types=InternalIP"
+    ))?;
+    let ready = "curl -skf -H 'Authorization: Bearer admin' https://192.0.2.1:6443/readyz";
+    eventually(SETTLE, || machine.shell(ready)).map(drop)
+}
+
+pub fn runtime(machine: &mut Machine) -> Result<()> {
+    machine.write("/etc/containerd/config.toml", CONTAINERD)?;
+    if is_user_mode() {
+        machine.shell("mv /usr/sbin/runc /usr/sbin/runc.real")?;
+        machine.write("/usr/sbin/runc", RUNC_WITHOUT_IPC)?;
+    }
+    machine.shell(
+        "chmod +x /usr/sbin/runc; mkdir -p /opt/cni/bin; cp /usr/lib/cni/loopback /opt/cni/bin",
+    )?;
+    machine.start("containerd")?;
+    eventually(SETTLE, || {
+        machine.shell("test -S /run/containerd/containerd.sock")
+    })?;
+    let import =
+        "for image in /box.tar /opt/dist/*.tar; do ctr -n k8s.io images import $image; done";
+    machine.shell(import).map(drop)
+}
+
+/// `authority` is the control plane's certificate.
+pub fn node(
+    machine: &mut Machine,
+    release: Release,
+    addresses: [IpAddr; 2],
+    authority: &str,
+) -> Result<()> {
+    // The kernels of guests have few matches of iptables.
+    let mode = if is_user_mode() {
+        "nftables"
+    } else {
+        "iptables"
+    };
+    let pods = release.of_families(["10.244.0.0/16", "fd00:10:244::/64"]);
+    machine.write("/etc/kubernetes/ca.crt", authority)?;
+    machine.write("/etc/kubernetes/admin", ADMIN)?;
+    machine.write("/etc/kubernetes/kubelet", KUBELET)?;
+    fs::create_dir_all(machine.path("/etc/kubernetes/manifests"))?;
+    machine.write(
+        "/etc/kubernetes/proxy",
+        &format!("{PROXY}\nmode: {mode}\nclusterCIDR: {pods}"),
+    )?;
+    let remote = match release {
+        Release::Oldest => "--container-runtime=remote",
+        Release::Newest => "",
+    };
+    machine.start(&format!(
+        "kubelet --kubeconfig=$KUBECONFIG --config=/etc/kubernetes/kubelet {remote} --node-ip={} \
+         --container-runtime-endpoint=unix:///run/containerd/containerd.sock",
+        release.of_families(addresses)
+    ))?;
+    machine.start("kube-proxy --config=/etc/kubernetes/proxy")
+}

@@ -1,0 +1,33 @@
+//! From pod to pod, beside flannel's way, in a VM whose time counts instructions.
+
+use std::{
+    io::{Write as _, stdout},
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use overlay_tests::bench::{Cipher, Competitor, Load, Rig, WIRE_MTU};
+
+#[test]
+#[ignore = "a benchmark: `cargo xtask test counted_flannel --long`"]
+fn pods_reach_each_other_for_less_than_by_flannel() -> Result<()> {
+    let [ours, flannel] = [Competitor::Ours, Competitor::Flannel];
+    let [ours, flannel] = [ours, flannel].map(|it| Rig::build(it, Cipher::Plain, WIRE_MTU));
+    let rigs = [ours?, flannel?];
+    // As each cluster has them.
+    rigs[0].add_services()?;
+    rigs.iter().try_for_each(Rig::passes_traffic)?;
+    let mut missed = Vec::new();
+    for (load, milliseconds, least) in [(Load::Udp64, 50, 1.4), (Load::Tcp1, 1000, 1.1)] {
+        let cost = |rig: &Rig| load.cost(&rig.ends()?, 3, Duration::from_millis(milliseconds));
+        let (ours, flannel) = (cost(&rigs[0])?, cost(&rigs[1])?);
+        let (name, ratio) = (load.name(), flannel / ours);
+        writeln!(
+            stdout(),
+            "{name}: {ours:.3} against {flannel:.3}, {ratio:.3}"
+        )?;
+        missed.extend((ratio < least).then_some(name));
+    }
+    ensure!(missed.is_empty(), "{missed:?}");
+    Ok(())
+}

@@ -1,0 +1,251 @@
+//! What a pod network must do, asked of a cluster with the Nodes 2 and 3.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    kubernetes::{Kubernetes, SETTLE, WORLD},
+    lab::eventually,
+};
+
+pub const DNS: &str = include_str!("dns.yaml");
+pub const PODS: &str = include_str!("pods.yaml");
+/// The ClusterIP of their service.
+pub const WEB: &str = "10.96.1.1";
+/// For busybox, whose `wget` has no time limit that works.
+pub const GET: &str = "timeout 20 wget -qO-";
+
+pub struct Pod {
+    pub name: String,
+    pub addresses: Vec<String>,
+}
+
+/// The one of a DaemonSet on a Node, when it is ready.
+pub fn pod(cluster: &Kubernetes, app: &str, node: u32) -> Result<Pod> {
+    eventually(SETTLE, || {
+        let all = cluster.get(&format!(
+            "pods -l app={app} --field-selector spec.nodeName=node-{node}"
+        ))?;
+        let pod = &all["items"][0];
+        ensure!(
+            pod["status"]["containerStatuses"][0]["ready"] == true,
+            "{}",
+            pod["status"]
+        );
+        let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
+        Ok(Pod {
+            name: pod["metadata"]["name"].as_str().context("a name")?.into(),
+            addresses: addresses
+                .filter_map(|it| Some(it["ip"].as_str()?.into()))
+                .collect(),
+        })
+    })
+}
+
+impl Pod {
+    /// Runs a line of shell by `kubectl exec`.
+    pub fn shell(&self, cluster: &Kubernetes, line: &str) -> Result<String> {
+        cluster.kubectl(&format!("exec {} -- sh -ec '{line}'", self.name))
+    }
+
+    pub fn web(&self) -> String {
+        format!("{}:8080", self.addresses[0])
+    }
+}
+
+pub fn times(count: u32, line: &str) -> String {
+    format!("for _ in $(seq {count}); do {line}; done")
+}
+
+/// The lines that differ, in one.
+pub fn distinct(text: &str) -> String {
+    Vec::from_iter(BTreeSet::from_iter(text.lines())).join(", ")
+}
+
+/// Agents and kube-proxy hear of a change a moment later.
+pub fn soon(what: &str, wanted: &str, ask: impl Fn() -> Result<String>) -> Result<()> {
+    let says = || {
+        let said = distinct(&ask()?);
+        ensure!(said == wanted, "{said:?}, not {wanted:?}");
+        Ok(())
+    };
+    eventually(Duration::from_secs(40), says).context(what.to_owned())
+}
+
+pub const BOTH: &str = "pod of node-2, pod of node-3";
+
+pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
+    cluster.apply(&[DNS, PODS, include_str!("services.yaml")].join("---\n"))?;
+    let [near, far] = [2, 3].map(|node| pod(cluster, "web", node));
+    let (near, far, client) = (near?, far?, pod(cluster, "client", 2)?);
+    let ingress = r#"{"status":{"loadBalancer":{"ingress":[{"ip":"203.0.113.1"}]}}}"#;
+    cluster.kubectl(&format!(
+        "patch service balanced --subresource=status -p '{ingress}'"
+    ))?;
+    cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
+    soon("logs", "pod of node-3", || {
+        cluster.kubectl(&format!("logs {}", far.name))
+    })?;
+
+    let [here, there] = ["pod of node-2", "pod of node-3"];
+    let (near_web, far_web, far_six) = (near.web(), far.web(), &far.addresses[1]);
+    let web_six = cluster.kubectl("get service web -o jsonpath='{.spec.clusterIPs[1]}'")?;
+    let own = format!("[::ffff:{}]", client.addresses[0]);
+    let own_six = format!("[{}]", client.addresses[1]);
+    let all = distinct(&[&*near.addresses[0], &far.addresses[0]].join("\n"));
+    for (what, line, wanted) in [
+        ("same host", format!("{GET} {near_web}"), here),
+        ("other host", format!("{GET} {far_web}"), there),
+        (
+            "other host, IPv6",
+            format!("{GET} http://[{far_six}]:8080"),
+            there,
+        ),
+        (
+            "its host",
+            format!("{GET} 192.0.2.2:10256/healthz >/dev/null; echo ok"),
+            "ok",
+        ),
+        ("another host", format!("{GET} 192.0.2.3:8090"), "a host"),
+        (
+            "the way out",
+            format!("ping -c1 -W9 {WORLD} >/dev/null; echo ok"),
+            "ok",
+        ),
+        // Small answers arrive with a wrong MTU, too.
+        ("20 MB", format!("{GET} {far_web}/big | wc -c"), "20000000"),
+        (
+            "20 MB by ClusterIP",
+            times(4, &format!("{GET} {WEB}/big | wc -c")),
+            "20000000",
+        ),
+        ("ClusterIP", times(12, &format!("{GET} {WEB}")), BOTH),
+        (
+            "ClusterIP, IPv6",
+            times(12, &format!("{GET} http://[{web_six}]")),
+            BOTH,
+        ),
+        (
+            "own address",
+            times(12, &format!("{GET} {WEB}/cgi-bin/who")),
+            &own,
+        ),
+        (
+            "own address, IPv6",
+            times(12, &format!("{GET} http://[{web_six}]/cgi-bin/who")),
+            &own_six,
+        ),
+        (
+            "affinity",
+            format!(
+                "{} | sort -u | wc -l",
+                times(12, &format!("{GET} 10.96.1.2"))
+            ),
+            "1",
+        ),
+        (
+            "internalTrafficPolicy",
+            times(12, &format!("{GET} 10.96.1.3")),
+            here,
+        ),
+        (
+            "no backend",
+            format!("{GET} 10.96.1.4 2>&1 | grep -o refused"),
+            "refused",
+        ),
+        (
+            "a backend in its host's network",
+            format!("{GET} 10.96.1.5"),
+            "a host",
+        ),
+        (
+            "NodePort",
+            times(12, &format!("{GET} 192.0.2.2:30080")),
+            BOTH,
+        ),
+        ("by name", times(12, &format!("{GET} web")), BOTH),
+        (
+            "headless",
+            "nslookup -type=a headless.default.svc.cluster.local | grep -o \"10.244.*\"".into(),
+            &all,
+        ),
+        (
+            "the API",
+            format!("{GET} kubernetes.default:443 2>&1 | grep -o 400"),
+            "400",
+        ),
+    ] {
+        soon(&format!("from a pod: {what}"), wanted, || {
+            client.shell(cluster, &line)
+        })?;
+    }
+    soon("a pod and itself", BOTH, || {
+        near.shell(cluster, &times(12, &format!("{GET} {WEB}")))
+    })?;
+
+    let curl = "curl -sSfm20";
+    cluster
+        .host(1)?
+        .shell("ip route add 203.0.113.1 via 192.0.2.3")?;
+    let forward = format!(
+        "kubectl port-forward {} 18080:8080 >/dev/null & trap \"kill $!\" EXIT
+         {curl} --retry 9 --retry-delay 1 --retry-connrefused 127.0.0.1:18080",
+        near.name
+    );
+    for (what, host, line, wanted) in [
+        ("its pod", 2, format!("{curl} {near_web}"), here),
+        ("a pod elsewhere", 2, format!("{curl} {far_web}"), there),
+        (
+            "a pod elsewhere, by the Node's address",
+            2,
+            format!("{curl} --interface 192.0.2.2 {far_web}"),
+            there,
+        ),
+        (
+            "20 MB",
+            2,
+            format!("{curl} {far_web}/big | wc -c"),
+            "20000000",
+        ),
+        ("ClusterIP", 2, times(12, &format!("{curl} {WEB}")), BOTH),
+        (
+            "ClusterIP, IPv6",
+            2,
+            times(12, &format!("{curl} -g [{web_six}]")),
+            BOTH,
+        ),
+        (
+            "its NodePort",
+            2,
+            times(12, &format!("{curl} 192.0.2.2:30080")),
+            BOTH,
+        ),
+        (
+            "another's NodePort",
+            2,
+            times(12, &format!("{curl} 192.0.2.3:30080 -o /dev/null; echo ok")),
+            "ok",
+        ),
+        ("hostPort", 3, format!("{curl} 192.0.2.3:8081"), there),
+        (
+            "hostPort, from outside",
+            1,
+            format!("{curl} 192.0.2.3:8081/cgi-bin/who"),
+            "[::ffff:192.0.2.1]",
+        ),
+        (
+            "LoadBalancer",
+            1,
+            times(4, &format!("{curl} 203.0.113.1/cgi-bin/who")),
+            "[::ffff:192.0.2.1]",
+        ),
+        ("port-forward", 1, forward, here),
+    ] {
+        soon(&format!("from host {host}: {what}"), wanted, || {
+            cluster.host(host)?.shell(&line)
+        })?;
+    }
+    let restarts =
+        "get pods -l app=web -o jsonpath='{.items[*].status.containerStatuses[*].restartCount}'";
+    soon("probes", "0 0", || cluster.kubectl(restarts))
+}

@@ -1,0 +1,65 @@
+//! Kubernetes' own suite, on a cluster of its release.
+
+use std::{
+    io::{Write as _, stdout},
+    time::Duration,
+};
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    kubernetes::{Kubernetes, Release},
+    lab::command,
+};
+
+use crate::plain_kubernetes::{PLAIN, checks::DNS};
+
+/// Runs the specs that match, of which there must be so many.
+fn specs_pass(focus: &str, count: u32) -> Result<()> {
+    Kubernetes::run(Release::Oldest, 2, |cluster| {
+        for node in [2, 3] {
+            cluster.host(node)?.shell(
+                "images='ctr -n k8s.io images'; $images import /opt/suite/agnhost.tar
+                 $images tag localhost/agnhost:2.21 localhost/jessie-dnsutils:1.0
+                 $images tag docker.io/library/box:latest localhost/busybox:1.29 localhost/pause:3.2",
+            )?;
+        }
+        cluster.install(&[PLAIN])?;
+        cluster.apply(DNS)?;
+        cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
+        let registries = [
+            "dockerLibraryRegistry",
+            "e2eRegistry",
+            "gcRegistry",
+            "promoterE2eRegistry",
+        ];
+        let first = cluster.host(1)?;
+        first.write(
+            "/tmp/registries",
+            &registries.map(|it| format!("{it}: localhost\n")).concat(),
+        )?;
+        let mut suite = first.command(&format!(
+            "KUBE_TEST_REPO_LIST=/tmp/registries e2e.test --provider=skeleton --kubeconfig=$KUBECONFIG \
+             --kubectl-path=/opt/kubernetes/kubectl --ginkgo.noColor --ginkgo.focus='{focus}'"
+        ))?;
+        let said = command::run(&mut suite, Duration::from_secs(2000))?.stdout;
+        let passed = format!("SUCCESS! -- {count} Passed | 0 Failed");
+        ensure!(said.contains(&passed), "{said}");
+        Ok(writeln!(stdout(), "{passed}")?)
+    })
+}
+
+#[test]
+fn the_specs_that_cost_least_pass() -> Result<()> {
+    let specs = [
+        "should preserve source pod IP",
+        "should provide DNS for the cluster",
+        "should be able to create a functioning NodePort service",
+    ];
+    specs_pass(&specs.join("|"), 3)
+}
+
+#[test]
+#[ignore = "ten minutes"]
+fn all_specs_of_conformance_pass() -> Result<()> {
+    specs_pass(r"\[sig-network\].*\[Conformance\]", 32)
+}
