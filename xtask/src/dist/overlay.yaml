@@ -118,7 +118,7 @@ spec:
             - { name: settings, mountPath: /etc/overlay, readOnly: true }
             - { name: state, mountPath: /var/lib/overlay }
             - { name: run, mountPath: /run/overlay }
-            - { name: pins, mountPath: /sys/fs/bpf }
+            - { name: pins, mountPath: /sys/fs/bpf, mountPropagation: Bidirectional }
             - { name: namespaces, mountPath: /run/netns, mountPropagation: HostToContainer }
             - { name: plugins, mountPath: /opt/cni/bin }
             - { name: lists, mountPath: /etc/cni/net.d }

@@ -52,6 +52,7 @@ pub struct DesiredService {
     /// Without any, each port leads to the same one of the backends.
     pub ports: Vec<ServicePort>,
     /// For how many seconds after its last one a client's connections stay together; 0 if they do not.
+    #[serde(default)]
     pub affinity_seconds: u32,
     /// The addresses, of both families, that get new connections.
     pub backends: Vec<IpAddr>,

@@ -64,8 +64,7 @@ pub fn steps<'a>(
     let (mut steps, mut present, mut gone) = (Vec::new(), Vec::new(), Vec::new());
     for member in members {
         let machine = nodes.get(member.node.as_str());
-        // A refused one has lost its state, or is another machine of the same name.
-        match machine.filter(|it| member.is_up() || !it.is_refused) {
+        match machine.filter(|it| !member.is_former(it)) {
             Some(machine) => present.push((member, *machine)),
             None if matches!(member.status, NodeStatus::Down | NodeStatus::Left) => {
                 steps.push((Step::Remove, member));
@@ -103,15 +102,21 @@ fn managers<'a>(present: &[(&'a Member, Machine)]) -> Vec<&'a Member> {
         0 | 2 => 3,
         count => count.min(MOST_MANAGERS),
     });
-    if let [(_, first), (_, second)] = able[..]
-        && first.is_leaving != second.is_leaving
-    {
+    // Those who leave must not take the majority with them.
+    let staying = || able.iter().filter(|(_, it)| !it.is_leaving);
+    let is_fit = |(_, it): &(_, Machine)| it.is_control_plane || of_control_plane == 0;
+    if staying().count() * 2 <= able.len() && staying().any(is_fit) {
         able.retain(|(_, it)| !it.is_leaving);
     }
     able.into_iter().map(|(member, _)| member).collect()
 }
 
 impl Member {
+    /// Whether its Node's agent is another by now: it has left, or lost its state, or the machine was replaced.
+    pub fn is_former(&self, machine: &Machine) -> bool {
+        self.status == NodeStatus::Left || (machine.is_refused && !self.is_up())
+    }
+
     fn is_up(&self) -> bool {
         self.status == NodeStatus::Ready
     }
@@ -178,6 +183,8 @@ mod tests {
             (&["m", "", "", ""], &["m", "m", "m", ""]),
             (&["lm", "m", "dm", "", ""], &["l", "m", "d", "m", "m"]),
             (&["clm", "cm"], &["cl", "cm"]),
+            (&["lm", "lm", "m"], &["l", "l", "m"]),
+            (&["clm", "cm", "cm"], &["clm", "cm", "cm"]),
             (&["cm", "cd", ""], &["cm", "cd", ""]),
         ] {
             assert_eq!(settled(before), after);

@@ -7,7 +7,7 @@ use overlay_core::{
     },
     dataplane::routing::Orchestration,
 };
-use overlay_ebpf::abi::Vni;
+use overlay_ebpf::abi::{PeerIndex, Vni};
 
 use super::{Agent, HostState, endpoints::network_name, errors};
 use crate::{api::ApiError, daemon::managers::status::ManagerPlace};
@@ -43,6 +43,12 @@ impl Agent {
         });
         let cluster = running.view().cluster;
         Standing::Member { cluster, voters }
+    }
+
+    /// The index of this node, if its managers do not answer.
+    pub(in crate::daemon) fn abandoned(&self) -> Option<PeerIndex> {
+        let view = self.running().ok().filter(|it| it.is_abandoned())?.view();
+        Some(view.peers.get(&view.node)?.index)
     }
 
     pub(in crate::daemon) fn orchestrate(&self, wanted: &Orchestration) {

@@ -23,7 +23,6 @@ use super::{
 };
 use crate::{
     api::{
-        cluster::LeaveRequest,
         node::{NodeUpdate, RemoveQuery},
         status::Severity,
     },
@@ -85,7 +84,7 @@ impl Door {
         if said != wanted {
             // It began, and was away before it could say so.
             if self.api.networks().await?.is_empty() && self.api.nodes().await?.len() == 1 {
-                self.api.leave(LeaveRequest { force: true }).await?;
+                self.leave().await?;
             }
             return Err(trouble(
                 Severity::Error,
@@ -118,8 +117,10 @@ impl Door {
 
     async fn follow_nodes(&self, voters: &[NodeId], term: &mut Term) -> Result<()> {
         let members = self.api.nodes().await?.into_iter().filter_map(|it| {
+            // A member says its labels itself, and no two have one name.
+            let is_its = |node: &&str| members::name(node).is_ok_and(|name| name == it.name);
             Some(Member {
-                node: it.labels.get(members::NODE)?.into(),
+                node: it.labels.get(members::NODE).filter(is_its)?.into(),
                 id: it.id,
                 status: it.status,
                 is_manager: it.role == Role::Manager,
@@ -157,7 +158,7 @@ impl Door {
                 // The mirror may be behind, and this can't be undone.
                 let nodes = Api::<Node>::all(self.client.clone());
                 let node = ask(nodes.get(&member.node)).await?;
-                if node.is_none_or(|node| objects::machine(&node).is_refused) {
+                if node.is_none_or(|node| member.is_former(&objects::machine(&node))) {
                     let force = step == Step::Evict;
                     self.api.remove_node(id, RemoveQuery { force }).await?;
                 }

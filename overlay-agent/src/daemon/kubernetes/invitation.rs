@@ -36,7 +36,32 @@ pub struct Invitation {
 }
 
 /// A version of the Lease, and since when this host sees it. The clocks of others do not count.
-pub type SeenLease = Option<(Option<String>, Instant)>;
+#[derive(Debug, Default)]
+pub struct SeenLease(Option<(Option<String>, Instant)>);
+
+/// What is known of the Lease's holder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Holder {
+    Unknown,
+    /// It has renewed the Lease since the last look.
+    Alive,
+    /// Since the time that it wrote last.
+    Silent(Option<Timestamp>),
+}
+
+impl SeenLease {
+    fn take(&mut self, lease: &Lease) -> Holder {
+        let version = lease.metadata.resource_version.clone();
+        let before = self.0.take_if(|(known, _)| *known != version);
+        let (_, since) = self.0.get_or_insert((version, Instant::now()));
+        let renewed = lease.spec.as_ref().and_then(|it| it.renew_time.as_ref());
+        match (before, since.elapsed() > LEASE) {
+            (Some(_), _) => Holder::Alive,
+            (None, true) => Holder::Silent(renewed.map(|it| it.0)),
+            (None, false) => Holder::Unknown,
+        }
+    }
+}
 
 impl Invitation {
     fn of(secret: &Secret) -> Option<Self> {
@@ -80,17 +105,29 @@ impl Door {
         Ok(written.as_ref().and_then(Invitation::of))
     }
 
+    /// Empties the Secret, unless it has changed.
+    pub(super) async fn withdraw(&self, void: &Invitation) -> Result<()> {
+        let (api, mut secret) = self.ours::<Secret>().await?;
+        if Invitation::of(&secret).as_ref() == Some(void) {
+            secret.data = None;
+            ask(api.replace(NAME, &PostParams::default(), &secret)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn lease_holder(&self, seen: &mut SeenLease) -> Result<Holder> {
+        Ok(seen.take(&self.ours::<Lease>().await?.1))
+    }
+
     /// Takes the Lease if nobody holds it; whether this host has it then.
     pub(super) async fn claim_lease(&self, seen: &mut SeenLease) -> Result<bool> {
         let (api, lease) = self.ours::<Lease>().await?;
-        let version = lease.metadata.resource_version.clone();
-        seen.take_if(|(known, _)| *known != version);
-        let (_, since) = seen.get_or_insert((version, Instant::now()));
+        let is_silent = matches!(seen.take(&lease), Holder::Silent(_));
         let holder = lease
             .spec
             .as_ref()
             .and_then(|it| it.holder_identity.as_ref());
-        let is_free = holder.is_none_or(|it| *it == self.node) || since.elapsed() > LEASE;
+        let is_free = holder.is_none_or(|it| *it == self.node) || is_silent;
         Ok(is_free && self.hold(&api, lease).await?)
     }
 

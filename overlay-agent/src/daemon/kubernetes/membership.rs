@@ -1,18 +1,25 @@
 //! Makes this host a member: it joins by the Secret, or begins the cluster.
 
+use std::net::IpAddr;
+
 use anyhow::{Context as _, Result};
 use k8s_openapi::{api::core::v1::Node, jiff::Timestamp};
 use kube::{
     Api,
     api::{ListParams, Patch, PatchParams},
 };
-use overlay_core::cluster::log::names::Labels;
+use overlay_core::cluster::{
+    id::ClusterId,
+    log::names::{Labels, NodeName},
+};
+use overlay_ebpf::abi::PeerIndex;
 use overlay_protocols::kubernetes::members;
 use serde_json::json;
+use tokio::time::sleep;
 
 use super::{
-    Door, ask,
-    invitation::SeenLease,
+    Door, RETRY, ask,
+    invitation::{Holder, Invitation, SeenLease},
     objects::{CONTROL_PLANE, OwnNode, REFUSED, UNAVAILABLE},
     trouble,
 };
@@ -27,7 +34,7 @@ use crate::{
 
 impl Door {
     pub(super) async fn keep_membership(&self) {
-        let mut lease = None;
+        let mut lease = SeenLease::default();
         loop {
             let done = self.look_at_membership(&mut lease).await;
             self.pause_after("membership", done).await;
@@ -40,57 +47,55 @@ impl Door {
         };
         match self.agent.standing() {
             Standing::Outside => self.enter(&own, lease).await,
+            Standing::Stopped => Ok(()),
             // Its Node was deleted, and is back.
-            Standing::PutOut => {
-                self.api.leave(LeaveRequest { force: true }).await?;
-                Ok(())
+            Standing::PutOut => self.leave().await,
+            Standing::Member { cluster, .. } => {
+                sleep(RETRY).await;
+                if let Some(index) = self.agent.abandoned() {
+                    return self.find_managers(cluster, index, &own, lease).await;
+                }
+                *lease = SeenLease::default();
+                // A cloud says so until there is a network, and a former network when it ends.
+                match own.is_unavailable {
+                    true => self.say_available(true).await,
+                    false => Ok(()),
+                }
             }
-            // A cloud says so until there is a network, and a former network when it ends.
-            Standing::Member { .. } if own.is_unavailable => self.say_available(true).await,
-            Standing::Member { .. } | Standing::Stopped => Ok(()),
         }
     }
 
     async fn enter(&self, own: &OwnNode, lease: &mut SeenLease) -> Result<()> {
-        if own.addresses.is_empty() {
-            let message = format!("the Node {} has no address", self.node);
-            return Err(trouble(
-                Severity::Error,
-                &message,
-                "see kubelet's `--node-ip`",
-            ));
-        }
-        let (advertise, name) = (own.addresses.clone(), Some(members::name(&self.node)?));
-        let labels = Labels::new([(members::NODE.into(), self.node.clone())].into());
-        let labels = labels.context("the name of this Node is too long")?;
         if let Some(invitation) = self.invitation().await? {
-            let joined = self.api.join(JoinRequest {
-                token: invitation.token,
-                managers: invitation.managers,
-                advertise,
-                listen: None,
-                name,
-                labels,
-            });
-            let joined = joined.await;
-            // The leader removes what was a member under this name before.
-            if joined.as_ref().is_err_and(|it| it.code == Code::Forbidden)
-                && !own.machine.is_refused
-            {
+            let request = self.join_request(own, &invitation)?;
+            let Err(error) = self.api.join(request).await else {
+                *lease = SeenLease::default();
+                return Ok(());
+            };
+            if error.code == Code::Forbidden && !own.machine.is_refused {
+                // The leader removes what was a member under this name before.
                 self.say_available(false).await?;
+            } else if let Holder::Silent(since) = self.lease_holder(lease).await? {
+                return match self.are_all_nodes_newer(since).await? {
+                    true => self.withdraw(&invitation).await,
+                    false => Err(without_leader()),
+                };
             }
-            joined.context("this host cannot join")?;
-        } else if !own.machine.is_control_plane && self.has_control_plane().await? {
+            return Err(error).context("this host cannot join");
+        }
+        if !own.machine.is_control_plane && self.has_control_plane().await? {
             return Err(trouble(
                 Severity::Warning,
                 "no node of the control plane has begun the cluster yet",
                 "if that lasts, look at the pods of the overlay there",
             ));
-        } else if self.claim_lease(lease).await? && self.invitation().await?.is_none() {
+        }
+        let (advertise, name, labels) = self.identity(own)?;
+        if self.claim_lease(lease).await? && self.invitation().await?.is_none() {
             let begun = self.api.init(InitRequest {
                 advertise,
                 listen: None,
-                name,
+                name: Some(name),
                 labels,
                 autolock: false,
                 key_rotation_interval_seconds: None,
@@ -100,6 +105,87 @@ impl Door {
             begun.await.context("this host cannot begin the cluster")?;
         }
         Ok(())
+    }
+
+    /// The managers that it knows do not answer. If others lead, it was away while they changed, or while it was removed.
+    async fn find_managers(
+        &self,
+        cluster: ClusterId,
+        index: PeerIndex,
+        own: &OwnNode,
+        lease: &mut SeenLease,
+    ) -> Result<()> {
+        let invitation = match self.lease_holder(lease).await? {
+            Holder::Unknown => None,
+            Holder::Silent(_) => return Err(without_leader()),
+            Holder::Alive => self.invitation().await?,
+        };
+        let Some(invitation) = invitation else {
+            return Ok(());
+        };
+        if invitation.cluster != cluster.to_string() {
+            return self.leave().await;
+        }
+        match self.api.join(self.join_request(own, &invitation)?).await {
+            // It was removed, and its addresses are not its own any more.
+            Ok(joined) if joined.index != index => self.leave().await,
+            // The status says already that no manager answers.
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn leave(&self) -> Result<()> {
+        tracing::warn!(
+            "this host is no member of the cluster that Kubernetes has: it joins anew, and its pods need a new start"
+        );
+        self.api.leave(LeaveRequest { force: true }).await?;
+        Ok(())
+    }
+
+    fn identity(&self, own: &OwnNode) -> Result<(Vec<IpAddr>, NodeName, Labels)> {
+        if own.addresses.is_empty() {
+            let message = format!("the Node {} has no address", self.node);
+            return Err(trouble(
+                Severity::Error,
+                &message,
+                "see kubelet's `--node-ip`",
+            ));
+        }
+        let labels = Labels::new([(members::NODE.into(), self.node.clone())].into());
+        let labels = labels.context("the name of this Node is too long")?;
+        Ok((own.addresses.clone(), members::name(&self.node)?, labels))
+    }
+
+    fn join_request(&self, own: &OwnNode, invitation: &Invitation) -> Result<JoinRequest> {
+        let (advertise, name, labels) = self.identity(own)?;
+        Ok(JoinRequest {
+            token: invitation.token.clone(),
+            managers: invitation.managers.clone(),
+            advertise,
+            listen: None,
+            name: Some(name),
+            labels,
+        })
+    }
+
+    /// Then nothing is left of the cluster: an autoscaler has taken all Nodes away.
+    async fn are_all_nodes_newer(&self, than: Option<Timestamp>) -> Result<bool> {
+        let nodes = Api::<Node>::all(self.client.clone());
+        let mut page = ListParams::default().limit(20);
+        while let (Some(than), Some(found)) = (than, ask(nodes.list_metadata(&page)).await?) {
+            let mut made = found
+                .items
+                .iter()
+                .map(|it| it.metadata.creation_timestamp.as_ref());
+            if !made.all(|at| at.is_some_and(|at| at.0 > than)) {
+                break;
+            }
+            match found.metadata.continue_.filter(|it| !it.is_empty()) {
+                Some(token) => page = page.continue_token(&token),
+                None => return Ok(true),
+            }
+        }
+        Ok(false)
     }
 
     async fn has_control_plane(&self) -> Result<bool> {
@@ -132,4 +218,12 @@ impl Door {
         let patched = ask(nodes.patch_status(&self.node, &PatchParams::default(), &patch)).await;
         patched.map(drop)
     }
+}
+
+fn without_leader() -> anyhow::Error {
+    trouble(
+        Severity::Error,
+        "no manager leads the overlay's cluster",
+        "start the nodes that are managers; if they are lost, see \"When something is away\" in docs/kubernetes.md",
+    )
 }

@@ -25,6 +25,8 @@ use super::unanswered;
 
 /// Objects that are held whole at a time.
 const PAGE: u32 = 50;
+/// After these a watch is begun anew: only then is an API server missed whose machine has died.
+const WATCH_SECONDS: u32 = 30;
 /// A watch that is back says nothing. One that is not fails again within this time.
 const FAILS_AGAIN: Duration = Duration::from_secs(65);
 
@@ -55,6 +57,7 @@ impl<T: PartialEq + Send + Sync + 'static> Mirror<T> {
             failed: None,
         });
         let config = watcher::Config::default().fields(fields).page_size(PAGE);
+        let config = config.timeout(WATCH_SECONDS);
         let watch = tokio::spawn(async move {
             let mut events = pin!(watcher::watcher(api, config).default_backoff());
             let mut listed = BTreeMap::new();

@@ -111,7 +111,8 @@ pub fn service(service: core::Service) -> Option<Service> {
     let addresses = Vec::from_iter(addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok()));
     let ports = spec.ports.into_iter().flatten().filter_map(|it| {
         let protocol = Protocol::named(it.protocol.as_deref().unwrap_or("TCP"))?;
-        Some((it.name.unwrap_or_default(), protocol, port(it.port)?))
+        let (name, port) = named(it.name, it.port)?;
+        Some((name, protocol, port))
     });
     let seconds = spec
         .session_affinity_config
@@ -127,8 +128,12 @@ pub fn service(service: core::Service) -> Option<Service> {
     })
 }
 
-fn port(number: i32) -> Option<NonZeroU16> {
-    NonZeroU16::new(number.try_into().ok()?)
+/// The only port of a service needs no name.
+fn named(name: Option<String>, port: i32) -> Option<(String, NonZeroU16)> {
+    Some((
+        name.unwrap_or_default(),
+        NonZeroU16::new(port.try_into().ok()?)?,
+    ))
 }
 
 /// As the Node `node` in `zone` sees it.
@@ -152,7 +157,7 @@ pub fn slice(slice: EndpointSlice, node: &str, zone: Option<&str>) -> Option<Vec
         })
     };
     let ports = slice.ports.iter().flatten();
-    let ports = ports.filter_map(|it| Some((it.name.clone().unwrap_or_default(), port(it.port?)?)));
+    let ports = ports.filter_map(|it| named(it.name.clone(), it.port?));
     Some(vec![Slice {
         service: (slice.namespace()?, service),
         ports: ports.collect(),
@@ -165,7 +170,7 @@ pub fn subsets(endpoints: Endpoints, node: &str) -> Option<Vec<Slice>> {
     let service = (endpoints.namespace()?, endpoints.name_any());
     let slices = endpoints.subsets?.into_iter().map(|subset| {
         let ports = subset.ports.into_iter().flatten();
-        let ports = ports.filter_map(|it| Some((it.name.unwrap_or_default(), port(it.port)?)));
+        let ports = ports.filter_map(|it| named(it.name, it.port));
         let backends = subset.addresses.into_iter().flatten().filter_map(|it| {
             Some(Backend {
                 address: it.ip.parse().ok()?,

@@ -59,7 +59,9 @@ impl Door {
             true => Some(true),
             false => self.own().map(|own| own.is_moved),
         };
-        if has_moved.is_some() && has_moved != *is_shown {
+        // Other pod networks clear these directories.
+        let is_gone = [PLUGIN, LIST].iter().any(|it| !Path::new(it).exists());
+        if has_moved.is_some() && (has_moved != *is_shown || (is_gone && has_moved == Some(true))) {
             let shown = self.show(has_moved == Some(true));
             shown.with_context(|| format!("{PLUGIN} and {LIST} cannot be written"))?;
             *is_shown = has_moved;

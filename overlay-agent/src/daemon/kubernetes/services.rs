@@ -15,8 +15,8 @@ use overlay_protocols::kubernetes::services::{self, Service, Slice};
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
-use super::{Door, LOOK, ask, mirror::Mirror, objects};
-use crate::api::network::Network;
+use super::{Door, LOOK, ask, mirror::Mirror, objects, trouble};
+use crate::api::{network::Network, status::Severity};
 
 /// Changes come in bursts: the least time from one that is taken to the next.
 const GATHER: Duration = Duration::from_millis(20);
@@ -30,14 +30,22 @@ struct Mirrors {
 
 impl Door {
     pub(super) async fn follow_services(&self) {
-        let mut mirrors = loop {
-            match self.watch_services().await {
-                Ok(Some(mirrors)) => break mirrors,
-                waits => self.pause_after("services", waits.map(drop)).await,
-            }
-        };
-        let mut wanted: Option<(Network, Orchestration)> = None;
         loop {
+            let done = async {
+                if let Some(own) = self.own() {
+                    let mirrors = self.watch_services(own.zone.clone()).await?;
+                    self.serve_in(own.zone, mirrors).await;
+                }
+                Ok(())
+            };
+            self.pause_after("services", done.await).await;
+        }
+    }
+
+    /// Returns when the Node has another zone: a cloud may tell it late.
+    async fn serve_in(&self, zone: Option<String>, mut mirrors: Mirrors) {
+        let mut wanted: Option<(Network, Orchestration)> = None;
+        while self.own().is_none_or(|own| own.zone == zone) {
             let begun = Instant::now();
             let has_news = mirrors.services.take_news()
                 | mirrors.slices.take_news()
@@ -46,10 +54,17 @@ impl Door {
             if has_news || wanted.as_ref().map(|(known, _)| known) != network.as_ref() {
                 wanted = network.and_then(|it| Some((it.clone(), self.wanted(&it, &mirrors)?)));
             }
-            if let Some((_, wanted)) = &wanted {
+            let mut checked = mirrors.services.check().and(mirrors.slices.check());
+            if let Some((network, wanted)) = &wanted {
                 self.agent.orchestrate(wanted);
+                if network.encrypted && wanted.passage.service_subnets.is_empty() {
+                    checked = checked.and(Err(trouble(
+                        Severity::Warning,
+                        "what a pod sends to a ClusterIP that no service has takes the way out, in clear",
+                        "name their subnets by `kubernetes.service_subnets` in overlay.yaml",
+                    )));
+                }
             }
-            let checked = mirrors.services.check().and(mirrors.slices.check());
             self.report("services", checked);
             sleep(GATHER.max(begun.elapsed() * 10).min(LOOK * 2)).await;
             tokio::select! {
@@ -60,18 +75,14 @@ impl Door {
         }
     }
 
-    /// `None` until this host's Node is known.
-    async fn watch_services(&self) -> Result<Option<Mirrors>> {
-        let Some(own) = self.own() else {
-            return Ok(None);
-        };
-        let (node, zone) = (self.node.clone(), own.zone);
+    async fn watch_services(&self, zone: Option<String>) -> Result<Mirrors> {
+        let node = self.node.clone();
         let slices = self.served::<EndpointSlice>().await?;
         let subnets = self.served::<ServiceCIDR>().await?;
         // Endpoints have the first family alone.
         let families = if slices.is_some() { 2 } else { 1 };
         let services = Api::<core::Service>::all(self.client.clone());
-        Ok(Some(Mirrors {
+        Ok(Mirrors {
             services: Mirror::start(services, "", move |service| {
                 let mut service = objects::service(service)?;
                 service.addresses.truncate(families);
@@ -86,7 +97,7 @@ impl Door {
                 }),
             },
             subnets: subnets.map(|api| Mirror::start(api, "", objects::service_subnets)),
-        }))
+        })
     }
 
     /// `None` if the API server does not know the kind.
