@@ -15,8 +15,9 @@ use crate::plain_kubernetes::{PLAIN, checks::DNS};
 
 /// Runs the specs that match, of which there must be so many.
 fn specs_pass(focus: &str, count: u32) -> Result<()> {
-    Kubernetes::run(Release::Oldest, 2, |cluster| {
-        for node in [2, 3] {
+    Kubernetes::run(Release::Oldest, 1, |cluster| {
+        cluster.run_pods_on_the_control_plane()?;
+        for node in [1, 2] {
             cluster.host(node)?.shell(
                 "images='ctr -n k8s.io images'; $images import /opt/suite/agnhost.tar
                  $images tag localhost/agnhost:2.21 localhost/jessie-dnsutils:1.0

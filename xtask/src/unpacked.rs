@@ -87,6 +87,7 @@ fn fetch(
         }
         fs::remove_dir_all(&download).with_context(|| format!("remove {}", download.display()))?;
         fs::create_dir_all(root.join("var"))?;
+        let _none = fs::remove_dir(root.join("var/run"));
         symlink("/run", root.join("var/run"))?;
         finish(root)
     });

@@ -108,6 +108,10 @@ impl Machine {
         Ok(())
     }
 
+    pub fn runs(&self, name: &str) -> bool {
+        self.daemons.iter().any(|(line, _)| line.starts_with(name))
+    }
+
     /// Returns the line that has started it.
     pub fn kill(&mut self, name: &str) -> Result<String> {
         let at = self

@@ -118,17 +118,20 @@ impl Kubernetes {
 
     fn with_runtime(&self, host: u32) -> Result<Machine> {
         let mut machine = self.boot(host)?;
-        // As kubeadm asks for. Without a default route not even a ClusterIP can be asked for.
-        machine.shell(
-            "ip route replace default via 192.0.2.1; ip -6 route replace default via 2001:db8::1
-             cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding",
-        )?;
-        programs::runtime(&mut machine)?;
+        prepare(&mut machine)?;
         Ok(machine)
     }
 
+    /// Makes host 1 a Node, too: the API server then reaches pods.
+    pub fn run_pods_on_the_control_plane(&mut self) -> Result<()> {
+        let mut machine = self.machines.remove(&1).context("no host 1")?;
+        prepare(&mut machine)?;
+        self.register(1, machine)
+    }
+
     fn register(&mut self, host: u32, mut machine: Machine) -> Result<()> {
-        let authority = fs::read_to_string(self.host(1)?.path("/etc/kubernetes/ca.crt"))?;
+        let first = self.host(1).unwrap_or(&machine);
+        let authority = fs::read_to_string(first.path("/etc/kubernetes/ca.crt"))?;
         let [four, six] = [Family::V4, Family::V6].map(|it| self.lab.underlay.vtep(host, it));
         programs::node(&mut machine, self.release, [four?, six?], &authority)?;
         self.machines.insert(host, machine);
@@ -141,9 +144,24 @@ impl Kubernetes {
         crate::engines::power::clear(&self.lab.node(host)?.netns)
     }
 
-    /// Gives a host that was destroyed a new life.
-    pub fn replace(&mut self, host: u32) -> Result<()> {
+    /// The same, and returns what it had stored of the overlay.
+    pub fn switch_off(&mut self, host: u32) -> Result<Vec<u8>> {
+        let machine = self.host(host)?;
+        let agent = self.agent(host)?;
+        machine.shell(&format!(
+            "kill -STOP {agent}; busybox tar -cf /tmp/disk -C / var/lib/overlay"
+        ))?;
+        let disk = fs::read(machine.path("/tmp/disk"))?;
+        self.destroy(host).map(|()| disk)
+    }
+
+    /// Gives a host a new life, with such a `disk` or without.
+    pub fn switch_on(&mut self, host: u32, disk: Option<&[u8]>) -> Result<()> {
         let machine = self.with_runtime(host)?;
+        if let Some(disk) = disk {
+            fs::write(machine.path("/tmp/disk"), disk)?;
+            machine.shell("busybox tar -xf /tmp/disk -C /")?;
+        }
         self.register(host, machine)
     }
 
@@ -197,8 +215,10 @@ impl Kubernetes {
 
     /// Waits until each Node has a ready pod of the newest template of a DaemonSet.
     pub fn rolled_out(&self, set: &str) -> Result<()> {
-        let nodes = self.machines.len() - 1;
+        let nodes = self.machines.values().filter(|it| it.runs("kubelet")).count();
         eventually(SETTLE, || {
+            // Asking again and again would take a guest's only processor.
+            self.kubectl(&format!("rollout status {set} --timeout=140s"))?;
             let set = self.get(set)?;
             let status = &set["status"];
             let counts = [
@@ -231,4 +251,13 @@ impl Kubernetes {
         let said = self.host(host)?.shell(&line)?;
         serde_json::from_str(&said).with_context(|| format!("`overlay {arguments}` says {said:?}"))
     }
+}
+
+/// As kubeadm asks for. Without a default route not even a ClusterIP can be asked for.
+fn prepare(machine: &mut Machine) -> Result<()> {
+    machine.shell(
+        "ip route replace default via 192.0.2.1; ip -6 route replace default via 2001:db8::1 || true
+         cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding",
+    )?;
+    programs::runtime(machine)
 }

@@ -39,6 +39,12 @@ case "$*" in *" create "*) sed -i 's/{"type":"ipc"[^}]*},//; s/"type":"mqueue"/"
 exec /usr/sbin/runc.real "$@"
 "#;
 
+/// Nor does it tell a clock speed, or have settings of keys.
+const AS_KUBELET_EXPECTS: &str = "
+printf 'processor : 0\ncpu MHz : 1000.0\n' >/etc/cpuinfo; mount --bind /etc/cpuinfo /proc/cpuinfo
+cp -r /proc/sys/kernel /etc/sysctls || true; mount --bind /etc/sysctls /proc/sys/kernel
+mkdir /etc/sysctls/keys; cd /etc/sysctls/keys; echo 1000000 >root_maxkeys; echo 25000000 >root_maxbytes";
+
 const KUBELET: &str = "
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -90,8 +96,8 @@ pub fn api_server(machine: &mut Machine, release: Release) -> Result<()> {
          --service-account-key-file={at}/api.pub --service-account-signing-key-file={at}/api.key \
          --kubelet-preferred-address-types=InternalIP"
     ))?;
-    let ready = "curl -skf -H 'Authorization: Bearer admin' https://192.0.2.1:6443/readyz";
-    eventually(SETTLE, || machine.shell(ready)).map(drop)
+    let ready = "curl -skf --retry 200 --retry-delay 1 --retry-all-errors -H 'Authorization: Bearer admin' https://192.0.2.1:6443/readyz";
+    machine.shell(ready).map(drop)
 }
 
 pub fn runtime(machine: &mut Machine) -> Result<()> {
@@ -104,9 +110,7 @@ pub fn runtime(machine: &mut Machine) -> Result<()> {
         "chmod +x /usr/sbin/runc; mkdir -p /opt/cni/bin; cp /usr/lib/cni/loopback /opt/cni/bin",
     )?;
     machine.start("containerd")?;
-    eventually(SETTLE, || {
-        machine.shell("test -S /run/containerd/containerd.sock")
-    })?;
+    eventually(SETTLE, || machine.shell("ctr version"))?;
     let import =
         "for image in /box.tar /opt/dist/*.tar; do ctr -n k8s.io images import $image; done";
     machine.shell(import).map(drop)
@@ -134,6 +138,9 @@ pub fn node(
         "/etc/kubernetes/proxy",
         &format!("{PROXY}\nmode: {mode}\nclusterCIDR: {pods}"),
     )?;
+    if is_user_mode() {
+        machine.shell(AS_KUBELET_EXPECTS)?;
+    }
     let remote = match release {
         Release::Oldest => "--container-runtime=remote",
         Release::Newest => "",

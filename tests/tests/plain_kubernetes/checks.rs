@@ -76,13 +76,14 @@ pub const BOTH: &str = "pod of node-2, pod of node-3";
 
 pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
     cluster.apply(&[DNS, PODS, include_str!("services.yaml")].join("---\n"))?;
+    cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
+    cluster.rolled_out("daemonset/web")?;
     let [near, far] = [2, 3].map(|node| pod(cluster, "web", node));
     let (near, far, client) = (near?, far?, pod(cluster, "client", 2)?);
     let ingress = r#"{"status":{"loadBalancer":{"ingress":[{"ip":"203.0.113.1"}]}}}"#;
     cluster.kubectl(&format!(
         "patch service balanced --subresource=status -p '{ingress}'"
     ))?;
-    cluster.kubectl("-n kube-system rollout status deployment/dns --timeout=200s")?;
     soon("logs", "pod of node-3", || {
         cluster.kubectl(&format!("logs {}", far.name))
     })?;

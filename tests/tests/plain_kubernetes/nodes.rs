@@ -41,6 +41,21 @@ fn to_control_plane(cluster: &Kubernetes, node: u32) -> Result<()> {
     eventually(SETTLE, || cluster.kubectl(&label)).map(drop)
 }
 
+/// A pod of one Node and the host reach one of another; its address.
+fn pods_meet(cluster: &Kubernetes, from: u32, to: u32) -> Result<String> {
+    cluster.apply(PODS)?;
+    let wanted = format!("pod of node-{to}");
+    eventually(SETTLE, || {
+        let (client, web) = (
+            pod(cluster, "client", from)?,
+            pod(cluster, "web", to)?.web(),
+        );
+        ensure!(client.shell(cluster, &format!("{GET} {web}"))? == wanted);
+        ensure!(cluster.host(from)?.shell(&format!("curl -sSm9 {web}"))? == wanted);
+        Ok(web)
+    })
+}
+
 #[test]
 fn the_cluster_outlives_its_control_plane_and_follows_the_nodes() -> Result<()> {
     Kubernetes::run(Release::Newest, 3, |cluster| {
@@ -70,20 +85,22 @@ fn the_cluster_outlives_its_control_plane_and_follows_the_nodes() -> Result<()> 
         members(cluster, 3, "3m 4")?;
 
         // The autoscaler brings a new one with the same address.
-        cluster.replace(2)?;
+        cluster.switch_on(2, None)?;
         members(cluster, 3, "2 3m 4")?;
         // One is away, and comes back without its disk.
         cluster.destroy(4)?;
         members(cluster, 3, "2 3m 4?")?;
-        cluster.replace(4)?;
+        cluster.switch_on(4, None)?;
         members(cluster, 3, "2 3m 4")?;
 
-        cluster.apply(PODS)?;
-        let (client, web) = (pod(cluster, "client", 2)?, pod(cluster, "web", 4)?);
-        ensure!(web.web().starts_with("10.77."), "{}", web.web());
-        soon("new nodes", "pod of node-4", || {
-            client.shell(cluster, &format!("{GET} {}", web.web()))
-        })?;
+        // One is deleted while it is off, and comes back with its disk.
+        let disk = cluster.switch_off(2)?;
+        cluster.kubectl("delete node node-2")?;
+        members(cluster, 3, "3m 4")?;
+        cluster.switch_on(2, Some(&disk))?;
+        members(cluster, 3, "2 3m 4")?;
+
+        ensure!(pods_meet(cluster, 2, 4)?.starts_with("10.77."));
         ensure!(cluster.overlay(4, "status")?["cluster"] == id);
         Ok(())
     })
@@ -104,6 +121,38 @@ fn a_node_that_is_deleted_and_runs_on_is_evicted_and_joins_when_it_is_back() -> 
         cluster.host_mut(3)?.start(&kubelet)?;
         members(cluster, 2, "2m 3")?;
         ensure!(cluster.overlay(3, "status")?["node"]["id"] != before);
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "it waits for the Lease"]
+fn one_that_was_away_finds_the_new_managers_and_after_the_last_node_all_begins_anew() -> Result<()>
+{
+    Kubernetes::run(Release::Newest, 3, |cluster| {
+        to_control_plane(cluster, 2)?;
+        cluster.install(&[PLAIN])?;
+        members(cluster, 2, "2m 3 4")?;
+        let before = cluster.overlay(4, "status")?;
+        let disk = cluster.switch_off(4)?;
+        members(cluster, 2, "2m 3 4?")?;
+        to_control_plane(cluster, 3)?;
+        cluster.kubectl("cordon node-2")?;
+        members(cluster, 3, "2 3m 4?")?;
+        voters(cluster, 3, 1)?;
+        cluster.destroy(2)?;
+        cluster.kubectl("delete node node-2")?;
+        members(cluster, 3, "3m 4?")?;
+        cluster.switch_on(4, Some(&disk))?;
+        members(cluster, 4, "3m 4")?;
+        pods_meet(cluster, 4, 3)?;
+        ensure!(cluster.overlay(4, "status")?["node"] == before["node"]);
+
+        cluster.destroy(3).and(cluster.destroy(4))?;
+        cluster.kubectl("delete nodes --all")?;
+        cluster.switch_on(2, None)?;
+        members(cluster, 2, "2m")?;
+        ensure!(cluster.overlay(2, "status")?["cluster"] != before["cluster"]);
         Ok(())
     })
 }

@@ -36,6 +36,7 @@ use overlay_core::{
             names::{Labels, NodeName, SoftwareVersion},
         },
     },
+    endpoint::row::EndpointFacts,
     key::{
         rotation::{Acknowledgement, EpochState, Seen, Staged},
         schedule::{EphemeralRecord, PublicKey},
@@ -54,6 +55,7 @@ use crate::cluster::{
 
 /// Endpoints of each member, if its block has as many addresses.
 const EACH: usize = 50;
+const PODS: usize = 30;
 /// SAs of each pair, epoch and direction.
 pub const LANES: u8 = 4;
 /// Members in one network: a subnet has 256 blocks of addresses.
@@ -73,13 +75,13 @@ pub struct Crowd<'a> {
 
 impl<'a> Crowd<'a> {
     /// All join, and have a block of addresses leased.
-    pub fn join(cluster: &'a Cluster, count: u32) -> Result<Self> {
+    pub fn join(cluster: &'a Cluster, count: u32, pods: bool) -> Result<Self> {
         let token = cluster.token(1, "worker")?;
         let manager = SocketAddr::new(cluster.address(1)?, DEFAULT_PORT);
         let members = inside(cluster, async || {
             let mut members = Vec::new();
             for number in 1..=count {
-                let member = Member::join(number, &token, manager).await;
+                let member = Member::join(number, &token, manager, pods).await;
                 members.push(member.with_context(|| format!("member {number}"))?);
             }
             Ok(members)
@@ -123,9 +125,7 @@ impl<'a> Crowd<'a> {
     /// How many endpoints they have together.
     pub fn endpoints(&self) -> usize {
         let members = self.members.iter();
-        members
-            .map(|member| member.block.hosts().take(EACH).count())
-            .sum()
+        members.map(|member| member.addresses().count()).sum()
     }
 
     /// One of them brings an agent everybody's records.
@@ -181,6 +181,7 @@ impl<'a> Crowd<'a> {
 /// A member without an agent.
 struct Member {
     number: u32,
+    has_pods: bool,
     key: NodeKey,
     joined: Joined,
     vni: Vni,
@@ -190,7 +191,7 @@ struct Member {
 }
 
 impl Member {
-    async fn join(number: u32, token: &str, manager: SocketAddr) -> Result<Self> {
+    async fn join(number: u32, token: &str, manager: SocketAddr, has_pods: bool) -> Result<Self> {
         let key = NodeKey::generate(&mut rand::rng());
         let contact = Contact {
             vteps: [address(number).ip()].into_iter().collect(),
@@ -214,6 +215,7 @@ impl Member {
             .context("the network is in the view")?;
         let mut member = Self {
             number,
+            has_pods,
             vni: network.vni,
             key,
             ephemerals: vec![ephemeral(joined.view.epochs.current)],
@@ -236,6 +238,11 @@ impl Member {
         Ok(member)
     }
 
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let count = if self.has_pods { PODS } else { EACH };
+        self.block.hosts().take(count)
+    }
+
     /// All that it would tell of itself.
     fn records(&self) -> Result<Vec<Vec<u8>>> {
         let node = Body::Node(NodeRecord {
@@ -245,7 +252,7 @@ impl Member {
             boot: BootNonce::from_bytes(rand::random()),
         });
         let keys = self.ephemerals.iter().copied().map(Body::Ephemeral);
-        let addresses = self.block.hosts().take(EACH);
+        let addresses = self.addresses();
         let endpoints = (0..).zip(addresses).map(|(number, address)| {
             Body::Endpoint(EndpointRecord {
                 vni: self.vni,
@@ -254,7 +261,23 @@ impl Member {
                 name: format!("web-{}-{number}", self.number).into(),
             })
         });
-        let all = [node].into_iter().chain(keys).chain(endpoints);
+        let mut all: Vec<_> = [node].into_iter().chain(keys).chain(endpoints).collect();
+        for address in self.addresses().filter(|_| self.has_pods) {
+            let labels = [
+                ("app.kubernetes.io/instance", "shop-frontend"),
+                ("app.kubernetes.io/name", "frontend"),
+                ("cni.configuration", "pods"),
+                ("cni.container", &"c".repeat(64)),
+                ("kubernetes:namespace", "production"),
+                ("kubernetes:pod", "shop-frontend-7d4b9c8f6d-x2k9q"),
+                ("namespace:kubernetes.io/metadata.name", "production"),
+                ("pod-template-hash", "7d4b9c8f6d"),
+            ];
+            let labels = Labels::new(labels.map(|(key, it)| (key.into(), it.into())).into())?;
+            let facts = EndpointFacts::new(labels, Default::default());
+            let rows = facts.rows(self.vni, mac(address), "labels");
+            all.extend(rows.into_iter().map(Body::Row));
+        }
         (1..)
             .zip(all)
             .map(|(counter, body)| self.sign(counter, body))

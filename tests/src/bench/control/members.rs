@@ -29,7 +29,7 @@ const SETTLE: Duration = Duration::from_secs(20);
 pub const AGENTS: [u32; 2] = [1, 2];
 
 /// Lets so many members come, and says what the agents hold then.
-pub fn measure(count: u32, encrypted: bool) -> Result<()> {
+pub fn measure(count: u32, encrypted: bool, pods: bool) -> Result<()> {
     let spec = Spec::new().routed();
     let mut cluster = Cluster::up(
         spec.node(NodeSpec::new().container("a", &[]))
@@ -68,7 +68,7 @@ pub fn measure(count: u32, encrypted: bool) -> Result<()> {
     }
 
     let began = Instant::now();
-    let mut crowd = Crowd::join(&cluster, count)?;
+    let mut crowd = Crowd::join(&cluster, count, pods)?;
     bench.endpoints = crowd.endpoints();
     bench.print_time("joins and leases", began.elapsed());
     let began = Instant::now();

@@ -71,6 +71,9 @@ pub struct Control {
     /// Their network is encrypted. Where the kernel has no ESP it stays closed, and all but the SAs is there
     #[arg(long)]
     pub encrypted: bool,
+    /// Each has 30 endpoints, with labels as pods of Kubernetes have them
+    #[arg(long)]
+    pub pods: bool,
     /// How often endpoints come, or SAs are replaced
     #[arg(long, default_value_t = 5)]
     pub rounds: u32,
@@ -94,7 +97,7 @@ pub fn control(options: &Control) -> Result<()> {
         rotation::measure(count, options.lanes, options.rounds)?;
     }
     for &count in &options.members {
-        members::measure(count, options.encrypted)?;
+        members::measure(count, options.encrypted, options.pods)?;
     }
     for &count in &options.endpoints {
         let mut lab = lab(false)?;
