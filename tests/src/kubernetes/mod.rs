@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// For anything to come about, also in a guest.
-pub const SETTLE: Duration = Duration::from_secs(150);
+pub const SETTLE: Duration = Duration::from_secs(280);
 /// An address outside the cluster, at which host 1 answers.
 pub const WORLD: &str = "198.51.100.1";
 
@@ -215,10 +215,14 @@ impl Kubernetes {
 
     /// Waits until each Node has a ready pod of the newest template of a DaemonSet.
     pub fn rolled_out(&self, set: &str) -> Result<()> {
-        let nodes = self.machines.values().filter(|it| it.runs("kubelet")).count();
+        let nodes = self
+            .machines
+            .values()
+            .filter(|it| it.runs("kubelet"))
+            .count();
         eventually(SETTLE, || {
             // Asking again and again would take a guest's only processor.
-            self.kubectl(&format!("rollout status {set} --timeout=140s"))?;
+            self.kubectl(&format!("rollout status {set} --timeout=280s"))?;
             let set = self.get(set)?;
             let status = &set["status"];
             let counts = [

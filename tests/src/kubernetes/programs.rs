@@ -35,7 +35,10 @@ restrict_oom_score_adj = true
 
 /// User-mode Linux has no namespaces of IPC.
 const RUNC_WITHOUT_IPC: &str = r#"#!/bin/sh
-case "$*" in *" create "*) sed -i 's/{"type":"ipc"[^}]*},//; s/"type":"mqueue"/"type":"tmpfs"/' config.json;; esac
+for word; do
+  [ "$last" != --bundle ] || sed -i 's/{"type":"ipc"[^}]*},//; s/,{"type":"ipc"[^}]*}//; s/"type":"mqueue"/"type":"tmpfs"/' "$word/config.json"
+  last=$word
+done
 exec /usr/sbin/runc.real "$@"
 "#;
 
@@ -94,7 +97,7 @@ pub fn api_server(machine: &mut Machine, release: Release) -> Result<()> {
          --service-cluster-ip-range={subnets} --authorization-mode=RBAC --token-auth-file={at}/tokens \
          --tls-cert-file={at}/api.crt --tls-private-key-file={at}/api.key --service-account-issuer=https://kubernetes.default \
          --service-account-key-file={at}/api.pub --service-account-signing-key-file={at}/api.key \
-         --kubelet-preferred-address-types=InternalIP"
+         --kubelet-preferred-address-types=InternalIP --enable-priority-and-fairness=false"
     ))?;
     let ready = "curl -skf --retry 200 --retry-delay 1 --retry-all-errors -H 'Authorization: Bearer admin' https://192.0.2.1:6443/readyz";
     machine.shell(ready).map(drop)
