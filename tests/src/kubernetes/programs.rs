@@ -60,8 +60,7 @@ clusterDNS: [10.96.0.10]
 clusterDomain: cluster.local
 evictionHard: {memory.available: 10Mi}
 imageGCHighThresholdPercent: 100
-staticPodPath: /etc/kubernetes/manifests
-nodeStatusUpdateFrequency: 2s";
+staticPodPath: /etc/kubernetes/manifests";
 
 const PROXY: &str = "
 apiVersion: kubeproxy.config.k8s.io/v1alpha1

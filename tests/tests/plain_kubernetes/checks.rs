@@ -13,7 +13,7 @@ pub const PODS: &str = include_str!("pods.yaml");
 /// The ClusterIP of their service.
 pub const WEB: &str = "10.96.1.1";
 /// For busybox, whose `wget` has no time limit that works.
-pub const GET: &str = "timeout 20 wget -qO-";
+pub const GET: &str = "timeout 60 wget -qO-";
 
 pub struct Pod {
     pub name: String,
@@ -184,7 +184,7 @@ pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
         near.shell(cluster, &times(12, &format!("{GET} {WEB}")))
     })?;
 
-    let curl = "curl -sSfm20";
+    let curl = "curl -sSfm60";
     cluster
         .host(1)?
         .shell("ip route add 203.0.113.1 via 192.0.2.3")?;

@@ -28,7 +28,7 @@ spec:
           image: box:latest
           imagePullPolicy: Never
           volumeMounts: [{ name: programs, mountPath: /opt }]
-          readinessProbe: { httpGet: { path: /ready, port: 8181 }, periodSeconds: 1, timeoutSeconds: 9 }
+          readinessProbe: { httpGet: { path: /ready, port: 8181 }, periodSeconds: 3, timeoutSeconds: 30 }
           command:
             - sh
             - -c

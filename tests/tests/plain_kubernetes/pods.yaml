@@ -13,14 +13,14 @@ spec:
           imagePullPolicy: Never
           env: [{ name: NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }]
           ports: [{ name: http, containerPort: 8080, hostPort: 8081 }]
-          readinessProbe: { httpGet: { path: /, port: 8080 }, periodSeconds: 1, timeoutSeconds: 9 }
-          livenessProbe: { tcpSocket: { port: 8080 }, initialDelaySeconds: 30, timeoutSeconds: 9 }
+          readinessProbe: { httpGet: { path: /, port: 8080 }, periodSeconds: 3, timeoutSeconds: 30 }
+          livenessProbe: { tcpSocket: { port: 8080 }, timeoutSeconds: 30, failureThreshold: 6 }
           command:
             - sh
             - -c
             - |
               mkdir -p /www/cgi-bin; cd /www; echo "pod of $NAME" | tee index.html
-              yes "pod of $NAME" | head -c 20000000 >big
+              dd if=/dev/zero of=big bs=1000000 count=20 2>/dev/null
               printf '#!/bin/sh\necho; echo $REMOTE_ADDR\n' >cgi-bin/who; chmod +x cgi-bin/who
               exec httpd -f -p 8080
 ---

@@ -109,10 +109,12 @@ spec:
           securityContext: { privileged: true }
           resources:
             requests: { cpu: 50m, memory: 64Mi }
-          readinessProbe:
+          # An update goes on to the next node when this one sees the network. It may wait for a manager for long.
+          startupProbe:
             exec: { command: [overlay, endpoint, ls, --quiet, pods] }
-            periodSeconds: 5
-            timeoutSeconds: 5
+            periodSeconds: 3
+            timeoutSeconds: 30
+            failureThreshold: 100000
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - { name: settings, mountPath: /etc/overlay, readOnly: true }

@@ -134,7 +134,8 @@ pub fn of(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
     let (oldest, newest) = (kernels.iter().min().copied(), kernels.iter().max().copied());
     let guest = |flavour| move |kernel| Place::Guest(flavour, kernel);
     match name {
-        "vm_netkit" => return vec![Place::Guest(flavour, Kernel::Newest)],
+        // Only there are system calls fast enough for Kubernetes.
+        "vm_netkit" | "encrypted_kubernetes" => return vec![Place::Guest(flavour, Kernel::Newest)],
         // User-mode Linux has one processor, and no NIC.
         "vm_processors" => return Vec::from_iter(newest.map(guest(Flavour::Debian))),
         _ => {}
