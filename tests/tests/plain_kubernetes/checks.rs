@@ -221,10 +221,11 @@ pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
             times(12, &format!("{curl} 192.0.2.2:30080")),
             BOTH,
         ),
+        // Between the nodes' own addresses, and so in clear: not the text that the capture is searched for.
         (
             "another's NodePort",
             2,
-            times(12, &format!("{curl} 192.0.2.3:30080 -o /dev/null; echo ok")),
+            times(12, &format!("{curl} 192.0.2.3:30080/cgi-bin/who >/dev/null; echo ok")),
             "ok",
         ),
         ("hostPort", 3, format!("{curl} 192.0.2.3:8081"), there),
