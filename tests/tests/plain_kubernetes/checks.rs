@@ -225,7 +225,10 @@ pub fn pods_have_their_network(cluster: &Kubernetes) -> Result<()> {
         (
             "another's NodePort",
             2,
-            times(12, &format!("{curl} 192.0.2.3:30080/cgi-bin/who >/dev/null; echo ok")),
+            times(
+                12,
+                &format!("{curl} 192.0.2.3:30080/cgi-bin/who >/dev/null; echo ok"),
+            ),
             "ok",
         ),
         ("hostPort", 3, format!("{curl} 192.0.2.3:8081"), there),

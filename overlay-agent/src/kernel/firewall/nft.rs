@@ -1,6 +1,7 @@
 //! The `nft` command, JSON in and out.
 
 use overlay_core::dataplane::objects::ForeignChain;
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{
@@ -27,10 +28,11 @@ pub(super) async fn list_table(name: &str) -> Result<Option<Vec<Value>>, Firewal
     objects(output, "list the overlay's table").map(Some)
 }
 
-/// Every table, and every chain of each.
+/// Every table, and the chains of each that have a hook.
 pub(super) async fn list_chains() -> Result<Vec<Value>, FirewallError> {
     let output = run(&["-j", "list tables; list chains"], b"").await?;
-    objects(output, "list tables and chains")
+    let all: Vec<Hooked> = objects(output, "list tables and chains")?;
+    Ok(all.into_iter().filter_map(|it| it.0).collect())
 }
 
 /// A chain and its rules; nothing if it has just gone.
@@ -105,7 +107,7 @@ fn succeeded(output: &Output, action: &str) -> Result<(), FirewallError> {
     })
 }
 
-fn objects(output: Output, action: &str) -> Result<Vec<Value>, FirewallError> {
+fn objects<T: DeserializeOwned>(output: Output, action: &str) -> Result<Vec<T>, FirewallError> {
     succeeded(&output, action)?;
     // Nothing at all is printed where there is nothing to list, by some versions.
     if output.stdout.trim_ascii().is_empty() {
@@ -117,12 +119,28 @@ fn objects(output: Output, action: &str) -> Result<Vec<Value>, FirewallError> {
     };
     // One document for each command.
     let mut all = Vec::new();
-    for document in serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>() {
-        let mut document = document.map_err(|error| unreadable(error.to_string()))?;
-        match document.get_mut("nftables").map(Value::take) {
-            Some(Value::Array(objects)) => all.extend(objects),
-            _ => return Err(unreadable("it has no list `nftables`".to_owned())),
-        }
+    for document in serde_json::Deserializer::from_slice(&output.stdout).into_iter() {
+        let Document::<T> { nftables } = document.map_err(|error| unreadable(error.to_string()))?;
+        all.extend(nftables);
     }
     Ok(all)
+}
+
+#[derive(Deserialize)]
+struct Document<T> {
+    nftables: Vec<T>,
+}
+
+/// `None` for a chain without a hook, as soon as it is read: kube-proxy has one for each backend in the cluster.
+#[derive(Deserialize)]
+#[serde(from = "Value")]
+struct Hooked(Option<Value>);
+
+impl From<Value> for Hooked {
+    fn from(object: Value) -> Self {
+        let is_hooked = object
+            .get("chain")
+            .is_none_or(|it| it.get("hook").is_some());
+        Self(is_hooked.then_some(object))
+    }
 }

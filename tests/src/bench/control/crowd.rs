@@ -55,7 +55,6 @@ use crate::cluster::{
 
 /// Endpoints of each member, if its block has as many addresses.
 const EACH: usize = 50;
-const PODS: usize = 30;
 /// SAs of each pair, epoch and direction.
 pub const LANES: u8 = 4;
 /// Members in one network: a subnet has 256 blocks of addresses.
@@ -133,7 +132,8 @@ impl<'a> Crowd<'a> {
         let bringer = self.bringer()?;
         inside(self.cluster, async || {
             let mut connection = bringer.connect(node).await?;
-            for records in records.chunks(RECORDS) {
+            // Those with labels are longer.
+            for records in records.chunks(RECORDS / 4) {
                 say(&mut connection, brought(records)).await?;
             }
             connection.close().await;
@@ -239,8 +239,7 @@ impl Member {
     }
 
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let count = if self.has_pods { PODS } else { EACH };
-        self.block.hosts().take(count)
+        self.block.hosts().take(EACH)
     }
 
     /// All that it would tell of itself.

@@ -71,7 +71,7 @@ pub struct Control {
     /// Their network is encrypted. Where the kernel has no ESP it stays closed, and all but the SAs is there
     #[arg(long)]
     pub encrypted: bool,
-    /// Each has 30 endpoints, with labels as pods of Kubernetes have them
+    /// Their endpoints have labels, as pods of Kubernetes have them
     #[arg(long)]
     pub pods: bool,
     /// How often endpoints come, or SAs are replaced
