@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use overlay_tests::{
     kubernetes::{Kubernetes, Release, SETTLE},
     lab::{command::Running, eventually},
+    promised,
 };
 
 use self::checks::{BOTH, GET, PODS, WEB, pod, pods_have_their_network, soon, times};
@@ -105,10 +106,10 @@ fn what_no_service_has_stays_inside(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-pub fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
+fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
     let (client, far) = (pod(cluster, "client", 2)?, pod(cluster, "web", 3)?);
     let line = format!(
-        "ping -q -i 0.01 {} & while [ ! -e /done ]; do {GET} {WEB}/cgi-bin/who || echo lost; done >/answers
+        "ping -i 0.01 {} & while [ ! -e /done ]; do {GET} {WEB}/cgi-bin/who || echo lost; done >/answers
          kill -INT $!; wait; sort -u /answers",
         far.addresses[0]
     );
@@ -122,15 +123,14 @@ pub fn an_update_loses_no_packet(cluster: &Kubernetes) -> Result<()> {
     thread::sleep(Duration::from_secs(2));
     client.shell(cluster, "touch /done")?;
     let said = traffic.wait(SETTLE)?.stdout;
-    let count = |what: &str| -> Option<u32> {
-        let before = said.split(what).next()?;
-        before.split_whitespace().last()?.parse().ok()
-    };
-    let (sent, answered) = count(" packets transmitted")
-        .zip(count(" packets received"))
-        .context(said.clone())?;
-    // The last one may be on its way.
-    ensure!(sent > 100 && sent - answered <= 1, "{said}");
+    let echoes = said
+        .lines()
+        .filter_map(|line| line.split_once("seq=")?.1.split(' ').next());
+    let mut echoes: Vec<usize> = echoes.map(str::parse).collect::<Result<_, _>>()?;
+    echoes.sort_unstable();
+    let missing = echoes.iter().enumerate().find(|(at, number)| at != *number);
+    promised!(missing.is_none(), "an echo is lost: {missing:?}");
+    ensure!(echoes.len() > 100, "{said}");
     let answers = said
         .lines()
         .filter(|line| line.starts_with('[') || *line == "lost");

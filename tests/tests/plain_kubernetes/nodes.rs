@@ -9,6 +9,7 @@ use overlay_tests::{
 use super::{
     PLAIN,
     checks::{GET, PODS, pod, soon},
+    problems,
 };
 
 /// Waits until a Node's agent lists these members, by number, with `m` for a manager and `?` for one that is not ready.
@@ -154,5 +155,29 @@ fn one_that_was_away_finds_the_new_managers_and_after_the_last_node_all_begins_a
         members(cluster, 2, "2m")?;
         ensure!(cluster.overlay(2, "status")?["cluster"] != before["cluster"]);
         Ok(())
+    })
+}
+
+#[test]
+#[ignore = "it waits for the Lease"]
+fn with_its_only_manager_lost_a_cluster_says_so_and_begins_anew_when_told() -> Result<()> {
+    Kubernetes::run(Release::Newest, 2, |cluster| {
+        to_control_plane(cluster, 2)?;
+        cluster.install(&[PLAIN])?;
+        members(cluster, 2, "2m 3")?;
+        cluster.destroy(2)?;
+        cluster.switch_on(2, None)?;
+        eventually(SETTLE, || {
+            let said = [problems(cluster, 2)?, problems(cluster, 3)?];
+            ensure!(
+                said.iter().all(|it| it.contains("no manager leads")),
+                "{said:?}"
+            );
+            Ok(())
+        })?;
+        cluster.kubectl("-n overlay-system delete secret overlay")?;
+        cluster.install(&[PLAIN])?;
+        members(cluster, 2, "2m 3")?;
+        pods_meet(cluster, 3, 2).map(drop)
     })
 }
