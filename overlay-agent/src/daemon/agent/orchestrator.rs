@@ -64,7 +64,7 @@ impl Agent {
         let running = self.running()?;
         if running.look(|member| member.endpoints().kept_for_gateway(vni).next().is_none()) {
             self.attach_host(network_name(&running, vni)).await?;
-            let _later = running.change_leases().await;
+            let _later = running.lease_ahead().await;
         }
         Ok(())
     }

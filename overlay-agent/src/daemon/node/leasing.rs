@@ -185,8 +185,21 @@ impl Node {
         }
     }
 
+    /// Leases at once the blocks that are due. Unlike returning one, that need not wait for the kernel.
+    pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
+        let _one = self.leasing.lock().await;
+        for _family in 0..2 {
+            if let Some(command @ Command::LeaseBlock { .. }) =
+                self.with(|member, now, _| member.due_lease(now))
+            {
+                self.change(&command).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether all changes that are due were made.
-    pub async fn change_leases(&self) -> bool {
+    async fn change_leases(&self) -> bool {
         let _one = self.leasing.lock().await;
         while self.has_let_go()
             && let Some(command) = self.with(|member, now, _| member.due_lease(now))
