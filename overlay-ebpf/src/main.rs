@@ -29,6 +29,7 @@ mod entry {
         TC_DROP,
         decrypted_rx::decrypted_rx as decrypted_rx_path,
         endpoint_tx::{endpoint_tx as endpoint_tx_path, silently},
+        flows,
         reentry::reentry as reentry_path,
         report,
         sink::sink as sink_path,
@@ -40,7 +41,10 @@ mod entry {
     #[classifier]
     pub fn endpoint_tx(ctx: TcContext) -> i32 {
         let verdict = endpoint_tx_path(&ctx);
-        silently(verdict.unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP)))
+        silently(verdict.unwrap_or_else(|drop| {
+            flows::lost(&ctx, &drop);
+            report::dropped_skb(&ctx, drop, TC_DROP)
+        }))
     }
 
     #[classifier]

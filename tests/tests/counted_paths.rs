@@ -80,6 +80,8 @@ fn costs() -> Result<Costs> {
             costs.insert(path, cost(load, &rig.ends()?)?);
         }
         if cipher == Cipher::Plain {
+            let counted = rig.counting(|| cost(Load::Udp64, &rig.ends()?))?;
+            costs.insert("udp-64 plain, while flows are counted".into(), counted);
             rig.add_services()?;
             let mut ends = rig.ends()?;
             ends.service = Some(balancer::measured(&ends));

@@ -9,6 +9,7 @@
 
 pub mod config;
 pub mod connection;
+pub mod counted_flow;
 pub mod drop_reason;
 pub mod endpoint;
 pub mod event;
@@ -25,6 +26,7 @@ pub use config::{Config, ConfigFlags, MarkLayout};
 pub use connection::{
     CONNECTIONS_LENGTH, Connection, ConnectionKeys, FINISHED, FRAGMENTS, OPEN, Side, Translation,
 };
+pub use counted_flow::{CountedFlow, CountedFlowKey, CountedPacket, Counting, FlowEnd};
 pub use drop_reason::{Direction, DropReason};
 pub use endpoint::{
     Address, AddressKey, Endpoint, EndpointKey, LocalPort, LocalPortKey, Location, PrefixKey,
@@ -78,9 +80,13 @@ pub mod map {
     pub const SERVICES: &str = "services";
     pub const BACKENDS: &str = "backends";
     pub const BACKEND_STATS: &str = "backend_stats";
+    pub const COUNTING: &str = "counting";
+    pub const COUNTED_PACKET: &str = "counted_packet";
+    pub const COUNTED_FLOWS: &str = "counted_flows";
+    pub const COUNTED_PAIRS: &str = "counted_pairs";
 
     /// Every map of the object, in the order of the packet's path.
-    pub const ALL: [&str; 31] = [
+    pub const ALL: [&str; 35] = [
         CONFIG,
         GENERATION,
         SENT_FLOWS,
@@ -112,6 +118,10 @@ pub mod map {
         SAMPLES,
         WATCH,
         CAPTURED,
+        COUNTING,
+        COUNTED_PACKET,
+        COUNTED_FLOWS,
+        COUNTED_PAIRS,
     ];
 }
 

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | [`ethernet`], [`arp`], [`ndp`]: the container's frame | [`ethernet`], [`ipv4`], [`ipv6`], [`udp`]: the outer headers |
 //! | [`flow_key`]: what the maps are asked of it; [`ipv4`], [`ipv6`], [`flow`]: its flow | [`esp`], [`vxlan`]: what they carry |
-//! | [`tuple`], [`tcp`]: its connection to a service | |
+//! | [`tuple`], [`tcp`]: its connection to a service | [`segment`]: what is counted of it |
 //! | [`mtu`], [`icmp`]: whether it fits, and the answer if not | [`ecn`]: congestion marks of the outer header |
 //! | [`ecn`], [`outer`]: the headers in front of it | |
 
@@ -33,6 +33,7 @@ pub mod ipv6;
 pub mod mtu;
 pub mod ndp;
 pub mod outer;
+pub mod segment;
 pub mod tcp;
 pub mod tuple;
 pub mod udp;

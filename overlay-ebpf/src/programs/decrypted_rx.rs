@@ -10,7 +10,7 @@ use aya_ebpf::{bindings::bpf_xfrm_state, helpers::bpf_skb_get_xfrm_state, progra
 use overlay_ebpf::abi::{Config, Direction, DropReason, SaDirection, SecurityAssociationKey};
 
 use super::{
-    arrival::{self, Path},
+    arrival::Path,
     deliver, frame, maps,
     outer::{self, Class, Outer},
     recipient::{self, Recipient},
@@ -47,8 +47,7 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     let drop = |reason| outer.drop(reason, direction);
     check_sa(config, spi, &outer).map_err(drop)?;
     frame::make_linear(ctx, HEADERS);
-    let arrival = arrival::of_skb(ctx, &outer, Path::Ipsec).map_err(drop)?;
-    recipient::remember(place, &arrival);
+    let arrival = recipient::look_up(ctx, &outer, Path::Ipsec, place).map_err(drop)?;
     Ok(deliver::frame(ctx, &outer, &arrival, direction))
 }
 

@@ -13,11 +13,11 @@ use aya_ebpf::{
 };
 use overlay_ebpf::abi::{
     ABI_VERSION, Address, AddressKey, BackendKey, BackendStatsKey, Config, Connection,
-    ConnectionKeys, CounterKey, Endpoint, EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget,
-    FlowLease, Ip, LocalPort, LocalPortKey, Membership, MembershipKey, NEXT_HOPS, Network,
-    NetworkKey, NextHop, PacketCount, Peer, PeerKey, PeerStats, PrefixKey, ReceivedFlow,
-    SERVICE_MAC, SecurityAssociation, SecurityAssociationKey, SentFlow, Service, ServiceKey,
-    Translation, Vtep, VtepKey, Watch,
+    ConnectionKeys, CountedFlow, CountedFlowKey, CountedPacket, CounterKey, Counting, Endpoint,
+    EndpointKey, FLOWS, FRAGMENTS, FloodKey, FloodTarget, FlowLease, Ip, LocalPort, LocalPortKey,
+    Membership, MembershipKey, NEXT_HOPS, Network, NetworkKey, NextHop, PacketCount, Peer, PeerKey,
+    PeerStats, PrefixKey, ReceivedFlow, SERVICE_MAC, SecurityAssociation, SecurityAssociationKey,
+    SentFlow, Service, ServiceKey, Translation, Vtep, VtepKey, Watch,
 };
 
 /// Memory follows use, not size.
@@ -95,6 +95,20 @@ static WATCH: Array<Watch, 1> = Array::new();
 /// Every drop in the network that somebody watches.
 #[btf_map(name = "captured")]
 pub static CAPTURED: RingBuf<(), 262_144> = RingBuf::new();
+#[btf_map(name = "counting")]
+static COUNTING: Array<Counting, 1> = Array::new();
+#[btf_map(name = "counted_packet")]
+static COUNTED_PACKET: PerCpuArray<CountedPacket, 1> = PerCpuArray::new();
+#[btf_map(name = "counted_flows")]
+static COUNTED_FLOWS: HashMap<CountedFlowKey, CountedFlow, { CountedFlowKey::MOST }, ON_DEMAND> =
+    HashMap::new();
+#[btf_map(name = "counted_pairs")]
+static COUNTED_PAIRS: HashMap<
+    CountedFlowKey,
+    CountedFlow,
+    { CountedFlowKey::MOST_PAIRS },
+    ON_DEMAND,
+> = HashMap::new();
 
 /// The configuration, if an agent of this ABI has written it.
 #[inline(always)]
@@ -140,6 +154,7 @@ cache!(sent_flow, SENT_FLOWS, SentFlow);
 cache!(received_flow, RECEIVED_FLOWS, ReceivedFlow);
 cache!(next_hop, ROUTES, NextHop);
 cache!(translation, TRANSLATION, Translation);
+cache!(counted_packet, COUNTED_PACKET, CountedPacket);
 
 macro_rules! shared {
     ($name:ident, $map:ident, $value:ty) => {
@@ -155,6 +170,39 @@ macro_rules! shared {
 shared!(fragment, FIRST_FRAGMENTS, u64);
 shared!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
 shared!(connection, CONNECTIONS, Connection);
+shared!(counting, COUNTING, Counting);
+
+macro_rules! counted {
+    ($name:ident, $map:ident) => {
+        /// The entry, which begins as `empty`; `None` if the map is full.
+        #[inline(always)]
+        pub fn $name(
+            key: &CountedFlowKey,
+            empty: &CountedFlow,
+        ) -> Option<&'static mut CountedFlow> {
+            let entry = $map.get_ptr_mut(key).or_else(|| {
+                // Another CPU may have inserted meanwhile.
+                let _ = $map.insert(key, empty, BPF_NOEXIST.into());
+                $map.get_ptr_mut(key)
+            });
+            // SAFETY: other processors write the entry, too. Its counters are added to atomically, and nothing acts
+            // upon the rest.
+            entry.map(|entry| unsafe { &mut *entry })
+        }
+    };
+}
+
+counted!(counted_flow, COUNTED_FLOWS);
+counted!(counted_pair, COUNTED_PAIRS);
+
+/// Whether somebody looks at the flows.
+#[inline(always)]
+pub fn is_counting() -> bool {
+    COUNTING.get(0).is_some_and(|counting| {
+        // SAFETY: the helper has no preconditions.
+        counting.until != 0 && counting.until > unsafe { bpf_ktime_get_coarse_ns() }
+    })
+}
 
 /// Entries of `connections`.
 #[inline(always)]

@@ -5,13 +5,14 @@
 //!
 //! Shared steps: [`source`] (anti-spoofing), [`outer`] and [`arrival`] (what both receive paths
 //! check), [`recipient`] (what they remember of it), [`deliver`] (to a local endpoint), [`service`] (one address
-//! for many endpoints), [`report`] (counting drops).
+//! for many endpoints), [`report`] (counting drops), [`flows`] (counting connections).
 
 pub mod arrival;
 pub mod decrypted_rx;
 pub mod deliver;
 pub mod endpoint_tx;
 mod ethernet_header;
+pub mod flows;
 pub mod frame;
 pub mod maps;
 pub mod outer;

@@ -4,7 +4,7 @@
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
-    abi::{Config, FLOWS, ReceivedFlow},
+    abi::{Config, DropReason, FLOWS, ReceivedFlow},
     packet::{
         flow_key::{self, FlowKey},
         outer as headers,
@@ -12,8 +12,8 @@ use overlay_ebpf::{
 };
 
 use super::{
-    arrival::{Arrival, Path, Target},
-    deliver,
+    arrival::{self, Arrival, Path, Target},
+    deliver, flows,
     frame::{self, Frame as _},
     maps,
     outer::Outer,
@@ -80,12 +80,23 @@ fn find(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<Recipi
     flow.key = key;
     flow.vteps = vteps;
     flow.spi = spi;
+    // While flows are counted, each frame must come to `look_up`.
+    let generation = if maps::is_counting() { 0 } else { generation };
     Some(Recipient::Unknown(Some(Place { flow, generation })))
 }
 
-/// Keeps what the maps have said.
+/// Asks the maps, keeps what they say, and counts the frame.
 #[inline(always)]
-pub fn remember(place: Option<Place>, arrival: &Arrival) {
+pub fn look_up(
+    ctx: &TcContext,
+    outer: &Outer,
+    path: Path,
+    place: Option<Place>,
+) -> Result<Arrival, DropReason> {
+    let arrival = arrival::of_skb(ctx, outer, path).inspect_err(|reason| {
+        flows::received(ctx, outer, Some(*reason));
+    })?;
+
     if let Some(Place { flow, generation }) = place
         && let Target::Endpoint { ifindex } = arrival.target
     {
@@ -93,4 +104,6 @@ pub fn remember(place: Option<Place>, arrival: &Arrival) {
         flow.ifindex = ifindex;
         flow.generation = generation;
     }
+    flows::received(ctx, outer, None);
+    Ok(arrival)
 }

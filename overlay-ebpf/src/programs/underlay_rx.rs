@@ -9,7 +9,7 @@ use overlay_ebpf::{
 
 use super::{
     TC_CONTINUE,
-    arrival::{self, Path},
+    arrival::Path,
     deliver, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _, store},
     maps,
@@ -54,9 +54,8 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
         }
     };
     frame::make_linear(ctx, HEADERS);
-    let arrival = arrival::of_skb(ctx, &outer, Path::Plain)
+    let arrival = recipient::look_up(ctx, &outer, Path::Plain, place)
         .map_err(|reason| outer.drop(reason, direction))?;
-    recipient::remember(place, &arrival);
     Ok(deliver::frame(ctx, &outer, &arrival, direction))
 }
 

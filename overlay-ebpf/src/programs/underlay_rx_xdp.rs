@@ -49,6 +49,8 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
         Class::Vxlan(_) if config.processors != 0 && config.flags & ConfigFlags::XDP_DECAP == 0 => {
             Ok(XDP_PASS)
         }
+        // `underlay_rx` counts them.
+        Class::Vxlan(_) if maps::is_counting() => Ok(XDP_PASS),
         Class::Vxlan(outer) => {
             let drop = |reason| Drop {
                 vni: outer.vni,

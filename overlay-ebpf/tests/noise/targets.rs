@@ -20,6 +20,7 @@ use overlay_ebpf::{
         ipv6::Ipv6,
         ndp::{self, NeighbourAdvertisement, NeighbourSolicitation},
         outer::{self, Macs, Outer},
+        segment::{HEADERS, Segment},
         tuple::{Packet, Transport},
         udp::Udp,
         vxlan,
@@ -362,9 +363,32 @@ fn walk_inner(frame: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// `endpoint_tx` on a frame for a service.
+/// `endpoint_tx` on a frame for a service, and on one that is counted.
 pub fn tuple(frame: &[u8]) -> bool {
+    walk_segment(frame);
     walk_tuple(frame).is_some()
+}
+
+fn walk_segment(frame: &[u8]) -> Option<()> {
+    let mut words = [0; HEADERS / 2];
+    let shown = frame.len().min(HEADERS);
+    bytemuck::bytes_of_mut(&mut words)[..shown].copy_from_slice(&frame[..shown]);
+    let mut segment = Segment::zeroed();
+    (segment.read(&words, frame.len() as u32) && segment.packet.flags != 0).then_some(())?;
+    assert!((segment.numbers as usize) < frame.len());
+    let TransportSlice::Tcp(other) = SlicedPacket::from_ethernet(frame).ok()?.transport? else {
+        return None;
+    };
+    let control = u32::from(other.syn()) + u32::from(other.fin());
+    assert_eq!(
+        (segment.sequence, segment.acknowledged, segment.numbers),
+        (
+            other.sequence_number(),
+            other.acknowledgment_number(),
+            other.payload().len() as u32 + control
+        )
+    );
+    Some(())
 }
 
 fn walk_tuple(frame: &[u8]) -> Option<()> {

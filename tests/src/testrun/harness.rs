@@ -7,6 +7,7 @@ use std::{
     os::fd::{AsFd as _, BorrowedFd},
     path::Path,
     sync::{Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
 };
 
 use aya::{
@@ -14,7 +15,7 @@ use aya::{
     programs::Program,
 };
 use bytemuck::{CheckedBitPattern, Pod, Zeroable};
-use overlay_agent::kernel::bpf::{Bpf, supports_decap_l3};
+use overlay_agent::kernel::bpf::{Bpf, CountedFlows, supports_decap_l3};
 use overlay_core::dataplane::{desired::MapSizes, dropped};
 use overlay_ebpf::abi::{
     ABI_VERSION, Config, Direction, DropEvent, DropReason, DroppedPacket, PacketCount, PeerKey,
@@ -59,6 +60,7 @@ const LISTENING: [u32; 6] = [
 /// The programs, loaded once per test process.
 pub struct Harness {
     bpf: Bpf,
+    counted: CountedFlows,
     /// Written bare: `ConfigMap` does not unconfigure.
     config: Array<MapData, [u8; CONFIG_SIZE]>,
     /// Written bare, to be as it would be if nobody had advanced it.
@@ -149,6 +151,7 @@ impl Harness {
             Ok(Map::from_map_data(MapData::from_pin(path)?)?)
         };
         Ok(Self {
+            counted: CountedFlows::open(bpf.root())?.ok_or("no maps for flows")?,
             config: Array::try_from(open(map::CONFIG)?)?,
             generation: Array::try_from(open(map::GENERATION)?)?,
             events: RingBuf::try_from(open(map::EVENTS)?)?,
@@ -168,16 +171,54 @@ impl Harness {
         self.decap_l3
     }
 
-    /// Runs the row twice, asking the maps and remembering what they said, and the second time somebody watches the
-    /// network; an error lists all that does not hold.
+    /// Runs the row twice while flows are counted, and twice more, asking the maps and remembering what they said, and the second time somebody watches the
+    /// network. An error lists all that does not hold.
     pub fn check(&mut self, row: &Row) -> Result<(), String> {
         self.fill(&row.world).map_err(|error| error.to_string())?;
         let checked = self
-            .check_unfilled(row)
+            .check_counted(row)
+            .and_then(|()| self.check_unfilled(row))
             .and_then(|()| self.watch(self.network))
             .and_then(|()| self.check_unfilled(row));
         self.watch(None)?;
+
         checked.map_err(|wrong| format!("{}: {}\n{wrong}", row.program, row.name))
+    }
+
+    /// Counting changes nothing, except that XDP leaves frames to `underlay_rx`; and no frame counts twice, or as
+    /// forwarded if it is dropped for want of a way.
+    fn check_counted(&mut self, row: &Row) -> Result<(), String> {
+        let passed = super::row(&row.name, row.program).packet(row.packet.clone());
+        let row = match row.program {
+            program::UNDERLAY_RX_XDP if row.traffic.is_empty() => return Ok(()),
+            program::UNDERLAY_RX_XDP => &passed,
+            _ => row,
+        };
+        self.counted
+            .count_for(Duration::from_secs(60))
+            .map_err(|error| error.to_string())?;
+        let checked = self
+            .check_unfilled(row)
+            .and_then(|()| self.check_unfilled(row));
+        let flows = self.counted.read().map_err(|error| error.to_string())?;
+        self.counted.stop().map_err(|error| error.to_string())?;
+        let ends = flows.values().flat_map(|flow| flow.ends);
+        let sums = ends.fold((0, 0), |sums, end| {
+            (sums.0 + end.packets, sums.1 + end.dropped)
+        });
+        let both = 2 * u64::from(row.gso_segs.max(1));
+        let is_right = match row.drop {
+            Some((DropReason::FrameTooBig | DropReason::NoOutboundSa | DropReason::NoRoute, _)) => {
+                let is_ip = matches!(row.packet.get(12..14), Some([0x08, 0x00] | [0x86, 0xdd]));
+                sums == (0, both) || !is_ip || row.program != program::ENDPOINT_TX
+            }
+            Some(_) => sums.0 + sums.1 <= both,
+            None => sums.0 <= both && sums.1 == 0,
+        };
+        if !is_right {
+            return Err(format!("    forwarded and dropped are {sums:?}\n"));
+        }
+        checked.map_err(|wrong| format!("    while flows are counted:\n{wrong}"))
     }
 
     /// Watches the drops of a network, or of none.

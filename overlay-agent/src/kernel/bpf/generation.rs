@@ -1,6 +1,8 @@
 //! `generation`: the number of the state that the maps are in. What programs remember of a state is void
 //! as soon as the number is another.
 
+use std::sync::{Mutex, PoisonError};
+
 use overlay_ebpf::abi::map;
 
 use super::{error::BpfError, pin_root::PinRoot, single::Single};
@@ -16,6 +18,9 @@ impl Generation {
 
     /// From here on programs ask the maps again.
     pub(super) fn advance(&mut self) -> Result<(), BpfError> {
+        // Of two threads the slower would bring an old number back, and with it old answers.
+        static ONE: Mutex<()> = Mutex::new(());
+        let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
         // Read each time: who changes an entry by hand advances it, too.
         let value = self.0.get()?;
         self.0.set(value + 1)

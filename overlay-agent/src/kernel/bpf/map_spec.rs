@@ -71,6 +71,9 @@ fn abi_shape(name: &str) -> (bpf_map_type, usize, usize) {
         map::SERVICES => hash::<abi::ServiceKey, abi::Service>(),
         map::BACKENDS => hash::<abi::BackendKey, abi::Ip>(),
         map::BACKEND_STATS => hash::<abi::BackendStatsKey, u64>(),
+        map::COUNTING => (ARRAY, size_of::<u32>(), size_of::<abi::Counting>()),
+        map::COUNTED_PACKET => cache::<abi::CountedPacket>(),
+        map::COUNTED_FLOWS | map::COUNTED_PAIRS => hash::<abi::CountedFlowKey, abi::CountedFlow>(),
         _ => unreachable!("{name} is not in map::ALL"),
     }
 }

@@ -1,6 +1,9 @@
 //! The maps that user space writes.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use overlay_core::dataplane::{copy_on_write::CopyOnWrite, desired::MapSizes};
 use overlay_ebpf::abi::{
@@ -168,6 +171,20 @@ impl Maps {
     }
 }
 
+/// The indices of the devices that lead to peers, in the data plane at `root` if there is one.
+pub fn devices_of_peers(root: &Path) -> Result<BTreeSet<u32>, BpfError> {
+    let pins = PinRoot::new(root);
+    if !pins.map(map::PEERS).exists() {
+        return Ok(BTreeSet::new());
+    }
+    let peers: table!(PeerKey => Peer) = open_table(&pins, map::PEERS)?;
+    Ok(peers
+        .read()?
+        .values()
+        .map(|peer| peer.underlay_ifindex)
+        .collect())
+}
+
 /// `peers`. Each entry has its counters in `peer_stats`, which the programs do not create.
 #[derive(Debug)]
 pub struct PeerMap {
@@ -274,7 +291,7 @@ fn differs_in_one_word_each(found: &Config, wanted: &Config) -> bool {
 }
 
 const _: () = assert!(
-    abi::map::ALL.len() == 31,
+    abi::map::ALL.len() == 35,
     "a new map needs a field in `Maps`, unless programs alone write it"
 );
 

@@ -12,6 +12,7 @@
 mod attach;
 mod clear;
 mod clsact;
+mod counted_flows;
 mod counters;
 mod error;
 mod events;
@@ -49,12 +50,13 @@ use overlay_core::dataplane::desired::MapSizes;
 pub use self::{
     attach::TcHook,
     clear::clear,
+    counted_flows::CountedFlows,
     error::{BpfError, ForeignProgram},
     events::{DropEvents, Records, since_boot, watch},
     grace::settle_soon,
     loader::{Loader, Prepared},
     logs::Logs,
-    maps::{ConfigMap, Maps, MapsDigest, ObservedMaps, PeerMap},
+    maps::{ConfigMap, Maps, MapsDigest, ObservedMaps, PeerMap, devices_of_peers},
     netlink::NetlinkError,
     pinned::Pinned,
     probe::{compiles, return_to_peer, supports_decap_l3, supports_tcx},

@@ -23,7 +23,7 @@ use overlay_ebpf::{
 };
 
 use super::{
-    TC_DROP,
+    TC_DROP, flows,
     frame::{self, SkBuffFields as _},
     maps,
     report::{self, Drop},
@@ -101,6 +101,7 @@ extern "C" fn tell_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) ->
     }
     let ctx = TcContext::new(skb);
     let length = ctx.len();
+    flows::too_big(skb);
     let Some(verdict) = icmp_error::send(&ctx, mtu) else {
         return -1;
     };

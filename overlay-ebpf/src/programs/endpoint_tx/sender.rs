@@ -20,7 +20,7 @@ use super::{
     renewed,
 };
 use crate::programs::{
-    TC_DROP,
+    TC_DROP, flows,
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
     report::{self, Drop},
@@ -91,7 +91,14 @@ extern "C" fn ask(skb: *mut __sk_buff, slot: u32) -> i32 {
         return TC_DROP;
     }
     let ctx = TcContext::new(skb);
-    answers(&ctx, flow).unwrap_or_else(|drop| report::dropped(&ctx, &drop))
+    match answers(&ctx, flow) {
+        Ok(OF_FLOW | OF_FRAME) if flows::sent(&ctx, flow.vni, flow.peer_index) => OF_FRAME,
+        Ok(answers) => answers,
+        Err(drop) => {
+            flows::refused(&ctx, &drop);
+            report::dropped(&ctx, &drop)
+        }
+    }
 }
 
 #[inline(always)]

@@ -19,7 +19,10 @@ use aya_ebpf::{
 };
 use overlay_ebpf::{
     abi::{Connection, GATEWAY_MAC, SERVICE_MAC, Side, Translation},
-    packet::{tcp, tuple::Packet},
+    packet::{
+        tcp,
+        tuple::{Packet, Tuple},
+    },
 };
 
 use self::table::Found;
@@ -129,6 +132,17 @@ extern "C" fn any_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
         return 0;
     }
     rewrite::packet(skb, work, found.0)
+}
+
+/// The connection whose client has sent a packet that goes to its backend as this. It is not kept alive by that.
+#[inline(always)]
+pub fn connection_of(sent: &Tuple) -> Option<&'static Connection> {
+    let answer = sent.reversed();
+    let connection = maps::connection(table::first_candidate(answer.hash())?)?;
+    connection
+        .sent_by(Side::Backend)
+        .is(&answer)
+        .then_some(connection)
 }
 
 /// `None` if the packet can be of no connection.

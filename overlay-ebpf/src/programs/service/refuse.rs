@@ -19,6 +19,7 @@ use super::{GO_ON, MAC, choose, given, read::L3, routed};
 use crate::programs::{
     TC_DROP,
     endpoint_tx::icmp_error,
+    flows,
     frame::{SkBuffFields as _, copy_words, store_words, words},
     report::{self, Drop},
 };
@@ -53,6 +54,7 @@ pub extern "C" fn answer(skb: *mut __sk_buff, work: *mut Translation, why: i32) 
     }
     let drop = Drop::new(reason, Direction::FromEndpoint);
     report::count(&drop, ctx.len());
+    flows::refused(&ctx, &drop);
     if work.packet.tuple.protocol != u64::from(TCP) {
         return icmp_error::send(&ctx, icmp::PORT_UNREACHABLE).unwrap_or(TC_DROP);
     }

@@ -13,6 +13,7 @@ mod wireguard;
 use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Result, bail};
+use overlay_agent::kernel::bpf::CountedFlows;
 
 use self::pair::Pair;
 use super::{Cipher, Competitor, Ends, cipher::Sa};
@@ -101,6 +102,23 @@ impl Rig {
             Held::Lab(lab) => balancer::ours(lab, &self.ends()?),
             Held::Pair(_) => bail!("{} has none of our services", self.competitor.name()),
         }
+    }
+
+    /// Does the work while all hosts count flows.
+    pub fn counting<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        let Held::Lab(lab) = &self.held else {
+            bail!("{} counts no flows", self.competitor.name());
+        };
+        let mut all = Vec::new();
+        for node in &lab.nodes {
+            all.extend(CountedFlows::open(node.pins())?);
+        }
+        for counted in &mut all {
+            counted.count_for(Duration::from_secs(3600))?;
+        }
+        let done = work();
+        all.iter_mut().try_for_each(CountedFlows::stop)?;
+        done
     }
 
     /// Waits until packets get through.

@@ -1,0 +1,94 @@
+//! Lets the programs count flows, and reads what they have counted.
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use overlay_ebpf::abi::{CountedFlow, CountedFlowKey, Counting, map};
+
+use super::{
+    error::BpfError,
+    events::since_boot,
+    generation::Generation,
+    maps::{open_table, table},
+    pin_root::PinRoot,
+    single::Single,
+    table::Table,
+};
+
+type Flows = table!(CountedFlowKey => CountedFlow);
+
+/// For the process that holds the lock of the data plane, because it advances the generation.
+#[derive(Debug)]
+pub struct CountedFlows {
+    counting: Single<[u64; 2]>,
+    generation: Generation,
+    flows: Flows,
+    pairs: Flows,
+}
+
+impl CountedFlows {
+    /// `None` while no programs that count are pinned at `root`.
+    pub fn open(root: &Path) -> Result<Option<Self>, BpfError> {
+        let pins = PinRoot::new(root);
+        if !pins.map(map::COUNTED_PAIRS).exists() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            counting: Single::open(&pins, map::COUNTING)?,
+            generation: Generation::open(&pins)?,
+            flows: open_table(&pins, map::COUNTED_FLOWS)?,
+            pairs: open_table(&pins, map::COUNTED_PAIRS)?,
+        }))
+    }
+
+    /// Has the programs count for so long from now. Returns the packets that found no room since the last call.
+    pub fn count_for(&mut self, time: Duration) -> Result<u64, BpfError> {
+        let nanoseconds = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        let before: Counting = bytemuck::cast(self.counting.get()?);
+        let until = nanoseconds(since_boot() + time);
+        let counting = Counting { until, missed: 0 };
+        self.counting.set(bytemuck::cast(counting))?;
+        if before.until <= nanoseconds(since_boot()) {
+            // Flows that the programs remember would pass uncounted.
+            self.generation.advance()?;
+        }
+        Ok(before.missed)
+    }
+
+    /// Ends the counting, and forgets the counts.
+    pub fn stop(&mut self) -> Result<(), BpfError> {
+        self.counting.set([0; 2])?;
+        let all = self.read()?;
+        self.forget(all.keys())
+    }
+
+    /// The entries of both maps. What has no ports may be in both, and is added up.
+    pub fn read(&self) -> Result<BTreeMap<CountedFlowKey, CountedFlow>, BpfError> {
+        let mut all = self.flows.read()?;
+        for (key, pair) in self.pairs.read()? {
+            let Some(flow) = all.get_mut(&key) else {
+                all.insert(key, pair);
+                continue;
+            };
+            flow.seen = flow.seen.max(pair.seen);
+            for (end, more) in flow.ends.iter_mut().zip(pair.ends) {
+                end.packets += more.packets;
+                end.bytes += more.bytes;
+                end.dropped += more.dropped;
+            }
+        }
+        Ok(all)
+    }
+
+    pub fn forget<'a>(
+        &mut self,
+        keys: impl IntoIterator<Item = &'a CountedFlowKey>,
+    ) -> Result<(), BpfError> {
+        for key in keys {
+            self.flows.delete(key)?;
+            if key.ports == [0; 2] {
+                self.pairs.delete(key)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! What is read of a frame to count it: its tuple, and the numbers of TCP.
+
+use bytemuck::{Pod, Zeroable};
+
+use super::{
+    ethernet::ether_type,
+    ip_protocol::TCP,
+    tcp::{self, FIN, SYN},
+    tuple::{Packet, Transport},
+};
+
+/// Bytes of a frame that are read: a power of two, for the verifier.
+pub const HEADERS: usize = 128;
+
+/// An IP packet. One without ports, such as a later fragment or an ICMP error, has 0 for both.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
+pub struct Segment {
+    /// Its `flags` are 0 unless the fields below are of a TCP header.
+    pub packet: Packet,
+    pub sequence: u32,
+    pub acknowledged: u32,
+    /// The sequence numbers that it takes.
+    pub numbers: u32,
+    pub reserved: u32,
+}
+
+impl Segment {
+    /// Reads a frame of `length` bytes from its first 16-bit words in memory order; `false` if it has no IP packet.
+    #[inline(always)]
+    pub fn read(&mut self, frame: &[u16; HEADERS / 2], length: u32) -> bool {
+        self.packet.flags = 0;
+        match u16::from_be(frame[6]) {
+            ether_type::IPV4 if length >= 14 + 20 => {
+                let is_bare = self.packet.read_ipv4(words::<7, _>(frame));
+                self.packet.set_ports(0, 0);
+                if is_bare && !self.packet.has(Packet::LATER) {
+                    let stated = u32::from(u16::from_be(frame[8]));
+                    self.transport(words::<17, _>(frame), payload(stated, 20, length - 14 - 20));
+                }
+                true
+            }
+            ether_type::IPV6 if length >= 14 + 40 => {
+                let is_good = self.packet.read_ipv6(words::<7, _>(frame));
+                self.packet.set_ports(0, 0);
+                let stated = u32::from(u16::from_be(frame[9]));
+                // `set_ports` has made ICMP of ICMPv6, which `read_transport` tells apart.
+                self.packet.tuple.protocol = frame[10].to_ne_bytes()[0].into();
+                self.transport(words::<27, _>(frame), payload(stated, 0, length - 14 - 40));
+                is_good
+            }
+            _ => false,
+        }
+    }
+
+    #[inline(always)]
+    fn transport(&mut self, header: &[u16; tcp::HEADER_LEN / 2], length: u32) {
+        let &[a, b, s0, s1, a0, a1, offset_flags, ..] = header;
+        if length < 8 || self.packet.read_transport(&[a, b, s0, s1]) != Transport::Ports {
+            return self.packet.set_ports(0, 0);
+        }
+        let [offset, flags] = offset_flags.to_ne_bytes();
+        let header = u32::from(offset >> 4) * 4;
+        if self.packet.tuple.protocol != u64::from(TCP) || length < header.max(20) {
+            return;
+        }
+        let number = |high, low| u32::from(u16::from_be(high)) << 16 | u32::from(u16::from_be(low));
+        self.packet.flags = flags.into();
+        self.sequence = number(s0, s1);
+        self.acknowledged = number(a0, a1);
+        self.numbers = length - header + u32::from(flags & FIN) + u32::from(flags & SYN) / 2;
+    }
+}
+
+/// Bytes behind an IP header that says `stated` of them and `counted` of its own. Ethernet pads short frames, and a GSO
+/// packet beyond 64 KiB says 0.
+#[inline(always)]
+fn payload(stated: u32, counted: u32, there: u32) -> u32 {
+    stated
+        .wrapping_sub(counted + 1)
+        .saturating_add(1)
+        .min(there)
+}
+
+#[inline(always)]
+fn words<const AT: usize, const N: usize>(frame: &[u16; HEADERS / 2]) -> &[u16; N] {
+    const { assert!(AT + N <= HEADERS / 2) };
+    frame[AT..].first_chunk().unwrap_or(const { &[0; N] })
+}
+
+#[cfg(test)]
+mod tests {
+    use etherparse::PacketBuilder;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::packet::ip_protocol::{ICMP, UDP};
+
+    fn read(frame: &[u8]) -> Option<Segment> {
+        // What an earlier frame has left.
+        let mut words = [0xaaaa; HEADERS / 2];
+        let shown = frame.len().min(HEADERS);
+        bytemuck::bytes_of_mut(&mut words)[..shown].copy_from_slice(&frame[..shown]);
+        let mut segment: Segment = bytemuck::cast([0x55_u8; size_of::<Segment>()]);
+        segment.read(&words, frame.len() as u32).then_some(segment)
+    }
+
+    fn ip(ipv6: bool) -> etherparse::PacketBuilderStep<etherparse::IpHeaders> {
+        let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
+        match ipv6 {
+            true => ethernet.ipv6([0xfd; 16], [0xfc; 16], 64),
+            false => ethernet.ipv4([10, 0, 0, 1], [10, 0, 0, 2], 64),
+        }
+    }
+
+    fn ports(segment: &Segment) -> (u8, u16, u16) {
+        let tuple = &segment.packet.tuple;
+        let protocol = tuple.protocol as u8;
+        (protocol, tuple.source_port, tuple.destination_port)
+    }
+
+    proptest! {
+        #[test]
+        fn tcp_has_its_numbers_whatever_pads_it(ipv6: bool, sequence: u32, acknowledged: u32, data in 0..300_usize, fin: bool, padding in 0..8_usize) {
+            let tcp = ip(ipv6).tcp(40_000, 80, sequence, 512).ack(acknowledged);
+            let mut frame = Vec::new();
+            if fin { tcp.fin() } else { tcp }.write(&mut frame, &vec![1; data]).unwrap();
+            frame.resize(frame.len() + padding, 0);
+            let segment = read(&frame).unwrap();
+            prop_assert_eq!(ports(&segment), (TCP, 40_000, 80));
+            prop_assert_eq!((segment.sequence, segment.acknowledged), (sequence, acknowledged));
+            prop_assert_eq!(segment.numbers, data as u32 + u32::from(fin));
+        }
+
+        #[test]
+        fn a_frame_that_is_cut_has_nothing_of_an_earlier_one(ipv6: bool, length in 0..80_usize) {
+            let mut frame = Vec::new();
+            ip(ipv6).udp(5, 53).write(&mut frame, &[0; 60]).unwrap();
+            let header = if ipv6 { 54 } else { 34 };
+            let expected = match length {
+                _ if length < header => None,
+                _ if length < header + 8 => Some((UDP, 0, 0)),
+                _ => Some((UDP, 5, 53)),
+            };
+            prop_assert_eq!(read(&frame[..length]).as_ref().map(ports), expected);
+        }
+    }
+
+    #[test]
+    fn echoes_of_both_families_are_icmp_with_their_identifier() {
+        let (mut v4, mut v6) = (Vec::new(), Vec::new());
+        let asked = ip(false).icmpv4_echo_request(7, 1);
+        asked.write(&mut v4, &[]).unwrap();
+        let answered = ip(true).icmpv6_echo_reply(7, 1);
+        answered.write(&mut v6, &[]).unwrap();
+        assert_eq!(ports(&read(&v4).unwrap()), (ICMP, 7, 0));
+        assert_eq!(ports(&read(&v6).unwrap()), (ICMP, 0, 7));
+    }
+}
