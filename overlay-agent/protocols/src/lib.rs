@@ -11,3 +11,4 @@ pub mod docker;
 pub mod kubernetes;
 pub mod managers;
 pub mod metrics;
+pub mod overview;

@@ -24,6 +24,10 @@ macro_rules! each_call {
             Node GET "/v1/peers": sync peers() -> Vec<Peer>;
             /// What happened, one event a line; with `follow` also what will
             Node GET "/v1/events": stream events(?query: EventQuery) -> EventStream;
+            /// What each host says of itself, and which do not answer; within 2 s
+            Node GET "/v1/overview": async overview(?query: OverviewQuery) -> Overview;
+            /// The connections of all hosts, which count them from the first call until 5 s after the last
+            Node POST "/v1/flows": async flows(filters: FlowFilters) -> Flows;
 
             /// Make a cluster with this host as its first manager
             Host POST "/v1/cluster/init": async init(request: InitRequest) -> Initialised, Conflict;

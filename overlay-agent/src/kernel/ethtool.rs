@@ -1,10 +1,11 @@
-//! Offloads of a device, by the ethtool ioctl: rtnetlink does not carry them.
+//! Speed and offloads of a device, by the ethtool ioctl: rtnetlink does not carry them.
 
 use std::{
     io,
     os::{fd::AsRawFd as _, unix::net::UnixDatagram},
 };
 
+const ETHTOOL_GSET: u32 = 0x1;
 const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GGRO: u32 = 0x2b;
 const ETHTOOL_SGRO: u32 = 0x2c;
@@ -17,6 +18,18 @@ const SIOCETHTOOL: libc::Ioctl = 0x8946;
 
 /// How the names begin of the features by which a device takes GSO packets of a tunnel.
 const TUNNELS: [&[u8]; 3] = [b"tx-gre-", b"tx-ipxip", b"tx-udp_tnl-"];
+
+/// The speed of a link in Mbit/s; `None` if its driver does not know.
+pub fn speed(device: &str) -> Option<u32> {
+    let mut settings = [0; 11];
+    settings[0] = ETHTOOL_GSET;
+    // SAFETY: `struct ethtool_cmd` has 44 bytes.
+    unsafe { ioctl(device, &mut settings) }.ok()?;
+    // Its fields `speed` and `speed_hi`.
+    let halves: &[u16] = bytemuck::cast_slice(&settings);
+    let speed = u32::from(halves[14]) << 16 | u32::from(halves[6]);
+    (speed != 0 && speed != u32::MAX).then_some(speed)
+}
 
 /// Whether GRO is on, for a device of the calling thread's network namespace.
 pub fn gro(device: &str) -> io::Result<bool> {

@@ -16,6 +16,7 @@ pub mod firewall;
 mod flow_lease;
 pub mod host;
 pub mod links;
+pub mod load;
 mod map_entries;
 pub mod modules;
 pub mod monitor;

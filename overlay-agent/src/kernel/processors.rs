@@ -40,7 +40,7 @@ fn look(host: &mut Host, is_possible: bool) -> anyhow::Result<Spread> {
 }
 
 /// The time that each processor which is online has spent in soft interrupts.
-fn soft_interrupts() -> anyhow::Result<Vec<Duration>> {
+pub(super) fn soft_interrupts() -> anyhow::Result<Vec<Duration>> {
     let system = ExplicitSystemInfo {
         boot_time_secs: 0,
         ticks_per_second: rustix::param::clock_ticks_per_second(),

@@ -33,6 +33,8 @@ mod log;
 mod managers;
 #[path = "../../../overlay-agent/protocols/tests/noise/metrics.rs"]
 mod metrics;
+#[path = "../../../overlay-agent/protocols/tests/noise/survey.rs"]
+mod survey;
 #[path = "../../../overlay-agent/core/tests/rotation_noise/targets.rs"]
 mod rotation;
 #[path = "../../../overlay-agent/core/tests/text_noise/targets.rs"]

@@ -55,6 +55,7 @@ macro_rules! each_target {
                 published_port = cni::port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;
                 service_port = cni::service_port, 1024;
+                survey_message = survey::message, 65_536;
             }
             rotation("overlay-core", "rotation_noise") {
                 acknowledgement = rotation::acknowledgement, 400;

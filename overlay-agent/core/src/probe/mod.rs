@@ -10,6 +10,7 @@
 pub mod cause;
 pub mod echo;
 mod path;
+pub mod quick;
 #[cfg(test)]
 mod tests;
 

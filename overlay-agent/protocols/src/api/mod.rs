@@ -27,10 +27,12 @@ pub mod cluster;
 pub mod endpoint;
 pub mod error;
 pub mod event;
+pub mod flow;
 pub mod keys;
 pub mod network;
 pub mod network_options;
 pub mod node;
+pub mod overview;
 mod refused;
 pub mod secret;
 pub mod service;
@@ -40,8 +42,8 @@ pub mod time;
 /// All of them.
 pub mod types {
     pub use super::{
-        address::*, cluster::*, endpoint::*, event::*, keys::*, network::*, node::*, service::*,
-        status::*,
+        address::*, cluster::*, endpoint::*, event::*, flow::*, keys::*, network::*, node::*,
+        overview::*, service::*, status::*,
     };
     pub use crate::cni::{PluginAnswer, PluginCall};
 }

@@ -13,6 +13,7 @@ use overlay_protocols::api::{
         UnlockRequest,
     },
     endpoint::EndpointAttach,
+    flow::FlowFilters,
     keys::PolicyRequest,
     network::{NetworkCreate, NetworkUpdate, PruneRequest},
     node::NodeUpdate,
@@ -26,7 +27,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target, by the operation that takes such a body.
-pub const ALL: [Target; 17] = [
+pub const ALL: [Target; 18] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
     ("leave", body::<LeaveRequest>),
@@ -44,6 +45,7 @@ pub const ALL: [Target; 17] = [
     ("cni", body::<PluginCall>),
     ("create_service", body::<ServiceCreate>),
     ("update_service", body::<ServiceUpdate>),
+    ("flows", body::<FlowFilters>),
 ];
 
 /// All of them: the kinds overlap, and a fuzzer that has one has the others.
@@ -78,7 +80,7 @@ fn attach(bytes: &[u8]) -> bool {
 }
 
 /// A body that each target accepts: seeds by name.
-pub const SEEDS: [(&str, &str); 17] = [
+pub const SEEDS: [(&str, &str); 18] = [
     (
         "init",
         r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
@@ -129,6 +131,10 @@ pub const SEEDS: [(&str, &str); 17] = [
         r#"{"name":"web","network":"my-net","addresses":["10.0.9.200"],"ports":["80:8080","53/udp"],"selector":{"app":"web"},"affinity":"client"}"#,
     ),
     ("update_service", r#"{"ports":["443"],"affinity":"none"}"#),
+    (
+        "flows",
+        r#"{"name":["web"],"protocol":["tcp 80"],"port":[80],"verdict":["dropped"],"encryption":["plain"]}"#,
+    ),
 ];
 
 /// Seeds by name.

@@ -24,12 +24,13 @@ mod managers;
 mod metrics;
 #[path = "../../../../tests/fuzz/noise/random.rs"]
 mod random;
+mod survey;
 
 /// A target's name and body, which returns whether it accepts.
 type Target = (&'static str, fn(&[u8]) -> bool);
 
 /// Every target, by the beginning of its seeds' names.
-const ALL: [Target; 11] = [
+const ALL: [Target; 12] = [
     ("api_request", api::any),
     ("cni_call", cni::call),
     ("config", config::config),
@@ -41,6 +42,7 @@ const ALL: [Target; 11] = [
     ("published_port", cni::port),
     ("resolv_conf", dns::resolv_conf),
     ("service_port", cni::service_port),
+    ("survey_message", survey::message),
 ];
 
 /// Random changes of each seed.
@@ -63,6 +65,7 @@ fn made_now() -> BTreeMap<String, Vec<u8>> {
         docker::made_now(),
         managers::made_now(),
         metrics::made_now(),
+        survey::made_now(),
     ]
     .concat()
     .into_iter()

@@ -23,7 +23,6 @@ pub struct DropHistory {
 impl DropHistory {
     /// Notes these counts, and writes into them how much of each is of the last hour. What was before the first look is not.
     pub fn mark(&mut self, drops: &mut [Drop], now: Instant) {
-        let key = |drop: &Drop| (drop.reason.clone(), drop.direction.clone());
         let last = self.samples.back();
         if last.is_none_or(|(at, _)| now - *at >= STEP) {
             let counts = drops.iter().map(|drop| (key(drop), drop.packets));
@@ -32,14 +31,23 @@ impl DropHistory {
         while self.samples.len() > 1 && now - self.samples[1].0 >= HOUR {
             self.samples.pop_front();
         }
+        self.compare(drops);
+    }
+
+    /// The same without noting them, for counts that may lack some reasons.
+    pub fn compare(&self, drops: &mut [Drop]) {
         let before = self.samples.front().map(|(_, counts)| counts);
         for drop in drops {
-            let before = before.and_then(|counts| counts.get(&key(drop)));
+            let before = before.map_or(Some(&drop.packets), |counts| counts.get(&key(drop)));
             // Counters begin anew with the programs.
             let before = before.filter(|before| **before <= drop.packets);
             drop.lately = Some(drop.packets - before.unwrap_or(&0));
         }
     }
+}
+
+fn key(drop: &Drop) -> (String, String) {
+    (drop.reason.clone(), drop.direction.clone())
 }
 
 #[cfg(test)]

@@ -155,6 +155,7 @@ impl Agent {
         self.follow_gateways(&running);
         self.follow_grants(&running);
         self.follow_left_calls(&running);
+        self.follow_questions(&running);
         Ok(running)
     }
 

@@ -12,6 +12,7 @@
 //! | [`cni`] | answers podman and containerd |
 //! | [`gateways`], [`exposed`] | make this host a part of networks, and get endpoints their ports and subnets |
 //! | [`orchestrator`] | does for Kubernetes what the API has no call for |
+//! | [`overview`] | shows the whole cluster, and tells other nodes of this one |
 //! | [`metrics`] | reads the values for Prometheus |
 //! | [`backend`] | answers the local API: networks, services, nodes, endpoints, keys, status |
 
@@ -35,6 +36,7 @@ mod metrics;
 mod networks;
 mod nodes;
 mod orchestrator;
+mod overview;
 mod paths;
 mod services;
 mod status;
@@ -114,6 +116,7 @@ pub struct Agent {
     /// What is wrong beside the node, by who says so.
     reported: Mutex<BTreeMap<&'static str, Problem>>,
     drop_history: Mutex<DropHistory>,
+    sampler: overview::Sampler,
 }
 
 impl Agent {
@@ -134,6 +137,7 @@ impl Agent {
             of_containers: Mutex::default(),
             reported: Mutex::default(),
             drop_history: Mutex::default(),
+            sampler: overview::Sampler::default(),
         });
         let _turn = agent.changing.lock().await;
         if let Err(error) = agent.go_on().await {

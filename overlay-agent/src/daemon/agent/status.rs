@@ -39,13 +39,33 @@ use crate::{
     },
 };
 
+/// Packets that were dropped, by reason, and the problems in reading the counters.
+pub(super) type Counted = (Vec<Drop>, Vec<Problem>);
+
 impl Agent {
     pub(super) fn version(&self) -> Result<Version, ApiError> {
         Ok(Version::of_this_process())
     }
 
     pub(super) async fn status(&self) -> Result<Status, ApiError> {
-        let (drops, mut problems) = self.drops().await;
+        let mut status = self.status_beside(kernel_drops().await).await;
+        if let Some(vxlan) = &mut status.vxlan {
+            vxlan.shared_with = shared_port::others(vxlan.port).await.unwrap_or_default();
+            let mut history = self
+                .drop_history
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            history.mark(&mut status.drops, Instant::now());
+        }
+        Ok(status)
+    }
+
+    /// What the agent knows without running a program: all but the kernel's drops, which are given, and who shares the port.
+    pub(super) async fn status_beside(&self, kernel: Counted) -> Status {
+        let (mut drops, mut problems) = self.program_drops().await;
+        drops.extend(kernel.0);
+        drops.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
+        problems.extend(kernel.1);
         problems.extend(self.reported());
         let mut status = Status {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -65,18 +85,18 @@ impl Agent {
         let running = match self.state() {
             HostState::None | HostState::Stopped => {
                 status.problems = problems;
-                return Ok(status);
+                return status;
             }
             HostState::Restarting(_) => {
                 status.state = State::Joining;
                 status.problems = problems;
-                return Ok(status);
+                return status;
             }
             HostState::Broken(why) => {
                 status.state = State::Stopped;
                 problems.push(Problem::new(Severity::Error, &errors::broken(&why)));
                 status.problems = problems;
-                return Ok(status);
+                return status;
             }
             HostState::Node(running) => running,
         };
@@ -102,21 +122,10 @@ impl Agent {
         self.drop_history
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .mark(&mut status.drops, Instant::now());
+            .compare(&mut status.drops);
         problems.extend(services::full_table(&status.drops));
         status.encryption = encryption(&running, &view, &node, &status.drops);
-        let now = crate::clock::now();
-        let interval = view.epochs.policy.interval;
-        status.epoch = Some(EpochStatus {
-            number: view.epochs.current.number,
-            phase: match view.epochs.phase {
-                LogPhase::Stable => Phase::Stable,
-                LogPhase::Staging { .. } => Phase::Staging,
-                LogPhase::Activated { .. } => Phase::Activated,
-            },
-            age_seconds: Time(view.epochs.rotated).age(now).as_secs(),
-            next_rotation: Time(view.epochs.rotated.saturating_add(interval)),
-        });
+        status.epoch = Some(epoch(&view));
         let managers = managers(&running, &view, &node);
         problems.extend(undecided(&running, &node, &managers));
         problems.extend(unheard::problems(&node.gossip, &view));
@@ -133,13 +142,13 @@ impl Agent {
         let port = view.settings.port;
         status.vxlan = Some(VxlanPort {
             port,
-            shared_with: shared_port::others(port).await.unwrap_or_default(),
+            shared_with: Vec::new(),
         });
         self.troubles(&running, &node, &mut problems);
         let of_containers = self.of_containers.lock();
         problems.extend_from_slice(&of_containers.unwrap_or_else(PoisonError::into_inner));
         status.problems = problems;
-        Ok(status)
+        status
     }
 
     fn troubles(&self, running: &Node, node: &node::RunningStatus, problems: &mut Vec<Problem>) {
@@ -170,9 +179,7 @@ impl Agent {
         }));
     }
 
-    /// The packets that were dropped, by reason with the largest count first, and the problems in
-    /// reading the counters.
-    async fn drops(&self) -> (Vec<Drop>, Vec<Problem>) {
+    async fn program_drops(&self) -> Counted {
         let mut problems = Vec::new();
         let pins = self.options.directories.pins.clone();
         let read = tokio::task::spawn_blocking(move || match Pinned::open(&pins)? {
@@ -196,24 +203,6 @@ impl Agent {
             Ok(Err(error)) => problems.push(Problem::new(Severity::Error, &error)),
             Err(error) => problems.push(Problem::new(Severity::Error, &error)),
         }
-        match drops::read().await {
-            Ok(counters) => {
-                let seen = counters
-                    .into_iter()
-                    .filter_map(|counter| Some((counter.packets.filter(|it| *it > 0)?, counter)));
-                all.extend(seen.map(|(packets, counter)| Drop {
-                    layer: Layer::Kernel,
-                    reason: counter.counter,
-                    direction: String::new(),
-                    packets,
-                    lately: None,
-                    bytes: counter.bytes,
-                    text: counter.text.into(),
-                }));
-            }
-            Err(error) => problems.push(Problem::new(Severity::Error, &error)),
-        }
-        all.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
         (all, problems)
     }
 
@@ -261,6 +250,43 @@ impl Agent {
             })
         });
         Ok(peers.flatten().collect())
+    }
+}
+
+/// Of XFRM and the firewall.
+pub(super) async fn kernel_drops() -> Counted {
+    let (mut all, mut problems) = (Vec::new(), Vec::new());
+    match drops::read().await {
+        Ok(counters) => {
+            let seen = counters
+                .into_iter()
+                .filter_map(|counter| Some((counter.packets.filter(|it| *it > 0)?, counter)));
+            all.extend(seen.map(|(packets, counter)| Drop {
+                layer: Layer::Kernel,
+                reason: counter.counter,
+                direction: String::new(),
+                packets,
+                lately: None,
+                bytes: counter.bytes,
+                text: counter.text.into(),
+            }));
+        }
+        Err(error) => problems.push(Problem::new(Severity::Error, &error)),
+    }
+    (all, problems)
+}
+
+pub(super) fn epoch(view: &ClusterView) -> EpochStatus {
+    let epochs = &view.epochs;
+    EpochStatus {
+        number: epochs.current.number,
+        phase: match epochs.phase {
+            LogPhase::Stable => Phase::Stable,
+            LogPhase::Staging { .. } => Phase::Staging,
+            LogPhase::Activated { .. } => Phase::Activated,
+        },
+        age_seconds: Time(epochs.rotated).age(crate::clock::now()).as_secs(),
+        next_rotation: Time(epochs.rotated.saturating_add(epochs.policy.interval)),
     }
 }
 
@@ -489,7 +515,7 @@ pub(super) fn events(
     Ok(before.chain(coming).map(event))
 }
 
-fn event(event: node::NodeEvent) -> Event {
+pub(super) fn event(event: node::NodeEvent) -> Event {
     let mut attributes = BTreeMap::new();
     let mut attribute = |key: &str, value: String| {
         attributes.insert(key.to_owned(), value);

@@ -202,7 +202,8 @@ impl ApiServer {
     }
 }
 
-/// Calls the route, and says in the log what was changed and by whom. Endpoints come and go with every container.
+/// Calls the route, and says in the log what was changed and by whom. Endpoints come and go with every container, and
+/// a question about flows changes nothing.
 async fn route(mut router: Router, request: Request, caller: &Caller) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let response = match router.call(request).await {
@@ -211,7 +212,7 @@ async fn route(mut router: Router, request: Request, caller: &Caller) -> Respons
     };
     let status = response.status().as_u16();
     let (uid, pid) = (caller.uid, caller.pid);
-    if method == Method::GET || path.starts_with("/v1/endpoints") {
+    if method == Method::GET || path.starts_with("/v1/endpoints") || path == "/v1/flows" {
         tracing::debug!(%method, path, status, uid, pid, "asked");
     } else {
         tracing::info!(%method, path, status, uid, pid, "asked");

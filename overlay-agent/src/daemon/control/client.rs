@@ -439,6 +439,14 @@ impl Connection {
         }
     }
 
+    /// Asks the node about itself.
+    pub async fn survey(&mut self, question: Vec<u8>) -> Result<Vec<u8>, ClientError> {
+        match self.request(&MemberRequest::Survey(question)).await? {
+            MemberResponse::Survey(answer) => Ok(answer),
+            _ => Err(self.unexpected()),
+        }
+    }
+
     /// Asks the node to return an address to the managers.
     pub async fn give_up(&mut self, address: AddressRequest) -> Result<(), ClientError> {
         match self.request(&MemberRequest::GiveUpAddress(address)).await? {

@@ -98,6 +98,11 @@ pub trait ControlBackend: Send + Sync + 'static {
         let _ = request;
         Box::pin(async { false })
     }
+    /// Answers a question about this node, or says why it cannot.
+    fn survey(&self, caller: Caller, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, String>> {
+        let _ = (caller, question);
+        Box::pin(async { Err("it measures nothing".into()) })
+    }
     /// Answers the raft request of another manager.
     fn raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         let _ = (from, request);
@@ -286,6 +291,12 @@ impl RequestHandler {
                 true => Ok(MemberResponse::Heard),
                 false => Err(MemberRefused::NoAddress),
             },
+            Decision::Survey(question) => {
+                let answer = self.backend.survey(caller, question).await;
+                answer
+                    .map(MemberResponse::Survey)
+                    .map_err(MemberRefused::Survey)
+            }
             Decision::Sync(peer, message) => self
                 .backend
                 .sync(peer, &message)

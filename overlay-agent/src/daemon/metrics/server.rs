@@ -1,33 +1,21 @@
-//! Serves the metrics over HTTP. Nobody who is slow, or comes in numbers, keeps others from their scrape.
+//! Serves the metrics over HTTP.
 
-use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::{
-    Method, Request, Response, StatusCode, body::Body, header, server::conn::http1,
-    service::service_fn,
-};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper::{Method, Request, StatusCode, body::Body, header};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::{Mutex, watch},
-    task::{AbortHandle, JoinSet},
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use super::{TextFormat, exposition::expose, readings::Readings};
+use crate::http_server::{self, Answer, refusal, response, use_get};
 
 pub const PATH: &str = "/metrics";
 
-/// Connections at a time. The oldest is cut for a new one: a scrape takes a moment, so that one is held open.
-const CONNECTIONS: usize = 32;
-/// For a request to come.
-const HEAD: Duration = Duration::from_secs(5);
 /// For the values to be read: Prometheus waits for ten seconds.
 const READ: Duration = Duration::from_secs(8);
-/// For a whole connection.
-const WHOLE: Duration = Duration::from_secs(30);
 /// Scrapes within this time get the same values.
 const FRESH: Duration = Duration::from_secs(1);
 
@@ -53,75 +41,29 @@ impl<S: Source> MetricsServer<S> {
 
     /// Serves until `stop` is true or its sender is gone, and then cuts what is left.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
-        let mut connections = JoinSet::new();
-        let mut places: VecDeque<AbortHandle> = VecDeque::new();
-        loop {
-            let accepted = tokio::select! {
-                _ = stop.wait_for(|stop| *stop) => break,
-                Some(_) = connections.join_next() => {
-                    places.retain(|connection| !connection.is_finished());
-                    continue;
-                }
-                accepted = listener.accept() => accepted,
-            };
-            match accepted {
-                Ok((stream, _)) => {
-                    if places.len() >= CONNECTIONS
-                        && let Some(oldest) = places.pop_front()
-                    {
-                        oldest.abort();
-                    }
-                    places.push_back(connections.spawn(self.clone().talk(stream)));
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "a scrape of the metrics can't be accepted");
-                    sleep(Duration::from_millis(100)).await;
-                }
-            }
-        }
-        connections.shutdown().await;
+        let stop = async move { drop(stop.wait_for(|stop| *stop).await) };
+        http_server::serve(listener, stop, move |request| self.clone().answer(request)).await;
     }
 
-    async fn talk(self: Arc<Self>, stream: TcpStream) {
-        let service = service_fn(|request| self.clone().answer(request));
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEAD)
-            .keep_alive(false)
-            .max_buf_size(16 * 1024)
-            .serve_connection(TokioIo::new(stream), service);
-        match timeout(WHOLE, connection).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(%error, "a scrape of the metrics broke"),
-            Err(_) => tracing::debug!("a scrape of the metrics took too long"),
-        }
-    }
-
-    async fn answer<B: Body>(
-        self: Arc<Self>,
-        request: Request<B>,
-    ) -> Result<Response<Full<Bytes>>, Infallible> {
+    async fn answer<B: Body>(self: Arc<Self>, request: Request<B>) -> Answer {
         if request.uri().path() != PATH {
             let said = format!("there is nothing here: the metrics are at {PATH}\n");
-            return Ok(refusal(StatusCode::NOT_FOUND, said));
+            return refusal(StatusCode::NOT_FOUND, said);
         }
         if request.method() != Method::GET {
-            let mut refusal = refusal(StatusCode::METHOD_NOT_ALLOWED, "use GET\n".to_owned());
-            let allowed = header::HeaderValue::from_static("GET");
-            refusal.headers_mut().insert(header::ALLOW, allowed);
-            return Ok(refusal);
+            return use_get();
         }
         let accept = request.headers().get_all(header::ACCEPT).iter();
         let accept: Vec<_> = accept.filter_map(|value| value.to_str().ok()).collect();
         let format = TextFormat::accepted(&accept.join(","));
         let Ok(readings) = timeout(READ, self.read()).await else {
             let said = "the agent is busy: see `overlay status`, and scrape again\n".to_owned();
-            return Ok(refusal(StatusCode::SERVICE_UNAVAILABLE, said));
+            return refusal(StatusCode::SERVICE_UNAVAILABLE, said);
         };
-        Ok(match expose(readings, format) {
+        match expose(readings, format) {
             Ok(text) => response(StatusCode::OK, format.media_type(), text),
             Err(error) => refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-        })
+        }
     }
 
     async fn read(&self) -> Readings {
@@ -137,20 +79,6 @@ impl<S: Source> MetricsServer<S> {
     }
 }
 
-fn refusal(status: StatusCode, said: String) -> Response<Full<Bytes>> {
-    response(status, "text/plain; charset=utf-8", said)
-}
-
-fn response(status: StatusCode, media_type: &'static str, text: String) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from(text)));
-    *response.status_mut() = status;
-    let media_type = header::HeaderValue::from_static(media_type);
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, media_type);
-    response
-}
-
 #[cfg(test)]
 mod tests {
     use std::{
@@ -158,9 +86,13 @@ mod tests {
         sync::atomic::{AtomicU32, Ordering},
     };
 
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+    };
 
     use super::*;
+    use crate::http_server::{CONNECTIONS, HEAD};
 
     /// Counts how often it is read.
     #[derive(Clone, Default)]

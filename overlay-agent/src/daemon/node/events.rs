@@ -254,6 +254,17 @@ impl NodeEvents {
         (events, self.sender.subscribe())
     }
 
+    /// So many of the last events, the newest first, without drops.
+    pub fn newest(&self, most: usize) -> Vec<NodeEvent> {
+        self.kept()
+            .events
+            .iter()
+            .rev()
+            .take(most)
+            .cloned()
+            .collect()
+    }
+
     fn kept(&self) -> MutexGuard<'_, Kept> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }

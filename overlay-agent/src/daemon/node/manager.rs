@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::{
         control::{
+            handler::Caller,
             member::{AddressRequest, ProposeRefused},
             raft::{RaftRefused, RaftRequest, RaftResponse},
         },
@@ -371,6 +372,13 @@ impl ControlBackend for ManagerPart {
                 Some(node) => node.give_up(request).await,
                 None => false,
             }
+        })
+    }
+
+    fn survey(&self, caller: Caller, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, String>> {
+        Box::pin(async move {
+            let node = self.node().ok_or("its agent stops")?;
+            node.survey.answer(caller, question).await
         })
     }
 

@@ -11,7 +11,8 @@
 //! | [`attaching`], [`leasing`] | attaches endpoints, and gets and returns their addresses |
 //! | [`calls`] | queues acknowledgements and anti-entropy messages to peers |
 //! | [`node_files`] | keeps on disk what the next start needs |
-//! | [`probing`] | probes the data path to each peer |
+//! | [`probing`], [`quick_probing`] | probe the data path to each peer |
+//! | [`survey`] | asks all nodes about themselves |
 //! | [`backends`] | probes and counts the backends of services |
 //! | [`events`], [`drops`], [`status`] | report to the operator |
 //!
@@ -28,10 +29,12 @@ mod leasing;
 mod manager;
 mod node_files;
 pub mod probing;
+mod quick_probing;
 mod remembered;
 mod role;
 mod start;
 pub mod status;
+mod survey;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -74,6 +77,7 @@ pub use self::{
     probing::Pinged,
     start::{NodeSetup, StartError},
     status::RunningStatus,
+    survey::Silence,
     upstream::{Upstream, UpstreamError},
 };
 use self::{
@@ -82,6 +86,8 @@ use self::{
     events::NodeEvents,
     node_files::NodeFiles,
     probing::Probing,
+    quick_probing::QuickProbing,
+    survey::Survey,
 };
 use crate::{
     daemon::members::LiveMembers,
@@ -134,6 +140,8 @@ pub struct Node {
     socket: UdpSocket,
     files: NodeFiles,
     pub probing: Probing,
+    quick: QuickProbing,
+    pub survey: Survey,
     pub upstream: Upstream,
     /// The members that TLS admits.
     members: Arc<LiveMembers>,

@@ -267,6 +267,8 @@ impl Node {
             socket,
             files: NodeFiles::new(membership, directories.run),
             probing: Probing::new(probes, directories.pins),
+            quick: Default::default(),
+            survey: Default::default(),
             upstream,
             members,
             calls: Calls::default(),

@@ -265,6 +265,7 @@ impl Node {
             sleep(TIDY).await;
             let view = self.view();
             self.calls.tidy(|node| view.peers.contains_key(node));
+            self.tidy_survey();
         }
     }
 

@@ -105,6 +105,8 @@ pub enum Decision {
     Sync(NodeId, Vec<u8>),
     /// Return such an address to the managers, if this node can do without.
     GiveUpAddress(AddressRequest),
+    /// Answer the question about this node.
+    Survey(Vec<u8>),
     /// Wait until the log has a version newer than this one, which the caller has, and decide
     /// again. After the longest wait, answer as to a pull with this version.
     Wait(Version),
@@ -237,6 +239,7 @@ impl<'a> Handler<'a> {
             }
             MemberRequest::Sync(bytes) => Ok(Decision::Sync(caller.node, bytes)),
             MemberRequest::GiveUpAddress(request) => Ok(Decision::GiveUpAddress(request)),
+            MemberRequest::Survey(question) => Ok(Decision::Survey(question)),
             MemberRequest::Propose { command, forwarded } => {
                 let member = log?
                     .roster()

@@ -1,5 +1,5 @@
-//! Messages between members. Every node answers acknowledgements and anti-entropy; only managers
-//! answer the rest.
+//! Messages between members. Every node answers acknowledgements, anti-entropy and questions about itself; only
+//! managers answer the rest.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -60,7 +60,12 @@ pub enum MemberRequest {
     /// Asks any member to return an address that it can do without, because the managers have none left. The answer comes
     /// when it is free.
     GiveUpAddress(AddressRequest),
+    /// Asks any member about itself, for somebody who looks at the cluster. Question and answer are JSON.
+    Survey(Vec<u8>),
 }
+
+/// The longest question of a [`MemberRequest::Survey`], in bytes.
+pub const MAX_QUESTION: usize = 16 * 1024;
 
 /// An address that a node asks another one for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +89,7 @@ impl Message for MemberRequest {
         16 + Command::MAX_LEN,
         32,
         32,
+        16 + MAX_QUESTION,
     ];
 
     fn check(&self) -> Result<(), &'static str> {
@@ -108,6 +114,7 @@ pub enum MemberResponse {
     Sync(Vec<u8>),
     Outcome(Box<CommandOutcome>),
     Refused(Box<MemberRefused>),
+    Survey(Vec<u8>),
 }
 
 impl Message for MemberResponse {
@@ -120,6 +127,7 @@ impl Message for MemberResponse {
         16 + anti_entropy::MAX_MESSAGE,
         256 * 1024,
         64 * 1024,
+        4 * 1024 * 1024,
     ];
 
     fn check(&self) -> Result<(), &'static str> {
@@ -165,6 +173,9 @@ pub enum MemberRefused {
     /// The node needs its addresses, or could not return one.
     #[error("the node that was asked has no address to give up")]
     NoAddress,
+    /// The node cannot answer a question about itself.
+    #[error("{0}")]
+    Survey(String),
 }
 
 /// Why a command was not accepted.

@@ -621,6 +621,7 @@ fn every_message_is_read_as_it_is_written() {
         MemberRequest::WatchView {
             have: world.log().version(),
         },
+        MemberRequest::Survey(vec![7; 300]),
         MemberRequest::GiveUpAddress(AddressRequest {
             network: Vni::new(Vni::MAX).expect("a VNI"),
             family: Family::V6,
@@ -639,6 +640,7 @@ fn every_message_is_read_as_it_is_written() {
             epochs: vec![world.current()],
         }),
         MemberResponse::Renewed(Box::new(renewed)),
+        MemberResponse::Survey(vec![7; 300]),
         MemberResponse::Heard,
         MemberResponse::Sync(vec![7; 300]),
         MemberResponse::Outcome(Box::new(CommandOutcome::Done)),

@@ -1,0 +1,294 @@
+//! Makes flows with names of what the programs have counted, and says which entries may go.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv6Addr},
+    time::Duration,
+};
+
+use overlay_core::cluster::{id::NodeId, log::view::ClusterView};
+use overlay_ebpf::{
+    abi::{CountedFlow, CountedFlowKey, DropReason, FlowEnd, Ip, Vni},
+    packet::ip_protocol::{ICMP, TCP, UDP},
+};
+
+use super::{flows::verdict, per_second};
+use crate::api::flow::{Flow, FlowDrop, FlowEncryption, FlowParty, FlowService};
+
+/// How long a flow is listed after its last packet.
+const IDLE: Duration = Duration::from_secs(30);
+
+/// The maps at one moment.
+#[derive(Debug, Clone, Default)]
+pub struct Counts {
+    /// By the clock of the programs.
+    pub time: Duration,
+    pub flows: BTreeMap<CountedFlowKey, CountedFlow>,
+}
+
+/// Who has an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Owner {
+    Endpoint { name: String, node: NodeId },
+    Service { name: String },
+}
+
+/// By VNI and address.
+pub type Owners = BTreeMap<(u32, IpAddr), Owner>;
+
+impl Counts {
+    /// The addresses whose owners [`Self::describe`] wants to know, each with its VNI.
+    pub fn addresses(&self) -> BTreeSet<(u32, IpAddr)> {
+        let of_flow = |(key, flow): (&CountedFlowKey, &CountedFlow)| {
+            let [one, other] = key.addresses;
+            [one, other, flow.service].map(|ip| (key.vni, address(ip)))
+        };
+        self.flows.iter().flat_map(of_flow).collect()
+    }
+
+    /// The entries to remove. When the map fills up, those go early that have had no packet since `before`, or have ended.
+    pub fn expired(&self, before: &Self) -> Vec<CountedFlowKey> {
+        let is_filling = self.flows.len() > CountedFlowKey::MOST / 2;
+        let since = match is_filling {
+            true => before.time,
+            false => self.time.saturating_sub(IDLE),
+        };
+        let has_ended = |flow: &CountedFlow| flow.ends.iter().all(|end| end.has(FlowEnd::CLOSED));
+        let expired = self.flows.iter().filter(|(_, flow)| {
+            Duration::from_nanos(flow.seen) < since || is_filling && has_ended(flow)
+        });
+        expired.map(|(key, _)| *key).collect()
+    }
+
+    /// Each flow of a network in the view, with its rates since `before`.
+    pub fn describe(&self, before: &Self, owners: &Owners, view: &ClusterView) -> Vec<Flow> {
+        let peers = view.peers.iter();
+        let describer = Describer {
+            time: self.time.saturating_sub(before.time),
+            owners,
+            view,
+            nodes: peers.map(|(id, peer)| (peer.index.get(), *id)).collect(),
+        };
+        let flows = self.flows.iter();
+        let flows = flows.filter(|(key, _)| !is_chatter(key));
+        flows
+            .filter_map(|(key, flow)| describer.flow(key, flow, before.flows.get(key)))
+            .collect()
+    }
+}
+
+struct Describer<'a> {
+    time: Duration,
+    owners: &'a Owners,
+    view: &'a ClusterView,
+    /// By index.
+    nodes: BTreeMap<u32, NodeId>,
+}
+
+impl Describer<'_> {
+    fn flow(
+        &self,
+        key: &CountedFlowKey,
+        counted: &CountedFlow,
+        before: Option<&CountedFlow>,
+    ) -> Option<Flow> {
+        let network = self.view.networks.get(&Vni::new(key.vni).ok()?)?;
+        let (first, guessed) = client(key, counted);
+        let [client, server] = [first, 1 - first].map(|end| self.party(key, counted, before, end));
+        let here = self.node_name(&self.view.node)?;
+        let is_here = |party: &FlowParty| party.node.as_ref() == Some(&here);
+        let is_elsewhere = |party: &FlowParty| party.node.is_some() && !is_here(party);
+        let is_outside = |party: &FlowParty| {
+            let mut subnets = network.subnets.values();
+            !party.address.is_multicast() && !subnets.any(|it| it.net().contains(&party.address))
+        };
+        let ends = [&client, &server];
+        let verdict = verdict(&client, &server);
+        let has_passed = ends.iter().any(|end| end.packets > 0);
+        let stays = has_passed && !ends.into_iter().any(is_elsewhere);
+        let encryption = match network.encrypted {
+            _ if stays && ends.into_iter().any(is_outside) => FlowEncryption::Outside,
+            _ if stays && ends.into_iter().all(is_here) => FlowEncryption::Local,
+            true => FlowEncryption::Encrypted,
+            false => FlowEncryption::Plain,
+        };
+        let mut reasons = DropReason::ALL.iter();
+        let reason = reasons.find(|reason| **reason as u32 == counted.reason);
+        Some(Flow {
+            network: network.name.to_string(),
+            protocol: match key.protocol as u8 {
+                TCP => "tcp".into(),
+                UDP => "udp".into(),
+                ICMP => "icmp".into(),
+                other => format!("ip {other}"),
+            },
+            guessed,
+            service: self.service(key.vni, counted, &client, &server),
+            encryption,
+            verdict,
+            drop: reason.map(|reason| FlowDrop {
+                reason: reason.name().into(),
+                text: reason.text().into(),
+                node: here.clone(),
+            }),
+            closed: counted.ends.iter().any(|end| end.has(FlowEnd::CLOSED)),
+            client,
+            server,
+        })
+    }
+
+    fn party(
+        &self,
+        key: &CountedFlowKey,
+        counted: &CountedFlow,
+        before: Option<&CountedFlow>,
+        number: usize,
+    ) -> FlowParty {
+        let (end, address) = (&counted.ends[number], address(key.addresses[number]));
+        let rate = |count: fn(&FlowEnd) -> u64| {
+            let before = before.map_or(0, |before| count(&before.ends[number]));
+            per_second(count(end).saturating_sub(before), self.time)
+        };
+        let (name, node) = match self.owners.get(&(key.vni, address)) {
+            Some(Owner::Endpoint { name, node }) => (Some(name.clone()), Some(node)),
+            Some(Owner::Service { name }) if end.packets == 0 => (Some(name.clone()), None),
+            _ if end.has(FlowEnd::LOCAL) => (None, Some(&self.view.node)),
+            _ => (None, self.nodes.get(&counted.peer)),
+        };
+        let is_followed =
+            key.protocol == u64::from(TCP) && key.ports != [0; 2] && end.has(FlowEnd::LOCAL);
+        FlowParty {
+            name: name.filter(|name| !name.is_empty()),
+            node: node.and_then(|node| self.node_name(node)),
+            address,
+            port: key.ports[number],
+            packets: end.packets,
+            bytes: end.bytes,
+            dropped: end.dropped,
+            bytes_per_second: rate(|end| end.bytes),
+            dropped_per_second: rate(|end| end.dropped),
+            retransmits: is_followed.then_some(end.retransmits),
+            retransmits_per_second: is_followed.then(|| rate(|end| end.retransmits)),
+            round_trip_microseconds: Some(end.round_trip_micros)
+                .filter(|time| is_followed && *time > 0),
+        }
+    }
+
+    /// What a service refuses still has the service's address as that of its server.
+    fn service(
+        &self,
+        vni: u32,
+        counted: &CountedFlow,
+        client: &FlowParty,
+        server: &FlowParty,
+    ) -> Option<FlowService> {
+        let name = |address| match self.owners.get(&(vni, address)) {
+            Some(Owner::Service { name }) => Some(name.clone()),
+            _ => None,
+        };
+        if counted.service == Ip::of([0; 2]) {
+            return Some(FlowService {
+                name: Some(name(server.address)?),
+                address: server.address,
+                port: server.port,
+                client_port: client.port,
+            });
+        }
+        Some(FlowService {
+            name: name(address(counted.service)),
+            address: address(counted.service),
+            port: counted.service_port,
+            client_port: counted.client_port,
+        })
+    }
+
+    fn node_name(&self, node: &NodeId) -> Option<String> {
+        Some(self.view.peers.get(node)?.name.to_string())
+    }
+}
+
+/// Which end is the client. Where no SYN and no service has said so, it is the one whose port is in the higher range
+/// (RFC 6335 section 6, with the ephemeral ports of Linux), or else, as a guess, the one that began.
+fn client(key: &CountedFlowKey, flow: &CountedFlow) -> (usize, bool) {
+    let [one, other] = [0, 1].map(|number| {
+        let (end, port) = (&flow.ends[number], key.ports[number]);
+        let range = [1, 1024, 32_768].map(|first| port >= first);
+        // Of TCP, the first packet that was counted is one from the middle.
+        let began = end.has(FlowEnd::FIRST) && key.protocol != u64::from(TCP);
+        (end.has(FlowEnd::OPENED), range, began, port)
+    });
+    (
+        usize::from(other > one),
+        (one.0, one.1) == (other.0, other.1),
+    )
+}
+
+/// What IPv6 says on each link by itself: it asks for routers, and reports its groups.
+fn is_chatter(key: &CountedFlowKey) -> bool {
+    let is_link_group = |ip: &Ip| ip.bytes.starts_with(&[0xff, 0x02]);
+    key.ports == [0; 2] && key.addresses.iter().any(is_link_group)
+}
+
+fn address(ip: Ip) -> IpAddr {
+    Ipv6Addr::from(ip.bytes).to_canonical()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::testing::Scene, *};
+    use crate::api::flow::Verdict;
+
+    #[test]
+    fn a_flow_has_names_its_service_and_the_rates_since_the_last_look() {
+        let mut scene = Scene::new();
+        let counted = scene.flow(("shop", 2000), ("db", 5432));
+        counted.sends(0, 10, 1000).sends(1, 5, 500);
+        let before = scene.counts.clone();
+        scene.counts.time += Duration::from_millis(500);
+        let counted = scene.flow(("shop", 2000), ("db", 5432));
+        counted.sends(0, 10, 1000).retransmits(0, 1).by_service(80);
+        let [flow] = &scene.describe(&before)[..] else {
+            panic!("one flow");
+        };
+        let (client, server) = (&flow.client, &flow.server);
+        assert_eq!([client.title(), server.title()], ["shop", "db"]);
+        assert_eq!((client.bytes, client.bytes_per_second), (2000, 2000));
+        assert_eq!((server.bytes, server.bytes_per_second), (500, 0));
+        assert_eq!(client.retransmits_per_second, Some(2));
+        assert_eq!(server.retransmits, None, "only its own host knows");
+        assert_eq!(flow.service.as_ref().unwrap().name.as_deref(), Some("sql"));
+        assert_eq!(flow.encryption, FlowEncryption::Encrypted);
+        assert_eq!(flow.verdict, Verdict::Forwarded);
+    }
+
+    #[test]
+    fn only_what_passes_between_hosts_is_called_encrypted() {
+        for (server, encryption) in [
+            ("db", FlowEncryption::Encrypted),
+            ("cache", FlowEncryption::Local),
+            ("198.51.100.7", FlowEncryption::Outside),
+        ] {
+            let mut scene = Scene::new();
+            scene.flow(("shop", 40_000), (server, 443)).sends(0, 1, 60);
+            let flows = scene.describe(&Counts::default());
+            assert_eq!(flows[0].encryption, encryption, "{server}");
+            assert_eq!(flows[0].server.title(), server);
+        }
+    }
+
+    #[test]
+    fn idle_flows_go_after_a_while_and_sooner_when_the_map_fills_up() {
+        let mut scene = Scene::new();
+        scene.flow(("shop", 1), ("db", 1));
+        scene.counts.time += IDLE;
+        scene.flow(("shop", 2), ("db", 1));
+        scene.counts.time += Duration::from_secs(1);
+        let before = scene.counts.clone();
+        scene.counts.time += Duration::from_secs(1);
+        assert_eq!(scene.counts.expired(&before).len(), 1);
+        for port in 0..CountedFlowKey::MOST / 2 {
+            scene.flow(("shop", port as u16), ("db", 2));
+        }
+        assert_eq!(scene.counts.expired(&before).len(), 2);
+    }
+}

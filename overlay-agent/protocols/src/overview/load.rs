@@ -1,0 +1,185 @@
+//! Which host is the bottleneck: how near each is to the speed of its link, of its busiest processor, and of its queues.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::per_second;
+use crate::api::{
+    overview::{DeviceLoad, Host, Load},
+    status::{Problem, Severity},
+};
+
+/// From this share on, a link or a processor is at its limit.
+const FULL_PERCENT: u8 = 80;
+/// Queues are, from so many drops in a second and one packet in so many. Drivers also count frames of unknown protocols.
+const DROPS: u64 = 10;
+const ONE_IN: u64 = 1000;
+
+/// The counters of a host at one moment.
+#[derive(Debug, Clone, Default)]
+pub struct LoadCounters {
+    pub time: Duration,
+    /// Of each processor.
+    pub soft_interrupts: Vec<Duration>,
+    /// Those that lead to peers, by name.
+    pub devices: BTreeMap<String, DeviceCounters>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DeviceCounters {
+    pub speed_megabits: Option<u32>,
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
+    /// In both directions, as `dropped`.
+    pub packets: u64,
+    pub dropped: u64,
+}
+
+impl Load {
+    pub fn between(before: &LoadCounters, now: &LoadCounters) -> Self {
+        let time = now.time.saturating_sub(before.time);
+        let processors = now.soft_interrupts.iter().zip(&before.soft_interrupts);
+        let busiest = processors.map(|(now, before)| now.saturating_sub(*before));
+        let busiest = busiest.max().unwrap_or_default();
+        let devices = now.devices.iter().filter_map(|(name, now)| {
+            Some(DeviceLoad::between(
+                name,
+                before.devices.get(name)?,
+                now,
+                time,
+            ))
+        });
+        let mut load = Self {
+            device: devices
+                .max_by_key(|it| (it.overflows(), it.used_percent, it.packets_per_second)),
+            soft_interrupts_percent: percent(busiest.as_micros(), time.as_micros()),
+            limit: None,
+        };
+        load.limit = load.find_limit().map(|(message, remedy)| Problem {
+            severity: Severity::Warning,
+            message,
+            remedy: remedy.into(),
+        });
+        load
+    }
+
+    fn find_limit(&self) -> Option<(String, &'static str)> {
+        let device = self.device.as_ref();
+        let is_full = |percent: u8| percent >= FULL_PERCENT;
+        if let Some(device) = device.filter(|it| it.used_percent.is_some_and(is_full)) {
+            let (name, used) = (&device.name, device.used_percent?);
+            let gigabits = f64::from(device.speed_megabits?) / 1000.0;
+            return Some((
+                format!("{name} carries {used}% of its {gigabits} Gbit/s"),
+                "give the host a faster link, or move busy containers to the hosts of their partners",
+            ));
+        }
+        if let Some(device) = device.filter(|device| device.overflows()) {
+            let (name, dropped) = (&device.name, device.dropped_per_second);
+            return Some((
+                format!("the queues of {name} drop {dropped} packets a second"),
+                "`tc -s qdisc` and `ethtool -S` show which: lift its limit, or lengthen the rings with `ethtool -G`",
+            ));
+        }
+        let percent = self.soft_interrupts_percent;
+        is_full(percent).then(|| {
+            (
+                format!("one processor spends {percent}% of its time in soft interrupts"),
+                "spread packets over more processors: `overlay doctor` on that host says how",
+            )
+        })
+    }
+
+    /// Greater for a host that is nearer to a limit.
+    fn strain(&self) -> (bool, u8) {
+        let device = self.device.as_ref();
+        let used = device.and_then(|device| device.used_percent).unwrap_or(0);
+        let overflows = device.is_some_and(DeviceLoad::overflows);
+        (overflows, used.max(self.soft_interrupts_percent))
+    }
+}
+
+impl DeviceLoad {
+    fn between(name: &str, before: &DeviceCounters, now: &DeviceCounters, time: Duration) -> Self {
+        let rate = |count: fn(&DeviceCounters) -> u64| {
+            per_second(count(now).saturating_sub(count(before)), time)
+        };
+        let (sent, received) = (rate(|it| it.sent_bytes), rate(|it| it.received_bytes));
+        let bits = u128::from(sent.max(received)) * 8;
+        Self {
+            name: name.to_owned(),
+            speed_megabits: now.speed_megabits,
+            sent_bytes_per_second: sent,
+            received_bytes_per_second: received,
+            used_percent: (now.speed_megabits).map(|it| percent(bits, u128::from(it) * 1_000_000)),
+            packets_per_second: rate(|it| it.packets),
+            dropped_per_second: rate(|it| it.dropped),
+        }
+    }
+
+    fn overflows(&self) -> bool {
+        self.dropped_per_second >= DROPS.max(self.packets_per_second / ONE_IN)
+    }
+}
+
+fn percent(part: u128, whole: u128) -> u8 {
+    (part * 100 / whole.max(1)).min(100) as u8
+}
+
+/// Of the hosts that are at a limit, the one that is furthest.
+pub fn bottleneck(hosts: &[Host]) -> Option<&Host> {
+    let loads = hosts
+        .iter()
+        .filter_map(|host| Some((host, &host.report.as_ref()?.load)));
+    let limited = loads.filter(|(_, load)| load.limit.is_some());
+    limited
+        .max_by_key(|(_, load)| load.strain())
+        .map(|(host, _)| host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After half a second on a link of 1 Gbit/s.
+    fn load(bytes: u64, dropped: u64, soft_millis: u64) -> Load {
+        let counters = |time, soft, device| LoadCounters {
+            time: Duration::from_millis(time),
+            soft_interrupts: vec![Duration::from_secs(9), Duration::from_millis(soft)],
+            devices: [("eth0".to_owned(), device)].into(),
+        };
+        let device = DeviceCounters {
+            speed_megabits: Some(1000),
+            sent_bytes: bytes / 10,
+            received_bytes: bytes,
+            packets: bytes / 1000,
+            dropped,
+        };
+        let before = counters(1000, 100, DeviceCounters::default());
+        Load::between(&before, &counters(1500, 100 + soft_millis, device))
+    }
+
+    #[test]
+    fn each_limit_is_named_with_its_figure() {
+        let said = |load: Load| load.limit.map(|limit| limit.message).unwrap_or_default();
+        assert_eq!(
+            said(load(60_000_000, 0, 0)),
+            "eth0 carries 96% of its 1 Gbit/s"
+        );
+        assert_eq!(
+            said(load(1_000_000, 50, 0)),
+            "the queues of eth0 drop 100 packets a second"
+        );
+        assert_eq!(
+            said(load(0, 0, 450)),
+            "one processor spends 90% of its time in soft interrupts"
+        );
+        assert_eq!(said(load(0, 2, 0)), "", "frames of a switch");
+        assert_eq!(said(load(40_000_000, 20, 300)), "");
+    }
+
+    #[test]
+    fn a_host_that_drops_is_further_than_one_that_is_busy() {
+        assert!(load(1_000_000, 50, 0).strain() > load(60_000_000, 0, 500).strain());
+        assert!(load(60_000_000, 0, 0).strain() > load(0, 0, 450).strain());
+    }
+}

@@ -1,0 +1,83 @@
+//! What hosts ask each other so that any of them can show the cluster, and how the answers are made.
+//!
+//! Questions and answers are JSON inside messages between members, so that a release may add fields.
+
+pub mod counted;
+pub mod flows;
+pub mod load;
+#[cfg(test)]
+mod testing;
+pub mod traffic;
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::{
+    flow::{Flow, FlowFilters},
+    overview::NetworkNames,
+    status::{Problem, Severity},
+};
+
+/// The longest list in a [`HostReport`](crate::api::overview::HostReport).
+pub const MOST_LISTED: usize = 200;
+/// The most flows in a [`FlowList`].
+pub const MOST_FLOWS: usize = 2000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Question {
+    /// Answered by a [`HostReport`](crate::api::overview::HostReport) whose lists have at most so many items.
+    Report { traffic: bool, most: usize },
+    /// Answered by a [`FlowList`].
+    Flows {
+        filters: Box<FlowFilters>,
+        most: usize,
+    },
+}
+
+/// The flows that one host has counted.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct FlowList {
+    pub flows: Vec<Flow>,
+    /// Flows that match, and are not listed.
+    pub left_out: usize,
+    pub missed_per_second: u64,
+}
+
+/// The length of each host's lists: all answers together are no longer than those of forty hosts.
+pub fn listed(hosts: usize) -> usize {
+    (40 * MOST_LISTED / hosts.max(1)).clamp(4, MOST_LISTED)
+}
+
+/// The same for flows.
+pub fn listed_flows(hosts: usize) -> usize {
+    (10 * MOST_FLOWS / hosts.max(1)).clamp(10, MOST_FLOWS)
+}
+
+/// The warning that a host's figures are too low, if it misses packets.
+pub fn missed(host: &str, per_second: u64) -> Option<Problem> {
+    (per_second > 0).then(|| Problem {
+        severity: Severity::Warning,
+        message: format!(
+            "{host} has no room to count {per_second} packets a second, so its rates are too low"
+        ),
+        remedy: "`overlay peers` there has the totals".into(),
+    })
+}
+
+/// The warning that a worker sees only its own part of some networks, if there are any.
+pub fn hidden(names: &NetworkNames) -> Option<Problem> {
+    (!names.hidden.is_empty()).then(|| Problem {
+        severity: Severity::Warning,
+        message: format!(
+            "other hosts tell this worker nothing of networks with constraints in which it has no containers: {}",
+            names.hidden.join(", ")
+        ),
+        remedy: "ask a manager".into(),
+    })
+}
+
+/// A count as a rate. What happened at all is at least 1.
+pub fn per_second(count: u64, time: std::time::Duration) -> u64 {
+    let rate = (u128::from(count) * 1_000_000).div_ceil(time.as_micros().max(1));
+    u64::try_from(rate).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,120 @@
+//! Counts as the programs would leave them: `shop` and `cache` are on this host, `db` is on another, behind the service `sql`.
+
+use std::{net::IpAddr, time::Duration};
+
+use bytemuck::Zeroable as _;
+use overlay_core::{cluster::log::view::ClusterView, node::plan::testing};
+use overlay_ebpf::{
+    abi::{CountedFlow, CountedFlowKey, FlowEnd, Ip, ids::mapped},
+    packet::ip_protocol::TCP,
+};
+
+use super::counted::{Counts, Owner, Owners};
+use crate::api::flow::Flow;
+
+pub struct Scene {
+    pub counts: Counts,
+    view: ClusterView,
+    owners: Owners,
+    vni: u32,
+}
+
+impl Scene {
+    pub fn new() -> Self {
+        let view = testing::view();
+        let network = view.networks.values().find(|it| it.encrypted).unwrap();
+        let other = *view.peers.keys().find(|id| **id != view.node).unwrap();
+        let endpoint = |name: &str, node| Owner::Endpoint {
+            name: name.into(),
+            node,
+        };
+        let all = [
+            endpoint("shop", view.node),
+            endpoint("cache", view.node),
+            endpoint("db", other),
+            Owner::Service { name: "sql".into() },
+        ];
+        let (vni, subnet) = (network.vni.get(), network.subnets.values().next().unwrap());
+        let addresses = subnet.net().hosts().skip(1).map(|address| (vni, address));
+        Self {
+            counts: Counts {
+                time: Duration::from_secs(100),
+                ..Counts::default()
+            },
+            owners: addresses.zip(all).collect(),
+            view,
+            vni,
+        }
+    }
+
+    fn ip(&self, who: &str) -> Ip {
+        let named = self.owners.iter().find(|(_, owner)| {
+            let (Owner::Endpoint { name, .. } | Owner::Service { name }) = owner;
+            name == who
+        });
+        match named.map_or_else(|| who.parse().unwrap(), |((_, address), _)| *address) {
+            IpAddr::V4(address) => Ip {
+                bytes: mapped(address.octets()),
+            },
+            IpAddr::V6(_) => unreachable!("the first subnet is of IPv4"),
+        }
+    }
+
+    /// The entry of a connection of TCP that has just had a packet. Its first end is the client, which is on this host.
+    pub fn flow(&mut self, client: (&str, u16), server: (&str, u16)) -> Entry<'_> {
+        let key = CountedFlowKey {
+            addresses: [self.ip(client.0), self.ip(server.0)],
+            ports: [client.1, server.1],
+            vni: self.vni,
+            protocol: TCP.into(),
+        };
+        let (service, seen) = (self.ip("sql"), self.counts.time.as_nanos() as u64);
+        let flow = self
+            .counts
+            .flows
+            .entry(key)
+            .or_insert_with(CountedFlow::zeroed);
+        flow.seen = seen;
+        flow.ends[0].flags |= FlowEnd::LOCAL;
+        Entry {
+            flow: std::cell::Cell::from_mut(flow),
+            service,
+        }
+    }
+
+    pub fn describe(&self, before: &Counts) -> Vec<Flow> {
+        self.counts.describe(before, &self.owners, &self.view)
+    }
+}
+
+pub struct Entry<'a> {
+    flow: &'a std::cell::Cell<CountedFlow>,
+    service: Ip,
+}
+
+impl Entry<'_> {
+    fn change(&self, change: impl FnOnce(&mut CountedFlow)) -> &Self {
+        let mut flow = self.flow.get();
+        change(&mut flow);
+        self.flow.set(flow);
+        self
+    }
+
+    pub fn sends(&self, end: usize, packets: u64, bytes: u64) -> &Self {
+        self.change(|flow| {
+            flow.ends[end].packets += packets;
+            flow.ends[end].bytes += bytes;
+        })
+    }
+
+    pub fn retransmits(&self, end: usize, segments: u64) -> &Self {
+        self.change(|flow| flow.ends[end].retransmits += segments)
+    }
+
+    pub fn by_service(&self, port: u16) -> &Self {
+        self.change(|flow| {
+            (flow.service, flow.service_port) = (self.service, port);
+            flow.ends[0].flags |= FlowEnd::OPENED;
+        })
+    }
+}

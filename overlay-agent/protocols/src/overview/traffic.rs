@@ -1,0 +1,165 @@
+//! Adds the flows of a host up, by container and by peer.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use crate::api::{
+    flow::{Flow, FlowEncryption, FlowParty},
+    overview::{ContainerTraffic, Partner, Rates},
+};
+
+/// Partners that are listed of each container.
+const PARTNERS: usize = 8;
+
+/// The containers of `host` that have flows, the fastest first.
+pub fn containers(flows: &[Flow], host: &str) -> Vec<ContainerTraffic> {
+    type Partners<'a> = BTreeMap<(String, Option<&'a str>, Option<&'a str>), (Partner, u64)>;
+    let mut found: BTreeMap<(&str, String), Partners> = BTreeMap::new();
+    for (flow, own, other) in ends_on(flows, host) {
+        // What comes from outside is in the list of the container that gets it.
+        if own.name.is_none() && flow.encryption == FlowEncryption::Outside {
+            continue;
+        }
+        let service = flow.service.as_ref().filter(|_| *own == flow.client);
+        let service = service.and_then(|service| service.name.as_deref());
+        let partners = found.entry((&flow.network, own.title())).or_default();
+        let entry = partners.entry((other.title(), other.node.as_deref(), service));
+        let (partner, fastest) = entry.or_insert_with(|| {
+            let partner = Partner {
+                name: other.title(),
+                node: other.node.clone(),
+                service: service.map(str::to_owned),
+                encryption: flow.encryption,
+                per_second: Rates::default(),
+                round_trip_microseconds: None,
+            };
+            (partner, 0)
+        });
+        partner.per_second.add(Rates::of(own, other));
+        if own.round_trip_microseconds.is_some() && flow.bytes_per_second() >= *fastest {
+            partner.round_trip_microseconds = own.round_trip_microseconds;
+            *fastest = flow.bytes_per_second();
+        }
+    }
+    let summed = found.into_iter().map(|((network, name), partners)| {
+        container(
+            name,
+            network,
+            partners.into_values().map(|(it, _)| it).collect(),
+        )
+    });
+    let mut containers: Vec<_> = summed.collect();
+    containers.sort_by_key(|container| Reverse(container.per_second.bytes()));
+    containers
+}
+
+fn container(name: String, network: &str, mut partners: Vec<Partner>) -> ContainerTraffic {
+    let mut per_second = Rates::default();
+    for partner in &partners {
+        per_second.add(partner.per_second);
+    }
+    let encryption: BTreeSet<_> = partners.iter().map(|partner| partner.encryption).collect();
+    let other_partners = partners.len().saturating_sub(PARTNERS);
+    partners.sort_by_key(|partner| Reverse(partner.per_second.bytes()));
+    partners.truncate(PARTNERS);
+    ContainerTraffic {
+        name,
+        network: network.to_owned(),
+        per_second,
+        encryption: encryption.into_iter().collect(),
+        partners,
+        other_partners,
+    }
+}
+
+/// What passes between `host` and each peer, by its name and whether it is encrypted.
+pub fn links<'a>(flows: &'a [Flow], host: &str) -> BTreeMap<(&'a str, bool), Rates> {
+    let mut links: BTreeMap<_, Rates> = BTreeMap::new();
+    for (flow, own, other) in ends_on(flows, host) {
+        if let Some(peer) = other.node.as_deref().filter(|peer| *peer != host) {
+            let is_encrypted = flow.encryption == FlowEncryption::Encrypted;
+            let link = links.entry((peer, is_encrypted)).or_default();
+            link.add(Rates::of(own, other));
+        }
+    }
+    links
+}
+
+/// Each end that is on the host, with its flow and the other end.
+fn ends_on<'a>(
+    flows: &'a [Flow],
+    host: &str,
+) -> impl Iterator<Item = (&'a Flow, &'a FlowParty, &'a FlowParty)> {
+    let ends = flows.iter().flat_map(|flow| {
+        let (client, server) = (&flow.client, &flow.server);
+        [(flow, client, server), (flow, server, client)]
+    });
+    ends.filter(move |(_, own, _)| own.node.as_deref() == Some(host))
+}
+
+impl Rates {
+    fn of(own: &FlowParty, other: &FlowParty) -> Self {
+        Self {
+            sent_bytes: own.bytes_per_second,
+            received_bytes: other.bytes_per_second,
+            retransmits: own.retransmits_per_second.unwrap_or(0),
+            dropped: own.dropped_per_second + other.dropped_per_second,
+        }
+    }
+
+    const fn add(&mut self, more: Self) {
+        self.sent_bytes += more.sent_bytes;
+        self.received_bytes += more.received_bytes;
+        self.retransmits += more.retransmits;
+        self.dropped += more.dropped;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::{super::testing::Scene, *};
+
+    #[test]
+    fn connections_add_up_by_container_by_partner_and_by_peer() {
+        let mut scene = Scene::new();
+        let before = scene.counts.clone();
+        scene.counts.time += Duration::from_secs(1);
+        for port in [40_000, 40_001] {
+            let counted = scene.flow(("shop", port), ("db", 5432));
+            counted.sends(0, 1, 1000).sends(1, 1, 70).retransmits(0, 3);
+        }
+        scene.flow(("shop", 40_002), ("cache", 6379)).sends(0, 1, 5);
+        let flows = scene.describe(&before);
+        let with_db = flows.iter().find(|flow| flow.server.port == 5432).unwrap();
+        let [here, there] =
+            [&with_db.client, &with_db.server].map(|end| end.node.as_deref().unwrap());
+
+        let [shop, cache] = &containers(&flows, here)[..] else {
+            panic!("two containers");
+        };
+        let to_db = Rates {
+            sent_bytes: 2000,
+            received_bytes: 140,
+            retransmits: 6,
+            dropped: 0,
+        };
+        assert_eq!((&*shop.name, shop.per_second.sent_bytes), ("shop", 2005));
+        assert_eq!(
+            (&*cache.name, cache.per_second.received_bytes),
+            ("cache", 5)
+        );
+        assert_eq!(
+            shop.encryption,
+            [FlowEncryption::Encrypted, FlowEncryption::Local]
+        );
+        assert_eq!(
+            (&*shop.partners[0].name, shop.partners[0].per_second),
+            ("db", to_db)
+        );
+        assert_eq!(links(&flows, here), [((there, true), to_db)].into());
+    }
+}

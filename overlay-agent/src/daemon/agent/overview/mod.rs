@@ -1,0 +1,276 @@
+//! The API's calls about the whole cluster: this node asks all others, and itself.
+//!
+//! [`sampler`] measures this host while somebody asks, and [`report`] answers from that.
+
+mod report;
+mod sampler;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use overlay_core::{
+    cluster::{
+        control::{handler::Caller, member::MAX_QUESTION},
+        id::NodeId,
+        log::view::ClusterView,
+    },
+    network::ways::Ways,
+    text::visible,
+};
+use overlay_protocols::overview::{self as rules, FlowList, MOST_LISTED, Question, flows, load};
+use serde::de::DeserializeOwned;
+
+pub(super) use self::sampler::Sampler;
+use super::{Agent, errors, networks, status};
+use crate::{
+    api::{
+        ApiError, Code,
+        flow::{FlowFilters, Flows},
+        node::{Node as ListedNode, NodeStatus},
+        overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
+        status::{Problem, Severity},
+    },
+    daemon::node::{Node, Silence},
+};
+
+impl Agent {
+    /// Measures for who asks, and answers other nodes, as long as the node runs.
+    pub(super) fn follow_questions(self: &Arc<Self>, running: &Arc<Node>) {
+        running.spawn(self.clone().sample(running.clone()));
+        let agent = Arc::downgrade(self);
+        running.survey.answer_by(Box::new(move |caller, question| {
+            let agent = agent.upgrade();
+            Box::pin(async move {
+                let agent = agent.ok_or("its agent stops")?;
+                let answer = agent.answer(Some(caller), &question).await;
+                answer.map_err(|error| error.message)
+            })
+        }));
+    }
+
+    pub(super) async fn overview(&self, query: OverviewQuery) -> Result<Overview, ApiError> {
+        let running = self.running()?;
+        let nodes = self.nodes()?;
+        let most = rules::listed(nodes.len());
+        let named = |name: &String| nodes.iter().find(|node| node.name.as_str() == name);
+        let focus = query.focus.as_ref().and_then(named).map(|node| node.id);
+        let own = running.view().node;
+        let question = |node: &NodeId| Question::Report {
+            traffic: query.traffic,
+            most: match [Some(own), focus].contains(&Some(*node)) {
+                true => MOST_LISTED,
+                false => most,
+            },
+        };
+        let answers = self
+            .ask_all::<HostReport>(&running, query.live, question)
+            .await?;
+        let is_absent = |it: &Result<_, _>| matches!(it, Err(Silence::Refused | Silence::Outdated));
+        let absent = answers.iter().filter(|(_, answer)| is_absent(answer));
+        let absent: BTreeSet<_> = absent.map(|(node, _)| node.name.to_string()).collect();
+        let now = crate::clock::now();
+        let hosts = answers.into_iter().map(|(node, mut answer)| {
+            let traffic = answer.iter_mut().filter_map(|it| it.traffic.as_mut());
+            let links = traffic.flat_map(|traffic| &mut traffic.links);
+            links
+                .filter(|link| absent.contains(&link.peer))
+                .for_each(without_agent);
+            Host {
+                last_seen: match answer {
+                    Ok(_) => Some(now),
+                    Err(_) => running.last_seen(&node.id).map(Into::into),
+                },
+                silence: answer.as_ref().err().map(|why| explain(&node, why)),
+                report: answer.ok(),
+                name: node.name.to_string(),
+                role: node.role,
+                availability: node.availability,
+                status: node.status,
+                software: node.software,
+                address: node.control.ip(),
+                labels: node.labels,
+            }
+        });
+        let hosts: Vec<Host> = hosts.collect();
+        let view = running.view();
+        Ok(Overview {
+            node: own_name(&view),
+            time: now,
+            epoch: status::epoch(&view),
+            networks: network_names(&running),
+            bottleneck: load::bottleneck(&hosts).map(|host| host.name.clone()),
+            hosts,
+        })
+    }
+
+    pub(super) async fn flows(&self, filters: FlowFilters) -> Result<Flows, ApiError> {
+        let running = self.running()?;
+        let most = rules::listed_flows(running.view().peers.len());
+        let question = Question::Flows {
+            filters: Box::new(filters.clone()),
+            most,
+        };
+        check(&filters)?;
+        let mut answers = self
+            .ask_all::<FlowList>(&running, false, |_| question.clone())
+            .await?;
+        let (mut counted, mut problems) = (Vec::new(), Vec::new());
+        for (node, answer) in &mut answers {
+            let list = match answer {
+                Ok(list) => list,
+                Err(why) => {
+                    problems.push(explain(node, why));
+                    continue;
+                }
+            };
+            let name = node.name.as_str();
+            counted.extend(
+                list.flows
+                    .drain(..)
+                    .filter_map(|flow| Some((name, flows::told_by(name, flow)?))),
+            );
+            problems.extend(gaps(name, list));
+        }
+        problems.extend(rules::hidden(&network_names(&running)));
+        let mut flows = flows::merge(counted);
+        flows.retain(|flow| filters.take(flow));
+        Ok(Flows { flows, problems })
+    }
+
+    /// The answer of each node that is a member when all have answered.
+    async fn ask_all<T: DeserializeOwned>(
+        &self,
+        running: &Arc<Node>,
+        live: bool,
+        question: impl Fn(&NodeId) -> Question,
+    ) -> Result<Vec<(ListedNode, Result<T, Silence>)>, ApiError> {
+        let own = running.view().node;
+        let of_own = encode(&question(&own));
+        let others = running.survey(live, |node| encode(&question(node)));
+        let (of_own, mut answers) = tokio::join!(self.answer(None, &of_own), others);
+        answers.insert(own, of_own.map_err(|error| Silence::Failed(error.message)));
+        let nodes = self.nodes()?.into_iter();
+        let answered = nodes
+            .filter(|node| node.status != NodeStatus::Left)
+            .filter_map(|node| {
+                let answer = match answers.remove(&node.id)? {
+                    Err(Silence::Outdated) if node.status == NodeStatus::Down => {
+                        Err(Silence::Unreachable)
+                    }
+                    answer => answer,
+                };
+                let answer = answer.and_then(|bytes| {
+                    let unreadable =
+                        |error| Silence::Failed(format!("its answer cannot be read ({error})"));
+                    serde_json::from_slice(&bytes).map_err(unreadable)
+                });
+                Some((node, answer))
+            });
+        Ok(answered.collect())
+    }
+}
+
+fn check(filters: &FlowFilters) -> Result<(), ApiError> {
+    let length = serde_json::to_vec(filters).map_or(0, |json| json.len());
+    if filters.values() <= FlowFilters::MOST && length <= MAX_QUESTION / 2 {
+        return Ok(());
+    }
+    let (most, bytes) = (FlowFilters::MOST, MAX_QUESTION / 2);
+    let message = format!("the filters have more than {most} values or {bytes} bytes");
+    Err(ApiError::new(Code::BadRequest, message, "give fewer"))
+}
+
+/// Probes are answered only while an agent runs, and containers need none.
+fn without_agent(link: &mut Link) {
+    let Some(blocked) = link.blocked.as_mut().filter(|_| !link.closed) else {
+        return;
+    };
+    blocked.message += ", and no packet of a container comes from there";
+    blocked.remedy = format!(
+        "if its agent is stopped, the path may be open; else {}",
+        blocked.remedy
+    );
+    if link.per_second.received_bytes > 0 {
+        (link.blocked, link.loss_percent) = (None, None);
+    }
+}
+
+fn network_names(running: &Node) -> NetworkNames {
+    let view = running.view();
+    let own = view.peers.get(&view.node).map(|own| Caller {
+        node: view.node,
+        role: own.role,
+    });
+    let mut names = NetworkNames {
+        hidden: report::Hidden::from(own, &view).0.into_iter().collect(),
+        ..NetworkNames::default()
+    };
+    for network in networks::known(running).values() {
+        if !network.encrypted {
+            names.plain.push(network.name.to_string());
+        } else if Ways::of(&network.labels).is_open(true) {
+            names.egress.push(network.name.to_string());
+        }
+    }
+    names
+}
+
+fn encode(question: &Question) -> Vec<u8> {
+    serde_json::to_vec(question).unwrap_or_default()
+}
+
+fn own_name(view: &ClusterView) -> String {
+    let own = view.peers.get(&view.node);
+    own.map_or_else(String::new, |own| own.name.to_string())
+}
+
+fn explain(node: &ListedNode, silence: &Silence) -> Problem {
+    let ListedNode { name, control, .. } = node;
+    let (message, remedy) = match silence {
+        Silence::Outdated => (
+            format!(
+                "{name} runs release {}, which tells others nothing of itself",
+                node.software
+            ),
+            "update it; until then run `overlay status` there".to_owned(),
+        ),
+        Silence::Refused => (
+            format!("no agent answers on {name}: connections to {control} are refused"),
+            "run `systemctl start overlay-agent` there, or open that port; its containers need no agent to go on".to_owned(),
+        ),
+        Silence::Slow => (
+            format!("{name} is there, and answers too slowly"),
+            "it may be overloaded, or far away: run `overlay status --cluster` there".to_owned(),
+        ),
+        Silence::Unreachable => (
+            format!("{name} does not answer at {control}"),
+            format!(
+                "look at its power and its link, and open TCP {}; if it is lost for good, `overlay node rm --force {name}`",
+                control.port()
+            ),
+        ),
+        Silence::Failed(why) => (
+            format!("{name} gives no answer: {}", visible::line(why)),
+            "run `overlay status` there".to_owned(),
+        ),
+    };
+    Problem {
+        severity: match silence {
+            Silence::Outdated => Severity::Warning,
+            _ => Severity::Error,
+        },
+        message,
+        remedy,
+    }
+}
+
+/// What a host's list of flows lacks.
+fn gaps(name: &str, list: &FlowList) -> impl Iterator<Item = Problem> {
+    let left_out = (list.left_out > 0).then(|| Problem {
+        severity: Severity::Warning,
+        message: format!("{name} has {} more flows", list.left_out),
+        remedy: "narrow them by `--filter`".into(),
+    });
+    left_out
+        .into_iter()
+        .chain(rules::missed(name, list.missed_per_second))
+}

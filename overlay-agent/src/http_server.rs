@@ -1,0 +1,105 @@
+//! Serves HTTP on a TCP port. Nobody who is slow, or comes in numbers, keeps others from their answer.
+
+use std::{collections::VecDeque, convert::Infallible, time::Duration};
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::{
+    Request, Response, StatusCode, body::Incoming, header, server::conn::http1, service::service_fn,
+};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    task::{AbortHandle, JoinSet},
+    time::{sleep, timeout},
+};
+
+/// Connections at a time. The oldest is cut for a new one: an answer takes a moment, so that one is held open.
+pub const CONNECTIONS: usize = 32;
+/// For a request to come.
+pub const HEAD: Duration = Duration::from_secs(5);
+/// For a whole connection.
+const WHOLE: Duration = Duration::from_secs(30);
+
+pub type Answer = Response<Full<Bytes>>;
+
+/// Answers one request on each connection until `stop` ends, and then cuts what is left.
+pub async fn serve<F>(
+    listener: TcpListener,
+    stop: impl Future,
+    answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+) where
+    F: Future<Output = Answer> + Send + 'static,
+{
+    let mut connections = JoinSet::new();
+    let mut places: VecDeque<AbortHandle> = VecDeque::new();
+    tokio::pin!(stop);
+    loop {
+        let accepted = tokio::select! {
+            _ = &mut stop => break,
+            Some(_) = connections.join_next() => {
+                places.retain(|connection| !connection.is_finished());
+                continue;
+            }
+            accepted = listener.accept() => accepted,
+        };
+        match accepted {
+            Ok((stream, _)) => {
+                if places.len() >= CONNECTIONS
+                    && let Some(oldest) = places.pop_front()
+                {
+                    oldest.abort();
+                }
+                places.push_back(connections.spawn(talk(stream, answer.clone())));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "a connection for HTTP can't be accepted");
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+    connections.shutdown().await;
+}
+
+async fn talk<F: Future<Output = Answer>>(
+    stream: TcpStream,
+    answer: impl Fn(Request<Incoming>) -> F,
+) {
+    let service = service_fn(move |request| {
+        let answer = answer(request);
+        async { Ok::<_, Infallible>(answer.await) }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD)
+        .keep_alive(false)
+        .max_buf_size(16 * 1024)
+        .serve_connection(TokioIo::new(stream), service);
+    match timeout(WHOLE, connection).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%error, "a request of HTTP broke"),
+        Err(_) => tracing::debug!("a request of HTTP took too long"),
+    }
+}
+
+/// An answer in words.
+pub fn refusal(status: StatusCode, said: impl Into<Bytes>) -> Answer {
+    response(status, "text/plain; charset=utf-8", said)
+}
+
+/// The answer to any method but GET.
+pub fn use_get() -> Answer {
+    let mut refusal = refusal(StatusCode::METHOD_NOT_ALLOWED, "use GET\n");
+    let allowed = header::HeaderValue::from_static("GET");
+    refusal.headers_mut().insert(header::ALLOW, allowed);
+    refusal
+}
+
+pub fn response(status: StatusCode, media_type: &'static str, body: impl Into<Bytes>) -> Answer {
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = status;
+    let media_type = header::HeaderValue::from_static(media_type);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, media_type);
+    response
+}

@@ -1,0 +1,67 @@
+//! What this host's processors and the devices to its peers have done.
+
+use std::{collections::BTreeMap, path::Path};
+
+use overlay_protocols::overview::load::{DeviceCounters, LoadCounters};
+use rtnetlink::packet_route::{
+    RouteNetlinkMessage,
+    link::{LinkAttribute, LinkMessage},
+    tc::{TcAttribute, TcHandle, TcMessage},
+};
+
+use super::{bpf, ethtool, processors, rtnl::Handle};
+
+/// The counters of the host whose data plane is pinned at `pins`.
+pub async fn read(pins: &Path) -> anyhow::Result<LoadCounters> {
+    let wanted = bpf::devices_of_peers(pins)?;
+    let handle = Handle::open()?;
+    let question = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let queues = handle.dump("queues", question, |object| match object {
+        RouteNetlinkMessage::NewQueueDiscipline(message) => queue_drops(&message),
+        _ => None,
+    });
+    let queues: BTreeMap<u32, u32> = queues.await?.into_iter().collect();
+    let question = RouteNetlinkMessage::GetLink(LinkMessage::default());
+    let devices = handle.dump("devices", question, |object| match object {
+        RouteNetlinkMessage::NewLink(message) if wanted.contains(&message.header.index) => {
+            device(&message, queues.get(&message.header.index).copied())
+        }
+        _ => None,
+    });
+    Ok(LoadCounters {
+        devices: devices.await?.into_iter().collect(),
+        time: bpf::since_boot(),
+        soft_interrupts: processors::soft_interrupts()?,
+    })
+}
+
+/// The device of a root queue, and its drops. They include those of the queues below it.
+fn queue_drops(message: &TcMessage) -> Option<(u32, u32)> {
+    let drops = message.attributes.iter().find_map(|it| match it {
+        TcAttribute::Stats(stats) => Some(stats.drops),
+        _ => None,
+    });
+    (message.header.parent == TcHandle::ROOT).then_some((message.header.index as u32, drops?))
+}
+
+fn device(message: &LinkMessage, queue_drops: Option<u32>) -> Option<(String, DeviceCounters)> {
+    let (mut name, mut stats) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            LinkAttribute::IfName(found) => name = Some(found),
+            LinkAttribute::Stats64(found) => stats = Some(found),
+            _ => {}
+        }
+    }
+    let (name, stats) = (name?, stats?);
+    // Drivers count a full ring as missed or as an overrun of the FIFO, and some as both.
+    let ring = stats.rx_missed_errors.max(stats.rx_fifo_errors);
+    let counters = DeviceCounters {
+        speed_megabits: ethtool::speed(name),
+        sent_bytes: stats.tx_bytes,
+        received_bytes: stats.rx_bytes,
+        packets: stats.tx_packets + stats.rx_packets,
+        dropped: stats.tx_dropped + stats.rx_dropped + ring + u64::from(queue_drops.unwrap_or(0)),
+    };
+    Some((name.clone(), counters))
+}
