@@ -1,6 +1,7 @@
 //! Shared pieces of the end-to-end tests.
 
 pub mod bench;
+pub mod browser;
 pub mod cluster;
 pub mod debian;
 pub mod demo;

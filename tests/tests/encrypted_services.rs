@@ -1,6 +1,11 @@
 //! Services of an encrypted network.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use overlay_agent::api::{flow::FlowEncryption, overview::Overview, status::NetworkKind};
+use overlay_tests::{
+    cluster::SETTLE,
+    lab::{eventually, traffic::Talk},
+};
 
 use crate::{
     encrypted_gateways::was_encrypted,
@@ -22,5 +27,34 @@ fn what_is_for_a_service_is_never_on_the_wire_in_clear() -> Result<()> {
         TEXT,
     )?;
     carries_all(cluster.lab.netns("far")?, service, "far", service, TEXT)?;
+
+    // Counted frames take the long way, and are encrypted all the same.
+    let _talk = Talk::start(shop.client()?, shop.at(80), 10_000)?;
+    eventually(SETTLE, || {
+        let told = cluster.agent(2)?.get("/v1/overview?traffic=true")?;
+        let overview: Overview = serde_json::from_str(&told)?;
+        let traffic = overview.hosts[0]
+            .report
+            .as_ref()
+            .and_then(|it| it.traffic.as_ref());
+        let is_right = traffic.is_some_and(|traffic| {
+            let has_link = traffic.links.iter().any(|link| {
+                link.network == NetworkKind::Encrypted
+                    && link.per_second.received_bytes > 0
+                    && link.latency_microseconds.is_some()
+                    && link.blocked.is_none()
+            });
+            let mut partners = traffic.containers.iter().flat_map(|it| &it.partners);
+            has_link
+                && traffic.encrypted_bytes_per_second > 0
+                && traffic.plain_bytes_per_second == 0
+                && partners.any(|it| {
+                    (it.service.as_deref(), it.encryption)
+                        == (Some("web"), FlowEncryption::Encrypted)
+                })
+        });
+        ensure!(is_right, "{told}");
+        Ok(())
+    })?;
     was_encrypted(capture, TEXT)
 }

@@ -100,6 +100,13 @@ fn a_cluster_is_updated_node_by_node_under_traffic() -> Result<()> {
             take_the_lead_from_node_2(&mut cluster)?;
         }
         at_rest(&cluster, epoch, &releases)?;
+        if node == 3 {
+            let status = cluster.overlay_or_reported(3, &["status", "--cluster"])?;
+            ensure!(
+                status.contains("1 of 3 answer; too old to tell: node-1, node-2"),
+                "{status}"
+            );
+        }
         // What managers decide and what nodes tell each other, from either side.
         rotate(&cluster, node)?;
         epoch += 1;

@@ -97,7 +97,7 @@ impl Shop {
         self.cluster.lab.netns("client")
     }
 
-    fn at(&self, port: u16) -> SocketAddr {
+    pub fn at(&self, port: u16) -> SocketAddr {
         (self.addresses[0], port).into()
     }
 

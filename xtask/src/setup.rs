@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
 use crate::{
-    bpf_linker, command, dist, engines, fuzz, kubernetes, promtool, say, test, toolchain, vm,
+    bpf_linker, command, deno, dist, engines, fuzz, kubernetes, promtool, say, test, toolchain, vm,
 };
 
 /// Something a verb needs on this machine.
@@ -235,6 +235,20 @@ pub const NETWORK: &[Tool] = &[
     },
 ];
 
+/// What the tests of the page need.
+pub const BROWSER: &[Tool] = &[
+    Tool {
+        probe: &["chromium", "chromium-browser"],
+        packages: &["chromium"],
+        purpose: "shows the page of `overlay web`",
+    },
+    Tool {
+        probe: &["chromedriver"],
+        packages: &["chromium-driver"],
+        purpose: "clicks and types in it",
+    },
+];
+
 /// What the benchmark's competitors need besides.
 pub const BENCH: &[Tool] = &[
     Tool {
@@ -267,6 +281,7 @@ pub fn run(workspace: &Workspace) -> Result<()> {
     ensure(workspace, VM)?;
     ensure(workspace, USER_MODE)?;
     ensure(workspace, NETWORK)?;
+    ensure(workspace, BROWSER)?;
     ensure(workspace, BENCH)?;
     ensure(workspace, fuzz::TOOLS)?;
     let rust = toolchain::ensure(workspace)?;
@@ -287,6 +302,7 @@ pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     engines::fetch(workspace)?;
     test::debian(workspace)?;
     promtool::fetch(workspace)?;
+    deno::fetch(workspace)?;
     kubernetes::fetch(workspace, true)?;
     Ok(())
 }

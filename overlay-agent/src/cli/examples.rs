@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// What follows `overlay`.
-const EXAMPLES: [&str; 64] = [
+const EXAMPLES: [&str; 67] = [
     "init --advertise 192.0.2.1",
     "join --token-file worker.token 192.0.2.1",
     "leave --yes",
@@ -39,6 +39,9 @@ const EXAMPLES: [&str; 64] = [
     "token rotate worker",
     "cni install my-net",
     "status",
+    "web --port 8080",
+    "top --once",
+    "flows --filter name=web --filter verdict=dropped",
     "peers",
     "ping node-2",
     "events --follow --filter type=alarm",

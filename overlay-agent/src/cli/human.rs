@@ -1,4 +1,4 @@
-//! Durations and byte counts as docker prints them.
+//! Durations, byte counts and rates, as docker prints them.
 
 use std::time::Duration;
 
@@ -53,6 +53,11 @@ pub fn bytes(bytes: u64) -> String {
         &text
     };
     format!("{text}{}", UNITS[unit])
+}
+
+/// Bytes a second in bits, as the speeds of links are: `1.23Gbit/s`.
+pub fn rate(bytes_per_second: u64) -> String {
+    bytes(bytes_per_second.saturating_mul(8)).replace('B', "bit/s")
 }
 
 /// A part of a whole, with as many digits as say something.

@@ -6,6 +6,7 @@ mod backup;
 mod capture;
 mod clear;
 mod cluster_events;
+mod cluster_status;
 mod cni;
 mod complete;
 mod confirm_time;
@@ -14,6 +15,7 @@ mod doctor;
 mod endpoint;
 mod events;
 mod examples;
+mod flows;
 mod human;
 mod keygen;
 mod keys;
@@ -38,9 +40,11 @@ mod terminal;
 #[cfg(test)]
 mod tests;
 mod token;
+mod top;
 mod values;
 mod verify;
 mod watch;
+mod web;
 
 use std::{io::IsTerminal as _, path::PathBuf, process::ExitCode};
 
@@ -115,7 +119,17 @@ enum Command {
     #[command(subcommand)]
     Token(token::Token),
     /// Show whether all is encrypted, and what is wrong
-    Status(FormatArguments),
+    Status(status::Arguments),
+    /// Show the cluster in a browser: a live map, and lists to search
+    ///
+    /// It prints an address on loopback with a secret, and serves the page there until interrupted.
+    Web(web::Arguments),
+    /// Show the containers of all hosts by their rates, live
+    Top(top::Arguments),
+    /// Count the connections of all hosts for a moment, and list them by names
+    ///
+    /// Filters: name, source, destination, service, node or peer, network, protocol, port, verdict, encryption.
+    Flows(flows::Arguments),
     /// List the nodes that this one has tunnels with
     Peers(listing::Listing),
     /// Probe the data path to another node
@@ -358,6 +372,9 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, Failure>
         Command::Node(command) => node::run(context, command).await,
         Command::Token(command) => token::run(context, &command).await,
         Command::Status(arguments) => status::run(context, &arguments).await,
+        Command::Web(arguments) => web::run(context, &arguments).await,
+        Command::Top(arguments) => top::run(context, &arguments).await,
+        Command::Flows(arguments) => flows::run(context, &arguments).await,
         Command::Peers(listing) => peers::run(context, &listing).await,
         Command::Ping(arguments) => ping::run(context, &arguments).await,
         Command::Events(arguments) => cluster_events::run(context, &arguments).await,

@@ -5,19 +5,31 @@ use std::time::Duration;
 use overlay_core::cluster::identity::Role;
 
 use super::{
-    Context, Failure, Format, FormatArguments, Outcome, human,
+    Context, Failure, Format, Outcome, cluster_status, human,
     listing::{joined, json},
     table,
 };
 use crate::api::{
     Time,
-    status::{Encryption, State, Status},
+    status::{Encryption, EpochStatus, Problem, State, Status},
 };
 
 /// An operator does not wait longer to hear that something hangs.
-const PATIENCE: Duration = Duration::from_secs(5);
+pub const PATIENCE: Duration = Duration::from_secs(5);
 
-pub async fn run(context: &mut Context, arguments: &FormatArguments) -> Result<Outcome, Failure> {
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Ask all hosts, name those that do not answer, and show which is the bottleneck
+    #[arg(long)]
+    cluster: bool,
+    #[arg(long, value_enum, default_value_t = Format::Table)]
+    format: Format,
+}
+
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+    if arguments.cluster {
+        return cluster_status::run(context, arguments.format).await;
+    }
     let status = context.client.within(PATIENCE).status().await?;
     let text = match arguments.format {
         Format::Json => json(&status)?,
@@ -64,18 +76,8 @@ fn render(status: &Status, now: Time) -> String {
     if status.state == State::Member {
         row("Encryption", &encryption(&status.encryption));
     }
-    if let Some(epoch) = &status.epoch {
-        let age = Duration::from_secs(epoch.age_seconds);
-        row(
-            "Epoch",
-            &format!(
-                "{}, {}, {} old; next rotation in {}",
-                epoch.number,
-                epoch.phase.name(),
-                human::about(age),
-                human::about(epoch.next_rotation.until(now))
-            ),
-        );
+    if let Some(current) = &status.epoch {
+        row("Epoch", &epoch(current, now));
     }
     if let Some(managers) = &status.managers {
         let quorum = if managers.quorum {
@@ -171,10 +173,26 @@ fn render(status: &Status, now: Time) -> String {
         text.push('\n');
         text += &table::columns(["DROPPED", "WHERE", "PACKETS", "BYTES", "MEANING"], &rows);
     }
-    if !status.problems.is_empty() {
+    text + &problems(&status.problems)
+}
+
+pub fn epoch(epoch: &EpochStatus, now: Time) -> String {
+    format!(
+        "{}, {}, {} old; next rotation in {}",
+        epoch.number,
+        epoch.phase.name(),
+        human::about(Duration::from_secs(epoch.age_seconds)),
+        human::about(epoch.next_rotation.until(now))
+    )
+}
+
+/// With a title, if there are any.
+pub fn problems(problems: &[Problem]) -> String {
+    let mut text = String::new();
+    if !problems.is_empty() {
         text += "\nProblems:\n";
     }
-    for problem in &status.problems {
+    for problem in problems {
         text += &format!("{}: {}\n", problem.severity.name(), problem.message);
         if !problem.remedy.is_empty() {
             text += &format!("  remedy: {}\n", problem.remedy);

@@ -4,6 +4,9 @@ use std::fmt::Write as _;
 
 use overlay_core::text::visible;
 
+/// A longer cell pushes the rest of its own row aside, and widens no other.
+const WIDEST: usize = 512;
+
 /// What a cell says of a value that there may not be.
 pub fn optional(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "–".into(), |value| value.to_string())
@@ -25,7 +28,7 @@ fn lines<const N: usize>(
         .collect();
     let widths: [usize; N] = std::array::from_fn(|column| {
         let widths = rows.iter().map(|row| row[column].chars().count());
-        widths.fold(least, usize::max)
+        widths.fold(least, usize::max).min(WIDEST)
     });
     let mut text = String::new();
     for row in &rows {
@@ -74,6 +77,12 @@ mod tests {
         for text in [render("T", ["A", "B"], &rows), columns(["A", "B"], &rows)] {
             assert!(text.contains(r"a\u000ab\u001b[2J"), "{text}");
         }
+    }
+
+    #[test]
+    fn a_cell_of_any_length_is_printed() {
+        let rows = [["a".repeat(100_000), "b".to_owned()]];
+        assert!(columns(["A", "B"], &rows).len() < 101_000);
     }
 
     #[test]

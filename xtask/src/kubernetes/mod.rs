@@ -4,12 +4,11 @@ mod suite;
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
 use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{build, command, dist, say, unpacked};
+use crate::{build, conda, dist, say, unpacked};
 
 const NEWEST: &str = "1.34.3";
 /// That of [`suite`]. It has no EndpointSlice of version 1.
@@ -82,24 +81,11 @@ fn programs(workspace: &Workspace, version: &str) -> Result<PathBuf> {
     workspace
         .store
         .get_or_make("kubernetes", &[version], |entry| {
-            let micromamba = command::find_program("micromamba").context(
-                "the tests of Kubernetes get its programs from conda-forge: install micromamba",
-            )?;
             let _timed = say::timed(format_args!("fetching Kubernetes {version}"));
+            let parts = ["server", "node", "client"].map(|it| format!("kubernetes-{it}={version}"));
+            let packages = parts.iter().map(String::as_str).chain(["coredns=1.8.4"]);
             let scratch = entry.join("conda");
-            let mut create = Command::new(micromamba);
-            create
-                .args([
-                    "create",
-                    "--quiet",
-                    "--yes",
-                    "--no-deps",
-                    "--channel=conda-forge",
-                ])
-                .args(["server", "node", "client"].map(|it| format!("kubernetes-{it}={version}")))
-                .args(["coredns=1.8.4", "--prefix"])
-                .arg(&scratch);
-            command::capture(&mut create)?;
+            conda::install(["--no-deps"].into_iter().chain(packages), &scratch)?;
             for name in PROGRAMS {
                 fs::rename(scratch.join("bin").join(name), entry.join(name))
                     .with_context(|| format!("find {name} of Kubernetes {version}"))?;

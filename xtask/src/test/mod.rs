@@ -38,7 +38,7 @@ use self::summary::Summary;
 use self::targets::{Selection, TESTS, Target};
 use self::task::Task;
 use crate::workspace::Workspace;
-use crate::{bpf, command, engines, kubernetes, previous, promtool, say, setup, vm};
+use crate::{bpf, command, deno, engines, kubernetes, previous, promtool, say, setup, vm};
 
 /// The test module that loads the programs with logging.
 const LOG_TESTS: &str = "plain_log";
@@ -66,6 +66,9 @@ const WITH_PLUGIN: [&str; 3] = ["docker_and_cni", "plain_cni", WITH_PACKAGES];
 
 /// The test module that lets Prometheus judge.
 const METRICS_TESTS: &str = "plain_metrics";
+
+/// The test module of the page, which runs a browser and checks the scripts.
+const PAGE_TESTS: &str = "plain_web";
 
 /// Part of the names of test modules that run Docker engines.
 const WITH_ENGINES: &str = "docker";
@@ -289,6 +292,10 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
     }
     if named(&[METRICS_TESTS]) {
         fetched.push((promtool::VARIABLE, promtool::fetch(workspace)?));
+    }
+    if named(&[PAGE_TESTS]) {
+        setup::ensure(workspace, setup::BROWSER)?;
+        fetched.push((deno::VARIABLE, deno::fetch(workspace)?));
     }
     let lengths = LENGTHS.into_iter().filter_map(|(name, length)| {
         let asked = std::env::var_os(name);

@@ -5,6 +5,7 @@ mod iperf;
 mod ping;
 mod source;
 mod stream;
+mod talk;
 mod tcp;
 mod udp;
 
@@ -14,6 +15,7 @@ pub use self::{
     iperf::{Iperf, IperfResult},
     ping::{Ping, PingResult},
     stream::{Stream, StreamResult},
+    talk::Talk,
     tcp::{TcpEcho, Trickle, transfer, transfers_while},
     udp::{Datagram, UdpEcho, UdpSink},
 };

@@ -1,0 +1,203 @@
+//! `status --cluster`: one answer for all hosts.
+
+use std::time::Duration;
+
+use overlay_core::text::visible;
+
+use super::{Context, Failure, Format, Outcome, human, listing::json, status, table};
+use crate::api::{
+    node::Availability,
+    overview::{Host, NetworkNames, Overview, OverviewQuery},
+    status::{Problem, State},
+};
+
+/// Hosts that are named before a problem that they all have.
+const NAMED: usize = 3;
+
+pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, Failure> {
+    let client = context.client.within(status::PATIENCE);
+    let overview = client.overview(&OverviewQuery::default()).await?;
+    context.terminal.print(match format {
+        Format::Json => json(&overview)?,
+        Format::Table => render(&overview),
+    })?;
+    let is_good = |host: &Host| {
+        host.report.as_ref().is_some_and(|report| {
+            report.state == State::Member
+                && report.problems.is_empty()
+                && report.load.limit.is_none()
+                && report.open == report.peers
+        })
+    };
+    Ok(Outcome::good_if(overview.hosts.iter().all(is_good)))
+}
+
+fn render(overview: &Overview) -> String {
+    let hosts = &overview.hosts;
+    let mut text = summary(overview) + "\n";
+    let rows: Vec<_> = hosts.iter().map(|host| row(host, overview)).collect();
+    let head = [
+        "HOST",
+        "ROLE",
+        "VERSION",
+        "STATE",
+        "EPOCH",
+        "ENDPOINTS",
+        "PEERS OPEN",
+        "SENT",
+        "RECEIVED",
+        "LINK",
+        "SOFTIRQ",
+        "QUEUE DROPS",
+    ];
+    text += &table::columns(head, &rows);
+    text + &status::problems(&problems(hosts))
+}
+
+/// The lines that say most.
+pub fn summary(overview: &Overview) -> String {
+    format!(
+        "Hosts:       {}\nEncryption:  {}\nEpoch:       {}\nBottleneck:  {}\n",
+        answering(&overview.hosts),
+        encryption(overview),
+        status::epoch(&overview.epoch, overview.time),
+        bottleneck(overview),
+    )
+}
+
+fn answering(hosts: &[Host]) -> String {
+    let (silent, old): (Vec<_>, Vec<_>) = hosts
+        .iter()
+        .filter(|host| host.report.is_none())
+        .partition(|host| host.is_silent());
+    let mut text = format!(
+        "{} of {} answer",
+        hosts.len() - silent.len() - old.len(),
+        hosts.len()
+    );
+    for (hosts, said) in [(silent, "NO ANSWER from"), (old, "too old to tell:")] {
+        let names: Vec<_> = hosts.iter().map(|host| host.name.as_str()).collect();
+        if !names.is_empty() {
+            text += &format!("; {said} {}", names.join(", "));
+        }
+    }
+    text
+}
+
+fn encryption(overview: &Overview) -> String {
+    let NetworkNames { plain, egress, .. } = &overview.networks;
+    let reports = || {
+        overview
+            .hosts
+            .iter()
+            .filter_map(|host| host.report.as_ref())
+    };
+    let mut text = match plain[..] {
+        [] if reports().all(|it| it.plain_networks == 0) => "all networks are encrypted".to_owned(),
+        [] => "NOT ENCRYPTED by choice: networks that this worker does not know".to_owned(),
+        _ => format!("NOT ENCRYPTED by choice: {}", plain.join(", ")),
+    };
+    if !egress.is_empty() {
+        text += &format!("; with a way out in clear by choice: {}", egress.join(", "));
+    }
+    let closed = reports()
+        .filter(|report| report.open < report.peers)
+        .count();
+    if closed > 0 {
+        text += &format!(
+            "; {} without keys for some peers",
+            human::count(closed, "host is", "hosts are")
+        );
+    }
+    text
+}
+
+fn bottleneck(overview: &Overview) -> String {
+    let mut hosts = overview.hosts.iter();
+    let host = hosts.find(|host| Some(&host.name) == overview.bottleneck.as_ref());
+    let limit = host.and_then(|host| Some((host, host.report.as_ref()?.load.limit.as_ref()?)));
+    match limit {
+        Some((host, limit)) => format!("{}: {}", host.name, visible::line(&limit.message)),
+        None if overview.hosts.iter().any(|host| host.report.is_none()) => {
+            "none of those that answer".into()
+        }
+        None => "none: no link, processor or queue is at its limit".into(),
+    }
+}
+
+fn row(host: &Host, overview: &Overview) -> [String; 12] {
+    let report = host.report.as_ref();
+    let state = match (report.map(|report| report.state), host.last_seen) {
+        (Some(State::Member), _) if host.availability == Availability::Drain => "drained".into(),
+        (Some(State::Member), _) => "ready".into(),
+        (Some(State::Locked), _) => "locked".into(),
+        (Some(_), _) => "no member".into(),
+        (None, _) if !host.is_silent() => "old release".into(),
+        (None, Some(seen)) => {
+            let age = seen.age(overview.time).max(Duration::from_secs(1));
+            format!("silent for {}", human::about(age))
+        }
+        (None, None) => "silent".into(),
+    };
+    let [sent, received, link, soft_interrupts, drops] = load(host);
+    let open = report.filter(|report| report.peers > 0);
+    [
+        host.name.clone(),
+        host.role.to_string(),
+        host.software.clone(),
+        state,
+        table::optional(report.map(|report| report.epoch)),
+        table::optional(report.map(|report| report.endpoints)),
+        table::optional(open.map(|report| format!("{} of {}", report.open, report.peers))),
+        sent,
+        received,
+        link,
+        soft_interrupts,
+        drops,
+    ]
+}
+
+/// Sent, received, the share of the link, soft interrupts, drops of queues.
+pub fn load(host: &Host) -> [String; 5] {
+    let load = host.report.as_ref().map(|report| &report.load);
+    let device = load.and_then(|load| load.device.as_ref());
+    let link = device.and_then(|device| {
+        let speed = human::rate(u64::from(device.speed_megabits?) * 1_000_000 / 8);
+        Some(format!("{}% of {speed}", device.used_percent?))
+    });
+    [
+        device.map(|device| human::rate(device.sent_bytes_per_second)),
+        device.map(|device| human::rate(device.received_bytes_per_second)),
+        link,
+        load.map(|load| format!("{}%", load.soft_interrupts_percent)),
+        device.map(|device| format!("{}/s", device.dropped_per_second)),
+    ]
+    .map(table::optional)
+}
+
+/// Each once, with the hosts that have it.
+fn problems(hosts: &[Host]) -> Vec<Problem> {
+    let mut found: Vec<(&Problem, Vec<&str>)> = Vec::new();
+    for host in hosts {
+        let report = host.report.iter();
+        for problem in report.flat_map(|it| it.problems.iter().chain(&it.load.limit)) {
+            match found.iter_mut().find(|(known, _)| *known == problem) {
+                Some((_, names)) => names.push(&host.name),
+                None => found.push((problem, vec![&host.name])),
+            }
+        }
+    }
+    let told = found.into_iter().map(|(problem, names)| {
+        let mut who = names[..names.len().min(NAMED)].join(", ");
+        if names.len() > NAMED {
+            who += &format!(" and {} more", names.len() - NAMED);
+        }
+        Problem {
+            severity: problem.severity,
+            message: format!("on {who}: {}", visible::line(&problem.message)),
+            remedy: visible::line(&problem.remedy).into_owned(),
+        }
+    });
+    let silences = hosts.iter().filter_map(|host| host.silence.clone());
+    silences.chain(told).collect()
+}

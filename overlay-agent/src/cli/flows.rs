@@ -1,0 +1,264 @@
+//! `overlay flows`: the connections of all hosts, by the names of containers and services.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use anyhow::anyhow;
+use overlay_core::text::visible;
+use overlay_protocols::overview::flows::{FlowId, id, rank};
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    Context, Failure, Format, Outcome, human,
+    listing::{Filters, json},
+    ping::millis,
+    status, table, values,
+};
+use crate::api::{
+    Code,
+    flow::{Flow, FlowFilters, FlowParty},
+    status::{Problem, Severity},
+};
+
+const KEYS: [&str; 11] = [
+    "name",
+    "source",
+    "destination",
+    "service",
+    "node",
+    "peer",
+    "network",
+    "protocol",
+    "port",
+    "verdict",
+    "encryption",
+];
+const PERIOD: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Count for so long, then print
+    #[arg(short, long, value_parser = values::duration, default_value = "3s")]
+    duration: Duration,
+    /// Print a line when a flow begins, gets another verdict or is closed by TCP, until interrupted, also while the
+    /// agent is started anew
+    #[arg(long, conflicts_with = "duration")]
+    follow: bool,
+    #[command(flatten)]
+    filters: Filters,
+    #[arg(long, value_enum, default_value_t = Format::Table)]
+    format: Format,
+}
+
+/// What the hosts have told so far.
+#[derive(Default)]
+struct Seen {
+    flows: BTreeMap<FlowId, Flow>,
+    problems: Vec<Problem>,
+}
+
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+    let filters = filters(&arguments.filters)?;
+    let mut seen = Seen::default();
+    tokio::select! {
+        ended = collect(context, arguments, &filters, &mut seen) => ended?,
+        interrupted = tokio::signal::ctrl_c() => interrupted?,
+    }
+    if arguments.follow {
+        return Ok(Outcome::Good);
+    }
+    let mut flows: Vec<Flow> = seen.flows.into_values().collect();
+    flows.sort_by_cached_key(rank);
+    let head = [
+        "CLIENT",
+        "SERVER",
+        "SERVICE",
+        "PROTOCOL",
+        "NETWORK",
+        "ENCRYPTION",
+        "PACKETS",
+        "BYTES",
+        "RTT",
+        "RETRANS",
+        "VERDICT",
+    ];
+    context.terminal.print(match arguments.format {
+        Format::Json => json(&flows)?,
+        Format::Table => table::columns(head, &flows.iter().map(row).collect::<Vec<_>>()),
+    })?;
+    let mut problems = seen.problems.iter();
+    Ok(Outcome::good_if(
+        problems.all(|it| it.severity == Severity::Warning),
+    ))
+}
+
+async fn collect(
+    context: &mut Context,
+    arguments: &Arguments,
+    filters: &FlowFilters,
+    seen: &mut Seen,
+) -> Result<(), Failure> {
+    let client = context.client.within(status::PATIENCE);
+    let begun = Instant::now();
+    // `None` before the first answer.
+    let mut is_away: Option<bool> = None;
+    loop {
+        let asked = Instant::now();
+        let answer = match (client.flows(filters).await, is_away) {
+            (Ok(answer), _) => answer,
+            (Err(error), Some(was_away))
+                if arguments.follow && error.code() != Some(Code::NotMember) =>
+            {
+                if !was_away {
+                    context
+                        .terminal
+                        .note(format!("overlay: {error}; waiting for it"))?;
+                }
+                is_away = Some(true);
+                sleep_until(asked + PERIOD).await;
+                continue;
+            }
+            (Err(error), _) => return Err(error.into()),
+        };
+        is_away = Some(false);
+        // An answer may be a period old.
+        let is_last =
+            !arguments.follow && (asked - begun).saturating_sub(PERIOD) >= arguments.duration;
+        for problem in &answer.problems {
+            // Their figures change each second.
+            let is_like = |known: &Problem| words(known).eq(words(problem));
+            if !seen.problems.iter().any(is_like) {
+                let remedy = if problem.remedy.is_empty() { "" } else { ": " };
+                let said = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
+                context.terminal.note(visible::line(&said))?;
+                seen.problems.push(problem.clone());
+            }
+        }
+        if arguments.follow {
+            follow(context, arguments.format, &seen.flows, &answer.flows)?;
+            seen.flows.clear();
+        }
+        seen.flows
+            .extend(answer.flows.into_iter().map(|flow| (id(&flow), flow)));
+        if is_last {
+            return Ok(());
+        }
+        sleep_until(asked + PERIOD).await;
+    }
+}
+
+fn words(problem: &Problem) -> impl Iterator<Item = &str> {
+    let words = problem.message.split(' ');
+    words.filter(|word| word.parse::<u64>().is_err())
+}
+
+fn follow(
+    context: &mut Context,
+    format: Format,
+    before: &BTreeMap<FlowId, Flow>,
+    now: &[Flow],
+) -> Result<(), Failure> {
+    let state = |flow: &Flow| (flow.verdict, flow.closed);
+    let time = crate::clock::now();
+    for flow in now {
+        if before.get(&id(flow)).map(state) == Some(state(flow)) {
+            continue;
+        }
+        let [
+            client,
+            server,
+            service,
+            protocol,
+            network,
+            encryption,
+            packets,
+            bytes,
+            rtt,
+            retransmits,
+            verdict,
+        ] = row(flow);
+        let line = match format {
+            Format::Json => serde_json::to_string(flow)?,
+            Format::Table => format!(
+                "{time} {protocol} {client} > {server} {verdict} (network={network}, service={service}, \
+                 encryption={encryption}, packets={packets}, bytes={bytes}, rtt={rtt}, retransmits={retransmits})"
+            ),
+        };
+        context.terminal.line(visible::line(&line))?;
+    }
+    Ok(())
+}
+
+fn filters(given: &Filters) -> Result<FlowFilters, Failure> {
+    given.check(&KEYS)?;
+    let texts = |key| given.values(key).map(str::to_owned).collect::<Vec<_>>();
+    let port = |port: &str| {
+        let wrong = |_| Failure::Input(anyhow!("`{port}` is no port: give a number up to 65535"));
+        port.parse().map_err(wrong)
+    };
+    Ok(FlowFilters {
+        name: texts("name"),
+        source: texts("source"),
+        destination: texts("destination"),
+        service: texts("service"),
+        node: [texts("node"), texts("peer")].concat(),
+        network: texts("network"),
+        protocol: texts("protocol"),
+        port: given.values("port").map(port).collect::<Result<_, _>>()?,
+        verdict: choices(given, "verdict", "forwarded, partial, dropped")?,
+        encryption: choices(given, "encryption", "encrypted, plain, local, outside")?,
+    })
+}
+
+fn choices<T: DeserializeOwned>(given: &Filters, key: &str, all: &str) -> Result<Vec<T>, Failure> {
+    let choice = |value: &str| {
+        let wrong = |_| Failure::Input(anyhow!("no flow has the {key} `{value}`: use {all}"));
+        serde_json::from_value(value.to_ascii_lowercase().into()).map_err(wrong)
+    };
+    given.values(key).map(choice).collect()
+}
+
+fn row(flow: &Flow) -> [String; 11] {
+    let (client, server, service) = (&flow.client, &flow.server, flow.service.as_ref());
+    let has_ports = ["tcp", "udp"].contains(&flow.protocol.as_str());
+    let socket = |name: Option<&String>, address, port| match (name, port) {
+        (Some(name), _) if !has_ports => name.clone(),
+        (None, _) if !has_ports => format!("{address}"),
+        (Some(name), 0) => format!("{name}:*"),
+        (Some(name), port) => format!("{name}:{port}"),
+        (None, port) => SocketAddr::new(address, port).to_string(),
+    };
+    let party = |party: &FlowParty, port| socket(party.name.as_ref(), party.address, port);
+    let sum = |count: fn(&FlowParty) -> u64| count(client).saturating_add(count(server));
+    let has_retransmits = client.retransmits.or(server.retransmits).is_some();
+    let verdict = match &flow.drop {
+        Some(drop) => format!(
+            "{}: {} on {}, {}",
+            flow.verdict.name(),
+            sum(|it| it.dropped),
+            drop.node,
+            drop.text
+        ),
+        None if flow.closed => format!("{}, closed", flow.verdict.name()),
+        None => flow.verdict.name().to_owned(),
+    };
+    [
+        party(
+            client,
+            service.map_or(client.port, |service| service.client_port),
+        ),
+        party(server, server.port),
+        table::optional(service.map(|it| socket(it.name.as_ref(), it.address, it.port))),
+        flow.protocol.clone(),
+        flow.network.clone(),
+        flow.encryption.name().into(),
+        sum(|party| party.packets).to_string(),
+        human::bytes(sum(|party| party.bytes)),
+        table::optional(
+            flow.round_trip_microseconds()
+                .map(|time| millis(time.into())),
+        ),
+        table::optional(has_retransmits.then(|| sum(|party| party.retransmits.unwrap_or(0)))),
+        verdict,
+    ]
+}

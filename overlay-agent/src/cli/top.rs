@@ -1,0 +1,256 @@
+//! `overlay top`: the containers of all hosts by their rates, and the load of each host.
+
+use std::{
+    cmp::Reverse,
+    io::{self, IsTerminal as _, Write as _},
+    time::Duration,
+};
+
+use overlay_core::text::visible;
+use overlay_protocols::overview as rules;
+use serde::Serialize;
+use tokio::time::{Instant, sleep_until};
+
+use super::{
+    Context, Failure, Format, Outcome, cluster_status, human,
+    listing::{joined, json},
+    status, table,
+};
+use crate::api::{
+    Time,
+    overview::{ContainerTraffic, Load, Overview, OverviewQuery, Partner},
+    status::Problem,
+};
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// Partners that a row names.
+const NAMED: usize = 2;
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Print one picture and end
+    #[arg(long)]
+    once: bool,
+    /// Tables, or JSON: without --once a line each second
+    #[arg(long, value_enum, default_value_t = Format::Table)]
+    format: Format,
+}
+
+/// What `--format json` prints.
+#[derive(Serialize)]
+struct Top<'a> {
+    time: Time,
+    containers: Vec<Container<'a>>,
+    /// Slower ones, which their hosts have not listed.
+    other_containers: usize,
+    hosts: Vec<HostLoad<'a>>,
+    bottleneck: Option<&'a str>,
+    /// Hosts that do not answer, paths that are blocked, packets that are not counted.
+    problems: Vec<Problem>,
+}
+
+#[derive(Serialize)]
+struct Container<'a> {
+    node: &'a str,
+    #[serde(flatten)]
+    traffic: &'a ContainerTraffic,
+}
+
+#[derive(Serialize)]
+struct HostLoad<'a> {
+    name: &'a str,
+    load: Option<&'a Load>,
+}
+
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+    tokio::select! {
+        ended = show(context, arguments) => ended,
+        interrupted = tokio::signal::ctrl_c() => {
+            interrupted?;
+            Ok(Outcome::Good)
+        }
+    }
+}
+
+async fn show(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+    let client = context.client.within(status::PATIENCE);
+    let mut query = OverviewQuery {
+        traffic: true,
+        ..OverviewQuery::default()
+    };
+    let is_screen = !arguments.once && io::stdout().is_terminal();
+    loop {
+        let next = Instant::now() + PERIOD;
+        match (client.overview(&query).await, arguments.format) {
+            // The agent may be restarting.
+            (Err(error), _) if query.live => context.terminal.note(format!("overlay: {error}"))?,
+            (Err(error), _) => return Err(error.into()),
+            (Ok(overview), Format::Json) if arguments.once => {
+                context.terminal.print(json(&Top::of(&overview))?)?;
+            }
+            (Ok(overview), Format::Json) => {
+                let line = serde_json::to_string(&Top::of(&overview))?;
+                context.terminal.line(line)?;
+            }
+            (Ok(overview), Format::Table) if is_screen => draw(context, &overview)?,
+            (Ok(overview), Format::Table) => {
+                context
+                    .terminal
+                    .print(render(&overview, usize::MAX, usize::MAX))?
+            }
+        }
+        if arguments.once {
+            return Ok(Outcome::Good);
+        }
+        query.live = true;
+        sleep_until(next).await;
+    }
+}
+
+/// Writes over the picture before. No mode of the terminal is changed, so that nothing is to be undone at the end.
+fn draw(context: &mut Context, overview: &Overview) -> io::Result<()> {
+    let size = rustix::termios::tcgetwinsize(io::stdout()).ok();
+    let size = size.filter(|size| size.ws_row > 1 && size.ws_col > 1);
+    let (height, width) = size.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()));
+    let mut screen = String::from("\x1b[H");
+    for line in render(overview, height - 1, width).lines().take(height - 1) {
+        screen.extend(visible::line(line).chars().take(width - 1));
+        screen += "\x1b[K\n";
+    }
+    screen += "\x1b[J";
+    context.terminal.out.write_all(screen.as_bytes())?;
+    context.terminal.out.flush()
+}
+
+impl<'a> Top<'a> {
+    fn of(overview: &'a Overview) -> Self {
+        let (mut containers, mut hosts, mut problems) = (Vec::new(), Vec::new(), Vec::new());
+        let mut other_containers = 0;
+        for host in &overview.hosts {
+            let (node, report) = (host.name.as_str(), host.report.as_ref());
+            hosts.push(HostLoad {
+                name: node,
+                load: report.map(|report| &report.load),
+            });
+            problems.extend(host.silence.clone());
+            let Some(traffic) = report.and_then(|report| report.traffic.as_ref()) else {
+                continue;
+            };
+            containers.extend(
+                traffic
+                    .containers
+                    .iter()
+                    .map(|traffic| Container { node, traffic }),
+            );
+            other_containers = traffic.other_containers.saturating_add(other_containers);
+            problems.extend(traffic.links.iter().filter_map(|link| link.blocked.clone()));
+            problems.extend(rules::missed(node, traffic.missed_per_second));
+        }
+        problems.extend(rules::hidden(&overview.networks));
+        containers.sort_by_key(|container| Reverse(container.traffic.per_second.bytes()));
+        Self {
+            time: overview.time,
+            containers,
+            other_containers,
+            hosts,
+            bottleneck: overview.bottleneck.as_deref(),
+            problems,
+        }
+    }
+}
+
+/// In so many lines and columns. Problems and hosts get a fifth of them each at most.
+fn render(overview: &Overview, lines: usize, width: usize) -> String {
+    let top = Top::of(overview);
+    let few = (lines / 5).max(1);
+    let mut text = cluster_status::summary(overview);
+    for problem in top.problems.iter().take(few) {
+        text += &format!("Problem:     {}\n", visible::line(&problem.message));
+    }
+    let mut hosts: Vec<_> = overview.hosts.iter().collect();
+    hosts.sort_by_key(|host| {
+        let load = host.report.as_ref().map(|report| &report.load);
+        let device = load.and_then(|load| load.device.as_ref());
+        let rate = device.map(|it| it.sent_bytes_per_second.max(it.received_bytes_per_second));
+        Reverse((load.is_some_and(|load| load.limit.is_some()), rate))
+    });
+    let hosts = hosts.into_iter().take(few).map(|host| {
+        let [sent, received, link, soft_interrupts, drops] = cluster_status::load(host);
+        [
+            host.name.clone(),
+            sent,
+            received,
+            link,
+            soft_interrupts,
+            drops,
+        ]
+    });
+    let head = ["HOST", "SENT", "RECEIVED", "LINK", "SOFTIRQ", "QUEUE DROPS"];
+    text = text + "\n" + &table::columns(head, &hosts.collect::<Vec<_>>()) + "\n";
+    let room = lines.saturating_sub(text.lines().count() + 2);
+    let mut rows: Vec<_> = top.containers.iter().take(room).map(row).collect();
+    // The figures take about 50 columns, and the three names share the rest.
+    let name = (width.saturating_sub(50) / 3).max(9);
+    for row in &mut rows {
+        for column in [0, 1, 6] {
+            row[column] = shortened(&row[column], name);
+        }
+    }
+    let head = [
+        "CONTAINER",
+        "HOST",
+        "SENT",
+        "RECEIVED",
+        "ENCRYPTION",
+        "RETRANS",
+        "WITH",
+        "NETWORK",
+    ];
+    text += &table::columns(head, &rows);
+    match top
+        .other_containers
+        .saturating_add(top.containers.len() - rows.len())
+    {
+        0 => text,
+        others => format!("{text}and {others} more\n"),
+    }
+}
+
+/// With its end, where names often differ.
+fn shortened(text: &str, most: usize) -> String {
+    let letters: Vec<char> = text.chars().collect();
+    if letters.len() <= most {
+        return text.to_owned();
+    }
+    let (begin, end) = (
+        &letters[..most / 2],
+        &letters[letters.len() - (most - 1) / 2..],
+    );
+    begin.iter().chain(&['…']).chain(end).collect()
+}
+
+fn row(Container { node, traffic }: &Container) -> [String; 8] {
+    let partner = |partner: &Partner| match &partner.service {
+        Some(service) => format!("{service}/{}", partner.name),
+        None => partner.name.clone(),
+    };
+    let mut with = joined(traffic.partners.iter().take(NAMED).map(partner));
+    let others = traffic
+        .partners
+        .len()
+        .saturating_sub(NAMED)
+        .saturating_add(traffic.other_partners);
+    if others > 0 {
+        with += &format!(" +{others}");
+    }
+    [
+        traffic.name.clone(),
+        (*node).to_owned(),
+        human::rate(traffic.per_second.sent_bytes),
+        human::rate(traffic.per_second.received_bytes),
+        joined(traffic.encryption.iter().map(|way| way.name())),
+        format!("{}/s", traffic.per_second.retransmits),
+        with,
+        traffic.network.clone(),
+    ]
+}

@@ -1,0 +1,121 @@
+// What the page reads of the agent's answers: overlay-agent/protocols/src/api has their meaning.
+
+export type Problem = { severity: string; message: string; remedy: string };
+export type Labels = Record<string, string>;
+export type Event = { sequence: number; time: string; kind: string; action: string; name: string; attributes: Labels };
+export type Drop = { reason: string; direction: string; packets: number; lately: number | null; text: string };
+export type Rates = { sent_bytes: number; received_bytes: number; retransmits: number; dropped: number };
+
+export type Overview = {
+  node: string;
+  time: string;
+  epoch: { number: number; phase: string; age_seconds: number; next_rotation: string };
+  networks: { plain: string[]; egress: string[]; hidden: string[] };
+  hosts: Host[];
+  bottleneck: string | null;
+};
+
+export type Host = {
+  name: string;
+  role: string;
+  availability: string;
+  software: string;
+  address: string;
+  labels: Labels;
+  last_seen: string | null;
+  report: Report | null;
+  silence: Problem | null;
+};
+
+export type Report = {
+  state: string;
+  epoch: number;
+  plain_networks: number;
+  problems: Problem[];
+
+  events: Event[];
+  load: { device: Device | null; soft_interrupts_percent: number; limit: Problem | null };
+  traffic: Traffic | null;
+};
+
+export type Traffic = {
+  encrypted_bytes_per_second: number;
+  plain_bytes_per_second: number;
+  links: Link[];
+  containers: ContainerTraffic[];
+  other_links: number;
+  other_containers: number;
+  drops: Drop[];
+  dropped: Flow[];
+  missed_per_second: number;
+};
+
+export type Device = {
+  name: string;
+  speed_megabits: number | null;
+  sent_bytes_per_second: number;
+  received_bytes_per_second: number;
+  used_percent: number | null;
+  dropped_per_second: number;
+};
+
+export type Link = {
+  peer: string;
+  network: string;
+  per_second: Rates;
+  latency_microseconds: number | null;
+  loss_percent: number | null;
+  mtu: number | null;
+  closed: boolean;
+  blocked: Problem | null;
+};
+
+export type ContainerTraffic = {
+  name: string;
+  network: string;
+  per_second: Rates;
+  encryption: string[];
+  partners: Partner[];
+  other_partners: number;
+};
+
+export type Partner = {
+  name: string;
+  node: string | null;
+  service: string | null;
+  encryption: string;
+  per_second: Rates;
+  round_trip_microseconds: number | null;
+};
+
+export type Party = { name: string | null; node: string | null; address: string; port: number; dropped: number };
+
+export type Flow = {
+  network: string;
+  protocol: string;
+  client: Party;
+  server: Party;
+  service: { name: string | null } | null;
+  drop: { reason: string; text: string; node: string } | null;
+};
+
+export type Inventory = { networks: Network[]; endpoints: Endpoint[]; services: Service[] };
+export type Network = { name: string; vni: number; encrypted: boolean; subnets: { subnet: string }[]; labels: Labels };
+
+export type Endpoint = {
+  network: string;
+  name: string;
+  node: string;
+  addresses: string[];
+  labels: Labels;
+  gateway: boolean;
+  problem: string | null;
+};
+
+export type Service = {
+  name: string;
+  network: string;
+  addresses: string[];
+  ports: string[];
+  backends: { endpoint: string; node: string; state: string }[];
+};

@@ -1,0 +1,190 @@
+// Makes one picture of the hosts' reports: hosts, the lines between them, containers, and what is wrong.
+
+/** @import * as api from "./api.d.ts" */
+
+import { compare } from "./words.js";
+
+/**
+ * @typedef {object} HostParts
+ * @property {string} id
+ * @property {"good" | "warning" | "bad" | "silent"} state
+ * @property {Container[]} containers
+ * @property {Line[]} lines
+ * @property {api.Problem[]} problems
+ * @property {number} sent Bytes a second through its device, as `received`.
+ * @property {number} received
+ */
+/** @typedef {api.Host & HostParts} Host */
+
+/**
+ * The data path between two hosts for one kind of networks.
+ * @typedef {object} Line
+ * @property {string} id
+ * @property {[Host, Host]} ends
+ * @property {string} network
+ * @property {(api.Link | undefined)[]} links What each end says.
+ * @property {number[]} rates What each end sends.
+ * @property {number} rate
+ * @property {string} state `blocked`, or as `network`.
+ */
+
+/**
+ * @typedef {object} Container
+ * @property {string} id
+ * @property {string} name
+ * @property {string} network
+ * @property {Host} host
+ * @property {api.Endpoint} [endpoint]
+ * @property {api.ContainerTraffic} [traffic]
+ * @property {number} rate
+ */
+
+/** @typedef {ReturnType<typeof assemble>} Cluster */
+
+/**
+ * What names a thing that can be selected.
+ * @param {string[]} parts its kind first
+ */
+export function id(...parts) {
+  return JSON.stringify(parts);
+}
+
+/**
+ * @param {api.Overview} overview
+ * @param {api.Inventory} inventory
+ */
+export function assemble(overview, inventory) {
+  const sorted = overview.hosts.toSorted((a, b) => compare(a.name, b.name));
+  const hosts = new Map(sorted.map((told) => [told.name, host(told)]));
+  const lines = connect(hosts);
+  for (const host of hosts.values()) host.state = state(host);
+  const total = (/** @type {"other_links" | "other_containers"} */ key) =>
+    sorted.reduce((sum, host) => sum + (host.report?.traffic?.[key] ?? 0), 0);
+  const unlisted = { links: total("other_links"), containers: total("other_containers") };
+  return { overview, inventory, unlisted, hosts, lines, containers: populate(hosts, inventory.endpoints) };
+}
+
+/**
+ * @param {api.Host} told
+ * @returns {Host}
+ */
+function host(told) {
+  const { report, silence, name } = told;
+  const missed = report?.traffic?.missed_per_second;
+  const uncounted = missed
+    ? { severity: "warning", message: `no room to count ${missed} packets a second: rates are too low`, remedy: "" }
+    : null;
+  const own = [...report?.problems ?? [], report?.load.limit, uncounted].flatMap((problem) =>
+    problem ? { ...problem, message: `${name}: ${problem.message}` } : []
+  );
+  return {
+    ...told,
+    id: id("host", name),
+    state: "good",
+    containers: [],
+    lines: [],
+    problems: silence ? [silence] : own,
+    sent: report?.load.device?.sent_bytes_per_second ?? 0,
+    received: report?.load.device?.received_bytes_per_second ?? 0,
+  };
+}
+
+/**
+ * A line to a silent host is that host's fault.
+ * @param {Host} host
+ * @returns {Host["state"]}
+ */
+function state({ silence, problems, lines }) {
+  if (silence) return silence.severity === "warning" ? "warning" : "silent";
+  const isCut = lines.some((line) => line.state === "blocked" && line.ends.every((end) => end.report));
+  if (isCut || problems.some((problem) => problem.severity !== "warning")) return "bad";
+  return problems.length ? "warning" : "good";
+}
+
+/** @param {Map<string, Host>} hosts */
+function connect(hosts) {
+  /** @type {Map<string, Line>} */
+  const lines = new Map();
+  for (const host of hosts.values()) {
+    for (const link of host.report?.traffic?.links ?? []) {
+      const peer = hosts.get(link.peer);
+      if (!peer || peer === host) continue;
+      /** @type {[Host, Host]} */
+      const ends = host.name < peer.name ? [host, peer] : [peer, host];
+      const { network } = link;
+      const key = id("line", ends[0].name, ends[1].name, network);
+      const line = lines.get(key) ?? { id: key, ends, network, links: [], rates: [], rate: 0, state: network };
+      line.links[ends.indexOf(host)] = link;
+      if (link.blocked) line.state = "blocked";
+      lines.set(key, line);
+    }
+  }
+  for (const line of lines.values()) {
+    const { links } = line;
+    line.rates = [0, 1].map((end) =>
+      links[end]?.per_second.sent_bytes ?? links[1 - end]?.per_second.received_bytes ?? 0
+    );
+    line.rate = line.rates[0] + line.rates[1];
+    for (const end of line.ends) end.lines.push(line);
+  }
+  return lines;
+}
+
+/**
+ * @param {Map<string, Host>} hosts
+ * @param {api.Endpoint[]} endpoints
+ */
+function populate(hosts, endpoints) {
+  /** @type {Map<string, Container>} */
+  const containers = new Map();
+  const find = (/** @type {Host} */ host, /** @type {{ network: string, name: string }} */ { network, name }) => {
+    const key = id("container", host.name, network, name);
+    const known = containers.get(key);
+    if (known) return known;
+    /** @type {Container} */
+    const container = { id: key, name, network, host, rate: 0 };
+    containers.set(key, container);
+    host.containers.push(container);
+    return container;
+  };
+  for (const endpoint of endpoints) {
+    const host = hosts.get(endpoint.node);
+    const name = endpoint.name || endpoint.addresses[0];
+    if (host && !endpoint.gateway) find(host, { network: endpoint.network, name }).endpoint = endpoint;
+  }
+  for (const host of hosts.values()) {
+    for (const traffic of host.report?.traffic?.containers ?? []) {
+      const { sent_bytes, received_bytes } = traffic.per_second;
+      Object.assign(find(host, traffic), { traffic, rate: sent_bytes + received_bytes });
+    }
+  }
+  return containers;
+}
+
+/**
+ * Why lines are blocked, as the first end says that knows.
+ * @param {Iterable<Line>} lines
+ */
+export function blockages(lines) {
+  return [...lines].flatMap((line) => line.links.find((link) => link?.blocked)?.blocked ?? []);
+}
+
+/**
+ * The fastest first, and otherwise as they are.
+ * @template {{ rate: number }} T
+ * @param {Iterable<T>} items
+ */
+export function fastest(items) {
+  return [...items].sort((a, b) => b.rate - a.rate);
+}
+
+/**
+ * Whether each word of a search is in one of the texts.
+ * @param {string} search
+ * @param {string[]} texts
+ */
+export function matches(search, texts) {
+  if (!search) return true;
+  const text = texts.join(" ").toLowerCase();
+  return search.toLowerCase().split(/\s+/).every((word) => text.includes(word));
+}

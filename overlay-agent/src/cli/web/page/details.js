@@ -1,0 +1,408 @@
+// The summary above the views, and the panel beside them that tells of what is selected.
+
+/** @import * as api from "./api.d.ts" */
+/** @import { Cluster, Container, Host, Line } from "./cluster.js" */
+/** @import { Content } from "./shapes.d.ts" */
+/** @import { Bundle, Scene } from "./layout.js" */
+/** @import { Item } from "./news.js" */
+
+import { blockages, fastest, id } from "./cluster.js";
+import { h } from "./dom.js";
+import * as words from "./words.js";
+import { count, latency, NONE, percent, rate } from "./words.js";
+
+/** Items of each list in the panel. */
+const FEW = 8;
+
+/** @param {Cluster} cluster */
+export function summary({ overview, hosts, lines, containers }) {
+  const all = [...hosts.values()];
+  const silent = all.filter((host) => host.state === "silent");
+  const answering = all.filter((host) => host.report).length;
+  const blocked = [...lines.values()].filter((line) => line.state === "blocked").length;
+  const total = (/** @type {"encrypted" | "plain"} */ kind) =>
+    all.reduce((sum, host) => sum + (host.report?.traffic?.[`${kind}_bytes_per_second`] ?? 0), 0);
+  const { plain, egress } = overview.networks;
+  const isPlain = plain.length > 0 || all.some((host) => host.report?.plain_networks);
+  const { epoch } = overview;
+  const isRotating = ["staging", "activated"].includes(epoch.phase);
+  const limited = hosts.get(overview.bottleneck ?? "");
+  /** @type {(name: string, tone: string, value: string, note: string, select?: string) => Content} */
+  const tile = (name, tone, value, note, select) =>
+    h(
+      select ? "button" : "div",
+      { class: `tile ${tone}`, id: name.toLowerCase(), "data-select": select },
+      h("span", { class: "faint" }, name),
+      h("strong", {}, value),
+      h("span", { class: "faint", title: note }, note),
+    );
+  return [
+    tile(
+      "Cluster",
+      silent.length ? "bad" : "good",
+      `${answering.toLocaleString("en")} of ${count(all.length, "host")}`,
+      silent.length
+        ? `no answer from ${silent.map((host) => host.name).join(", ")}`
+        : count(containers.size, "container"),
+      silent[0]?.id,
+    ),
+    tile(
+      "Traffic",
+      blocked ? "bad" : "good",
+      rate(total("encrypted") + total("plain")),
+      blocked ? `${count(blocked, "path")} blocked` : "between hosts, no path blocked",
+    ),
+    tile(
+      "Encryption",
+      isPlain || egress.length ? "warning" : "good",
+      isPlain ? plain.length ? count(plain.length, "plain network") : "plain networks" : "all networks",
+      [
+        isPlain && `${rate(total("plain"))} in clear: ${plain.join(", ") || "ask a manager"}`,
+        egress.length > 0 && `with a way out in clear: ${egress.join(", ")}`,
+      ].filter(Boolean).join("; ") || "nothing in clear between hosts",
+    ),
+    tile(
+      "Keys",
+      isRotating ? "neutral" : "good",
+      isRotating ? `rotating: ${epoch.phase}` : `${words.duration(epoch.age_seconds)} old`,
+      `epoch ${epoch.number}, next in ${words.duration(words.between(overview.time, epoch.next_rotation))}`,
+    ),
+    tile(
+      "Bottleneck",
+      limited ? "warning" : "good",
+      limited?.name ?? "none",
+      limited?.report?.load.limit?.message ??
+        (answering < all.length ? "of those that answer" : "no host is at a limit"),
+      limited?.id,
+    ),
+  ];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {Scene} scene
+ * @param {string} selected
+ * @param {Item[]} news
+ */
+export function details(cluster, scene, selected, news) {
+  if (!selected) return ofCluster(cluster, news);
+  const [kind, name] = JSON.parse(selected);
+  const host = kind === "host" && cluster.hosts.get(name);
+  const line = cluster.lines.get(selected);
+  const container = cluster.containers.get(selected);
+  const bundle = scene.all.find((bundle) => bundle.id === selected);
+  return [
+    h(
+      "button",
+      { type: "button", class: "close", "data-select": "", "aria-label": "Close", title: "Close (Esc)" },
+      "✕",
+    ),
+    host && ofHost(cluster, host) || line && ofLine(cluster, line) || container && ofContainer(cluster, container) ||
+    bundle && ofBundle(cluster, bundle) ||
+    title("Gone", "neutral", `This ${kind} is not there any more.`),
+  ];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {Item[]} news
+ */
+function ofCluster({ hosts, lines, overview }, news) {
+  const all = [...hosts.values()].sort((a, b) => +!b.report - +!a.report);
+  const cut = [...lines.values()].filter((line) => line.ends.every((end) => end.state !== "silent"));
+  const problems = [...all.flatMap((host) => host.problems), ...blockages(cut)];
+  const { hidden } = overview.networks;
+  if (hidden.length) {
+    const message = `Other hosts tell this worker nothing of ${hidden.join(", ")}`;
+    problems.push({ severity: "warning", message, remedy: "run `overlay web` on a manager" });
+  }
+  return [
+    title(
+      problems.length ? count(problems.length, "problem") : "All is well",
+      problems.some((it) => it.severity !== "warning") ? "bad" : problems.length ? "warning" : "good",
+      `as ${overview.node} sees it. Select a host, a line or a container for more.`,
+    ),
+    advice(problems.sort((a, b) => +(a.severity === "warning") - +(b.severity === "warning")), false),
+    section("Busiest paths", fastest(lines.values()).filter((line) => line.rate).slice(0, 3).map((it) => lineItem(it))),
+    section("Last events", news.map(({ time, text, tone }) => timed(time, text, tone))),
+  ];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {Host} host
+ */
+function ofHost({ overview }, host) {
+  const { report } = host;
+  const device = report?.load.device;
+  const speed = device?.speed_megabits;
+  const lines = fastest(host.lines).sort((a, b) => +(b.state === "blocked") - +(a.state === "blocked"));
+  return [
+    title(host.name, host.state, `${host.role}, version ${host.software}, ${host.address}`),
+    advice([...host.problems, ...report ? blockages(host.lines) : []]),
+    facts({
+      "Last seen": words.lastSeen(host, overview.time),
+      Sent: device && rate(host.sent),
+      Received: device && rate(host.received),
+      Link: device && (speed ? meter(device.used_percent, ` of ${rate(speed * 125_000)}`) : "speed unknown"),
+      "Soft interrupts": report && meter(report.load.soft_interrupts_percent, " of a core"),
+      "Queue drops": device && `${device.dropped_per_second}/s on ${device.name}`,
+      Keys: report && (report.epoch === overview.epoch.number ? words.keys(overview) : `epoch ${report.epoch}`),
+      Labels: words.labels(host.labels),
+    }),
+    section("Paths", lines.map((line) => lineItem(line, host))),
+    overview.hosts.length > FEW && lines.length > 0 &&
+    h("button", { type: "button", class: "action", "data-open": host.id }, "Show it with its busiest peers"),
+    section(
+      "Containers",
+      fastest(host.containers).map((it) => item(it.id, it.name, it.rate ? rate(it.rate) : "idle", it.network)),
+    ),
+    report?.traffic && drops(report.traffic.dropped, report.traffic.drops),
+    events(report?.events ?? []),
+  ];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {Line} line
+ */
+function ofLine({ overview }, line) {
+  const { ends, network } = line;
+  const links = line.links.flatMap((link) => link ?? []);
+  const isEnd = (/** @type {api.Party} */ party) => ends.some((end) => end.name === party.node);
+  const isBetween = (/** @type {api.Flow} */ { client, server }) =>
+    isEnd(client) && isEnd(server) && client.node !== server.node;
+  const talks = ends[0].containers.flatMap((container) =>
+    (container.traffic?.partners ?? []).filter((it) => it.node === ends[1].name && it.encryption === network).map((
+      it,
+    ) => (
+      { container, name: it.name, rate: it.per_second.sent_bytes + it.per_second.received_bytes }
+    ))
+  );
+  const concerns = (/** @type {api.Event} */ event, /** @type {number} */ end) =>
+    event.name.split(/[\s,:;]+/).includes(ends[1 - end].name) ||
+    event.kind === "keys" && network === "encrypted" && !end;
+  const plain = {
+    severity: "warning",
+    message: "This traffic is not encrypted.",
+    remedy: "make its networks with `--opt encrypted`",
+  };
+  return [
+    title(
+      `${ends[0].name} and ${ends[1].name}`,
+      line.state,
+      `${line.state === "blocked" ? "blocked: " : ""}${network} networks`,
+    ),
+    advice([...ends.flatMap((end) => end.silence ?? []), ...blockages([line]), ...network === "plain" ? [plain] : []]),
+    facts({
+      [`To ${ends[1].name}`]: rate(line.rates[0]),
+      [`To ${ends[0].name}`]: rate(line.rates[1]),
+      ...probed(links),
+      Keys: network === "plain" || links.some((link) => link.closed) ? "none" : words.keys(overview),
+    }),
+    section(
+      "Who talks",
+      fastest(talks).map((it) => item(it.container.id, `${it.container.name} ↔ ${it.name}`, rate(it.rate))),
+    ),
+    drops(ends.flatMap((end) => end.report?.traffic?.dropped ?? []).filter(isBetween), []),
+    events(ends.flatMap((end, number) => end.report?.events.filter((event) => concerns(event, number)) ?? [])),
+  ];
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {Bundle} bundle
+ */
+function ofBundle({ overview, unlisted }, { ends, state, lines, rate: total }) {
+  const links = lines.flatMap((line) => line.links).flatMap((link) => link ?? []);
+  const sides = ends.map((end) => new Set(end.hosts.map((host) => host.name)));
+  const isBetween = (/** @type {api.Flow} */ { client, server }) =>
+    sides.every((side) => side.has(client.node ?? "") || side.has(server.node ?? ""));
+  const hosts = [...new Set(lines.flatMap((line) => line.ends))];
+  const all = hosts.flatMap((host) => host.report?.events ?? []);
+  return [
+    title(`${ends[0].name} and ${ends[1].name}`, state, `${count(lines.length, "path")}, ${state}`),
+    advice(blockages(lines)),
+    facts({
+      Rate: `${unlisted.links ? "at least " : ""}${rate(total)}`,
+      ...probed(links),
+      Keys: lines.some((line) => line.network === "encrypted") ? words.keys(overview) : "none",
+    }),
+    section("Paths", fastest(lines).map((line) => lineItem(line))),
+    drops(hosts.flatMap((host) => host.report?.traffic?.dropped ?? []).filter(isBetween), []),
+    events([...new Map(all.map((event) => [words.sentence(event), event])).values()]),
+  ];
+}
+
+/**
+ * The worst that any of the links says.
+ * @param {api.Link[]} links
+ */
+function probed(links) {
+  const sorted = (/** @type {"latency_microseconds" | "loss_percent" | "mtu"} */ key) =>
+    links.flatMap((link) => link[key] ?? []).sort((a, b) => a - b);
+  const [mtu] = sorted("mtu");
+  return {
+    Latency: latency(sorted("latency_microseconds").at(-1)),
+    Loss: percent(sorted("loss_percent").at(-1)),
+    MTU: mtu ? `${mtu} bytes` : NONE,
+    Retransmits: `${links.reduce((sum, link) => sum + link.per_second.retransmits, 0)}/s`,
+  };
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {Container} container
+ */
+function ofContainer({ overview, inventory }, { name, network, host, endpoint, traffic }) {
+  const isEncrypted = inventory.networks.find((it) => it.name === network)?.encrypted;
+  const kind = isEncrypted ? "encrypted" : "plain";
+  const partners = traffic?.partners ?? [];
+  const lines = host.lines.filter((line) =>
+    line.network === kind && line.ends.some((end) => end !== host && partners.some((it) => it.node === end.name))
+  );
+  const isOwn = (/** @type {api.Party} */ party) => party.node === host.name && (party.name ?? party.address) === name;
+  const dropped = host.report?.traffic?.dropped.filter((it) =>
+    it.network === network && [it.client, it.server].some(isOwn)
+  );
+  const partner = (/** @type {api.Partner} */ it) =>
+    item(
+      it.node && id("container", it.node, network, it.name),
+      it.service ? `${it.name} by ${it.service}` : it.name,
+      rate(it.per_second.sent_bytes + it.per_second.received_bytes),
+      [it.node, it.encryption, it.round_trip_microseconds && `${latency(it.round_trip_microseconds)} round trip`]
+        .filter(Boolean).join(" · "),
+    );
+  const fault = endpoint?.problem ? [{ severity: "error", message: endpoint.problem, remedy: "" }] : [];
+  return [
+    title(name, kind, `in ${network}, ${isEncrypted ? "an encrypted" : "a plain"} network`),
+    advice([...fault, ...host.silence ? [host.silence] : [], ...blockages(lines)]),
+    facts({
+      Host: h("button", { type: "button", "data-select": host.id }, host.name),
+      Addresses: endpoint?.addresses.join(", "),
+      Sent: rate(traffic?.per_second.sent_bytes ?? 0),
+      Received: rate(traffic?.per_second.received_bytes ?? 0),
+      Retransmits: `${traffic?.per_second.retransmits ?? 0}/s`,
+      Keys: isEncrypted ? words.keys(overview) : "none",
+      Labels: endpoint && words.labels(endpoint.labels),
+    }),
+    section("Talks with", partners.map(partner), traffic?.other_partners),
+    section("Over the paths", lines.map((line) => lineItem(line, host))),
+    drops(dropped ?? [], []),
+    events(host.report?.events.filter((it) => it.name === name || it.attributes.endpoint === name) ?? []),
+  ];
+}
+
+/** @type {(name: string, tone: string, note: string) => Content} */
+const title = (name, tone, note) => [h("h2", { class: `tone ${tone}` }, name), h("p", { class: "faint" }, note)];
+
+/** @type {(value: number | null, note: string) => Content} */
+const meter = (value, note) => [h("meter", { min: 0, max: 100, high: 80, optimum: 0, value }), percent(value), note];
+
+/** @param {Record<string, Content>} all those without a value are left out */
+function facts(all) {
+  const known = Object.entries(all).filter(([, value]) => value);
+  return h("dl", {}, known.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
+}
+
+/**
+ * @param {string} name
+ * @param {Content[]} items
+ * @param {number} others that are not among them
+ */
+function section(name, items, others = 0) {
+  const more = Math.max(0, items.length - FEW) + others;
+  return items.length > 0 && h(
+    "section",
+    { key: name },
+    h("h3", {}, name),
+    h("ul", {}, items.slice(0, FEW), more > 0 && h("li", { class: "faint" }, `and ${more.toLocaleString("en")} more`)),
+  );
+}
+
+/**
+ * @param {api.Problem[]} problems
+ * @param {boolean} saysNothing whether to say so if there is nothing to do
+ */
+function advice(problems, saysNothing = true) {
+  const commands = (/** @type {string} */ text) =>
+    text.split("`").map((part, number) => number % 2 ? h("code", {}, part) : part);
+  const items = problems.map(({ severity, message, remedy }) =>
+    h(
+      "li",
+      { class: `advice ${severity === "warning" ? "warning" : "bad"}` },
+      h("strong", {}, commands(message)),
+      remedy && h("p", {}, commands(remedy)),
+    )
+  );
+  return section("What to do", items.length || !saysNothing ? items : [h("li", { class: "faint" }, "Nothing.")]);
+}
+
+/**
+ * @param {string | null} select
+ * @param {Content} name
+ * @param {string} figure
+ * @param {string} [note]
+ */
+function item(select, name, figure, note) {
+  return h(
+    "li",
+    { key: select, class: "item" },
+    select ? h("button", { type: "button", "data-select": select }, name) : h("span", {}, name),
+    h("span", { class: "figure" }, figure),
+    note && h("span", { class: "faint" }, note),
+  );
+}
+
+/**
+ * @param {Line} line
+ * @param {Host} [from]
+ */
+function lineItem(line, from) {
+  const name = line.ends.filter((end) => end !== from).map((end) => end.name).join(" ↔ ");
+  const link = line.links[from === line.ends[1] ? 1 : 0] ?? line.links.find(Boolean);
+  const figures = [
+    latency(link?.latency_microseconds),
+    `loss ${percent(link?.loss_percent)}`,
+    `MTU ${link?.mtu ?? NONE}`,
+  ];
+  const note = [line.state, ...line.state === "blocked" ? [] : figures].join(" · ");
+  return item(line.id, h("span", { class: `tone ${line.state}` }, name), rate(line.rate), note);
+}
+
+/**
+ * @param {api.Flow[]} flows
+ * @param {api.Drop[]} counted
+ */
+function drops(flows, counted) {
+  const items = [
+    ...flows.map((it) =>
+      item(null, it.drop?.text, count(it.client.dropped + it.server.dropped, "packet"), words.parties(it))
+    ),
+    ...counted.map((it) =>
+      item(
+        null,
+        it.text,
+        count(it.lately ?? it.packets, "packet"),
+        `${words.place(it.direction)}, within the last hour`,
+      )
+    ),
+  ];
+  return section("Drops", items.length ? items : [h("li", { class: "faint" }, "None.")]);
+}
+
+/** @param {api.Event[]} all */
+function events(all) {
+  const newest = all.toSorted((a, b) => Date.parse(b.time) - Date.parse(a.time)).slice(0, FEW);
+  const items = newest.map((event) => timed(event.time, words.sentence(event), "neutral"));
+  return section("Last events", items.length ? items : [h("li", { class: "faint" }, "None lately.")]);
+}
+
+/** @type {(time: string, text: string, tone: string) => Content} */
+const timed = (time, text, tone) =>
+  h(
+    "li",
+    { class: `event ${tone}` },
+    h("time", { datetime: time, title: time }, new Date(time).toLocaleTimeString("en-GB")),
+    h("span", {}, text),
+  );

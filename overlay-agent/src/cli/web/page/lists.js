@@ -1,0 +1,240 @@
+// The lists: hosts, networks, containers, services, and what was dropped where.
+
+/** @import { Cluster } from "./cluster.js" */
+
+import { id, matches } from "./cluster.js";
+import { h } from "./dom.js";
+import { compare, count, labels, lastSeen, NONE, parties, percent, place, rate } from "./words.js";
+
+/** @typedef {{ text: string, order?: number, tone?: string }} Cell A cell with an `order` is a figure. */
+/** @typedef {{ cells: (string | Cell)[], select?: string, key: string }} Row */
+/** @typedef {{ head: string[], rows: Row[], order: number, empty: string, note?: string }} List */
+
+/** Rows that are shown; the search finds the others. */
+const SHOWN = 200;
+const STATES = { good: "ready", warning: "warning", bad: "has problems", silent: "no answer" };
+
+/** @type {(order: number | null | undefined, text: (value: number) => string) => Cell} */
+const figure = (order, text) => typeof order === "number" ? { order, text: text(order) } : { order: -1, text: NONE };
+/** @type {(encrypted: boolean | undefined) => Cell} */
+const encryption = (encrypted) =>
+  encrypted === undefined
+    ? { text: NONE }
+    : { text: encrypted ? "encrypted" : "plain", tone: encrypted ? "encrypted" : "plain" };
+/** @type {(number: number) => string} */
+const number = (value) => value.toLocaleString("en");
+
+/** @type {Record<string, (cluster: Cluster) => List>} */
+export const LISTS = {
+  hosts: ({ hosts, overview }) => ({
+    head: [
+      "Host",
+      "State",
+      "Role",
+      "Version",
+      "Last seen",
+      "Sent",
+      "Received",
+      "Link",
+      "Soft IRQ",
+      "Queue drops",
+      "Labels",
+    ],
+    order: 0,
+    empty: "",
+    rows: [...hosts.values()].map((host) => {
+      const load = host.report?.load;
+      const isDrained = host.state === "good" && host.availability === "drain";
+      const cells = [
+        host.name,
+        { text: isDrained ? "drained" : STATES[host.state], tone: host.state },
+        host.role,
+        host.software,
+        lastSeen(host, overview.time),
+        figure(load?.device?.sent_bytes_per_second, rate),
+        figure(load?.device?.received_bytes_per_second, rate),
+        figure(load?.device?.used_percent, percent),
+        figure(load?.soft_interrupts_percent, percent),
+        figure(load?.device?.dropped_per_second, (drops) => `${drops}/s`),
+        labels(host.labels),
+      ];
+      return { key: host.id, select: host.id, cells };
+    }),
+  }),
+
+  networks: ({ inventory, unlisted, containers }) => {
+    /** @type {Map<string, { containers: number, hosts: Set<unknown>, sent: number }>} */
+    const uses = new Map(inventory.networks.map(({ name }) => [name, { containers: 0, hosts: new Set(), sent: 0 }]));
+    for (const { network, host, traffic } of containers.values()) {
+      const use = uses.get(network);
+      if (!use) continue;
+      use.containers++;
+      use.hosts.add(host);
+      use.sent += traffic?.per_second.sent_bytes ?? 0;
+    }
+    return {
+      head: [
+        "Network",
+        "Encryption",
+        "Subnets",
+        "VNI",
+        "Containers",
+        "Hosts",
+        unlisted.containers ? "Rate, at least" : "Rate",
+        "Labels",
+      ],
+      order: 0,
+      empty: "There is no network yet: overlay network create --opt encrypted NAME makes one.",
+      rows: inventory.networks.map((network) => ({
+        key: network.name,
+        cells: [
+          network.name,
+          encryption(network.encrypted),
+          network.subnets.map(({ subnet }) => subnet).join(", "),
+          String(network.vni),
+          figure(uses.get(network.name)?.containers, number),
+          figure(uses.get(network.name)?.hosts.size, number),
+          figure(uses.get(network.name)?.sent, rate),
+          labels(network.labels),
+        ],
+      })),
+    };
+  },
+
+  containers: ({ inventory, unlisted, containers }) => {
+    const encrypted = new Map(inventory.networks.map((network) => [network.name, network.encrypted]));
+    return {
+      head: [
+        "Container",
+        "Host",
+        "Network",
+        "Encryption",
+        "Sent",
+        "Received",
+        "Retransmits",
+        "With",
+        "Addresses",
+        "Labels",
+      ],
+      order: 4,
+      empty: "No container is attached yet.",
+      note: unlisted.containers
+        ? `${count(unlisted.containers, "slower container")} have no rates here: select their host.`
+        : "",
+      rows: [...containers.values()].map(({ id, name, host, network, endpoint, traffic }) => ({
+        key: id,
+        select: id,
+        cells: [
+          name,
+          host.name,
+          network,
+          encryption(encrypted.get(network)),
+          figure(traffic?.per_second.sent_bytes, rate),
+          figure(traffic?.per_second.received_bytes, rate),
+          figure(traffic?.per_second.retransmits, (segments) => `${segments}/s`),
+          traffic?.partners.slice(0, 2).map((partner) => partner.name).join(", ") ?? "",
+          endpoint?.addresses.join(", ") ?? "",
+          endpoint ? labels(endpoint.labels) : "",
+        ],
+      })),
+    };
+  },
+
+  services: ({ inventory }) => ({
+    head: ["Service", "Network", "Addresses", "Ports", "Ready", "Backends"],
+    order: 0,
+    empty: "There is no service yet: overlay service create makes one.",
+    rows: inventory.services.map(({ name, network, addresses, ports, backends }) => {
+      const ready = backends.filter((backend) => backend.state === "ready").length;
+      const tone = !ready ? "bad" : ready < backends.length ? "warning" : "good";
+      const named = backends.slice(0, 6).map((backend) => `${backend.endpoint} on ${backend.node}`);
+      return {
+        key: id(network, name),
+        cells: [
+          name,
+          network,
+          addresses.join(", "),
+          ports.join(", ") || "all",
+          { text: `${ready} of ${backends.length}`, tone },
+          named.join(", ") + (backends.length > named.length ? ", …" : ""),
+        ],
+      };
+    }),
+  }),
+
+  drops: ({ hosts }) => ({
+    head: ["Host", "What", "Where", "Packets", "When", "Reason"],
+    order: 3,
+    empty: "Nothing was dropped within the last hour.",
+    rows: [...hosts.values()].flatMap((host) => [
+      ...(host.report?.traffic?.dropped ?? []).map((flow) => ({
+        key: id(host.name, parties(flow), String(flow.client.port)),
+        select: host.id,
+        cells: [
+          host.name,
+          flow.drop?.text ?? "",
+          `${parties(flow)} in ${flow.network}`,
+          figure(flow.client.dropped + flow.server.dropped, number),
+          "while watched",
+          flow.drop?.reason ?? "",
+        ],
+      })),
+      ...(host.report?.traffic?.drops ?? []).map(({ reason, direction, text, lately, packets }) => ({
+        key: id(host.name, reason, direction),
+        select: host.id,
+        cells: [host.name, text, place(direction), figure(lately ?? packets, number), "last hour", reason],
+      })),
+    ]),
+  }),
+};
+
+/**
+ * @param {List} list
+ * @param {{ search: string, selected: string, order?: number }} view
+ */
+export function table(list, { search, selected, order = list.order }) {
+  const cell = (/** @type {string | Cell} */ it) => typeof it === "string" ? { text: it } : it;
+  const isFigure = (/** @type {number} */ column) =>
+    list.rows.length > 0 && "order" in cell(list.rows[0].cells[column]);
+  const found = list.rows.filter(({ cells }) => !search || matches(search, cells.map((it) => cell(it).text)));
+  const keyed = found.map((row) => ({ row, by: cell(row.cells[order]) }));
+  keyed.sort(
+    isFigure(order) ? (a, b) => (b.by.order ?? 0) - (a.by.order ?? 0) : (a, b) => compare(a.by.text, b.by.text),
+  );
+  const title = (/** @type {string} */ name, /** @type {number} */ column) =>
+    h("th", {
+      scope: "col",
+      class: isFigure(column) && "figure",
+      "aria-sort": column === order && (isFigure(column) ? "descending" : "ascending"),
+    }, h("button", { type: "button", "data-order": column }, name));
+  const row = (/** @type {Row} */ { key, select, cells }) =>
+    h(
+      "tr",
+      { key, "data-select": select, class: key === selected && "lit" },
+      cells.map(cell).map(({ text, tone, order }, column) =>
+        h(
+          "td",
+          { class: order === undefined ? text.length > 30 && "long" : "figure" },
+          !column && select
+            ? h("button", { type: "button" }, text)
+            : h("span", { class: tone && `tone ${tone}` }, text),
+        )
+      ),
+    );
+  if (!found.length) return h("p", { class: "empty" }, list.rows.length ? `Nothing matches “${search}”.` : list.empty);
+  return [
+    h(
+      "div",
+      { class: "scroll" },
+      h(
+        "table",
+        {},
+        h("thead", {}, h("tr", {}, list.head.map(title))),
+        h("tbody", {}, keyed.slice(0, SHOWN).map((it) => row(it.row))),
+      ),
+    ),
+    list.note && h("p", { class: "empty" }, list.note),
+    found.length > SHOWN &&
+    h("p", { class: "empty" }, `The first ${SHOWN} of ${count(found.length, "row")}: search for others.`),
+  ];
+}

@@ -1,0 +1,67 @@
+// What has happened: the events of the host that is asked, and what has changed from one picture to the next.
+
+/** @import { Cluster } from "./cluster.js" */
+
+import { count, sentence } from "./words.js";
+
+/** @typedef {{ time: string, text: string, tone: "good" | "bad" | "neutral" }} Item */
+
+const KEPT = 40;
+/** Of more changes at once only the number is told. */
+const NAMED = 3;
+
+/**
+ * @param {Item[]} known the newest first
+ * @param {Cluster | undefined} before
+ * @param {Cluster} now
+ * @returns {Item[]}
+ */
+export function follow(known, before, now) {
+  const told = new Set(events(before).map((event) => `${event.sequence} ${event.time}`));
+  const fresh = events(now).filter((event) => !told.has(`${event.sequence} ${event.time}`));
+  /** @type {Item[]} */
+  const items = fresh.map((event) => ({
+    time: event.time,
+    text: sentence(event),
+    tone: event.kind === "alarm" || event.action === "problem" ? "bad" : "neutral",
+  }));
+  const isKnown = (/** @type {Item} */ item) => known.some((it) => it.time === item.time && it.text === item.text);
+  return [...before ? changes(before, now) : [], ...items.filter((item) => !isKnown(item)), ...known].slice(0, KEPT);
+}
+
+/** @param {Cluster | undefined} cluster */
+function events(cluster) {
+  return cluster?.hosts.get(cluster.overview.node)?.report?.events ?? [];
+}
+
+/**
+ * @param {Cluster} before
+ * @param {Cluster} now
+ * @returns {Item[]}
+ */
+function changes(before, now) {
+  const { time } = now.overview;
+  const hosts = [...now.hosts.values()].filter((host) => {
+    const was = before.hosts.get(host.name);
+    return was && !was.report !== !host.report;
+  });
+  const lines = [...now.lines.values()].filter((line) => {
+    const was = before.lines.get(line.id);
+    return was && was.state !== line.state && line.ends.every((end) => end.report && !hosts.includes(end));
+  });
+  const names = (/** @type {boolean} */ answers) => hosts.filter((it) => !!it.report === answers).map((it) => it.name);
+  const paths = (/** @type {boolean} */ blocked) =>
+    lines.filter((line) => (line.state === "blocked") === blocked)
+      .map(({ network, ends }) => `The ${network} path between ${ends[0].name} and ${ends[1].name}`);
+  /** @type {[string[], string, string, string, Item["tone"]][]} */
+  const kinds = [
+    [names(false), "host", "does not answer", "do not answer", "bad"],
+    [paths(true), "path", "is blocked", "are blocked", "bad"],
+    [names(true), "host", "answers again", "answer again", "good"],
+    [paths(false), "path", "is open again", "are open again", "good"],
+  ];
+  return kinds.flatMap(([all, noun, one, many, tone]) => {
+    const texts = all.length > NAMED ? [`${count(all.length, noun)} ${many}`] : all.map((it) => `${it} ${one}`);
+    return texts.map((text) => ({ time, text, tone }));
+  });
+}

@@ -1,0 +1,112 @@
+// Figures and events in words.
+
+/** @import * as api from "./api.d.ts" */
+
+export const NONE = "–";
+
+/** Orders names as people do: node-2 before node-10. */
+export const compare = new Intl.Collator("en", { numeric: true }).compare;
+
+/** @param {number} bytes in a second */
+export function rate(bytes) {
+  let [value, unit] = [bytes * 8, 0];
+  for (; value >= 999.5 && unit < 4; unit++) value /= 1000;
+  return `${Number(value.toPrecision(3))} ${["", "k", "M", "G", "T"][unit]}bit/s`;
+}
+
+/** @param {number | null | undefined} microseconds */
+export function latency(microseconds) {
+  return typeof microseconds === "number" ? `${Number((microseconds / 1000).toPrecision(2))} ms` : NONE;
+}
+
+/** @param {number | null | undefined} value */
+export function percent(value) {
+  return typeof value === "number" ? `${value}%` : NONE;
+}
+
+/**
+ * @param {number} number
+ * @param {string} noun
+ */
+export function count(number, noun) {
+  return `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
+}
+
+/** @param {number} seconds */
+export function duration(seconds) {
+  if (seconds < 120) return count(Math.max(0, Math.round(seconds)), "second");
+  if (seconds < 7200) return count(Math.round(seconds / 60), "minute");
+  return seconds < 172_800 ? count(Math.round(seconds / 3600), "hour") : count(Math.round(seconds / 86_400), "day");
+}
+
+/**
+ * Seconds from one time to another.
+ * @param {string} from
+ * @param {string} to
+ */
+export function between(from, to) {
+  return (Date.parse(to) - Date.parse(from)) / 1000;
+}
+
+/**
+ * @param {api.Host} host
+ * @param {string} now
+ */
+export function lastSeen(host, now) {
+  if (host.report) return "now";
+  return host.last_seen ? `${duration(between(host.last_seen, now))} ago` : "unknown";
+}
+
+/** @param {api.Overview} overview */
+export function keys({ epoch }) {
+  return `epoch ${epoch.number}, ${duration(epoch.age_seconds)} old`;
+}
+
+/** @param {api.Labels} all */
+export function labels(all) {
+  return Object.entries(all).map(([key, value]) => `${key}=${value}`).join(", ");
+}
+
+/** @param {string} direction */
+export function place(direction) {
+  /** @type {Record<string, string>} */
+  const places = {
+    "": "in the kernel",
+    FromEndpoint: "from a container",
+    ToUnderlay: "to the wire",
+    FromUnderlay: "from the wire",
+    FromIpsec: "after decryption",
+    Internal: "inside the overlay",
+    Gossip: "in the agent",
+  };
+  return Object.hasOwn(places, direction) ? places[direction] : direction;
+}
+
+/** @param {api.Flow} flow */
+export function parties({ client, server, service, protocol }) {
+  const port = server.port && protocol !== "icmp" ? ` ${server.port}` : "";
+  return `${client.name ?? client.address} → ${server.name ?? service?.name ?? server.address}, ${protocol}${port}`;
+}
+
+/** @param {api.Event} event */
+export function sentence({ kind, action, name, attributes }) {
+  /** @type {Record<string, string>} */
+  const sentences = {
+    "keys stage": `A rotation of all keys began: epoch ${name}`,
+    "keys activate": `Traffic moved to the keys of epoch ${name}`,
+    "keys retire": `The keys of epoch ${name} were destroyed`,
+    "node join": `${name} joined the cluster`,
+    "node remove": `${name} was removed from the cluster`,
+    "network create": `Network ${name} was made`,
+    "network remove": `Network ${name} was removed`,
+    "endpoint attach": `${name} was attached to ${attributes.network}`,
+    "endpoint detach": `${name} was detached from ${attributes.network}`,
+    "service create": `Service ${name} was made`,
+    "service update": `Service ${name} was changed`,
+    "service remove": `Service ${name} was removed`,
+    "service backend": `${attributes.endpoint} behind ${name} is ${attributes.state}`,
+    "alarm evicted": `This host was put out: ${attributes.reason}`,
+    "agent solved": `Solved: ${name}`,
+  };
+  return sentences[`${kind} ${action}`] ?? (["agent", "alarm"].includes(kind) ? name : `${kind} ${action} ${name}`);
+}

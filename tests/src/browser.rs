@@ -1,0 +1,206 @@
+//! Chromium without a screen, driven by WebDriver, in a network namespace of the test.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::{Ipv4Addr, TcpStream},
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::lab::{Netns, command::Running, eventually};
+
+/// Of the driver. The namespace has nothing else there.
+const PORT: u16 = 9515;
+/// For a start on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// Keys, as WebDriver writes them.
+pub const TAB: &str = "\u{e004}";
+pub const ENTER: &str = "\u{e007}";
+pub const ESCAPE: &str = "\u{e00c}";
+
+pub struct Browser<'a> {
+    netns: &'a Netns,
+    session: String,
+    _driver: Running,
+}
+
+impl<'a> Browser<'a> {
+    /// With a new profile below `directory`.
+    pub fn start(netns: &'a Netns, directory: &Path) -> Result<Self> {
+        let mut driver = netns.command("chromedriver");
+        let driver = Running::spawn(driver.arg(format!("--port={PORT}")))?;
+        let mut browser = Self {
+            netns,
+            session: String::new(),
+            _driver: driver,
+        };
+        eventually(PATIENCE, || browser.ask("GET", "/status", &json!({})))?;
+        let profile = format!("--user-data-dir={}", directory.join("chromium").display());
+        let mut arguments = vec![
+            "--headless",
+            "--disable-gpu",
+            "--disable-quic",
+            "--no-first-run",
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-sync",
+            "--disable-dev-shm-usage",
+            &profile,
+        ];
+        if rustix::process::geteuid().is_root() {
+            arguments.push("--no-sandbox");
+        }
+        let wanted = json!({"capabilities": {"alwaysMatch": {
+            "goog:chromeOptions": {"args": arguments},
+            "goog:loggingPrefs": {"browser": "SEVERE"},
+        }}});
+        let session = browser.ask("POST", "/session", &wanted)?;
+        browser.session = format!(
+            "/session/{}",
+            session["sessionId"].as_str().context("no session")?
+        );
+        browser.screen(1440, 900, 1)?;
+        Ok(browser)
+    }
+
+    fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
+        let mut stream = self
+            .netns
+            .enter(|| TcpStream::connect((Ipv4Addr::LOCALHOST, PORT)))??;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        let (session, body) = (&self.session, body.to_string());
+        let length = body.len();
+        let request = format!(
+            "{method} {session}{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
+        );
+        stream.write_all(request.as_bytes())?;
+        // The driver keeps the connection open.
+        let mut stream = BufReader::new(stream);
+        let mut length = 0;
+        for line in stream.by_ref().lines() {
+            match line?.to_ascii_lowercase().as_str() {
+                "" => break,
+                line => {
+                    length = line
+                        .strip_prefix("content-length:")
+                        .map_or(Ok(length), |it| it.trim().parse())?
+                }
+            }
+        }
+        let mut answer: Value = serde_json::from_reader(stream.take(length))?;
+        let value = answer["value"].take();
+        ensure!(
+            value.get("error").is_none(),
+            "{path} {body}: {}",
+            value["message"]
+        );
+        Ok(value)
+    }
+
+    fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
+        let request = json!({"cmd": command, "params": parameters});
+        self.ask("POST", "/goog/cdp/execute", &request)
+    }
+
+    /// A screen of so many pixels, with a zoom of `factor` times 100 %.
+    pub fn screen(&self, width: u32, height: u32, factor: u32) -> Result<()> {
+        let (width, height) = (width / factor, height / factor);
+        let metrics =
+            json!({"width": width, "height": height, "deviceScaleFactor": factor, "mobile": false});
+        self.devtools("Emulation.setDeviceMetricsOverride", &metrics)
+            .map(drop)
+    }
+
+    /// As the desktop would ask for `light` or `dark`.
+    pub fn prefer(&self, scheme: &str) -> Result<()> {
+        let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
+        self.devtools("Emulation.setEmulatedMedia", &media)
+            .map(drop)
+    }
+
+    pub fn open(&self, address: &str) -> Result<()> {
+        self.ask("POST", "/url", &json!({"url": address})).map(drop)
+    }
+
+    /// The value of an expression, which may use the `arguments`.
+    pub fn evaluate(&self, expression: &str, arguments: &[&str]) -> Result<Value> {
+        let script = json!({"script": format!("return {expression}"), "args": arguments});
+        self.ask("POST", "/execute/sync", &script)
+    }
+
+    /// The text of each element that the selector finds, as people or screen readers get it.
+    pub fn texts(&self, selector: &str) -> Result<Vec<String>> {
+        let texts = "[...document.querySelectorAll(arguments[0])]
+            .map((it) => it.innerText ?? it.getAttribute('aria-label') ?? it.textContent)";
+        Ok(serde_json::from_value(self.evaluate(texts, &[selector])?)?)
+    }
+
+    /// Waits until one of those texts contains all parts, and returns it.
+    pub fn shows(&self, selector: &str, parts: &[&str], limit: Duration) -> Result<String> {
+        let begun = Instant::now();
+        loop {
+            let texts = self.texts(selector)?;
+            if let Some(text) = texts
+                .iter()
+                .find(|text| parts.iter().all(|it| text.contains(it)))
+            {
+                return Ok(text.clone());
+            }
+            ensure!(
+                begun.elapsed() < limit,
+                "after {limit:?} `{selector}` lacks {parts:?}: {texts:?}"
+            );
+            std::thread::sleep(Duration::from_millis(30));
+        }
+    }
+
+    /// Clicks with the mouse in the middle of the first element that the selector finds.
+    pub fn click(&self, selector: &str) -> Result<()> {
+        let found = json!({"using": "css selector", "value": selector});
+        let found = self.ask("POST", "/element", &found)?;
+        let element = found
+            .as_object()
+            .and_then(|it| it.values().next()?.as_str());
+        let path = format!("/element/{}/click", element.context("no element")?);
+        self.ask("POST", &path, &json!({})).map(drop)
+    }
+
+    /// Presses each key, wherever the focus is.
+    pub fn press(&self, keys: &str) -> Result<()> {
+        let stroke = |key| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key}));
+        let strokes: Vec<_> = keys.chars().flat_map(stroke).collect();
+        let actions = json!({"actions": [{"type": "key", "id": "keys", "actions": strokes}]});
+        self.ask("POST", "/actions", &actions).map(drop)
+    }
+
+    /// What the page has thrown, or was forbidden, since the last call.
+    pub fn errors(&self) -> Result<Value> {
+        self.ask("POST", "/se/log", &json!({"type": "browser"}))
+    }
+
+    /// Keeps a picture in the directory that `OVERLAY_PICTURES` names, if it names one.
+    pub fn picture(&self, name: &str) -> Result<()> {
+        let Some(directory) = std::env::var_os("OVERLAY_PICTURES") else {
+            return Ok(());
+        };
+        let picture = self.ask("GET", "/screenshot", &json!({}))?;
+        let picture =
+            data_encoding::BASE64.decode(picture.as_str().unwrap_or_default().as_bytes())?;
+        fs::create_dir_all(&directory)?;
+        Ok(fs::write(
+            Path::new(&directory).join(name).with_extension("png"),
+            picture,
+        )?)
+    }
+}
+
+impl Drop for Browser<'_> {
+    fn drop(&mut self) {
+        let _ended = self.ask("DELETE", "", &json!({}));
+    }
+}

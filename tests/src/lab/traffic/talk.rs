@@ -1,0 +1,44 @@
+//! A conversation at a known rate, for tests of what is shown of it.
+
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Instant,
+};
+
+use anyhow::Result;
+
+use super::{Session, TICK};
+use crate::lab::Netns;
+
+/// Sends to a [`Backend`](super::Backend), which sends as much back, until it is dropped.
+#[derive(Debug)]
+pub struct Talk(Arc<AtomicBool>);
+
+impl Talk {
+    pub fn start(from: &Netns, to: SocketAddr, bytes_per_second: u32) -> Result<Self> {
+        let session = from.enter(|| Session::open(to))??;
+        let over = Arc::new(AtomicBool::new(false));
+        let talk = Self(over.clone());
+        let piece = vec![7; (f64::from(bytes_per_second) * TICK.as_secs_f64()) as usize];
+        // Nobody waits for it: across a cut wire it ends with the session's patience.
+        thread::spawn(move || {
+            let mut next = Instant::now();
+            while !over.load(Ordering::Relaxed) && session.echo(&piece).is_ok() {
+                next = (next + TICK).max(Instant::now());
+                thread::sleep(next.saturating_duration_since(Instant::now()));
+            }
+        });
+        Ok(talk)
+    }
+}
+
+impl Drop for Talk {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}

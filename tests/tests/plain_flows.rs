@@ -1,0 +1,453 @@
+//! Who talks to whom, from any host: `overlay flows`, `overlay top` and `overlay status --cluster`.
+
+use std::{
+    io::Write as _,
+    net::{SocketAddr, UdpSocket},
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_agent::{
+    api::{
+        flow::{Flow, FlowEncryption, Verdict},
+        overview::Overview,
+    },
+    kernel::bpf::CountedFlows,
+};
+use overlay_ebpf::abi::{CountedFlowKey, map};
+use overlay_tests::{
+    cluster::{Cluster, LIMIT, SETTLE, name, nodes},
+    lab::{
+        NodeSpec, Spec, WIRE,
+        command::{self, Running},
+        eventually,
+        traffic::{Asker, Backend, Session, Talk, UdpSink},
+    },
+};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::plain_services::Shop;
+
+/// Within which a command has made all hosts count.
+const BEGINNING: Duration = Duration::from_secs(20);
+const MEGABYTE: u32 = 1_000_000;
+
+/// `overlay flows`, which keeps the hosts counting until it is dropped.
+fn watch(cluster: &Cluster, node: u32) -> Result<Running> {
+    let watching = Running::spawn(&mut cluster.command(node, &["flows", "--follow"])?)?;
+    flows(cluster, node, &[])?;
+    Ok(watching)
+}
+
+fn flows(cluster: &Cluster, node: u32, filters: &[&str]) -> Result<Vec<Flow>> {
+    let filters = filters.iter().flat_map(|filter| ["--filter", filter]);
+    let arguments: Vec<_> = ["flows", "--duration=0s"]
+        .into_iter()
+        .chain(filters)
+        .collect();
+    Ok(serde_json::from_value(cluster.printed(node, &arguments)?)?)
+}
+
+/// Waits for the only flow that the filters take, until it is as `check` wants it.
+fn flow(
+    cluster: &Cluster,
+    node: u32,
+    filters: &[&str],
+    check: impl Fn(&Flow) -> bool,
+) -> Result<Flow> {
+    eventually(BEGINNING, || match &flows(cluster, node, filters)?[..] {
+        [flow] if check(flow) => Ok(flow.clone()),
+        found => anyhow::bail!("{filters:?}: {found:#?}"),
+    })
+}
+
+fn entries(cluster: &Cluster, node: u32, map: &str) -> Result<Vec<Value>> {
+    let mut dump = Command::new("bpftool");
+    dump.args(["--json", "map", "dump", "pinned"])
+        .arg(cluster.lab.node(node)?.map(map));
+    Ok(serde_json::from_str(&command::capture(&mut dump, LIMIT)?)?)
+}
+
+fn interrupt(running: Running) -> Result<command::Output> {
+    let process = Pid::from_raw(running.pid().try_into()?).context("no process")?;
+    kill_process(process, Signal::INT)?;
+    running.wait(LIMIT)
+}
+
+#[test]
+fn connections_have_names_verdicts_and_the_numbers_of_the_containers() -> Result<()> {
+    let shop = Shop::open(&[&[], &["client"], &["far"]], &[])?;
+    let (cluster, client) = (&shop.cluster, shop.client()?);
+    let far = cluster.lab.ip("far", "blue")?;
+    // The programs remember these frames from before anybody looks.
+    let early = Asker::new(client, 4000, (far, 8080).into())?;
+    early.ask(b"early")?;
+    ensure!(
+        entries(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
+        "counted at rest"
+    );
+    let watching = watch(cluster, 1)?;
+
+    for _ in 0..10 {
+        early.ask(&[0; 100])?;
+    }
+    let datagrams = flow(cluster, 1, &["port=4000"], |it| it.server.packets == 10)?;
+    let sent = &datagrams.client;
+    ensure!(
+        sent.packets == 10 && sent.bytes == 10 * (14 + 20 + 8 + 100),
+        "{datagrams:?}"
+    );
+    ensure!(datagrams.protocol == "udp" && datagrams.encryption == FlowEncryption::Plain);
+    cluster
+        .lab
+        .ping("client", "far", "blue")?
+        .count(3)
+        .lossless()?;
+    flow(cluster, 3, &["protocol=icmp", "source=client"], |it| {
+        it.server.packets == 3
+    })?;
+
+    // In each family, asked of a host that has neither end.
+    for address in shop.addresses {
+        let session = client.enter(|| Session::open((address, 80).into()))??;
+        session.echo(&[1; 300_000])?;
+        let filter = format!("service={address}");
+        let found = flow(cluster, 1, &[&filter], |it| it.server.bytes > 300_000)?;
+        let service = found.service.as_ref().context("no service")?;
+        ensure!(
+            (found.client.title(), found.client.node.clone()) == ("client".into(), Some(name(2)))
+                && (found.server.title(), found.server.port) == ("far".into(), 8080)
+                && (service.name.as_deref(), service.port) == (Some("web"), 80)
+                && (300_000..330_000).contains(&found.client.bytes)
+                && found.client.packets >= 300_000 / 1450
+                && (found.verdict, found.closed) == (Verdict::Forwarded, false),
+            "{found:#?}"
+        );
+        drop(session);
+        flow(cluster, 2, &[&filter], |it| it.closed)?;
+    }
+
+    let refused = client.enter(|| Session::open(shop.at(81)))?;
+    ensure!(refused.is_err(), "port 81 answers");
+    let found = flow(cluster, 3, &["verdict=dropped"], |_| true)?;
+    let drop = found.drop.as_ref().context("no reason")?;
+    ensure!(
+        (&*drop.reason, &drop.node) == ("ServiceNoPort", &name(2)),
+        "{found:?}"
+    );
+    let table = cluster.overlay(1, &["flows", "-d0s", "--filter", "destination=web"])?;
+    for said in [
+        "web:80",
+        "far:8080",
+        "forwarded, closed",
+        "on node-2, service has no such port",
+    ] {
+        ensure!(
+            table.contains(said) && !table.contains(":4000"),
+            "{said}: {table}"
+        );
+    }
+    for (filter, said) in [
+        ("colour=red", "verdict"),
+        ("verdict=lost", "dropped"),
+        ("port=web", "number"),
+    ] {
+        let (status, error) = cluster.refused(1, &["flows", "--filter", filter])?;
+        ensure!(status == 2 && error.contains(said), "{status}: {error}");
+    }
+
+    // Whom a forged source names is not shown as its sender.
+    client.ip("address add 10.0.9.77/32 dev eth0")?;
+    let forged = client.enter(|| UdpSocket::bind("10.0.9.77:77"))??;
+    forged.send_to(b"x", (far, 8080))?;
+    ensure!(flows(cluster, 1, &["port=77"])?.is_empty());
+
+    retransmits_are_those_of_the_kernel(&shop)?;
+    let followed = interrupt(watching)?;
+    ensure!(followed.status.success(), "{followed:?}");
+    ensure!(
+        followed
+            .stdout
+            .contains("udp client:4000 > far:8080 forwarded"),
+        "{followed:?}"
+    );
+    eventually(BEGINNING, || {
+        early.ask(b"late")?;
+        ensure!(
+            entries(cluster, 2, map::COUNTED_FLOWS)?.is_empty(),
+            "nobody looks"
+        );
+        Ok(())
+    })
+}
+
+/// A queue at the client's host delays, and then the wire loses.
+fn retransmits_are_those_of_the_kernel(shop: &Shop) -> Result<()> {
+    let (cluster, client) = (&shop.cluster, shop.client()?);
+    let far = SocketAddr::new(cluster.lab.ip("far", "blue")?, 8080);
+    let filters = ["protocol=tcp 8080", "destination=far"];
+    let own = || -> Result<Flow> {
+        let all = flows(cluster, 1, &filters)?.into_iter();
+        let direct = all.filter(|flow| flow.service.is_none());
+        direct.into_iter().next().context("no flow")
+    };
+    let resent = || -> Result<u64> {
+        let counters = client.run("nstat", "-asz TcpRetransSegs")?;
+        Ok(counters
+            .split_whitespace()
+            .nth(2)
+            .context("no counter")?
+            .parse()?)
+    };
+    let before = resent()?;
+    let session = client.enter(|| Session::open(far))??;
+    // A segment of 1,000 bytes waits 40 ms for its tokens.
+    let host = &cluster.lab.node(2)?.netns;
+    host.run(
+        "tc",
+        &format!("qdisc add dev {WIRE} root tbf rate 220kbit burst 1600 limit 100000"),
+    )?;
+    for _ in 0..40 {
+        session.echo(&[2; 1000])?;
+    }
+    host.run("tc", &format!("qdisc del dev {WIRE} root"))?;
+    let slow = own()?;
+    let round_trip = slow
+        .client
+        .round_trip_microseconds
+        .context("no round trip")?;
+    ensure!((25_000..150_000).contains(&round_trip), "{slow:#?}");
+
+    cluster.block("udp dport 4789 meta length > 1000 numgen inc mod 10 0")?;
+    for _ in 0..10 {
+        session.echo(&[3; 8000])?;
+    }
+    cluster.unblock()?;
+    eventually(BEGINNING, || {
+        let (counted, resent) = (own()?.client.retransmits, resent()? - before);
+        ensure!(
+            resent > 0 && counted == Some(resent),
+            "{counted:?} are counted of {resent}"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn more_connections_than_the_map_holds_are_counted_by_pair() -> Result<()> {
+    let mut cluster = Cluster::up(nodes(&["a", "b"]))?;
+    cluster.connect("green", &[], &["a", "b"])?;
+    let to = cluster.lab.ip("b", "green")?;
+    let _watching = watch(&cluster, 1)?;
+    let socket = cluster
+        .lab
+        .netns("a")?
+        .enter(|| UdpSocket::bind("0.0.0.0:61000"))??;
+    // The agent would make room meanwhile.
+    cluster.agent(1)?.pause(true)?;
+    let counted = CountedFlows::open(cluster.lab.node(1)?.pins())?;
+    counted.context("no maps")?.count_for(LIMIT)?;
+    let more = 500;
+    for port in 1..=CountedFlowKey::MOST + more {
+        socket.send_to(b"x", (to, port as u16))?;
+    }
+    let pairs = entries(&cluster, 1, map::COUNTED_PAIRS);
+    cluster.agent(1)?.pause(false)?;
+    let pairs = pairs?;
+    let is_udp = |entry: &&Value| entry["formatted"]["key"]["protocol"] == 17;
+    let ends = &pairs.iter().find(is_udp).context("no pair")?["formatted"]["value"]["ends"];
+    let counted = (0..2)
+        .filter_map(|end| ends[end]["packets"].as_u64())
+        .sum::<u64>();
+    // A few entries are those of pings, and of the errors that come back.
+    ensure!(
+        (more..=more + 10).contains(&(counted as usize)),
+        "{pairs:?}"
+    );
+
+    let _sink = UdpSink::start(cluster.lab.netns("b")?, 60_000, "eth0", &[])?;
+    eventually(BEGINNING, || {
+        socket.send_to(b"x", (to, 60_000))?;
+        ensure!(
+            flows(&cluster, 1, &["port=60000"])?.len() == 1,
+            "there is no room again"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
+    let second = NodeSpec::new()
+        .container("db", &[])
+        .container("cache", &[])
+        .container("vault", &[]);
+    let spec = nodes(&["shop"])
+        .node(second)
+        .node(NodeSpec::new().container("report", &[]));
+    let mut cluster = Cluster::up(spec)?;
+    cluster.connect("green", &[], &["shop", "db", "cache", "report"])?;
+    let _db = Backend::start(cluster.lab.netns("db")?, "db")?;
+    let db = SocketAddr::new(cluster.lab.ip("db", "green")?, 8080);
+    let _talks = [
+        Talk::start(cluster.lab.netns("shop")?, db, MEGABYTE)?,
+        Talk::start(cluster.lab.netns("cache")?, db, MEGABYTE / 10)?,
+    ];
+    eventually(BEGINNING, || {
+        let top = cluster.json(3, &["top", "--once"])?;
+        let of = |number: usize| &top["containers"][number];
+        let sends = |number: usize, share: f64| {
+            let rate = of(number)["per_second"]["sent_bytes"]
+                .as_f64()
+                .unwrap_or_default();
+            (0.85..1.2).contains(&(rate / f64::from(MEGABYTE) / share))
+        };
+        let partner = &of(0)["partners"][0];
+        ensure!(
+            [0, 1, 2].map(|it| of(it)["name"].as_str()) == ["db", "shop", "cache"].map(Some)
+                && sends(0, 1.1)
+                && sends(1, 1.0)
+                && sends(2, 0.1)
+                && (&partner["name"], &partner["node"]) == (&"shop".into(), &"node-1".into())
+                && of(1)["encryption"][0] == "plain"
+                && of(2)["encryption"][0] == "local",
+            "{top:#}"
+        );
+        Ok(())
+    })?;
+    top_draws_on_a_terminal(&cluster)?;
+    a_worker_sees_nothing_of_networks_that_are_not_for_it(&mut cluster)?;
+
+    let host = &cluster.lab.node(1)?.netns;
+    host.run(
+        "tc",
+        &format!("qdisc add dev {WIRE} root tbf rate 2mbit burst 5000 limit 5000"),
+    )?;
+    eventually(BEGINNING, || {
+        let status = cluster.overlay_or_reported(3, &["status", "--cluster"])?;
+        let is_named = status.contains(&format!("Bottleneck:  node-1: the queues of {WIRE} drop"));
+        ensure!(is_named && status.contains("% of 10Gbit/s"), "{status}");
+        Ok(())
+    })?;
+    host.run("tc", &format!("qdisc del dev {WIRE} root"))?;
+    eventually(SETTLE, || cluster.overlay(3, &["status", "--cluster"]))?;
+
+    cluster.agent_mut(1)?.stop()?;
+    cluster.lab.underlay.cut_off(&[2])?;
+    let begun = Instant::now();
+    let output = command::run(&mut cluster.command(3, &["status", "--cluster"])?, LIMIT)?;
+    ensure!(
+        begun.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        begun.elapsed()
+    );
+    for said in [
+        "1 of 3 answer; NO ANSWER from node-1, node-2",
+        "no agent answers on node-1",
+        "node-2 does not answer at",
+    ] {
+        ensure!(
+            output.status.code() == Some(1) && output.stdout.contains(said),
+            "{output:?}"
+        );
+    }
+    Ok(())
+}
+
+fn top_draws_on_a_terminal(cluster: &Cluster) -> Result<()> {
+    let top = cluster.command(3, &["top"])?;
+    let mut script = Command::new("script");
+    let line = format!(
+        "stty rows 16 cols 80; exec timeout --preserve-status -s INT 3 {}",
+        command::display(&top)
+    );
+    script.envs(
+        top.get_envs()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
+    let drawn = command::capture(script.args(["-qec", &line, "/dev/null"]), LIMIT)?;
+    let pictures: Vec<_> = drawn.split("\x1b[H").skip(1).collect();
+    ensure!(
+        pictures.len() >= 2 && pictures[0].contains("\ndb "),
+        "{drawn:?}"
+    );
+    let lines: Vec<_> = pictures[0].split("\x1b[K\r\n").collect();
+    ensure!(
+        lines.len() <= 16
+            && lines.iter().all(|line| line.chars().count() < 80)
+            && pictures[0].contains("shop,"),
+        "{lines:#?}"
+    );
+    Ok(())
+}
+
+fn a_worker_sees_nothing_of_networks_that_are_not_for_it(cluster: &mut Cluster) -> Result<()> {
+    cluster.overlay(1, &["node", "update", "node-3", "--label-add", "zone=far"])?;
+    cluster.connect(
+        "guarded",
+        &["--constraint", "node.zone!=far"],
+        &["shop", "vault"],
+    )?;
+    let _watching = watch(cluster, 1)?;
+    let _vault = Backend::start(cluster.lab.netns("vault")?, "vault")?;
+    let vault = SocketAddr::new(cluster.lab.ip("vault", "guarded")?, 8080);
+    let _talk = Talk::start(cluster.lab.netns("shop")?, vault, 1000)?;
+    for asked in [1, 2] {
+        flow(cluster, asked, &["network=guarded", "protocol=tcp"], |it| {
+            it.server.title() == "vault"
+        })?;
+    }
+    for command in [
+        &["flows", "-d0s"][..],
+        &["top", "--once"],
+        &["status", "--cluster"],
+    ] {
+        let told = cluster.printed(3, command)?.to_string();
+        ensure!(
+            !told.contains("guarded") && !told.contains("vault"),
+            "{told}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "a hundred agents: `cargo xtask test plain_flows --long`"]
+fn a_hundred_hosts_answer_within_two_seconds() -> Result<()> {
+    let spec = (0..100).fold(Spec::new(), |spec, _| spec.node(NodeSpec::new()));
+    let cluster = Cluster::up(spec)?;
+    let ask = |node| -> Result<(Duration, usize)> {
+        // Connections and measurements of the question before have ended.
+        thread::sleep(Duration::from_secs(12));
+        let begun = Instant::now();
+        let overview = cluster.printed(node, &["status", "--cluster"])?;
+        let time = begun.elapsed();
+        let overview: Overview = serde_json::from_value(overview)?;
+        let answers = overview
+            .hosts
+            .iter()
+            .filter_map(|host| host.report.as_ref())
+            .count();
+        // Not by `println!`, which only a failure shows.
+        writeln!(
+            std::io::stdout(),
+            "node {node}: {answers} answers in {time:?}"
+        )?;
+        Ok((time, answers))
+    };
+    let mut results = vec![(ask(1)?, 100), (ask(77)?, 100)];
+    cluster.lab.underlay.cut_off(&[5, 50])?;
+    // The news of it would keep a hundred agents busy, which have only this machine.
+    thread::sleep(Duration::from_secs(20));
+    results.push((ask(100)?, 98));
+    for ((time, answers), expected) in results {
+        ensure!(
+            time < Duration::from_secs(2) && answers == expected,
+            "{answers} in {time:?}"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! The page with 2 to 1,000 made-up hosts, on screens of all kinds.
+
+use anyhow::{Result, ensure};
+use overlay_tests::{
+    browser::{Browser, ENTER, ESCAPE},
+    cluster::nodes,
+    lab::{Lab, overlay_binary},
+};
+
+use super::{SOON, Web, is_tidy, made_up, thing};
+
+#[test]
+fn the_map_stays_readable_from_two_to_a_thousand_hosts_on_any_screen() -> Result<()> {
+    let lab = Lab::new(nodes(&["unused"]))?;
+    let netns = &lab.node(1)?.netns;
+    let browser = Browser::start(netns, lab.directory())?;
+    for hosts in [2, 3, 7, 30, 64, 1000] {
+        let socket = lab.directory().join(format!("{hosts}.sock"));
+        made_up::serve(&socket, hosts)?;
+        let mut command = netns.command(overlay_binary()?);
+        command.arg("--socket").arg(socket).arg("web");
+        let web = Web::start(command, lab.directory())?;
+        browser.open(&web.address)?;
+        browser.shows("#encryption", &["backups"], SOON)?;
+        for (name, width, height, zoom, scheme) in [
+            ("phone", 360, 1100, 1, "light"),
+            ("zoom", 1440, 1500, 2, "light"),
+            ("dark", 1440, 900, 1, "dark"),
+            ("light", 1440, 900, 1, "light"),
+        ] {
+            browser.screen(width, height, zoom)?;
+            browser.prefer(scheme)?;
+            is_tidy(&browser).map_err(|error| error.context(format!("{hosts} hosts, {name}")))?;
+            ensure!(is_dark(&browser)? == (scheme == "dark"));
+            let things = browser.texts("#map [role=button]")?.len();
+            ensure!(
+                (2..220).contains(&things),
+                "{things} things of {hosts} hosts"
+            );
+            browser.picture(&format!("{hosts}-{name}"))?;
+        }
+        match hosts {
+            2 => names_stay_text(&browser)?,
+            3 => each_state_has_a_colour_and_a_pattern(&browser, &["encrypted", "plain"])?,
+            30 => {
+                each_state_has_a_colour_and_a_pattern(&browser, &["encrypted", "plain", "blocked"])?
+            }
+            1000 => a_host_is_found_among_a_thousand(&browser)?,
+            _ => {}
+        }
+        // The page would say that `overlay web` has ended.
+        browser.open("about:blank")?;
+    }
+    Ok(())
+}
+
+fn is_dark(browser: &Browser) -> Result<bool> {
+    let red = "+getComputedStyle(document.documentElement).backgroundColor.match(/\\d+/)[0]";
+    Ok(browser.evaluate(red, &[])?.as_u64() < Some(128))
+}
+
+fn names_stay_text(browser: &Browser) -> Result<()> {
+    let shown = made_up::STRANGE.replace('\u{202e}', "\\u202e");
+    browser.click("#map [data-select*='onclick']")?;
+    browser.shows("#details h2", &[&shown], SOON)?;
+    browser.click("a[href='#containers']")?;
+    browser.shows("tbody tr", &[&shown], SOON)?;
+    ensure!(browser.texts("b")?.is_empty(), "a name has become markup");
+    browser.click("#theme")?;
+    ensure!(is_dark(browser)?, "the button does not switch");
+    Ok(())
+}
+
+fn each_state_has_a_colour_and_a_pattern(browser: &Browser, states: &[&str]) -> Result<()> {
+    for property in ["stroke", "strokeDasharray"] {
+        let look = "getComputedStyle(document.querySelector(`#map .${arguments[0]} .stroke`))[arguments[1]]";
+        let looks = states
+            .iter()
+            .map(|state| Ok(browser.evaluate(look, &[state, property])?.to_string()));
+        let looks = looks.collect::<Result<std::collections::BTreeSet<_>>>()?;
+        ensure!(looks.len() == states.len(), "{looks:?}");
+    }
+    Ok(())
+}
+
+fn a_host_is_found_among_a_thousand(browser: &Browser) -> Result<()> {
+    let lost = made_up::host_name(700);
+    browser.shows("#cluster", &["999 of 1,000 hosts", &lost], SOON)?;
+    browser.click("#map .cell.silent")?;
+    browser.shows(
+        "#details",
+        &[&lost, "4 minutes ago", "look at its power"],
+        SOON,
+    )?;
+    browser.picture("1000-lost")?;
+    browser.press(ESCAPE)?;
+
+    browser.shows(".legend", &["Of each host's busiest paths"], SOON)?;
+    browser.evaluate(
+        "document.querySelector('#map .line.encrypted').focus()",
+        &[],
+    )?;
+    browser.press(ENTER)?;
+    browser.shows(
+        "#details",
+        &[
+            "at least",
+            " ms",
+            "1422 bytes",
+            "epoch 42, 3 hours old",
+            "DROPS",
+        ],
+        SOON,
+    )?;
+    browser.press(ESCAPE)?;
+
+    // Groups open until there are hosts, and a host until there are containers.
+    for _ in 0..2 {
+        browser.click("#map [data-open*='group'] .name")?;
+        is_tidy(browser)?;
+        browser.picture("1000-group")?;
+    }
+    browser.click(&format!("#map {} .mark", thing(&["host", "node-1"])))?;
+    browser.picture("1000-host")?;
+    browser.click("#details .action")?;
+    browser.shows("#map .container", &["api-1 in shop"], SOON)?;
+    browser.picture("1000-peers")?;
+    is_tidy(browser)?;
+
+    browser.click("a[href='#containers']")?;
+    browser.shows("main", &["The first 200 of 4,500 rows"], SOON)?;
+    browser.press("/backup-992")?;
+    browser.shows(
+        "tbody tr:only-child",
+        &["backup-992", "node-992", "plain"],
+        SOON,
+    )?;
+    is_tidy(browser)
+}

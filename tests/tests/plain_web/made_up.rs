@@ -1,0 +1,261 @@
+//! An agent that tells of a made-up shop of any size, the same each time.
+
+use std::{
+    collections::BTreeMap,
+    io::{BufRead as _, BufReader, Write as _},
+    os::unix::net::UnixListener,
+    path::Path,
+    thread,
+};
+
+use anyhow::Result;
+use overlay_agent::api::types::{Endpoint, Network, Node, Overview, Service};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+const TIME: &str = "2026-03-02T09:30:00Z";
+/// The last is in the plain network.
+const KINDS: [&str; 8] = [
+    "web", "api", "postgres", "search", "cache", "queue", "billing", "backup",
+];
+const ZONES: [&str; 8] = [
+    "ams-1", "ams-2", "fra-1", "fra-2", "fra-3", "lon-1", "par-1", "par-2",
+];
+/// Of the second host, as `docker` or a member that lies could give it.
+pub const STRANGE: &str = "<b onclick=alert(1)>\u{202e}gpj";
+
+/// Two containers, each by its host and its place there, and the bytes that each sends in a second.
+struct Conversation([(usize, usize); 2], [u64; 2]);
+
+struct Shop {
+    hosts: usize,
+    /// By host.
+    conversations: Vec<Vec<Conversation>>,
+}
+
+pub fn host_name(host: usize) -> String {
+    format!("node-{}", host + 1)
+}
+
+fn containers(host: usize) -> usize {
+    3 + host * 7 % 4
+}
+
+fn kind((host, place): (usize, usize)) -> &'static str {
+    match place {
+        0 if host % 10 < 2 => KINDS[7],
+        _ => KINDS[(host * 3 + place) % 7],
+    }
+}
+
+fn container_name(container: (usize, usize)) -> String {
+    format!("{}-{}", kind(container), container.0 + 1)
+}
+
+fn network(container: (usize, usize)) -> (&'static str, &'static str) {
+    match kind(container) {
+        "backup" => ("backups", "plain"),
+        _ => ("shop", "encrypted"),
+    }
+}
+
+fn problem(severity: &str, message: &str, remedy: &str) -> Value {
+    json!({"severity": severity, "message": message, "remedy": remedy})
+}
+
+fn rates(sent: u64, received: u64) -> Value {
+    json!({"sent_bytes": sent, "received_bytes": received, "retransmits": sent / 40_000_000, "dropped": 0})
+}
+
+impl Shop {
+    fn new(hosts: usize) -> Self {
+        let mut rng = StdRng::seed_from_u64(7);
+        let mut conversations: Vec<Vec<_>> = (0..hosts).map(|_| Vec::new()).collect();
+        for host in 0..hosts {
+            for place in 0..containers(host) - 1 {
+                // Most hosts talk to a few that many talk to.
+                let other = match kind((host, place)) {
+                    "backup" => host / 20 * 20 + usize::from(host % 20 == 0),
+                    _ => (rng.random::<f64>().powi(2) * hosts as f64) as usize * 7 % hosts,
+                };
+                let there = if kind((host, place)) == "backup" {
+                    0
+                } else {
+                    1 + place % 2
+                };
+                let sent = 10_f64.powf(rng.random_range(5.0..8.0)) as u64;
+                let (ends, bytes) = ([(host, place), (other, there)], [sent, sent / 5]);
+                if ends[0] != ends[1] {
+                    conversations[host].push(Conversation(ends, bytes));
+                    conversations[other]
+                        .push(Conversation([ends[1], ends[0]], [bytes[1], bytes[0]]));
+                }
+            }
+        }
+        Self {
+            hosts,
+            conversations,
+        }
+    }
+
+    /// In all but the smallest clusters one host is lost, and one has a full link.
+    fn is_lost(&self, host: usize) -> bool {
+        self.hosts > 3 && host == self.hosts * 7 / 10
+    }
+
+    fn traffic(&self, host: usize) -> (Value, [u64; 2]) {
+        let own = &self.conversations[host];
+        let mut links = BTreeMap::<_, [u64; 2]>::new();
+        for Conversation([here, there], bytes) in own.iter().filter(|it| it.0[1].0 != host) {
+            let link = links.entry((there.0, network(*here).1)).or_default();
+            *link =
+                [0, 1].map(|way| link[way] + if self.is_lost(there.0) { 0 } else { bytes[way] });
+        }
+        let total: [u64; 2] = [0, 1].map(|way| links.values().map(|link| link[way]).sum());
+        let encrypted = links
+            .iter()
+            .filter(|((_, network), _)| *network == "encrypted");
+        let encrypted: u64 = encrypted.map(|(_, link)| link[0]).sum();
+        let links = links.iter().map(|((peer, network), [sent, received])| {
+            let message = format!("{} does not answer {} over IP protocol 50 (ESP)", host_name(*peer), host_name(host));
+            let blocked = self.is_lost(*peer).then(|| problem("error", &message, "look at the links of both hosts"));
+            json!({
+                "peer": host_name(*peer), "network": network, "per_second": rates(*sent, *received), "closed": false,
+                "latency_microseconds": 180 + (host + peer) * 37 % 400, "loss_percent": 0, "mtu": 1422, "blocked": blocked,
+            })
+        });
+        let containers = (0..containers(host)).map(|place| {
+            let its: Vec<_> = own.iter().filter(|it| it.0[0].1 == place).collect();
+            let partners = its.iter().take(8).map(|Conversation([here, there], [sent, received])| {
+                json!({
+                    "name": container_name(*there), "node": host_name(there.0), "per_second": rates(*sent, *received),
+                    "encryption": if there.0 == host { "local" } else { network(*here).1 }, "round_trip_microseconds": 410,
+                })
+            });
+            let [sent, received] = [0, 1].map(|way| its.iter().map(|it| it.1[way]).sum());
+            json!({
+                "name": container_name((host, place)), "network": network((host, place)).0, "per_second": rates(sent, received),
+                "encryption": [], "partners": partners.collect::<Vec<_>>(), "other_partners": its.len().saturating_sub(8),
+            })
+        });
+        let (mut links, containers): (Vec<_>, Vec<_>) = (links.collect(), containers.collect());
+        // As an agent lists them. The first host is the one that is asked.
+        let most = if host == 0 {
+            200
+        } else {
+            (8000 / self.hosts).min(200)
+        };
+        let other_links = links.len().saturating_sub(most);
+        links.sort_by_key(|link| {
+            let bytes = ["sent_bytes", "received_bytes"]
+                .map(|way| link["per_second"][way].as_u64().unwrap_or(0));
+            (link["blocked"].is_null(), u64::MAX - bytes[0] - bytes[1])
+        });
+        links.truncate(most);
+        (
+            json!({"links": links, "containers": containers, "drops": [], "dropped": [], "missed_per_second": 0, "other_links": other_links, "other_containers": 0,
+"encrypted_bytes_per_second": encrypted, "plain_bytes_per_second": total[0] - encrypted}),
+            total,
+        )
+    }
+
+    fn host(&self, host: usize) -> Value {
+        let name = host_name(host);
+        let (traffic, [sent, received]) = self.traffic(host);
+        let is_full = self.hosts > 3 && host == 0;
+        let event = |sequence, time, kind, action, name| json!({"sequence": sequence, "time": time, "kind": kind, "action": action, "name": name});
+        let report = json!({
+            "state": "member", "epoch": 42, "endpoints": containers(host), "plain_networks": 0, "peers": 2, "open": 2, "problems": [],
+            "events": [
+                event(3, "2026-03-02T06:11:39Z", "keys", "retire", "41"),
+                event(2, "2026-03-02T06:11:08Z", "keys", "activate", "42"),
+                event(1, "2026-03-02T06:11:07Z", "keys", "stage", "42"),
+            ],
+            "traffic": traffic,
+            "load": {
+                "soft_interrupts_percent": ((sent + received) / 9_000_000).min(70),
+                "limit": is_full.then(|| problem("warning", "eth0 carries 94% of its 10 Gbit/s", "give the host a faster link")),
+                "device": {
+                    "name": "eth0", "speed_megabits": 10_000, "sent_bytes_per_second": sent, "received_bytes_per_second": received,
+                    "used_percent": if is_full { 94 } else { (sent.max(received) / 12_500_000).min(70) },
+                    "packets_per_second": sent / 1400, "dropped_per_second": 0,
+                },
+            },
+        });
+        let address = format!("198.18.{}.{}", host / 250, host % 250 + 1);
+        let lost = problem(
+            "error",
+            &format!("{name} does not answer at {address}:7790"),
+            "look at its power and its link",
+        );
+        json!({
+            "name": name, "role": if host < 3 { "manager" } else { "worker" }, "availability": "active", "status": "ready",
+            "software": env!("CARGO_PKG_VERSION"), "address": address, "last_seen": "2026-03-02T09:26:00Z",
+            "labels": {"zone": ZONES[host * ZONES.len() / self.hosts]},
+            "report": (!self.is_lost(host)).then_some(report), "silence": self.is_lost(host).then_some(lost),
+        })
+    }
+
+    fn answers(&self) -> Result<[(&'static str, String); 5]> {
+        let overview = json!({
+            "node": "node-1", "time": TIME, "networks": {"plain": ["backups"], "egress": [], "hidden": []},
+            "bottleneck": (self.hosts > 3).then_some("node-1"),
+            "epoch": {"number": 42, "phase": "stable", "age_seconds": 11_932, "next_rotation": "2026-03-02T18:11:08Z"},
+            "hosts": (0..self.hosts).map(|host| self.host(host)).collect::<Vec<_>>(),
+        });
+        let all =
+            (0..self.hosts).flat_map(|host| (0..containers(host)).map(move |place| (host, place)));
+        let endpoints = all.map(|it| {
+            json!({
+                "network": network(it).0, "vni": 4096, "node": host_name(it.0), "local": false, "mac": "02:00:00:00:00:01",
+                "name": if (self.hosts, it) == (2, (1, 1)) { STRANGE.into() } else { container_name(it) },
+                "addresses": [format!("10.0.{}.{}", it.0 / 16, it.0 % 16 * 16 + it.1 + 2)],
+            })
+        });
+        let networks = [("shop", 4096), ("backups", 4097)].map(|(name, vni)| {
+            json!({
+                "name": name, "vni": vni, "encrypted": name == "shop", "attachable": true, "replicate": false,
+                "subnets": [], "rules": [], "labels": {}, "created": TIME,
+            })
+        });
+        let own = json!({
+            "id": "11".repeat(16), "self": true, "name": "node-1", "index": 1, "role": "manager", "status": "ready", "joined": TIME,
+            "availability": "active", "vteps": [], "control": "198.18.0.1:7790", "software": "0", "labels": {},
+        });
+        Ok([
+            ("/v1/overview", checked::<Overview>(overview)?),
+            (
+                "/v1/endpoints",
+                checked::<Vec<Endpoint>>(endpoints.collect())?,
+            ),
+            ("/v1/networks", checked::<Vec<Network>>(json!(networks))?),
+            ("/v1/services", checked::<Vec<Service>>(json!([]))?),
+            ("/v1/nodes/self", checked::<Node>(own)?),
+        ])
+    }
+}
+
+/// As the agent would write it.
+fn checked<T: Serialize + DeserializeOwned>(value: Value) -> Result<String> {
+    Ok(serde_json::to_string(&serde_json::from_value::<T>(value)?)?)
+}
+
+/// Answers at this socket for as long as the test runs.
+pub fn serve(socket: &Path, hosts: usize) -> Result<()> {
+    let (answers, listener) = (Shop::new(hosts).answers()?, UnixListener::bind(socket)?);
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            let head: String = lines.take_while(|line| !line.is_empty()).collect();
+            if let Some((_, body)) = answers.iter().find(|(path, _)| head.contains(path)) {
+                let answer = format!(
+                    "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}",
+                    body.len()
+                );
+                let _gone = stream.write_all(answer.as_bytes());
+            }
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! The page of `overlay web` in Chromium: against running hosts, and against made-up clusters that no machine could hold.
+//!
+//! With `OVERLAY_PICTURES=DIRECTORY` the tests keep pictures of it there.
+
+mod large;
+mod made_up;
+mod running;
+
+use std::{
+    fs::{self, File},
+    path::Path,
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    browser::Browser,
+    cluster::LIMIT,
+    lab::{command, eventually},
+};
+use serde_json::json;
+
+/// For what has no promised time, on a busy machine.
+const SOON: Duration = Duration::from_secs(30);
+
+/// A running `overlay web`.
+struct Web {
+    process: Child,
+    address: String,
+}
+
+impl Web {
+    fn start(mut command: Command, directory: &Path) -> Result<Self> {
+        let printed = directory.join("web.address");
+        command
+            .stdout(File::create(&printed)?)
+            .stderr(Stdio::null());
+        let mut web = Self {
+            process: command.spawn()?,
+            address: String::new(),
+        };
+        web.address = eventually(SOON, || {
+            let line = fs::read_to_string(&printed)?;
+            Ok(line.strip_suffix('\n').context("no address")?.to_owned())
+        })?;
+        Ok(web)
+    }
+}
+
+impl Drop for Web {
+    fn drop(&mut self) {
+        let _gone = self.process.kill();
+        let _reaped = self.process.wait();
+    }
+}
+
+/// The selector of what a click selects by these names, its kind first.
+fn thing(names: &[&str]) -> String {
+    format!("[data-select='{}']", json!(names))
+}
+
+/// Nothing has failed or was fetched from elsewhere, the page is no wider than the screen, and on the map no card or rate covers
+/// another and no name leaves the map.
+fn is_tidy(browser: &Browser) -> Result<()> {
+    let faults = "(() => {
+        const boxes = (selector) => [...document.querySelectorAll(selector)].map((it) => it.getBoundingClientRect());
+        const touch = (a, b) => a !== b && a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+        const [cards, [map]] = [boxes('.card .frame, .tag'), boxes('#map')];
+        const leaves = (it) => it.left < map.left || it.right > map.right || it.top < map.top || it.bottom > map.bottom;
+        return Object.entries({
+            wide: document.documentElement.scrollWidth > innerWidth,
+            foreign: performance.getEntriesByType('resource').some((it) => !it.name.startsWith(location.origin)),
+            stale: !!map && map.width !== document.getElementById('view').clientWidth,
+            covered: cards.some((a) => cards.some((b) => touch(a, b))),
+            outside: boxes('#map text').some(leaves),
+        }).filter(([, is]) => is).map(([fault]) => fault);
+    })()";
+    eventually(Duration::from_secs(5), || {
+        let faults = browser.evaluate(faults, &[])?;
+        ensure!(faults == json!([]), "{faults}");
+        Ok(())
+    })
+    .inspect_err(|_| drop(browser.picture("untidy")))?;
+    let errors = browser.errors()?;
+    ensure!(errors == json!([]), "{errors:#}");
+    Ok(())
+}
+
+#[test]
+fn the_scripts_have_their_format_and_pass_lints_and_type_checks() -> Result<()> {
+    let deno = std::env::var_os("OVERLAY_DENO")
+        .context("there is no deno: run this by `cargo xtask test plain_web`")?;
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../overlay-agent/src/cli/web/page");
+    for arguments in [&["fmt", "--check"][..], &["lint"], &["check", "main.js"]] {
+        let mut check = Command::new(&deno);
+        check.args(arguments).current_dir(&page);
+        check.env("DENO_NO_UPDATE_CHECK", "1").env("NO_COLOR", "1");
+        command::capture(&mut check, LIMIT)?;
+    }
+    Ok(())
+}

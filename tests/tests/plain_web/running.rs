@@ -1,0 +1,319 @@
+//! The page against three hosts: it says what their containers do, and what befalls them.
+
+use std::{
+    fs::File,
+    io::Write as _,
+    net::{SocketAddr, TcpStream},
+    os::{fd::AsRawFd as _, unix::process::CommandExt as _},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_tests::{
+    browser::{Browser, ENTER, ESCAPE, TAB},
+    cluster::{Cluster, LIMIT},
+    http,
+    lab::{
+        command, eventually, overlay_binary,
+        traffic::{Session, Talk},
+    },
+};
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{SOON, Web, is_tidy, thing};
+use crate::plain_services::Shop;
+
+/// Within which the page shows what happens.
+const PROMISED: Duration = Duration::from_secs(2);
+const MARKUP: &str = "<img src=x onerror=alert(1)>";
+
+#[test]
+fn the_page_says_what_containers_do_and_what_befalls_the_cluster() -> Result<()> {
+    let shop = Shop::open(&[&["client"], &["orders", "search"], &["billing"]], &[])?;
+    let (cluster, directory) = (&shop.cluster, shop.cluster.lab.directory());
+    cluster.overlay(
+        1,
+        &[
+            "node",
+            "update",
+            "node-2",
+            "--label-add",
+            &format!("note={MARKUP}"),
+        ],
+    )?;
+    let talk = |from, to, rate| {
+        let to = SocketAddr::new(cluster.lab.ip(to, "blue")?, 8080);
+        Talk::start(cluster.lab.netns(from)?, to, rate)
+    };
+    let _talks = [
+        talk("client", "orders", 1_000_000)?,
+        talk("search", "billing", 100_000)?,
+        talk("orders", "search", 20_000)?,
+    ];
+    let mut web = Web::start(cluster.command(1, &["web"])?, directory)?;
+    only_who_may_gets_in(cluster, &web.address)?;
+    let browser = Browser::start(&cluster.lab.node(1)?.netns, directory)?;
+    browser.open(&web.address)?;
+    browser.shows("#cluster", &["3 of 3 hosts", "4 containers"], SOON)?;
+
+    clicks_show_the_rates(&browser)?;
+    lists_are_searched(&browser, &shop)?;
+    the_keyboard_reaches_the_map(&browser)?;
+    what_happens_is_shown_at_once(&browser, cluster)?;
+
+    let process = Pid::from_raw(web.process.id().try_into()?).context("no process")?;
+    kill_process(process, Signal::INT)?;
+    ensure!(web.process.wait()?.success(), "Ctrl-C is an ordinary end");
+    browser
+        .shows("#trouble", &["overlay web has ended"], SOON)
+        .map(drop)
+}
+
+fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
+    let (socket, secret) = address
+        .trim_start_matches("http://")
+        .split_once('/')
+        .context(address.to_owned())?;
+    let (socket, host): (SocketAddr, _) = (socket.parse()?, &cluster.lab.node(1)?.netns);
+    let status = |path: &str| {
+        let stream = host.enter(|| TcpStream::connect(socket))??;
+        anyhow::Ok(http::ask(stream, "GET", path, None)?.status)
+    };
+    ensure!(status("/overview")? == 403 && status(&format!("/{secret}overview"))? == 200);
+    let outside = SocketAddr::new(cluster.address(1)?, socket.port());
+    ensure!(
+        host.enter(|| TcpStream::connect(outside))?.is_err(),
+        "not on loopback alone"
+    );
+
+    let (status, error) = cluster.refused(1, &["web", "--port", &socket.port().to_string()])?;
+    ensure!(
+        status == 1 && error.contains("another program listens"),
+        "{error}"
+    );
+    // By its descriptor, because the directories above it may be closed to others.
+    let program = File::open(overlay_binary()?)?;
+    let mut stranger = Command::new(format!("/proc/self/fd/{}", program.as_raw_fd()));
+    stranger
+        .arg("--socket")
+        .arg(cluster.agent(1)?.socket())
+        .arg("web");
+    let output = command::run(stranger.uid(65_534).gid(65_534), LIMIT)?;
+    ensure!(
+        output.stdout.is_empty() && output.stderr.contains("may not use the agent"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
+/// Waits until the panel has a rate under this name that is about so many Mbit/s, with the headers.
+fn shows_rate(browser: &Browser, name: &str, megabits: f64) -> Result<()> {
+    eventually(SOON, || {
+        let (names, values) = (browser.texts("#details dt")?, browser.texts("#details dd")?);
+        let (_, value) = names
+            .iter()
+            .zip(&values)
+            .find(|(it, _)| *it == name)
+            .context("no such fact")?;
+        let shown = match value.split_once(' ') {
+            Some((number, "Mbit/s")) => number.parse()?,
+            Some((number, "kbit/s")) => number.parse::<f64>()? / 1000.0,
+            _ => 0.0,
+        };
+        ensure!(
+            (0.9..1.2).contains(&(shown / megabits)),
+            "{name} is {value}, not {megabits} Mbit/s"
+        );
+        Ok(())
+    })
+}
+
+fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
+    let [fast, slow, idle] = [
+        ["node-1", "node-2"],
+        ["node-2", "node-3"],
+        ["node-1", "node-3"],
+    ]
+    .map(|[one, other]| format!("#map {}", thing(&["line", one, other, "plain"])));
+    browser.shows(&fast, &["plain", "Mbit/s"], SOON)?;
+    browser.click(&format!("{fast} text"))?;
+    shows_rate(browser, "To node-2", 8.0)?;
+    browser.shows(
+        "#details",
+        &[
+            " ms",
+            "0%",
+            "1450 bytes",
+            "client ↔ orders",
+            "--opt encrypted",
+        ],
+        SOON,
+    )?;
+    browser.picture("running-line")?;
+    let width = |line: &str| {
+        let width =
+            "+document.querySelector(arguments[0] + ' .stroke').getAttribute('stroke-width')";
+        browser
+            .evaluate(width, &[line])?
+            .as_f64()
+            .context("no line")
+    };
+    ensure!(width(&fast)? > 2.0 * width(&slow)? && width(&slow)? > 2.0 * width(&idle)?);
+
+    browser.click(&thing(&["container", "node-2", "blue", "search"]))?;
+    shows_rate(browser, "Sent", 0.96)?;
+    let parts = [
+        "billing",
+        "node-3 · plain",
+        "round trip",
+        "orders",
+        "node-2 · local",
+        "search was attached",
+    ];
+    browser.shows("#details", &parts, SOON)?;
+    browser.picture("running-container")?;
+    browser.click(&format!("#map {} .name", thing(&["host", "node-2"])))?;
+    shows_rate(browser, "Received", 9.0)?;
+    browser.shows(
+        "#details",
+        &[
+            "of 10 Gbit/s",
+            "of a core",
+            "0/s on wire0",
+            "epoch 1, ",
+            MARKUP,
+        ],
+        SOON,
+    )?;
+    browser.picture("running-host")?;
+    browser.press(ESCAPE)?;
+    is_tidy(browser)
+}
+
+fn lists_are_searched(browser: &Browser, shop: &Shop) -> Result<()> {
+    ensure!(
+        shop.client()?
+            .enter(|| Session::open(shop.at(81)))?
+            .is_err()
+    );
+    let orders = shop.cluster.lab.ip("orders", "blue")?.to_string();
+    let version = env!("CARGO_PKG_VERSION");
+    for (list, search, row) in [
+        (
+            "hosts",
+            "onerror",
+            &["node-2", "ready", "worker", version, "now", MARKUP][..],
+        ),
+        ("networks", "BLUE", &["blue", "plain", "\t4\t3\t"]),
+        (
+            "containers",
+            &format!("{orders}, node-2"),
+            &["orders", "Mbit/s", "client"],
+        ),
+        ("services", "billing", &["web", "80:8080", "3 of 3"]),
+        (
+            "drops",
+            "client port",
+            &["node-1", "service has no such port", "client → web, tcp 81"],
+        ),
+    ] {
+        browser.click(&format!("a[href='#{list}']"))?;
+        browser.shows("tbody tr", row, SOON)?;
+        browser.picture(&format!("running-{list}"))?;
+        browser.press(&format!("/{search}"))?;
+        let rows = browser.texts("tbody tr")?;
+        ensure!(
+            rows.len() == 1 && rows[0].contains(row[0]),
+            "{search}: {rows:?}"
+        );
+        ensure!(
+            browser.texts("main img")?.is_empty(),
+            "a label has become markup"
+        );
+        browser.press("zz")?;
+        browser.shows("main", &["Nothing matches"], SOON)?;
+        browser.press(ESCAPE)?;
+        is_tidy(browser)?;
+    }
+    browser.click("a[href='#map']")
+}
+
+fn the_keyboard_reaches_the_map(browser: &Browser) -> Result<()> {
+    let is_there = || {
+        anyhow::Ok(
+            browser
+                .texts("#map :focus")?
+                .concat()
+                .starts_with("billing in blue"),
+        )
+    };
+    for _ in 0..30 {
+        if !is_there()? {
+            browser.press(TAB)?;
+        }
+    }
+    browser.press(ENTER)?;
+    browser.shows("#details h2", &["billing"], SOON)?;
+    std::thread::sleep(Duration::from_secs(1));
+    ensure!(is_there()?, "the focus is lost while the map changes");
+    browser.press(ESCAPE)?;
+    browser
+        .shows("#details", &["as node-1 sees it"], SOON)
+        .map(drop)
+}
+
+fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result<()> {
+    let promptly = |what: &str, selector: &str, parts: &[&str]| {
+        let begun = Instant::now();
+        browser
+            .shows(selector, parts, PROMISED)
+            .context(what.to_owned())?;
+        // Not by `println!`, which only a failure shows.
+        anyhow::Ok(writeln!(
+            std::io::stdout(),
+            "{what}: {:?}",
+            begun.elapsed()
+        )?)
+    };
+    cluster.overlay(1, &["keys", "rotate"])?;
+    promptly(
+        "a rotation",
+        "#details",
+        &["A rotation of all keys began: epoch 2"],
+    )?;
+    browser.shows("#keys", &["epoch 2"], SOON)?;
+
+    // Between two hosts that both still answer the one that is asked.
+    let line = format!("#map {}", thing(&["line", "node-2", "node-3", "plain"]));
+    let [second, third] = [cluster.address(2)?, cluster.address(3)?];
+    cluster.block(&format!(
+        "ip saddr {second} ip daddr {third} udp dport 4789"
+    ))?;
+    promptly("a firewall", &line, &["blocked"])?;
+    browser.shows("#details", &["open UDP 4789 (VXLAN)"], SOON)?;
+    cluster.unblock()?;
+    browser.shows(
+        "#details",
+        &["path between node-2 and node-3 is open again"],
+        SOON,
+    )?;
+
+    cluster.lab.underlay.cut_off(&[3])?;
+    let both = format!(
+        "#map:has({}.blocked) .card.silent .name",
+        thing(&["line", "node-2", "node-3", "plain"])
+    );
+    promptly("a cut wire", &both, &["node-3"])?;
+    browser.shows("#cluster", &["2 of 3 hosts", "no answer from node-3"], SOON)?;
+    browser.picture("running-cut")?;
+
+    cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;
+    promptly(
+        "an eviction",
+        "body",
+        &["2 of 2 hosts", "node-3 was removed from the cluster"],
+    )?;
+    browser.picture("running-evicted")?;
+    is_tidy(browser)
+}
