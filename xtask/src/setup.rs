@@ -154,6 +154,16 @@ pub const NETWORK: &[Tool] = &[
         purpose: "waits for listening sockets",
     },
     Tool {
+        probe: &["nstat"],
+        packages: &["iproute2"],
+        purpose: "what TCP has sent again",
+    },
+    Tool {
+        probe: &["script"],
+        packages: &["bsdutils"],
+        purpose: "a terminal for `overlay top`",
+    },
+    Tool {
         probe: &["nsenter"],
         packages: &["util-linux"],
         purpose: "runs programs in namespaces",
@@ -503,12 +513,12 @@ mod tests {
         for file in files {
             let text = fs::read_to_string(&file).expect("UTF-8");
             for program in programs(&text) {
-                let mut tools = NETWORK.iter().chain(BENCH);
+                let mut tools = NETWORK.iter().chain(BENCH).chain(BROWSER);
                 let known =
                     tools.any(|tool| tool.probe.contains(&program)) || NO_TOOLS.contains(&program);
                 assert!(
                     known,
-                    "{} runs `{program}`, which is missing in setup::NETWORK and setup::BENCH",
+                    "{} runs `{program}`, which is missing in setup::NETWORK, BENCH and BROWSER",
                     file.display()
                 );
                 seen += 1;

@@ -226,7 +226,12 @@ mod tests {
                 map::DROPS,
                 map::SAMPLES,
                 map::WATCH,
-                map::CAPTURED
+                map::CAPTURED,
+                map::COUNTING,
+                map::COUNTED_PACKET,
+                // What has no room is added up by pair, and beyond that said to be missed.
+                map::COUNTED_FLOWS,
+                map::COUNTED_PAIRS,
             ]
         );
         for name in map::ALL {
