@@ -39,7 +39,7 @@ pub(super) fn of_peer(
     kinds.map(path).collect()
 }
 
-fn micros(latency: std::time::Duration) -> Option<u64> {
+pub(super) fn micros(latency: std::time::Duration) -> Option<u64> {
     u64::try_from(latency.as_micros()).ok()
 }
 

@@ -34,7 +34,7 @@ mod remembered;
 mod role;
 mod start;
 pub mod status;
-mod survey;
+pub mod survey;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -19,7 +19,7 @@ use super::Node;
 use crate::daemon::control::client::{ClientError, Connection};
 
 /// How long a node may take. Its first answer has rates, for which it measures a moment.
-const PATIENCE: Duration = Duration::from_millis(1500);
+pub const PATIENCE: Duration = Duration::from_millis(1500);
 /// The same for a node that has answered a moment ago, when somebody watches.
 const SHORT_PATIENCE: Duration = Duration::from_millis(900);
 /// For how long a connection, or the lack of one, says something of the next question.

@@ -20,7 +20,7 @@ use overlay_protocols::overview::{self as rules, FlowList, MOST_LISTED, Question
 use serde::de::DeserializeOwned;
 
 pub(super) use self::sampler::Sampler;
-use super::{Agent, errors, networks, status};
+use super::{Agent, errors, networks, paths, status};
 use crate::{
     api::{
         ApiError, Code,
@@ -49,11 +49,11 @@ impl Agent {
 
     pub(super) async fn overview(&self, query: OverviewQuery) -> Result<Overview, ApiError> {
         let running = self.running()?;
-        let nodes = self.nodes()?;
-        let most = rules::listed(nodes.len());
-        let named = |name: &String| nodes.iter().find(|node| node.name.as_str() == name);
-        let focus = query.focus.as_ref().and_then(named).map(|node| node.id);
-        let own = running.view().node;
+        let view = running.view();
+        let most = rules::listed(view.peers.len());
+        let mut peers = view.peers.iter();
+        let focus = peers.find(|(_, peer)| query.focus.as_deref() == Some(peer.name.as_str()));
+        let (own, focus) = (view.node, focus.map(|(node, _)| *node));
         let question = |node: &NodeId| Question::Report {
             traffic: query.traffic,
             most: match [Some(own), focus].contains(&Some(*node)) {

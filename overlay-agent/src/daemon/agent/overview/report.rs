@@ -9,7 +9,7 @@ use overlay_core::{
 use overlay_protocols::overview::{FlowList, MOST_FLOWS, MOST_LISTED, Question};
 
 use super::{
-    Agent, check, errors, own_name,
+    Agent, check, errors, own_name, paths,
     sampler::{Sample, TrafficSample},
     status,
 };
@@ -120,7 +120,6 @@ fn report(running: &Node, sample: &Sample, hidden: &Hidden, most: usize) -> Host
         open: status.encryption.open,
         plain_networks: status.encryption.plain_networks.len(),
         problems: problems.take(FEW).collect(),
-
         events: events.filter(is_shown).collect(),
         load: load.clone(),
         traffic: None,
@@ -186,7 +185,7 @@ fn links(running: &Node, status: &Status, counted: &TrafficSample) -> Vec<Link> 
             peer: peer.clone(),
             network: path.kind.into(),
             per_second: *rates,
-            latency_microseconds: report.and_then(|it| it.latency?.as_micros().try_into().ok()),
+            latency_microseconds: report.and_then(|it| paths::micros(it.latency?)),
             loss_percent: report.and_then(|report| report.loss),
             mtu: report.map(|report| report.mtu.unwrap_or(report.wanted)),
             closed: closed.is_some(),

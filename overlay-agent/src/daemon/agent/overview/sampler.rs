@@ -26,7 +26,7 @@ use crate::{
         overview::{ContainerTraffic, Load, Rates},
         status::Status,
     },
-    daemon::node::Node,
+    daemon::node::{Node, survey},
     kernel::{
         bpf::{self, CountedFlows},
         load,
@@ -42,8 +42,6 @@ const KERNEL_DROPS: Duration = Duration::from_secs(5);
 const LINGER: Duration = Duration::from_secs(5);
 /// How long the programs count without hearing from the agent.
 const LEASE: Duration = Duration::from_secs(5);
-/// How long a question waits for the first sample: as long as who has asked it.
-const PATIENCE: Duration = Duration::from_millis(1500);
 
 /// This host in the last second.
 pub struct Sample {
@@ -106,7 +104,7 @@ impl Sampler {
             other => other.is_some(),
         };
         let mut latest = self.latest.subscribe();
-        let latest = timeout(PATIENCE, latest.wait_for(serves)).await;
+        let latest = timeout(survey::PATIENCE, latest.wait_for(serves)).await;
         let latest = latest.ok().and_then(|latest| latest.ok()?.clone());
         latest.unwrap_or_else(|| Err(ApiError::unavailable("the host is too busy to measure")))
     }
@@ -175,15 +173,16 @@ impl Agent {
                 sampler.changed(None).await;
                 continue;
             };
+            let paths = || sampler.paths(&running);
             tokio::select! {
-                            () = sampler.changed(wanted) => {}
-                            never = running.probe_quickly(|| sampler.paths(&running)), if traffic => match never {},
-                            never = sampler.follow_kernel_drops(), if traffic => match never {},
-            Err(error) = self.measure(&running, traffic) => {
-                                sampler.latest.send_replace(Some(Err(errors::host(&error))));
-                                sleep(PERIOD).await;
-                            }
-                        }
+                () = sampler.changed(wanted) => {}
+                never = running.probe_quickly(paths), if traffic => match never {},
+                never = sampler.follow_kernel_drops(), if traffic => match never {},
+                Err(error) = self.measure(&running, traffic) => {
+                    sampler.latest.send_replace(Some(Err(errors::host(&error))));
+                    sleep(PERIOD).await;
+                }
+            }
         }
     }
 
