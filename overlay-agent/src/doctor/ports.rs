@@ -14,7 +14,7 @@ pub struct Ports {
     /// TCP for control connections, UDP for gossip.
     pub control: u16,
     pub vxlan: u16,
-    /// `None` is plain ESP.
+    /// `None` is plain ESP. Only a data-plane file can set a port; no command does for a cluster.
     pub esp_in_udp: Option<u16>,
 }
 
@@ -60,11 +60,11 @@ pub struct Opening {
 pub const OPENINGS: [Opening; 6] = [
     Opening {
         what: |ports| Some(format!("TCP {}", ports.control)),
-        purpose: "control connections, and joining",
+        purpose: "control plane: joins, Raft and cluster state",
     },
     Opening {
         what: |ports| Some(format!("UDP {}", ports.control)),
-        purpose: "gossip",
+        purpose: "gossip between nodes",
     },
     Opening {
         what: |ports| match ports.esp_in_udp {
@@ -75,15 +75,15 @@ pub const OPENINGS: [Opening; 6] = [
     },
     Opening {
         what: |ports| Some(format!("UDP {} (ESP in UDP)", ports.esp_in_udp?)),
-        purpose: "encrypted networks, in place of protocol 50 where `esp_in_udp_port` is set",
+        purpose: "encrypted networks (the data-plane file sets `esp_in_udp_port`)",
     },
     Opening {
         what: |ports| Some(format!("UDP {} (VXLAN)", ports.vxlan)),
-        purpose: "plain networks",
+        purpose: "unencrypted networks",
     },
     Opening {
         what: |_| Some("ICMP \"fragmentation needed\", ICMPv6 \"packet too big\"".into()),
-        purpose: "paths with a smaller MTU",
+        purpose: "path MTU discovery",
     },
 ];
 
@@ -102,15 +102,8 @@ mod tests {
 
     #[test]
     fn the_documentation_shows_every_opening() {
-        let usual = Ports::default();
-        // As IKE has it (RFC 3948 section 4).
-        let in_udp = Ports {
-            esp_in_udp: Some(4500),
-            ..usual
-        };
-        let mut table = "| open | for |\n|---|---|\n".to_owned();
-        for Opening { what, purpose } in &OPENINGS {
-            let what = what(&usual).or_else(|| what(&in_udp)).unwrap();
+        let mut table = "| Port or protocol | Used for |\n|---|---|\n".to_owned();
+        for (what, purpose) in needed(&Ports::default()) {
             table += &format!("| {what} | {purpose} |\n");
         }
         let (_, section) = DOCUMENT.split_once("\n## Ports to open\n").unwrap();
