@@ -15,11 +15,13 @@ fn docs(name: &str) -> PathBuf {
 fn drop_reasons() -> String {
     let mut page = String::from(
         "# Drop reasons\n\n\
-         Every packet that the programs drop is counted in the map `drops` under a reason and the \
-         place in its path. The numbers are shared by kernel and user space and never change \
-         their meaning. `overlay dataplane show` and `bpftool map dump` print them by name. \
-         (This page is written from the code by `overlay-ebpf/tests/docs.rs`.)\n\n\
-         | number | reason | in a few words | what happened |\n|---|---|---|---|\n",
+         The eBPF data plane counts every packet that it drops. The counters are in the BPF map \
+         `drops`, keyed by the drop reason and by the direction (the point in the packet's path). \
+         `overlay dataplane show` and `bpftool map dump` print both by name. The BPF programs and \
+         the agent use the same numbers, and the meaning of a number never changes.\n\n\
+         This page is generated from the source code by `overlay-ebpf/tests/docs.rs`.\n\n\
+         ## Reasons\n\n\
+         | number | reason | summary | description |\n|---|---|---|---|\n",
     );
     for reason in DropReason::ALL {
         writeln!(
@@ -32,9 +34,17 @@ fn drop_reasons() -> String {
         )
         .unwrap();
     }
-    page.push_str("\n| number | direction |\n|---|---|\n");
+    page.push_str("\n## Directions\n\n| number | direction | dropped packet |\n|---|---|---|\n");
     for direction in Direction::ALL {
-        writeln!(page, "| {} | `{}` |", *direction as u32, direction.name()).unwrap();
+        let packet = match direction {
+            Direction::FromEndpoint => "A frame sent by a container.",
+            Direction::ToUnderlay => "A packet about to leave the host on the underlay.",
+            Direction::FromUnderlay => "A packet received from the underlay.",
+            Direction::FromIpsec => "A packet that IPsec has decrypted.",
+            Direction::Internal => "A packet on one of the overlay's own devices.",
+        };
+        let (number, name) = (*direction as u32, direction.name());
+        writeln!(page, "| {number} | `{name}` | {packet} |").unwrap();
     }
     page
 }

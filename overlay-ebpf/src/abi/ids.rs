@@ -25,14 +25,20 @@ impl fmt::Display for IdError {
             }
             Self::VniTooLarge(vni) => write!(
                 f,
-                "VNI {vni} does not fit 24 bits: use {} to {}",
+                "VNI {vni} does not fit in 24 bits: use {} to {}",
                 Vni::MIN,
                 Vni::MAX
             ),
             Self::PeerIndexRange(index) => {
-                write!(f, "node index {index} is not in 1 to {}", PeerIndex::MAX)
+                write!(
+                    f,
+                    "node index {index} is not between 1 and {}",
+                    PeerIndex::MAX
+                )
             }
-            Self::LaneRange(lane) => write!(f, "lane {lane} is not in 0 to {}", Lane::COUNT - 1),
+            Self::LaneRange(lane) => {
+                write!(f, "lane {lane} is not between 0 and {}", Lane::COUNT - 1)
+            }
             Self::SpiReserved(spi) => {
                 write!(f, "SPI {spi:#010x} is in the reserved range 0 to 255")
             }
