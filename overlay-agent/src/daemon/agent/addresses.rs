@@ -46,8 +46,11 @@ impl Agent {
     ) -> Result<(), ApiError> {
         let running = self.running()?;
         let address: IpAddr = address.parse().map_err(|_| {
-            let remedy = refused::explain("write one such as 192.0.2.1 or 2001:db8::1", &address);
-            ApiError::new(Code::BadRequest, "no IP address", remedy)
+            let remedy = refused::explain(
+                "specify an address such as 192.0.2.1 or 2001:db8::1",
+                &address,
+            );
+            ApiError::new(Code::BadRequest, "invalid IP address", remedy)
         })?;
         let ended = running.unreserve(&network, address).await;
         ended.map_err(|error| match error {

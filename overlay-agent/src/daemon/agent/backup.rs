@@ -105,7 +105,7 @@ impl Agent {
         if let HostState::Node(running) = self.state() {
             self.drop_names().await;
             running.stop().await;
-            self.set(HostState::Restarting("it restores a backup"));
+            self.set(HostState::Restarting("a backup is being restored"));
         }
         let is_new = successor.is_new;
         let incarnation = before.as_ref().map_or(0, |it| it.view.version.incarnation);
@@ -115,10 +115,12 @@ impl Agent {
         match restored.await {
             Ok(running) => {
                 if let Err(error) = manager.forget_aside() {
-                    tracing::warn!(%error, "the managers' state before the restore is still on the disk");
+                    tracing::warn!(%error, "failed to delete the manager state from before the restore; it remains \
+                         on disk");
                 }
                 if is_new && let Err(error) = replace_root(&running).await {
-                    tracing::warn!(%error, "the root of the cluster stays: `overlay ca rotate` changes it");
+                    tracing::warn!(%error, "failed to rotate the cluster's root CA after the restore; run `overlay \
+                         ca rotate`");
                 }
                 Ok(Restored {
                     membership: own(&running)?,
@@ -126,7 +128,7 @@ impl Agent {
                 })
             }
             Err(error) => {
-                tracing::error!(%error, "nothing is restored: this host goes on as before");
+                tracing::error!(%error, "failed to restore the backup; this host returns to its previous state");
                 self.as_before(&manager, before.as_ref(), listened).await;
                 Err(error)
             }
@@ -200,7 +202,7 @@ impl Agent {
         // The operator's unlock key does not open the new state, which has a key of its own.
         if manager.lock().is_ok_and(|lock| lock == Lock::Unlock) {
             tracing::warn!(
-                "autolock is off after a restore: turn it on with `overlay autolock on`"
+                "restoring a backup disables autolock; enable it again with `overlay autolock on`"
             );
         }
         // What an interrupted restore has set aside is the state of before.
@@ -247,7 +249,7 @@ impl Agent {
             }
         };
         if let Err(error) = gone_on {
-            tracing::error!(%error, "this host cannot go on as a node of its cluster");
+            tracing::error!(%error, "failed to start this host as a node of its cluster");
             self.set(HostState::Broken(error));
         }
     }
@@ -324,10 +326,11 @@ async fn check_gone(state: &LogState, own: Option<NodeId>) -> Result<(), ApiErro
     Err(ApiError::new(
         Code::Conflict,
         format!(
-            "managers of the backup still answer: {}",
+            "managers listed in the backup are still running: {}",
             answering.join(", ")
         ),
-        "stop them first; with `--force` there are two clusters",
+        "stop those managers first; restoring with `--force` while they run creates two separate \
+         clusters",
     ))
 }
 

@@ -60,7 +60,7 @@ impl Agent {
                     return Err(ApiError::new(
                         Code::Conflict,
                         "this node is drained",
-                        "see `overlay node activate`",
+                        "run `overlay node activate` to allow new endpoints on this node",
                     ));
                 }
             }
@@ -105,7 +105,7 @@ impl Agent {
         let network = view
             .networks
             .get(&endpoint.vni)
-            .ok_or_else(|| ApiError::unavailable("the network has gone"))?;
+            .ok_or_else(|| ApiError::unavailable("the network was deleted"))?;
         let ways = Ways::of(&network.labels);
         let addresses = endpoint.addresses.iter().filter_map(|address| {
             let subnet = network.subnets.get(&Family::of(*address))?;
@@ -156,7 +156,7 @@ impl Agent {
             if let Some(Ok(Operation::Delete(attachment))) = call.map(|call| call.operation())
                 && let Err(error) = self.remove(running, |it| *it == attachment).await
             {
-                tracing::warn!(%error, "a container that has ended is still attached");
+                tracing::warn!(%error, "failed to detach a container that has exited");
             }
             let _gone = fs::remove_file(path);
         }
@@ -185,23 +185,23 @@ fn find(running: &Node, is_meant: impl Fn(&Attachment) -> bool) -> Vec<LocalEndp
 async fn check(running: &Node, attachment: &Attachment, known: &[IpNet]) -> Result<(), ApiError> {
     let refuse = |why: &str| {
         let message = format!(
-            "{} of the container: {why}",
+            "container interface {} {why}",
             attachment.interface.escape_debug()
         );
         Err(ApiError::new(
             Code::Conflict,
             message,
-            "see `overlay status`, or start the container anew",
+            "check `overlay status`, or restart the container",
         ))
     };
     let Some(endpoint) = find(running, |it| it == attachment).pop() else {
-        return refuse("it is not attached");
+        return refuse("is not attached to an overlay network");
     };
     let is_known =
         |(address, _): &(std::net::IpAddr, u8)| known.iter().any(|it| it.addr() == *address);
     if !endpoint.addresses.iter().all(is_known) {
         return refuse(&format!(
-            "it has other addresses in {}",
+            "has unexpected addresses in network {}",
             network_name(running, endpoint.vni)
         ));
     }
@@ -215,7 +215,7 @@ async fn check(running: &Node, attachment: &Attachment, known: &[IpNet]) -> Resu
             .iter()
             .all(|it| link.addresses.contains(it))
     }) else {
-        return refuse("it is gone, or has lost an address");
+        return refuse("was deleted or has lost an address");
     };
     link.altered
         .or_else(|| Some(running.problem_of(endpoint.vni, &device)?.to_string()))

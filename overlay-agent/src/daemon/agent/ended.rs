@@ -69,9 +69,9 @@ impl Agent {
                 &endpoint.name,
                 super::endpoints::network_name(running, endpoint.vni),
             );
-            tracing::info!(endpoint = %name, %network, "its network namespace is gone");
+            tracing::info!(endpoint = %name, %network, "detaching an endpoint whose network namespace was deleted");
             if let Err(error) = self.detach(network, name.clone()).await {
-                tracing::warn!(endpoint = %name, %error, "an endpoint that has ended stays");
+                tracing::warn!(endpoint = %name, %error, "failed to detach an endpoint whose network namespace was deleted");
             }
         }
     }

@@ -112,7 +112,7 @@ impl Agent {
             return Err(ApiError::new(
                 Code::BadRequest,
                 "`netns` is the host's own network namespace",
-                "name that of a container",
+                "specify the network namespace of a container",
             ));
         }
         let new_gateway = self.open_gateway(running, &request.network).await?;
@@ -125,7 +125,7 @@ impl Agent {
         tell_aliases(running, &endpoint);
         self.update_names(running);
         if let Err(error) = self.give_resolver(&endpoint).await {
-            tracing::warn!(endpoint = %endpoint.name, %error, "an endpoint has no resolver");
+            tracing::warn!(endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
             answer.problem = Some(error);
         }
         Ok(answer)
@@ -164,7 +164,7 @@ impl Agent {
             ApiError::new(
                 Code::NotFound,
                 format!("this node has no endpoint {name} in network {network}"),
-                "`overlay endpoint ls` lists them",
+                "run `overlay endpoint ls` to list the endpoints",
             )
         })
     }
@@ -217,7 +217,7 @@ impl Agent {
     /// Opens the resolver of an endpoint that is there already.
     pub(super) async fn adopt_name(&self, endpoint: &LocalEndpoint) {
         if let Err(error) = self.give_resolver(endpoint).await {
-            tracing::warn!(endpoint = %endpoint.name, %error, "an endpoint has no resolver");
+            tracing::warn!(endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
         }
     }
 
@@ -324,7 +324,10 @@ pub(super) fn attach_error(error: &AttachError) -> ApiError {
         AttachError::Member(node::MemberAttachError::Endpoint(error)) => return error.into(),
         AttachError::Lease { error, reason } => {
             let mut answer = errors::upstream(error);
-            answer.message = format!("{reason}; no lease from the managers: {}", answer.message);
+            answer.message = format!(
+                "{reason}; failed to lease an address block from the managers: {}",
+                answer.message
+            );
             return answer;
         }
         AttachError::Stopped => Code::Unavailable,
@@ -393,8 +396,8 @@ pub(super) fn vni(running: &Node, wanted: &str) -> Result<Vni, ApiError> {
     found.map(|network| network.vni).ok_or_else(|| {
         ApiError::new(
             Code::NotFound,
-            format!("there is no network {wanted} that this node may host"),
-            "`overlay network ls` lists them",
+            format!("network {wanted} does not exist or is not available on this node"),
+            "run `overlay network ls` to list the networks",
         )
     })
 }

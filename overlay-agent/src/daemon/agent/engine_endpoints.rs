@@ -133,8 +133,8 @@ impl Agent {
         if is_ipv6 {
             return Err(ApiError::new(
                 Code::BadRequest,
-                "the cluster gives no subnets of IPv6 by itself",
-                "name one with `--subnet`",
+                "the cluster does not allocate IPv6 subnets automatically",
+                "specify an IPv6 subnet with `--subnet`",
             ));
         }
         networks::free_pool(&*self.running()?).await
@@ -176,7 +176,8 @@ impl Agent {
     ) -> Result<LocalEndpoint, ApiError> {
         let running = self.running_in_place().await?;
         if let Err(error) = self.open_gateway(&running, &request.network).await {
-            tracing::warn!(%error, "the engine's own bridge is the way out");
+            tracing::warn!(%error, "failed to create this host's gateway; the container uses Docker's own bridge \
+                 for egress");
         }
         let mac = request
             .mac
@@ -270,7 +271,7 @@ impl Agent {
         if timeout(RELEASE_TIMEOUT, running.applied()).await.is_err() {
             tracing::debug!(
                 endpoint = name,
-                "the reconciler is busy; the engine removes the interface without waiting"
+                "the reconciler is busy; Docker removes the interface without waiting for it"
             );
         }
         Ok(())

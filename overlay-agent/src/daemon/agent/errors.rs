@@ -17,13 +17,13 @@ use crate::{
 pub fn broken(why: &str) -> ApiError {
     ApiError::new(
         Code::Unavailable,
-        format!("this node does not run: {why}"),
-        "mend that and restart the agent, or give the membership up with `overlay leave --force`",
+        format!("this node failed to start: {why}"),
+        "fix the cause and restart the agent, or leave the cluster with `overlay leave --force`",
     )
 }
 
 pub fn restarting(why: &str) -> ApiError {
-    ApiError::unavailable(format!("this node starts anew: {why}"))
+    ApiError::unavailable(format!("this node is restarting: {why}"))
 }
 
 pub fn run(error: &StartError) -> ApiError {
@@ -77,7 +77,7 @@ pub fn upstream(error: &UpstreamError) -> ApiError {
             ApiError::new(
                 Code::NoQuorum,
                 error.to_string(),
-                "traffic goes on meanwhile; see `overlay status` on a manager",
+                "existing traffic is not affected; run `overlay status` on a manager",
             )
         }
         UpstreamError::Undecided(_) => ApiError::from_error(Code::Timeout, error),

@@ -39,19 +39,25 @@ pub(super) fn check_ports(
             ))
         };
         if port.protocol == Protocol::Udp && underlay.contains(&Some(port.host.get())) {
-            return refuse("is taken by the overlay's own tunnels", "choose another");
+            return refuse(
+                "is used by the overlay's own tunnels",
+                "choose another port",
+            );
         }
         let each = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         for any in each.into_iter().filter(|any| port.serves(*any)) {
             match bind(port, port.address.unwrap_or(any)).map_err(|error| error.kind()) {
                 Err(ErrorKind::AddrInUse) if !holds => {
                     return refuse(
-                        "is taken by a program of this host",
-                        "choose another; `ss -tulnp` names the program",
+                        "is in use by another process on this host",
+                        "choose another port, or find the process with `ss -tulnp`",
                     );
                 }
                 Err(ErrorKind::AddrNotAvailable) => {
-                    return refuse("is at no address of this host", "`ip address` lists them");
+                    return refuse(
+                        "specifies an IP address that this host does not have",
+                        "run `ip address` to list this host's addresses",
+                    );
                 }
                 _ => {}
             }
@@ -108,7 +114,8 @@ impl Agent {
                 let pause = if failed.is_none() { LOOK } else { RETRY };
                 let problem = failed.map(|error| {
                     Message::of(&format_args!(
-                        "the managers do not know which subnets endpoints own here: {error}"
+                        "failed to register the subnets routed to this node's endpoints with the \
+                         managers: {error}"
                     ))
                 });
                 node.problem(ProblemCode::OWNED_SUBNETS_STALE, problem);

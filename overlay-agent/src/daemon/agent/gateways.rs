@@ -138,10 +138,14 @@ impl Agent {
             .any(|it| it.vni == gateway.vni && !it.is_gateway())
         {
             let message = format!(
-                "{} is the gateway of this host's endpoints in {network}",
+                "{} is the gateway for this host's endpoints in network {network}",
                 gateway.name
             );
-            return Err(ApiError::new(Code::Conflict, message, "detach those first"));
+            return Err(ApiError::new(
+                Code::Conflict,
+                message,
+                "detach those endpoints first",
+            ));
         }
         let kept: Vec<_> =
             running.look(|member| member.endpoints().kept_for_gateway(gateway.vni).collect());
@@ -220,13 +224,13 @@ async fn close(running: &Arc<Node>, gateway: &LocalEndpoint) -> Result<(), ApiEr
 async fn check_host(running: &Node, network: &ClusterNetwork) -> Result<(), ApiError> {
     let refuse = |why: String| {
         let message = format!(
-            "this host can't have a gateway in network {}: {why}",
+            "cannot create a gateway for network {} on this host: {why}",
             network.name
         );
         Err(ApiError::new(
             Code::Conflict,
             message,
-            "remove that, or make the network with another subnet",
+            "remove the conflict, or create the network with another subnet",
         ))
     };
     let handle = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
@@ -244,7 +248,9 @@ async fn check_host(running: &Node, network: &ClusterNetwork) -> Result<(), ApiE
     let routes = networks::host_routes().await?;
     for subnet in network.subnets.values() {
         if let Some(vtep) = gateway::hidden_vtep(&running.view(), subnet) {
-            return refuse(format!("a node has address {vtep}"));
+            return refuse(format!(
+                "the subnet contains {vtep}, the underlay address of a node"
+            ));
         }
         if let Err(clash) = networks::check_routes(subnet.net(), &routes) {
             return refuse(clash.message);

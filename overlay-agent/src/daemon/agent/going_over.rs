@@ -51,10 +51,12 @@ impl Agent {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
-                    "this manager has an older state of cluster {} than this node follows",
+                    "the manager's state of cluster {} is older than the state that this node \
+                     already has",
                     view.cluster
                 ),
-                "join at another manager, or leave the cluster first with `overlay leave --force`",
+                "join through another manager, or leave the cluster first with `overlay leave \
+                 --force`",
             ));
         }
         self.drop_names().await;
@@ -69,7 +71,9 @@ impl Agent {
         running.stop().await;
         // Its sockets are open as long as anything has it.
         drop(running);
-        self.set(HostState::Restarting("it goes over to another manager"));
+        self.set(HostState::Restarting(
+            "it is rejoining the cluster through another manager",
+        ));
         let files = self.files();
         let kept = keep(&files, &joined.certificate, &joined.trust, None).and_then(|()| {
             let kept = files.keep_view(&joined.view);

@@ -67,8 +67,8 @@ pub fn vteps(advertised: &[IpAddr]) -> Result<Vteps, ApiError> {
     if families.into_iter().any(|of| of.count() > 1) {
         return Err(ApiError::new(
             Code::BadRequest,
-            "two addresses of one family are advertised",
-            "name at most one IPv4 and one IPv6 address",
+            "cannot advertise two addresses of the same IP family",
+            "specify at most one IPv4 and one IPv6 address",
         ));
     }
     Ok(advertised.iter().copied().collect())
@@ -87,10 +87,10 @@ pub async fn check(advertised: &[IpAddr]) -> Result<(), ApiError> {
     let usable: Vec<_> = usable.map(ToString::to_string).collect();
     Err(ApiError::new(
         Code::Conflict,
-        format!("this host does not have the address {elsewhere} that is to be advertised"),
+        format!("cannot advertise {elsewhere}, because this host does not have that address"),
         match usable.as_slice() {
-            [] => "give it one that the other nodes reach".to_owned(),
-            all => format!("advertise one that it has: {}", all.join(", ")),
+            [] => "assign this host an address that the other nodes can reach".to_owned(),
+            all => format!("advertise one of this host's addresses: {}", all.join(", ")),
         },
     ))
 }

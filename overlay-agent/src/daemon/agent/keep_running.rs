@@ -58,11 +58,11 @@ impl Agent {
 
     async fn start_again(self: &Arc<Self>, why: &str) {
         match self.go_on().await {
-            Ok(()) => tracing::info!("the node of this host runs"),
+            Ok(()) => tracing::info!("node started"),
             Err(error) => {
                 let error = error.to_string();
                 if error != why {
-                    tracing::error!(%error, "this host cannot go on as a node of its cluster");
+                    tracing::error!(%error, "failed to start this host as a node of its cluster");
                 }
                 self.set(HostState::Broken(error));
             }
@@ -84,7 +84,7 @@ impl Agent {
         let host = match host_addresses::look(&view).await {
             Ok(host) => host,
             Err(error) => {
-                tracing::debug!(%error, "the addresses of this host are not known");
+                tracing::debug!(%error, "failed to read this host's addresses");
                 return;
             }
         };
@@ -110,12 +110,16 @@ impl Agent {
         };
         match running.upstream.propose(renew).await {
             Ok(_) => {
-                tracing::info!("this host has moved from {old} to {new}, and the managers know");
+                tracing::info!(
+                    "this host's address changed from {old} to {new}; the managers recorded the \
+                     change"
+                );
                 running.set_misplaced(None);
                 let _later = running.pull_view().await;
             }
             Err(error) => running.set_misplaced(Some(Message::of(&format_args!(
-                "this host has {new} in place of {old}, and the managers have not taken that: {error}"
+                "this host's address changed from {old} to {new}, but the managers have not \
+                 recorded the change: {error}"
             )))),
         }
     }
@@ -127,12 +131,12 @@ impl Agent {
             return;
         }
         let at = contact.control;
-        tracing::info!("this node starts anew at {at}");
+        tracing::info!("restarting this node on address {at}");
         self.drop_names().await;
         running.stop().await;
         // Its sockets are open as long as anything has it.
         drop(running);
-        self.set(HostState::Restarting("its host has another address"));
+        self.set(HostState::Restarting("the host's address changed"));
         self.start_again("").await;
     }
 

@@ -39,7 +39,7 @@ impl Agent {
             .next_epoch(Reason::Operator)
             .map_err(|refused| errors::propose(&refused))?;
         let Command::StageEpoch { next, .. } = &command else {
-            return Err(ApiError::unavailable("no rotation can be begun"));
+            return Err(ApiError::unavailable("cannot start a key rotation"));
         };
         let epoch = next.name.into();
         running.upstream.propose(command).await?;
@@ -50,8 +50,9 @@ impl Agent {
         let running = self.running()?;
         let managers = manager(&running)?;
         let policy = managers.with_log(|log| log.map(|log| *log.epochs().policy()));
-        let mut policy = policy
-            .ok_or_else(|| ApiError::unavailable("this manager does not have the log yet"))?;
+        let mut policy = policy.ok_or_else(|| {
+            ApiError::unavailable("this manager has not received the cluster state yet")
+        })?;
         for (setting, wanted) in [
             (&mut policy.interval, request.interval_seconds),
             (&mut policy.deadline, request.deadline_seconds),

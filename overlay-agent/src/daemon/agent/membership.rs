@@ -104,8 +104,8 @@ impl Agent {
         let control = own.map(|own| own.contact.control).ok_or_else(|| {
             ApiError::new(
                 Code::Internal,
-                "the view of the cluster that this node kept does not have it",
-                "give the membership up with `overlay leave --force`, and join again",
+                "this node is missing from its own stored copy of the cluster state",
+                "leave the cluster with `overlay leave --force`, then join again",
             )
         })?;
         let kept = self
@@ -171,8 +171,8 @@ impl Agent {
         };
         Err(ApiError::new(
             Code::Conflict,
-            format!("this node is part of cluster {cluster} already"),
-            "leave it first with `overlay leave`",
+            format!("this node is already part of cluster {cluster}"),
+            "leave that cluster first with `overlay leave`",
         ))
     }
 
@@ -209,8 +209,11 @@ impl Agent {
         if settings.port == contact.control.port() {
             return Err(ApiError::new(
                 Code::BadRequest,
-                format!("UDP port {} would be that of gossip, too", settings.port),
-                "choose another for the tunnels (`--vxlan-port`), or to listen at (`--listen`)",
+                format!(
+                    "UDP port {} cannot be used for both VXLAN and gossip",
+                    settings.port
+                ),
+                "choose another port with `--vxlan-port` or `--listen`",
             ));
         }
 
@@ -292,8 +295,8 @@ impl Agent {
         if request.managers.is_empty() {
             return Err(ApiError::new(
                 Code::BadRequest,
-                "no manager is named",
-                "name the address of one",
+                "no manager address was specified",
+                "specify the address of a manager",
             ));
         }
         if let Some(manager) = request
@@ -303,8 +306,8 @@ impl Agent {
         {
             return Err(ApiError::new(
                 Code::BadRequest,
-                format!("{manager} is the address of no manager"),
-                "name the address and port of one, as `overlay token show` prints them",
+                format!("{manager} is not a valid manager address"),
+                "specify a manager's address and port, as printed by `overlay token show`",
             ));
         }
         let files = self.files();
@@ -390,8 +393,9 @@ impl Agent {
         let Some(first) = advertise.first() else {
             return Err(ApiError::new(
                 Code::BadRequest,
-                "no address is advertised",
-                "name the one that other nodes reach (`--advertise`)",
+                "no address to advertise was specified",
+                "use `--advertise` to specify the address at which other nodes can reach this \
+                 host",
             ));
         };
         let vteps = host_addresses::vteps(advertise)?;
@@ -443,10 +447,11 @@ impl Agent {
                 return Err(ApiError::new(
                     Code::Conflict,
                     error.to_string(),
-                    "see `overlay status`, or leave whatever the managers say with `--force`",
+                    "check `overlay status`, or use `--force` to leave without the managers' \
+                     confirmation",
                 ));
             }
-            tracing::warn!(%error, "this node leaves without the managers' word");
+            tracing::warn!(%error, "leaving the cluster without the managers' confirmation");
         }
         running
             .manager
@@ -478,7 +483,7 @@ impl Agent {
         };
         Err(ApiError::new(
             Code::Internal,
-            format!("the data path is not all gone: {left}"),
+            format!("failed to remove the data plane completely: {left}"),
             "run `overlay dataplane clear`",
         ))
     }
@@ -497,7 +502,7 @@ impl Agent {
             ManagerState::Running => {
                 return Err(ApiError::new(
                     Code::Conflict,
-                    "the managers' state on this node is not locked",
+                    "the manager state on this node is not locked",
                     "",
                 ));
             }
@@ -602,12 +607,12 @@ pub(super) async fn ask_manager(
                 return Err(ApiError::from_error(Code::Forbidden, &refused));
             }
             Err(error @ ClientError::JoinRefused(_)) if attempt < ATTEMPTS => {
-                tracing::info!(%manager, %error, "joining again");
+                tracing::info!(%manager, %error, "the manager rejected the join request temporarily; retrying");
                 tokio::time::sleep(AGAIN).await;
                 attempt += 1;
             }
             Err(error) => {
-                tracing::warn!(%manager, %error, "no join at this manager");
+                tracing::warn!(%manager, %error, "failed to join through this manager");
                 return Ok(Err(error));
             }
         }
@@ -640,7 +645,7 @@ where
     });
     result
         .await
-        .unwrap_or_else(|_| Err("the thread that removes it ended".to_owned()))
+        .unwrap_or_else(|_| Err("the cleanup thread exited unexpectedly".to_owned()))
 }
 
 /// Returns an error if the node cannot leave without `force`.
@@ -654,7 +659,7 @@ fn check_leave(running: &Node) -> Result<(), ApiError> {
         .count();
     if endpoints > 0 {
         return refuse(
-            format!("{endpoints} endpoints are attached on this node"),
+            format!("this node still has attached endpoints ({endpoints})"),
             "detach them, or leave with `--force`",
         );
     }
@@ -677,7 +682,7 @@ pub(super) fn not_open(running: &Node) -> ApiError {
 pub(super) fn now() -> Result<overlay_core::time::Timestamp, ApiError> {
     HostClock
         .now()
-        .ok_or_else(|| ApiError::new(Code::Internal, "the clock of this host cannot be read", ""))
+        .ok_or_else(|| ApiError::new(Code::Internal, "cannot read this host's clock", ""))
 }
 
 pub(super) fn rng() -> Result<rand::rngs::StdRng, ApiError> {
@@ -716,7 +721,7 @@ pub(super) fn view_of(state: &LogState, key: &NodeKey) -> Result<ClusterView, Ap
         Some(Err(refusal)) => Err(ApiError::conflict(&refusal)),
         Some(Ok(Update::Delta(_))) | None => Err(ApiError::new(
             Code::Conflict,
-            "the managers' state has no cluster",
+            "the manager state does not contain a cluster",
             "use another backup",
         )),
     }
@@ -752,7 +757,7 @@ pub(super) fn token_text(running: &Node, role: Role) -> Result<SecretText, ApiEr
     manager(running)?
         .with_log(|log| Some(log?.token(role).to_text()))
         .map(SecretText::from)
-        .ok_or_else(|| ApiError::unavailable("this manager does not have the log yet"))
+        .ok_or_else(|| ApiError::unavailable("this manager has not received the cluster state yet"))
 }
 
 /// Whether one host can listen there.
@@ -767,7 +772,7 @@ fn address_towards(manager: SocketAddr) -> Result<IpAddr, ApiError> {
         ApiError::new(
             Code::NoQuorum,
             format!("this host has no route to the manager at {manager}: {error}"),
-            "check the address, or name the address to advertise (`--advertise`)",
+            "check the manager's address, or specify this host's address with `--advertise`",
         )
     })
 }

@@ -74,7 +74,7 @@ impl Agent {
         let status = match status {
             Ok(status) => status,
             Err(error) => {
-                tracing::warn!(%error, "the metrics lack the status");
+                tracing::warn!(%error, "failed to read the node status; the metrics are incomplete");
                 return readings;
             }
         };
@@ -119,7 +119,7 @@ impl Agent {
         match read.await {
             Ok(Ok(counted)) => counted,
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the metrics lack what the programs count");
+                tracing::warn!(%error, "failed to read the BPF counters; the metrics are incomplete");
                 Default::default()
             }
             Err(_) => Default::default(),
@@ -131,7 +131,7 @@ impl Agent {
 async fn service_readings(running: Arc<Node>) -> Vec<Service> {
     let read = tokio::task::spawn_blocking(move || {
         let counted = running.count_connections().unwrap_or_else(|error| {
-            tracing::warn!(%error, "the metrics lack the connections to services");
+            tracing::warn!(%error, "failed to count service connections; the metrics are incomplete");
             Default::default()
         });
         let hosted = running.look(|member| member.hosted());
@@ -287,7 +287,10 @@ fn network_readings(
             let counted = found.counted.map(Traffic::from);
             Some(((device, found.index), endpoint.vni, counted))
         })),
-        Err(error) => tracing::warn!(%error, "the traffic of networks is that of the last scrape"),
+        Err(error) => {
+            tracing::warn!(%error, "failed to read the endpoint counters; network traffic metrics repeat the previous \
+             scrape")
+        }
     }
     totals.retain(|vni| view.networks.contains_key(vni));
     let mut hosted: BTreeMap<Vni, u64> = BTreeMap::new();

@@ -144,7 +144,7 @@ impl Agent {
         });
         let _turn = agent.changing.lock().await;
         if let Err(error) = agent.go_on().await {
-            tracing::error!(%error, "this host cannot go on as a node of its cluster");
+            tracing::error!(%error, "failed to start this host as a node of its cluster");
             agent.set(HostState::Broken(error.to_string()));
         }
         drop(_turn);
@@ -214,7 +214,7 @@ impl Agent {
         match self.state() {
             HostState::Node(running) => Ok(running),
             HostState::None => Err(ApiError::not_member()),
-            HostState::Stopped => Err(ApiError::unavailable("the agent stops")),
+            HostState::Stopped => Err(ApiError::unavailable("the agent is shutting down")),
             HostState::Broken(why) => Err(errors::broken(&why)),
             HostState::Restarting(why) => Err(errors::restarting(why)),
         }

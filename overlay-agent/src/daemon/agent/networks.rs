@@ -66,13 +66,15 @@ impl Agent {
             CommandOutcome::Created { vni } => vni,
             _ => {
                 return Err(ApiError::unavailable(format!(
-                    "network {name} is not there"
+                    "the managers did not confirm that network {name} was created"
                 )));
             }
         };
         let made = seen(&running, || known(&running).remove(&vni)).await;
         let made = made.ok_or_else(|| {
-            ApiError::unavailable(format!("network {name} is made, and not seen yet"))
+            ApiError::unavailable(format!(
+                "network {name} was created, but this manager has not received the update yet"
+            ))
         })?;
         self.create_services_of(&made).await?;
         Ok(Network::from(&made))
@@ -296,8 +298,8 @@ pub(super) fn find(running: &Node, wanted: &str) -> Result<ClusterNetwork, ApiEr
     vni.and_then(|vni| known.remove(&vni)).ok_or_else(|| {
         ApiError::new(
             Code::NotFound,
-            format!("there is no network {wanted}"),
-            "`overlay network ls` lists them",
+            format!("network {wanted} does not exist"),
+            "run `overlay network ls` to list the networks",
         )
     })
 }
@@ -355,8 +357,11 @@ fn free_subnet(running: &Node, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> 
         let pools: Vec<_> = pools.iter().map(|pool| pool.net.to_string()).collect();
         ApiError::new(
             Code::Conflict,
-            format!("no subnet is free in the pools {}", pools.join(", ")),
-            "give one with `--subnet`",
+            format!(
+                "no free subnet is left in the subnet pools {}",
+                pools.join(", ")
+            ),
+            "specify a subnet with `--subnet`",
         )
     })?;
     Ok(SubnetSpec {
@@ -372,7 +377,7 @@ pub(super) fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<
     subnet::clashes(&subnet, routes).map_err(|RouteClash { route, what, .. }| {
         ApiError::new(
             Code::Conflict,
-            format!("subnet {subnet} overlaps {route}, which this host reaches by {what}"),
+            format!("subnet {subnet} overlaps this host's route to {route} ({what})"),
             "choose another subnet",
         )
     })

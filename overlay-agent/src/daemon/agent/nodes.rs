@@ -135,7 +135,7 @@ impl Agent {
             Command::Evict {
                 node: node.id,
                 tokens: tokens.ok_or_else(|| {
-                    ApiError::unavailable("this manager does not have the log yet")
+                    ApiError::unavailable("this manager has not received the cluster state yet")
                 })?,
             }
         } else {
@@ -149,10 +149,11 @@ impl Agent {
             let changed = introduce_root(&running).await;
             changed.map_err(|error| {
                 let message = format!(
-                    "{} is evicted, and the root that it knew the key of is not changed: {}",
+                    "node {} was evicted, but it knows the root CA key and rotating the root CA \
+                     failed: {}",
                     node.name, error.message
                 );
-                ApiError::new(error.code, message, "`overlay ca rotate` changes it")
+                ApiError::new(error.code, message, "run `overlay ca rotate`")
             })?;
             Some(Time(now.saturating_add(Cluster::ROOT_SPREADS)))
         } else {
@@ -189,8 +190,8 @@ impl Agent {
         if lifetime.is_some_and(|lifetime| lifetime > LONGEST) {
             return Err(ApiError::new(
                 Code::BadRequest,
-                "a token expires within 100 years, or never",
-                "leave the time out for one that never expires",
+                "the lifetime of a join token cannot exceed 100 years",
+                "omit the lifetime to create a token that never expires",
             ));
         }
         let token = Token::random(now, lifetime, &mut rng);
@@ -224,12 +225,16 @@ impl Agent {
             let name = view.peers.get(&leader).map(|peer| peer.name.to_string());
             return Err(ApiError::new(
                 Code::Conflict,
-                "another manager leads, and its clock counts",
-                format!("do it on {} at {}", name.unwrap_or_default(), at.ip()),
+                "only the leader can confirm the cluster time, and this manager is not the leader",
+                format!(
+                    "run the command on {} at {}",
+                    name.unwrap_or_default(),
+                    at.ip()
+                ),
             ));
         }
         let time = |log: Option<&Cluster>| log.map(Cluster::time);
-        let none = || ApiError::unavailable("this manager does not have the log yet");
+        let none = || ApiError::unavailable("this manager has not received the cluster state yet");
         let before = managers.with_log(time).ok_or_else(none)?;
         running.upstream.propose(Command::ConfirmTime).await?;
         let now = managers.with_log(time).ok_or_else(none)?;
@@ -274,8 +279,9 @@ pub(super) async fn introduce_root(running: &node::Node) -> Result<String, ApiEr
         let authority = Authority::generate(log.id(), &Validity::default(), now, &mut rng);
         Some((log.trust().issuer().digest(), authority))
     });
-    let (expected, authority) =
-        made.ok_or_else(|| ApiError::unavailable("this manager does not have the log yet"))?;
+    let (expected, authority) = made.ok_or_else(|| {
+        ApiError::unavailable("this manager has not received the cluster state yet")
+    })?;
     let authority = authority.map_err(|error| errors::host(&error))?;
     let root = authority.root().digest().to_string();
     let command = Command::IntroduceRoot {
@@ -412,13 +418,13 @@ pub(super) fn find(running: &node::Node, wanted: &str) -> Result<Node, ApiError>
         (Some(node), None) => Ok(node.clone()),
         (Some(_), Some(_)) => Err(ApiError::new(
             Code::BadRequest,
-            format!("the ids of several nodes begin with {wanted}"),
-            "give more of it, or the name",
+            format!("more than one node ID starts with {wanted}"),
+            "specify a longer prefix or the node name",
         )),
         (None, _) => Err(ApiError::new(
             Code::NotFound,
-            format!("there is no node {wanted}"),
-            "`overlay node ls` lists them",
+            format!("node {wanted} does not exist"),
+            "run `overlay node ls` to list the nodes",
         )),
     }
 }
@@ -433,7 +439,7 @@ fn changed(labels: &Labels, add: &Labels, remove: &[String]) -> Result<Labels, A
             return Err(ApiError::new(
                 Code::NotFound,
                 format!("the node has no label {key}"),
-                "`overlay node inspect` shows them",
+                "run `overlay node inspect` to list the node's labels",
             ));
         }
     }

@@ -57,12 +57,15 @@ impl Agent {
             ))
         };
         if node.is_self {
-            return refused("is this node", "name another: `overlay node ls` lists them");
+            return refused(
+                "is the local node",
+                "specify another node; `overlay node ls` lists the nodes",
+            );
         }
         if kinds.is_empty() {
             return refused(
-                "shares no network with this node, so there is no data path to probe",
-                "attach a container of each to one network",
+                "shares no network with this node, so there is no path to probe",
+                "attach a container on each node to the same network",
             );
         }
         let pinged = running.ping(node.index, &kinds).await;
@@ -102,8 +105,11 @@ fn pinged_path(
             severity: Severity::Error,
             code: ProblemCode::PATH_CLOSED,
             subjects: vec![Subject::node(&node.name)],
-            message: format!("the data path to {} is not open", node.name),
-            remedy: "`overlay status` and `overlay peers` say why".into(),
+            message: format!(
+                "the path to {} is closed, so traffic to that node is dropped",
+                node.name
+            ),
+            remedy: "run `overlay status` and `overlay peers` to see the reason".into(),
         }),
     };
     PingedPath {

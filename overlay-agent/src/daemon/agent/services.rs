@@ -79,8 +79,11 @@ impl Agent {
                 if ClusterService::named(log.rows(), network.vni, &service.name).is_some() {
                     return Err(ApiError::new(
                         Code::Conflict,
-                        format!("network {} has a service {}", network.name, service.name),
-                        "`overlay service update` changes it",
+                        format!(
+                            "network {} already has a service named {}",
+                            network.name, service.name
+                        ),
+                        "use `overlay service update` to change it",
                     ));
                 }
                 let addresses = decide::addresses(log, &network, &request.addresses, used.clone());
@@ -129,7 +132,7 @@ impl Agent {
             };
             self.create_service(request).await.map_err(|mut error| {
                 error.message = format!(
-                    "network {} is made without service {name}: {}",
+                    "network {} was created, but creating service {name} failed: {}",
                     network.name, error.message
                 );
                 error
@@ -188,7 +191,7 @@ fn named(
         None => Err(ApiError::new(
             Code::NotFound,
             format!("network {} has no service {name}", network.name),
-            "`overlay service ls` lists them",
+            "run `overlay service ls` to list the services",
         )),
     }
 }
@@ -252,9 +255,11 @@ pub(super) fn full_table(drops: &[Drop]) -> Option<Problem> {
         code: ProblemCode::SERVICE_CONNECTIONS_FULL,
         subjects: Vec::new(),
         message: format!(
-            "map connections was full, and has refused {refused} new connections to services within the last hour; running ones go on"
+            "the BPF map `connections` was full, so {refused} new connections to services were \
+             rejected in the last hour; established connections are not affected"
         ),
-        remedy: "raise `data_plane.map_sizes.connections`, or let clients keep their connections"
-            .into(),
+        remedy:
+            "increase `data_plane.map_sizes.connections`, or make clients reuse their connections"
+                .into(),
     })
 }

@@ -295,7 +295,7 @@ fn closed(peer: &PeerStatus) -> Option<String> {
         return None;
     }
     Some(peer.lag.map_or_else(
-        || "its SAs are being made".to_owned(),
+        || "its IPsec SAs are being created".to_owned(),
         |lag| lag.to_string(),
     ))
 }
@@ -326,26 +326,30 @@ pub(super) fn refusals(
         (
             limited,
             "Limited",
-            "datagrams beyond the rate limit of their source",
+            "datagrams that exceeded the rate limit for their source",
         ),
         (
             unopened,
             "Unopened",
-            "datagrams of strangers, or under keys that this node does not have",
+            "datagrams from unknown senders, or encrypted with a key that this node does not have",
         ),
-        (replayed, "Replayed", "datagrams seen before, or too old"),
-        (forged, "Forged", "datagrams with a wrong tag"),
         (
-            malformed,
-            "Malformed",
-            "payloads or records that no honest member writes",
+            replayed,
+            "Replayed",
+            "datagrams that were replayed or too old",
         ),
+        (
+            forged,
+            "Forged",
+            "datagrams with an invalid authentication tag",
+        ),
+        (malformed, "Malformed", "malformed payloads or records"),
         (
             lies,
             "Lies",
-            "records without their owner's signature, or of no member",
+            "records that lack their owner's signature, or whose owner is not a cluster member",
         ),
-        (quota, "Quota", "records beyond their owner's quota"),
+        (quota, "Quota", "records that exceeded their owner's quota"),
     ]
 }
 
@@ -463,13 +467,14 @@ fn undecided(running: &Node, node: &node::RunningStatus, managers: &Managers) ->
     } = managers;
     (!managers.quorum && !says_so).then(|| Problem {
         severity: Severity::Error,
-code: ProblemCode::NO_QUORUM,
-subjects: Vec::new(),
+        code: ProblemCode::NO_QUORUM,
+        subjects: Vec::new(),
         message: format!(
-            "the managers cannot decide: {reachable} of {total} seem to be up. The data path goes on; no key \
-             is rotated and nothing changes until more than half are"
+            "the managers have no quorum: {reachable} of {total} appear to be up. The data plane \
+             keeps running, but key rotation and cluster changes are paused until more than half \
+             of the managers are up"
         ),
-        remedy: "start the others".into(),
+        remedy: "start the managers that are down".into(),
     })
 }
 

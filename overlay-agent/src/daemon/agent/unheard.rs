@@ -15,7 +15,7 @@ const LISTED: usize = 5;
 /// Why the node at this control address is down, if that is known.
 pub fn reason(gossip: &GossipStatus, node: &NodeId, control: SocketAddr) -> Option<String> {
     let answers = gossip.answering.contains(node);
-    answers.then(|| format!("answers {}", firewall(control.port())))
+    answers.then(|| format!("responds {}", firewall(control.port())))
 }
 
 /// One problem for all nodes with the same port.
@@ -31,9 +31,9 @@ pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
         names.sort_unstable();
         let subjects = Subject::nodes(&names);
         let verb = if names.len() == 1 {
-            "answers"
+            "responds"
         } else {
-            "answer"
+            "respond"
         };
         let more = names.len().saturating_sub(LISTED);
         names.truncate(LISTED);
@@ -52,7 +52,7 @@ pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
 
 fn firewall(port: u16) -> Message {
     Message::from(format!("on TCP {port} but not on UDP {port}"))
-        .with_remedy("open it in both directions")
+        .with_remedy("allow this UDP port in both directions")
 }
 
 #[cfg(test)]
@@ -80,20 +80,20 @@ mod tests {
         gossip.answering = [id(2)].into();
         let port = control.port();
         let text = format!("on TCP {port} but not on UDP {port}");
-        let why = format!("answers {text}: open it in both directions");
+        let why = format!("responds {text}: allow this UDP port in both directions");
         assert_eq!(reason(&gossip, &id(2), control), Some(why));
         let name = |n| view.peers[&id(n)].name.as_str();
         let [problem] = &problems(&gossip, &view)[..] else {
             panic!("one problem");
         };
-        assert_eq!(problem.message, format!("{} answers {text}", name(2)));
-        assert_eq!(problem.remedy, "open it in both directions");
+        assert_eq!(problem.message, format!("{} responds {text}", name(2)));
+        assert_eq!(problem.remedy, "allow this UDP port in both directions");
 
         gossip.answering = [id(2), id(3)].into();
         let [problem] = &problems(&gossip, &view)[..] else {
             panic!("one problem");
         };
-        let both = format!("{}, {} answer {text}", name(2), name(3));
+        let both = format!("{}, {} respond {text}", name(2), name(3));
         assert_eq!(problem.message, both);
     }
 }

@@ -43,7 +43,7 @@ impl Agent {
         running.survey.answer_by(Box::new(move |caller, question| {
             let agent = agent.upgrade();
             Box::pin(async move {
-                let agent = agent.ok_or("its agent stops")?;
+                let agent = agent.ok_or("its agent is shutting down")?;
                 let answer = agent.answer(Some(caller), &question).await;
                 answer.map_err(|error| error.message)
             })
@@ -163,7 +163,7 @@ impl Agent {
                 };
                 let answer = answer.and_then(|bytes| {
                     let unreadable =
-                        |error| Silence::Failed(format!("its answer cannot be read ({error})"));
+                        |error| Silence::Failed(format!("its response cannot be parsed ({error})"));
                     serde_json::from_slice(&bytes).map_err(unreadable)
                 });
                 Some((node, answer))
@@ -178,8 +178,12 @@ fn check(filters: &FlowFilters) -> Result<(), ApiError> {
         return Ok(());
     }
     let (most, bytes) = (FlowFilters::MOST, MAX_QUESTION / 2);
-    let message = format!("the filters have more than {most} values or {bytes} bytes");
-    Err(ApiError::new(Code::BadRequest, message, "give fewer"))
+    let message = format!("the filters exceed the limit of {most} values or {bytes} bytes");
+    Err(ApiError::new(
+        Code::BadRequest,
+        message,
+        "specify fewer filters",
+    ))
 }
 
 /// Probes are answered only while an agent runs, and containers need none.
@@ -187,9 +191,9 @@ fn without_agent(link: &mut Link) {
     let Some(blocked) = link.blocked.as_mut().filter(|_| !link.closed) else {
         return;
     };
-    blocked.message += ", and no packet of a container comes from there";
+    blocked.message += ", and no container traffic arrives from that node";
     blocked.remedy = format!(
-        "if its agent is stopped, the path may be open; else {}",
+        "if that node's agent is stopped, the path may still work; otherwise {}",
         blocked.remedy
     );
     if link.per_second.received_bytes > 0 {
@@ -232,33 +236,38 @@ fn explain(node: &ListedNode, silence: &Silence) -> Problem {
         Silence::Outdated => (
             ProblemCode::HOST_OUTDATED,
             format!(
-                "{name} runs release {}, which tells others nothing of itself",
+                "{name} runs release {}, which does not support status queries from other nodes",
                 node.software
             ),
-            "update it; until then run `overlay status` there".to_owned(),
+            "upgrade that node; until then, run `overlay status` on it".to_owned(),
         ),
         Silence::Refused => (
             ProblemCode::HOST_REFUSED,
-            format!("no agent answers on {name}: connections to {control} are refused"),
-            "run `systemctl start overlay-agent` there, or open that port; its containers need no agent to go on".to_owned(),
+            format!("cannot reach the agent on {name}: connections to {control} are refused"),
+            "run `systemctl start overlay-agent` on that node, or open the port in the firewall; \
+             its containers keep working without the agent"
+                .to_owned(),
         ),
         Silence::Slow => (
             ProblemCode::HOST_SLOW,
-            format!("{name} is there, and answers too slowly"),
-            "it may be overloaded, or far away: run `overlay status --cluster` there".to_owned(),
+            format!("{name} is reachable but responds too slowly"),
+            "the node may be overloaded or on a high-latency link; run `overlay status \
+             --cluster` on it"
+                .to_owned(),
         ),
         Silence::Unreachable => (
             ProblemCode::HOST_UNREACHABLE,
-            format!("{name} does not answer at {control}"),
+            format!("{name} does not respond at {control}"),
             format!(
-                "look at its power and its link, and open TCP {}; if it is lost for good, `overlay node rm --force {name}`",
+                "check that the host is running and connected, and that TCP port {} is open; if \
+                 the host is permanently lost, run `overlay node rm --force {name}`",
                 control.port()
             ),
         ),
         Silence::Failed(why) => (
             ProblemCode::HOST_QUERY_FAILED,
-            format!("{name} gives no answer: {}", visible::line(why)),
-            "run `overlay status` there".to_owned(),
+            format!("failed to query {name}: {}", visible::line(why)),
+            "run `overlay status` on that node".to_owned(),
         ),
     };
     Problem {
@@ -279,8 +288,8 @@ fn gaps(name: &str, list: &FlowList) -> impl Iterator<Item = Problem> {
         severity: Severity::Warning,
         code: ProblemCode::FLOWS_TRUNCATED,
         subjects: vec![Subject::node(name)],
-        message: format!("{name} has {} more flows", list.left_out),
-        remedy: "narrow them by `--filter`".into(),
+        message: format!("{name} has {} more flows that are not shown", list.left_out),
+        remedy: "narrow the list with `--filter`".into(),
     });
     left_out
         .into_iter()

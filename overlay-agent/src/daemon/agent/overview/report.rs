@@ -151,14 +151,20 @@ fn links(running: &Node, status: &Status, counted: &TrafficSample) -> Vec<Link> 
         let blocked = match closed {
             Some(closed) => Some((
                 ProblemCode::PATH_CLOSED,
-                format!("{own} has no keys for {peer}, and sends it nothing: {}", closed.why),
-                "run `overlay keys status` and `overlay status` on both".to_owned(),
+                format!(
+                    "{own} has no keys for {peer} and drops encrypted-network traffic to it: {}",
+                    closed.why
+                ),
+                "run `overlay keys status` and `overlay status` on both nodes".to_owned(),
             )),
             None => report.filter(|it| it.answers == Some(false)).map(|_| {
                 (
                     ProblemCode::PATH_BLOCKED,
-                    format!("{peer} does not answer {own} over {protocol}"),
-                    format!("look at the links of both hosts, and open {protocol} between them in both directions"),
+                    format!("{peer} does not respond to probes from {own} over {protocol}"),
+                    format!(
+                        "check the network links of both hosts, and allow {protocol} between \
+                         them in both directions"
+                    ),
                 )
             }),
         };

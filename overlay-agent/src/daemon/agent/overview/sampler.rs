@@ -106,7 +106,11 @@ impl Sampler {
         let mut latest = self.latest.subscribe();
         let latest = timeout(survey::PATIENCE, latest.wait_for(serves)).await;
         let latest = latest.ok().and_then(|latest| latest.ok()?.clone());
-        latest.unwrap_or_else(|| Err(ApiError::unavailable("the host is too busy to measure")))
+        latest.unwrap_or_else(|| {
+            Err(ApiError::unavailable(
+                "the host is too busy to collect statistics",
+            ))
+        })
     }
 
     /// Returns when something else is wanted than this.
@@ -165,7 +169,7 @@ impl Agent {
             sampler.latest.send_replace(None);
             *sampler.kernel_drops() = status::Counted::default();
             if has_counted && let Err(error) = stop_counting(&self.options.directories.pins).await {
-                tracing::debug!(%error, "counted flows are not removed");
+                tracing::debug!(%error, "failed to remove the flow counters");
             }
             let wanted = sampler.asked().wanted();
             has_counted = wanted == Some(true);
