@@ -177,8 +177,9 @@ impl Driver {
             return request.address.map(of_pool).ok_or_else(|| {
                 ApiError::new(
                     Code::NotFound,
-                    format!("no network of the cluster has the subnet {pool}"),
-                    "`overlay network ls` lists them; remove the network with `docker network rm`",
+                    format!("no network in the cluster has the subnet {pool}"),
+                    "run `overlay network ls` to list the cluster's networks, and remove the \
+                     Docker network with `docker network rm`",
                 )
             });
         };
@@ -194,8 +195,8 @@ impl Driver {
             if is_taken || !self.released.name(vni, address) {
                 return Err(ApiError::new(
                     Code::Conflict,
-                    format!("another container of this host has address {address}"),
-                    "choose another, or leave `--ip` out",
+                    format!("address {address} is in use by another container on this host"),
+                    "choose another address, or omit `--ip`",
                 ));
             }
         }

@@ -108,7 +108,7 @@ impl Driver {
             other != id && known.vni == vni && is_given
         });
         for (id, _) in before {
-            tracing::info!(endpoint = %id, "the engine gives its address to another container");
+            tracing::info!(endpoint = %id, "removing an endpoint, because Docker assigned its address to another container");
             self.end(&id).await?;
         }
         Ok(())
@@ -140,10 +140,11 @@ impl Driver {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
-                    "port {port} can't be published: network {} has no way out",
+                    "cannot publish port {port}: network {} does not allow egress",
                     network.name
                 ),
-                "make the network with `--opt egress`, or name one with a way out, too",
+                "create the network with `--opt egress`, or also connect the container to a \
+                 network that allows egress",
             ));
         }
         let interface = waiting_name(endpoint.vni, endpoint.mac);
@@ -214,16 +215,16 @@ impl Driver {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::debug!(endpoint = %endpoint.name, %error, "the container is not looked into yet");
+                    tracing::debug!(endpoint = %endpoint.name, %error, "cannot inspect the container's network namespace yet");
                 }
             }
             if begun.elapsed() > START {
-                tracing::warn!(endpoint = %endpoint.name, "the engine has not started the container");
+                tracing::warn!(endpoint = %endpoint.name, "timed out waiting for Docker to start the container");
                 return;
             }
             sleep(LOOK).await;
         }
-        tracing::debug!(endpoint = %at.endpoint, took = ?begun.elapsed(), "a container has started");
+        tracing::debug!(endpoint = %at.endpoint, took = ?begun.elapsed(), "container started");
         let _named = named.await;
         self.name_started(&at).await;
     }
@@ -306,7 +307,8 @@ impl Driver {
 
     async fn keep(&self, id: &EngineId, endpoint: KeptEndpoint) {
         if let Err(error) = self.known.set_endpoint(id, endpoint).await {
-            tracing::warn!(%error, "the engine's endpoint is known until the agent ends");
+            tracing::warn!(%error, "failed to store a Docker endpoint on disk; the record will be lost when the \
+                 agent stops");
         }
     }
 
@@ -317,7 +319,7 @@ impl Driver {
             if self.known.endpoint(&at.endpoint).is_none() || self.name_services(at).await {
                 return;
             }
-            tracing::debug!(endpoint = %at.endpoint, "the engine does not know the container yet");
+            tracing::debug!(endpoint = %at.endpoint, "the Docker daemon does not list the container yet");
         }
     }
 
@@ -373,7 +375,7 @@ impl Driver {
         let driver = self.clone();
         tokio::spawn(async move {
             if let Err(error) = driver.end(&at.endpoint).await {
-                tracing::error!(endpoint = %at.endpoint, %error, "a container that has ended is still attached");
+                tracing::error!(endpoint = %at.endpoint, %error, "failed to detach a container that has exited");
             }
         });
         json!({})
@@ -405,7 +407,7 @@ impl Driver {
                 Ok(()) => break,
                 Err(error) if tries == TRIES => return Err(error),
                 Err(error) => {
-                    tracing::warn!(endpoint = %known.name, %error, "a container that has ended is still attached");
+                    tracing::warn!(endpoint = %known.name, %error, "failed to detach a container that has exited");
                 }
             }
             sleep(pause).await;
@@ -418,8 +420,8 @@ impl Driver {
 fn unknown(id: &EngineId) -> ApiError {
     ApiError::new(
         Code::NotFound,
-        format!("endpoint {id} is not known to the overlay's agent"),
-        "start the container again",
+        format!("the overlay agent has no record of endpoint {id}"),
+        "restart the container",
     )
 }
 

@@ -30,16 +30,16 @@ const ANSWER_BYTES: usize = 64 * 1024 * 1024;
 /// Why the engine did not do what was asked.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    #[error("the Docker engine can't be reached at {}: {source}", path.display())]
+    #[error("cannot connect to the Docker daemon at {}: {source}", path.display())]
     Connect {
         path: PathBuf,
         source: std::io::Error,
     },
-    #[error("the connection to the Docker engine broke: {0}")]
+    #[error("the connection to the Docker daemon failed: {0}")]
     Broken(String),
-    #[error("the Docker engine did not answer within {} seconds", ANSWER.as_secs())]
+    #[error("the Docker daemon did not respond within {} seconds", ANSWER.as_secs())]
     Silent,
-    #[error("the Docker engine refuses: {message}")]
+    #[error("the Docker daemon returned an error: {message}")]
     Refused { status: u16, message: String },
 }
 
@@ -347,7 +347,7 @@ impl Engine {
             .exchange(Method::GET, path, content, Part::First)
             .await?;
         match event.is_empty() {
-            true => Err(EngineError::Broken("it tells no more events".to_owned())),
+            true => Err(EngineError::Broken("the event stream ended".to_owned())),
             false => answer_of::<Value>((status, event)).map(drop),
         }
     }

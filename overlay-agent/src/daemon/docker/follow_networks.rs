@@ -41,7 +41,7 @@ impl Driver {
         let engine = match self.engine.networks().await {
             Ok(engine) => engine,
             Err(error) => {
-                tracing::debug!(%error, "the engine's networks are not known");
+                tracing::debug!(%error, "failed to list Docker's networks");
                 self.agent.report_containers(Vec::new());
                 return LOOK;
             }
@@ -73,7 +73,8 @@ impl Driver {
             {
                 tracing::error!(
                     network = %known.name, subnet_of = %network.name,
-                    "a network of Docker has the subnet of another one of the cluster: it is removed"
+                    "removing a Docker network that has the same subnet as a different cluster \
+                     network"
                 );
                 self.remove_from_engine(known).await;
                 problems.push(second(&known.name, network.name.as_str()));
@@ -103,10 +104,11 @@ impl Driver {
                         code: ProblemCode::DOCKER_IPV6_ONLY_UNSUPPORTED,
                         subjects: vec![Subject::network(name)],
                         message: format!(
-                            "network {name} has IPv6 alone, which Docker takes from version 28 on: it is missing in the one of this host"
+                            "network {name} is missing in Docker on this host, because IPv6-only \
+                             networks require Docker 28 or later"
                         ),
                         remedy:
-                            "update Docker, or attach containers with `overlay endpoint attach`"
+                            "upgrade Docker, or attach containers with `overlay endpoint attach`"
                                 .into(),
                     });
                 }
@@ -115,7 +117,7 @@ impl Driver {
                     severity: Severity::Warning,
                     code: ProblemCode::DOCKER_NETWORK_MISSING,
                     subjects: vec![Subject::network(name)],
-                    message: format!("network {name} is missing in Docker: {error}"),
+                    message: format!("failed to create network {name} in Docker: {error}"),
                     remedy: "containers can still be attached with `overlay endpoint attach`"
                         .into(),
                 });
@@ -133,7 +135,7 @@ impl Driver {
                 self.keep_network(&known.id, network.vni).await;
                 None
             }
-            _ => Some(taken(name, "with another subnet")),
+            _ => Some(taken(name, "with a different subnet")),
         }
     }
 
@@ -158,7 +160,7 @@ impl Driver {
             // send in clear what somebody wants encrypted.
             let _absent = self.agent.remove_network(unnamed.name.to_string()).await;
             let _forgotten = self.known.forget_network(id).await;
-            return Err(taken(name, "made by `docker network create`"));
+            return Err(taken(name, "created by `docker network create`"));
         }
         match self.make_anew(unnamed, known).await {
             Ok(vni) => {
@@ -168,7 +170,7 @@ impl Driver {
             }
             Err(error) => {
                 // Docker's network stays here, too, and the status names it.
-                tracing::warn!(network = %name, %error, "a network of Docker can't be one of the cluster");
+                tracing::warn!(network = %name, %error, "failed to add a Docker network to the cluster");
                 let _absent = self.agent.remove_network(unnamed.name.to_string()).await;
                 let _forgotten = self.known.forget_network(id).await;
                 Ok(true)
@@ -208,7 +210,9 @@ impl Driver {
                     }
                     request.vni = None;
                 }
-                Err(error) => tracing::debug!(%error, "a network has no name yet"),
+                Err(error) => {
+                    tracing::debug!(%error, "cannot give a new network its Docker name yet")
+                }
             }
             tries += 1;
             tokio::time::sleep(SOON * 10).await;
@@ -226,14 +230,15 @@ impl Driver {
                 owner: format!("--aux-address {name}"),
             });
             if let Err(error) = kept.await {
-                tracing::warn!(network = %known.name, %address, %error, "a container may get the address of another device");
+                tracing::warn!(network = %known.name, %address, %error, "failed to reserve an `--aux-address`; the address may be assigned to a \
+                     container");
             }
         }
     }
 
     async fn remove_from_engine(&self, known: &EngineNetwork) {
         if let Err(error) = self.remove_and_forget(&known.id).await {
-            tracing::warn!(network = %known.name, %error, "a network that the cluster does not have stays in Docker");
+            tracing::warn!(network = %known.name, %error, "failed to remove a Docker network that does not exist in the cluster");
         }
     }
 
@@ -250,7 +255,7 @@ impl Driver {
     pub(super) async fn forget_networks_before(&self) {
         for id in self.known.networks_before() {
             if let Err(error) = self.remove_and_forget(&id).await {
-                tracing::debug!(%error, "a network of a cluster that this host has left stays in Docker");
+                tracing::debug!(%error, "failed to remove a Docker network of a cluster that this host has left");
             }
         }
     }
@@ -265,7 +270,7 @@ impl Driver {
         };
         for (id, _) in known.iter().filter(|(_, vni)| !networks.contains_key(vni)) {
             if let Err(error) = self.remove_and_forget(id).await {
-                tracing::warn!(network = %id, %error, "a network that the cluster does not have stays in Docker");
+                tracing::warn!(network = %id, %error, "failed to remove a Docker network that does not exist in the cluster");
             }
         }
     }
@@ -291,17 +296,20 @@ fn none_of_cluster(
     let why = match NetworkName::new(name.clone()) {
         Err(error) => error.to_string(),
         Ok(_) => match names.find(|other| other.eq_ignore_ascii_case(name)) {
-            Some(other) => format!("the cluster has {other}, and letter case tells no names apart"),
-            None => "the cluster could not make it, or has removed it".to_owned(),
+            Some(other) => format!(
+                "the cluster already has network {other}, and network names must differ in more \
+                 than letter case"
+            ),
+            None => "the cluster failed to create the network or has removed it".to_owned(),
         },
     };
     Some(Problem {
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_NETWORK_UNUSABLE,
         subjects: vec![Subject::network(name)],
-        message: format!("no container starts in network {name} of Docker: {why}"),
+        message: format!("containers cannot start in Docker network {name}: {why}"),
         remedy: format!(
-            "`docker network rm {}`, and make it under another name",
+            "run `docker network rm {}`, then create the network under another name",
             known.id.short()
         ),
     })
@@ -318,10 +326,8 @@ fn second(name: &str, other: &str) -> Problem {
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
         subjects: vec![Subject::network(name), Subject::network(other)],
-        message: format!(
-            "network {name} of Docker has the subnet of the cluster's network {other}"
-        ),
-        remedy: format!("use network {other}, or make {name} with another `--subnet`"),
+        message: format!("Docker network {name} has the same subnet as cluster network {other}"),
+        remedy: format!("use network {other}, or recreate {name} with another `--subnet`"),
     }
 }
 
@@ -332,10 +338,12 @@ fn taken(name: &str, which: &str) -> Problem {
         code: ProblemCode::DOCKER_NETWORK_NAME_TAKEN,
         subjects: vec![Subject::network(name)],
         message: format!(
-            "network {name}: the Docker engine of this host has another network of that name ({which})"
+            "network {name}: Docker on this host already has another network with that name \
+             ({which})"
         ),
         remedy: format!(
-            "remove it with `docker network rm {name}`, so that containers of Docker can use the cluster's"
+            "remove the Docker network with `docker network rm {name}`, so that Docker \
+             containers can use the cluster network"
         ),
     }
 }

@@ -50,7 +50,7 @@ where
     fn read(path: PathBuf) -> Self {
         // Without them the engine's calls fail in words, and its containers can be started anew.
         let known = engine::read(&path).unwrap_or_else(|error| {
-            tracing::error!(%error, "what a container engine told before is not known");
+            tracing::error!(%error, "failed to read the stored records of Docker networks or endpoints");
             BTreeMap::new()
         });
         Self {
@@ -93,7 +93,9 @@ where
         let write = tokio::task::spawn_blocking(move || engine::write(&path, &known));
         match write.await {
             Ok(done) => done?,
-            Err(error) => tracing::error!(%error, "what a container engine told is not kept"),
+            Err(error) => {
+                tracing::error!(%error, "failed to store the records of Docker networks or endpoints")
+            }
         }
         *written = version;
         Ok(())

@@ -84,8 +84,10 @@ fn cut_off(container: &str, network: &str) -> Problem {
             Subject::network(network),
             Subject::endpoint(network, container),
         ],
-        message: format!("container {container} runs without its interface in network {network}"),
-        remedy: format!("`docker restart {container}`"),
+        message: format!(
+            "container {container} is running without its interface in network {network}"
+        ),
+        remedy: format!("run `docker restart {container}`"),
     }
 }
 
@@ -191,9 +193,9 @@ impl Driver {
             }
         }
         for endpoint in missing.endpoints.intersection(&before.endpoints) {
-            tracing::info!(%endpoint, "the engine has no such container any more");
+            tracing::info!(%endpoint, "removing an endpoint whose container no longer exists in Docker");
             if let Err(error) = self.end(endpoint).await {
-                tracing::warn!(%endpoint, %error, "it is still attached");
+                tracing::warn!(%endpoint, %error, "failed to remove the endpoint of a deleted container");
             }
         }
         for kept in self.agent.reservations().unwrap_or_default() {
@@ -203,12 +205,12 @@ impl Driver {
             }
             missing.addresses.insert(address);
             if before.addresses.contains(&address) {
-                tracing::info!(address = %kept.address, network = %kept.network, "the engine has no container with this address any more");
+                tracing::info!(address = %kept.address, network = %kept.network, "releasing an address that no Docker container uses");
                 let ended = self
                     .agent
                     .end_reservation(kept.network, kept.address.to_string());
                 if let Err(error) = ended.await {
-                    tracing::warn!(%error, "the address is still kept");
+                    tracing::warn!(%error, "failed to release the address");
                 }
             }
         }

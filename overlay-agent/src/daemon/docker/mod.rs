@@ -120,8 +120,8 @@ impl Driver {
             {
                 Err(ApiError::new(
                     Code::Forbidden,
-                    "the configuration of the overlay's agent turns its driver off",
-                    "set `docker.enabled = true` there, and restart the agent",
+                    "the Docker network driver is disabled in the overlay agent's configuration",
+                    "set `docker.enabled = true` in the configuration file, and restart the agent",
                 ))
             }
             Call::AllocateNetwork(create) => {
@@ -173,7 +173,7 @@ impl Driver {
             _ => Ok(()),
         };
         if let Err(error) = undone {
-            tracing::warn!(%error, "what a container engine gave up is still there");
+            tracing::warn!(%error, "failed to roll back a Docker request that timed out");
         }
     }
 }
@@ -256,7 +256,7 @@ async fn serve(
     if driver.scope != Scope::Swarm
         && let Some(inherited) = socket::inherited()
     {
-        tracing::info!("the service manager passed the driver's socket for Docker");
+        tracing::info!("using the Docker driver socket passed by the service manager");
         return server::serve(driver, &inherited, stop).await;
     }
     if driver.scope == Scope::Off {
@@ -269,12 +269,13 @@ async fn serve(
         if driver.engine.socket().exists() || is_installed {
             match socket::bind(&path).await {
                 Ok(socket) => {
-                    tracing::info!(path = %path.display(), "containers of Docker can join the networks");
+                    tracing::info!(path = %path.display(), "the Docker network driver is listening");
                     return server::serve(driver, socket.listener(), stop).await;
                 }
                 Err(error) if !told => {
                     told = true;
-                    tracing::warn!(%error, "containers of Docker can't join the networks by Docker's commands");
+                    tracing::warn!(%error, "failed to open the Docker driver socket; Docker commands cannot connect \
+                         containers to overlay networks");
                 }
                 Err(_) => {}
             }

@@ -44,9 +44,10 @@ impl Driver {
                 if let Some(managers) = self.agent.managers_elsewhere()? {
                     return Err(ApiError::new(
                         Code::NotManager,
-                        "this node is a worker, which makes no networks",
+                        "this node is a worker, and only managers can create networks",
                         format!(
-                            "run the command on manager {managers}; the network appears in `docker network ls` here by itself"
+                            "run the command on manager {managers}; the network then appears in \
+                             `docker network ls` on this host automatically"
                         ),
                     ));
                 }
@@ -78,7 +79,7 @@ impl Driver {
             } else if is_of_project(network, &self.agent.node_id()?)
                 && let Err(error) = self.agent.remove_network(network.name.to_string()).await
             {
-                tracing::debug!(network = %network.name, %error, "the network of a project stays");
+                tracing::debug!(network = %network.name, %error, "did not remove the cluster network of a Docker Compose project");
             }
         }
         let forgotten = self.known.forget_network(id).await;
@@ -97,13 +98,13 @@ impl Driver {
                 Ok(()) => break,
                 Err(_) if begun.elapsed() < ENDING => tokio::time::sleep(SOON * 50).await,
                 Err(error) => {
-                    tracing::warn!(network = %network.name, %error, "a network that the swarm has removed is still there");
+                    tracing::warn!(network = %network.name, %error, "failed to remove a cluster network that was deleted from Docker Swarm");
                     break;
                 }
             }
         }
         if let Err(error) = self.known.forget_network(id).await {
-            tracing::warn!(%error, "a network of the swarm is known until the agent ends");
+            tracing::warn!(%error, "failed to delete the stored record of a Docker Swarm network");
         }
     }
 
@@ -147,7 +148,8 @@ impl Driver {
 
     pub(super) async fn keep_network(&self, id: &EngineId, vni: Vni) {
         if let Err(error) = self.known.set_network(id, vni).await {
-            tracing::warn!(%error, "a network of the engine is known until the agent ends");
+            tracing::warn!(%error, "failed to store a Docker network on disk; the record will be lost when the \
+                 agent stops");
         }
     }
 }

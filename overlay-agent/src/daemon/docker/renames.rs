@@ -14,7 +14,7 @@ pub async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     let follow = async {
         loop {
             if let Err(error) = driver.engine.renamed().await {
-                tracing::debug!(%error, "the engine tells no names");
+                tracing::debug!(%error, "failed to watch Docker for container renames");
                 sleep(AGAIN).await;
                 continue;
             }

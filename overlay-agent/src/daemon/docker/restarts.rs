@@ -24,17 +24,18 @@ impl Driver {
             let name = container.name.trim_start_matches('/');
             match self.engine.start_container(&id).await {
                 Ok(()) => {
-                    tracing::info!(container = %name, "started: Docker could not before")
+                    tracing::info!(container = %name, "started a container that Docker had failed to start")
                 }
                 Err(error) => down.push(Problem {
                     severity: Severity::Warning,
                     code: ProblemCode::DOCKER_RESTART_FAILED,
                     subjects: Vec::new(),
                     message: format!(
-                        "container {name} shall always run, and does not start: {error}"
+                        "container {name} has a restart policy but fails to start: {error}"
                     ),
                     remedy: format!(
-                        "the agent tries again by itself; `docker rm {name}` ends that"
+                        "the agent retries automatically; run `docker rm {name}` to stop the \
+                         retries"
                     ),
                 }),
             }

@@ -44,7 +44,7 @@ pub async fn serve(driver: Arc<Driver>, listener: &UnixListener, mut stop: watch
                 connections.spawn(talk(driver.clone(), stream, stop.clone()));
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection of a container engine can't be accepted");
+                tracing::warn!(%error, "failed to accept a connection from the Docker daemon");
                 sleep(Duration::from_millis(100)).await;
             }
         }
@@ -65,7 +65,7 @@ async fn talk(driver: Arc<Driver>, stream: UnixStream, stop: watch::Receiver<boo
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "a connection of a container engine broke");
+        tracing::debug!(%error, "a connection from the Docker daemon failed");
     }
 }
 
@@ -84,12 +84,14 @@ async fn respond(
     let content = Limited::new(request.into_body(), CONTENT_BYTES).collect();
     let answer = match timeout(CONTENT, content).await {
         Ok(Ok(content)) => answer_to(driver, &path, &content.to_bytes()).await,
-        Ok(Err(error)) => answer::error(&format!("the call can't be read: {error}")),
-        Err(_) => answer::error(&"the call did not come to its end: try again"),
+        Ok(Err(error)) => answer::error(&format!("failed to read the request: {error}")),
+        Err(_) => answer::error(&"timed out reading the request: try again"),
     };
     match answer.get("Err") {
-        Some(error) => tracing::warn!(%path, %error, "a call of a container engine is refused"),
-        None => tracing::debug!(%path, took = ?begun.elapsed(), "a container engine called"),
+        Some(error) => tracing::warn!(%path, %error, "a request from the Docker daemon failed"),
+        None => {
+            tracing::debug!(%path, took = ?begun.elapsed(), "handled a request from the Docker daemon")
+        }
     }
     let mut response = Response::new(Full::new(Bytes::from(answer.to_string())));
     response.headers_mut().insert(
@@ -118,7 +120,8 @@ async fn answer_to(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
                 }
             });
             answer::error(&format!(
-                "the overlay's agent is not done after {} seconds: see `overlay status`, and try again",
+                "the overlay agent did not complete the request within {} seconds: check \
+                 `overlay status`, and try again",
                 ANSWER.as_secs()
             ))
         }

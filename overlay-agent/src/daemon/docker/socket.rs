@@ -32,7 +32,7 @@ fn take() -> Option<UnixListener> {
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
     listener(fd)
         .inspect_err(
-            |error| tracing::warn!(%error, "the socket of the service manager can't be used"),
+            |error| tracing::warn!(%error, "cannot use the socket passed by the service manager"),
         )
         .ok()
 }

@@ -101,8 +101,9 @@ impl Wanted {
         let differs = |what: &str| {
             ApiError::new(
                 Code::Conflict,
-                format!("the cluster has network {name} with this subnet, and {what}"),
-                "remove that with `overlay network rm` on a manager, or choose another subnet",
+                format!("cluster network {name} already has this subnet, but {what}"),
+                "remove that network with `overlay network rm` on a manager, or choose another \
+                 subnet",
             )
         };
         let is_open = |ways: Ways| ways.is_open(network.encrypted);
@@ -111,7 +112,7 @@ impl Wanted {
         }
         if is_open(self.ways) != is_open(Ways::of(&network.labels)) {
             return Err(differs(
-                "it has another way out (`--opt egress`, `--internal`)",
+                "its egress setting differs (`--opt egress`, `--internal`)",
             ));
         }
         if self
@@ -119,16 +120,16 @@ impl Wanted {
             .gateway
             .is_some_and(|wanted| wanted != Ways::of(&network.labels).gateway)
         {
-            return Err(differs("`--opt gateway` differs"));
+            return Err(differs("its `--opt gateway` setting differs"));
         }
         let services = self.options.made_with();
         if services.is_some_and(|names| network.labels.get(MADE_WITH) != Some(&names)) {
-            return Err(differs("`--opt service` differs"));
+            return Err(differs("its `--opt service` setting differs"));
         }
         if self.options.mtu.is_some_and(|mtu| network.mtu != Some(mtu))
             || self.options.vni.is_some_and(|vni| network.vni != vni)
         {
-            return Err(differs("it has another MTU or VNI"));
+            return Err(differs("its MTU or VNI differs"));
         }
         let own_addresses = |pool: &PoolData| pool.address_space != ADDRESS_SPACE;
         // This engine has made the network before, and `docker network rm` removed it from this engine alone.
@@ -137,7 +138,8 @@ impl Wanted {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
-                    "the cluster has network {name} with this subnet, and this engine would give addresses that others have"
+                    "cluster network {name} already has this subnet, and this Docker daemon \
+                     would assign addresses that other hosts use"
                 ),
                 format!(
                     "use network {name}, which appears in `docker network ls` within seconds, or add `--ipam-driver ovl`"
@@ -158,10 +160,12 @@ impl Wanted {
             return Err(ApiError::new(
                 Code::BadRequest,
                 format!(
-                    "subnet {} is one that each Docker engine gives to networks of its own host",
+                    "subnet {} is in the default range that every Docker daemon uses for its \
+                     local networks",
                     pool.pool
                 ),
-                "name another, such as `--subnet 10.0.9.0/24`, or add `--ipam-driver ovl`, which chooses one",
+                "specify another subnet, such as `--subnet 10.0.9.0/24`, or add `--ipam-driver \
+                 ovl` to have one allocated",
             ));
         }
         let mut labels = BTreeMap::from([(UNNAMED.to_owned(), self.id.as_str().to_owned())]);
@@ -169,8 +173,9 @@ impl Wanted {
             if self.options.gateway == Some(true) {
                 return Err(ApiError::new(
                     Code::BadRequest,
-                    "a swarm gives all addresses of its network by itself, and leaves none for gateways",
-                    "leave `--opt gateway` out",
+                    "Docker Swarm assigns all addresses in its networks and leaves none for \
+                     gateways",
+                    "omit `--opt gateway`",
                 ));
             }
             self.ways.gateway = false;
@@ -212,8 +217,8 @@ fn is_docker_s_choice(subnet: &IpNet) -> bool {
 pub fn unknown(id: &EngineId) -> ApiError {
     ApiError::new(
         Code::NotFound,
-        format!("network {id} of this engine is none of the cluster"),
-        "see `overlay status`; `docker network rm` removes it from the engine",
+        format!("Docker network {id} does not belong to the cluster"),
+        "check `overlay status`, or remove the network from Docker with `docker network rm`",
     )
 }
 
@@ -292,9 +297,10 @@ pub fn check_beside_engine(network: &ClusterNetwork, address: IpAddr) -> Result<
             Err(ApiError::new(
                 Code::Conflict,
                 format!(
-                    "address {address} is one that the Docker engine gives where `docker network create` ran"
+                    "address {address} is reserved for the Docker daemon on the host where \
+                     `docker network create` ran"
                 ),
-                format!("choose one in {}", subnet.range()),
+                format!("choose an address in {}", subnet.range()),
             ))
         }
         _ => Ok(()),
@@ -330,7 +336,7 @@ pub fn named(
         labels.insert(SHARED.into(), own.to_string());
     }
     let labels = Labels::new(labels).unwrap_or_else(|error| {
-        tracing::warn!(network = %known.name, %error, "the cluster's network does not have Docker's labels");
+        tracing::warn!(network = %known.name, %error, "cannot copy the Docker network's labels to the cluster network");
         Labels::default()
     });
     let labels = Ways::of(&unnamed.labels).label(labels);

@@ -60,7 +60,7 @@ impl Door {
             return Ok(());
         }
         let said = self.invite(&wanted).await?;
-        let said = said.context("somebody else writes the Secret overlay, too")?;
+        let said = said.context("another client modified the Secret `overlay` concurrently")?;
         if said != wanted {
             // It began, and was away before it could say so.
             if self.api.networks().await?.is_empty() && self.api.nodes().await?.len() == 1 {
@@ -69,8 +69,12 @@ impl Door {
             return Err(trouble(
                 Severity::Error,
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
-                &format!("the Secret overlay invites to another cluster than this one, {cluster}"),
-                "on the nodes of the one that is not wanted run `overlay leave --force`, and start their pods anew",
+                &format!(
+                    "the join token in the Secret `overlay` is for a different cluster than this \
+                     node's cluster {cluster}"
+                ),
+                "run `overlay leave --force` on each node of the unwanted cluster, then restart \
+                 the pods on those nodes",
             ));
         }
         self.renew_lease().await?;
@@ -89,8 +93,8 @@ impl Door {
         let of_proxy = of_proxy.unwrap_or_default();
         let request = network::request(&self.settings, &of_proxy, &own.families)?;
         let made = self.api.create_network(request).await.map_err(|error| {
-            let message = format!("the network of the pods cannot be made: {}", error.message);
-            let remedy = "name other subnets by `kubernetes.subnets` in overlay.yaml";
+            let message = format!("failed to create the pod network: {}", error.message);
+            let remedy = "set different subnets in `kubernetes.subnets` in overlay.yaml";
             trouble(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NETWORK_FAILED,

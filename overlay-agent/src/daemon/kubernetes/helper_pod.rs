@@ -43,7 +43,10 @@ impl HelperPod {
     /// Runs until SIGTERM or SIGINT.
     pub fn run(self) -> Result<()> {
         let node = std::env::var(NODE_NAME).with_context(|| {
-            format!("this command runs only in the pods of overlay.yaml, which set {NODE_NAME}")
+            format!(
+                "this command runs only in the pods defined in overlay.yaml, which set \
+                 {NODE_NAME}"
+            )
         })?;
         let config = Config::default();
         let _logging = Logging::start(&config.log)?;
@@ -93,7 +96,7 @@ async fn bootstrap(node: &str) -> Result<()> {
         match label_first_manager(&writer, node).await {
             Ok(()) => sleep(BOOTSTRAP_INTERVAL).await,
             Err(error) => {
-                tracing::warn!("cannot check for a manager Node, retrying: {error:#}");
+                tracing::warn!("failed to check for a manager Node; retrying: {error:#}");
                 sleep(RETRY).await;
             }
         }
@@ -122,7 +125,7 @@ async fn any_node_matches(nodes: &Api<Node>, selector: &str) -> Result<bool> {
     let selected = ListParams::default().labels(selector).match_any();
     let found = ask(nodes.list_metadata(&selected)).await?;
     Ok(!found
-        .context("the API server does not list Nodes")?
+        .context("the Kubernetes API server did not return the list of Nodes")?
         .items
         .is_empty())
 }

@@ -157,12 +157,12 @@ impl Door {
         let api = Api::<K>::default_namespaced(client.clone());
         let object = ask(api.get(NAME)).await?.ok_or_else(|| {
             let (kind, namespace) = (K::kind(&()), self.client.default_namespace());
-            let message = format!("there is no {kind} {namespace}/{NAME}, so no node can join");
+            let message = format!("{kind} {namespace}/{NAME} does not exist, so no node can join");
             trouble(
                 Severity::Error,
                 ProblemCode::KUBERNETES_OBJECT_MISSING,
                 &message,
-                "`kubectl apply -f overlay.yaml`",
+                "run `kubectl apply -f overlay.yaml`",
             )
         })?;
         Ok((api, object))

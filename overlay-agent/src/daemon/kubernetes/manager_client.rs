@@ -76,14 +76,15 @@ impl ManagerToken {
 impl Door {
     pub(super) fn writer(&self) -> Result<ManagerClient> {
         let client = self.manager_token.client();
-        let client = client.context("the managers' Kubernetes token cannot be loaded")?;
+        let client = client.context("failed to load the managers' Kubernetes token")?;
         client.map(|client| ManagerClient { client }).ok_or_else(|| {
             trouble(
                 Severity::Warning,
                 ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING,
                 "this node cannot write to the Kubernetes API, because no ovl-manager pod has given it the managers' token",
                 &format!(
-                    "apply this release's overlay.yaml; if no such pod starts here, run `kubectl label --overwrite node {} {ROLE_LABEL}=manager`",
+                    "apply this release's overlay.yaml; if no ovl-manager pod starts on this \
+                     node, run `kubectl label --overwrite node {} {ROLE_LABEL}=manager`",
                     self.node
                 ),
             )

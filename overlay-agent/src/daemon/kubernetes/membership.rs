@@ -72,14 +72,14 @@ impl Door {
                     false => Err(without_leader()),
                 };
             }
-            return Err(error).context("this host cannot join");
+            return Err(error).context("failed to join the overlay cluster");
         }
         if !own.machine.may_manage() {
             return Err(trouble(
                 Severity::Warning,
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
                 "no manager has created the overlay cluster yet",
-                "if this lasts, check the pods in the namespace overlay-system",
+                "if this persists, check the pods in the namespace overlay-system",
             ));
         }
         let (advertise, name, labels) = self.identity(own)?;
@@ -94,7 +94,9 @@ impl Door {
                 subnet_pools: Vec::new(),
                 vxlan_port: None,
             });
-            begun.await.context("this host cannot begin the cluster")?;
+            begun
+                .await
+                .context("failed to create the overlay cluster")?;
         }
         Ok(())
     }
@@ -128,7 +130,8 @@ impl Door {
 
     pub(super) async fn leave(&self) -> Result<()> {
         tracing::warn!(
-            "this host is no member of the cluster that Kubernetes has: it joins anew, and its pods need a new start"
+            "this host is not a member of the overlay cluster recorded in Kubernetes; it will \
+             rejoin, and its pods must be restarted"
         );
         self.api.leave(LeaveRequest { force: true }).await?;
         Ok(())
@@ -136,12 +139,12 @@ impl Door {
 
     fn identity(&self, own: &OwnNode) -> Result<(Vec<IpAddr>, NodeName, Labels)> {
         if own.addresses.is_empty() {
-            let message = format!("the Node {} has no address", self.node);
+            let message = format!("Kubernetes Node {} has no IP address", self.node);
             return Err(trouble(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
                 &message,
-                "see kubelet's `--node-ip`",
+                "check kubelet's `--node-ip` option",
             ));
         }
         let labels = Labels::new([(members::NODE.into(), self.node.clone())].into());
@@ -186,7 +189,8 @@ fn without_leader() -> anyhow::Error {
     trouble(
         Severity::Error,
         ProblemCode::KUBERNETES_NO_LEADER,
-        "no manager leads the overlay's cluster",
-        "start the nodes that are managers; if they are lost, see \"When something is away\" in docs/kubernetes.md",
+        "the overlay cluster has no leader",
+        "start the manager nodes; if they are permanently lost, see \"Failures and recovery\" in \
+         docs/kubernetes.md",
     )
 }

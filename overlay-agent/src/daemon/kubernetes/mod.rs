@@ -85,7 +85,7 @@ pub fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> 
                     Severity::Error,
                     ProblemCode::KUBERNETES_CONFIG_INVALID,
                     &format!("{error:#}"),
-                    "see overlay.yaml",
+                    "check the settings in overlay.yaml",
                 );
                 agent.report("kubernetes", Some(problem));
             }
@@ -101,9 +101,11 @@ impl Door {
         admission: Arc<Admission>,
     ) -> anyhow::Result<Self> {
         let node = std::env::var(NODE_NAME);
-        let node = node.with_context(|| format!("{NODE_NAME} names no Node"))?;
+        let node = node.with_context(|| {
+            format!("the environment variable {NODE_NAME} must be set to the name of this Node")
+        })?;
         let client = Client::try_default().await;
-        let client = client.context("the way to the API server is not known")?;
+        let client = client.context("cannot find the address of the Kubernetes API server")?;
         let only = format!("metadata.name={node}");
         let nodes = Api::<Node>::all(client.clone());
         Ok(Self {
@@ -177,8 +179,9 @@ impl Door {
                 Some(names) => Err(trouble(
                     Severity::Warning,
                     ProblemCode::KUBERNETES_POLICIES_IGNORED,
-                    &format!("nothing enforces the NetworkPolicies {names}"),
-                    "every pod reaches every other, so keep apart by other means what must not meet",
+                    &format!("these NetworkPolicies are not enforced: {names}"),
+                    "every pod can reach every other pod; use another mechanism to isolate \
+                     workloads",
                 )),
                 None => policies.check(),
             };
@@ -210,8 +213,9 @@ fn unanswered(why: &dyn Display) -> anyhow::Error {
     trouble(
         Severity::Warning,
         ProblemCode::KUBERNETES_API_UNREACHABLE,
-        &format!("the API server of Kubernetes does not answer ({why})"),
-        "pods go on with the services that are known; if it runs, look at kube-proxy and at the roles of overlay.yaml",
+        &format!("a request to the Kubernetes API server failed ({why})"),
+        "pods can still use the Services that are already known; if the API server is running, \
+         check kube-proxy and the RBAC roles in overlay.yaml",
     )
 }
 

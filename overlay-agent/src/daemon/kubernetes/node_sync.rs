@@ -101,7 +101,12 @@ impl Door {
                 ..NodeUpdate::default()
             };
             let changed = self.api.update_node(member.id.to_string(), update).await;
-            let context = || format!("node {} cannot become a {role}", member.node);
+            let context = || {
+                format!(
+                    "failed to change the role of node {} to {role}",
+                    member.node
+                )
+            };
             result = result.and(changed.map(drop).with_context(context));
         }
         result = result.and(self.evict(sync, &members, &plan).await);
@@ -153,7 +158,7 @@ impl Door {
             return Ok(());
         }
         let evicted = self.agent.evict_all(&batch).await;
-        evicted.context("evicting the members of deleted Nodes failed")
+        evicted.context("failed to evict the members whose Nodes were deleted")
     }
 
     /// Proves that member `id` is this Node's agent, and gets the token to the managers that lack it. The leader may

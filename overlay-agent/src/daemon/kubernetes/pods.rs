@@ -51,8 +51,9 @@ impl Door {
             return Err(trouble(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NETWORK_MISMATCH,
-                &format!("the network {} {difference}", network.name),
-                "a network stays as it was made, so take the setting back, or uninstall and begin anew",
+                &format!("network {} {difference}", network.name),
+                "a network cannot be changed after it is created; revert the setting, or \
+                 uninstall and reinstall the overlay",
             ));
         }
         // Services reach pods from every Node, also from one without any.
@@ -69,7 +70,7 @@ impl Door {
         let is_gone = [PLUGIN, LIST].iter().any(|it| !Path::new(it).exists());
         if has_moved.is_some() && (has_moved != *is_shown || (is_gone && has_moved == Some(true))) {
             let shown = self.show(has_moved == Some(true));
-            shown.with_context(|| format!("{PLUGIN} and {LIST} cannot be written"))?;
+            shown.with_context(|| format!("failed to write {PLUGIN} and {LIST}"))?;
             *is_shown = has_moved;
         }
         Ok(())

@@ -70,7 +70,9 @@ impl Door {
                         Severity::Warning,
                         ProblemCode::KUBERNETES_SERVICE_CIDR_UNKNOWN,
                         &format!(
-                            "Kubernetes does not report its Service CIDR, so pods reach only Services in {subnets}, which may be wider than the CIDR"
+                            "Kubernetes does not report its Service CIDR, so pods can only reach \
+                             Services in the estimated range {subnets}, which may be wider than \
+                             the actual CIDR"
                         ),
                         "set `kubernetes.service_subnets` in overlay.yaml",
                     )));
