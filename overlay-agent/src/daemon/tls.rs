@@ -92,15 +92,18 @@ impl Service {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotServed {
     /// It speaks TLS, and is no agent.
-    #[error("the peer asks for no service of a node: it is another program")]
+    #[error("the peer did not request an overlay protocol, so it is not an overlay agent")]
     Stranger,
     /// No agent does.
-    #[error("the peer asks for several services at once: it is another program")]
+    #[error(
+        "the peer requested several overlay protocols in one connection, so it is not an overlay \
+         agent"
+    )]
     Several,
     /// An agent, and too far from this release.
     #[error(
-        "the peer speaks {offered} and this release {own}: they are more than one release apart, update \
-         the older one",
+        "the peer uses protocol {offered} and this node uses {own}: the nodes are more than one \
+         release apart, so upgrade the older one",
         own = text(Service::Member.alpn())
     )]
     OtherRelease {

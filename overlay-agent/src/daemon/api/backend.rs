@@ -44,6 +44,10 @@ macro_rules! backend {
 each_call!(backend);
 
 fn unsupported<T: Send + 'static>(name: &str) -> Answer<'static, T> {
-    let error = ApiError::new(Code::Unsupported, format!("{name} has no answer here"), "");
+    let error = ApiError::new(
+        Code::Unsupported,
+        format!("this agent does not support the API call {name}"),
+        "",
+    );
     Box::pin(std::future::ready(Err(error)))
 }

@@ -61,7 +61,7 @@ async fn collect(
     let too_large = || {
         ApiError::new(
             Code::TooLarge,
-            format!("the request has more than {most} bytes"),
+            format!("the request body exceeds {most} bytes"),
             "",
         )
     };
@@ -76,7 +76,7 @@ async fn collect(
             let frame = frame.map_err(|error| {
                 ApiError::new(
                     Code::BadRequest,
-                    format!("the request broke off: {error}"),
+                    format!("failed to read the request body: {error}"),
                     "",
                 )
             })?;
@@ -92,7 +92,7 @@ async fn collect(
     timeout(time, collecting).await.unwrap_or_else(|_| {
         Err(ApiError::new(
             Code::RequestTimeout,
-            format!("the request did not come within {time:?}"),
+            format!("the request body was not received within {time:?}"),
             "",
         ))
     })
@@ -134,7 +134,7 @@ pub fn answer<T: Serialize>(value: &T) -> Response {
         Ok(bytes) => ([(header::CONTENT_TYPE, JSON)], bytes).into_response(),
         Err(error) => Refusal(ApiError::new(
             Code::Internal,
-            format!("the answer cannot be written: {error}"),
+            format!("failed to serialize the response: {error}"),
             "",
         ))
         .into_response(),

@@ -33,7 +33,7 @@ fn peer_groups(stream: &UnixStream) -> io::Result<Vec<u32>> {
     let mut groups = vec![0_u32; 64];
     loop {
         let mut bytes = libc::socklen_t::try_from(groups.len() * size_of::<u32>())
-            .map_err(|_| io::Error::other("more groups than can be"))?;
+            .map_err(|_| io::Error::other("the caller belongs to too many groups"))?;
         // SAFETY: the pointer and `bytes` are of one live buffer, and the kernel writes no more than that.
         let status = unsafe {
             libc::getsockopt(
@@ -90,8 +90,8 @@ impl Access {
         }
         Err(ApiError::new(
             Code::Forbidden,
-            format!("user {} may not use the agent", caller.uid),
-            format!("root may, and members of the group `{GROUP}`"),
+            format!("user {} is not allowed to use the agent's API", caller.uid),
+            format!("run the command as root or as a member of the group `{GROUP}`"),
         ))
     }
 }

@@ -47,8 +47,11 @@ impl Handler {
         let found = timeout(time, found).await.unwrap_or_else(|_| {
             Err(ApiError::new(
                 Code::Timeout,
-                format!("no answer was found within {} seconds", time.as_secs()),
-                "it may still happen: look at `overlay status` before trying again",
+                format!(
+                    "the request did not complete within {} seconds",
+                    time.as_secs()
+                ),
+                "the operation may still complete; check `overlay status` before trying again",
             ))
         });
         if let Err(error) = &found
@@ -56,7 +59,7 @@ impl Handler {
                 .iter()
                 .any(|call| call.name == name && call.may_fail_with(error.code))
         {
-            tracing::warn!(call = name, code = ?error.code, "an error that the list of calls lacks");
+            tracing::warn!(call = name, code = ?error.code, "an API call returned an error code that is not documented for it");
         }
         found
     }
@@ -125,15 +128,15 @@ macro_rules! routes {
                 .fallback(async || {
                     Refusal(ApiError::new(
                         Code::NotFound,
-                        "the agent knows no such path",
-                        "use an `overlay` command of the agent's own release",
+                        "unknown API path",
+                        "use an `overlay` command from the same release as the agent",
                     ))
                 })
                 .method_not_allowed_fallback(async || {
                     Refusal(ApiError::new(
                         Code::MethodNotAllowed,
-                        "the path takes another method",
-                        "use an `overlay` command of the agent's own release",
+                        "this API path does not support the HTTP method",
+                        "use an `overlay` command from the same release as the agent",
                     ))
                 })
                 .with_state(handler)
@@ -153,10 +156,10 @@ async fn events<const TAKER: u8>(
         let error = ApiError::new(
             Code::Busy,
             format!(
-                "{} readers of events are there already",
+                "the limit of {} concurrent event streams has been reached",
                 handler.limits.events
             ),
-            "end one of them",
+            "close one of the other event streams",
         );
         return Refusal(error).into_response();
     };

@@ -74,7 +74,7 @@ impl ApiServer {
                     Ok((stream, _)) => self.clone().accept(&mut connections, stream, &stop),
                     Err(error) => {
                         // No more files: connections that end give some back.
-                        tracing::warn!(%error, "a connection to the API cannot be accepted");
+                        tracing::warn!(%error, "failed to accept an API connection");
                         sleep(Duration::from_millis(100)).await;
                     }
                 }
@@ -83,7 +83,7 @@ impl ApiServer {
         drop(socket);
         let all_ended = async { while connections.join_next().await.is_some() {} };
         if timeout(self.limits.grace, all_ended).await.is_err() {
-            tracing::warn!("requests to the API are cut under way");
+            tracing::warn!("aborting API requests that are still in progress at shutdown");
         }
         connections.shutdown().await;
     }
@@ -120,7 +120,7 @@ impl ApiServer {
         let caller = Caller::of(stream).map_err(|error| {
             ApiError::new(
                 Code::Forbidden,
-                format!("the kernel does not say who calls: {error}"),
+                format!("failed to get the caller's credentials from the kernel: {error}"),
                 "",
             )
         })?;
@@ -141,7 +141,7 @@ impl ApiServer {
 
     /// Tells a caller why, unless too many are being told.
     async fn refuse(self: Arc<Self>, stream: UnixStream, error: ApiError) {
-        tracing::warn!(%error, "a caller of the API is refused");
+        tracing::warn!(%error, "rejected an API client");
         if let Ok(_place) = self.refused.try_acquire() {
             refuse(stream, error).await;
         }
@@ -181,7 +181,7 @@ impl ApiServer {
             tokio::select! {
                 ended = &mut talk => {
                     if let Err(error) = ended {
-                        tracing::debug!(%error, uid = caller.uid, "a connection to the API broke");
+                        tracing::debug!(%error, uid = caller.uid, "an API connection failed");
                     }
                     break;
                 }
@@ -192,7 +192,7 @@ impl ApiServer {
                 () = &mut deadline, if !late => {
                     late = true;
                     if !connection.has_no_end() {
-                        tracing::debug!(uid = caller.uid, "a connection to the API took too long");
+                        tracing::debug!(uid = caller.uid, "an API connection timed out");
                         break;
                     }
                 }
@@ -223,8 +223,8 @@ async fn route(mut router: Router, request: Request, caller: &Caller) -> Respons
 fn busy() -> ApiError {
     ApiError::new(
         Code::Busy,
-        "the agent has as many connections as it takes",
-        "end some, or try again in a moment",
+        "the agent has reached its limit of API connections",
+        "close other connections, or try again in a moment",
     )
 }
 

@@ -19,13 +19,13 @@ use super::Access;
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
     /// Two agents of one host would change the same kernel.
-    #[error("another agent answers at {}: stop it first", .0.display())]
+    #[error("another agent is already listening on {}: stop it first", .0.display())]
     InUse(PathBuf),
     /// Something that an agent did not put there.
-    #[error("{} is there and no socket: remove it, or choose another path", .0.display())]
+    #[error("{} exists and is not a socket: remove it, or choose another path", .0.display())]
     NoSocket(PathBuf),
     /// The path has no parent or no name.
-    #[error("{} cannot name a socket: give the path of a file", .0.display())]
+    #[error("{} is not a valid socket path: specify the path of a file", .0.display())]
     Path(PathBuf),
     #[error("cannot {attempt} {}: {source}", path.display())]
     Io {
@@ -66,7 +66,7 @@ impl Socket {
             .map_err(io("create the directory", directory))?;
         if let Some(group) = access.group {
             let_group_pass(directory, group)
-                .map_err(io("let the group pass through", directory))?;
+                .map_err(io("give the API group access to", directory))?;
         }
         let beside = |suffix: &str| {
             let mut name = name.to_owned();
@@ -84,7 +84,7 @@ impl Socket {
             }
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(io("look at", path)(error)),
+            Err(error) => return Err(io("inspect", path)(error)),
         }
         // Under another name until its mode is right.
         let new = beside(".new");
@@ -126,7 +126,7 @@ impl Drop for Socket {
     fn drop(&mut self) {
         // The next agent replaces it if it stays.
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::debug!(path = %self.path.display(), %error, "the API's socket stays");
+            tracing::debug!(path = %self.path.display(), %error, "failed to remove the API socket");
         }
     }
 }

@@ -56,59 +56,65 @@ use crate::daemon::tls::{self, PeerError, Service, Tls, join_name, server_name};
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The TCP connection failed.
-    #[error("node at {address} cannot be reached: {error}")]
+    #[error("cannot connect to the node at {address}: {error}")]
     Connect {
         address: SocketAddr,
         error: io::Error,
     },
     /// One side does not trust the other.
-    #[error("no trusted connection with {address}: {error}")]
+    #[error("TLS handshake with {address} failed: {error}")]
     Handshake {
         address: SocketAddr,
         error: io::Error,
     },
     /// The other side does not trust this node, and its alert says why.
-    #[error("{address} refuses this node ({alert:?}){REMEDY}{}", advice(*.alert))]
+    #[error("{address} rejected this node ({alert:?}){REMEDY}{}", advice(*.alert))]
     Alert {
         address: SocketAddr,
         alert: AlertDescription,
     },
     /// The node did not answer in time.
-    #[error("{address} did not answer within {time:?} ({what})")]
+    #[error("{address} did not respond within {time:?} ({what})")]
     Timeout {
         address: SocketAddr,
         what: &'static str,
         time: Duration,
     },
-    #[error("no answer from {address}: {error}")]
+    #[error("no response from {address}: {error}")]
     Frame {
         address: SocketAddr,
         error: FrameError,
     },
     /// The node closed the connection instead of answering: it is stopping, is too busy, or does
     /// not admit this node.
-    #[error("{address} closed the connection without an answer{REMEDY}try again, or ask another")]
+    #[error(
+        "{address} closed the connection without responding{REMEDY}try again, or use another node"
+    )]
     Closed { address: SocketAddr },
     /// An earlier request on this connection was dropped half-way.
-    #[error("an earlier request on this connection was not finished{REMEDY}make a new connection")]
+    #[error("an earlier request on this connection did not complete{REMEDY}open a new connection")]
     Broken,
     /// The answer belongs to another kind of request.
     #[error(
-        "node {node} gave another kind of answer than was asked for{REMEDY}update the older release"
+        "node {node} sent an unexpected type of response{REMEDY}upgrade the node that runs the \
+         older release"
     )]
     Unexpected { node: NodeId },
     /// The peer is not trusted any more.
     #[error(transparent)]
     Peer(#[from] PeerError),
     /// Only a manager may answer this request.
-    #[error("node {node} is no manager, and is not believed in this{REMEDY}ask a manager")]
+    #[error(
+        "node {node} is not a manager, and only managers are trusted for this \
+         request{REMEDY}send the request to a manager"
+    )]
     NotManager { node: NodeId },
-    #[error("the clock of this host cannot be read")]
+    #[error("cannot read this host's clock")]
     NoClock,
     /// The manager refused the join.
-    #[error("the join is refused: {0}")]
+    #[error("the join request was rejected: {0}")]
     JoinRefused(Box<JoinRefused>),
-    #[error("the certificate is not renewed: {0}")]
+    #[error("certificate renewal was rejected: {0}")]
     RenewRefused(RenewRefused),
     #[error(transparent)]
     Refused(Box<MemberRefused>),
@@ -116,14 +122,14 @@ pub enum ClientError {
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The certificate that the manager issued is invalid.
-    #[error("the manager issued a certificate that is not good: {0}")]
+    #[error("the manager issued an invalid certificate: {0}")]
     Issued(#[from] CertificateError),
     /// The parts of an answer contradict each other.
-    #[error("the manager's answer contradicts itself: {0}")]
+    #[error("the manager's response is inconsistent: {0}")]
     Contradiction(&'static str),
     #[error(transparent)]
     Secrets(#[from] SecretsResponseError),
-    #[error("TLS cannot be set up: {0}")]
+    #[error("failed to set up TLS: {0}")]
     Tls(#[from] rustls::Error),
 }
 
@@ -134,21 +140,22 @@ const LAST: Duration = Duration::from_secs(1);
 fn advice(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateRevoked => {
-            "this node was evicted, and comes back with a new key and a join token"
+            "this node was evicted; it can only rejoin with a new node key and a join token"
         }
         AlertDescription::CertificateExpired => {
-            "by its clock the certificate of this node is over or not valid yet: compare the clocks \
-             of the two hosts; a certificate that is over is renewed by itself"
+            "by the remote node's clock, this node's certificate has expired or is not valid \
+             yet; compare the clocks of the two hosts (an expired certificate is renewed \
+             automatically)"
         }
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
-            "it knows neither this node nor its root: see its log; a node that has just joined is \
-             tried again"
+            "the remote node does not recognize this node or its root CA; check the remote \
+             agent's log (if this node has just joined, the connection is retried automatically)"
         }
         AlertDescription::NoApplicationProtocol => {
-            "it does not speak the protocols of this release: the two are more than one release apart, \
-             update the older one (`overlay --version` tells)"
+            "the two nodes have no protocol in common, because they are more than one release \
+             apart; compare `overlay --version` and upgrade the older node"
         }
-        _ => "see its log",
+        _ => "check the remote agent's log",
     }
 }
 
@@ -304,7 +311,7 @@ pub async fn join_from(
     let (pinned, manager) = tls::manager(Some(&shown), root, now)?;
     if cluster.is_some_and(|cluster| cluster != pinned.cluster()) {
         return Err(ClientError::Contradiction(
-            "it is of another cluster than this node",
+            "the manager belongs to a different cluster than this node",
         ));
     }
     let request = JoinRequest::Join(Box::new(join));
@@ -328,17 +335,17 @@ fn check_joined(
 ) -> Result<(), ClientError> {
     let cluster = pinned.cluster();
     let fault = if joined.trust.get(root).is_none() {
-        "the root of the token is not among the trusted ones"
+        "the join token's root CA is not among the trusted root CAs"
     } else if [joined.cluster, joined.trust.cluster(), joined.view.cluster] != [cluster; 3] {
-        "it is of another cluster than the manager"
+        "the response names a different cluster than the manager's certificate"
     } else if joined.view.trust != joined.trust {
-        "the view has other roots"
+        "the cluster state lists different root CAs"
     } else if identity.node != own || joined.view.node != own {
-        "it is for another node"
+        "the response is meant for another node"
     } else if identity.role != joined.role {
-        "the certificate has another role"
+        "the certificate has a different role than the response"
     } else if joined.view.peers.get(&own).map(|peer| peer.index) != Some(joined.index) {
-        "the view does not have this node under its index"
+        "the cluster state does not list this node under its assigned index"
     } else {
         return Ok(());
     };
@@ -350,7 +357,7 @@ fn check_renewed(renewed: Renewed, own: NodeId, tls: &Tls) -> Result<Renewed, Cl
     let identity = certificate::verify(&renewed.certificate, &renewed.trust, now)?;
     if renewed.trust.cluster() != tls.members().trust().cluster() {
         return Err(ClientError::Contradiction(
-            "the roots are of another cluster",
+            "the root CAs belong to another cluster",
         ));
     }
     if identity.node != own || identity.role != renewed.role {
@@ -612,7 +619,7 @@ where
         Ok(None) => Err(ClientError::Closed { address }),
         Err(FrameError::Silent(time)) => Err(ClientError::Timeout {
             address,
-            what: "answer",
+            what: "request",
             time,
         }),
         Err(FrameError::Io(error)) => Err(match alert(&error) {

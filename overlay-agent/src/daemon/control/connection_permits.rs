@@ -24,10 +24,10 @@ struct Taken<K> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoConnectionPermit {
     /// All permits are taken.
-    #[error("all {0} places for connections are taken")]
+    #[error("the limit of {0} connections has been reached")]
     All(usize),
     /// The source or node has as many permits as it may have.
-    #[error("all {0} places for connections of one peer are taken")]
+    #[error("the limit of {0} connections per peer has been reached")]
     Each(usize),
 }
 

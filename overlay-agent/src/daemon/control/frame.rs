@@ -27,22 +27,22 @@ pub const ROOM: usize = 512 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The connection broke.
-    #[error("the connection broke: {0}")]
+    #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
     /// The bytes are no message, or too many.
     #[error(transparent)]
     Message(#[from] MessageError),
     /// The announced length is shorter than any message.
-    #[error("a message of {len} bytes was announced, and none is so short")]
+    #[error("the announced message length of {len} bytes is too short")]
     Short {
         /// The announced length in bytes.
         len: usize,
     },
     /// The peer sent nothing.
-    #[error("the peer was silent for {0:?}")]
+    #[error("the peer sent nothing for {0:?}")]
     Silent(Duration),
     /// The message took too long to pass.
-    #[error("a message did not pass within {0:?}")]
+    #[error("a message was not transferred within {0:?}")]
     Slow(Duration),
 }
 

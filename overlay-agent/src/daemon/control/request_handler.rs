@@ -113,7 +113,7 @@ pub trait ControlBackend: Send + Sync + 'static {
     /// Answers a question about this node, or says why it cannot.
     fn survey(&self, caller: Caller, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         let _ = (caller, question);
-        Box::pin(async { Err("it measures nothing".into()) })
+        Box::pin(async { Err("it does not collect statistics".into()) })
     }
     /// Answers the raft request of another manager.
     fn raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
@@ -258,7 +258,7 @@ impl RequestHandler {
         match waited.await {
             Ok(()) if present() => Ok(()),
             _ => Err(JoinRefused::Unavailable(
-                "this manager lags behind its leader".into(),
+                "this manager lags behind the leader".into(),
             )),
         }
     }
@@ -398,7 +398,7 @@ impl ControlService for RequestHandler {
             match self.admit(from.ip(), &join).await {
                 Ok(joined) => {
                     let (name, index, role) = (&join.name, joined.index, joined.role);
-                    tracing::info!(target: LOG, %from, %name, %index, %role, "a node joined");
+                    tracing::info!(target: LOG, %from, %name, %index, %role, "node joined the cluster");
                     JoinResponse::Joined(Box::new(joined))
                 }
                 Err(refused) => {
@@ -439,8 +439,10 @@ fn log_refusal(caller: Caller, refused: &RenewRefused) {
     let node = caller.node;
     match refused {
         RenewRefused::Roster(RosterRefusal::Evicted { .. }) => {
-            tracing::warn!(target: LOG, %node, %refused, "an evicted node asks for a certificate");
+            tracing::warn!(target: LOG, %node, %refused, "an evicted node requested a certificate");
         }
-        _ => tracing::debug!(target: LOG, %node, %refused, "a certificate is not renewed"),
+        _ => {
+            tracing::debug!(target: LOG, %node, %refused, "rejected a certificate renewal request")
+        }
     }
 }

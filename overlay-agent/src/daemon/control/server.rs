@@ -56,10 +56,10 @@ pub trait ControlService: Send + Sync + 'static {
 #[derive(Debug, thiserror::Error)]
 pub enum Ended {
     /// The handshake failed. The source error says who the peer is or claims to be.
-    #[error("the handshake failed: {0}")]
+    #[error("the TLS handshake failed: {0}")]
     Handshake(#[source] io::Error),
     /// The handshake took too long.
-    #[error("the handshake was not over after {0:?}")]
+    #[error("the TLS handshake did not complete within {0:?}")]
     Stalled(Duration),
     #[error(transparent)]
     NotServed(#[from] NotServed),
@@ -71,10 +71,10 @@ pub enum Ended {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// The answer took too long.
-    #[error("no answer was found within {0:?}")]
+    #[error("the request did not complete within {0:?}")]
     NoAnswer(Duration),
     /// The validity of certificates cannot be checked without a clock.
-    #[error("the clock of this host cannot be read")]
+    #[error("cannot read this host's clock")]
     NoClock,
 }
 
@@ -135,7 +135,7 @@ impl ControlServer {
                     Err(error) => {
                         // Either this connection failed or no more files can be opened; connections
                         // that end free some.
-                        tracing::warn!(%error, "a control connection cannot be accepted");
+                        tracing::warn!(%error, "failed to accept a control connection");
                         sleep(Duration::from_millis(100)).await;
                     }
                 }
@@ -144,7 +144,9 @@ impl ControlServer {
         drop(listener);
         let all_ended = async { while connections.join_next().await.is_some() {} };
         if timeout(self.limits.grace, all_ended).await.is_err() {
-            tracing::warn!("control connections are cut with requests under way");
+            tracing::warn!(
+                "closing control connections with requests still in progress at shutdown"
+            );
         }
         connections.shutdown().await;
     }
@@ -165,15 +167,15 @@ impl ControlServer {
                         Err(ended @ Ended::NotServed(NotServed::OtherRelease { .. }))
                             if self.may_warn() =>
                         {
-                            tracing::warn!(%from, error = %ended, "an agent is of another release");
+                            tracing::warn!(%from, error = %ended, "an agent with an incompatible release tried to connect");
                         }
                         Err(ended) => {
-                            tracing::debug!(%from, error = %ended, "a control connection was ended");
+                            tracing::debug!(%from, error = %ended, "a control connection ended with an error");
                         }
                     }
                 });
             }
-            Err(error) => tracing::debug!(%from, %error, "a control connection is refused"),
+            Err(error) => tracing::debug!(%from, %error, "rejected a control connection"),
         }
     }
 

@@ -41,7 +41,9 @@ pub fn open() -> Result<(OpenSockets, QueryRedirect, Netns), SocketsError> {
         Err(SocketsError::Taken(..)) => sockets::open(SocketAddrV4::new(*PLACE.ip(), 0)),
         opened => opened,
     }?;
-    let (udp, tcp) = sockets.addresses().map_err(refused("read a port"))?;
+    let (udp, tcp) = sockets
+        .addresses()
+        .map_err(refused("read the resolver's port numbers"))?;
     let redirect = QueryRedirect::set(QueryRoute {
         asked: super::ADDRESS,
         udp,
@@ -49,10 +51,14 @@ pub fn open() -> Result<(OpenSockets, QueryRedirect, Netns), SocketsError> {
         except: MARK,
     });
     let redirect = redirect.map_err(refused(
-        "make the nftables tables `ip overlay_dns` and `ip overlay_names`",
+        "create the nftables tables `ip overlay_dns` and `ip overlay_names`",
     ))?;
     let netns = Netns::current().map_err(io::Error::other);
-    Ok((sockets, redirect, netns.map_err(refused("hold it open"))?))
+    Ok((
+        sockets,
+        redirect,
+        netns.map_err(refused("open the network namespace"))?,
+    ))
 }
 
 /// Docker's DNS server of one container.

@@ -100,8 +100,8 @@ impl Forwarder {
             // It goes through resolvers itself, so it has the time of all.
             match timeout(self.limits.total, server.ask(query)).await {
                 Ok(Ok(answer)) => return Some(answer),
-                Ok(Err(error)) => tracing::debug!("no answer of the Docker engine: {error}"),
-                Err(_) => tracing::debug!("no answer of the Docker engine in time"),
+                Ok(Err(error)) => tracing::debug!("query to Docker's DNS server failed: {error}"),
+                Err(_) => tracing::debug!("query to Docker's DNS server timed out"),
             }
             None
         };
@@ -117,7 +117,7 @@ impl Forwarder {
         let failure = || query.refusal(ResponseCode::ServFail);
         let Ok(_place) = self.places.try_acquire() else {
             tracing::warn!(
-                "{} queries are under way: one is refused",
+                "rejected a DNS query, because {} queries are already in progress",
                 self.limits.queries
             );
             return failure();
@@ -126,7 +126,8 @@ impl Forwarder {
         else {
             tracing::warn!(
                 question = %query.question(),
-                "asked {} times at once: refused, is there a loop of resolvers?",
+                "rejected a DNS query, because {} identical queries are already in progress; \
+                 check for a forwarding loop between resolvers",
                 self.limits.of_question
             );
             return failure();
@@ -153,9 +154,11 @@ impl Forwarder {
                     return Some(answer);
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(resolver = %resolvers[place], "no answer: {error}");
+                    tracing::debug!(resolver = %resolvers[place], "query to the upstream resolver failed: {error}");
                 }
-                Err(_) => tracing::debug!(resolver = %resolvers[place], "no answer in time"),
+                Err(_) => {
+                    tracing::debug!(resolver = %resolvers[place], "query to the upstream resolver timed out")
+                }
             }
         }
         refused
@@ -230,7 +233,7 @@ pub async fn ask(query: &Query, socket: QuerySocket, resolver: SocketAddr) -> io
     let id = rand::random();
     let bytes = query
         .outgoing(id)
-        .ok_or_else(|| io::Error::other("the question cannot be written"))?;
+        .ok_or_else(|| io::Error::other("failed to encode the DNS query"))?;
     match socket {
         QuerySocket::Udp(socket) => {
             socket.connect(resolver).await?;
@@ -253,7 +256,7 @@ async fn ask_udp(query: &Query, id: u16, bytes: &[u8], socket: &UdpSocket) -> io
         }
     }
     Err(io::Error::other(format!(
-        "{MAX_WRONG} datagrams were no answer"
+        "received {MAX_WRONG} datagrams that were not a valid response to the query"
     )))
 }
 
@@ -268,15 +271,15 @@ async fn ask_tcp(
     stream.read_exact(&mut len).await?;
     let mut answer = vec![0; u16::from_be_bytes(len).into()];
     stream.read_exact(&mut answer).await?;
-    query
-        .incoming(id, &answer)
-        .ok_or_else(|| io::Error::other("what came is no answer"))
+    query.incoming(id, &answer).ok_or_else(|| {
+        io::Error::other("the received message is not a valid response to the query")
+    })
 }
 
 /// A message over TCP has its length before it (RFC 1035 section 4.2.2).
 pub async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let len = u16::try_from(message.len())
-        .map_err(|_| io::Error::other("a message has at most 65,535 bytes"))?;
+        .map_err(|_| io::Error::other("a DNS message cannot exceed 65,535 bytes"))?;
     // In one segment: some implementations read no further than the first.
     let mut bytes = Vec::with_capacity(2 + message.len());
     bytes.extend(len.to_be_bytes());

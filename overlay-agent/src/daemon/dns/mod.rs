@@ -75,9 +75,9 @@ pub enum DnsError {
     #[error(transparent)]
     Netns(#[from] netns::NetnsError),
     /// Its own queries would come back to the agent.
-    #[error("{0} is the agent's own: it keeps the resolver of this host")]
+    #[error("{0} is the agent's own network namespace, which keeps using the host's DNS resolver")]
     Own(String),
-    #[error("no resolver in {netns}: {source}")]
+    #[error("cannot start the DNS resolver in network namespace {netns}: {source}")]
     Sockets { netns: String, source: SocketsError },
 }
 
@@ -357,7 +357,7 @@ async fn look(
         if containers.attached.len() < before {
             tracing::info!(
                 endpoints = before - containers.attached.len(),
-                "network namespaces have ended: their resolvers end"
+                "stopped the DNS resolvers of deleted network namespaces"
             );
             containers.settle().await;
         }
@@ -372,7 +372,7 @@ async fn look(
         }
         let resolvers = host.resolvers(&configured);
         if shared.forwarder.set_resolvers(resolvers.clone()) {
-            tracing::info!(?resolvers, "other resolvers are asked from now on");
+            tracing::info!(?resolvers, "the upstream DNS resolvers changed");
         }
     }
 }

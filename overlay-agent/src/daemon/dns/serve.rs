@@ -219,7 +219,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, container: Arc<Container>) {
         let (len, client) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                pause("receive a query", &error).await;
+                pause("receive a DNS query", &error).await;
                 continue;
             }
         };
@@ -242,7 +242,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, container: Arc<Container>) {
 fn reply(socket: &UdpSocket, answer: &[u8], client: SocketAddr) {
     // A client that is gone, or takes nothing, has no answer: it asks again.
     if let Err(error) = socket.try_send_to(answer, client) {
-        tracing::debug!(%client, "cannot answer: {error}");
+        tracing::debug!(%client, "failed to send a DNS response: {error}");
     }
 }
 
@@ -261,7 +261,7 @@ async fn serve_tcp(listener: TcpListener, container: Arc<Container>) {
             Ok((stream, _)) => {
                 connections.spawn(serve_connection(stream, Arc::clone(&container)));
             }
-            Err(error) => pause("accept a connection", &error).await,
+            Err(error) => pause("accept a DNS connection", &error).await,
         }
     }
 }
@@ -295,7 +295,7 @@ async fn read_message(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<u
     let len = usize::from(u16::from_be_bytes(len));
     let message = buffer
         .get_mut(..len)
-        .ok_or_else(|| io::Error::other("the query is too long"))?;
+        .ok_or_else(|| io::Error::other("the DNS query is too long"))?;
     stream.read_exact(message).await?;
     Ok(len)
 }

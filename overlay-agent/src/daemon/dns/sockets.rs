@@ -20,7 +20,8 @@ const BACKLOG: i32 = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum SocketsError {
     #[error(
-        "a process in it has {0} {1}{REMEDY}end that process, or give it another address, and attach again"
+        "another process in the namespace is listening on {0} {1}{REMEDY}stop that process or \
+         move it to another address, then attach the endpoint again"
     )]
     Taken(&'static str, SocketAddrV4),
     #[error("cannot {attempt}: {source}")]
@@ -58,7 +59,7 @@ pub fn open(address: SocketAddrV4) -> Result<OpenSockets, SocketsError> {
             // Connections of a resolver before may still be closing.
             set_socket_reuseaddr(&socket, true).map_err(refused("set SO_REUSEADDR"))?;
         }
-        bind(&socket, &address).map_err(refused("bind them"))?;
+        bind(&socket, &address).map_err(refused("bind the socket"))?;
         if kind == SocketType::STREAM {
             listen(&socket, BACKLOG).map_err(refused("listen"))?;
         }
@@ -83,7 +84,7 @@ impl OpenSockets {
     /// Gives the sockets to the runtime of the caller.
     pub fn serve(self) -> Result<Sockets, SocketsError> {
         let refused = |source| SocketsError::Socket {
-            attempt: "serve the sockets",
+            attempt: "register the sockets with the async runtime",
             source,
         };
         Ok(Sockets {

@@ -26,11 +26,12 @@ use super::Members;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OwnError {
     /// No certificate.
-    #[error("the certificate of this node cannot be used: {0}")]
+    #[error("this node's certificate cannot be used: {0}")]
     Certificate(#[from] CertificateError),
     /// Another node's.
     #[error(
-        "the certificate is not of this node, {node}{REMEDY}restore both from one backup, or join again"
+        "the certificate does not belong to this node ({node}){REMEDY}restore the node key and \
+         the certificate from the same backup, or join the cluster again"
     )]
     OtherKey {
         /// This node.

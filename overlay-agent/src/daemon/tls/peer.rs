@@ -42,18 +42,18 @@ pub enum PeerError {
     #[error(transparent)]
     Refused(#[from] StandingRefusal),
     /// It shows no certificate.
-    #[error("the peer shows no certificate")]
+    #[error("the peer did not present a certificate")]
     Nobody,
     /// It was called by a name that is no node's.
-    #[error("a node is called by its id, not as {name}")]
+    #[error("the TLS server name {name} is not a valid node ID")]
     Name {
         /// The name.
         name: String,
     },
     /// It is a member, and wants what managers alone have.
     #[error(
-        "node {node} is no manager{REMEDY}its certificate or the roster says worker; one that was \
-         promoted renews its certificate first"
+        "node {node} is not a manager{REMEDY}its certificate or the member list has the worker \
+         role; a newly promoted node must renew its certificate first"
     )]
     NotManager {
         /// The peer.
@@ -159,14 +159,14 @@ impl Server {
 /// The error for a connection that this node began: in our words, for who reads the log or the
 /// command's output here.
 fn refuse_server(error: PeerError) -> Error {
-    tracing::debug!(%error, "the node that was called is refused");
+    tracing::debug!(%error, "rejected the certificate of the node that this agent connected to");
     Error::InvalidCertificate(other(error))
 }
 
 /// The error for a connection that the peer began: where TLS has an alert for it, the peer is told
 /// why. Our words are in the log.
 fn refuse_client(error: PeerError) -> Error {
-    tracing::debug!(%error, "a calling node is refused");
+    tracing::debug!(%error, "rejected the certificate of a connecting node");
     Error::InvalidCertificate(match error {
         PeerError::Certificate(CertificateError::Expired { .. }) => TlsCertificateError::Expired,
         PeerError::Certificate(CertificateError::ClockBehind { .. }) => {

@@ -254,7 +254,7 @@ fn a_node_is_called_by_no_other_name() {
         let mut client = call(config, name);
         let mut server = b.server(Service::Member, NOW);
         let (at_client, _) = shake_hands(&mut client, &mut server);
-        assert!(refusal(at_client).contains("called by its id"));
+        assert!(refusal(at_client).contains("is not a valid node ID"));
     }
     assert_eq!(called(&server_name(b.id)), Some(b.id));
 }
@@ -591,8 +591,8 @@ fn the_service_is_known_from_the_first_message() {
     let refused = asked(&[b"overlay-member/3", b"overlay-member/2"]).expect_err("too new");
     assert_eq!(
         refused.to_string(),
-        "the peer speaks overlay-member/3 and this release overlay-member/1: they are more than one \
-         release apart, update the older one"
+        "the peer uses protocol overlay-member/3 and this node uses overlay-member/1: the nodes \
+         are more than one release apart, so upgrade the older one"
     );
     let long = [&b"overlay-\n"[..], &[b'x'; 200]].concat();
     let quoted = asked(&[&long]).expect_err("unknown").to_string();
