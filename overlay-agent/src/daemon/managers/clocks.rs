@@ -126,8 +126,13 @@ impl Inner {
         let notes = all.filter_map(|(of, time)| {
             let right = is_off(time)?;
             let name = self.name(of);
-            let text = format_args!("the clock of manager {name} says {time}, and most managers say {right}{REMEDY}set it");
-            Some(Finding::error(ProblemCode::MANAGER_CLOCK_SKEW, text).about([Subject::node(&name)]))
+            let text = format_args!(
+                "the clock of manager {name} shows {time}, but most managers report \
+                 {right}{REMEDY}correct that manager's clock"
+            );
+            Some(
+                Finding::error(ProblemCode::MANAGER_CLOCK_SKEW, text).about([Subject::node(&name)]),
+            )
         });
         *self.clocks.state() = Compared {
             at: Some((Instant::now(), own)),
@@ -156,7 +161,10 @@ impl Inner {
             let confirm = self.raft.client_write(Proposal { at: now, command });
             // If this fails, the log refuses the command and says why.
             if let Ok(Ok(_)) = timeout(self.setup.timing.propose, confirm).await {
-                tracing::info!("nothing was decided since {log}; the managers agree on {now}");
+                tracing::info!(
+                    "the Raft log had no new entries since {log}; the managers agree that the \
+                     current time is {now}"
+                );
             }
         }
         Some(now)

@@ -118,13 +118,13 @@ pub fn has_majority(voters: &BTreeSet<u64>, answering: &BTreeSet<u64>) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Needed {
     #[error(
-        "it is the only manager that has the managers' log{REMEDY}wait until another one has caught up \
-         (`overlay node ls`), or promote one"
+        "it is the only manager with an up-to-date Raft log{REMEDY}wait until another manager \
+         has caught up (see `overlay node ls`), or promote another node"
     )]
     Last,
     #[error(
-        "only {answering} of the {left} managers that would be left answer, and more than half must{REMEDY}\
-         bring back those that are down, or take them out first"
+        "only {answering} of the {left} remaining managers are reachable, and a quorum requires \
+         more than half{REMEDY}start the managers that are down, or remove them first"
     )]
     Majority { answering: usize, left: usize },
 }

@@ -11,48 +11,51 @@ use overlay_ebpf::abi::PeerIndex;
 use crate::daemon::store::StoreError;
 
 /// What helps a manager without its log.
-const OUT_AND_IN: &str = "`overlay node demote` and then `overlay node promote` it on another manager; \
-     if the others are too few to decide, `overlay restore` a backup, which any of them can make now";
+const OUT_AND_IN: &str = "on another manager, run `overlay node demote` and then `overlay node promote` for this \
+     node; if the other managers have no quorum, create a backup on any of them and restore it \
+     with `overlay restore`";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ManagersError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The time limits of raft contradict each other.
-    #[error("the managers' times do not fit together: {0}")]
+    #[error("the Raft timeouts are inconsistent: {0}")]
     Timing(String),
     /// openraft did not start, or has stopped.
-    #[error("the managers' log cannot be run: {0}")]
+    #[error("Raft failed on this manager: {0}")]
     Raft(String),
     /// The store of this manager is missing.
-    #[error(
-        "{path} is not there, and it has the managers' log, so this manager does not vote{REMEDY}{OUT_AND_IN}"
-    )]
+    #[error("the Raft log {path} is missing, so this manager does not vote{REMEDY}{OUT_AND_IN}")]
     NoStore { path: PathBuf },
     /// The store is an older copy: the manager would vote against what it has decided.
     #[error(
-        "{path} is an older copy of the managers' log, so this manager does not vote{REMEDY}{OUT_AND_IN}"
+        "{path} is an outdated copy of the Raft log, so this manager does not \
+         vote{REMEDY}{OUT_AND_IN}"
     )]
     OlderLog { path: PathBuf },
     /// The store has a cluster already, and must not get another.
-    #[error("{path} has cluster {cluster} already{REMEDY}this node is a manager of it")]
+    #[error(
+        "{path} already contains cluster {cluster}{REMEDY}this node is already a manager of that \
+         cluster"
+    )]
     ClusterExists { path: PathBuf, cluster: ClusterId },
     /// A new cluster numbers its nodes from 1.
-    #[error("the first manager has index 1, and this node was given {0}")]
+    #[error("the first manager must have index 1, but this node has index {0}")]
     FirstIndex(PeerIndex),
     /// The log refused the first command.
     #[error(transparent)]
     Refused(#[from] ProposeRefused),
     /// The backup contains no cluster.
-    #[error("the backup has no cluster{REMEDY}use another")]
+    #[error("the backup does not contain a cluster{REMEDY}use another backup")]
     EmptyBackup,
     /// The backup does not contain this node.
     #[error(
-        "the backup does not have this node as manager number {0}{REMEDY}restore it on a node that was a \
-         manager when it was made"
+        "the backup does not list this node as the manager with index {0}{REMEDY}restore it on a \
+         node that was a manager when the backup was created"
     )]
     NotInBackup(PeerIndex),
     /// The operating system gave no random numbers.
-    #[error("the operating system gives no random numbers: {0}")]
+    #[error("failed to get random numbers from the operating system: {0}")]
     Random(getrandom::Error),
 }

@@ -80,7 +80,7 @@ impl Inner {
                     Err(error) => {
                         let error = error.to_string();
                         if error != said {
-                            tracing::warn!(%error, "not carried out: {what}");
+                            tracing::warn!(%error, "failed to commit a key rotation step: {what}");
                             said = error;
                         }
                         sleep(self.setup.timing.tick).await;
@@ -111,7 +111,7 @@ impl Inner {
             RotationStep::Stage(reason) => match self.next_epoch(reason) {
                 Ok(command) => Some(command),
                 Err(error) => {
-                    tracing::error!(%error, "the next epoch cannot be made");
+                    tracing::error!(%error, "failed to create the next key epoch");
                     None
                 }
             },
@@ -127,13 +127,12 @@ impl Inner {
     /// The command that stages the epoch after the current one, with fresh secrets.
     pub(super) fn next_epoch(&self, reason: Reason) -> Result<Command, ProposeRefused> {
         let current = self.with_log(|log| log.map(|log| log.epochs().current()));
-        let expected = current
-            .ok_or_else(|| ProposeRefused::NoLeader("this manager has no cluster yet".into()))?;
-        let mut rng = self
-            .setup
-            .random
-            .rng()
-            .map_err(|error| ProposeRefused::NoLeader(format!("no random numbers: {error}")))?;
+        let expected = current.ok_or_else(|| {
+            ProposeRefused::NoLeader("this manager has no cluster state yet".into())
+        })?;
+        let mut rng = self.setup.random.rng().map_err(|error| {
+            ProposeRefused::NoLeader(format!("failed to get random numbers: {error}"))
+        })?;
         let number = expected.number.saturating_add(1);
         Ok(Command::StageEpoch {
             expected,
@@ -153,15 +152,18 @@ impl Inner {
                 let step = duties::voters(&voting);
                 if let VoterStep::Nothing | VoterStep::Hold(_) = step {
                     if let VoterStep::Hold(held) = step {
-                        tracing::debug!(?held, "a change of managers waits for a majority");
+                        tracing::debug!(
+                            ?held,
+                            "a change to the set of managers is waiting for a quorum"
+                        );
                     }
                     break;
                 }
-                tracing::info!(?step, "the managers change");
+                tracing::info!(?step, "changing the set of managers");
                 let changed = self.change_voters(&step, &voting).await;
                 drop(changing);
                 if let Err(error) = changed {
-                    tracing::warn!(%error, ?step, "the managers did not change");
+                    tracing::warn!(%error, ?step, "failed to change the set of managers");
                     break;
                 }
             }
@@ -196,7 +198,7 @@ impl Inner {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!(
-                "the managers have not agreed on it within {time:?}: {}",
+                "the managers did not commit the membership change within {time:?}: {}",
                 self.silent()
             )),
         }
@@ -243,7 +245,7 @@ impl Inner {
                     Ok(RaftResponse::Heard) => {}
                     Ok(_) => break,
                     Err(error) => {
-                        tracing::debug!(%error, "digests are not passed on yet");
+                        tracing::debug!(%error, "failed to forward key digests to the leader; retrying");
                         self.reports.put_back(&digests);
                         break;
                     }
@@ -262,7 +264,8 @@ impl Inner {
             if now != oldest {
                 oldest = now;
                 if let Err(error) = self.raft.trigger().snapshot().await {
-                    tracing::warn!(%error, "the secrets of a retired epoch stay in the log");
+                    tracing::warn!(%error, "failed to trigger a Raft snapshot; the secrets of a retired epoch \
+                         remain in the Raft log");
                 }
             }
         }

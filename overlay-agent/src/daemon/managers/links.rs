@@ -34,19 +34,20 @@ pub enum CallError {
     #[error("manager {to}: {error}")]
     Client { to: u64, error: Box<ClientError> },
     /// The manager takes calls and answers none.
-    #[error("manager {to} has not answered {CALLS} calls before this one")]
+    #[error("manager {to} has not responded to the previous {CALLS} requests")]
     Busy { to: u64 },
     /// The membership contains the manager, but nothing names its address.
-    #[error("manager {to} is not in the roster and has no address")]
+    #[error("manager {to} is not in the member list, so its address is unknown")]
     NoAddress { to: u64 },
-    #[error("manager {to} refuses: {refused}")]
+    #[error("manager {to} rejected the request: {refused}")]
     Refused { to: u64, refused: RaftRefused },
     #[error(
-        "manager {to} gave another kind of answer than was asked for{REMEDY}update the older release"
+        "manager {to} sent an unexpected type of response{REMEDY}upgrade the node that runs the \
+         older release"
     )]
     Unexpected { to: u64 },
     /// The call was made while this node was stopping.
-    #[error("this node stops")]
+    #[error("this node is shutting down")]
     Stopped,
 }
 

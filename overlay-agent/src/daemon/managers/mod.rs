@@ -186,7 +186,7 @@ impl Managers {
         };
         tasks.shutdown().await;
         if let Err(error) = self.0.raft.shutdown().await {
-            tracing::warn!(%error, "the managers' log did not end in order");
+            tracing::warn!(%error, "Raft did not shut down cleanly");
         }
         self.0.links.close().await;
     }
@@ -311,10 +311,10 @@ impl Inner {
             .collect();
         let (needed, all) = (voters.len() / 2 + 1, voters.len());
         if silent.is_empty() {
-            return format!("all {all} managers answer");
+            return format!("all {all} managers are reachable");
         }
         format!(
-            "{needed} of {all} managers are needed, and this one does not hear {}",
+            "{needed} of {all} managers are needed, and this manager cannot reach {}",
             silent.join(", ")
         )
     }
@@ -369,13 +369,16 @@ impl Inner {
             notes.push(Finding::error(
                 ProblemCode::MANAGER_STOPPED,
                 format_args!(
-                    "this manager has stopped ({failure}){REMEDY}check its disk and start it again"
+                    "this manager has stopped ({failure}){REMEDY}check this host's disk and \
+                     restart the agent"
                 ),
             ));
         } else if !quorum {
             let text = format_args!(
-                "the managers cannot decide: {}. The data path goes on; no key is rotated and \
-                 nothing changes until they are back{LABELLED_REMEDY}bring them back, or mend what keeps this host from them; if they are gone for good, restore a backup",
+                "the managers have no quorum: {}. The data plane keeps running, but key rotation \
+                 and cluster changes are paused until quorum is restored{LABELLED_REMEDY}start \
+                 the unreachable managers, or fix this host's connection to them; if they are \
+                 permanently lost, restore a backup",
                 self.silent()
             );
             notes.push(Finding::error(ProblemCode::NO_QUORUM, text));
@@ -384,11 +387,11 @@ impl Inner {
             && let Some(duties::VoterStep::Hold(held)) = self.voting().map(|it| duties::voters(&it))
         {
             let (of, state) = match held {
-                duties::WaitingChange::Promote(of) => (of, "gets no vote"),
-                duties::WaitingChange::TakeOut(of) => (of, "keeps its vote"),
+                duties::WaitingChange::Promote(of) => (of, "cannot become a Raft voter"),
+                duties::WaitingChange::TakeOut(of) => (of, "cannot be removed as a Raft voter"),
             };
             let name = self.name(of);
-            let text = format!("manager {name} {state} while too few managers answer");
+            let text = format!("manager {name} {state} while too few managers are reachable");
             notes.push(
                 Finding::error(ProblemCode::MANAGER_VOTE_PENDING, text)
                     .about([Subject::node(name)]),
@@ -399,7 +402,8 @@ impl Inner {
         }
         if voters.len() == 2 {
             let text = format_args!(
-                "two managers decide nothing when one is down{REMEDY}have one, or three"
+                "a cluster with two managers loses quorum when either one is down{REMEDY}use one \
+                 or three managers"
             );
             notes.push(Finding::error(ProblemCode::TWO_MANAGERS, text));
         }

@@ -20,7 +20,7 @@ use crate::daemon::store::Managers;
 type Error<E = openraft::error::Infallible> = RPCError<u64, BasicNode, RaftError<u64, E>>;
 
 fn unreachable<E: std::error::Error>(error: &(impl std::error::Error + 'static)) -> Error<E> {
-    tracing::debug!(%error, "a manager cannot be asked");
+    tracing::debug!(%error, "a Raft request to another manager failed");
     RPCError::Unreachable(Unreachable::new(error))
 }
 

@@ -149,9 +149,13 @@ impl Inner {
         };
         match begun {
             Ok(_) => tracing::info!(
-                "a network is full: a rotation frees the addresses of nodes that are gone"
+                "a network has no free addresses; started a key rotation to release the \
+                 addresses of removed nodes"
             ),
-            Err(error) => tracing::warn!(%error, "addresses of nodes that are gone stay closed"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to start a key rotation; the addresses of removed nodes remain \
+                 unavailable")
+            }
         }
     }
 
@@ -164,7 +168,8 @@ impl Inner {
                 let now = metrics.borrow_and_update().clone();
                 if let Err(failure) = &now.running_state {
                     return Err(ProposeRefused::NoLeader(format!(
-                        "this one has stopped: {failure}; check its disk and start it again"
+                        "this manager has stopped: {failure}; check its disk and restart the \
+                         agent"
                     )));
                 }
                 if self.leads(&now) {
@@ -179,7 +184,9 @@ impl Inner {
                 // looks at every heartbeat.
                 let changed = timeout(self.setup.timing.heartbeat, metrics.changed());
                 if let Ok(Err(_)) = changed.await {
-                    return Err(ProposeRefused::NoLeader("this one stops".into()));
+                    return Err(ProposeRefused::NoLeader(
+                        "this manager is shutting down".into(),
+                    ));
                 }
             }
         });
@@ -193,12 +200,13 @@ impl Inner {
         let len = command.encode().len();
         if len > Command::MAX_LEN {
             return Err(ProposeRefused::Majority(Message::of(&format_args!(
-                "the command has {len} bytes, and {} are the most{REMEDY}ask for less at once",
+                "the command is {len} bytes long, which exceeds the limit of {} \
+                 bytes{REMEDY}split the change into smaller requests",
                 Command::MAX_LEN
             ))));
         }
         let Some(at) = self.time_for(&command).await else {
-            let why = "the clock of the leader cannot be read";
+            let why = "cannot read the leader's clock";
             return Err(ProposeRefused::NoLeader(why.into()));
         };
         let _together = self.writing.read().await;
@@ -207,7 +215,9 @@ impl Inner {
         match written.await {
             Ok(Ok(response)) => match response.data {
                 Applied(Some(decided)) => Ok(decided?),
-                Applied(None) => Err(ProposeRefused::Undecided("it came to nothing".into())),
+                Applied(None) => Err(ProposeRefused::Undecided(
+                    "the Raft log entry produced no result".into(),
+                )),
             },
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 let leader = self.leader();
@@ -216,10 +226,10 @@ impl Inner {
             }
             Ok(Err(RaftError::APIError(error))) => Err(ProposeRefused::NoLeader(error.to_string())),
             Ok(Err(RaftError::Fatal(error))) => Err(ProposeRefused::Undecided(format!(
-                "the manager that leads has stopped: {error}"
+                "the leader has stopped: {error}"
             ))),
             Err(_) => Err(ProposeRefused::Undecided(format!(
-                "{time:?}: {}",
+                "waited {time:?}: {}",
                 self.silent()
             ))),
         }
@@ -235,9 +245,9 @@ impl Inner {
         self.try_out(&command).await?;
         let changing = self.changing.lock().await;
         let late = |error| ProposeRefused::Undecided(error);
-        let voting = self
-            .voting()
-            .ok_or_else(|| ProposeRefused::NoLeader("this manager has no cluster yet".into()))?;
+        let voting = self.voting().ok_or_else(|| {
+            ProposeRefused::NoLeader("this manager has no cluster state yet".into())
+        })?;
         if voting.joint {
             self.change_voters(&VoterStep::FinishChange, &voting)
                 .await
@@ -247,7 +257,7 @@ impl Inner {
             if let Err(needed) = duties::without(&voting, of) {
                 let name = self.name(of);
                 return Err(ProposeRefused::Majority(Message::of(&format_args!(
-                    "{name} cannot be taken out of the managers: {needed}"
+                    "cannot remove {name} from the managers: {needed}"
                 ))));
             }
             if of == id(self.setup.index) {
@@ -297,7 +307,7 @@ impl Inner {
         match self.leader().filter(|_| handed) {
             Some((leader, address)) => forward(&self.setup.client, leader, address, command).await,
             None => Err(ProposeRefused::NoLeader(
-                "no other manager took the lead of this one, which is to leave office".into(),
+                "this manager must step down as leader, but no other manager took over".into(),
             )),
         }
     }

@@ -20,7 +20,7 @@ impl Managers {
             .answer(from, request)
             .await
             .unwrap_or_else(|refused| {
-                tracing::debug!(%from, %refused, "another manager is refused");
+                tracing::debug!(%from, %refused, "rejected a Raft request from another manager");
                 RaftResponse::Refused(refused)
             })
     }
@@ -65,7 +65,7 @@ impl Inner {
             }
             RaftRequest::Clock { .. } => {
                 let now = self.setup.clock.now();
-                let now = now.ok_or_else(|| stopped("its clock cannot be read"))?;
+                let now = now.ok_or_else(|| stopped("cannot read its clock"))?;
                 Ok(RaftResponse::Clock(now))
             }
             RaftRequest::Digests { digests, .. } => self.with_log(|log| {

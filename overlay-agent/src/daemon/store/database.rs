@@ -100,7 +100,7 @@ impl Database {
                 true => Ok(file),
                 // What it repairs it takes from an earlier change, and a manager must not forget a vote or an entry.
                 false => {
-                    let what = "it had to be repaired".to_owned();
+                    let what = "the database failed its integrity check".to_owned();
                     Err(redb::StorageError::Corrupted(what).into())
                 }
             }

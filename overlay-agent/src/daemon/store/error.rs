@@ -11,32 +11,38 @@ use super::{StorageError, seal::SealedValue};
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The file could not be opened or created.
-    #[error("open {path}: {source}; check the directory and its permissions")]
+    #[error("cannot open {path}: {source}; check the directory and its permissions")]
     Open { path: PathBuf, source: io::Error },
     /// Other users may open the file.
     #[error(
-        "{path} has mode {mode:04o} and others may open it{REMEDY}`chmod 600` it, and find out who did"
+        "{path} has mode {mode:04o}, so other users can access it{REMEDY}run `chmod 600` on the \
+         file, and check whether anyone has accessed it"
     )]
     Mode { path: PathBuf, mode: u32 },
     /// redb rejected the file.
-    #[error("open {path}: {source}; stop the other agent that has it open, or restore a backup")]
+    #[error(
+        "cannot open {path}: {source}; if another agent has the file open, stop that agent; \
+         otherwise restore a backup"
+    )]
     NotADatabase {
         path: PathBuf,
         source: Box<redb::DatabaseError>,
     },
     /// The file is damaged.
     #[error(
-        "{path} is damaged, and it has the managers' log{REMEDY}`overlay node demote` this manager on another one, and then \
-         `promote` it; if it is the only one, `overlay restore` a backup"
+        "the Raft log {path} is corrupted{REMEDY}on another manager, run `overlay node demote` \
+         and then `overlay node promote` for this node; if this is the only manager, restore a \
+         backup with `overlay restore`"
     )]
     Damaged { path: PathBuf },
     /// A backup must not replace the votes and entries that a manager has confirmed.
     #[error(
-        "{path} has the state of a manager already{REMEDY}move it away first, so that nothing is lost"
+        "{path} already contains manager state{REMEDY}move the file elsewhere first, so that no \
+         data is lost"
     )]
     NotEmpty { path: PathBuf },
     /// A transaction failed, because the disk is full or failing.
-    #[error("the store of this manager fails: {0}; check the disk")]
+    #[error("this manager's Raft store failed: {0}; check the disk")]
     Database(Box<redb::Error>),
     /// A value could not be sealed or opened.
     #[error("{place}: {reason}")]
@@ -48,7 +54,7 @@ pub enum StoreError {
         source: DecodeError,
     },
     /// The thread that works on the file ended early.
-    #[error("the store's task ended early: {0}")]
+    #[error("the Raft store task exited unexpectedly: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 

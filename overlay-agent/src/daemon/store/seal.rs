@@ -36,8 +36,8 @@ impl fmt::Display for SealedValue {
             Self::LogEntry(index) => write!(f, "log entry {index}"),
             Self::Snapshot => f.write_str("snapshot"),
             Self::Vote => f.write_str("vote"),
-            Self::Committed => f.write_str("committed log id"),
-            Self::Purged => f.write_str("purged log id"),
+            Self::Committed => f.write_str("committed log ID"),
+            Self::Purged => f.write_str("purged log ID"),
         }
     }
 }

@@ -397,10 +397,7 @@ fn a_store_that_is_open_is_refused_in_words() {
     let error = open(&file(&directory), Arc::new(TestSeal(1)))
         .err()
         .expect("refused");
-    assert!(
-        error.to_string().contains("stop the other agent"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("stop that agent"), "{error}");
     drop(first);
 }
 
@@ -418,7 +415,7 @@ async fn a_backup_makes_a_manager_that_goes_on_under_the_next_incarnation() {
     };
     make().await.expect("restores");
     let error = make().await.expect_err("a second time").to_string();
-    assert!(error.contains("move it away"), "{error}");
+    assert!(error.contains("move the file elsewhere"), "{error}");
 
     let (raft, reader) = start(&directory).await;
     assert_eq!(reader.with(LogState::encode), backup.encode());

@@ -26,7 +26,7 @@ async fn managers_that_agree_go_on_after_weeks_and_a_wrong_clock_is_not_followed
     let time = world.log(leader, Cluster::time);
     assert!(time.since(now) < DAY, "{now} {time}");
     let notes = world.nodes[&leader].managers().status().notes;
-    let name = format!("the clock of manager node-{leader} says");
+    let name = format!("the clock of manager node-{leader} shows");
     assert!(
         notes.iter().any(|note| note.to_string().contains(&name)),
         "{notes:?}"

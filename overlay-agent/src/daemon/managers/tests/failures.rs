@@ -144,7 +144,9 @@ async fn five_managers_bear_two_failures_and_say_so_at_the_third() {
     let status = world.nodes[&last].managers().status();
     assert!(!status.quorum);
     assert!(
-        status.notes[0].to_string().contains("data path goes on"),
+        status.notes[0]
+            .to_string()
+            .contains("data plane keeps running"),
         "{status:?}"
     );
     // What was decided can be read still.

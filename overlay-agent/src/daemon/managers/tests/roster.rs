@@ -187,7 +187,10 @@ async fn a_worker_is_refused_on_the_raft_service() {
     let at = world.nodes[&2].setup.control;
     let refused = world.nodes[&1].client.connect_manager(at, node(2)).await;
     let refused = refused.err().expect("a worker");
-    assert!(refused.to_string().contains("is no manager"), "{refused}");
+    assert!(
+        refused.to_string().contains("is not a manager"),
+        "{refused}"
+    );
 
     // A certificate alone makes no manager, nor does the roster alone.
     let certificate = world.certificate(2, Role::Manager);
@@ -233,7 +236,10 @@ async fn a_backup_makes_one_manager_to_which_the_others_come_again() {
         .await
         .err()
         .expect("a store is there");
-    assert!(error.to_string().contains("move it away"), "{error}");
+    assert!(
+        error.to_string().contains("move the file elsewhere"),
+        "{error}"
+    );
     forget(&setup.store).expect("removes");
     let restored = restore(setup.clone(), &backup, tokens(5))
         .await
