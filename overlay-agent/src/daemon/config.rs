@@ -13,7 +13,7 @@ use crate::{
 /// Read if no other file is named; it need not exist.
 pub const DEFAULT_PATH: &str = "/etc/overlay/overlay-agent.toml";
 const CONFIGURATION: Content = Content {
-    name: "configuration of the agent",
+    name: "agent configuration file",
     most: MAX_BYTES as u64,
 };
 
@@ -28,7 +28,7 @@ pub enum LoadError {
 
 fn hint(error: &TextFileError) -> &'static str {
     match error.is_missing() {
-        true => ": name another with --config, or start from docs/overlay-agent.toml",
+        true => ": specify another file with --config, or create one from docs/overlay-agent.toml",
         false => "",
     }
 }
@@ -64,7 +64,8 @@ pub fn faults(config: &Config) -> Vec<String> {
     let group = config.api.group.as_str();
     if config.api.group != GroupName::default() && !is_group(group) {
         faults.push(format!(
-            "`api.group` is {group}, and this host has no such group: make it with `groupadd {group}`, or name another"
+            "`api.group` is {group}, but this host has no such group: create it with `groupadd \
+             {group}`, or specify another group"
         ));
     }
     faults

@@ -18,7 +18,8 @@ const BUFFER: usize = 4 << 20;
 /// Why other nodes cannot reach this one.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot listen for other nodes at {protocol} {address}: {error}; the address must be one of this host, and the port free"
+    "cannot listen for other nodes on {protocol} {address}: {error}; check that the address \
+     belongs to this host and that the port is free"
 )]
 pub struct ListenError {
     protocol: &'static str,

@@ -24,10 +24,11 @@ use crate::log_layer::Visible;
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     #[error(
-        "cannot reach the journal: {0}; set `format` in [log] to `json` or `text`, or start journald"
+        "cannot connect to the systemd journal: {0}; set `format` in [log] to `json` or `text`, \
+         or start journald"
     )]
     Journal(#[source] io::Error),
-    #[error("the process logs already")]
+    #[error("logging is already initialized")]
     Twice,
 }
 
@@ -65,7 +66,7 @@ impl Logging {
 
     pub fn set_level(&self, level: &Level) {
         if self.level.reload(targets(level)).is_err() {
-            tracing::error!("the log level stays: the process logs no more");
+            tracing::error!("failed to change the log level, because logging has shut down");
         }
     }
 }

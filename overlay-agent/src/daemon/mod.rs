@@ -45,13 +45,13 @@ use self::{
 
 /// Runs the daemon until it is told to stop.
 pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
-    let mut service = Service::start().context("watch for signals")?;
+    let mut service = Service::start().context("failed to install signal handlers")?;
     let config = configured.config();
     let access =
-        Access::with_group(config.api.group.as_str()).context("look the API's group up")?;
+        Access::with_group(config.api.group.as_str()).context("failed to look up the API group")?;
     let socket = Socket::bind(&config.api.socket, &access)
         .await
-        .context("serve the local API")?;
+        .context("failed to open the local API socket")?;
     let dns = config.dns.enabled.then(|| Dns::start(&config.dns));
     let admission = kubernetes::Admission::new(&config.kubernetes);
     let agent = Agent::start(options(config, admission.clone())?, dns).await;
@@ -68,7 +68,7 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
         tokio::spawn(metrics)
     });
     service.ready("running");
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), "the agent runs");
+    tracing::info!(version = env!("CARGO_PKG_VERSION"), "agent started");
     loop {
         match service.asked().await {
             ServiceSignal::Stop => break,
@@ -82,14 +82,14 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
         }
     }
     service.stopping();
-    tracing::info!("the agent stops; the data path stays");
+    tracing::info!("agent is shutting down; the data plane keeps running");
     if let Err(error) = server.await {
-        tracing::warn!(%error, "the local API did not end in order");
+        tracing::warn!(%error, "the local API server did not shut down cleanly");
     }
     if let Some(metrics) = metrics
         && let Err(error) = metrics.await
     {
-        tracing::warn!(%error, "the metrics did not end in order");
+        tracing::warn!(%error, "the metrics server did not shut down cleanly");
     }
     if let Some(kubernetes) = kubernetes {
         kubernetes.abort();

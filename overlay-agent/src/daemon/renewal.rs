@@ -55,21 +55,22 @@ pub trait Roster: Send + Sync + 'static {
 #[derive(Debug, thiserror::Error)]
 pub enum RenewalError {
     /// The clock of this host cannot be read.
-    #[error("the clock of this host cannot be read{REMEDY}set it")]
+    #[error("cannot read this host's clock{REMEDY}set the system time")]
     NoClock,
     /// The node was removed from the cluster, or its view does not contain it yet.
     #[error(
-        "this node is not in its own view of the roster{REMEDY}it joins again, or waits for a view"
+        "this node is missing from its own copy of the member list{REMEDY}wait for the next \
+         cluster state update, or join the cluster again"
     )]
     NoMember,
     /// The managers would not accept the present certificate.
-    #[error("{0}; until then this node cannot renew its certificate by itself")]
+    #[error("{0}; until this is fixed, this node cannot renew its certificate automatically")]
     Certificate(#[from] CertificateError),
     /// The request for a certificate cannot be made.
-    #[error("the request for a certificate cannot be made: {0}")]
+    #[error("failed to create the certificate signing request: {0}")]
     Request(#[from] AuthorityError),
     /// The view contains no manager.
-    #[error("no manager is known that could renew the certificate of this node")]
+    #[error("this node does not know of any manager that could renew its certificate")]
     NoManager,
     /// The error of this manager, or of the last one that was asked.
     #[error("{0}")]
@@ -82,7 +83,7 @@ pub enum RenewalError {
     #[error(transparent)]
     State(#[from] StateError),
     /// The thread that writes the certificate ended early.
-    #[error("the new certificate was not written: {0}")]
+    #[error("failed to write the new certificate: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
@@ -186,7 +187,7 @@ impl<R: Roster> CertificateRenewer<R> {
             match ask(&self.client, node, address, request.clone(), expired).await {
                 Ok(renewed) => return Ok(renewed),
                 Err(error) => {
-                    tracing::debug!(%node, %address, %error, "this manager renewed nothing");
+                    tracing::debug!(%node, %address, %error, "failed to renew the node certificate through this manager");
                     failed = error.into();
                 }
             }
@@ -207,7 +208,7 @@ impl<R: Roster> CertificateRenewer<R> {
         // The certificate is used even if the disk is full, because the old one would expire.
         self.own.renew(&certificate)?;
         written??;
-        tracing::info!(%role, "the certificate of this node was renewed");
+        tracing::info!(%role, "renewed the node certificate");
         Ok(RenewalStep::Renewed)
     }
 }
@@ -231,9 +232,9 @@ async fn ask(
 /// Logs an error. The first ones are only debug events, because a manager may be restarting.
 fn report(error: &RenewalError, failures: u32) {
     if failures < 3 {
-        tracing::debug!(%error, failures, "the certificate of this node is not renewed yet");
+        tracing::debug!(%error, failures, "failed to renew the node certificate; retrying");
     } else {
-        tracing::warn!(%error, failures, "the certificate of this node is not renewed");
+        tracing::warn!(%error, failures, "repeatedly failed to renew the node certificate; retrying");
     }
 }
 

@@ -115,7 +115,7 @@ fn line(status: &str) -> String {
 
 fn tell(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!("cannot tell the service manager {state:?}: {error}");
+        tracing::warn!("failed to notify the service manager of {state:?}: {error}");
     }
 }
 

@@ -36,25 +36,29 @@ pub enum AttachError {
     #[error(transparent)]
     Member(#[from] node::MemberAttachError),
     /// The node needs a block of addresses and could not get one.
-    #[error("{reason}; a lease from the managers was not to be had: {error}")]
+    #[error("{reason}; failed to lease an address block from the managers: {error}")]
     Lease {
         reason: PoolError,
         error: UpstreamError,
     },
     /// The managers granted a lease, but this node did not get a view that contains it.
-    #[error("{0}; the managers gave a lease, and the view of it did not come{REMEDY}try again")]
+    #[error(
+        "{0}; the managers leased an address block to this node, but the update has not \
+         arrived{REMEDY}try again"
+    )]
     Unseen(PoolError),
     /// The kernel refused the endpoint.
-    #[error("the kernel refuses endpoint {name}: {why}")]
+    #[error("the kernel rejected endpoint {name}: {why}")]
     Kernel { name: String, why: Message },
     /// The data path does not answer.
     #[error(
-        "the kernel does not have endpoint {name} after {KERNEL:?}{REMEDY}see `overlay status`"
+        "endpoint {name} was not created in the kernel within {KERNEL:?}{REMEDY}check `overlay \
+         status`"
     )]
     Slow { name: String },
     #[error(transparent)]
     State(#[from] StateError),
-    #[error("the agent stops{REMEDY}try again when it has started")]
+    #[error("the agent is shutting down{REMEDY}try again after the agent has restarted")]
     Stopped,
 }
 
@@ -66,7 +70,10 @@ pub enum DetachError {
     #[error(transparent)]
     State(#[from] StateError),
     /// The other nodes have removed the endpoint, but its device is still there.
-    #[error("the kernel still has endpoint {name} after {KERNEL:?}{REMEDY}see `overlay status`")]
+    #[error(
+        "endpoint {name} was not removed from the kernel within {KERNEL:?}{REMEDY}check `overlay \
+         status`"
+    )]
     Slow { name: String },
 }
 
@@ -192,7 +199,7 @@ impl Node {
 
     /// Reaches an endpoint by another name of its network namespace from now on.
     pub async fn known_by(self: &Arc<Self>, endpoint: &LocalEndpoint, netns: NetnsRef) {
-        tracing::info!(endpoint = %endpoint.name, ?netns, "its network namespace has another name");
+        tracing::info!(endpoint = %endpoint.name, ?netns, "the endpoint's network namespace is now tracked under another name");
         self.moved(endpoint, netns, endpoint.interface.clone())
             .await;
     }
@@ -211,7 +218,8 @@ impl Node {
             member.known_by(endpoint.vni, &endpoint.name, netns, interface, now, rng);
         });
         if let Err(error) = self.keep_endpoints().await {
-            tracing::warn!(%error, "the next agent will not find an endpoint");
+            tracing::warn!(%error, "failed to store an endpoint's new location; the agent will not find the \
+                 endpoint after a restart");
         }
     }
 
@@ -219,10 +227,11 @@ impl Node {
     pub async fn rename(self: &Arc<Self>, vni: Vni, from: &str, to: &str) -> bool {
         let renamed = self.with(|member, now, rng| member.rename(vni, from, to, now, rng));
         if let Err(error) = self.keep_endpoints().await {
-            tracing::warn!(%error, "the next agent will know an endpoint by its old name");
+            tracing::warn!(%error, "failed to store an endpoint's new name; the agent will use the old name after a \
+                 restart");
         }
         let renamed = renamed.unwrap_or_else(|error| {
-            tracing::warn!(%error, endpoint = to, "the other nodes do not hear of a name");
+            tracing::warn!(%error, endpoint = to, "failed to publish an endpoint's new name to the other nodes");
             true
         });
         let is_named = |known: &LocalEndpoint| (known.vni, known.name.as_str()) == (vni, to);
@@ -245,7 +254,7 @@ impl Node {
     ) -> Result<(), StateError> {
         let set = self.with(|member, now, rng| member.relabel(vni, endpoint, labels, now, rng));
         if let Err(error) = set {
-            tracing::warn!(%error, endpoint, "the other nodes do not hear of all its labels");
+            tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
         }
         self.keep_endpoints().await
     }
@@ -254,7 +263,7 @@ impl Node {
     pub fn set_aliases(&self, vni: Vni, endpoint: &str, names: &BTreeSet<String>) {
         let set = self.with(|member, now, rng| member.set_aliases(vni, endpoint, names, now, rng));
         if let Err(error) = set {
-            tracing::warn!(%error, endpoint, "the other nodes do not hear of all its names");
+            tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's aliases to the other nodes");
         }
     }
 }
@@ -277,7 +286,9 @@ pub async fn forget_ended(run: &Path) -> Result<(), StateError> {
             let device = host_device_name(endpoint.vni, endpoint.mac);
             !named(endpoint) || devices.contains_key(&device)
         }),
-        Err(error) => tracing::warn!(%error, "endpoints that have ended may come back"),
+        Err(error) => {
+            tracing::warn!(%error, "failed to list network devices; endpoints of exited containers may be restored")
+        }
     }
     if known.len() == before {
         return Ok(());
@@ -290,7 +301,7 @@ impl Node {
         let node = self.clone();
         let kept = tokio::task::spawn_blocking(move || node.write_reservations()).await;
         kept.unwrap_or_else(|error| {
-            tracing::error!(%error, "the reservations are not kept");
+            tracing::error!(%error, "failed to store the address reservations");
             Ok(())
         })
     }
@@ -309,7 +320,7 @@ impl Node {
             node.files.endpoints(number, &list)
         });
         kept.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "the endpoints are not kept");
+            tracing::error!(%error, "failed to store the endpoints");
             Ok(())
         })
     }

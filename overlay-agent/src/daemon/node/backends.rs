@@ -223,7 +223,7 @@ impl Node {
                 let (node, before, after) = (self.clone(), known.take(), now.clone());
                 let told = spawn_blocking(move || node.tell_changes(before.as_deref(), &after));
                 if let Ok(Err(error)) = told.await {
-                    tracing::warn!(%error, "events lack the changes of backends");
+                    tracing::warn!(%error, "failed to emit events for service backend changes");
                 }
             }
             known = Some(now);

@@ -92,7 +92,7 @@ impl Node {
             match self.socket.try_send_to(&bytes, to) {
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
                 Err(error) => {
-                    tracing::debug!(target: LOG, %to, %error, "a datagram is not sent");
+                    tracing::debug!(target: LOG, %to, %error, "failed to send a gossip datagram");
                     self.unsent.fetch_add(1, Ordering::Relaxed);
                     return;
                 }

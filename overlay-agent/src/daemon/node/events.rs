@@ -200,15 +200,19 @@ impl fmt::Display for What {
                 write!(f, "endpoint {name} detached from network {network}")
             }
             Self::NodeJoined { node, name } => write!(f, "node {name} joined ({node})"),
-            Self::NodeGone { node, name } => write!(f, "node {name} is gone ({node})"),
-            Self::Evicted { reason } => write!(f, "this node takes part no longer: {reason}"),
+            Self::NodeGone { node, name } => {
+                write!(f, "node {name} was removed from the cluster ({node})")
+            }
+            Self::Evicted { reason } => {
+                write!(f, "this node is no longer a cluster member: {reason}")
+            }
             Self::NetworkCreated { name } => write!(f, "network {name} created"),
             Self::NetworkRemoved { name, .. } => write!(f, "network {name} removed"),
             Self::Service {
                 action,
                 network,
                 name,
-            } => write!(f, "service {name} of network {network} {}d", action.name()),
+            } => write!(f, "service {name} in network {network} {}d", action.name()),
             Self::Backend(it) => write!(
                 f,
                 "backend {} of service {} is {}",
@@ -219,7 +223,7 @@ impl fmt::Display for What {
             Self::EpochRetired { epoch } => write!(f, "epoch {epoch} retired"),
             Self::Alarm(text) => write!(f, "alarm: {text}"),
             Self::Tampered { text } => write!(f, "alarm: {text}"),
-            Self::Rejected(text) => write!(f, "doubt: {text}"),
+            Self::Rejected(text) => write!(f, "rejected endpoint: {text}"),
             Self::Repaired { text } | Self::Underlay { text } => f.write_str(text),
             Self::Problem(text) => write!(f, "problem: {text}"),
             Self::Solved(text) => write!(f, "solved: {text}"),

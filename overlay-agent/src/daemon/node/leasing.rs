@@ -128,7 +128,7 @@ impl Node {
         match timeout(ASK, asked).await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
-                tracing::debug!(%node, %error, "no address from another node");
+                tracing::debug!(%node, %error, "failed to get an address from another node");
                 false
             }
             Err(_) => false,
@@ -205,7 +205,7 @@ impl Node {
             && let Some(command) = self.with(|member, now, _| member.due_lease(now))
         {
             if let Err(error) = self.change(&command).await {
-                tracing::debug!(%error, ?command, "the leases stay as they are");
+                tracing::debug!(%error, ?command, "failed to update the address block leases");
                 return false;
             }
         }
@@ -237,7 +237,7 @@ impl Node {
                 }
                 Ok(_) => return true,
                 Err(error) => {
-                    tracing::debug!(%error, "an address stays here that another node asks for");
+                    tracing::debug!(%error, "failed to release an address that another node requested");
                     return false;
                 }
             }

@@ -191,7 +191,7 @@ impl ManagerPart {
         match opened {
             ManagerKey::Open(key) => self.run(view, key).await,
             ManagerKey::Locked => {
-                tracing::warn!(target: LOG, "the managers' state is locked: unlock it with `overlay unlock`");
+                tracing::warn!(target: LOG, "the manager state is locked; unlock it with `overlay unlock`");
                 self.set(State::Locked);
                 Ok(())
             }
@@ -213,7 +213,7 @@ impl ManagerPart {
         } else {
             managers::await_promotion(setup).await?
         };
-        tracing::info!(target: LOG, "this node is a manager");
+        tracing::info!(target: LOG, "this node is running as a manager");
         self.set(State::Running { key, managers });
         Ok(())
     }
@@ -326,11 +326,11 @@ impl ControlBackend for ManagerPart {
     }
 
     fn issue(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
-        let managers = self.managers().ok_or("this node is no manager")?;
-        let now = HostClock.now().ok_or("its clock cannot be read")?;
+        let managers = self.managers().ok_or("this node is not a manager")?;
+        let now = HostClock.now().ok_or("cannot read the manager's clock")?;
         let mut rng = HostRandom.rng().map_err(|error| error.to_string())?;
         managers.with_log(|log| {
-            let log = log.ok_or("this manager does not have the log yet")?;
+            let log = log.ok_or("this manager has not received the cluster state yet")?;
             log.issue(key, role, &Validity::default(), now, &mut rng)
                 .map_err(|error| error.to_string())
         })
@@ -341,7 +341,7 @@ impl ControlBackend for ManagerPart {
             match self.managers() {
                 Some(managers) => managers.propose(command).await,
                 None => Err(ProposeRefused::NoLeader(
-                    "the node that was asked is no manager".into(),
+                    "the node that received the request is not a manager".into(),
                 )),
             }
         })
@@ -352,7 +352,7 @@ impl ControlBackend for ManagerPart {
             && let Err(error) =
                 node.with(|member, now, rng| member.acknowledged(message.from, &message, now, rng))
         {
-            tracing::debug!(target: OTHERS, from = %message.from, %error, "an acknowledgement is not taken");
+            tracing::debug!(target: OTHERS, from = %message.from, %error, "ignored an acknowledgement from another node");
         }
     }
 
@@ -378,7 +378,7 @@ impl ControlBackend for ManagerPart {
 
     fn survey(&self, caller: Caller, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         Box::pin(async move {
-            let node = self.node().ok_or("its agent stops")?;
+            let node = self.node().ok_or("its agent is shutting down")?;
             node.survey.answer(caller, question).await
         })
     }

@@ -112,13 +112,14 @@ const ALARMS: usize = 64;
 /// Why a node could not leave its cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaveError {
-    #[error("the managers have not let this node leave: {0}")]
+    #[error("the managers did not confirm this node's request to leave: {0}")]
     Upstream(#[from] UpstreamError),
     #[error(
-        "this node has left, and its data path is not all gone: {0}; `overlay dataplane clear`"
+        "this node left the cluster, but its data plane was not completely removed: {0}; run \
+         `overlay dataplane clear`"
     )]
     DataPath(String),
-    #[error("this node has left, and its files are not all gone: {0}")]
+    #[error("this node left the cluster, but some of its state files were not removed: {0}")]
     State(#[from] StateError),
 }
 
@@ -429,7 +430,7 @@ impl Node {
         self.end().await;
         self.files.forget()?;
         cleared
-            .unwrap_or_else(|_| Err("the data path has ended".to_owned()))
+            .unwrap_or_else(|_| Err("the data plane reconciler has stopped".to_owned()))
             .map_err(LeaveError::DataPath)
     }
 
@@ -450,7 +451,7 @@ impl Node {
         let mut tasks = std::mem::take(&mut *self.tasks());
         let all_ended = async { while tasks.join_next().await.is_some() {} };
         if timeout(END, all_ended).await.is_err() {
-            tracing::warn!("tasks of the node are cut");
+            tracing::warn!("aborting node tasks that did not stop in time");
         }
         tasks.shutdown().await;
         reconciler.stop().await;

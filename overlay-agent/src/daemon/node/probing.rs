@@ -120,7 +120,7 @@ impl Probing {
             Err(error) => Err(error.to_string()),
         };
         opened
-            .inspect_err(|error| tracing::warn!(%error, "no path is probed"))
+            .inspect_err(|error| tracing::warn!(%error, "failed to open the probe socket; paths to other nodes are not probed"))
             .ok()
     }
 }
@@ -170,7 +170,7 @@ async fn ask(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pinged> {
 pub(super) async fn send(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
     let to = SocketAddr::new(path.address().into(), 0);
     let sent = socket.send_to(&echo::request(sequence, size), to).await;
-    sent.inspect_err(|error| tracing::debug!(%to, size, %error, "a probe is not sent"))
+    sent.inspect_err(|error| tracing::debug!(%to, size, %error, "failed to send a probe"))
         .is_ok()
 }
 

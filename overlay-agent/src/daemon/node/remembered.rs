@@ -33,7 +33,8 @@ pub fn remembered(directories: &Directories, view: &ClusterView) -> Vec<(NodeId,
         .map(|(id, peer)| (peer.index.get(), *id))
         .collect();
     let in_kernel = in_kernel(&directories.pins).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "what is in the kernel is taken from the record of it");
+        tracing::warn!(target: LOG, %error, "failed to read remote endpoints from the BPF maps; using the last stored data plane \
+             state instead");
         None
     });
     let endpoints = in_kernel.unwrap_or_else(|| on_record(&directories.run));
@@ -79,7 +80,8 @@ fn on_record(run: &Path) -> Vec<(u32, EndpointRecord)> {
         desired.map_err(|error| error.to_string())
     });
     let last = last.unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "traffic to other nodes stops until they have told of their endpoints");
+        tracing::warn!(target: LOG, %error, "failed to read the stored data plane state; traffic to other nodes is interrupted \
+             until they announce their endpoints");
         None
     });
     let endpoints = last.iter().flat_map(|last| last.remote_endpoints.iter());
@@ -99,7 +101,8 @@ fn on_record(run: &Path) -> Vec<(u32, EndpointRecord)> {
 /// What Kubernetes had told. After a reboot, only the Service CIDRs are left of it.
 pub fn remembered_orchestration(directories: &Directories) -> Option<Orchestration> {
     let routing = LastDesired::routing(&directories.run).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "what an orchestrator had told is lost until it tells it again");
+        tracing::warn!(target: LOG, %error, "failed to read the stored Kubernetes service state; it is unavailable until the \
+             next sync with Kubernetes");
         None
     });
     routing.and_then(|it| it.orchestration).or_else(|| {
@@ -116,7 +119,8 @@ pub fn remembered_orchestration(directories: &Directories) -> Option<Orchestrati
 /// Which endpoints the pinned maps have behind which services.
 pub fn remembered_backends(pins: &Path) -> Earlier {
     backends_in_kernel(pins).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG, %error, "services lack backends until other nodes have told of them");
+        tracing::warn!(target: LOG, %error, "failed to read service backends from the BPF maps; remote backends are unavailable \
+             until their nodes announce them");
         Earlier::new()
     })
 }

@@ -93,7 +93,7 @@ impl Node {
         let done = match (role, part.state()) {
             (Role::Manager, ManagerState::Worker) => part.open(&view).await,
             (Role::Worker, ManagerState::Running | ManagerState::Locked) => {
-                tracing::info!(target: LOG, "this node is no manager any longer");
+                tracing::info!(target: LOG, "this node was demoted to a worker");
                 part.stop().await;
                 part.files.forget().map_err(StartError::from)
             }
@@ -105,7 +105,7 @@ impl Node {
         };
         let trouble = done.err().map(|error| Message::of(&error));
         if let Some(error) = part.set_trouble(trouble) {
-            tracing::error!(target: LOG, %error, "this node cannot be the {role} that it is");
+            tracing::error!(target: LOG, %error, "failed to run this node in its assigned role of {role}");
         }
     }
 
@@ -156,7 +156,7 @@ impl Node {
                 && let Some(command) = root_due(&managers)
                 && let Err(refused) = managers.propose(command).await
             {
-                tracing::warn!(target: LOG, %refused, "the root of the cluster is not changed now");
+                tracing::warn!(target: LOG, %refused, "failed to advance the root CA rotation; retrying");
                 sleep(AGAIN).await;
             }
             if timeout(ROOTS, changed.changed())
@@ -186,7 +186,7 @@ impl Node {
             if let Some(failure) = managers.failure() {
                 drop(managers);
                 if let Some(error) = part.set_trouble(Some(failure.into())) {
-                    tracing::error!(target: STOPPED, %error, "the managers' log on this host has stopped");
+                    tracing::error!(target: STOPPED, %error, "Raft has stopped on this manager");
                 }
                 part.stop().await;
                 continue;
@@ -205,7 +205,8 @@ impl Node {
         if let Some(mark) = mark
             && let Err(error) = part.files.mark.write(&mark)
         {
-            tracing::warn!(target: STOPPED, %error, "an older copy of the managers' log would not be noticed");
+            tracing::warn!(target: STOPPED, %error, "failed to record the Raft log position; an outdated copy of the log would not \
+                 be detected");
         }
     }
 }
@@ -244,7 +245,9 @@ fn root_due(managers: &Managers) -> Option<Command> {
     let mut rng = HostRandom.rng().ok()?;
     managers.with_log(|log| {
         log?.next_root_step(clock, &mut rng)
-            .inspect_err(|error| tracing::error!(target: LOG, %error, "no new root can be made"))
+            .inspect_err(
+                |error| tracing::error!(target: LOG, %error, "failed to create a new root CA"),
+            )
             .ok()?
     })
 }

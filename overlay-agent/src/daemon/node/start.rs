@@ -87,9 +87,9 @@ pub enum StartError {
     Member(#[from] MemberError),
     #[error(transparent)]
     State(#[from] StateError),
-    #[error("cannot take the data path over: {0}")]
+    #[error("failed to take over the data plane: {0}")]
     DataPath(Message),
-    #[error("the endpoints of the agent before cannot be told to the others: {0}")]
+    #[error("failed to publish the existing endpoints to the other nodes: {0}")]
     Publish(#[from] PublishError),
     #[error(transparent)]
     Manager(#[from] ManagerError),
@@ -97,14 +97,14 @@ pub enum StartError {
     Managers(#[from] ManagersError),
     #[error(transparent)]
     Own(#[from] OwnError),
-    #[error("TLS cannot be set up: {0}")]
+    #[error("failed to set up TLS: {0}")]
     Tls(#[from] rustls::Error),
-    #[error("the operating system gives no random numbers: {0}")]
+    #[error("failed to get random numbers from the operating system: {0}")]
     Random(getrandom::Error),
     /// The new log does not contain the manager that created it.
-    #[error("the managers' log does not have this node: {0}")]
+    #[error("the Raft log does not list this node: {0}")]
     Roster(#[from] RosterRefusal),
-    #[error("the managers' log is empty after its first command{REMEDY}try again")]
+    #[error("the Raft log is still empty after its first command{REMEDY}try again")]
     EmptyLog,
 }
 
@@ -182,7 +182,7 @@ impl Node {
             if own.is_some_and(|own| own.role == Role::Manager)
                 && let Err(error) = manager.open(view).await
             {
-                tracing::error!(target: manager::LOG, %error, "this manager does not begin; it is tried again");
+                tracing::error!(target: manager::LOG, %error, "failed to start as a manager; retrying");
             }
             upstream.follow(view);
             freshen(view, &upstream).await;
@@ -252,7 +252,7 @@ impl Node {
             member.adopt(peer, &sas, transmit);
         }
         for (endpoint, fault) in member.adopt_endpoints(before, clock.now())? {
-            tracing::error!(target: LOG, endpoint = %endpoint.name, %fault, "an endpoint of an earlier agent is given up");
+            tracing::error!(target: LOG, endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
         }
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.remember(accepted, clock.now());
@@ -352,7 +352,7 @@ async fn freshen(view: &mut ClusterView, upstream: &Upstream) {
             }
             Ok(Err(UpstreamError::Removed(_))) => return,
             Ok(Err(error)) => {
-                tracing::debug!(target: manager::LOG, %error, "the view is not pulled yet")
+                tracing::debug!(target: manager::LOG, %error, "failed to fetch the cluster state; retrying")
             }
             Err(_) => {}
         }
@@ -360,6 +360,7 @@ async fn freshen(view: &mut ClusterView, upstream: &Upstream) {
     }
     tracing::warn!(
         target: manager::LOG,
-        "the managers do not answer or have no majority: this node begins with the view that it has"
+        "the managers are unreachable or have no quorum; this node starts with its stored \
+         cluster state"
     );
 }

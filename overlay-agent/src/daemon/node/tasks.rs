@@ -107,7 +107,7 @@ impl Node {
                     if retry.failures() > 2 {
                         self.problem(ProblemCode::MANAGERS_UNREACHABLE, Some(Message::of(&error)));
                     }
-                    tracing::debug!(%error, "no news of the view");
+                    tracing::debug!(%error, "failed to watch for cluster state updates");
                     self.seek_managers();
                     sleep(retry.failed()).await;
                 }
@@ -120,7 +120,7 @@ impl Node {
         loop {
             self.pull_wanted.notified().await;
             if let Err(error) = self.pull_view().await {
-                tracing::debug!(%error, "the view is not pulled");
+                tracing::debug!(%error, "failed to fetch the cluster state");
             }
             sleep(HINTS).await;
         }
@@ -160,7 +160,7 @@ impl Node {
                         let taken =
                             self.with(|member, now, rng| member.secrets(name, secrets, now, rng));
                         if let Err(error) = taken {
-                            tracing::warn!(%name, %error, "secrets are not taken");
+                            tracing::warn!(%name, %error, "rejected the secrets received for an epoch");
                         }
                     }
                     let left = wanted
@@ -183,7 +183,7 @@ impl Node {
                             Some(Message::of(&error)),
                         );
                     }
-                    tracing::debug!(%error, "no secrets yet");
+                    tracing::debug!(%error, "failed to fetch the epoch secrets; retrying");
                 }
             }
             sleep(retry.failed()).await;
@@ -207,7 +207,7 @@ impl Node {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the digest is not told");
+                    tracing::debug!(%error, "failed to report the key digest to the managers; retrying");
                     sleep(retry.failed()).await;
                 }
             }
@@ -234,7 +234,7 @@ impl Node {
                     .propose(Command::Renew { node, contact })
                     .await
                 {
-                    tracing::debug!(%error, "the release of this node is not told");
+                    tracing::debug!(%error, "failed to report this node's release to the managers; retrying");
                     sleep(retry.failed()).await;
                     continue;
                 }
@@ -361,7 +361,7 @@ impl Node {
                 // A peer that refuses a call was still reached.
                 reached = matches!(&error, Some(ClientError::Refused(_)));
                 if let Some(error) = error {
-                    tracing::debug!(%peer, %error, "a peer was not spoken with");
+                    tracing::debug!(%peer, %error, "a request to a peer failed");
                 }
             }
         }
@@ -405,7 +405,7 @@ impl Node {
                     return Ok(());
                 }
                 Err(error) => {
-                    tracing::debug!(%peer, %error, "anti-entropy ended");
+                    tracing::debug!(%peer, %error, "gossip state sync with a peer failed");
                     self.end_sync(peer);
                     return Ok(());
                 }

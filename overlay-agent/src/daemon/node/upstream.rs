@@ -53,16 +53,18 @@ const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 #[derive(Debug, thiserror::Error)]
 pub enum UpstreamError {
     /// The view contains no other manager, and this node is none.
-    #[error("this node knows no manager that it could ask{REMEDY}join the cluster again")]
+    #[error("this node does not know of any manager{REMEDY}join the cluster again")]
     NoManager,
     /// This node is the only manager, and its managers' part does not run.
     #[error(
-        "the managers' state on this host does not open{REMEDY}unlock it with `overlay unlock` if it is locked, or see the log of the agent"
+        "cannot open the manager state on this host{REMEDY}if it is locked, run `overlay \
+         unlock`; otherwise check the agent's log"
     )]
     NotOpen,
     /// No manager answers.
     #[error(
-        "no manager can be asked: {}{LABELLED_REMEDY}see that one runs, and that nothing between the hosts drops its TCP port",
+        "no manager is available: {}{LABELLED_REMEDY}check that a manager is running and that no \
+         firewall between the hosts blocks its TCP port",
         Tried(.0)
     )]
     Unreachable(Vec<(SocketAddr, String)>),
@@ -70,16 +72,18 @@ pub enum UpstreamError {
     #[error(transparent)]
     Refused(Box<MemberRefused>),
     /// This node is not a member any more.
-    #[error("this node takes part no longer: {0}")]
+    #[error("this node is no longer a cluster member: {0}")]
     Removed(Message),
     /// The command was sent, but no answer came.
     #[error(
-        "it is not known whether the managers have done it ({0}){REMEDY}look at the state before you try again"
+        "it is unknown whether the managers applied the change ({0}){REMEDY}check the current \
+         state before you try again"
     )]
     Undecided(String),
     /// The answer belongs to another kind of request.
     #[error(
-        "the manager gave another kind of answer than was asked for{REMEDY}update the older release"
+        "the manager sent an unexpected type of response{REMEDY}upgrade the node that runs the \
+         older release"
     )]
     Unexpected,
     #[error(transparent)]
@@ -318,16 +322,16 @@ impl Upstream {
             Ok(MemberResponse::Refused(refused)) => judge(refused, request),
             Ok(answer) => Attempt::Answered(answer),
             Err(_) if is_proposal(request) => {
-                let error = format!("the manager on this host did not answer within {LOCAL:?}");
+                let error = format!("the manager on this host did not respond within {LOCAL:?}");
                 Attempt::Failed(UpstreamError::Undecided(error))
             }
-            Err(_) => Attempt::Next("no answer".to_owned()),
+            Err(_) => Attempt::Next("no response".to_owned()),
         };
         match attempt {
             Attempt::Answered(answer) => Attempts::Answered(Box::new(answer)),
             Attempt::Failed(error) => Attempts::Failed(error),
             Attempt::Next(why) => {
-                tracing::debug!(%why, "the manager on this host cannot answer");
+                tracing::debug!(%why, "the manager on this host cannot handle the request");
                 Attempts::None(vec![(HERE, why)])
             }
         }
@@ -349,7 +353,7 @@ impl Upstream {
             let attempt = self.attempt(node, address, request);
             let attempt = if waits {
                 // The host of a silent manager may be down, and other managers have the changes.
-                let silent = |_| Attempt::Next("no answer".to_owned());
+                let silent = |_| Attempt::Next("no response".to_owned());
                 timeout(HOLD + NEWS, attempt).await.unwrap_or_else(silent)
             } else {
                 attempt.await
@@ -361,7 +365,7 @@ impl Upstream {
                 }
                 Attempt::Failed(error) => return Attempts::Failed(error),
                 Attempt::Next(why) => {
-                    tracing::debug!(%node, %address, %why, "asking another manager");
+                    tracing::debug!(%node, %address, %why, "a request to a manager failed; trying the next manager");
                     tried.push((address, why));
                 }
             }
