@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 /// A text that is not the identifier it was offered as.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is no {what}: it has 32 hexadecimal digits")]
+#[error("`{text}` is not a valid {what}: use 32 hexadecimal digits")]
 pub struct IdError {
     what: &'static str,
     text: String,
@@ -173,7 +173,7 @@ mod tests {
             assert!(
                 error
                     .to_string()
-                    .starts_with(&format!("`{text}` is no node id")),
+                    .starts_with(&format!("`{text}` is not a valid node id")),
                 "{error}"
             );
         }

@@ -57,8 +57,8 @@ impl Default for Validity {
 pub enum AuthorityError {
     /// The certificate would end before it begins, or after the year 9999.
     #[error(
-        "a certificate from {} to {} cannot be issued{REMEDY}check the clock of this host and the \
-         configured validity",
+        "cannot issue a certificate that is valid from {} to {}{REMEDY}check the clock of this \
+         host and the configured validity period",
         .begins, .ends
     )]
     Validity {
@@ -69,8 +69,8 @@ pub enum AuthorityError {
     },
     /// The root has expired, so certificates that it issues are not valid.
     #[error(
-        "the root {root} ended on {} and this host's clock says {}{REMEDY}set the clock, or replace the \
-         root",
+        "root CA {root} expired on {}, and the clock of this host shows {}{REMEDY}set the clock \
+         if it is wrong, or replace the root CA",
         .ended, .now
     )]
     Ended {
@@ -83,8 +83,9 @@ pub enum AuthorityError {
     },
     /// The node has joined at a time that is in the future for this host.
     #[error(
-        "the managers' log says that it is {}, and this host's clock {}{REMEDY}set the clock, or wait, if \
-         the log's time is ahead because a clock was wrong",
+        "the node joined on {} according to the Raft log, but the clock of this manager shows \
+         only {}{REMEDY}set the clock; if a wrong clock moved the log's time ahead, wait until \
+         that time has passed",
         .joined, .now
     )]
     LogAhead {
@@ -94,18 +95,19 @@ pub enum AuthorityError {
         now: Timestamp,
     },
     /// The stored root is damaged.
-    #[error("the stored root cannot be used: {0}")]
+    #[error("cannot use the stored root CA certificate: {0}")]
     Root(#[from] CertificateError),
     /// The stored key is that of another root.
     #[error(
-        "the stored key of the authority is not that of root {root}{REMEDY}restore both from one backup"
+        "the stored CA key does not belong to root CA {root}{REMEDY}restore the key and the \
+         certificate from the same backup"
     )]
     OtherKey {
         /// The root.
         root: RootDigest,
     },
     /// The encoder has refused the certificate.
-    #[error("the certificate cannot be encoded: {0}")]
+    #[error("cannot encode the certificate: {0}")]
     Encode(#[from] rcgen::Error),
 }
 

@@ -62,13 +62,14 @@ pub enum BackupError {
     Empty,
     /// The bytes are not a backup.
     #[error(
-        "this is no backup of an overlay cluster{REMEDY}name the file that `overlay backup` wrote"
+        "the file is not a backup of an overlay cluster{REMEDY}specify a file that `overlay \
+         backup` wrote"
     )]
     NotABackup,
     /// A later release has made the backup.
     #[error(
-        "the backup has version {version}, and this release reads version {VERSION}{REMEDY}restore it with \
-         the release that wrote it, or a later one"
+        "the backup has format version {version}, but this release supports version \
+         {VERSION}{REMEDY}restore it with the release that wrote it, or with a later release"
     )]
     Version {
         /// The version that it names.
@@ -76,8 +77,8 @@ pub enum BackupError {
     },
     /// The backup is incomplete.
     #[error(
-        "the backup is cut off: {found} bytes of {expected} are there; copy it again, or take an \
-         older one"
+        "the backup is truncated: it has {found} of {expected} bytes{REMEDY}copy the file again, \
+         or use an older backup"
     )]
     CutOff {
         /// Bytes that are there.
@@ -86,14 +87,15 @@ pub enum BackupError {
         expected: u64,
     },
     /// Bytes follow the backup.
-    #[error("the backup is followed by {extra} bytes that are none of it{REMEDY}copy it again")]
+    #[error("the backup has {extra} unexpected bytes at its end{REMEDY}copy the file again")]
     Trailing {
         /// How many.
         extra: u64,
     },
     /// The backup belongs to another cluster than the one to restore.
     #[error(
-        "the backup is of cluster {theirs}, and {ours} is to be restored{REMEDY}take one of that"
+        "the backup belongs to cluster {theirs}, but the cluster to restore is {ours}{REMEDY}use \
+         a backup of the cluster that you are restoring"
     )]
     ForeignCluster {
         /// The backup's.
@@ -103,8 +105,8 @@ pub enum BackupError {
     },
     /// The backup was made with another key.
     #[error(
-        "the backup key is wrong{REMEDY}this backup was made with key {sealed}, and the one given is \
-         {given}; each backup has the key that was printed when it was made"
+        "the backup key is wrong: the backup was encrypted with key {sealed}, but the given key \
+         is {given}{REMEDY}use the key that was printed when this backup was created"
     )]
     WrongKey {
         /// Name of the key it was made with.
@@ -114,14 +116,15 @@ pub enum BackupError {
     },
     /// The backup has changed since it was made.
     #[error(
-        "the backup was damaged or changed since it was made{REMEDY}copy it again, or take another"
+        "the backup was corrupted or modified after it was created{REMEDY}copy the file again, \
+         or use another backup"
     )]
     Damaged,
     /// The backup opens, but its state is not valid.
-    #[error("the state in the backup cannot be used: {0}")]
+    #[error("cannot use the cluster state in the backup: {0}")]
     State(#[from] DecodeError),
     /// The state is longer than the cipher allows.
-    #[error("the state is too large for a backup: {0}")]
+    #[error("the cluster state is too large for a backup: {0}")]
     TooLong(SealError),
 }
 

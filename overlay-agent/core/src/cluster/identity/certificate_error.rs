@@ -14,29 +14,29 @@ pub const MAX_LEN: usize = 4096;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     /// The certificate is longer than any issued one.
-    #[error("a certificate of {len} bytes is not read: those of a cluster have at most {MAX_LEN}")]
+    #[error("the certificate is too large: {len} bytes, and the limit is {MAX_LEN}")]
     TooLong {
         /// Its length in bytes.
         len: usize,
     },
     /// The certificate does not have the one form in which certificates are issued: its algorithm,
     /// encoding, name or extensions differ.
-    #[error("no certificate of an overlay cluster: {what}")]
+    #[error("the certificate is not a valid overlay cluster certificate: {what}")]
     Form {
         /// The part that differs from the issued form.
         what: &'static str,
     },
     /// The certificate has a critical extension that is not known here (RFC 5280 section 4.2).
     #[error(
-        "the certificate has the critical extension {oid}, which this version does not know{REMEDY}\
-         update this node"
+        "the certificate has the critical extension {oid}, which this release does not \
+         support{REMEDY}upgrade this node"
     )]
     CriticalExtension {
         /// The extension's object identifier.
         oid: String,
     },
     /// The certificate belongs to another cluster.
-    #[error("the certificate is of cluster {theirs}, this node of {ours}")]
+    #[error("the certificate belongs to cluster {theirs}, but this node belongs to cluster {ours}")]
     ForeignCluster {
         /// The cluster in the certificate. It is not proven if no root is known for it.
         theirs: ClusterId,
@@ -46,9 +46,9 @@ pub enum CertificateError {
     /// The certificate names this cluster, but the root that issued it is not trusted, or not any
     /// more.
     #[error(
-        "the certificate was issued by root {issuer}, which this cluster does not trust{REMEDY}it was \
-         retired, or this node does not know it yet; if the node was away while the root changed, \
-         join it again"
+        "the certificate was issued by root CA {issuer}, which this cluster does not trust: the \
+         CA was retired, or this node has not received it yet{REMEDY}if a node was down while \
+         the root CA was rotated, join that node again"
     )]
     UnknownIssuer {
         /// The key of the issuer, as the certificate names it.
@@ -56,14 +56,15 @@ pub enum CertificateError {
     },
     /// The certificate names a root that did not sign it.
     #[error(
-        "the signature is not of root {root}, which the certificate names: it was forged or damaged"
+        "the certificate is not signed by its stated issuer, root CA {root}: the certificate is \
+         forged or corrupt"
     )]
     Signature {
         /// The root.
         root: RootDigest,
     },
     /// The node id is not the hash of the key.
-    #[error("the certificate names node {named}, but its key is that of node {actual}")]
+    #[error("the certificate is for node {named}, but contains the key of node {actual}")]
     NodeId {
         /// The node in the subject.
         named: NodeId,
@@ -72,8 +73,9 @@ pub enum CertificateError {
     },
     /// The certificate has expired.
     #[error(
-        "the certificate of node {node} expired on {} and the clock of this host says {}{REMEDY}if that \
-         is right, the node renews it as soon as it reaches a manager; if not, set the clock",
+        "the certificate of node {node} expired on {}, and the clock of this host shows \
+         {}{REMEDY}set the clock if it is wrong; otherwise the node renews its certificate as \
+         soon as it reaches a manager",
         .ended, .now
     )]
     Expired {
@@ -87,8 +89,9 @@ pub enum CertificateError {
     /// The certificate begins in the future. A certificate begins before it is issued, so a clock
     /// is wrong.
     #[error(
-        "the clock of this host, {}, differs from that of the manager which issued the \
-         certificate{REMEDY}it begins on {}; set the clock",
+        "the certificate is not valid yet: the clock of this host shows {}, but the certificate \
+         is valid from {}{REMEDY}set the clock of this host or of the manager that issued the \
+         certificate",
         .now, .begins
     )]
     ClockBehind {
@@ -99,8 +102,8 @@ pub enum CertificateError {
     },
     /// The root has expired, which managers prevent by replacing it years before.
     #[error(
-        "the root {root} ended on {} and the clock of this host says {}{REMEDY}set the clock, or replace \
-         the root",
+        "root CA {root} expired on {}, and the clock of this host shows {}{REMEDY}set the clock \
+         if it is wrong, or replace the root CA",
         .ended, .now
     )]
     RootExpired {
@@ -113,8 +116,8 @@ pub enum CertificateError {
     },
     /// The certificate is still valid, but was used for the renewal of an expired one.
     #[error(
-        "the certificate of node {node} is valid until {}: it is renewed over a connection that it \
-         authenticates",
+        "the certificate of node {node} has not expired (it is valid until {}), so the node must \
+         renew it over an authenticated connection",
         .ends
     )]
     NotExpired {
@@ -125,8 +128,8 @@ pub enum CertificateError {
     },
     /// Another node answered than the one that was called.
     #[error(
-        "node {actual} answered where {expected} was called: an address has a new owner, or \
-         traffic is diverted"
+        "expected to reach node {expected}, but node {actual} responded: the address has moved \
+         to a different node, or traffic is being redirected"
     )]
     OtherNode {
         /// The node that was called.
@@ -135,7 +138,7 @@ pub enum CertificateError {
         actual: NodeId,
     },
     /// The peer has another role than the one that is needed.
-    #[error("node {node} is a {actual}, and only a {expected} does this")]
+    #[error("node {node} is a {actual}, but this operation requires a {expected}")]
     OtherRole {
         /// The peer.
         node: NodeId,
@@ -145,13 +148,13 @@ pub enum CertificateError {
         actual: Role,
     },
     /// The peer shows a certificate without having its key.
-    #[error("the peer does not have the key of the certificate that it shows: it is not the owner")]
+    #[error("the peer does not have the private key of the certificate that it presented")]
     Possession,
     /// The manager belongs to the cluster of the join token, but the root of that cluster has
     /// changed since.
     #[error(
-        "the root {pin}, which the join token names, no longer issues the certificates of this \
-         cluster's managers{REMEDY}ask for the token of today"
+        "the join token refers to root CA {pin}, which no longer issues the certificates of this \
+         cluster's managers{REMEDY}get the current token with `overlay token show` on a manager"
     )]
     OldPin {
         /// The digest in the token.
@@ -159,9 +162,9 @@ pub enum CertificateError {
     },
     /// The manager has shown no root that the join token names.
     #[error(
-        "the manager does not belong to the cluster of the join token: it shows no root with the \
-         digest {pin}; the token is of another cluster or older than the root, or the address is \
-         not the manager's"
+        "the manager does not belong to the cluster of the join token: it did not present a root \
+         CA with the digest {pin}{REMEDY}check that the token is for this cluster, that it was \
+         printed after the last CA rotation, and that the manager's address is correct"
     )]
     Pin {
         /// The digest in the token.

@@ -26,23 +26,24 @@ pub struct CertificateRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The bytes are not exactly one request in DER with an Ed25519 signature.
-    #[error("{len} bytes are no certificate request in DER with an Ed25519 signature")]
+    #[error("the certificate request ({len} bytes) is not valid DER with an Ed25519 signature")]
     Form {
         /// The length of the request.
         len: usize,
     },
     /// The request has more than a key.
     #[error(
-        "the certificate request is not of this program: it has an Ed25519 key, and neither names \
-         nor attributes"
+        "the certificate request has an unexpected format: it must contain an Ed25519 key, and \
+         no names or attributes"
     )]
     Content,
     /// The key is not valid, or is a weak one for which anybody can sign.
-    #[error("the key in the certificate request is none that can be trusted{REMEDY}make a new one")]
+    #[error("the key in the certificate request is invalid or weak{REMEDY}generate a new key")]
     Key,
     /// The signature is not made with the key in the request.
     #[error(
-        "the certificate request is not signed by the key in it: its sender does not have that key"
+        "the certificate request is not signed with the key that it contains: the sender does \
+         not have the private key"
     )]
     Signature,
 }

@@ -44,7 +44,8 @@ impl fmt::Display for KeyKind {
 pub enum KeyTextError {
     /// The text does not look like such a key.
     #[error(
-        "this is no {kind}: one begins with {}1-, without a space or a line end before it",
+        "this is not a valid {kind}: the key must start with {}1-, with no space or line break \
+         before it",
         .kind.prefix()
     )]
     NotAKey {
@@ -52,15 +53,18 @@ pub enum KeyTextError {
         kind: KeyKind,
     },
     /// The key has a later version.
-    #[error("this {kind} is of another version than 1{REMEDY}update this program")]
+    #[error(
+        "this {kind} has a format version other than 1{REMEDY}upgrade to a release that supports \
+         it"
+    )]
     Version {
         /// The expected kind.
         kind: KeyKind,
     },
     /// The key has too few or too many groups.
     #[error(
-        "this {kind} has {found} groups instead of 4: it was cut off, or something was copied with \
-         it"
+        "this {kind} has {found} hyphen-separated groups instead of 4: the key is truncated, or \
+         extra text was copied with it"
     )]
     Groups {
         /// The expected kind.
@@ -69,7 +73,10 @@ pub enum KeyTextError {
         found: usize,
     },
     /// The key has a copying mistake.
-    #[error("the third group of this {kind} is damaged, {error}{REMEDY}copy the key again")]
+    #[error(
+        "the third hyphen-separated group of this {kind} is invalid ({error}){REMEDY}copy the \
+         key again"
+    )]
     Key {
         /// The expected kind.
         kind: KeyKind,
@@ -77,7 +84,7 @@ pub enum KeyTextError {
         error: DigitsError,
     },
     /// The checksum does not match the key.
-    #[error("the checksum of this {kind} does not fit{REMEDY}copy the key again")]
+    #[error("the checksum of this {kind} does not match{REMEDY}copy the key again")]
     Checksum {
         /// The expected kind.
         kind: KeyKind,

@@ -30,12 +30,12 @@ pub struct NodeKey(SigningKey);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeKeyError {
     /// The text is not PEM.
-    #[error("the node key cannot be read: {0}")]
+    #[error("cannot read the node key: {0}")]
     Pem(#[from] PemError),
     /// The bytes are not an Ed25519 key in PKCS#8.
     #[error(
-        "the node key is no Ed25519 key in PKCS#8, version 1: {len} bytes where such a key has \
-         {PKCS8_LEN}"
+        "the node key is not a valid Ed25519 key in PKCS#8 version 1 format: it has {len} bytes, \
+         and a valid key has {PKCS8_LEN}"
     )]
     Pkcs8 {
         /// Length of the DER in bytes.

@@ -17,22 +17,22 @@ pub const MAX_LEN: usize = 16 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
     /// The text is larger than any that this program writes.
-    #[error("{len} bytes are too many for PEM: at most {MAX_LEN} are read")]
+    #[error("the PEM data is too large: {len} bytes, and the limit is {MAX_LEN}")]
     TooLong {
         /// Its length in bytes.
         len: usize,
     },
     /// The text is not exactly one block with the expected label.
     #[error(
-        "no `-----BEGIN {label}-----` … `-----END {label}-----`: the file holds one such block and \
-         nothing else"
+        "the file must contain exactly one `-----BEGIN {label}-----` … `-----END {label}-----` \
+         block and nothing else"
     )]
     Frame {
         /// The expected label.
         label: &'static str,
     },
     /// The content of the block is not base64.
-    #[error("what stands in the `{label}` block is no base64: the file is damaged")]
+    #[error("the `{label}` block is not valid base64: the file is corrupt")]
     Base64 {
         /// The label of the block.
         label: &'static str,

@@ -53,22 +53,27 @@ pub struct Admission {
 pub enum StandingRefusal {
     /// The node was evicted from the cluster.
     #[error(
-        "node {node} was evicted from the cluster{REMEDY}to come back it needs a new key and a join token"
+        "node {node} was evicted from the cluster{REMEDY}to rejoin, the host needs a new node \
+         key and a join token"
     )]
     Evicted {
         /// The peer.
         node: NodeId,
     },
     /// The node has left the cluster.
-    #[error("node {node} has left the cluster{REMEDY}to come back it joins again")]
+    #[error(
+        "node {node} has left the cluster{REMEDY}to use the node again, join it to the cluster \
+         again"
+    )]
     Left {
         /// The peer.
         node: NodeId,
     },
     /// The certificate belongs to a membership that has ended.
     #[error(
-        "the certificate of node {node} begins on {}, and the node joined on {}{REMEDY}it shows the one \
-         of an earlier membership, and must show that of its last join",
+        "the certificate of node {node} is from an earlier membership: it is valid from {}, but \
+         the node last joined on {}{REMEDY}the node must present the certificate from its latest \
+         join",
         .begins, .joined
     )]
     Earlier {
@@ -81,8 +86,8 @@ pub enum StandingRefusal {
     },
     /// The node is not in the roster.
     #[error(
-        "node {node} is not in the roster of this node{REMEDY}if it has just joined it is tried again, \
-         else it must join"
+        "node {node} is not in this node's member list{REMEDY}if that node has just joined, wait \
+         for the automatic retry; otherwise join it to the cluster"
     )]
     Unknown {
         /// The peer.

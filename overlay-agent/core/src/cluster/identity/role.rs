@@ -42,7 +42,7 @@ impl fmt::Display for Role {
 
 /// A text does not name a role.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is no role: a node is a `worker` or a `manager`")]
+#[error("`{text}` is not a valid role: use `worker` or `manager`")]
 pub struct RoleError {
     text: String,
 }

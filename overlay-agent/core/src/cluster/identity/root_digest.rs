@@ -41,7 +41,7 @@ impl fmt::Debug for RootDigest {
 
 /// A text is not the digest of a root.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is no digest of a root: it has 64 hexadecimal digits")]
+#[error("`{text}` is not a valid root CA digest: use 64 hexadecimal digits")]
 pub struct RootDigestError {
     text: String,
 }

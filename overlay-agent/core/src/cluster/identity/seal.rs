@@ -112,15 +112,15 @@ impl fmt::Debug for KeyId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// The blob is incomplete, or the bytes are not a blob.
-    #[error("{len} bytes are no sealed state: it has at least {OVERHEAD}")]
+    #[error("the encrypted state is too short: {len} bytes, and the minimum is {OVERHEAD}")]
     TooShort {
         /// Its length in bytes.
         len: usize,
     },
     /// The blob has a later version.
     #[error(
-        "the state is sealed in version {version}, and this program knows version {VERSION}{REMEDY}\
-         update it, or restore a backup"
+        "the encrypted state has format version {version}, but this release supports version \
+         {VERSION}{REMEDY}upgrade this node, or restore a backup"
     )]
     Version {
         /// The version that it names.
@@ -128,7 +128,8 @@ pub enum SealError {
     },
     /// The blob is sealed with another key.
     #[error(
-        "the state is sealed with key {sealed}, and the key given is {given}{REMEDY}give the other key"
+        "the state is encrypted with key {sealed}, but the given key is {given}{REMEDY}use the \
+         key that the state was encrypted with"
     )]
     WrongKey {
         /// The key that it names.
@@ -138,15 +139,15 @@ pub enum SealError {
     },
     /// The blob has changed since it was sealed, or was sealed as something else.
     #[error(
-        "what is stored as {subject} was damaged or exchanged since it was sealed{REMEDY}restore a \
-         backup, or remove this manager and join it again"
+        "the stored data ({subject}) was corrupted or replaced after it was \
+         encrypted{REMEDY}restore a backup, or remove this manager and join it again"
     )]
     Damaged {
         /// The expected subject.
         subject: SealSubject,
     },
     /// The value is longer than the cipher allows.
-    #[error("{len} bytes are too many to seal as {subject}")]
+    #[error("the data ({subject}) is too large to encrypt: {len} bytes")]
     TooLong {
         /// The subject of the value.
         subject: SealSubject,

@@ -20,13 +20,13 @@ pub enum DigitsError {
         expected: usize,
     },
     /// A character is not part of the alphabet.
-    #[error("character {position} of it is none of A to Z and 2 to 7")]
+    #[error("character {position} is not one of A to Z or 2 to 7")]
     Digit {
         /// The position of the character, from 1 on.
         position: usize,
     },
     /// The last digit has bits that do not fit into the bytes.
-    #[error("its last character is another than it was written with")]
+    #[error("its last character is wrong")]
     SpareBits,
 }
 

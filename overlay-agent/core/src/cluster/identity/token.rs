@@ -114,38 +114,48 @@ pub struct JoinToken {
 pub enum TokenError {
     /// The text does not look like a join token.
     #[error(
-        "this is no join token: one begins with OVL1-W- or OVL1-M-, without a space or a line end \
-         before it"
+        "this is not a valid join token: a token must start with OVL1-W- or OVL1-M-, with no \
+         space or line break before it"
     )]
     NotAToken,
     /// The token has a later version.
     #[error(
-        "this join token is of version {version}, and this program knows version 1{REMEDY}update it"
+        "this join token has format version {version}, but this release supports version \
+         1{REMEDY}upgrade this host"
     )]
     Version {
         /// The version that it names.
         version: u16,
     },
     /// The letter of the role is unknown.
-    #[error("the role of this join token is neither W nor M{REMEDY}copy the token again")]
+    #[error(
+        "the role letter of this join token is neither W (worker) nor M (manager){REMEDY}copy \
+         the token again"
+    )]
     Role,
     /// The token has too few or too many groups.
     #[error(
-        "this join token has {found} groups instead of 5: it was cut off, or something was copied \
-         with it"
+        "this join token has {found} hyphen-separated groups instead of 5: the token is \
+         truncated, or extra text was copied with it"
     )]
     Groups {
         /// How many there are.
         found: usize,
     },
     /// The digest of the root has a copying mistake.
-    #[error("the third group of this join token is damaged, {0}{REMEDY}copy the token again")]
+    #[error(
+        "the third hyphen-separated group of this join token is invalid ({0}){REMEDY}copy the \
+         token again"
+    )]
     Root(DigitsError),
     /// The secret has a copying mistake.
-    #[error("the fourth group of this join token is damaged, {0}{REMEDY}copy the token again")]
+    #[error(
+        "the fourth hyphen-separated group of this join token is invalid ({0}){REMEDY}copy the \
+         token again"
+    )]
     Secret(DigitsError),
     /// The checksum does not match the other groups.
-    #[error("the checksum of this join token does not fit{REMEDY}copy the token again")]
+    #[error("the checksum of this join token does not match{REMEDY}copy the token again")]
     Checksum,
 }
 

@@ -99,10 +99,13 @@ impl fmt::Debug for Root {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
     /// As many roots are trusted as possible.
-    #[error("{MAX_ROOTS} roots are trusted already{REMEDY}retire one first")]
+    #[error(
+        "the cluster already trusts the maximum of {MAX_ROOTS} root CAs{REMEDY}retire one of \
+         them first"
+    )]
     Full,
     /// The root belongs to another cluster.
-    #[error("the root {root} is of cluster {theirs}, not of {ours}")]
+    #[error("root CA {root} belongs to cluster {theirs}, not to cluster {ours}")]
     ForeignRoot {
         /// The root.
         root: RootDigest,
@@ -112,26 +115,27 @@ pub enum TrustError {
         ours: ClusterId,
     },
     /// The root is not trusted.
-    #[error("no root {root} is trusted here{REMEDY}introduce it first")]
+    #[error("root CA {root} is not trusted{REMEDY}add it to the trusted root CAs first")]
     Unknown {
         /// The root.
         root: RootDigest,
     },
     /// The root issues certificates, so it cannot be retired.
     #[error(
-        "the root {root} issues the certificates of this cluster{REMEDY}promote another before it is \
-         retired"
+        "cannot retire root CA {root}, because it issues the certificates of this \
+         cluster{REMEDY}promote another root CA first"
     )]
     Issues {
         /// The root.
         root: RootDigest,
     },
     /// A root in a stored bundle is damaged.
-    #[error("a stored root is damaged: {0}")]
+    #[error("a stored root CA certificate is corrupt: {0}")]
     Root(#[from] CertificateError),
     /// A stored bundle has no roots, or lacks the issuing one.
     #[error(
-        "the stored roots are damaged: {roots} of them, and the one that issues is number {issuer}"
+        "the stored list of root CAs is corrupt: it has {roots} entries, and the index of the \
+         issuing CA is {issuer}"
     )]
     Stored {
         /// How many there are.
@@ -304,7 +308,11 @@ mod tests {
         assert_eq!(RootDigest::of(root.der()), root.digest());
         assert_eq!(root.digest().to_string().parse(), Ok(root.digest()));
         let error = "00".parse::<RootDigest>().expect_err("no digest");
-        assert!(error.to_string().starts_with("`00` is no digest"));
+        assert!(
+            error
+                .to_string()
+                .starts_with("`00` is not a valid root CA digest")
+        );
     }
 
     #[test]

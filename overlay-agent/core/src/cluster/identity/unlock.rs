@@ -131,7 +131,7 @@ impl LockKey<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnlockError {
     /// The key is of the other kind.
-    #[error("the state is locked with {needed}, and the key given is {given}")]
+    #[error("the manager's state is locked with the {needed}, not with the {given}")]
     OtherLock {
         /// What it is locked with.
         needed: Lock,
@@ -140,8 +140,9 @@ pub enum UnlockError {
     },
     /// The key is of the right kind, but is another one.
     #[error(
-        "the {lock} is wrong: the state is locked with {sealed}, this key is {given}; it was \
-         changed, or it is that of another manager or cluster"
+        "the {lock} is wrong: the state is locked with key {sealed}, but the given key is \
+         {given}; the key has been changed, or the given key belongs to another manager or \
+         cluster"
     )]
     WrongKey {
         /// The kind of key.
@@ -153,12 +154,15 @@ pub enum UnlockError {
     },
     /// The file is damaged.
     #[error(
-        "the file with the locked key is damaged{REMEDY}restore it from a backup, or remove this manager \
-         and join it again"
+        "the file that holds the manager's encrypted data key is corrupt{REMEDY}restore it from \
+         a backup, or remove this manager and join it again"
     )]
     Damaged,
     /// The file has a later version.
-    #[error("the file with the locked key is of another version{REMEDY}update this program")]
+    #[error(
+        "the file that holds the manager's encrypted data key has an unsupported format \
+         version{REMEDY}upgrade this node"
+    )]
     Version,
 }
 

@@ -66,25 +66,26 @@ impl<'a> X509<'a> {
             return Err(CertificateError::TooLong { len: der.len() });
         }
         let (body, signature) = der::split_signed(der).ok_or(form(
-            "it is not one certificate in DER with an Ed25519 signature",
+            "it is not a single DER-encoded certificate with an Ed25519 signature",
         ))?;
         let tbs = match TbsCertificate::from_der(body) {
             Ok(([], tbs)) => tbs,
-            _ => return Err(form("its fields are no X.509 certificate in DER")),
+            _ => return Err(form("its fields are not valid DER-encoded X.509")),
         };
         if tbs.version != X509Version::V3 {
-            return Err(form("it is not of X.509 version 3"));
+            return Err(form("it is not an X.509 version 3 certificate"));
         }
         if tbs.signature.algorithm != OID_SIG_ED25519 || tbs.signature.parameters.is_some() {
-            return Err(form("it names another signature algorithm than Ed25519"));
+            return Err(form("its signature algorithm is not Ed25519"));
         }
         if tbs.issuer_uid.is_some() || tbs.subject_uid.is_some() {
             return Err(form("it has unique identifiers, which are obsolete"));
         }
         let key = der::public_key(tbs.subject_pki.raw)
-            .ok_or(form("its key is no Ed25519 key, or a weak one"))?;
-        let subject =
-            name(&tbs.subject).ok_or(form("its subject is not cluster id, role and node id"))?;
+            .ok_or(form("its key is not an Ed25519 key, or is a weak key"))?;
+        let subject = name(&tbs.subject).ok_or(form(
+            "its subject does not consist of a cluster id, a role and a node id",
+        ))?;
         let purpose = purpose(&tbs)?;
         Ok(Self {
             not_before: timestamp(&tbs.validity.not_before)?,
@@ -102,19 +103,19 @@ impl<'a> X509<'a> {
         let [cluster, _, _] = self.subject;
         cluster
             .parse()
-            .map_err(|_| form("its subject names no cluster id"))
+            .map_err(|_| form("its subject has no valid cluster id"))
     }
 
     pub(super) fn role(&self) -> Result<Role, CertificateError> {
         let [_, role, _] = self.subject;
         role.parse()
-            .map_err(|_| form("its subject names no role of a node"))
+            .map_err(|_| form("its subject has no valid node role"))
     }
 
     pub(super) fn node(&self) -> Result<NodeId, CertificateError> {
         let [_, _, node] = self.subject;
         node.parse()
-            .map_err(|_| form("its subject names no node id"))
+            .map_err(|_| form("its subject has no valid node id"))
     }
 
     /// The encoded subject, which the certificates that it issues name as their issuer.
@@ -129,7 +130,7 @@ impl<'a> X509<'a> {
     /// The hash of the issuer's key that the certificate names.
     pub(super) fn issuer_key(&self) -> String {
         name(&self.tbs.issuer).map_or_else(
-            || "of another kind".to_owned(),
+            || "(unrecognised issuer name)".to_owned(),
             |[_, _, key]| {
                 key.chars()
                     .take(32)
@@ -149,8 +150,12 @@ impl<'a> X509<'a> {
             {
                 Ok(())
             }
-            (Purpose::Node, Purpose::Authority) => Err(form("it is a root, not a node's")),
-            (Purpose::Authority, _) => Err(form("it is a node's, not a root")),
+            (Purpose::Node, Purpose::Authority) => {
+                Err(form("it is a root CA certificate, not a node certificate"))
+            }
+            (Purpose::Authority, _) => {
+                Err(form("it is a node certificate, not a root CA certificate"))
+            }
         }
     }
 
@@ -194,7 +199,7 @@ fn purpose(tbs: &TbsCertificate<'_>) -> Result<Purpose, CertificateError> {
             ParsedExtension::KeyUsage(it) => usage.replace(it.flags).is_some(),
             ParsedExtension::ExtendedKeyUsage(it) => extended.replace(it).is_some(),
             ParsedExtension::ParseError { .. } => {
-                return Err(form("one of its extensions is damaged"));
+                return Err(form("one of its extensions is malformed"));
             }
             _ if extension.critical => {
                 return Err(CertificateError::CriticalExtension {
@@ -204,7 +209,7 @@ fn purpose(tbs: &TbsCertificate<'_>) -> Result<Purpose, CertificateError> {
             _ => false,
         };
         if repeated {
-            return Err(form("it has an extension twice"));
+            return Err(form("it has a duplicate extension"));
         }
     }
     let both_sides = extended.is_some_and(|it| {
@@ -228,7 +233,8 @@ fn purpose(tbs: &TbsCertificate<'_>) -> Result<Purpose, CertificateError> {
             Ok(Purpose::Authority)
         }
         _ => Err(form(
-            "its extensions allow other uses than those of a node or a root",
+            "its extensions do not match the key usage of a node certificate or a root CA \
+             certificate",
         )),
     }
 }

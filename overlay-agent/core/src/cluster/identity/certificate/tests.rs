@@ -275,7 +275,7 @@ fn other_uses_than_tls_on_both_sides_are_refused() {
     // A root that issued itself a certificate with the extensions of a root.
     assert!(matches!(
         verify(pki.authority.root().der(), &pki.trust, NOW),
-        Err(CertificateError::Form { what }) if what.contains("not a node's")
+        Err(CertificateError::Form { what }) if what.contains("not a node certificate")
     ));
 }
 
@@ -310,7 +310,7 @@ fn unknown_extensions_are_passed_over_unless_critical() {
     )];
     assert!(matches!(
         refused(&pki, &key, &params),
-        CertificateError::Form { what } if what.contains("twice")
+        CertificateError::Form { what } if what.contains("duplicate extension")
     ));
 }
 
