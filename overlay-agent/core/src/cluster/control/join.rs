@@ -117,7 +117,7 @@ pub enum JoinResponse {
 }
 
 impl Message for JoinResponse {
-    const NAME: &'static str = "answer to a join";
+    const NAME: &'static str = "join response";
     const LIMITS: &'static [usize] = &[Update::MAX_LEN + 64 * 1024, 64 * 1024];
 }
 
@@ -127,9 +127,9 @@ impl Message for JoinResponse {
 pub enum JoinRefused {
     /// The token names a root that this cluster does not trust.
     #[error(
-        "the join token names root {root}, which is none of cluster {cluster}{REMEDY}use the token of \
-         the cluster that this manager belongs to; if its root was changed, `overlay token show` \
-         gives the token of today",
+        "the join token refers to root CA {root}, which cluster {cluster} does not \
+         trust{REMEDY}use a token of the cluster that this manager belongs to; if the root CA \
+         was rotated, `overlay token show` prints the current token",
         root = RootDigest::from_bytes(*.root)
     )]
     ForeignToken { cluster: ClusterId, root: [u8; 32] },
@@ -138,14 +138,15 @@ pub enum JoinRefused {
     Token(TokenRefusal),
     /// The role that the token names is not the role of its secret.
     #[error(
-        "the join token is for a {actual}, and says that it is for a {claimed}{REMEDY}use the token as \
-         `overlay token show` prints it"
+        "the join token is marked as a {claimed} token, but contains the secret of the {actual} \
+         token{REMEDY}use the token exactly as `overlay token show` prints it"
     )]
     TokenRole { actual: Role, claimed: Role },
     /// The clocks are so far apart that certificates would be refused.
     #[error(
-        "the clock of this host says {node} and that of the manager {manager}, {apart} s apart, and \
-         {tolerance} s are tolerated{REMEDY}synchronise both hosts, with NTP for example",
+        "the clocks of the joining host ({node}) and the manager ({manager}) are {apart} s \
+         apart, and the limit is {tolerance} s{REMEDY}synchronise the clocks of both hosts, for \
+         example with NTP",
         apart = node.apart(*.manager).as_secs(),
         tolerance = crate::cluster::identity::certificate::CLOCK_TOLERANCE.as_secs()
     )]
@@ -155,8 +156,9 @@ pub enum JoinRefused {
     Request(String),
     /// The node has left the cluster in another role.
     #[error(
-        "node {name} has left the cluster as a {role}, and the token is for a {wanted}{REMEDY}join with \
-         the token for a {role}, or let a manager remove the node first"
+        "node {name} left the cluster as a {role} and cannot rejoin with a {wanted} \
+         token{REMEDY}join with the {role} token, or first remove the node with `overlay node \
+         rm` on a manager"
     )]
     LeftAs {
         name: NodeName,
@@ -168,10 +170,16 @@ pub enum JoinRefused {
     #[error(transparent)]
     Log(CommandRefusal),
     /// The node that was asked is not a manager, and only managers admit nodes.
-    #[error("the node at this address is no manager of the cluster{REMEDY}join at a manager")]
+    #[error(
+        "the node at this address is not a manager of the cluster{REMEDY}join with the address \
+         of a manager"
+    )]
     NotManager,
     /// The managers have no leader that could accept the command.
-    #[error("the managers cannot decide now ({0}){REMEDY}try again, or at another manager")]
+    #[error(
+        "the managers cannot process the join request at the moment ({0}){REMEDY}try again, or \
+         join through another manager"
+    )]
     Unavailable(String),
     /// The manager has too many requests at once.
     #[error("the manager is busy{REMEDY}try again in a few seconds")]
@@ -189,15 +197,15 @@ impl JoinRefused {
     pub fn at_manager(&self, name: &NodeName) -> String {
         let advice = match self {
             Self::Token(TokenRefusal::Unknown) | Self::ForeignToken { .. } => {
-                "; if this host is unknown, someone guesses or has an old token"
+                "; if you do not recognise this host, it is guessing tokens or using an old token"
             }
-            Self::Log(_) => "; its token is good",
+            Self::Log(_) => "; the host's join token is valid",
             Self::Clock { .. } => {
-                "; if other nodes are refused alike, this manager's clock is wrong"
+                "; if other nodes are rejected for the same reason, this manager's clock is wrong"
             }
             _ => "",
         };
-        format!("a host that calls itself {name} may not join: {self}{advice}")
+        format!("rejected a join request with the node name {name}: {self}{advice}")
     }
 }
 

@@ -78,7 +78,7 @@ pub struct AddressRequest {
 }
 
 impl Message for MemberRequest {
-    const NAME: &'static str = "request of a member";
+    const NAME: &'static str = "node request";
     const LIMITS: &'static [usize] = &[
         32,
         // The name of an epoch has at most 18 bytes.
@@ -95,9 +95,11 @@ impl Message for MemberRequest {
 
     fn check(&self) -> Result<(), &'static str> {
         match self {
-            Self::PullSecrets { epochs } if epochs.is_empty() => Err("it asks for no epoch"),
+            Self::PullSecrets { epochs } if epochs.is_empty() => {
+                Err("it does not request any epoch")
+            }
             Self::PullSecrets { epochs } if epochs.len() > MAX_EPOCHS => {
-                Err("it asks for more epochs than are live at a time")
+                Err("it requests more epochs than can be in use at the same time")
             }
             _ => Ok(()),
         }
@@ -119,7 +121,7 @@ pub enum MemberResponse {
 }
 
 impl Message for MemberResponse {
-    const NAME: &'static str = "answer to a member";
+    const NAME: &'static str = "response to a node request";
     const LIMITS: &'static [usize] = &[
         Update::MAX_LEN,
         16 + (18 + 64) * MAX_EPOCHS,
@@ -134,7 +136,7 @@ impl Message for MemberResponse {
     fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::Secrets(handout) if handout.0.len() > MAX_EPOCHS => {
-                Err("it has secrets of more epochs than are live at a time")
+                Err("it contains the secrets of more epochs than can be in use at the same time")
             }
             _ => Ok(()),
         }
@@ -149,7 +151,9 @@ pub enum MemberRefused {
     #[error(transparent)]
     Roster(RosterRefusal),
     /// The node that was asked is not a manager, and only managers have the log.
-    #[error("the node that was asked is no manager{REMEDY}ask a manager")]
+    #[error(
+        "the node that received the request is not a manager{REMEDY}send the request to a manager"
+    )]
     NotManager,
     /// The secrets of none of the epochs are kept.
     #[error(transparent)]
@@ -158,8 +162,8 @@ pub enum MemberRefused {
     Renewal(RenewRefused),
     /// The acknowledgement is not from the sender of the request, or not for this node.
     #[error(
-        "an acknowledgement from {from} to {to} in cluster {cluster} does not belong here: it was \
-         sent by another node, or to one"
+        "rejected a key acknowledgement from {from} to {to} in cluster {cluster}: its sender or \
+         recipient does not match the connection"
     )]
     Misdirected {
         cluster: ClusterId,
@@ -172,7 +176,7 @@ pub enum MemberRefused {
     #[error(transparent)]
     Proposal(ProposeRefused),
     /// The node needs its addresses, or could not return one.
-    #[error("the node that was asked has no address to give up")]
+    #[error("the node that received the request has no address that it can release")]
     NoAddress,
     /// The node cannot answer a question about itself.
     #[error("{0}")]
@@ -189,20 +193,21 @@ pub enum ProposeRefused {
     #[error(transparent)]
     Log(#[from] CommandRefusal),
     /// The manager that was asked is not the leader.
-    #[error("the manager that was asked does not lead{REMEDY}ask {}", leader_text(.leader))]
+    #[error("the manager that received the request is not the leader{REMEDY}{}", leader_text(.leader))]
     NotLeader {
         leader: Option<(NodeId, SocketAddr)>,
     },
     /// It is unknown whether the command is or will be in the log, so only a command that is safe
     /// to repeat may be proposed again.
     #[error(
-        "the managers did not decide in time ({0}){REMEDY}look at the state before you try again, the \
-         command may still be carried out"
+        "the managers did not confirm the change in time ({0}){REMEDY}check the cluster state \
+         before you try again, because the change may still be applied"
     )]
     Undecided(String),
     /// There is no leader, so nothing was changed.
     #[error(
-        "the managers have no leader ({0}){REMEDY}more than half of them must reach each other"
+        "the managers have no leader ({0}){REMEDY}make sure that a quorum (more than half of the \
+         managers) is running and connected"
     )]
     NoLeader(String),
     /// The managers cannot accept the command, because it is too long or would leave them without a
@@ -213,7 +218,9 @@ pub enum ProposeRefused {
 
 fn leader_text(leader: &Option<(NodeId, SocketAddr)>) -> String {
     match leader {
-        Some((node, address)) => format!("node {node} at {address}"),
-        None => "again in a moment, there is no leader now".into(),
+        Some((node, address)) => {
+            format!("send the request to the leader, node {node} at {address}")
+        }
+        None => "try again in a moment, when a leader has been elected".into(),
     }
 }

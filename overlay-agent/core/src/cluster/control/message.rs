@@ -34,8 +34,8 @@ pub enum MessageError {
     Form(#[from] DecodeError),
     /// The message is from another release.
     #[error(
-        "the {what} has version {found}, and this release speaks version {known}{REMEDY}run the same \
-         release on all nodes"
+        "the {what} has protocol version {found}, but this release supports version \
+         {known}{REMEDY}run the same release on all nodes"
     )]
     Version {
         what: &'static str,
@@ -43,17 +43,19 @@ pub enum MessageError {
         known: u8,
     },
     /// This release does not know the kind.
-    #[error("the {what} is of the unknown kind {kind}{REMEDY}run the same release on all nodes")]
+    #[error(
+        "the {what} has the unknown message type {kind}{REMEDY}run the same release on all nodes"
+    )]
     Kind { what: &'static str, kind: u8 },
     /// The message is longer than its kind allows.
-    #[error("the {what} has {len} bytes, and one of its kind has {limit} at the most")]
+    #[error("the {what} is too large: {len} bytes, and the limit for its message type is {limit}")]
     TooLong {
         what: &'static str,
         len: usize,
         limit: usize,
     },
     /// The message decodes, but breaks a rule.
-    #[error("the {what} cannot be: {fault}")]
+    #[error("the {what} is invalid: {fault}")]
     Unsound {
         what: &'static str,
         fault: &'static str,

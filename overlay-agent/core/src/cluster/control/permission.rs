@@ -14,15 +14,17 @@ use crate::{
 pub enum Denied {
     /// A worker may change only itself.
     #[error(
-        "worker {node} may not {what} of another node{REMEDY}do it on that node, or on a manager"
+        "worker {node} may not {what} of another node{REMEDY}run the command on that node or on \
+         a manager"
     )]
     OtherNode { node: NodeId, what: CommandKind },
     /// The command changes the whole cluster, which only managers may do.
-    #[error("worker {node} may not {what}{REMEDY}do it on a manager")]
+    #[error("worker {node} may not {what}{REMEDY}run the command on a manager")]
     ManagersOnly { node: NodeId, what: CommandKind },
     /// The command must be given on the host of a manager, not over the network.
     #[error(
-        "node {node} may not {what} from afar{REMEDY}it is done on the host of the manager itself"
+        "node {node} may not {what} over the network{REMEDY}run the command on the manager's own \
+         host"
     )]
     LocalOnly { node: NodeId, what: CommandKind },
 }
@@ -49,18 +51,18 @@ pub enum CommandKind {
 impl std::fmt::Display for CommandKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::BeginCluster => "begin a cluster",
-            Self::RestoreState => "restore the managers' state",
-            Self::ConfirmTime => "confirm the time of the log",
-            Self::AdmitNode => "let nodes in",
+            Self::BeginCluster => "create a cluster",
+            Self::RestoreState => "restore the cluster state",
+            Self::ConfirmTime => "confirm the cluster time",
+            Self::AdmitNode => "admit nodes",
             Self::ChangeContact => "change the addresses",
-            Self::ChangeNode => "change name, role, labels or availability",
-            Self::Leave => "announce the leave",
+            Self::ChangeNode => "change the name, role, labels or availability of a node",
+            Self::Leave => "announce the departure",
             Self::RemoveNode => "remove or evict nodes",
             Self::ChangeTokens => "change join tokens",
-            Self::ChangeAuthority => "change the cluster's authority",
-            Self::ChangeNetworks => "make or remove networks",
-            Self::ChangeAddresses => "lease or return addresses",
+            Self::ChangeAuthority => "change the cluster's certificate authority",
+            Self::ChangeNetworks => "create or remove networks",
+            Self::ChangeAddresses => "lease or release addresses",
             Self::RotateKeys => "rotate keys",
             Self::ChangeSettings => "change settings",
         })

@@ -150,7 +150,7 @@ impl RaftRequest {
 }
 
 impl Message for RaftRequest {
-    const NAME: &'static str = "request of a manager";
+    const NAME: &'static str = "Raft request";
     const LIMITS: &'static [usize] = &[
         64 + MAX_BODY,
         64 + 1024,
@@ -162,7 +162,7 @@ impl Message for RaftRequest {
     fn check(&self) -> Result<(), &'static str> {
         match self {
             Self::Digests { digests, .. } if digests.len() > MAX_DIGESTS => {
-                Err("it has more digests than one message may have")
+                Err("it contains more key rotation reports than one message allows")
             }
             _ => Ok(()),
         }
@@ -183,7 +183,7 @@ pub enum RaftResponse {
 }
 
 impl Message for RaftResponse {
-    const NAME: &'static str = "answer to a manager";
+    const NAME: &'static str = "Raft response";
     const LIMITS: &'static [usize] = &[1024, 1024, 1024, 2, 8 * 1024, 16];
 }
 
@@ -191,31 +191,38 @@ impl Message for RaftResponse {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RaftRefused {
     /// The receiver has no log.
-    #[error("the node that was asked is no manager, or has not begun to be one: it is tried again")]
+    #[error(
+        "the node that received the Raft request is not a manager, or has not started its \
+         manager yet; the request will be retried"
+    )]
     NoLog,
     /// The log of the receiver does not have the sender as a member, although the roster that TLS
     /// used did.
-    #[error("node {node} is no member any longer")]
+    #[error("node {node} is no longer a member of the cluster")]
     NotMember { node: NodeId },
     /// The sender uses the index of another node.
-    #[error("node {node} calls itself number {claimed}, and that is another: its state is damaged")]
+    #[error(
+        "node {node} claims node index {claimed}, which is not its own: the state of that node \
+         is corrupt"
+    )]
     OtherIndex { node: NodeId, claimed: PeerIndex },
     /// The message is for another manager.
     #[error(
-        "the message is for manager {wanted}, and this is {own}: its address has changed hands"
+        "the Raft request is for manager {wanted}, but reached manager {own}: the address has \
+         moved to a different node"
     )]
     Misdirected { wanted: PeerIndex, own: PeerIndex },
     /// The managers were restored from a backup, and one of the two took no part in that.
     #[error(
-        "the log here is that of {here}, that of the caller of {there}: the manager with the older \
-         one removes its state and is promoted again"
+        "the receiver's Raft log ({here}) differs from the sender's ({there}): the manager with \
+         the older log must delete its state and be promoted again"
     )]
     OtherLog { here: LogOf, there: LogOf },
     /// The receiver cannot decode the message of raft.
-    #[error("the message is not understood ({0}): run the same release on all managers")]
+    #[error("cannot decode the Raft message ({0}): run the same release on all managers")]
     Malformed(String),
     /// The receiver is about to stop, or its disk fails.
-    #[error("the manager that was asked stops: {0}")]
+    #[error("the manager that received the Raft request is stopping: {0}")]
     Stopped(String),
 }
 
@@ -399,8 +406,8 @@ mod tests {
         assert_eq!(check(&head(2, 9), node(2), index(1), None), Ok(()));
 
         let refusals = [
-            (head(2, 1), 2, "removes its state"),
-            (head(1, 0), 2, "that is another"),
+            (head(2, 1), 2, "must delete its state"),
+            (head(1, 0), 2, "is not its own"),
             (
                 Head {
                     to: index(4),

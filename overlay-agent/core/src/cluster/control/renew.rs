@@ -21,7 +21,7 @@ pub enum RenewRequest {
 }
 
 impl Message for RenewRequest {
-    const NAME: &'static str = "renewal request";
+    const NAME: &'static str = "certificate renewal request";
     const LIMITS: &'static [usize] = &[1024];
 }
 
@@ -42,7 +42,7 @@ pub enum RenewResponse {
 }
 
 impl Message for RenewResponse {
-    const NAME: &'static str = "answer to a renewal";
+    const NAME: &'static str = "certificate renewal response";
     const LIMITS: &'static [usize] = &[32 * 1024, 4096];
 }
 
@@ -54,17 +54,20 @@ pub enum RenewRefused {
     Request(String),
     /// The request has the key of another node, and a renewal keeps the key.
     #[error(
-        "node {node} asks for a certificate of node {other}: a node renews its own, and joins with \
-         a new key"
+        "node {node} requested a certificate for the key of node {other}: a node can renew only \
+         its own certificate, and must join again to use a new key"
     )]
     OtherKey { node: NodeId, other: NodeId },
     /// The node is not a member.
     #[error(transparent)]
     Roster(RosterRefusal),
     /// The node that was asked is not a manager, and only managers issue certificates.
-    #[error("the node that was asked is no manager{REMEDY}renew at a manager")]
+    #[error(
+        "the node that received the renewal request is not a manager{REMEDY}send the request to \
+         a manager"
+    )]
     NotManager,
     /// The authority cannot issue certificates at the moment.
-    #[error("the manager cannot issue certificates now ({0}){REMEDY}ask another")]
+    #[error("the manager cannot issue certificates at the moment ({0}){REMEDY}try another manager")]
     Unavailable(String),
 }

@@ -25,11 +25,15 @@ pub struct SecretsResponse(pub(super) Vec<(EpochName, EpochSecrets)>);
 pub enum SecretsResponseError {
     /// The response has an epoch that was not asked for.
     #[error(
-        "a manager hands out secrets of epoch {0:?}, which were not asked for{REMEDY}ask another"
+        "a manager sent the secrets of epoch {0:?}, which this node did not request{REMEDY}try \
+         another manager"
     )]
     Unasked(EpochName),
     /// The response has an epoch twice.
-    #[error("a manager hands out secrets of epoch {0:?} twice{REMEDY}ask another")]
+    #[error(
+        "a manager sent the secrets of epoch {0:?} twice in one response{REMEDY}try another \
+         manager"
+    )]
     Twice(EpochName),
     /// The secrets do not match the name of the epoch, which is their hash.
     #[error(transparent)]

@@ -45,19 +45,22 @@ pub const BUCKETS: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// The store has this record or a newer one.
-    #[error("the record is known or replaced")]
+    #[error("this node already has the gossip record or a newer version of it")]
     Known,
     /// The record is below the owner's floor.
-    #[error("the record was voided by its owner")]
+    #[error("the gossip record was revoked by the node that published it")]
     Void,
     /// The owner is not in the roster.
-    #[error("record of {0}, which is not in the roster")]
+    #[error("the gossip record belongs to node {0}, which is not in the member list")]
     Stranger(NodeId),
     /// The record is not signed by its owner.
-    #[error("record in the name of {0} without its signature: somebody with the gossip key lies")]
+    #[error(
+        "the gossip record claims to be from node {0}, but is not signed by that node: a holder \
+         of the gossip key forged it"
+    )]
     Signature(NodeId),
     /// The owner has too many records.
-    #[error("{0} has no room for another record: it has published too many")]
+    #[error("node {0} has reached the maximum number of gossip records")]
     Quota(NodeId),
 }
 

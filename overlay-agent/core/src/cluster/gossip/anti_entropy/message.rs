@@ -28,25 +28,31 @@ const VERSION: u8 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SyncError {
     /// The message is longer than any valid one.
-    #[error("{0} bytes are too many for an anti-entropy message, whose limit is {MAX_MESSAGE}")]
+    #[error("the gossip sync message is too large: {0} bytes, and the limit is {MAX_MESSAGE}")]
     Long(usize),
     /// The sender runs another release.
-    #[error("the anti-entropy message has another version than {VERSION}: update the older agent")]
+    #[error(
+        "the gossip sync message does not have protocol version {VERSION}: upgrade the older \
+         agent"
+    )]
     Version,
     /// The bytes do not decode as a message, or the message contradicts itself.
-    #[error("the peer's anti-entropy message is malformed")]
+    #[error("the peer's gossip sync message is malformed")]
     Malformed,
     /// The answer belongs to another question.
-    #[error("the peer answered another question than was asked")]
+    #[error("the peer's gossip sync response does not match the request")]
     Unexpected,
     /// The exchange takes too many messages.
-    #[error("the exchange took more than {} messages and was given up", MAX_ROUNDS)]
+    #[error(
+        "the gossip sync was aborted because it took more than {} messages",
+        MAX_ROUNDS
+    )]
     Endless,
     /// The peer sends too many messages.
-    #[error("too many anti-entropy messages at once: ask again later")]
+    #[error("too many gossip sync messages in a short time: try again later")]
     Busy,
     /// The sender is not a member of the cluster.
-    #[error("{0} is not in the roster: anti-entropy is for members")]
+    #[error("node {0} is not in the member list, and only members can sync gossip records")]
     Stranger(NodeId),
 }
 

@@ -25,13 +25,16 @@ const MANY_TOMBSTONES: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// The content of the record is invalid.
-    #[error("cannot publish: {0}")]
+    #[error("cannot publish the gossip record: {0}")]
     Record(#[from] RecordError),
     /// This node is not in the roster, or has too many records.
-    #[error("cannot publish: {0}")]
+    #[error("cannot publish the gossip record: {0}")]
     Refused(#[from] Refused),
     /// The floor is raised by [`Gossip::complete`] and never deleted.
-    #[error("a floor is not withdrawn")]
+    #[error(
+        "cannot withdraw the floor record, which sets the oldest valid version of this node's \
+         gossip records"
+    )]
     Floor,
 }
 

@@ -69,15 +69,17 @@ pub struct Header {
 pub enum HeaderError {
     /// The datagram is too short for a header, one byte and a tag.
     #[error(
-        "{0} bytes are too few for a gossip datagram: is another program sending to this port?"
+        "the gossip datagram is too short ({0} bytes): another program may be sending to this \
+         port"
     )]
     Short(usize),
     /// The datagram is longer than any node sends.
-    #[error("{0} bytes are too many for a gossip datagram, whose limit is {limit}", limit = super::MAX_DATAGRAM)]
+    #[error("the gossip datagram is too large: {0} bytes, and the limit is {limit}", limit = super::MAX_DATAGRAM)]
     Long(usize),
     /// The datagram has a version that this agent does not read.
     #[error(
-        "the gossip datagram has version {0} and this agent reads version {VERSION}: update the older agent"
+        "the gossip datagram has protocol version {0}, but this agent supports version \
+         {VERSION}: upgrade the older agent"
     )]
     Version(u8),
 }

@@ -46,23 +46,30 @@ pub enum OpenError {
     #[error(transparent)]
     Header(#[from] HeaderError),
     /// The sender is not a member, or is this node itself.
-    #[error("the gossip datagram names {0} as its sender, which is not in the roster")]
+    #[error("the sender of the gossip datagram, {0}, is not in the member list")]
     Stranger(NodeId),
     /// The datagram is sealed with an epoch whose secret this node does not have.
     #[error(
-        "the gossip datagram of {sender} is sealed with epoch {epoch}, of which there is no secret here"
+        "the gossip datagram from {sender} is encrypted for epoch {epoch}, and this node does \
+         not have the secret of that epoch"
     )]
     Epoch { sender: NodeId, epoch: EpochId },
     /// No signed record of the sender names this boot nonce.
     #[error(
-        "the gossip datagram of {sender} names a start of its agent of which no signed record is known yet"
+        "the gossip datagram from {sender} comes from an agent run for which this node has not \
+         received a signed record yet"
     )]
     Boot { sender: NodeId, boot: BootNonce },
     /// The datagram was received before, or is older than the replay window.
-    #[error("the gossip datagram of {sender} with counter {counter} was seen before or is too old")]
+    #[error(
+        "the gossip datagram from {sender} with counter {counter} is a duplicate or is too old"
+    )]
     Replayed { sender: NodeId, counter: u64 },
     /// The authentication tag is wrong.
-    #[error("the gossip datagram that names {sender} as its sender is forged or damaged")]
+    #[error(
+        "the gossip datagram that claims to be from {sender} failed authentication: it is forged \
+         or corrupt"
+    )]
     Forged { sender: NodeId },
 }
 

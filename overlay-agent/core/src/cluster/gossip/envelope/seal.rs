@@ -13,15 +13,17 @@ use crate::{
 pub enum EnvelopeSealError {
     /// No epoch has been activated, or the last one was retired.
     #[error(
-        "there is no gossip key to seal with: the node has yet to pull the epoch's secrets from a manager"
+        "cannot encrypt the gossip datagram: this node has not fetched the epoch's secrets from \
+         a manager yet"
     )]
     NoEpoch,
     /// The counter has reached its end, where it stops.
-    #[error("the datagram counter of this start is used up: restart the agent")]
+    #[error("the gossip datagram counter is exhausted: restart the agent")]
     Exhausted,
     /// The payload is empty or too long.
     #[error(
-        "a payload of {0} bytes does not fit a gossip datagram, which holds 1 to {MAX_PAYLOAD}"
+        "a payload of {0} bytes does not fit in a gossip datagram, which holds 1 to \
+         {MAX_PAYLOAD} bytes"
     )]
     Length(usize),
 }

@@ -49,13 +49,13 @@ impl foca::Identity for GossipIdentity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// The payload ends within a field.
-    #[error("the gossip payload ends within a field")]
+    #[error("the gossip payload is truncated in the middle of a field")]
     Short,
     /// A kind or a state does not exist.
-    #[error("the gossip payload has a field with the impossible value {0}")]
+    #[error("the gossip payload has a field with the invalid value {0}")]
     Value(u8),
     /// Bytes follow a message whose kind ends before them, or a record is empty.
-    #[error("the gossip payload has bytes where its kind has none")]
+    #[error("the gossip payload has unexpected trailing bytes or an empty record")]
     Trailing,
     /// There are more records than fit into a datagram.
     #[error("the gossip payload has more than {MAX_RECORDS_IN_DATAGRAM} records")]

@@ -195,39 +195,43 @@ pub struct Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
     /// One part of the version is above [`Version::LIMIT`].
-    #[error("version {0} is beyond the limit of {limit} for each part", limit = Version::LIMIT)]
+    #[error("record version {0} is out of range: each part is limited to {limit}", limit = Version::LIMIT)]
     Version(Version),
     /// The record has no address or too many.
-    #[error("{0} addresses where a record has 1 to {MAX_ADDRESSES}")]
+    #[error("the record has {0} addresses, but must have 1 to {MAX_ADDRESSES}")]
     Addresses(usize),
     /// The address is multicast, unspecified or broadcast.
-    #[error("address {0} is no unicast address")]
+    #[error("address {0} is not a unicast address")]
     NotUnicast(IpAddr),
     /// The control address has port zero.
     #[error("control address {0} has no port")]
     NoPort(SocketAddr),
     /// The name is not a DNS label.
     #[error(
-        "the endpoint's name is no DNS label: 1 to {MAX_NAME} letters, digits, hyphens and underscores, or none at all"
+        "the endpoint name is not a valid DNS label: it must be empty or have 1 to {MAX_NAME} \
+         letters, digits, hyphens and underscores"
     )]
     Name,
     /// The software version is too long or not printable.
-    #[error("the software version is longer than {MAX_SOFTWARE} bytes or not printable ASCII")]
+    #[error("the software version is longer than {MAX_SOFTWARE} bytes or is not printable ASCII")]
     Software,
     /// The MAC address is a group address or all zeros.
-    #[error("MAC address {0} names no single interface")]
+    #[error("MAC address {0} is a multicast address or all zeros")]
     Mac(MacAddr),
     /// The ephemeral key is a point of small order, whose shared secret would be zero.
     #[error("the ephemeral public key is zero")]
     ZeroKey,
     /// The number of lanes is not 1 to 16.
-    #[error("{0} lanes where a pair has 1 to {max}", max = Lane::COUNT)]
+    #[error("the record specifies {0} lanes, but a pair of nodes must have 1 to {max}", max = Lane::COUNT)]
     Lanes(u8),
     /// A tombstone of the floor would let deleted records return.
-    #[error("a floor is never deleted")]
+    #[error("a floor record (the oldest valid record version of a node) cannot be deleted")]
     DeletedFloor,
     /// A floor above itself would void its owner's own later records.
-    #[error("floor {floor} is above its own version {version}")]
+    #[error(
+        "the floor record sets the oldest valid version to {floor}, which is above its own \
+         version {version}"
+    )]
     HighFloor { floor: Version, version: Version },
 }
 

@@ -21,18 +21,19 @@ const LABEL: &[u8] = b"overlay gossip record v1";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The bytes are too few or too many.
-    #[error("{0} bytes are no signed record, which has 66 to {MAX_RECORD}")]
+    #[error("the signed gossip record has {0} bytes, but must have 66 to {MAX_RECORD}")]
     Length(usize),
     /// The record has a version that this agent does not read.
     #[error(
-        "the record has version {0} and this agent reads version {VERSION}{REMEDY}update the older agent"
+        "the gossip record has format version {0}, but this agent supports version \
+         {VERSION}{REMEDY}upgrade the older agent"
     )]
     Version(u8),
     /// The bytes are not postcard, or not in the one valid encoding.
-    #[error("the record's bytes are not the encoding of a record")]
+    #[error("the gossip record is not correctly encoded")]
     Encoding,
     /// The content of the record is invalid.
-    #[error("the record of {owner} is refused: {reason}")]
+    #[error("the gossip record of node {owner} is invalid: {reason}")]
     Invalid { owner: NodeId, reason: Invalid },
 }
 
