@@ -44,7 +44,8 @@ impl std::fmt::Display for RootStep {
 pub enum AuthorityRefusal {
     /// Another command has changed the issuing root before this one (compare-and-set).
     #[error(
-        "the command expects root {expected} to issue, and {found} does{REMEDY}read the state again"
+        "the issuing root CA has changed: the command expected {expected}, but the current one \
+         is {found}{REMEDY}check the cluster state and try again"
     )]
     Expected {
         expected: RootDigest,
@@ -52,7 +53,8 @@ pub enum AuthorityRefusal {
     },
     /// The root belongs to another cluster.
     #[error(
-        "the root {root} is of cluster {theirs}, and this is {ours}{REMEDY}make one for this cluster"
+        "root CA {root} belongs to cluster {theirs}, not to cluster {ours}{REMEDY}create a root \
+         CA for this cluster"
     )]
     Foreign {
         root: RootDigest,
@@ -60,19 +62,25 @@ pub enum AuthorityRefusal {
         ours: ClusterId,
     },
     /// As many roots are trusted as possible.
-    #[error("{MAX_ROOTS} roots are trusted already{REMEDY}retire one first")]
+    #[error(
+        "the cluster already trusts the maximum of {MAX_ROOTS} root CAs{REMEDY}retire one of \
+         them first"
+    )]
     Full,
     /// The root is not trusted.
-    #[error("no root {root} is trusted here{REMEDY}introduce it first")]
+    #[error("root CA {root} is not trusted{REMEDY}add it to the trusted root CAs first")]
     Unknown { root: RootDigest },
     /// The root issues certificates, so it cannot be retired.
     #[error(
-        "root {root} issues the certificates of this cluster{REMEDY}promote another before it is retired"
+        "cannot retire root CA {root}, because it issues the certificates of this \
+         cluster{REMEDY}promote another root CA first"
     )]
     Issues { root: RootDigest },
     /// The nodes may not know the root yet, or have no certificate of it yet.
     #[error(
-        "root {root} is {what} on {due} at the earliest, when the nodes have had the time to follow{REMEDY}wait, or force it, and nodes that did not follow join again"
+        "root CA {root} cannot be {what} before {due}, because the nodes need time to apply the \
+         previous step of the CA rotation{REMEDY}wait, or force this step and then rejoin the \
+         nodes that missed the rotation"
     )]
     TooEarly {
         root: RootDigest,
@@ -81,7 +89,8 @@ pub enum AuthorityRefusal {
     },
     /// The root has expired, or is not valid yet.
     #[error(
-        "root {root} is good from {begins} to {ends}, and the log's time is {now}{REMEDY}make another, with a clock that is right"
+        "root CA {root} is valid from {begins} to {ends}, but the time in the Raft log is \
+         {now}{REMEDY}correct the clock and create a new root CA"
     )]
     NotGood {
         root: RootDigest,
@@ -287,10 +296,13 @@ impl Authorities {
     /// Describes an inconsistency of the authorities.
     pub fn fault(&self, cluster: ClusterId) -> Option<String> {
         if self.trust.cluster() != cluster {
-            return Some(format!("the roots are of cluster {}", self.trust.cluster()));
+            return Some(format!(
+                "the root CAs belong to cluster {}",
+                self.trust.cluster()
+            ));
         }
         if self.held.len() != self.trust.roots().len() {
-            return Some("there are more or fewer keys than roots".into());
+            return Some("the number of CA keys differs from the number of root CAs".into());
         }
         let mut roots = self.trust.roots().iter();
         roots.find_map(|root| Some(self.authority(root.digest()).err()?.to_string()))

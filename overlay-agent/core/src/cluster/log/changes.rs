@@ -73,7 +73,7 @@ impl Changes {
         let sound = self.recent.len() <= Self::MAX
             && revisions().is_sorted()
             && revisions().all(|at| (self.forgotten..=revision).contains(&at));
-        (!sound).then(|| "the changes are out of order".into())
+        (!sound).then(|| "the list of recent changes is out of order".into())
     }
 }
 

@@ -207,7 +207,7 @@ impl Command {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        wire::decode("command", Self::VERSION, Self::MAX_LEN, bytes)
+        wire::decode("Raft command", Self::VERSION, Self::MAX_LEN, bytes)
     }
 }
 

@@ -29,7 +29,8 @@ pub enum IssueError {
     Roster(#[from] RosterRefusal),
     /// The role of the node has changed since the request.
     #[error(
-        "node {node} is a {role} now, and a certificate for a {asked} was asked for{REMEDY}ask again"
+        "a {asked} certificate was requested, but node {node} has become a {role}{REMEDY}request \
+         the certificate again"
     )]
     OtherRole {
         node: NodeId,

@@ -14,32 +14,36 @@ pub enum TextError {
     /// The text is not a DNS label (RFC 1123 section 2.1), which names nodes in DNS and in
     /// certificates.
     #[error(
-        "`{0}` cannot name a node{REMEDY}use 1 to 63 of `a` to `z`, `0` to `9` and `-`, with no `-` at either end"
+        "`{0}` is not a valid node name{REMEDY}use 1 to 63 lower-case letters (`a` to `z`), \
+         digits and `-`, with no `-` at the start or end"
     )]
     NodeName(String),
     /// The text is not a name that `docker network create` accepts.
     #[error(
-        "`{0}` cannot name a network{REMEDY}use 1 to {max} of letters, digits, `_`, `.` and `-`, beginning with a letter or digit",
+        "`{0}` is not a valid network name{REMEDY}use 1 to {max} letters, digits, `_`, `.` and \
+         `-`, starting with a letter or digit",
         max = NetworkName::MAX
     )]
     NetworkName(String),
     /// The text is not a valid key of a label.
     #[error(
-        "`{0}` cannot be the key of a label{REMEDY}use 1 to {max} printable characters without spaces, `=` and `!`",
+        "`{0}` is not a valid label key{REMEDY}use 1 to {max} printable characters other than \
+         spaces, `=` and `!`",
         max = Labels::MAX_KEY
     )]
     LabelKey(String),
     /// The value of a label is too long or has control characters.
     #[error(
-        "the value of label `{0}` has more than {max} bytes or control characters{REMEDY}shorten it",
+        "the value of label `{0}` is longer than {max} bytes or contains control \
+         characters{REMEDY}shorten the value and remove any control characters",
         max = Labels::MAX_VALUE
     )]
     LabelValue(String),
     /// An object has too many labels.
-    #[error("{0} labels are more than {max}{REMEDY}leave some out", max = Labels::MAX)]
+    #[error("{0} labels exceed the limit of {max}{REMEDY}use fewer labels", max = Labels::MAX)]
     TooManyLabels(usize),
     /// The text is not a valid version of a node's software.
-    #[error("`{0}` is no version{REMEDY}use 1 to {max} printable characters", max = SoftwareVersion::MAX)]
+    #[error("`{0}` is not a valid version{REMEDY}use 1 to {max} printable characters", max = SoftwareVersion::MAX)]
     Version(String),
 }
 

@@ -25,15 +25,23 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum CommandRefusal {
     /// There is no cluster in the log.
-    #[error("there is no cluster yet{REMEDY}make one with `overlay init`, or join one")]
+    #[error(
+        "there is no cluster yet{REMEDY}create one with `overlay init`, or join an existing \
+         cluster"
+    )]
     NotInitialised,
     /// The log has a cluster already.
-    #[error("the managers keep cluster {cluster} already{REMEDY}leave it first, or join it")]
+    #[error(
+        "cluster {cluster} already exists on these managers{REMEDY}leave that cluster first, or \
+         join it instead"
+    )]
     Initialised { cluster: ClusterId },
     /// The clock of the leader is far ahead of the log, because it is wrong or the cluster was off
     /// for long.
     #[error(
-        "the clock of the leading manager is at {clock}, and the log at {log}, over a week before{REMEDY}set the clock; if the cluster was switched off for so long, confirm the time with `overlay confirm-time`"
+        "the leader's clock ({clock}) is more than a week ahead of the time in the Raft log \
+         ({log}){REMEDY}set the clock if it is wrong; if the cluster was shut down for that \
+         long, confirm the time with `overlay confirm-time`"
     )]
     ClockAhead { clock: Timestamp, log: Timestamp },
     #[error(transparent)]
@@ -52,7 +60,9 @@ pub enum CommandRefusal {
     Settings(#[from] SettingsError),
     /// The node is drained, so it gets no addresses for new endpoints.
     #[error(
-        "node {name} is drained and gets no addresses of network {network}{REMEDY}`overlay node update --availability active`, or attach elsewhere"
+        "node {name} is drained, so it cannot get addresses in network {network}{REMEDY}activate \
+         the node with `overlay node update --availability active`, or attach the container on \
+         another node"
     )]
     Drained {
         name: NodeName,
@@ -61,12 +71,14 @@ pub enum CommandRefusal {
     /// A backup was restored, and nodes first claim the addresses that they hold, which the backup
     /// may lack.
     #[error(
-        "the managers' state was restored, and nodes claim the addresses that they hold: new blocks are leased when epoch {epoch:?} has retired"
+        "the cluster state was restored from a backup, and the nodes are still claiming their \
+         existing addresses: new address blocks can be leased after epoch {epoch:?} is retired"
     )]
     Restoring { epoch: EpochName },
     /// The change of labels or rules would exclude a node that holds addresses of the network.
     #[error(
-        "node {name} holds addresses of a network that the labels exclude ({broken}){REMEDY}detach its endpoints first"
+        "the change would exclude node {name} from a network in which it holds addresses \
+         ({broken}){REMEDY}first detach the node's endpoints from that network"
     )]
     LabelsExclude {
         name: NodeName,

@@ -105,40 +105,48 @@ fn all_vnis() -> (Vni, Vni) {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum SettingsError {
     /// The port is 0.
-    #[error("{setting} is 0{REMEDY}use 1 to 65535")]
+    #[error("{setting} is 0, which is not a valid port{REMEDY}use 1 to 65535")]
     NoPort { setting: Port },
     /// VXLAN and ESP in UDP have the same port, so they could not be distinguished.
-    #[error("port and esp_in_udp_port are both {port}{REMEDY}use another for one of them")]
+    #[error("port and esp_in_udp_port are both {port}{REMEDY}use two different ports")]
     SamePort { port: u16 },
     /// The value, the mask and the shift of the mark do not fit together.
     #[error(
-        "mark value {value:#010x}, mask {mask:#010x} and shift {shift} do not fit together: the mask covers the value and the 12 bits from the shift, the value has none of those 12"
+        "mark value {value:#010x}, mask {mask:#010x} and shift {shift} are inconsistent: the \
+         mask must cover the value and the 12 bits that start at the shift, and the value must \
+         not use any of those 12 bits"
     )]
     Mark { value: u32, mask: u32, shift: u32 },
     /// The number of lanes is 0, or more than the four bits of a lane allow.
-    #[error("{lanes} lanes are not 1 to {max}{REMEDY}choose in between", max = Lane::COUNT)]
+    #[error("{lanes} lanes is outside the allowed range{REMEDY}use 1 to {max} lanes", max = Lane::COUNT)]
     Lanes { lanes: u8 },
     /// The MTU is out of range: IPv6 needs 1280 (RFC 8200 section 5), and IPv4 needs [`MIN_INNER`].
-    #[error("an MTU of {mtu} is not {least} to {MTU_MAX} bytes{REMEDY}choose in between")]
+    #[error("an MTU of {mtu} is outside the allowed range{REMEDY}use {least} to {MTU_MAX} bytes")]
     Mtu { mtu: u32, least: u32 },
     /// The byte limit would end an SA faster than a rotation replaces it.
     #[error(
-        "a byte limit of {limit} per SA ends SAs faster than they are replaced{REMEDY}use {BYTE_LIMIT_MIN} at least"
+        "with a byte limit of {limit} per SA, SAs would expire before they can be \
+         replaced{REMEDY}use at least {BYTE_LIMIT_MIN}"
     )]
     ByteLimit { limit: u64 },
     /// The range of VNIs is empty.
-    #[error("the range of VNIs {first} to {last} is empty{REMEDY}put the smaller first")]
+    #[error("the VNI range {first} to {last} is empty{REMEDY}put the smaller VNI first")]
     Vnis { first: Vni, last: Vni },
     /// The pool gives no subnet.
     #[error(
-        "pool {net} gives no subnet of /{prefix}{REMEDY}use a net without bits behind its prefix, and a longer prefix for subnets, at most /30 or /126"
+        "pool {net} cannot be divided into /{prefix} subnets{REMEDY}use a pool address with no \
+         host bits set, and a subnet prefix that is longer than the pool's prefix and at most \
+         /30 (IPv4) or /126 (IPv6)"
     )]
     Pool { net: IpNet, prefix: u8 },
     /// Hosts treat the addresses of the pool specially.
-    #[error("pool {net} is or holds {what}{REMEDY}use private addresses (RFC 1918, RFC 4193)")]
+    #[error(
+        "pool {net} overlaps a special-use address range, {what}{REMEDY}use private addresses \
+         (RFC 1918, RFC 4193)"
+    )]
     SpecialPool { net: IpNet, what: SpecialUse },
     /// There are too many subnet pools.
-    #[error("{given} subnet pools are more than {max}{REMEDY}leave some out", max = ClusterSettings::MAX_POOLS)]
+    #[error("{given} subnet pools exceed the limit of {max}{REMEDY}use fewer pools", max = ClusterSettings::MAX_POOLS)]
     Pools { given: usize },
 }
 

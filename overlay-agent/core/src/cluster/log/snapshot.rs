@@ -29,7 +29,7 @@ impl LogState {
 
     /// Decodes a state, and checks that commands can produce it.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let what = "snapshot";
+        let what = "Raft snapshot";
         let state: Self = if bytes.first() == Some(&WITH_ROWS) {
             let (state, rows): (Self, Rows) = wire::decode(what, WITH_ROWS, MAX_LEN, bytes)?;
             state.with_rows(rows)

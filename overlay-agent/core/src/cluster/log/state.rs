@@ -598,7 +598,7 @@ impl Cluster {
         };
         let tokens = || {
             let same = self.tokens.worker.secret == self.tokens.manager.secret;
-            same.then(|| "both tokens are the same".to_owned())
+            same.then(|| "the worker and manager join tokens are identical".to_owned())
         };
         members()
             .or_else(|| self.authorities.fault(self.id))
@@ -611,7 +611,10 @@ impl Cluster {
             .or_else(|| self.settings.check().err().map(|e| e.to_string()))
             .or_else(|| self.changes.fault(self.revision))
             .or_else(|| rows::fault(&self.rows, self.revision, has(&self.roster, networks)))
-            .or_else(|| (self.revision > u64::MAX / 2).then(|| "an absurd revision".into()))
+            .or_else(|| {
+                (self.revision > u64::MAX / 2)
+                    .then(|| "the revision number is implausibly large".into())
+            })
     }
 }
 

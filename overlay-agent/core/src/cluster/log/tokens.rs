@@ -44,22 +44,27 @@ pub struct Tokens {
 pub enum TokenRefusal {
     /// The token is not of this cluster, or was replaced.
     #[error(
-        "the join token is not valid, or was rotated{REMEDY}`overlay token show` on a manager prints the present one"
+        "the join token is not valid, or was rotated{REMEDY}get the current token with `overlay \
+         token show` on a manager"
     )]
     Unknown,
     /// The token has expired.
     #[error(
-        "the {role} token has expired{REMEDY}rotate it with `overlay token rotate` on a manager and use the new one"
+        "the {role} token has expired{REMEDY}rotate it with `overlay token rotate` on a manager \
+         and use the new token"
     )]
     Expired { role: Role },
     /// The new token is already in use.
-    #[error("the new {role} token is one that is in use{REMEDY}make a random one")]
+    #[error("the new {role} token is already in use{REMEDY}generate a new random token")]
     NotNew { role: Role },
     /// The tokens of both roles are the same, so the role could not be determined.
-    #[error("worker and manager token are the same{REMEDY}make two random ones")]
+    #[error(
+        "the worker and manager join tokens are identical{REMEDY}generate two different random \
+         tokens"
+    )]
     Same,
     /// The new token has already expired.
-    #[error("the new {role} token has expired already{REMEDY}give it more time")]
+    #[error("the new {role} token has already expired{REMEDY}choose a later expiry time")]
     Stillborn { role: Role },
 }
 

@@ -212,22 +212,27 @@ pub enum UpdateError {
     /// The update is older than the node's view, because the managers were restored or the manager
     /// lags.
     #[error(
-        "a manager offers version {offered}, and this node has {known}{REMEDY}it lags, or its state is older than a restored one; ask another"
+        "a manager sent cluster state version {offered}, but this node already has version \
+         {known}: the manager is lagging, or its state predates a restore{REMEDY}try another \
+         manager"
     )]
     Older { offered: Version, known: Version },
     /// The difference does not begin at the node's version.
     #[error(
-        "the difference begins at version {from}, and this node has {known}{REMEDY}pull the whole view"
+        "the incremental update starts at cluster state version {from}, but this node has \
+         version {known}{REMEDY}fetch the full cluster state"
     )]
     Gap { from: Version, known: Version },
     /// The update is for another cluster or node.
     #[error(
-        "the view is of node {node} in cluster {cluster}{REMEDY}this is another, pull from its own managers"
+        "received cluster state meant for node {node} in cluster {cluster}, not for this \
+         node{REMEDY}fetch it from this cluster's managers"
     )]
     Foreign { cluster: ClusterId, node: NodeId },
     /// The roots in the update belong to another cluster.
     #[error(
-        "the roots in the view are of cluster {roots}, and this node is of {cluster}{REMEDY}ask another manager"
+        "the root CAs in the received cluster state belong to cluster {roots}, but this node \
+         belongs to cluster {cluster}{REMEDY}try another manager"
     )]
     ForeignRoots {
         roots: ClusterId,
@@ -516,7 +521,7 @@ impl Update {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        wire::decode("view", Self::VERSION, Self::MAX_LEN, bytes)
+        wire::decode("cluster state update", Self::VERSION, Self::MAX_LEN, bytes)
     }
 }
 

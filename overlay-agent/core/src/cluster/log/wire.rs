@@ -10,11 +10,12 @@ use crate::diagnostic::REMEDY;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes are empty, so they lack the version.
-    #[error("the {what} is empty{REMEDY}it was cut short, fetch it again")]
+    #[error("the {what} is empty{REMEDY}fetch it again, because it was truncated")]
     Empty { what: &'static str },
     /// Another release has written the bytes.
     #[error(
-        "the {what} has version {found}, and this release reads version {known}{REMEDY}run the same release on all managers"
+        "the {what} has format version {found}, but this release supports version \
+         {known}{REMEDY}run the same release on all managers"
     )]
     Version {
         what: &'static str,
@@ -22,23 +23,25 @@ pub enum DecodeError {
         known: u8,
     },
     /// The bytes are more than this release writes.
-    #[error("the {what} has {len} bytes, and {max} at the most are read: it is damaged or made up")]
+    #[error(
+        "the {what} has {len} bytes, which exceeds the limit of {max}: it is corrupt or forged"
+    )]
     TooLong {
         what: &'static str,
         len: usize,
         max: usize,
     },
     /// The bytes are not postcard of the type.
-    #[error("the {what} is damaged ({reason}){REMEDY}fetch or restore it again")]
+    #[error("the {what} is corrupt ({reason}){REMEDY}fetch or restore it again")]
     Damaged {
         what: &'static str,
         reason: postcard::Error,
     },
     /// Bytes follow the end of the value.
-    #[error("the {what} is followed by {extra} bytes: it is damaged or made up")]
+    #[error("the {what} has {extra} unexpected bytes at its end: it is corrupt or forged")]
     Trailing { what: &'static str, extra: usize },
     /// The value decodes but contradicts itself.
-    #[error("the {what} contradicts itself ({fault}){REMEDY}restore another backup")]
+    #[error("the {what} is inconsistent ({fault}){REMEDY}restore another backup")]
     Unsound { what: &'static str, fault: String },
 }
 

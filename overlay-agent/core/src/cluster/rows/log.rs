@@ -71,20 +71,27 @@ pub fn read<T: ManagersFacts>(rows: &Rows, of: Subject, name: &str) -> T {
 /// Why the log refuses a write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RowRefusal {
-    #[error("{0} was changed by somebody else at the same time{REMEDY}look at it, and try again")]
+    #[error(
+        "{0} was changed by another request at the same time{REMEDY}check its current state and \
+         try again"
+    )]
     Changed(Box<RowKey>),
     /// What the row would belong to does not exist, or ends without the log.
-    #[error("{0} is not in the managers' log")]
+    #[error("{0} does not exist in the cluster state")]
     Subject(Subject),
     /// A row that the write did not look at, or that has no proper name.
-    #[error("the change of {0:?} is malformed{REMEDY}update the node that asks for it")]
+    #[error("the change to {0:?} is malformed{REMEDY}upgrade the node that requested the change")]
     Malformed(Box<RowKey>),
-    #[error("{len} bytes are too many for {key}, which may have {MAX_FIELDS}{REMEDY}shorten it")]
+    #[error("{key} is too large: {len} bytes, and the limit is {MAX_FIELDS}{REMEDY}shorten it")]
     TooLong { key: Box<RowKey>, len: usize },
-    #[error("the managers keep {MAX_ROWS} rows and no more{REMEDY}remove what is not needed")]
+    #[error(
+        "the cluster state has reached its limit of {MAX_ROWS} records{REMEDY}remove objects \
+         that you do not need, such as services"
+    )]
     Full,
     #[error(
-        "this needs release {major}.{minor} on all nodes, and {names} has an older one{REMEDY}update it first"
+        "this feature needs release {major}.{minor} on all nodes, but an older release runs on \
+         {names}{REMEDY}upgrade every node first"
     )]
     HeldBack {
         major: u32,
@@ -190,8 +197,8 @@ pub fn fault(rows: &Rows, revision: u64, exists: impl Fn(&Subject) -> bool) -> O
             && (1..=revision).contains(&row.version)
     };
     let unsound = rows.iter().find(|row| !is_sound(row));
-    let unsound = unsound.map(|(key, _)| format!("{key:?} is no row"));
-    unsound.or_else(|| (rows.len() > MAX_ROWS).then(|| "too many rows".into()))
+    let unsound = unsound.map(|(key, _)| format!("{key:?} is not a valid record"));
+    unsound.or_else(|| (rows.len() > MAX_ROWS).then(|| "there are too many records".into()))
 }
 
 /// Removes what belongs to a network that ends.
