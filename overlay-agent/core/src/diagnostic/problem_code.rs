@@ -15,14 +15,14 @@ super::code::codes! {
         // Membership and managers
         NODE_REMOVED = "node_removed", Node, "The managers have removed or evicted this node.";
         NODE_ADDRESS_STALE = "node_address_stale", Any, "The host has a new address, and the managers have not accepted it.";
-        GOSSIP_BLOCKED = "gossip_blocked", Node, "Nodes answer on the TCP control port, but not on the UDP port.";
+        GOSSIP_BLOCKED = "gossip_blocked", Node, "Nodes respond on the TCP control port, but not on the UDP port.";
         MANAGERS_UNREACHABLE = "managers_unreachable", Node, "This node cannot get the cluster state from any manager.";
-        NO_QUORUM = "no_quorum", Node, "Too few managers are reachable to change the cluster state.";
+        NO_QUORUM = "no_quorum", Node, "Too few managers are reachable for a quorum, so the cluster state cannot change.";
         MANAGER_ROLE_FAILED = "manager_role_failed", Node, "This node cannot start or stop its manager as its role requires.";
         MANAGER_STOPPED = "manager_stopped", Node, "Raft has stopped on this manager, usually because of a disk error.";
-        MANAGER_VOTE_PENDING = "manager_vote_pending", Node, "A manager cannot gain or lose its vote while too few managers answer.";
+        MANAGER_VOTE_PENDING = "manager_vote_pending", Node, "A manager cannot gain or lose its Raft vote while too few managers respond.";
         MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, "The clock of a manager differs from the clocks of the majority.";
-        TWO_MANAGERS = "two_managers", Node, "The cluster has two voting managers, so it tolerates the loss of neither.";
+        TWO_MANAGERS = "two_managers", Node, "The cluster has two voting managers, so it loses its quorum if either one fails.";
 
         // Keys
         EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "This node cannot get the secrets of a key epoch from the managers.";
@@ -58,23 +58,24 @@ super::code::codes! {
         PEER_ROUTE_MISSING = "peer_route_missing", Node, "The host has no route to the VTEP of a peer.";
         PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, "The route to a peer uses a device that cannot carry the overlay's packets.";
         RP_FILTER_STRICT = "rp_filter_strict", Node, "Strict reverse-path filtering drops encrypted traffic.";
-        XFRM_DISABLED = "xfrm_disabled", Node, "`disable_xfrm` is set on the device that leads to a peer.";
-        PATH_BLOCKED = "path_blocked", Node, "A peer does not answer probes over VXLAN or ESP.";
-        PATH_CLOSED = "path_closed", Node, "This node sends nothing to a peer, for example because the pair has no keys.";
+        XFRM_DISABLED = "xfrm_disabled", Node, "`disable_xfrm` is set on the device that the route to a peer uses.";
+        PATH_BLOCKED = "path_blocked", Node, "A peer does not respond to probes over VXLAN or ESP.";
+        PATH_CLOSED = "path_closed", Node, "This node sends no traffic to a peer, for example because the two nodes have no \
+             shared keys.";
         PATH_MTU_TOO_SMALL = "path_mtu_too_small", Node, "The path to a peer drops packets that containers must be able to send.";
 
         // Networks, endpoints and services
         NETWORK_ROUTE_OVERLAP = "network_route_overlap", Subjects, "The subnet of a network overlaps a route of the host.";
         NETWORK_VNI_SHARED = "network_vni_shared", Subjects, "A VXLAN device of other software has the VNI and UDP port of a network.";
         NETWORK_IPSEC_UNAVAILABLE = "network_ipsec_unavailable", Subjects, "An encrypted network is closed because the kernel lacks IPsec.";
-        NETWORK_MODULE_FORBIDDEN = "network_module_forbidden", Subjects, "The network is encrypted, and the host forbids a kernel module of IPsec.";
+        NETWORK_MODULE_FORBIDDEN = "network_module_forbidden", Subjects, "The network is encrypted, and the host forbids a kernel module that IPsec needs.";
         NETWORK_EGRESS_BLOCKED = "network_egress_blocked", Subjects, "The host's firewall blocks egress for the whole network.";
         NETWORK_NFT_MISSING = "network_nft_missing", Subjects, "An encrypted network is closed because the `nft` command is not installed.";
         NETWORK_XFRM_CONFLICT = "network_xfrm_conflict", Subjects, "An encrypted network is closed because XFRM policies of other software would bypass encryption.";
         NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, "A network is closed because it replicates broadcasts to too many targets.";
         NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, "A network is closed because its MTU is unknown or does not fit the underlay.";
         GATEWAY_FAILED = "gateway_failed", Any, "The agent cannot create or remove a gateway.";
-        OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot tell the managers which subnets the local endpoints own.";
+        OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot report to the managers which subnets the local endpoints own.";
         ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint does not exist.";
         ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "The MTU of an endpoint is too small for IPv6.";
         ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced an endpoint with an address that it may not use.";
@@ -98,7 +99,7 @@ super::code::codes! {
         KUBERNETES_CLUSTER_PENDING = "kubernetes_cluster_pending", Node, "No node has initialised the overlay's cluster yet.";
         KUBERNETES_CLUSTER_MISMATCH = "kubernetes_cluster_mismatch", Node, "The join Secret belongs to a different cluster.";
         KUBERNETES_MANAGER_TOKEN_MISSING = "kubernetes_manager_token_missing", Node, "The node needs the managers' token to write to the API server, and does not have it.";
-        KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, "No manager leads the overlay's cluster.";
+        KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, "The managers of the overlay's cluster have no leader.";
         KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, "The Node object has no address.";
         KUBERNETES_NETWORK_FAILED = "kubernetes_network_failed", Any, "The agent cannot create the pod network.";
         KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, "The pod network differs from the settings in `overlay.yaml`.";
@@ -107,16 +108,16 @@ super::code::codes! {
         KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "Another step of the Kubernetes integration failed.";
 
         // Views of the whole cluster
-        HOST_OUTDATED = "host_outdated", Node, "A host runs a release that does not answer cluster-wide queries.";
+        HOST_OUTDATED = "host_outdated", Node, "A host runs a release that does not support cluster-wide queries.";
         HOST_REFUSED = "host_refused", Node, "A host refuses connections to its control port.";
-        HOST_SLOW = "host_slow", Node, "A host answers too slowly.";
-        HOST_UNREACHABLE = "host_unreachable", Node, "A host does not answer.";
-        HOST_QUERY_FAILED = "host_query_failed", Node, "A host answered a query with an error.";
+        HOST_SLOW = "host_slow", Node, "A host responds too slowly.";
+        HOST_UNREACHABLE = "host_unreachable", Node, "A host does not respond.";
+        HOST_QUERY_FAILED = "host_query_failed", Node, "A host responded to a query with an error.";
         LINK_SATURATED = "link_saturated", Node, "An underlay device is close to its link speed.";
         QUEUE_DROPS = "queue_drops", Node, "The queues of an underlay device drop packets.";
         CPU_SATURATED = "cpu_saturated", Node, "One CPU spends most of its time in soft interrupts.";
-        FLOWS_TRUNCATED = "flows_truncated", Node, "A host has more matching flows than it lists.";
-        FLOWS_UNCOUNTED = "flows_uncounted", Node, "The flow table of a host is full, so its rates are too low.";
+        FLOWS_TRUNCATED = "flows_truncated", Node, "A host has more matching flows than it reports, so the list is incomplete.";
+        FLOWS_UNCOUNTED = "flows_uncounted", Node, "The flow table of a host is full, so the rates that it reports are too low.";
         NETWORKS_HIDDEN = "networks_hidden", Subjects, "Other hosts hide some networks from this worker.";
         PROBLEM_HIDDEN = "problem_hidden", Node, "A host has a problem whose details this worker may not see.";
     }

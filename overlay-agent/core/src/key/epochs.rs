@@ -137,7 +137,8 @@ impl RotationPolicy {
 pub enum EpochRefusal {
     /// Another command has changed the current epoch before this one (compare-and-set).
     #[error(
-        "the command expects epoch {expected:?}, and the log has {found:?}{REMEDY}read the state again"
+        "the current epoch has changed: the command expected epoch {expected:?}, but the cluster \
+         state has {found:?}{REMEDY}check `overlay keys status` and try again"
     )]
     Expected {
         expected: EpochName,
@@ -145,56 +146,76 @@ pub enum EpochRefusal {
     },
     /// A rotation is already under way.
     #[error(
-        "a rotation to epoch {to} is under way{REMEDY}wait for its end (`overlay keys rotate --wait`)"
+        "a key rotation to epoch {to} is already in progress{REMEDY}wait for it to finish \
+         (`overlay keys rotate --wait`)"
     )]
     Rotating { to: EpochName },
     /// There is no epoch that is staged or retires, as the command needs.
-    #[error("no epoch is {wanted}{REMEDY}the rotation has gone on, read the state again")]
+    #[error(
+        "no epoch is {wanted}, because the key rotation is in a different phase{REMEDY}check \
+         `overlay keys status`"
+    )]
     NotInPhase { wanted: WantedPhase },
     /// The new epoch does not have the next number of the same incarnation.
-    #[error("epoch {given:?} does not follow {after:?}: its number is the next one")]
+    #[error("epoch {given:?} cannot follow epoch {after:?}: a new epoch must have the next number")]
     NotNext { given: EpochName, after: EpochName },
     /// The new epoch has a secret of an earlier one.
     #[error(
-        "epoch {given:?} repeats a secret or hash of epoch {of:?}{REMEDY}draw new random secrets"
+        "epoch {given:?} reuses a secret or hash of epoch {of:?}{REMEDY}generate new random \
+         secrets"
     )]
     Repeated { given: EpochName, of: EpochName },
     /// The secrets for gossip and for data are the same.
-    #[error("the two secrets of epoch {given:?} are the same{REMEDY}draw two random ones")]
+    #[error(
+        "the gossip secret and the data secret of epoch {given:?} are identical{REMEDY}generate \
+         two different random secrets"
+    )]
     SameSecrets { given: EpochName },
     /// The interval has not passed yet.
     #[error(
-        "the next rotation by schedule is due at {due}{REMEDY}`overlay keys rotate` does not wait"
+        "the next scheduled key rotation is not due until {due}{REMEDY}run `overlay keys rotate` \
+         to rotate the keys immediately"
     )]
     NotDue { due: Timestamp },
     /// The deadline or the grace has not passed yet.
-    #[error("epoch {epoch} is {wanted} at {due} at the earliest{REMEDY}wait")]
+    #[error("epoch {epoch} cannot be {wanted} before {due}{REMEDY}wait until then")]
     TooEarly {
         epoch: EpochName,
         wanted: WantedPhase,
         due: Timestamp,
     },
     /// The command names an eviction as its reason, but no evicted node knows the current epoch.
-    #[error("no evicted node knows epoch {current}{REMEDY}name the reason for the rotation")]
+    #[error(
+        "the reason given for the key rotation is an eviction, but no evicted node has the \
+         secrets of epoch {current}{REMEDY}specify a different reason"
+    )]
     NobodyEvicted { current: EpochName },
     /// The interval is out of bounds.
     #[error(
-        "a key rotation interval of {given:?} is not between 10 minutes and 7 days{REMEDY}choose one that is"
+        "a key rotation interval of {given:?} is outside the allowed range{REMEDY}use an \
+         interval between 10 minutes and 7 days"
     )]
     Interval { given: Duration },
     /// The rotation would take longer than the interval.
     #[error(
-        "deadline and grace of a rotation last {rotation:?}, and the interval is {interval:?}{REMEDY}shorten them, or rotate less often"
+        "the deadline and grace period of a key rotation add up to {rotation:?}, which is too \
+         long for the rotation interval of {interval:?}{REMEDY}shorten them, or rotate less often"
     )]
     TooSlow {
         rotation: Duration,
         interval: Duration,
     },
     /// The urgent deadline or grace is longer than the ordinary one.
-    #[error("the urgent deadline or grace is longer than the ordinary one{REMEDY}shorten it")]
+    #[error(
+        "the deadline or grace period of an urgent key rotation is longer than that of a normal \
+         rotation{REMEDY}shorten the urgent value"
+    )]
     UrgentSlower,
     /// The secrets of the epoch are not kept, or never were.
-    #[error("epoch {wanted:?} is not kept; the current one is {current:?}{REMEDY}ask for that")]
+    #[error(
+        "the managers do not have the secrets of epoch {wanted:?}; the current epoch is \
+         {current:?}{REMEDY}request the current epoch"
+    )]
     Unknown {
         wanted: EpochName,
         current: EpochName,
@@ -623,7 +644,7 @@ impl Epochs {
         };
         if let Some((other, false)) = other {
             return Some(format!(
-                "epoch {other:?} is on the wrong side of {:?}",
+                "epoch {other:?} is out of order relative to the current epoch {:?}",
                 self.current
             ));
         }
@@ -635,7 +656,7 @@ impl Epochs {
         expected.sort_unstable();
         if names != expected {
             return Some(format!(
-                "secrets of {names:?} are kept for epochs {expected:?}"
+                "secrets are stored for epochs {names:?}, but the epochs in use are {expected:?}"
             ));
         }
         if self
@@ -643,11 +664,13 @@ impl Epochs {
             .iter()
             .any(|(number, held)| held.name.number != *number)
         {
-            return Some("an epoch is kept under another number".into());
+            return Some("an epoch is stored under the wrong number".into());
         }
         self.known_outside
             .filter(|number| !(self.oldest()..=self.newest()).contains(number))
-            .map(|number| format!("epoch {number}, known outside, is not kept"))
+            .map(|number| {
+                format!("epoch {number} is marked as known outside the cluster, but is not stored")
+            })
     }
 }
 

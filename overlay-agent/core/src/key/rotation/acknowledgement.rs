@@ -86,25 +86,29 @@ pub struct Refused {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AcknowledgementError {
     /// The first byte names a version that this release does not read.
-    #[error("acknowledgement of version {0}: this release reads version {version}; upgrade the older node", version = Acknowledgement::VERSION)]
+    #[error("the key acknowledgement has format version {0}, but this release supports version \
+         {version}; upgrade the older node", version = Acknowledgement::VERSION)]
     Version(u8),
     /// The bytes are empty or do not decode.
-    #[error("malformed acknowledgement: {0}")]
+    #[error("the key acknowledgement is malformed: {0}")]
     Malformed(#[from] postcard::Error),
     /// Bytes follow the message.
-    #[error("{0} bytes follow an acknowledgement")]
+    #[error("the key acknowledgement has {0} unexpected bytes at its end")]
     Trailing(usize),
     /// The message is longer than any that this release writes.
-    #[error("acknowledgement of {0} bytes: at most {max} are possible", max = Acknowledgement::MAX_LEN)]
+    #[error("the key acknowledgement is too large: {0} bytes, and the limit is {max}", max = Acknowledgement::MAX_LEN)]
     TooLong(usize),
     /// A list has too many entries, or one entry twice.
-    #[error("an acknowledgement lists {0} more often than possible")]
+    #[error("the key acknowledgement lists too many or duplicate {0}")]
     List(&'static str),
     /// The number of lanes is not 1 to 16.
-    #[error("an acknowledgement names {0} lanes: 1 to 16 are possible")]
+    #[error("the key acknowledgement specifies {0} lanes, but the allowed range is 1 to 16")]
     Lanes(u8),
     /// The slot in which the sender sends is missing among those that it holds.
-    #[error("an acknowledgement sends in slot {0}, which it does not hold")]
+    #[error(
+        "the key acknowledgement specifies slot {0} for sending, but does not list that slot as \
+         installed"
+    )]
     Transmit(Slot),
 }
 

@@ -15,17 +15,22 @@ use crate::{
 pub enum Alarm {
     /// A record has this node's identity and its generation, but another key.
     #[error(
-        "another agent runs with this node's identity (generation {generation}){REMEDY}this disk was cloned, or two agents run; stop one and join it as a new node"
+        "another agent runs with this node's identity (generation {generation}): the disk was \
+         cloned, or two agents are running{REMEDY}stop one of the agents and join its host as a \
+         new node"
     )]
     Cloned { generation: Generation },
     /// The kernel or a peer has seen a later start of this node's agent than the present one.
     #[error(
-        "peers know generation {known} of this node, this agent is {ours}{REMEDY}an old state was restored; start the agent with a generation above {known}"
+        "this node was started from an old copy of its state: the agent's generation (start \
+         counter) is {ours}, but peers have already seen generation {known}{REMEDY}start the \
+         agent with a generation above {known}"
     )]
     GenerationBehind { ours: Generation, known: Generation },
     /// A peer has published two ephemeral keys for one epoch and generation. The first one is kept.
     #[error(
-        "node {peer} published two keys {kept} and {refused} in one start of its agent{REMEDY}its disk was cloned; stop one of the two"
+        "node {peer} published two different keys ({kept} and {refused}) in one run of its \
+         agent, which means that its disk was cloned{REMEDY}stop one of the two copies"
     )]
     PeerCloned {
         peer: PeerIndex,
@@ -34,23 +39,34 @@ pub enum Alarm {
     },
     /// The managers were restored from a backup and offer epochs of an older incarnation.
     #[error(
-        "the managers offer epoch {offered:?}, but this node has seen incarnation {seen}: an old state of theirs was restored without advancing the incarnation"
+        "the managers were started from an old copy of their state: they offer epoch \
+         {offered:?}, but this node has already seen incarnation {seen} (the number of restores \
+         from a backup)"
     )]
     OldIncarnation { offered: EpochName, seen: u32 },
     /// Two epochs with the same number have different secrets.
     #[error(
-        "two different secrets for one epoch, {kept:?} and {refused:?}{REMEDY}two groups of managers run apart; stop one"
+        "received two different secrets for the same epoch ({kept:?} and {refused:?}), which \
+         means that two groups of managers are running independently{REMEDY}stop one of the \
+         groups"
     )]
     TwoSecrets { kept: EpochName, refused: EpochName },
     /// The log names more epochs than can be live.
-    #[error("the managers' log names {0} epochs at once: it is of another release")]
+    #[error(
+        "the cluster state lists {0} epochs in use, which is more than this release supports: \
+         the managers run a different release"
+    )]
     TooManyEpochs(usize),
     /// A peer's ephemeral key is of small order.
-    #[error("node {peer} published a broken ephemeral key {public}{REMEDY}it is hostile, evict it")]
+    #[error(
+        "node {peer} published the invalid ephemeral key {public}{REMEDY}treat the node as \
+         compromised and evict it"
+    )]
     BrokenKey { peer: PeerIndex, public: PublicKey },
     /// The kernel has refused the SAs of a peer several times in a row.
     #[error(
-        "the kernel refused SAs ({direction:?}, slot {slot}) of node {peer} {failures} times in a row{REMEDY}see the log of the data plane"
+        "the kernel rejected the SAs ({direction:?}, slot {slot}) for node {peer} {failures} \
+         times in a row{REMEDY}check the agent's log for data plane errors"
     )]
     KernelRefuses {
         peer: PeerIndex,
@@ -60,7 +76,8 @@ pub enum Alarm {
     },
     /// The log does not have this node as a member.
     #[error(
-        "this node was removed from the cluster{REMEDY}its encrypted networks are closed; join again"
+        "this node was removed from the cluster, so its encrypted networks are closed (their \
+         traffic is dropped){REMEDY}join the cluster again"
     )]
     Evicted,
 }

@@ -26,9 +26,11 @@ impl fmt::Display for Lag {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoKey => "has published no key for the epoch",
-            Self::BrokenKey => "has published a broken key",
-            Self::NotInstalled => "is not installed in the kernel yet",
-            Self::NotAcknowledged => "has not acknowledged that it can receive",
+            Self::BrokenKey => "has published an invalid key",
+            Self::NotInstalled => "has SAs that are not installed in the kernel yet",
+            Self::NotAcknowledged => {
+                "has not acknowledged that it can receive with the keys of the epoch"
+            }
         })
     }
 }
@@ -59,19 +61,23 @@ pub struct Digest {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
     /// The first byte names a version that this release does not read.
-    #[error("digest of version {0}: this release reads version {version}; upgrade the older node", version = Digest::VERSION)]
+    #[error("the key rotation report has format version {0}, but this release supports version \
+         {version}; upgrade the older node", version = Digest::VERSION)]
     Version(u8),
     /// The bytes are empty or do not decode.
-    #[error("malformed digest: {0}")]
+    #[error("the key rotation report is malformed: {0}")]
     Malformed(#[from] postcard::Error),
     /// Bytes follow the digest.
-    #[error("{0} bytes follow a digest")]
+    #[error("the key rotation report has {0} unexpected bytes at its end")]
     Trailing(usize),
     /// The digest is longer than any that this release writes.
-    #[error("digest of {0} bytes: at most {max} are possible", max = Digest::MAX_LEN)]
+    #[error("the key rotation report is too large: {0} bytes, and the limit is {max}", max = Digest::MAX_LEN)]
     TooLong(usize),
     /// The list is too long, not ascending, or does not fit the counts.
-    #[error("the laggards of a digest do not fit its {ready} of {peers} ready peers")]
+    #[error(
+        "the key rotation report is inconsistent: its list of lagging peers does not match its \
+         count of {ready} ready peers out of {peers}"
+    )]
     Laggards { ready: u32, peers: u32 },
 }
 

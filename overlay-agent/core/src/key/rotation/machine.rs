@@ -62,11 +62,12 @@ pub enum RotationError {
     #[error(transparent)]
     WrongSecrets(#[from] WrongSecrets),
     /// The sender shares no encrypted network with this node, or is not a member.
-    #[error("node {0} shares no encrypted network with this one, or was removed")]
+    #[error("node {0} shares no encrypted network with this node, or was removed")]
     UnknownPeer(NodeId),
     /// The body of the message names other nodes than the envelope, or another cluster.
     #[error(
-        "a message signed by {signer} speaks for another node or cluster: {signer} is hostile or broken"
+        "a message signed by {signer} refers to a different node or cluster: node {signer} is \
+         compromised or faulty"
     )]
     Misdirected { signer: NodeId },
 }

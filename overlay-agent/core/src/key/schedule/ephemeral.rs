@@ -85,16 +85,17 @@ pub struct EphemeralRecord {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The first byte names a version that this release does not read.
-    #[error("ephemeral record of version {0}: this release reads version {version}; upgrade the older node", version = EphemeralRecord::VERSION)]
+    #[error("the ephemeral key record has format version {0}, but this release supports version \
+         {version}; upgrade the older node", version = EphemeralRecord::VERSION)]
     Version(u8),
     /// Nothing, or bytes that do not follow the encoding.
-    #[error("malformed ephemeral record: {0}")]
+    #[error("the ephemeral key record is malformed: {0}")]
     Malformed(#[from] postcard::Error),
     /// More follows after the record.
-    #[error("{0} bytes follow an ephemeral record")]
+    #[error("the ephemeral key record has {0} unexpected bytes at its end")]
     Trailing(usize),
     /// A pair has 1 to 16 lanes.
-    #[error("an ephemeral record asks for {0} lanes: 1 to 16 are possible")]
+    #[error("the ephemeral key record requests {0} lanes, but the allowed range is 1 to 16")]
     Lanes(u8),
 }
 

@@ -22,7 +22,8 @@ pub struct EpochSecrets {
 /// Secrets that are not those of the epoch which they were offered for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the secrets offered for epoch {expected:?} are those of {found:?}{REMEDY}pull them again from a manager of this cluster"
+    "the secrets received for epoch {expected:?} belong to epoch {found:?}{REMEDY}fetch them \
+     again from a manager of this cluster"
 )]
 pub struct WrongSecrets {
     pub expected: EpochName,

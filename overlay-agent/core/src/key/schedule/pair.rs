@@ -51,7 +51,8 @@ pub enum PairError {
     /// The peer's public key is of small order: the shared secret would be zero whatever our key
     /// is. No honest node has such a key (RFC 7748 section 6.1).
     #[error(
-        "the ephemeral key {0} of the peer is of small order{REMEDY}it is broken or hostile, evict it"
+        "the peer's ephemeral key {0} is invalid (a small-order point), so the peer is faulty or \
+         compromised{REMEDY}evict the peer"
     )]
     ZeroSharedSecret(PublicKey),
 }
