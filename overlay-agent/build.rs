@@ -15,14 +15,15 @@ fn main() {
     let object = find(&out);
     // A copy, so that a later `cargo xtask build` cannot change the bytes between this script and the compiler.
     let copy = out.join("overlay.o");
-    fs::copy(&object, &copy).unwrap_or_else(|error| panic!("copy {}: {error}", object.display()));
+    fs::copy(&object, &copy)
+        .unwrap_or_else(|error| panic!("failed to copy {}: {error}", object.display()));
     // The ELF parser needs the object aligned.
     let text = format!(
         "/// The BPF programs and maps.\npub const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!({copy:?});\n"
     );
     let generated = out.join("bpf_object.rs");
     fs::write(&generated, text)
-        .unwrap_or_else(|error| panic!("write {}: {error}", generated.display()));
+        .unwrap_or_else(|error| panic!("failed to write {}: {error}", generated.display()));
 }
 
 /// The object named by `OVERLAY_BPF_OBJECT`, else the newer one of that in the repository and that which `cargo xtask
@@ -32,7 +33,7 @@ fn find(out: &Path) -> PathBuf {
         println!("cargo:rerun-if-changed={}", named.display());
         assert!(
             named.is_file(),
-            "OVERLAY_BPF_OBJECT names {}, which is no file",
+            "OVERLAY_BPF_OBJECT is set to {}, which is not a file",
             named.display()
         );
         return named;
@@ -45,8 +46,8 @@ fn find(out: &Path) -> PathBuf {
     }
     assert!(
         kept.is_file(),
-        "{} is missing, and without it the agent would carry no packet: get it with `git restore overlay-agent/{KEPT}`, \
-         or build it with `cargo xtask build`",
+        "the BPF object {} is missing, and the agent cannot forward packets without it: restore \
+         it with `git restore overlay-agent/{KEPT}`, or build it with `cargo xtask build`",
         kept.display()
     );
     kept
@@ -66,7 +67,8 @@ fn built(out: &Path) -> Option<PathBuf> {
     let dir = target.join("bpf");
     // Watching a missing file would rebuild the agent every time; an existing
     // directory is looked at for newer files.
-    fs::create_dir_all(&dir).unwrap_or_else(|error| panic!("create {}: {error}", dir.display()));
+    fs::create_dir_all(&dir)
+        .unwrap_or_else(|error| panic!("failed to create {}: {error}", dir.display()));
     println!("cargo:rerun-if-changed={}", dir.display());
     let object = dir.join("overlay.o");
     object.is_file().then_some(object)

@@ -19,18 +19,18 @@ use crate::{
 };
 
 const DATA_PLANE: Content = Content {
-    name: "data plane",
+    name: "data-plane file",
     most: 1 << 28,
 };
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Desired data plane, TOML or JSON
+    /// Data-plane file that describes the desired state, in TOML or JSON
     file: PathBuf,
-    /// Show the steps and do nothing
+    /// Print the planned steps without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Do not print each step
+    /// Do not print the individual steps
     #[arg(short, long)]
     quiet: bool,
 }
@@ -109,7 +109,7 @@ async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, Failur
     for step in &plan.steps {
         println!("would {step}");
     }
-    println!("{} changes to do", plan.steps.len());
+    println!("{} changes to apply", plan.steps.len());
     report::problems(&plan.problems);
     let open = plan.problems.iter().all(|problem| !problem.closes);
     Ok(Outcome::good_if(open))

@@ -23,23 +23,24 @@ const MAX: u64 = 70 * 1024 * 1024;
 
 #[derive(Debug, clap::Args)]
 pub struct BackupArguments {
-    /// File to create for the sealed state
+    /// File to create for the encrypted backup
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
-    /// File to create for the key that opens it: keep it apart from the backup
+    /// File to create for the key that decrypts the backup. Store it separately from the backup
     #[arg(long, value_name = "FILE")]
     key_out: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreArguments {
-    /// The backup [default: what this manager knows, where the others are lost]
+    /// Backup file [default: this manager's own copy of the cluster state, for use when the other
+    /// managers are lost]
     #[arg(requires = "key_file")]
     file: Option<PathBuf>,
-    /// File with the backup's key, mode 0600, or `-` for standard input
+    /// File that contains the backup key (mode 0600), or `-` for standard input
     #[arg(long, value_name = "FILE", requires = "file")]
     key_file: Option<PathBuf>,
-    /// Addresses that other nodes reach [default: those in the backup]
+    /// Addresses at which other nodes can reach this node [default: the addresses in the backup]
     #[arg(
         long,
         visible_alias = "advertise-addr",
@@ -48,23 +49,26 @@ pub struct RestoreArguments {
         value_parser = values::address
     )]
     advertise: Vec<IpAddr>,
-    /// Where the agent takes connections of other nodes
+    /// Address on which the agent listens for connections from other nodes
     #[arg(long, visible_alias = "listen-addr", value_name = "ADDR[:PORT]", value_parser = values::listen)]
     listen: Option<SocketAddr>,
-    /// Name of this host in the cluster, if it is new there [default: the host's name]
+    /// Node name for this host, if the host is new to the cluster [default: the hostname]
     #[arg(long)]
     name: Option<NodeName>,
-    /// Restore although a manager of the backup still answers: then there are two clusters
+    /// Restore even if a manager listed in the backup still responds. This results in two separate
+    /// clusters
     #[arg(short, long)]
     force: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum Ca {
-    /// Make a new root; nodes get new certificates and trust both roots until the old one ends
+    /// Rotate the root certificate of the cluster
+    ///
+    /// Nodes receive new certificates. They trust both root certificates until the old one expires.
     Rotate,
 }
 
@@ -79,7 +83,8 @@ pub async fn backup(
     key_out.finish(format!("{}\n", made.key.expose()).as_bytes())?;
     out.finish(&made.backup.0)?;
     context.terminal.line(format!(
-        "{}: the managers' state\n{}: its key; keep it apart from the backup",
+        "{}: encrypted backup of the cluster state\n{}: backup key; store it separately from the \
+         backup",
         arguments.out.display(),
         arguments.key_out.display()
     ))?;
@@ -101,8 +106,9 @@ pub async fn restore(
     };
     context.terminal.confirm(
         arguments.yes,
-        "This node becomes the only manager of the cluster in the backup. Managers that still run must be stopped \
-         first; nodes that were evicted since must be evicted again.",
+        "This node will become the only manager of the cluster in the backup. Stop any managers \
+         that are still running first. Nodes that were evicted after the backup was taken must \
+         be evicted again.",
     )?;
     let (backup, key) = match given {
         Some(given) => given,
@@ -130,8 +136,9 @@ pub async fn restore(
     if restored.nodes_join_again {
         let worker = context.client.token(Role::Worker).await?;
         context.terminal.print(format!(
-            "\nThe living nodes do not know this manager. They keep their endpoints and go over to it when you run the\n\
-             following command on each and give it the token on standard input:\n\n    overlay join --token-file -{}\n\n    {}\n",
+            "\nThe running nodes do not know this manager. To move them to this manager, run the \
+             following command on each\nnode and provide the token on standard input. The nodes \
+             keep their endpoints.\n\n    overlay join --token-file -{}\n\n    {}\n",
             at(&worker.managers),
             worker.token.expose()
         ))?;
@@ -147,7 +154,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
         .map_err(Failure::Input)?;
     if bytes.len() as u64 > MAX {
         return Err(Failure::Input(anyhow!(
-            "{} is longer than any backup: name the right file",
+            "{} is too large to be a backup: check the file name",
             path.display()
         )));
     }
@@ -159,11 +166,11 @@ pub async fn ca(context: &mut Context, ca: &Ca) -> Result<Outcome, Failure> {
         Ca::Rotate => {
             let rotation = context.client.rotate_ca().await?;
             let until = rotation.old_until.map_or(String::new(), |until| {
-                format!("\nThe old root is trusted until {until}.")
+                format!("\nThe old root certificate is trusted until {until}.")
             });
             context.terminal.line(format!(
-                "Rotated the root of the cluster's certificates to {}.{until}\n\
-                 Join tokens made before open nothing any more: `overlay token show` prints new ones.",
+                "Rotated the cluster's root certificate to {}.{until}\nExisting join tokens are \
+                 no longer valid. Run `overlay token show` to print the new ones.",
                 rotation.root
             ))?;
             Ok(Outcome::Good)

@@ -7,7 +7,8 @@ use crate::kernel::{host::Directories, removal};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Do not ask: traffic stops and the endpoints' interfaces go
+    /// Do not prompt for confirmation. Overlay traffic stops and the endpoints' interfaces are
+    /// deleted
     #[arg(long)]
     yes: bool,
 }
@@ -17,7 +18,8 @@ pub const YES: Arguments = Arguments { yes: true };
 pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, Failure> {
     if !arguments.yes && !confirmed()? {
         return Err(Failure::Input(anyhow!(
-            "nothing done: say --yes to remove the data plane and stop its traffic"
+            "confirmation required: pass --yes to remove the data plane and stop all overlay \
+             traffic on this host"
         )));
     }
     let stop = Stop::watch()?;
@@ -29,7 +31,9 @@ fn confirmed() -> std::io::Result<bool> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }
-    eprint!("Remove the overlay's data plane from this host? Its traffic stops. [y/N] ");
+    eprint!(
+        "Remove the data plane from this host? All overlay traffic on this host will stop. [y/N] "
+    );
     std::io::stderr().flush()?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer)?;

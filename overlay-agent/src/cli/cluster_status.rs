@@ -71,11 +71,14 @@ fn answering(hosts: &[Host]) -> String {
         .filter(|host| host.report.is_none())
         .partition(|host| host.is_silent());
     let mut text = format!(
-        "{} of {} answer",
+        "{} of {} responding",
         hosts.len() - silent.len() - old.len(),
         hosts.len()
     );
-    for (hosts, said) in [(silent, "NO ANSWER from"), (old, "too old to tell:")] {
+    for (hosts, said) in [
+        (silent, "NO RESPONSE from"),
+        (old, "release too old to report status:"),
+    ] {
         let names: Vec<_> = hosts.iter().map(|host| host.name.as_str()).collect();
         if !names.is_empty() {
             text += &format!("; {said} {}", names.join(", "));
@@ -94,18 +97,23 @@ fn encryption(overview: &Overview) -> String {
     };
     let mut text = match plain[..] {
         [] if reports().all(|it| it.plain_networks == 0) => "all networks are encrypted".to_owned(),
-        [] => "NOT ENCRYPTED by choice: networks that this worker does not know".to_owned(),
-        _ => format!("NOT ENCRYPTED by choice: {}", plain.join(", ")),
+        [] => {
+            "configured as NOT ENCRYPTED: networks that are not visible to this worker".to_owned()
+        }
+        _ => format!("configured as NOT ENCRYPTED: {}", plain.join(", ")),
     };
     if !egress.is_empty() {
-        text += &format!("; with a way out in clear by choice: {}", egress.join(", "));
+        text += &format!(
+            "; configured with unencrypted egress: {}",
+            egress.join(", ")
+        );
     }
     let closed = reports()
         .filter(|report| report.open < report.peers)
         .count();
     if closed > 0 {
         text += &format!(
-            "; {} without keys for some peers",
+            "; {} missing keys for some peers",
             human::count(closed, "host is", "hosts are")
         );
     }
@@ -119,9 +127,9 @@ fn bottleneck(overview: &Overview) -> String {
     match limit {
         Some((host, limit)) => format!("{}: {}", host.name, visible::line(&limit.message)),
         None if overview.hosts.iter().any(|host| host.report.is_none()) => {
-            "none of those that answer".into()
+            "none among the hosts that responded".into()
         }
-        None => "none: no link, processor or queue is at its limit".into(),
+        None => "none: no link, CPU or queue is at its limit".into(),
     }
 }
 
@@ -131,13 +139,13 @@ fn row(host: &Host, overview: &Overview) -> [String; 12] {
         (Some(State::Member), _) if host.availability == Availability::Drain => "drained".into(),
         (Some(State::Member), _) => "ready".into(),
         (Some(State::Locked), _) => "locked".into(),
-        (Some(_), _) => "no member".into(),
+        (Some(_), _) => "not a member".into(),
         (None, _) if !host.is_silent() => "old release".into(),
         (None, Some(seen)) => {
             let age = seen.age(overview.time).max(Duration::from_secs(1));
-            format!("silent for {}", human::about(age))
+            format!("no response for {}", human::about(age))
         }
-        (None, None) => "silent".into(),
+        (None, None) => "no response".into(),
     };
     let [sent, received, link, soft_interrupts, drops] = load(host);
     let open = report.filter(|report| report.peers > 0);

@@ -22,19 +22,19 @@ const PODMAN_NETWORK: &str = include_str!("../../../docs/cni/ovl.json");
 
 #[derive(Debug, Subcommand)]
 pub enum CniCommand {
-    /// Install the plugin `ovl`, and show a network to podman and containerd
+    /// Install the `ovl` plugin and configure a network for podman and containerd
     Install(InstallArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct InstallArguments {
-    /// Network of the cluster; runtimes know it by the same name
+    /// Overlay network to configure. Container runtimes use the same name for it
     #[arg(default_value = "ovl")]
     network: String,
-    /// Directory that the runtimes have as their root
+    /// Root directory under which the plugin and its configuration are installed
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
-    /// Replace files of that network which say something else
+    /// Overwrite existing configuration files for this network if their content differs
     #[arg(short, long)]
     force: bool,
 }
@@ -65,7 +65,8 @@ pub fn run(
             }
             Ok(_) if !force => {
                 return Err(anyhow!(
-                    "{} is there, and says something else: keep it, or replace it with `--force`",
+                    "{} already exists with different content: keep it, or overwrite it with \
+                     `--force`",
                     at.display()
                 )
                 .into());
@@ -77,7 +78,7 @@ pub fn run(
     for (at, content, mode) in files {
         plugin::replace(&at, &content, mode).map_err(|error| {
             let remedy = if error.kind() == io::ErrorKind::PermissionDenied {
-                ": run it as root"
+                ": run the command as root"
             } else {
                 ""
             };

@@ -4,7 +4,7 @@ use super::{Context, Failure, Outcome};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
@@ -13,13 +13,14 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     context.terminal.confirm(
         arguments.yes,
         &format!(
-            "The clock of this host says {}. If that is in the future, no key changes until then.",
+            "This host's clock reads {}. If that time is in the future, keys will not rotate \
+             until it is reached.",
             crate::clock::now()
         ),
     )?;
     let confirmed = context.client.confirm_time().await?;
     context.terminal.line(format!(
-        "The managers go on at {}; their last decision was at {}.",
+        "The managers resume at {}; the cluster state was last updated at {}.",
         confirmed.time, confirmed.before
     ))?;
     Ok(Outcome::Good)

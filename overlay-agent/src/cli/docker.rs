@@ -29,21 +29,22 @@ const PROGRAM: &str = "/overlay";
 
 #[derive(Debug, Subcommand)]
 pub enum DockerCommand {
-    /// Let services of a swarm use the overlay's networks on this host
+    /// Allow Docker Swarm services on this host to use overlay networks
     ///
-    /// Makes the managed plugin `ovl` from this program and enables it. Run it on each host of the swarm, then create a
-    /// network with `docker network create --driver ovl:latest --scope swarm`.
+    /// Creates the managed plugin `ovl` from this binary and enables it. Run this command on every
+    /// host of the swarm, then create a network with `docker network create --driver ovl:latest
+    /// --scope swarm`.
     EnableSwarm(EngineArguments),
-    /// Remove the plugin that `enable-swarm` made
+    /// Remove the plugin that `enable-swarm` created
     DisableSwarm(EngineArguments),
-    /// Pass calls of the engine on to the agent; what the plugin runs
+    /// Forward requests from the Docker daemon to the agent (run by the managed plugin)
     #[command(hide = true)]
     Relay,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct EngineArguments {
-    /// Socket of the Docker engine
+    /// Socket of the Docker daemon
     #[arg(long, value_name = "FILE", default_value_os_t = config::Docker::default().engine.to_path_buf())]
     engine: PathBuf,
 }
@@ -59,7 +60,9 @@ pub async fn run(
             let sockets = socket.parent().unwrap_or(Path::new("/"));
             if !socket.exists() {
                 return Err(Failure::Host(anyhow!(
-                    "the agent has no socket for swarms in {}: start it on this host, beside a Docker engine, with `docker.enabled` in its configuration",
+                    "the agent's Docker Swarm socket was not found in {}: make sure that Docker \
+                     is running on this host, and start the agent with `docker.enabled` set in \
+                     its configuration",
                     sockets.display()
                 )));
             }
@@ -101,7 +104,7 @@ fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
         files.append_data(&mut header, path.trim_start_matches('/'), content)
     };
     let description = json!({
-        "description": "passes calls on to the overlay's agent",
+        "description": "Forwards Docker network requests to overlay-agent",
         "documentation": "",
         "entrypoint": [PROGRAM, "docker", "relay"],
         "workdir": "/",
@@ -130,15 +133,18 @@ fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
             &[],
         )?;
     }
-    let own = fs::read("/proc/self/exe").context("read this program")?;
+    let own = fs::read("/proc/self/exe").context("failed to read the `overlay` binary")?;
     add(
         &format!("rootfs{PROGRAM}"),
         0o755,
         tar::EntryType::Regular,
         &own,
     )?;
-    for library in libraries().context("find the libraries of this program")? {
-        let content = fs::read(&library).with_context(|| format!("read {}", library.display()))?;
+    for library in
+        libraries().context("failed to list the shared libraries of the `overlay` binary")?
+    {
+        let content =
+            fs::read(&library).with_context(|| format!("failed to read {}", library.display()))?;
         let path = library.display().to_string();
         add(
             &format!("rootfs{path}"),
@@ -159,7 +165,9 @@ fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
             }
         }
     }
-    files.into_inner().context("write the plugin")
+    files
+        .into_inner()
+        .context("failed to write the plugin archive")
 }
 
 /// The shared libraries that this process has loaded.
@@ -179,17 +187,21 @@ async fn relay() -> anyhow::Result<()> {
     let path = Path::new(SOCKETS).join(format!("{DRIVER}.sock"));
     // One of an earlier start.
     let _absent = fs::remove_file(&path);
-    let listener = UnixListener::bind(&path).context("listen for the engine")?;
+    let listener = UnixListener::bind(&path)
+        .context("failed to listen for connections from the Docker daemon")?;
     let agent = Path::new(SWARM_SOCKET).file_name().unwrap_or_default();
     loop {
-        let (mut engine, _) = listener.accept().await.context("wait for the engine")?;
+        let (mut engine, _) = listener
+            .accept()
+            .await
+            .context("failed to accept a connection from the Docker daemon")?;
         tokio::spawn(async move {
             match UnixStream::connect(Path::new(AGENT).join(agent)).await {
                 Ok(mut agent) => {
                     // Either side may hang up.
                     let _ended = tokio::io::copy_bidirectional(&mut engine, &mut agent).await;
                 }
-                Err(error) => eprintln!("overlay: the agent can't be reached: {error}"),
+                Err(error) => eprintln!("overlay: cannot connect to the agent: {error}"),
             }
         });
     }

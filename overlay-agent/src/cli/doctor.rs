@@ -73,7 +73,7 @@ fn render_ports(ports: &Ports) -> String {
         .map(|(what, purpose)| [what, purpose.into()])
         .collect();
     table::render(
-        "Firewalls must let through, between all nodes and in both directions",
+        "Firewalls must allow this traffic between all nodes, in both directions",
         ["OPEN", "FOR"],
         &rows,
     )

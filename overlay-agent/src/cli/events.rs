@@ -16,9 +16,11 @@ const QUIET: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Wait for more until interrupted. Each event goes to one reader only
+    /// Keep printing new events until interrupted. If several readers are running, each event is
+    /// delivered to only one of them
     #[arg(short, long)]
     follow: bool,
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
@@ -70,7 +72,7 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
         let event = match next {
             Ok(event) => event,
             Err(error @ BpfError::InvalidEvent(_)) => {
-                tracing::warn!(%error, "left out");
+                tracing::warn!(%error, "skipped an invalid drop event");
                 continue;
             }
             Err(error) => return Err(error.into()),

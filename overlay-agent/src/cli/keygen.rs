@@ -11,28 +11,33 @@ const NODE: &str = "{node}";
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Indices of the nodes, for example 1,2,3
+    /// Node indices, for example 1,2,3
     #[arg(long, value_delimiter = ',', required = true, value_parser = node)]
     nodes: Vec<PeerIndex>,
-    /// SAs per ordered pair and slot; default: the number of CPUs, at most 4
+    /// Number of parallel SAs in a slot, for each pair of nodes and each direction [default: the
+    /// number of CPUs, at most 4]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
-    /// Epoch that the keys belong to
+    /// Key epoch that the keys belong to
     #[arg(long, default_value_t = 1)]
     epoch: u32,
-    /// Slot that the SAs stand in; a new one for every set of keys
+    /// Slot in which the SAs are installed. Use a different slot for each new set of keys
     #[arg(long, default_value_t = 0)]
     slot: u8,
-    /// File to create, mode 0600; `{node}` in its name makes one for each node
+    /// Key file to create (mode 0600). If the name contains `{node}`, a separate file is created
+    /// for each node
     #[arg(long)]
     out: PathBuf,
-    /// Add to the file instead
+    /// Append to the file instead of creating it
     #[arg(long)]
     append: bool,
 }
 
 fn node(text: &str) -> Result<PeerIndex, String> {
-    let index: u32 = text.trim().parse().map_err(|_| "no number".to_owned())?;
+    let index: u32 = text
+        .trim()
+        .parse()
+        .map_err(|_| "not a valid number".to_owned())?;
     PeerIndex::new(index).map_err(|error| error.to_string())
 }
 
@@ -40,7 +45,7 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, Failure> {
     let nodes: BTreeSet<PeerIndex> = arguments.nodes.iter().copied().collect();
     if nodes.len() < 2 || nodes.len() != arguments.nodes.len() {
         return Err(Failure::Input(anyhow!(
-            "--nodes: give at least two different indices"
+            "--nodes: specify at least two node indices, without duplicates"
         )));
     }
     let lanes = arguments.lanes.unwrap_or_else(|| {
@@ -54,7 +59,7 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, Failure> {
         Epoch::new(arguments.epoch),
         Slot::new(arguments.slot),
     )
-    .map_err(|error| anyhow!("random bytes from the kernel: {error}"))?;
+    .map_err(|error| anyhow!("failed to get random bytes from the kernel: {error}"))?;
     let write = |path: &std::path::Path, keys: &[_]| {
         if arguments.append {
             key_file::append(path, keys)
@@ -72,12 +77,12 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, Failure> {
                 .cloned()
                 .collect();
             write(&path, &own).map_err(Failure::input)?;
-            println!("{}: {} keys of node {node}", path.display(), own.len());
+            println!("{}: {} keys for node {node}", path.display(), own.len());
         }
     } else {
         write(&arguments.out, &keys).map_err(Failure::input)?;
         println!(
-            "{}: {} keys, {lanes} lanes for each ordered pair, epoch {}, slot {}",
+            "{}: {} keys, {lanes} lanes per node pair and direction, epoch {}, slot {}",
             arguments.out.display(),
             keys.len(),
             arguments.epoch,

@@ -16,20 +16,21 @@ const LOOK: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
-    /// Show the epoch, how far a rotation is, who lags and why, and the SAs with each peer
+    /// Show the key epoch, the progress of a key rotation, any nodes that delay it, and the SAs for
+    /// each peer
     Status(FormatArguments),
-    /// Change all keys now
+    /// Rotate all keys now
     Rotate(RotateArguments),
-    /// Set how often all keys change, and how long a change takes
+    /// Set the key rotation interval and timeouts
     Policy(PolicyArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct RotateArguments {
-    /// Return when the old keys are gone on all live nodes
+    /// Wait until all live nodes have removed the old keys
     #[arg(short, long)]
     wait: bool,
-    /// Give up waiting then; the rotation goes on
+    /// Stop waiting after this duration. The rotation itself continues
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = values::duration)]
     timeout: Duration,
 }
@@ -37,13 +38,14 @@ pub struct RotateArguments {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 pub struct PolicyArguments {
-    /// From one rotation to the next, 10m to 7d
+    /// Time between key rotations, from 10m to 7d
     #[arg(long, value_name = "DURATION", value_parser = values::interval)]
     interval: Option<Duration>,
-    /// How long a rotation waits for nodes that are slow, before it goes on without them
+    /// How long a rotation waits for slow nodes before it continues without them
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     deadline: Option<Duration>,
-    /// How long the old keys are still received after all send in the new ones
+    /// How long nodes still accept the old keys after all nodes have started sending with the new
+    /// keys
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     grace: Option<Duration>,
 }
@@ -62,7 +64,8 @@ pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome
             let policy = context.client.set_key_policy(&request).await?;
             let words = |seconds| humantime::format_duration(Duration::from_secs(seconds));
             context.terminal.line(format!(
-                "All keys change every {}. A rotation waits up to {} for slow nodes, and keeps the old keys for at least {}.",
+                "Keys rotate every {}. A rotation waits up to {} for slow nodes, and keeps the \
+                 old keys for at least {}.",
                 words(policy.interval_seconds),
                 words(policy.deadline_seconds),
                 words(policy.grace_seconds)
@@ -87,7 +90,7 @@ fn render(keys: &KeysStatus, now: Time) -> String {
     let mut text = String::new();
     match &keys.cluster {
         Some(cluster) => text += &of_cluster(cluster, now),
-        None => text += "No manager can be reached: traffic goes on with the present keys.\n",
+        None => text += "No manager is reachable. Traffic continues with the current keys.\n",
     }
     text.push('\n');
     let rows: Vec<[String; 8]> = keys.peers.iter().map(of_peer).collect();
@@ -123,7 +126,7 @@ fn of_cluster(cluster: &ClusterKeys, now: Time) -> String {
             human::about(since.age(now))
         ),
         (_, None) if cluster.keepers > 0 => format!(
-            "{}: {} SAs of the epoch before, for late packets",
+            "{}: {} SAs of the previous epoch for late packets",
             cluster.phase.name(),
             human::count(cluster.keepers, "node still holds", "nodes still hold")
         ),
@@ -146,8 +149,8 @@ fn of_cluster(cluster: &ClusterKeys, now: Time) -> String {
         let blamed = match laggard.blamed_by {
             0 => String::new(),
             by => format!(
-                " ({} for it)",
-                human::count(by as usize, "node waits", "nodes wait")
+                " ({} for this node)",
+                human::count(by as usize, "node is waiting", "nodes are waiting")
             ),
         };
         text += &format!("  {}: {}{blamed}\n", laggard.name, laggard.reason);
@@ -189,7 +192,8 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
     let target = begun.epoch.number;
     if !arguments.wait {
         context.terminal.line(format!(
-            "Rotation to epoch {target} has begun: `overlay keys status` shows how far it is."
+            "Key rotation to epoch {target} has started. Run `overlay keys status` to see its \
+             progress."
         ))?;
         return Ok(Outcome::Good);
     }
@@ -197,7 +201,8 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
     match tokio::time::timeout(arguments.timeout, waiting).await {
         Ok(done) => done,
         Err(_) => Err(Failure::Host(anyhow!(
-            "the rotation to epoch {target} was not over after {}: it goes on, `overlay keys status` shows who lags",
+            "the key rotation to epoch {target} did not finish within {} and is still in \
+             progress: run `overlay keys status` to see which nodes delay it",
             humantime::format_duration(arguments.timeout)
         ))),
     }
@@ -212,7 +217,7 @@ async fn follow(context: &mut Context, target: u32) -> Result<Outcome, Failure> 
             let epoch = cluster.epoch.number;
             if epoch > target || (epoch == target && cluster.phase == Phase::Stable) {
                 context.terminal.line(format!(
-                    "Epoch {target} is active and the old keys are gone."
+                    "Epoch {target} is active and the old keys have been removed."
                 ))?;
                 return Ok(Outcome::Good);
             }
@@ -221,7 +226,7 @@ async fn follow(context: &mut Context, target: u32) -> Result<Outcome, Failure> 
                 told = Some(phase);
                 context.terminal.line(match phase {
                     Phase::Retiring => format!(
-                        "retiring the epoch before: {} SAs of it, for late packets",
+                        "retiring the previous epoch: {} its SAs for late packets",
                         human::count(cluster.keepers, "node still holds", "nodes still hold")
                     ),
                     _ => format!(

@@ -13,10 +13,11 @@ use crate::kernel::{
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Interface that carries the underlay
+    /// Underlay network interface
     #[arg(long, value_name = "IF")]
     iface: String,
-    /// Where the XDP program runs: in the driver, in the generic path, or not at all
+    /// XDP attach mode: in the driver (native), in the kernel's generic receive path (generic), or
+    /// without XDP (off)
     #[arg(long, value_enum, default_value_t = Mode::Native)]
     mode: Mode,
 }
@@ -47,7 +48,8 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
         LinkLayer::None => vec![Some(Program::UnderlayAuditL3)],
         LinkLayer::Other(kind) => {
             return Err(Failure::input(anyhow::anyhow!(
-                "{} has a link-layer header of kind {kind}, which the programs cannot read: use an Ethernet or IP device",
+                "{} has link-layer type {kind}, which the BPF programs cannot parse: use an \
+                 Ethernet or IP device",
                 device.name
             )));
         }
@@ -66,8 +68,8 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
             }
             return Err(error.into());
         }
-        println!("{program} on {}", arguments.iface);
+        println!("attached {program} to {}", arguments.iface);
     }
-    println!("pinned below {}", directories.pins.display());
+    println!("pinned under {}", directories.pins.display());
     Ok(Outcome::Good)
 }

@@ -10,27 +10,27 @@ use crate::api::cluster::{AutolockRequest, UnlockKey, UnlockRequest};
 
 #[derive(Debug, clap::Args)]
 pub struct UnlockArguments {
-    /// File with the unlock key, mode 0600, or `-` for standard input
+    /// File that contains the unlock key (mode 0600), or `-` for standard input
     #[arg(long, value_name = "FILE", default_value = "-")]
     key_file: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct KeyArguments {
-    /// Make a new key; the old one is void at once
+    /// Generate a new unlock key. The old key stops working immediately
     #[arg(long)]
     rotate: bool,
-    /// Only the key
+    /// Print only the key
     #[arg(short, long)]
     quiet: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct AutolockArguments {
-    /// Whether an operator must unlock each manager after a restart
+    /// Whether each manager must be unlocked with `overlay unlock` after a restart
     #[arg(value_enum)]
     autolock: Switch,
-    /// Only the key
+    /// Print only the key
     #[arg(short, long)]
     quiet: bool,
 }
@@ -61,15 +61,17 @@ pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outc
     };
     if key.key.is_none() {
         return Err(Failure::Host(anyhow!(if key.autolock {
-            "autolock is on, and its key is nowhere but where you keep it: `overlay unlock-key --rotate` makes another"
+            "autolock is on, but the cluster does not store the unlock key: use your saved copy, \
+             or run `overlay unlock-key --rotate` to generate a new key"
         } else {
-            "autolock is off, so there is no unlock key: `overlay autolock on` makes one"
+            "autolock is off, so there is no unlock key: run `overlay autolock on` to generate \
+             one"
         })));
     }
     if arguments.rotate && !arguments.quiet {
         context
             .terminal
-            .line("Rotated the unlock key of the managers.\n")?;
+            .line("Rotated the managers' unlock key.\n")?;
     }
     print(context, &key, arguments.quiet)
 }

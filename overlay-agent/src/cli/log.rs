@@ -61,7 +61,7 @@ pub async fn run(directories: &Directories) -> Result<Outcome, Failure> {
             _ = look.tick() => {
                 let pinned = loaded(directories)?;
                 if !logs.is_of(&pinned) {
-                    tracing::warn!("the programs were replaced");
+                    tracing::warn!("the BPF programs were replaced; reopening their log");
                     logs = Logs::open(&pinned, print.clone())?;
                 }
             }

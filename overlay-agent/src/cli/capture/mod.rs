@@ -50,21 +50,22 @@ const WHOLE: u32 = 262_144;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Network by name or VNI
+    /// Network name or VNI
     network: String,
-    /// File to create (mode 0600); `-` is standard output, such as for `wireshark -k -i -`
+    /// pcapng file to create (mode 0600), or `-` for standard output, for example to pipe into
+    /// `wireshark -k -i -`
     #[arg(short, long, value_name = "FILE")]
     out: PathBuf,
-    /// Only the containers of these endpoints
+    /// Capture only the traffic of this endpoint (can be repeated)
     #[arg(short, long = "endpoint", value_name = "NAME")]
     endpoints: Vec<String>,
-    /// End after so many packets
+    /// Stop after this many packets
     #[arg(short, long)]
     count: Option<NonZeroU64>,
-    /// End after this time, such as 30s [default: go on until interrupted]
+    /// Stop after this duration, such as 30s [default: run until interrupted]
     #[arg(short, long, value_parser = values::duration)]
     duration: Option<Duration>,
-    /// Keep so many bytes of each packet
+    /// Maximum number of bytes to save from each packet
     #[arg(short, long, value_name = "BYTES", default_value_t = WHOLE, value_parser = clap::value_parser!(u32).range(14..=i64::from(WHOLE)))]
     snaplen: u32,
 }
@@ -76,13 +77,13 @@ pub async fn run(
 ) -> Result<Outcome, Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::Host(anyhow!(
-            "only root may read what containers send: run the command as root"
+            "capturing container traffic requires root privileges: run the command as root"
         )));
     }
     let network = context.client.network(&arguments.network).await?.network;
     let port = loaded(directories)?.maps().config.get()?;
     let port = port
-        .context("the data path is not set up yet: `overlay status` says why")?
+        .context("the data plane is not set up yet: run `overlay status` to see why")?
         .port;
     let name = network.name.to_string();
     let query = EndpointQuery {
@@ -93,7 +94,8 @@ pub async fn run(
     let mut wanted = arguments.endpoints.iter();
     if let Some(missing) = wanted.find(|wanted| there.iter().all(|it| it.name != **wanted)) {
         return Err(Failure::Input(anyhow!(
-            "this node has no endpoint `{missing}` in network {name}: `overlay endpoint ls` lists them"
+            "this node has no endpoint `{missing}` in network {name}: run `overlay endpoint ls` \
+             to list the endpoints"
         )));
     }
     let _only = only(&directories.run)?;
@@ -108,7 +110,7 @@ pub async fn run(
     // Interface 0: packets that were dropped before they reached a container.
     capture.file.interface(
         &name,
-        "dropped on the way to a container",
+        "packets dropped before they reached a container",
         arguments.snaplen,
     )?;
 
@@ -171,11 +173,13 @@ pub async fn run(
         written, dropped, ..
     } = capture;
     context.terminal.note(format!(
-        "overlay: {written} packets of network {name}, {dropped} of them dropped"
+        "overlay: captured {written} packets in network {name}, of which the data plane dropped \
+         {dropped}"
     ))?;
     if taps.missed > 0 {
         context.terminal.note(format!(
-            "overlay: {} packets came too fast and are missing: try a smaller --snaplen, or fewer endpoints",
+            "overlay: {} packets arrived too fast and are missing from the capture: use a \
+             smaller --snaplen, or capture fewer endpoints",
             taps.missed
         ))?;
     }
@@ -279,7 +283,7 @@ impl Taps {
                     open.insert(endpoint.name, tap);
                 }
                 Err(error) => {
-                    tracing::warn!(endpoint = %endpoint.name, %error, "cannot be read yet");
+                    tracing::warn!(endpoint = %endpoint.name, %error, "cannot capture on this endpoint yet; retrying");
                 }
             }
         }
@@ -313,7 +317,7 @@ fn only(run: &Path) -> Result<File, Failure> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(_) => Err(Failure::Host(anyhow!(
-            "another `overlay capture` runs on this host: end it first"
+            "another `overlay capture` is running on this host: stop it first"
         ))),
     }
 }
@@ -323,7 +327,8 @@ fn open(path: &Path) -> Result<Box<dyn Write>, Failure> {
         let out = io::stdout();
         if out.is_terminal() {
             return Err(Failure::Input(anyhow!(
-                "packets are not for a terminal: name a file, or pipe them to a program (`| wireshark -k -i -`)"
+                "cannot write captured packets to a terminal: specify a file, or pipe the output \
+                 to a program (`| wireshark -k -i -`)"
             )));
         }
         return Ok(Box::new(out));

@@ -31,7 +31,7 @@ const ROOM: i32 = 32 << 20;
 pub enum TapError {
     #[error(transparent)]
     Netns(#[from] NetnsError),
-    #[error("interface {0}: {1}")]
+    #[error("cannot capture on interface {0}: {1}")]
     Interface(String, io::Error),
 }
 
