@@ -53,7 +53,7 @@ pub async fn serve<F>(
                 places.push_back(connections.spawn(talk(stream, answer.clone())));
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection for HTTP can't be accepted");
+                tracing::warn!(%error, "failed to accept an HTTP connection");
                 sleep(Duration::from_millis(100)).await;
             }
         }
@@ -77,8 +77,8 @@ async fn talk<F: Future<Output = Answer>>(
         .serve_connection(TokioIo::new(stream), service);
     match timeout(WHOLE, connection).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "a request of HTTP broke"),
-        Err(_) => tracing::debug!("a request of HTTP took too long"),
+        Ok(Err(error)) => tracing::debug!(%error, "HTTP request failed"),
+        Err(_) => tracing::debug!("HTTP request timed out"),
     }
 }
 
@@ -89,7 +89,10 @@ pub fn refusal(status: StatusCode, said: impl Into<Bytes>) -> Answer {
 
 /// The answer to any method but GET.
 pub fn use_get() -> Answer {
-    let mut refusal = refusal(StatusCode::METHOD_NOT_ALLOWED, "use GET\n");
+    let mut refusal = refusal(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "method not allowed: use GET\n",
+    );
     let allowed = header::HeaderValue::from_static("GET");
     refusal.headers_mut().insert(header::ALLOW, allowed);
     refusal

@@ -11,7 +11,7 @@ pub fn program() -> anyhow::Result<Vec<u8>> {
     let found = fs::read(&built).or_else(|_| fs::read(packed)).ok();
     found.with_context(|| {
         format!(
-            "the plugin is not at {}: `cargo xtask build` makes it",
+            "the `ovl` plugin was not found at {}: build it with `cargo xtask build`",
             built.display()
         )
     })

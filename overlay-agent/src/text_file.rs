@@ -23,7 +23,7 @@ pub struct Content {
 pub enum TextFileError {
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("{} is longer than any {} ({} bytes): name the right file", path.display(), content.name, content.most)]
+    #[error("{} is too large to be the {} (limit: {} bytes): check the file name", path.display(), content.name, content.most)]
     TooLong { path: PathBuf, content: Content },
     #[error("{} {source}", path.display())]
     NotText { path: PathBuf, source: NotText },
@@ -102,8 +102,9 @@ pub fn first_line(input: &mut dyn BufRead, most: u64) -> io::Result<Zeroizing<St
         // The other half of the line end.
         Read::take(&mut input, 1).read_to_end(&mut bytes)?;
     }
-    let mut text = encoding::decode(&bytes)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("it {error}")))?;
+    let mut text = encoding::decode(&bytes).map_err(|error| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("the input {error}"))
+    })?;
     let end = text.find('\n').unwrap_or(text.len());
     text.truncate(end);
     Ok(text)
@@ -128,7 +129,7 @@ mod tests {
         fs::write(&path, format!("\u{feff}{text}")).unwrap();
         assert_eq!(*read(&path, SMALL).unwrap(), text.replace('\r', ""));
         for (bytes, why) in [
-            (vec![b'a'; 10_001], "longer than any small text"),
+            (vec![b'a'; 10_001], "too large to be the small text"),
             (b"a\xe9".to_vec(), "save it as UTF-8"),
         ] {
             fs::write(&path, bytes).unwrap();

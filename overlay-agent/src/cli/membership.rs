@@ -23,20 +23,22 @@ use crate::{
 /// Where a node is, and what it is called.
 #[derive(Debug, clap::Args)]
 struct Place {
-    /// Where the agent takes connections of other nodes [default: the first advertised address, port 7790]
+    /// Address on which the agent listens for connections from other nodes [default: the first
+    /// advertised address, port 7790]
     #[arg(long, visible_alias = "listen-addr", value_name = "ADDR[:PORT]", value_parser = values::listen)]
     listen: Option<SocketAddr>,
-    /// Name of the node [default: the host's name]
+    /// Name of the node [default: the hostname]
     #[arg(long)]
     name: Option<NodeName>,
-    /// Label of the node, for rules of networks
+    /// Set a label on the node. Network constraints can match labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
     labels: Vec<(String, String)>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct InitArguments {
-    /// Addresses that other nodes reach: one, or one of IPv4 and one of IPv6
+    /// Addresses at which other nodes can reach this node: one address, or one IPv4 and one IPv6
+    /// address
     #[arg(
         long,
         visible_alias = "advertise-addr",
@@ -48,13 +50,13 @@ pub struct InitArguments {
     advertise: Vec<IpAddr>,
     #[command(flatten)]
     place: Place,
-    /// Ask an operator to unlock this manager after a restart
+    /// Require managers to be unlocked with `overlay unlock` after a restart
     #[arg(long)]
     autolock: bool,
-    /// How often all keys change, 10m to 7d [default: 12h]
+    /// Time between key rotations, from 10m to 7d [default: 12h]
     #[arg(long, value_name = "DURATION", value_parser = values::interval)]
     key_rotation_interval: Option<Duration>,
-    /// Where networks get subnets from [default: 10.0.0.0/8,size=24]
+    /// Address pool from which subnets are allocated to networks [default: 10.0.0.0/8,size=24]
     #[arg(
         long = "default-subnet-pool",
         visible_alias = "default-addr-pool",
@@ -62,20 +64,22 @@ pub struct InitArguments {
         value_parser = values::pool
     )]
     pools: Vec<SubnetPool>,
-    /// UDP port between the nodes, for the whole cluster: another one than that of other VXLAN software [default: 4789]
+    /// UDP port for VXLAN traffic between all nodes of the cluster. Change it to avoid sharing the
+    /// port with other VXLAN software [default: 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     vxlan_port: Option<u16>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct JoinArguments {
-    /// File with the join token, mode 0600, or `-` for standard input
+    /// File that contains the join token (mode 0600), or `-` for standard input
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
-    /// Managers to join at; the first that answers is taken
+    /// Addresses or hostnames of managers. The first manager that responds is used
     #[arg(required = true, value_name = "ADDRESS", value_parser = values::manager)]
     managers: Vec<values::Manager>,
-    /// Addresses that other nodes reach [default: the one that reaches the manager]
+    /// Addresses at which other nodes can reach this node [default: the local address used to reach
+    /// the manager]
     #[arg(
         long,
         visible_alias = "advertise-addr",
@@ -90,10 +94,10 @@ pub struct JoinArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct LeaveArguments {
-    /// Leave also as a manager, with endpoints attached, or with no manager in reach
+    /// Leave even if this node is a manager, has attached endpoints, or cannot reach a manager
     #[arg(short, long)]
     force: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
@@ -118,7 +122,9 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
     let port = vxlan_port.unwrap_or(ClusterSettings::default().port);
     if let Some(others) = port_sharers(port).await {
         context.terminal.note(format!(
-            "UDP {port} is also that of {others}: both work, unless two networks have the same VNI. `--vxlan-port` chooses another port for the whole cluster."
+            "UDP port {port} is also used by {others}. Sharing the port works unless two \
+             networks have the same VNI. Use `--vxlan-port` to choose a different port for the \
+             whole cluster."
         ))?;
     }
     let made = context
@@ -169,16 +175,17 @@ pub fn at(managers: &[SocketAddr]) -> String {
 pub fn how_to_join(role: Role, token: &SecretText, managers: &[SocketAddr]) -> String {
     let at = at(managers);
     format!(
-        "To add a {role} to this cluster, run the following command on the new node and give it the token\n\
-         on standard input:\n\n    overlay join --token-file -{at}\n\n    {}\n\n",
+        "To add a {role} to this cluster, run the following command on the new node and provide \
+         the token\non standard input:\n\n    overlay join --token-file -{at}\n\n    {}\n\n",
         token.expose()
     )
 }
 
 pub fn how_to_unlock(key: &SecretText) -> String {
     format!(
-        "To unlock a manager after it restarts, run `overlay unlock` and provide the following key:\n\n    {}\n\n\
-         Keep it in a password manager: without it a manager cannot be restarted.\n",
+        "To unlock a manager after it restarts, run `overlay unlock` and provide the following \
+         key:\n\n    {}\n\nStore this key in a password manager. Without it, you cannot restart \
+         a manager.\n",
         key.expose()
     )
 }
@@ -202,7 +209,9 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
     let port = ClusterSettings::default().port;
     if let Some(others) = port_sharers(port).await {
         context.terminal.note(format!(
-            "UDP {port}, which clusters use unless they were made with `--vxlan-port`, is also that of {others}: both work, unless two networks have the same VNI."
+            "UDP port {port} is also used by {others}. The cluster uses this port unless it was \
+             created with `--vxlan-port`. Sharing the port works unless two networks have the \
+             same VNI."
         ))?;
     }
     let joined = context
@@ -226,7 +235,8 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
 pub async fn leave(context: &mut Context, arguments: &LeaveArguments) -> Result<Outcome, Failure> {
     context.terminal.confirm(
         arguments.yes,
-        "This node leaves its cluster: its endpoints lose their networks.",
+        "This node will leave the cluster, and its endpoints will be disconnected from their \
+         networks.",
     )?;
     let force = arguments.force;
     context.client.leave(&LeaveRequest { force }).await?;

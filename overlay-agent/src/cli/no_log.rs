@@ -5,7 +5,8 @@ use crate::kernel::host::Directories;
 
 pub async fn run(_: &Directories) -> Result<Outcome, Failure> {
     Err(Failure::Host(anyhow!(
-        "this `overlay` was built without its feature `aya-log`, which reads the logs: `cargo xtask \
-         build --log` builds one that does, and programs that log"
+        "this `overlay` binary was built without the `aya-log` feature, which is required to \
+         read BPF logs: run `cargo xtask build --log` to build the binary and the BPF programs \
+         with logging"
     )))
 }

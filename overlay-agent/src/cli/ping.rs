@@ -15,12 +15,12 @@ const EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Node by name, id, or the beginning of an id
+    /// Node name, ID or ID prefix
     node: String,
-    /// End after so many probes; without it, go on until interrupted
+    /// Stop after this many probes [default: run until interrupted]
     #[arg(short, long)]
     count: Option<NonZeroU32>,
-    /// Lines of text, or one summary as JSON
+    /// Output format (a line of text per probe, or a single JSON summary)
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
@@ -148,15 +148,18 @@ pub(super) fn millis(microseconds: u64) -> String {
 fn line(node: &str, path: &PingedPath) -> String {
     let network = path.network.name();
     let answer = match (path.latency_microseconds, path.mtu) {
-        (None, _) => "no answer".to_owned(),
+        (None, _) => "no response".to_owned(),
         (Some(latency), Some(mtu)) => {
             format!(
-                "answers in {}, also packets of {mtu} bytes",
+                "response in {}, packets of {mtu} bytes get through",
                 millis(latency)
             )
         }
         (Some(latency), None) => {
-            format!("answers in {}, not the largest packets", millis(latency))
+            format!(
+                "response in {}, but full-size packets do not get through",
+                millis(latency)
+            )
         }
     };
     format!("{node}: {network}: {answer}")
@@ -166,7 +169,7 @@ fn render(node: &str, paths: &[Summary]) -> String {
     let mut text = format!("--- {node} ---\n");
     for path in paths {
         text += &format!(
-            "{}: {} sent, {} answered, {}% lost",
+            "{}: {} sent, {} received, {}% lost",
             path.network.name(),
             path.sent,
             path.answered,
@@ -179,7 +182,7 @@ fn render(node: &str, paths: &[Summary]) -> String {
         }) = path.latency_microseconds
         {
             let [least, average, most] = [least, average, most].map(millis);
-            text += &format!("; {least} at least, {average} on average, {most} at most");
+            text += &format!("; round-trip min {least}, avg {average}, max {most}");
         }
         text.push('\n');
     }
@@ -232,7 +235,7 @@ mod tests {
         );
         assert_eq!((encrypted.answered, encrypted.loss_percent), (0, 100));
         let text = render("n2", &summaries);
-        assert!(text.contains("2.500 ms on average"), "{text}");
+        assert!(text.contains("avg 2.500 ms"), "{text}");
         assert!(
             text.ends_with("n2 does not hear\n  remedy: open it\n"),
             "{text}"

@@ -17,20 +17,20 @@ pub fn print(report: &Report, each_step: bool) -> Outcome {
     for failure in &report.failed {
         match &failure.why {
             Why::Refused(why) => eprintln!("failed: {}: {why}", failure.step),
-            Why::Blocked(why) => eprintln!("not done: {}: {why}", failure.step),
+            Why::Blocked(why) => eprintln!("skipped: {}: {why}", failure.step),
         }
     }
     for step in &report.unsettled {
         eprintln!(
-            "not settled: {step}: it was done and is due again, so other software undoes it; \
-             remedy: find what else manages this object, and apply again"
+            "not settled: {step}: this step was applied but is needed again, so other software \
+             is reverting it; remedy: find out what else manages this object, then apply again"
         );
     }
     problems(&report.problems);
     let changes = report.done.len();
     println!("{}", human::count(changes, "change", "changes"));
     if report.interrupted {
-        eprintln!("interrupted: stopped after the last step; apply again to finish");
+        eprintln!("interrupted: stopped before all steps were applied; apply again to finish");
     }
     Outcome::good_if(report.is_complete())
 }

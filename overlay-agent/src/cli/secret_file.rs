@@ -36,7 +36,7 @@ pub fn read(
     // All secrets are letters, digits and hyphens. Word processors make dashes of those.
     match mistake(&secret) {
         Some(found) => Err(Failure::Input(anyhow!(
-            "the secret was changed on its way: {found}, or copy it as plain text"
+            "the secret was altered when it was copied: {found}, or copy it as plain text"
         ))),
         None => Ok(secret),
     }
@@ -48,10 +48,11 @@ fn read_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
         .map_err(Failure::Input)?;
     let found = file
         .metadata()
-        .with_context(|| format!("cannot look at {}", path.display()))?;
+        .with_context(|| format!("cannot read the metadata of {}", path.display()))?;
     if found.is_file() && found.mode() & 0o077 != 0 {
         return Err(Failure::Input(anyhow!(
-            "{} holds a secret and others may use it (mode {:04o}): `chmod 600` it, and consider the secret known",
+            "{} contains a secret but is accessible to other users (mode {:04o}): run `chmod \
+             600` on the file, and treat the secret as compromised",
             path.display(),
             found.mode() & 0o7777
         )));
@@ -60,7 +61,7 @@ fn read_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
     let trimmed = Zeroizing::new(text.trim().to_owned());
     if trimmed.is_empty() {
         return Err(Failure::Input(anyhow!(
-            "{} is empty: put the secret there",
+            "{} is empty: write the secret to this file",
             path.display()
         )));
     }
@@ -147,7 +148,7 @@ mod tests {
         assert_eq!(*typed.ok().unwrap(), "typed");
         assert!(why(reading(Path::new("-"), "\n")).contains("standard input"));
         fs::write(&path, "x".repeat(5000)).unwrap();
-        assert!(why(reading(&path, "")).contains("longer"));
+        assert!(why(reading(&path, "")).contains("too large"));
         fs::write(&path, "\n").unwrap();
         assert!(why(reading(&path, "")).contains("empty"));
         assert!(why(reading(&directory.path().join("none"), "")).contains("none"));

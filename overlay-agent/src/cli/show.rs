@@ -325,7 +325,7 @@ fn endpoints(observed: &Objects) -> Vec<Endpoint> {
                 EndpointEntry::Local { device } | EndpointEntry::Gateway { device } => {
                     match observed.endpoints.get(device) {
                         Some(link) => link.altered.clone(),
-                        None => Some("its device is gone".into()),
+                        None => Some("the endpoint's device no longer exists".into()),
                     }
                 }
                 EndpointEntry::Remote { .. } => None,
@@ -337,7 +337,7 @@ fn endpoints(observed: &Objects) -> Vec<Endpoint> {
 fn render(view: &View) -> String {
     let mut text = String::new();
     if !view.loaded {
-        text.push_str("The programs are not loaded.\n\n");
+        text.push_str("The BPF programs are not loaded.\n\n");
     }
     text += &table::render(
         "Networks",
@@ -456,12 +456,14 @@ fn render(view: &View) -> String {
         }),
     );
     match &view.differences {
-        None => text.push_str("No data plane was applied from a file.\n"),
+        None => text.push_str("No data-plane file has been applied.\n"),
         Some(steps) if steps.is_empty() => {
-            text.push_str("The kernel holds what was applied.\n");
+            text.push_str("The kernel matches the applied state.\n");
         }
         Some(steps) => {
-            text.push_str("To be as applied, the kernel would need to:\n");
+            text.push_str(
+                "The kernel differs from the applied state. These steps would reconcile it:\n",
+            );
             for step in steps {
                 text += &format!("  {step}\n");
             }

@@ -19,9 +19,10 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Ask all hosts, name those that do not answer, and show which is the bottleneck
+    /// Query all hosts, list any that do not respond, and show which host is the bottleneck
     #[arg(long)]
     cluster: bool,
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
@@ -50,14 +51,22 @@ fn render(status: &Status, now: Time) -> String {
         State::Member => row("Cluster", &cluster),
         State::NoCluster => row(
             "Cluster",
-            "none: make one with `overlay init`, or join one with `overlay join`",
+            "none: create a cluster with `overlay init`, or join one with `overlay join`",
         ),
-        State::Locked => row("Cluster", "locked: unlock it with `overlay unlock`"),
-        State::Joining => row("Cluster", "joining, within moments"),
-        State::Stopped => row("Cluster", "this node belongs to one, and does not run"),
+        State::Locked => row(
+            "Cluster",
+            "locked: run `overlay unlock` to unlock this manager",
+        ),
+        State::Joining => row("Cluster", "joining (this should take only a moment)"),
+        State::Stopped => row(
+            "Cluster",
+            "this node is a cluster member, but is not running",
+        ),
         State::Evicted => row(
             "Cluster",
-            &format!("{cluster}, which has removed this node: join again as a new node"),
+            &format!(
+                "{cluster} (this node was removed from the cluster): join again as a new node"
+            ),
         ),
         State::Unknown => row("Cluster", &format!("{cluster} (unknown state)")),
     }
@@ -83,7 +92,7 @@ fn render(status: &Status, now: Time) -> String {
         let quorum = if managers.quorum {
             ""
         } else {
-            "; NO QUORUM: traffic goes on, nothing can be changed"
+            "; NO QUORUM: traffic continues, but the cluster state cannot be changed"
         };
         // Workers do not know who leads, and need not.
         let is_manager = status
@@ -117,7 +126,8 @@ fn render(status: &Status, now: Time) -> String {
             row(
                 "Outdated",
                 &format!(
-                    "{}: until updated, no node tells others labels of endpoints, and networks get no description",
+                    "{}: until these nodes are upgraded, endpoint labels are not shared between \
+                     nodes and network descriptions cannot be set",
                     nodes.outdated.join(", ")
                 ),
             );
@@ -125,7 +135,7 @@ fn render(status: &Status, now: Time) -> String {
         row(
             "Endpoints",
             &format!(
-                "{} here, {} on other nodes",
+                "{} on this node, {} on other nodes",
                 status.endpoints.local, status.endpoints.remote
             ),
         );
@@ -143,7 +153,7 @@ fn render(status: &Status, now: Time) -> String {
         row(
             "VXLAN",
             &format!(
-                "UDP {}, also that of {}",
+                "UDP {}, shared with {}",
                 vxlan.port,
                 vxlan.shared_with.join(", ")
             ),
@@ -217,27 +227,36 @@ fn encryption(encryption: &Encryption) -> String {
         "encrypted networks",
     );
     let mut text = match (encrypted_networks, peers) {
-        (0, _) => "no encrypted network has an endpoint here".to_owned(),
-        (_, 0) => format!("{networks}, no other node shares one"),
+        (0, _) => "no encrypted network has an endpoint on this node".to_owned(),
+        (_, 0) => format!("{networks}, not shared with any other node"),
         _ if open == peers => format!(
             "{networks}, {} open",
             if *peers == 1 {
-                "the one peer is".into()
+                "the only peer is".into()
             } else {
                 format!("all {peers} peers are")
             }
         ),
-        _ => format!("{networks}, only {open} of {peers} peers are open; the others get nothing"),
+        _ => format!(
+            "{networks}, only {open} of {peers} peers are open; encrypted traffic to the other \
+             peers is dropped"
+        ),
     };
     if !plain_networks.is_empty() {
-        text += &format!("; NOT ENCRYPTED by choice: {}", plain_networks.join(", "));
+        text += &format!(
+            "; configured as NOT ENCRYPTED: {}",
+            plain_networks.join(", ")
+        );
     }
     if !egress.is_empty() {
-        text += &format!("; with a way out in clear by choice: {}", egress.join(", "));
+        text += &format!(
+            "; configured with unencrypted egress: {}",
+            egress.join(", ")
+        );
     }
     if *cleartext_stopped > 0 {
         text += &format!(
-            "; {} stopped",
+            "; {} blocked",
             human::count(
                 usize::try_from(*cleartext_stopped).unwrap_or(usize::MAX),
                 "cleartext packet",

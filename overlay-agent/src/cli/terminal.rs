@@ -72,7 +72,7 @@ impl Terminal {
         }
         if !self.interactive {
             return Err(Failure::Input(anyhow!(
-                "nothing done: {warning} Say --yes if that is meant"
+                "confirmation required: {warning} Pass --yes to confirm"
             )));
         }
         output::write(
@@ -84,7 +84,7 @@ impl Terminal {
         if matches!(answer.trim(), "y" | "Y" | "yes") {
             Ok(())
         } else {
-            Err(Failure::Host(anyhow!("nothing done")))
+            Err(Failure::Host(anyhow!("cancelled; nothing was changed")))
         }
     }
 
@@ -101,7 +101,7 @@ impl Terminal {
         text.truncate(end);
         if text.is_empty() {
             return Err(Failure::Input(anyhow!(
-                "nothing came on standard input: pipe the secret to it, or name a file"
+                "standard input is empty: pipe the secret to this command, or specify a file"
             )));
         }
         Ok(text)

@@ -10,20 +10,21 @@ use crate::api::cluster::{JoinToken, RotateToken};
 
 #[derive(Debug, Subcommand)]
 pub enum Token {
-    /// Show how to add a node
+    /// Show the join token and the command that adds a node
     Show(Arguments),
-    /// Make a new token; the old one opens nothing any more
+    /// Generate a new join token. The old token stops working
     Rotate(RotateArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// What a node becomes: worker or manager
+    /// Role of the nodes that join with this token
     #[arg(value_name = "ROLE", value_parser = ["worker", "manager"])]
     role: String,
-    /// Only the token
+    /// Print only the token
     #[arg(short, long, conflicts_with = "format")]
     quiet: bool,
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
@@ -32,7 +33,7 @@ pub struct Arguments {
 pub struct RotateArguments {
     #[command(flatten)]
     token: Arguments,
-    /// Let it expire, such as 1h or 7d [default: never]
+    /// Lifetime of the new token, such as 1h or 7d [default: never expires]
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     expires: Option<Duration>,
 }
@@ -72,7 +73,7 @@ fn print(
             let how = how_to_join(token.role, &token.token, &token.managers);
             let expires = token.expires.map_or(String::new(), |expires| {
                 let left = human::about(expires.until(crate::clock::now()));
-                format!("It expires in {left} ({expires}).\n")
+                format!("The token expires in {left} ({expires}).\n")
             });
             format!(
                 "{done}{}{expires}",

@@ -28,10 +28,10 @@ const NAMED: usize = 2;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Print one picture and end
+    /// Print one snapshot and exit
     #[arg(long)]
     once: bool,
-    /// Tables, or JSON: without --once a line each second
+    /// Output format. Without --once, JSON is printed as one line per second
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }

@@ -30,7 +30,10 @@ pub fn address(text: &str) -> Result<IpAddr, String> {
 /// An address with a port, or one alone and the port that is usual.
 pub fn listen(text: &str) -> Result<SocketAddr, String> {
     socket_address(text).ok_or_else(|| {
-        format!("no address to listen at: write ADDRESS or ADDRESS:PORT (port {DEFAULT_PORT} if left out), such as 192.0.2.1:{DEFAULT_PORT} or [2001:db8::1]:{DEFAULT_PORT}")
+        format!(
+            "not a valid listen address: write ADDRESS or ADDRESS:PORT (the default port is \
+             {DEFAULT_PORT}), such as 192.0.2.1:{DEFAULT_PORT} or [2001:db8::1]:{DEFAULT_PORT}"
+        )
     })
 }
 
@@ -59,7 +62,8 @@ pub fn manager(text: &str) -> Result<Manager, String> {
     }
     let bad = || {
         format!(
-            "no address of a manager: write ADDRESS, ADDRESS:PORT, HOST or HOST:PORT (port {DEFAULT_PORT} if left out)"
+            "not a valid manager address: write ADDRESS, ADDRESS:PORT, HOST or HOST:PORT (the \
+             default port is {DEFAULT_PORT})"
         )
     };
     let (host, port) = match text.split_once(':') {
@@ -92,7 +96,10 @@ impl Manager {
                 let found = tokio::net::lookup_host((host.as_str(), *port))
                     .await
                     .map_err(|error| {
-                        anyhow!("host name {host} cannot be resolved ({error}): give an address")
+                        anyhow!(
+                            "cannot resolve hostname {host} ({error}): specify an IP address \
+                             instead"
+                        )
                     })?;
                 Ok(found.collect())
             }
@@ -112,7 +119,9 @@ pub fn mac(text: &str) -> Result<MacAddr, String> {
 /// `NET[,size=PREFIX]`.
 pub fn pool(text: &str) -> Result<SubnetPool, String> {
     let bad = || {
-        "no pool: write NET or NET,size=PREFIX, such as 10.20.0.0/16,size=24 (24 if left out, 64 for IPv6)".to_owned()
+        "not a valid address pool: write NET or NET,size=PREFIX, such as 10.20.0.0/16,size=24 \
+         (the default size is 24 for IPv4 and 64 for IPv6)"
+            .to_owned()
     };
     let (net, size) = match text.split_once(',') {
         None => (text, None),
@@ -144,7 +153,7 @@ pub fn labels(labels: &[(String, String)]) -> Result<Labels, Failure> {
     for (key, value) in labels {
         if all.insert(key.clone(), value.clone()).is_some() {
             return Err(Failure::Input(anyhow!(
-                "label `{key}` is given twice: give it once"
+                "label `{key}` is specified more than once: specify it only once"
             )));
         }
     }
@@ -153,7 +162,7 @@ pub fn labels(labels: &[(String, String)]) -> Result<Labels, Failure> {
 
 pub fn duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|_| {
-        "no duration: write a number and a unit, such as 30s, 90m, 12h or 7d".to_owned()
+        "not a valid duration: write a number and a unit, such as 30s, 90m, 12h or 7d".to_owned()
     })
 }
 
@@ -166,7 +175,11 @@ pub fn interval(text: &str) -> Result<Duration, String> {
     };
     match policy.check() {
         Ok(()) => Ok(interval),
-        Err(_) => Err("not between 10 minutes and 7 days: write for example 10m, 12h or 7d".into()),
+        Err(_) => Err(
+            "the interval must be between 10 minutes and 7 days: write a value such as 10m, 12h \
+             or 7d"
+                .into(),
+        ),
     }
 }
 
@@ -179,7 +192,8 @@ pub fn check_place(advertise: &[IpAddr], listen: Option<SocketAddr>) -> Result<(
         let of_family = |address: &&IpAddr| Family::of(**address) == family;
         if let [first, second, ..] = advertise.iter().filter(of_family).collect::<Vec<_>>()[..] {
             return Err(Failure::Input(anyhow!(
-                "--advertise has two addresses of one family, {first} and {second}: give at most one of IPv4 and one of IPv6"
+                "--advertise has two addresses of the same IP family, {first} and {second}: \
+                 specify at most one IPv4 and one IPv6 address"
             )));
         }
     }
@@ -270,7 +284,7 @@ mod tests {
     fn labels_are_pairs_and_given_once() {
         assert_eq!(label("zone=a"), Ok(("zone".into(), "a".into())));
         assert_eq!(label("gpu"), Ok(("gpu".into(), String::new())));
-        assert!(label("=a").unwrap_err().contains("key of a label"));
+        assert!(label("=a").unwrap_err().contains("not a valid label key"));
         let twice = [
             ("a".to_owned(), "1".to_owned()),
             ("a".to_owned(), "2".to_owned()),

@@ -5,7 +5,7 @@ use crate::kernel::bpf::{Bpf, Verified};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// One line of JSON for each program
+    /// Print one line of JSON for each BPF program
     #[arg(long)]
     json: bool,
 }
@@ -43,7 +43,7 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, Failure> {
             continue;
         }
         match &line.error {
-            Some(error) => println!("{:<16} refused: {error}", line.program),
+            Some(error) => println!("{:<16} rejected: {error}", line.program),
             None => println!(
                 "{:<16} {:>8} instructions verified, {:>6} bytes of machine code, {:>6} µs",
                 line.program,

@@ -19,7 +19,7 @@ use crate::{
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Desired data plane, TOML or JSON
+    /// Data-plane file that describes the desired state, in TOML or JSON
     file: PathBuf,
 }
 
@@ -54,7 +54,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
                 if let Err(Failure::Input(error) | Failure::Host(error)) =
                     watch.check(&mut pace, start).await
                 {
-                    tracing::error!("cannot check the data path, trying again: {error:#}");
+                    tracing::error!("failed to check the data plane; retrying: {error:#}");
                 }
             }
             () = tokio::time::sleep_until(at(look_at)) => {
@@ -65,12 +65,12 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
                 look_at = Instant::now() + next_look(began.elapsed());
             }
             heard = monitor.changed() => {
-                tracing::debug!(origin = %heard?, "heard of a change");
+                tracing::debug!(origin = %heard?, "received a change notification from the kernel");
                 pace.heard(start.elapsed());
             }
         }
     }
-    println!("not watching any more; the data path stays");
+    println!("stopped watching; the data plane remains in place");
     Ok(Outcome::Good)
 }
 
@@ -104,14 +104,16 @@ impl Watch {
         let desired = match apply::read(&self.file) {
             Ok(read) => read,
             Err(Failure::Input(error) | Failure::Host(error)) => {
-                tracing::error!("the data path stays as it is: {error:#}");
+                tracing::error!(
+                    "failed to reload the data-plane file; the data plane is unchanged: {error:#}"
+                );
                 return Ok(());
             }
         };
         let (host, before) = apply::open(&self.directories, &desired)?;
         self.reconciler.reopen(host, desired)?;
         Record::new(self.reconciler.desired(), &before).write(&self.directories.run)?;
-        tracing::warn!("read {} again", self.file.display());
+        tracing::warn!("reloaded {}", self.file.display());
         self.unsettled = true;
         Ok(())
     }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{arguments, kernel::modules::offload, memory, pages};
 
-/// The daemon of the encrypted overlay network.
+/// The daemon that runs the encrypted overlay network on each host.
 #[derive(Debug, Parser)]
 #[command(name = "overlay-agent", version)]
 struct Arguments {
@@ -23,17 +23,19 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run until SIGTERM or SIGINT; the data path stays in the kernel
+    /// Run the agent until SIGTERM or SIGINT. The data plane stays in the kernel after the agent
+    /// exits
     ///
-    /// SIGHUP reads the configuration again. Started by systemd, it tells when it is ready
-    /// (Type=notify) and that it lives (WatchdogSec=).
+    /// SIGHUP reloads the configuration. Under systemd, the agent reports readiness (Type=notify)
+    /// and sends watchdog keep-alives (WatchdogSec=).
     Run(File),
-    /// Check a configuration and print what is in force with it
+    /// Validate a configuration file and print the effective configuration
     CheckConfig(File),
-    /// Load the kernel modules by which encrypted networks are faster
+    /// Load the kernel modules that speed up encrypted networks
     ///
-    /// They are loaded only if ESP is already in the kernel and the host does not forbid them. On a kernel that they slow
-    /// down they are unloaded. `run` does the same for its first encrypted network.
+    /// The modules are loaded only if ESP support is already in the kernel and the host does not
+    /// forbid them. On kernels where they reduce performance, they are unloaded instead. `run` does
+    /// the same when it sets up the first encrypted network.
     Modules,
     /// Restore the routes that keep overlay traffic off the default route
     ///
@@ -42,13 +44,16 @@ enum Command {
     /// Run one of the helper pods that overlay.yaml starts in Kubernetes
     #[command(subcommand)]
     Kubernetes(kubernetes::HelperPod),
-    /// Print completions for a shell
-    Completions { shell: clap_complete::Shell },
+    /// Print a shell completion script
+    Completions {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Debug, clap::Args)]
 struct File {
-    /// Configuration, TOML [default: /etc/overlay/overlay-agent.toml, where none need be]
+    /// Configuration file in TOML [default: /etc/overlay/overlay-agent.toml, if it exists]
     #[arg(long, value_name = "FILE", env = "OVERLAY_AGENT_CONFIG")]
     config: Option<PathBuf>,
 }
@@ -152,7 +157,7 @@ fn run(path: Option<PathBuf>, config: Config) -> ExitCode {
         .build()
     {
         Ok(runtime) => runtime,
-        Err(error) => return fails(&format_args!("cannot start: {error}")),
+        Err(error) => return fails(&format_args!("failed to start the async runtime: {error}")),
     };
     let configured = Configured {
         path,
@@ -188,7 +193,9 @@ impl Configured {
         let next = match config::load(self.path.as_deref()) {
             Ok(next) => next,
             Err(error) => {
-                tracing::error!("the configuration stays as it is: {error}");
+                tracing::error!(
+                    "failed to reload the configuration; keeping the current settings: {error}"
+                );
                 return false;
             }
         };
@@ -201,7 +208,10 @@ impl Configured {
             );
         }
         for setting in &reloaded.taken {
-            tracing::info!("`{setting}` is taken over from {}", self.path().display());
+            tracing::info!(
+                "applied the new value of `{setting}` from {}",
+                self.path().display()
+            );
         }
         self.config = reloaded.config;
         self.logging.set_level(&self.config.log.level);

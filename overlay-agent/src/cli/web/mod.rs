@@ -13,7 +13,7 @@ use crate::http_server;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Port on 127.0.0.1 [default: any that is free]
+    /// Port to listen on at 127.0.0.1 [default: any free port]
     #[arg(short, long)]
     port: Option<u16>,
 }
@@ -25,25 +25,32 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| {
         let why = match error.kind() {
-            io::ErrorKind::AddrInUse => "another program listens there".to_owned(),
-            io::ErrorKind::PermissionDenied => "ports below 1024 are root's".to_owned(),
+            io::ErrorKind::AddrInUse => "the port is already in use".to_owned(),
+            io::ErrorKind::PermissionDenied => {
+                "ports below 1024 require root privileges".to_owned()
+            }
             _ => error.to_string(),
         };
-        anyhow!("cannot serve at 127.0.0.1:{port}: {why}; name another `--port`, or none")
+        anyhow!(
+            "cannot listen on 127.0.0.1:{port}: {why}; choose a different `--port`, or omit the \
+             option"
+        )
     })?;
     let address = listener.local_addr()?;
     let port = address.port();
     let site = Site::new(context.client.clone());
-    let site =
-        Arc::new(site.map_err(|error| anyhow!("the system gives no random numbers: {error}"))?);
+    let site = Arc::new(
+        site.map_err(|error| anyhow!("failed to get random bytes from the kernel: {error}"))?,
+    );
     // From here on Ctrl-C is an ordinary end.
     let mut interrupts = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     context
         .terminal
         .line(format_args!("http://{address}/{}/", site.secret()))?;
     context.terminal.note(format!(
-        "overlay: whoever has this address sees the cluster, until Ctrl-C. From another machine: \
-         `ssh -N -L {port}:{address} THIS-HOST`, then the same address"
+        "overlay: anyone who has this URL can view the cluster until you press Ctrl-C. To open \
+         it from another machine, run `ssh -N -L {port}:{address} THIS-HOST` there and use the \
+         same URL"
     ))?;
     let answer = move |request| site.clone().answer(request);
     http_server::serve(listener, interrupts.recv(), answer).await;

@@ -93,7 +93,7 @@ impl Site {
             |(first, _): &(&str, &str)| first.as_bytes().ct_eq(self.secret.as_bytes()).into();
         let Some((_, name)) = path.filter(is_secret) else {
             let said =
-                "open the whole address that `overlay web` has printed, with its last slash\n";
+                "open the complete URL that `overlay web` printed, including the trailing slash\n";
             return refusal(StatusCode::FORBIDDEN, said);
         };
         if method != Method::GET {
@@ -112,7 +112,7 @@ impl Site {
         };
         match FILES.iter().find(|(known, ..)| *known == name) {
             Some((_, media_type, content)) => response(StatusCode::OK, media_type, *content),
-            None => refusal(StatusCode::NOT_FOUND, "the page has no such part\n"),
+            None => refusal(StatusCode::NOT_FOUND, "the web UI has no such file\n"),
         }
     }
 
