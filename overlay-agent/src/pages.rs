@@ -11,7 +11,7 @@ use clap_mangen::Man;
 
 /// A directory for manual pages that cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot write manual pages to {}: {source}", directory.display())]
+#[error("cannot write man pages to {}: {source}", directory.display())]
 pub struct PagesError {
     directory: PathBuf,
     source: io::Error,
@@ -105,6 +105,12 @@ mod tests {
             let leaf = !text.contains(".SH SUBCOMMANDS");
             let has_example = text.contains(".SH EXAMPLES") || page.starts_with("overlay-agent");
             assert!(has_example || !leaf, "{page} lacks an example");
+            if !page.starts_with("overlay-agent") {
+                let (_, options) = text.split_once("DIRECTORY OPTIONS").expect(page);
+                for option in [r"pin\-dir", r"state\-dir", r"run\-dir", r"\-socket"] {
+                    assert!(options.contains(option), "{page} lacks {option}");
+                }
+            }
             let name = text.split(".SH NAME").nth(1).unwrap();
             let line = name.trim_start().lines().next().unwrap();
             assert!(

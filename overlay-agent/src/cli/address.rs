@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use clap::Subcommand;
 
 use super::{
-    Context, Failure, Format, Outcome,
+    Context, Failure, Format, Outcome, filter_keys,
     listing::{Listing, json},
     table::optional,
     values,
@@ -14,39 +14,41 @@ use crate::api::address::{IpFamily, Reservation, ReserveRequest};
 
 #[derive(Debug, Subcommand)]
 pub enum AddressCommand {
-    /// Keep an address on this node for who names it, across containers and reboots
+    /// Reserve an IP address on this node for containers that request it explicitly
+    ///
+    /// The reservation persists when containers are removed and when the host reboots.
     Reserve(ReserveArguments),
-    /// List the addresses that this node keeps
+    /// List the addresses reserved on this node
     #[command(visible_alias = "list")]
     Ls(Listing),
-    /// Keep addresses no longer; an endpoint that has one goes on to have it
+    /// Release reserved addresses. An endpoint that is using one keeps it
     #[command(visible_alias = "rm")]
     Release(ReleaseArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct ReserveArguments {
-    /// Network
+    /// Network in which to reserve the address
     network: String,
-    /// The address [default: a free one]
+    /// Address to reserve [default: any free address]
     #[arg(long, visible_alias = "ip6", value_name = "ADDR", value_parser = values::address)]
     ip: Option<IpAddr>,
-    /// Choose an IPv6 address
+    /// Allocate an IPv6 address
     #[arg(long, conflicts_with = "ip")]
     ipv6: bool,
-    /// For whom, in your own words
+    /// Free-form note that records who the address is reserved for
     #[arg(long, value_name = "TEXT")]
     owner: Option<String>,
-    /// How the result is printed
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct ReleaseArguments {
-    /// Network
+    /// Network in which the addresses are reserved
     network: String,
-    /// Addresses
+    /// Addresses to release
     #[arg(required = true, value_name = "ADDR", value_parser = values::address)]
     addresses: Vec<IpAddr>,
 }
@@ -82,8 +84,7 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
 }
 
 async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
-    let filters = &listing.filters;
-    filters.check(&["network", "owner"])?;
+    let filters = listing.filters.resolve(filter_keys::ADDRESSES)?;
     let mut kept = context.client.reservations().await?;
     kept.retain(|it| {
         filters.takes("network", |network| it.network == network)

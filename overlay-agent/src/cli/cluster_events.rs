@@ -4,54 +4,38 @@ use anyhow::anyhow;
 use overlay_core::text::visible;
 use tokio::time::{Instant, sleep};
 
-use super::{Context, Failure, Format, Outcome, listing::Filters};
+use super::{Context, Failure, Format, Outcome, filter_keys, listing::Filters};
 use crate::api::{
     client::{ApiClient, ClientError, Events},
     error::Code,
     event::{Event, EventQuery, Kind},
 };
 
-/// Those of the event itself; the others are attributes that some have.
-const KEYS: [&str; 9] = [
-    "type",
-    "event",
-    "name",
-    "network",
-    "peer",
-    "direction",
-    "source",
-    "destination",
-    "protocol",
-];
 /// How long an agent may be away, and between two looks for the next.
 const AWAY: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Wait for more until interrupted, also while the agent is started anew
+    /// Keep printing new events until interrupted, even across agent restarts
     #[arg(long)]
     follow: bool,
-    /// Only those after this sequence number
+    /// Show only events after this sequence number
     #[arg(long, value_name = "SEQUENCE")]
     after: Option<u64>,
     #[command(flatten)]
     filters: Filters,
-    /// Lines of text or of JSON
+    /// Output format (one line per event)
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
-    arguments.filters.check(&KEYS)?;
+    let filters = arguments.filters.resolve(filter_keys::EVENTS)?;
     let kinds = Kind::ALL.map(Kind::name);
-    if let Some(other) = arguments
-        .filters
-        .values("type")
-        .find(|kind| !kinds.contains(kind))
-    {
+    if let Some(other) = filters.values("type").find(|kind| !kinds.contains(kind)) {
         return Err(Failure::Input(anyhow!(
-            "no event is of type `{other}`: use {}",
+            "unknown event type `{other}`: use one of {}",
             kinds.join(", ")
         )));
     }
@@ -63,7 +47,14 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         let mut agent = process(&context.client).await?;
         let mut events = context.client.events(query).await?;
         loop {
-            let ended = print(context, arguments, &mut events, &mut query.after).await;
+            let ended = print(
+                context,
+                arguments.format,
+                &filters,
+                &mut events,
+                &mut query.after,
+            )
+            .await;
             if !arguments.follow {
                 return ended;
             }
@@ -73,7 +64,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             }
             context
                 .terminal
-                .note("overlay: the agent has ended: waiting for the next")?;
+                .note("overlay: the agent has stopped; waiting for it to restart")?;
             (agent, events) = next_agent(&context.client, agent, &mut query).await?;
         }
     };
@@ -125,7 +116,8 @@ async fn next_agent(
 /// Prints events until there are no more; `last` is the sequence number of the one before.
 async fn print(
     context: &mut Context,
-    arguments: &Arguments,
+    format: Format,
+    filters: &Filters,
     events: &mut Events,
     last: &mut Option<u64>,
 ) -> Result<(), Failure> {
@@ -135,13 +127,13 @@ async fn print(
         // What the agent keeps has a beginning, whatever was asked for.
         if missed > 0 && !first {
             context.terminal.note(format!(
-                "overlay: {missed} events are left out: they came too fast, or are not kept any longer"
+                "overlay: skipped {missed} events that arrived too fast or are no longer stored"
             ))?;
         }
         first = false;
         *last = Some(event.sequence);
-        if is_wanted(&arguments.filters, &event) {
-            let text = match arguments.format {
+        if is_wanted(filters, &event) {
+            let text = match format {
                 Format::Json => serde_json::to_string(&event)?,
                 Format::Table => line(&event),
             };
@@ -152,20 +144,21 @@ async fn print(
 }
 
 fn is_wanted(filters: &Filters, event: &Event) -> bool {
-    KEYS.iter().all(|key| {
+    let has = |key: &str, value: &str| event.attributes.get(key).is_some_and(|is| is == value);
+    let is_about = |kind: Kind, name: &str| event.kind == kind && event.name == name;
+    filter_keys::EVENTS.keys.iter().all(|key| {
         filters.takes(key, |value| match *key {
             "type" => event.kind.name() == value,
             "event" => event.action == value,
             "name" => event.name == value,
+            "node" => is_about(Kind::Node, value) || has("node", value) || has("peer", value),
+            "endpoint" => is_about(Kind::Endpoint, value) || has("endpoint", value),
             // With or without the port that follows.
             "protocol" => event
                 .attributes
                 .get("protocol")
                 .is_some_and(|is| is == value || is.split(' ').next() == Some(value)),
-            attribute => event
-                .attributes
-                .get(attribute)
-                .is_some_and(|is| is == value),
+            attribute => has(attribute, value),
         })
     })
 }
@@ -187,4 +180,43 @@ fn line(event: &Event) -> String {
         text.push(')');
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn host_and_container_match_the_subject_or_an_attribute() {
+        for (key, kind, name, attributes, expected) in [
+            ("host", "node", "x", json!({}), true),
+            ("host", "drop", "NoSa", json!({"peer": "x"}), true),
+            ("host", "service", "web", json!({"node": "x"}), true),
+            ("host", "endpoint", "x", json!({}), false),
+            ("container", "endpoint", "x", json!({}), true),
+            (
+                "container",
+                "service",
+                "web",
+                json!({"endpoint": "x"}),
+                true,
+            ),
+            ("container", "network", "x", json!({}), false),
+        ] {
+            let event = json!({
+                "sequence": 1,
+                "time": "2023-11-14T22:13:20Z",
+                "kind": kind,
+                "action": "test",
+                "name": name,
+                "attributes": attributes,
+            });
+            let event: Event = serde_json::from_value(event).unwrap();
+            let filters = Filters::new(vec![(key.to_owned(), "x".to_owned())]);
+            let filters = filters.resolve(filter_keys::EVENTS).unwrap();
+            assert_eq!(is_wanted(&filters, &event), expected, "{key} {kind}");
+        }
+    }
 }

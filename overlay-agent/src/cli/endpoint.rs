@@ -9,7 +9,7 @@ use overlay_core::{
 use overlay_ebpf::abi::MacAddr;
 
 use super::{
-    Context, Failure, Format, Outcome, human,
+    Context, Failure, Format, Outcome, filter_keys, human,
     listing::{Listing, joined, json, labels},
     table, values,
 };
@@ -19,44 +19,45 @@ use crate::api::endpoint::{
 
 #[derive(Debug, Subcommand)]
 pub enum EndpointCommand {
-    /// Attach a network namespace of this host to a network
+    /// Attach a network namespace on this host to a network
     Attach(Box<AttachArguments>),
-    /// Detach endpoints of this node
+    /// Detach endpoints on this node from a network
     #[command(visible_alias = "rm")]
     Detach(DetachArguments),
     /// List endpoints
     #[command(visible_alias = "list")]
     Ls(LsArguments),
-    /// Show endpoints of this node in full
+    /// Show detailed information about endpoints on this node
     Inspect(InspectArguments),
 }
 
 #[derive(Debug, clap::Args)]
 #[group(id = "place", required = true, multiple = false)]
 struct Place {
-    /// Network namespace in /run/netns, as `ip netns` makes them
+    /// Name of a network namespace in /run/netns, as created by `ip netns`
     #[arg(long, value_name = "NAME")]
     netns: Option<String>,
-    /// Network namespace of a process
+    /// Use the network namespace of the process with this ID
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pid: Option<u32>,
-    /// Network namespace at a path, such as /var/run/docker/netns/…
+    /// Path of a network namespace, such as /var/run/docker/netns/…
     #[arg(long, value_name = "FILE")]
     path: Option<PathBuf>,
-    /// This host itself: it keeps its gateway without endpoints, too
+    /// Attach the host itself, so that it keeps its gateway even when it has no endpoints in the
+    /// network
     #[arg(long, conflicts_with_all = ["ip", "mac", "interface", "name", "labels", "routes", "publish", "owns"])]
     host: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct AttachArguments {
-    /// Network
+    /// Network to attach to
     network: String,
     #[command(flatten)]
     place: Place,
     #[command(flatten)]
     options: AttachOptions,
-    /// Ask as an orchestrator: also for networks that are not attachable
+    /// Attach as an orchestrator, which is also allowed for networks that are not attachable
     #[arg(long)]
     managed: bool,
 }
@@ -64,37 +65,42 @@ pub struct AttachArguments {
 /// What an endpoint is, with `endpoint attach` and `network connect`.
 #[derive(Debug, clap::Args)]
 pub struct AttachOptions {
-    /// Address of the endpoint; for a family without one an address is chosen
+    /// IP address of the endpoint. An address is allocated for each IP family that you do not
+    /// specify
     #[arg(long, visible_alias = "ip6", value_name = "ADDR", value_parser = values::address)]
     ip: Vec<IpAddr>,
-    /// MAC address [default: made of the address]
+    /// MAC address [default: derived from the IP address]
     #[arg(long, visible_alias = "mac-address", value_name = "MAC", value_parser = values::mac)]
     mac: Option<MacAddr>,
     /// Name of the interface in the network namespace
     #[arg(long, value_name = "NAME", default_value = DEFAULT_INTERFACE)]
     interface: String,
-    /// Name of the endpoint, a DNS label [default: the name of the network namespace]
+    /// Name of the endpoint, which must be a valid DNS label [default: the name of the network
+    /// namespace]
     #[arg(long)]
     name: Option<String>,
-    /// Label of the endpoint, for rules of the network
+    /// Set a label on the endpoint. Network constraints can match labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
     labels: Vec<(String, String)>,
-    /// Route over the interface, beside those to the network's subnets
+    /// Add a route through the interface, in addition to the routes to the network's subnets
     #[arg(long = "route", value_name = "NET[,via=ADDR]", value_parser = route)]
     routes: Vec<RouteSpec>,
-    /// Port of this host that leads to one of the endpoint, in a network with `--opt gateway`
+    /// Publish a port of the endpoint on this host. Requires a network created with `--opt gateway`
     #[arg(short, long, value_name = "[ADDR:]HOST:ENDPOINT[/udp]")]
     publish: Vec<PublishedPort>,
-    /// Subnet behind the endpoint, which gets the packets for it and may send from it
+    /// Route a subnet to the endpoint. The endpoint receives the packets for this subnet and may
+    /// send from its addresses
     #[arg(long, value_name = "NET", value_parser = values::net)]
     owns: Vec<ipnet::IpNet>,
-    /// How the result is printed
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
 
 fn route(text: &str) -> Result<RouteSpec, String> {
-    let bad = || "no route: write NET or NET,via=ADDR, such as 10.1.0.0/16,via=10.0.9.1".to_owned();
+    let bad = || {
+        "not a valid route: write NET or NET,via=ADDR, such as 10.1.0.0/16,via=10.0.9.1".to_owned()
+    };
     let (to, via) = match text.split_once(',') {
         None => (text, None),
         Some((to, via)) => {
@@ -120,18 +126,18 @@ fn route(text: &str) -> Result<RouteSpec, String> {
 
 #[derive(Debug, clap::Args)]
 pub struct DetachArguments {
-    /// Network
+    /// Network that the endpoints are attached to
     network: String,
-    /// Endpoints
+    /// Names of the endpoints to detach
     #[arg(required = true)]
     endpoints: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct LsArguments {
-    /// Only those of this network
+    /// List only the endpoints in this network
     network: Option<String>,
-    /// Those of other nodes too
+    /// Include endpoints on other nodes
     #[arg(short, long)]
     all: bool,
     #[command(flatten)]
@@ -140,9 +146,9 @@ pub struct LsArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct InspectArguments {
-    /// Network
+    /// Network that the endpoints are attached to
     network: String,
-    /// Endpoints
+    /// Names of the endpoints to inspect
     #[arg(required = true)]
     endpoints: Vec<String>,
 }
@@ -163,7 +169,7 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
                 (.., Some(path)) => Netns::Path(path),
                 (None, None, None) => {
                     return Err(Failure::Input(anyhow!(
-                        "no network namespace: say --netns, --pid or --path"
+                        "no network namespace was specified: pass --netns, --pid or --path"
                     )));
                 }
             };
@@ -224,7 +230,8 @@ pub async fn attach(
     let checked = request.clone().into_request().map_err(Failure::input)?;
     if request.name.is_none() && !is_label(&checked.name, b"-") {
         return Err(Failure::Input(anyhow!(
-            "the network namespace is named `{}`, which is no DNS label: give the endpoint a name (`--name`)",
+            "the network namespace name `{}` is not a valid DNS label, so it cannot be the \
+             endpoint name: specify a name with `--name`",
             checked.name
         )));
     }
@@ -257,8 +264,7 @@ fn print_attached(
 }
 
 async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Failure> {
-    let filters = &arguments.listing.filters;
-    filters.check(&["name", "node", "network", "label"])?;
+    let filters = arguments.listing.filters.resolve(filter_keys::ENDPOINTS)?;
     let query = EndpointQuery {
         network: arguments.network,
         all: arguments.all,
@@ -322,7 +328,7 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Fa
     let number = human::count(closed.len(), "endpoint is", "endpoints are");
     context
         .terminal
-        .note(format!("overlay: {number} closed:"))?;
+        .note(format!("overlay: {number} closed (traffic is dropped):"))?;
     for (endpoint, problem) in closed {
         let labels = labels(&endpoint.labels);
         let labels = if labels.is_empty() {

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Context, Failure, Format, Outcome, human,
+    Context, Failure, Format, Outcome, filter_keys, human,
     listing::{Filters, json},
     ping::millis,
     status, table, values,
@@ -20,32 +20,20 @@ use crate::api::{
     status::{Problem, Severity},
 };
 
-const KEYS: [&str; 11] = [
-    "name",
-    "source",
-    "destination",
-    "service",
-    "node",
-    "peer",
-    "network",
-    "protocol",
-    "port",
-    "verdict",
-    "encryption",
-];
 const PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Count for so long, then print
+    /// Collect flows for this duration, then print them
     #[arg(short, long, value_parser = values::duration, default_value = "3s")]
     duration: Duration,
-    /// Print a line when a flow begins, gets another verdict or is closed by TCP, until interrupted, also while the
-    /// agent is started anew
+    /// Run until interrupted, even across agent restarts. Print a line whenever a flow starts, its
+    /// verdict changes or its TCP connection closes
     #[arg(long, conflicts_with = "duration")]
     follow: bool,
     #[command(flatten)]
     filters: Filters,
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
@@ -112,7 +100,7 @@ async fn collect(
                 if !was_away {
                     context
                         .terminal
-                        .note(format!("overlay: {error}; waiting for it"))?;
+                        .note(format!("overlay: {error}; retrying"))?;
                 }
                 is_away = Some(true);
                 sleep_until(asked + PERIOD).await;
@@ -183,10 +171,14 @@ fn follow(
 }
 
 fn filters(given: &Filters) -> Result<FlowFilters, Failure> {
-    given.check(&KEYS)?;
+    let given = &given.resolve(filter_keys::FLOWS)?;
     let texts = |key| given.values(key).map(str::to_owned).collect::<Vec<_>>();
     let port = |port: &str| {
-        let wrong = |_| Failure::Input(anyhow!("`{port}` is no port: give a number up to 65535"));
+        let wrong = |_| {
+            Failure::Input(anyhow!(
+                "`{port}` is not a valid port: specify a number from 0 to 65535"
+            ))
+        };
         port.parse().map_err(wrong)
     };
     Ok(FlowFilters {
@@ -194,7 +186,7 @@ fn filters(given: &Filters) -> Result<FlowFilters, Failure> {
         source: texts("source"),
         destination: texts("destination"),
         service: texts("service"),
-        node: [texts("node"), texts("peer")].concat(),
+        node: texts("node"),
         network: texts("network"),
         protocol: texts("protocol"),
         port: given.values("port").map(port).collect::<Result<_, _>>()?,
@@ -205,7 +197,11 @@ fn filters(given: &Filters) -> Result<FlowFilters, Failure> {
 
 fn choices<T: DeserializeOwned>(given: &Filters, key: &str, all: &str) -> Result<Vec<T>, Failure> {
     let choice = |value: &str| {
-        let wrong = |_| Failure::Input(anyhow!("no flow has the {key} `{value}`: use {all}"));
+        let wrong = |_| {
+            Failure::Input(anyhow!(
+                "`{value}` is not a valid value for the filter `{key}`: use one of {all}"
+            ))
+        };
         serde_json::from_value(value.to_ascii_lowercase().into()).map_err(wrong)
     };
     given.values(key).map(choice).collect()
@@ -254,4 +250,23 @@ fn row(flow: &Flow) -> [String; 11] {
         table::optional(has_retransmits.then(|| sum(|party| party.retransmits.unwrap_or(0)))),
         verdict,
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliases_are_replaced_before_the_request_is_sent() {
+        let given = [
+            ("host", "n1"),
+            ("node", "n2"),
+            ("peer", "n3"),
+            ("container", "web"),
+        ];
+        let given = given.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        let request = filters(&Filters::new(given.to_vec())).unwrap();
+        assert_eq!(request.node, ["n1", "n2", "n3"]);
+        assert_eq!(request.name, ["web"]);
+    }
 }

@@ -2,23 +2,25 @@
 
 use serde::Serialize;
 
-use super::{Context, Failure, Format, Outcome, table};
+use super::{Context, Failure, Format, Outcome, filter_keys::FilterKeys, table};
 use anyhow::anyhow;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Listing {
     #[command(flatten)]
     pub filters: Filters,
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
-    /// Only names
+    /// Print only names
     #[arg(short, long, conflicts_with = "format")]
     quiet: bool,
 }
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Filters {
-    /// Only what matches, as KEY=VALUE; of one key one value must match, of several keys each
+    /// Filter the output (can be repeated). Different keys must all match; for a repeated key other
+    /// than `label`, one value must match
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
     filters: Vec<(String, String)>,
 }
@@ -26,7 +28,7 @@ pub struct Filters {
 pub fn filter(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_ascii_lowercase(), value.to_owned())),
-        _ => Err("no filter: write KEY=VALUE, such as name=web".into()),
+        _ => Err("not a valid filter: write KEY=VALUE, such as name=web".into()),
     }
 }
 
@@ -35,19 +37,16 @@ impl Filters {
         Self { filters }
     }
 
-    /// Refuses keys that the listing does not know: they would match nothing or all.
-    pub fn check(&self, known: &[&str]) -> Result<(), Failure> {
-        match self
-            .filters
-            .iter()
-            .find(|(key, _)| !known.contains(&key.as_str()))
-        {
-            None => Ok(()),
-            Some((key, _)) => Err(Failure::Input(anyhow!(
-                "filter `{key}` is not known here: use {}",
-                known.join(", ")
-            ))),
+    /// Replaces aliases with the keys that they stand for. Rejects unknown keys, which would match nothing or everything.
+    pub fn resolve(&self, known: FilterKeys) -> Result<Self, Failure> {
+        let mut filters = Vec::new();
+        for (given, value) in &self.filters {
+            let key = known.resolve(given).ok_or_else(|| {
+                Failure::Input(anyhow!("unknown filter `{given}`: use one of {known}"))
+            })?;
+            filters.push((key.to_owned(), value.clone()));
         }
+        Ok(Self { filters })
     }
 
     pub fn values<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> + 'a {

@@ -15,6 +15,7 @@ mod doctor;
 mod endpoint;
 mod events;
 mod examples;
+mod filter_keys;
 mod flows;
 mod human;
 mod keygen;
@@ -69,23 +70,50 @@ use crate::{
     state::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR},
 };
 
-/// Encrypted overlay network in eBPF.
+/// Heading of the global options that locate the files of the agent and the data plane.
+const DIRECTORY_OPTIONS: &str = "Directory options";
+
+/// Manage an encrypted container overlay network with an eBPF data plane.
 #[derive(Debug, Parser)]
 #[command(name = "overlay", version)]
 struct Arguments {
-    /// Directory of the pins, on a BPF file system
-    #[arg(long, global = true, env = "OVERLAY_PIN_DIR", default_value = DEFAULT_PIN_ROOT)]
+    /// Directory for pinned BPF programs and maps. It must be on a BPF file system
+    #[arg(
+        long,
+        global = true,
+        help_heading = DIRECTORY_OPTIONS,
+        env = "OVERLAY_PIN_DIR",
+        default_value = DEFAULT_PIN_ROOT
+    )]
     pin_dir: PathBuf,
-    /// Directory of what must survive a reboot: the ledger of used keys
-    #[arg(long, global = true, env = "OVERLAY_STATE_DIR", default_value = DEFAULT_STATE_DIR)]
+    /// Directory for state that must survive a reboot, such as the record of used keys
+    #[arg(
+        long,
+        global = true,
+        help_heading = DIRECTORY_OPTIONS,
+        env = "OVERLAY_STATE_DIR",
+        default_value = DEFAULT_STATE_DIR
+    )]
     state_dir: PathBuf,
-    /// Directory of what ends with a reboot
-    #[arg(long, global = true, env = "OVERLAY_RUN_DIR", default_value = DEFAULT_RUN_DIR)]
+    /// Directory for runtime state, which does not survive a reboot
+    #[arg(
+        long,
+        global = true,
+        help_heading = DIRECTORY_OPTIONS,
+        env = "OVERLAY_RUN_DIR",
+        default_value = DEFAULT_RUN_DIR
+    )]
     run_dir: PathBuf,
-    /// Socket of the agent [default: agent.sock in the run directory]
-    #[arg(long, global = true, env = "OVERLAY_SOCKET", value_name = "FILE")]
+    /// Unix socket of the agent [default: agent.sock in the run directory]
+    #[arg(
+        long,
+        global = true,
+        help_heading = DIRECTORY_OPTIONS,
+        env = "OVERLAY_SOCKET",
+        value_name = "FILE"
+    )]
     socket: Option<PathBuf>,
-    /// Say more on standard error; twice for every step (RUST_LOG overrides)
+    /// Log more detail to standard error; use twice to log every step (RUST_LOG takes precedence)
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
     verbose: u8,
     #[command(subcommand)]
@@ -94,89 +122,94 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make a new cluster with this node as its first manager
+    /// Create a new cluster with this node as its first manager
     Init(membership::InitArguments),
-    /// Join a cluster as a worker or manager, by the token
+    /// Join a cluster as a worker or a manager, depending on the join token
     Join(membership::JoinArguments),
     /// Leave the cluster
     Leave(membership::LeaveArguments),
-    /// Networks of the cluster
+    /// Manage networks
     #[command(subcommand)]
     Network(network::NetworkCommand),
-    /// Endpoints of this node
+    /// Manage endpoints (the network interfaces of containers)
     #[command(subcommand)]
     Endpoint(endpoint::EndpointCommand),
-    /// Services: one address and name for many endpoints
+    /// Manage services, which load-balance one address and name across several endpoints
     #[command(subcommand)]
     Service(service::ServiceCommand),
-    /// Addresses that this node keeps for who names them
+    /// Manage the IP addresses reserved on this node
     #[command(subcommand)]
     Address(address::AddressCommand),
-    /// Nodes of the cluster
+    /// Manage the nodes of the cluster
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Join tokens
+    /// Manage join tokens
     #[command(subcommand)]
     Token(token::Token),
-    /// Show whether all is encrypted, and what is wrong
+    /// Show the encryption status and any problems
     Status(status::Arguments),
-    /// Show the cluster in a browser: a live map, and lists to search
+    /// Serve the web UI, which shows a live map of the cluster and searchable lists
     ///
-    /// It prints an address on loopback with a secret, and serves the page there until interrupted.
+    /// Prints a loopback URL that contains a secret, and serves the web UI at that URL until
+    /// interrupted.
     Web(web::Arguments),
-    /// Show the containers of all hosts by their rates, live
+    /// Show live traffic rates for the containers on all hosts
     Top(top::Arguments),
-    /// Count the connections of all hosts for a moment, and list them by names
-    ///
-    /// Filters: name, source, destination, service, node or peer, network, protocol, port, verdict, encryption.
+    /// Monitor the connections on all hosts for a short time and list them by container and service
+    /// name
     Flows(flows::Arguments),
-    /// List the nodes that this one has tunnels with
+    /// List the nodes to which this node has tunnels
     Peers(listing::Listing),
-    /// Probe the data path to another node
+    /// Test the data plane's connectivity to another node
     ///
-    /// It ends with 1 if the node does not answer, and says what is likely wrong.
+    /// If the node does not respond, the command prints the likely cause and exits with status 1.
     Ping(ping::Arguments),
-    /// Print what happens in the cluster and on this node
+    /// Print events from the cluster and from this node
     Events(cluster_events::Arguments),
-    /// Write what containers of this node send and receive in a network to a file for Wireshark
+    /// Capture the traffic of this node's containers in a network to a file for Wireshark
     ///
-    /// Packets are those of the containers, in clear. Dropped ones have the reason as a comment. For root only.
+    /// The file contains the unencrypted packets as the containers send and receive them. Each
+    /// dropped packet has a comment with the drop reason. Requires root.
     Capture(capture::Arguments),
-    /// Key epochs
+    /// Manage encryption keys and key rotation
     #[command(subcommand)]
     Keys(keys::KeysCommand),
-    /// The authority behind the nodes' certificates
+    /// Manage the certificate authority that issues node certificates
     #[command(subcommand)]
     Ca(backup::Ca),
-    /// Unlock the managers' state on this node
+    /// Unlock this manager after a restart
     Unlock(lock::UnlockArguments),
-    /// Show or change the key that unlocks managers
+    /// Show or rotate the key that unlocks managers
     UnlockKey(lock::KeyArguments),
-    /// Say whether managers must be unlocked after a restart
+    /// Set whether managers must be unlocked after a restart
     Autolock(lock::AutolockArguments),
-    /// Let the managers decide again after the cluster was switched off for over a week
+    /// Confirm that the clock is correct, so that the managers resume after the cluster was shut
+    /// down for more than a week
     ConfirmTime(confirm_time::Arguments),
-    /// Save the managers' state, sealed
+    /// Write an encrypted backup of the cluster state
     Backup(backup::BackupArguments),
-    /// Make this node the manager of a cluster from a backup
+    /// Restore a cluster from a backup, with this node as its manager
     Restore(backup::RestoreArguments),
-    /// The Docker engine of this host
+    /// Set up the Docker integration on this host
     #[command(subcommand)]
     Docker(docker::DockerCommand),
-    /// podman and containerd on this host
+    /// Set up podman and containerd on this host
     #[command(subcommand)]
     Cni(cni::CniCommand),
-    /// The data plane of this node, without a cluster
+    /// Manage this node's data plane directly, without a cluster
     #[command(subcommand)]
     Dataplane(Dataplane),
-    /// Check what this host can do, with a remedy for what it cannot
+    /// Check whether this host meets the requirements, and suggest a fix for each problem
     Doctor(FormatArguments),
-    /// Print completions for a shell
-    Completions { shell: clap_complete::Shell },
-    /// Write the manual pages of `overlay` and `overlay-agent`, for packages
+    /// Print a shell completion script
+    Completions {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
+    },
+    /// Generate the man pages of `overlay` and `overlay-agent` for packaging
     #[command(hide = true)]
     Man {
-        /// Directory of the pages, such as /usr/share/man/man1
+        /// Output directory, such as /usr/share/man/man1
         #[arg(long)]
         out: PathBuf,
     },
@@ -184,28 +217,29 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Dataplane {
-    /// Make the kernel equal to a file
+    /// Configure the kernel to match a data-plane file
     Apply(apply::Arguments),
-    /// Apply a file, then stay and repair what others change
+    /// Apply a data-plane file, then keep running and revert changes made by other software
     ///
-    /// SIGHUP reads the file again; SIGINT and SIGTERM end it and leave the data path in place.
+    /// SIGHUP reloads the file. SIGINT and SIGTERM stop the command and leave the data plane in
+    /// place.
     Watch(watch::Arguments),
-    /// Show what is in the kernel against what was applied
+    /// Show the data plane in the kernel and how it differs from the last applied state
     Show(FormatArguments),
-    /// Print sampled drops (one in `event_sample`)
+    /// Print a sample of dropped packets (one in every `event_sample` drops)
     Events(events::Arguments),
-    /// Print a line for every drop, where the programs were built to log
-    /// (`cargo xtask build --log`), until interrupted
+    /// Print a line for every dropped packet until interrupted. Requires BPF programs built with
+    /// `cargo xtask build --log`
     Log,
-    /// Remove everything of the overlay from the kernel
+    /// Remove the entire data plane from the kernel
     Clear(clear::Arguments),
-    /// Make random keys for all pairs of nodes
+    /// Generate random keys for every pair of nodes
     Keygen(keygen::Arguments),
-    /// Load, pin and attach the underlay programs with an empty configuration
+    /// Load, pin and attach the underlay BPF programs with an empty configuration
     Load(load::Arguments),
-    /// Undo `load`: the same as `clear --yes`
+    /// Undo `load` (same as `clear --yes`)
     Unload,
-    /// Load every program into the kernel once and say what the verifier found
+    /// Load each BPF program into the kernel once and print the verifier's result
     Verify(verify::Arguments),
 }
 
@@ -217,6 +251,7 @@ enum Format {
 
 #[derive(Debug, clap::Args)]
 struct FormatArguments {
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
@@ -284,7 +319,8 @@ struct Context {
 
 /// The definition of the command line, for completions and manual pages.
 pub fn command() -> clap::Command {
-    complete::add(examples::add(<Arguments as clap::CommandFactory>::command()))
+    let command = <Arguments as clap::CommandFactory>::command();
+    complete::add(filter_keys::add(examples::add(command)))
 }
 
 /// Parses the arguments, runs the command, and returns the exit status.
@@ -300,7 +336,7 @@ pub fn main() -> ExitCode {
     {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("overlay: cannot start: {error}");
+            eprintln!("overlay: failed to start the async runtime: {error}");
             return ExitCode::from(1);
         }
     };
@@ -393,7 +429,7 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, Failure>
         | Command::Capture(_)
         | Command::Completions { .. }
         | Command::Man { .. } => Err(Failure::Host(anyhow!(
-            "the agent does not answer this command"
+            "internal error: this command is not handled by the agent"
         ))),
     }
 }
@@ -417,7 +453,7 @@ async fn dataplane(directories: Directories, command: Dataplane) -> Result<Outco
 fn loaded(directories: &Directories) -> Result<Pinned, Failure> {
     Pinned::open(&directories.pins)?.ok_or_else(|| {
         Failure::Host(anyhow!(
-            "no programs are loaded below {}: `overlay dataplane apply` loads them",
+            "no BPF programs are pinned under {}: run `overlay dataplane apply` to load them",
             directories.pins.display()
         ))
     })

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use overlay_core::cluster::{identity::Role, log::names::NodeName};
 
 use super::{
-    Context, Failure, Format, Outcome,
+    Context, Failure, Format, Outcome, filter_keys,
     listing::{Listing, joined, json, labels},
     values,
 };
@@ -15,38 +15,39 @@ pub enum NodeCommand {
     /// List nodes
     #[command(visible_alias = "list")]
     Ls(Listing),
-    /// Show nodes in full
+    /// Show detailed information about nodes
     Inspect(InspectArguments),
-    /// Make nodes managers
+    /// Promote workers to managers
     Promote(Nodes),
-    /// Make managers workers
+    /// Demote managers to workers
     Demote(Nodes),
-    /// Give nodes no new endpoints; they keep what they have
+    /// Stop nodes from accepting new endpoints. Existing endpoints are not affected
     Drain(Nodes),
-    /// Give nodes new endpoints again
+    /// Allow drained nodes to accept new endpoints again
     Activate(Nodes),
-    /// Remove nodes that left or are down; with --force evict them, whatever they do
+    /// Remove nodes that have left or are down. With --force, evict nodes in any state
     #[command(visible_alias = "remove")]
     Rm(RmArguments),
-    /// Change a node
+    /// Update a node
     Update(UpdateArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct Nodes {
-    /// Nodes, by name, id or `self`
+    /// Node names or IDs, or `self` for this node
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct InspectArguments {
-    /// Nodes, by name, id or `self`
+    /// Node names or IDs, or `self` for this node
     #[arg(value_name = "NODE", default_value = "self")]
     nodes: Vec<String>,
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Json)]
     format: Format,
-    /// For people: the same as --format table
+    /// Print human-readable output (same as --format table)
     #[arg(long)]
     pretty: bool,
 }
@@ -55,10 +56,10 @@ pub struct InspectArguments {
 pub struct RmArguments {
     #[command(flatten)]
     nodes: Nodes,
-    /// Evict: the nodes' keys are void for good, and all keys of the cluster change at once
+    /// Evict the nodes: revoke their keys permanently and rotate all cluster keys immediately
     #[arg(short, long)]
     force: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
@@ -66,7 +67,7 @@ pub struct RmArguments {
 #[derive(Debug, clap::Args)]
 #[group(id = "change", required = true, multiple = true)]
 pub struct Change {
-    /// New name
+    /// New name of the node
     #[arg(long)]
     name: Option<NodeName>,
     /// Add a label, or change its value
@@ -75,13 +76,14 @@ pub struct Change {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Whether it takes new endpoints
+    /// Whether the node accepts new endpoints (`pause` is the same as `drain`)
     #[arg(long, value_parser = ["active", "drain", "pause"])]
     availability: Option<String>,
-    /// What it is
+    /// New role of the node
     #[arg(long, value_parser = ["worker", "manager"])]
     role: Option<String>,
-    /// Addresses at which other nodes reach it now: one, or one of IPv4 and one of IPv6
+    /// New addresses at which other nodes can reach the node: one address, or one IPv4 and one IPv6
+    /// address
     #[arg(
         long,
         visible_alias = "advertise-addr",
@@ -96,7 +98,7 @@ pub struct Change {
 pub struct UpdateArguments {
     #[command(flatten)]
     change: Change,
-    /// Node, by name, id or `self`
+    /// Node name or ID, or `self` for this node
     node: String,
 }
 
@@ -113,7 +115,7 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
             update(context, &nodes, &role(Role::Worker), done).await
         }
         NodeCommand::Drain(nodes) => {
-            let done = "is drained: it gets no new endpoints";
+            let done = "is drained and accepts no new endpoints";
             update(context, &nodes, &availability(Availability::Drain), done).await
         }
         NodeCommand::Activate(nodes) => {
@@ -156,7 +158,7 @@ fn changes(change: &Change) -> Result<NodeUpdate, Failure> {
         .find(|(key, _)| change.label_rm.contains(key))
     {
         return Err(Failure::Input(anyhow::anyhow!(
-            "label `{key}` is to be added and removed: say one of the two"
+            "label `{key}` cannot be both added and removed: use either --label-add or --label-rm"
         )));
     }
     Ok(NodeUpdate {
@@ -193,10 +195,11 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, F
     let names = arguments.nodes.nodes.join(", ");
     let warning = if arguments.force {
         format!(
-            "This evicts {names}: keys and certificates are void for good, join tokens and all keys of the cluster change at once."
+            "This will evict {names}. The keys and certificates of evicted nodes are revoked \
+             permanently. The join tokens and all cluster keys are rotated immediately."
         )
     } else {
-        format!("This removes {names} from the cluster.")
+        format!("This will remove {names} from the cluster.")
     };
     context.terminal.confirm(arguments.yes, &warning)?;
     for node in &arguments.nodes.nodes {
@@ -212,8 +215,9 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, F
         context.terminal.line(removed.name)?;
         if let Some(until) = removed.no_joins_until {
             context.terminal.note(format!(
-                "It knew the key of the cluster's root, which changes now: let no host join before {until}, and then with a \
-                 new token (`overlay token show`)."
+                "The evicted manager knew the key of the cluster's root certificate, which is \
+                 being rotated. Do not join any hosts before {until}. After that, use a new join \
+                 token (`overlay token show`)."
             ))?;
         }
     }
@@ -221,8 +225,7 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, F
 }
 
 async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
-    let filters = &listing.filters;
-    filters.check(&["id", "name", "role", "label"])?;
+    let filters = listing.filters.resolve(filter_keys::NODES)?;
     let mut nodes = context.client.nodes().await?;
     nodes.retain(|node| {
         filters.takes("id", |id| node.id.to_string().starts_with(id))

@@ -1,5 +1,5 @@
 use super::{
-    Context, Failure, Outcome, human,
+    Context, Failure, Outcome, filter_keys, human,
     listing::{Listing, joined},
     ping::millis,
     table::optional,
@@ -7,8 +7,7 @@ use super::{
 use crate::api::status::{Peer, PeerPath};
 
 pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
-    let filters = &listing.filters;
-    filters.check(&["name", "status"])?;
+    let filters = listing.filters.resolve(filter_keys::PEERS)?;
     let mut peers = context.client.peers().await?;
     peers.retain(|peer| {
         filters.takes("name", |part| peer.name.contains(part))
@@ -63,14 +62,16 @@ pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Fa
         }
         if let Some(why) = &peer.closed {
             outcome = Outcome::Problem;
-            context
-                .terminal
-                .note(format!("overlay: {} is closed: {why}", peer.name))?;
+            context.terminal.note(format!(
+                "overlay: {} is closed (encrypted traffic is dropped): {why}",
+                peer.name
+            ))?;
         }
         for path in blocked(peer) {
             outcome = Outcome::Problem;
             context.terminal.note(format!(
-                "overlay: no answer from {} over the path of {} networks: `overlay status` says why",
+                "overlay: no response from {} on the path for {} networks: run `overlay status` \
+                 to see why",
                 peer.name,
                 path.network.name()
             ))?;

@@ -12,7 +12,7 @@ use overlay_core::service::{
 };
 
 use super::{
-    Context, Failure, Format, Outcome,
+    Context, Failure, Format, Outcome, filter_keys,
     listing::{Listing, joined, json, labels},
     table, values,
 };
@@ -20,73 +20,77 @@ use crate::api::service::{Service, ServiceCreate, ServiceUpdate};
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
-    /// Give the endpoints of a name, or with some labels, one address
+    /// Create a service that load-balances one address across endpoints selected by name or by
+    /// labels
     Create(CreateArguments),
     /// List services
     #[command(visible_alias = "list")]
     Ls(Listing),
-    /// Show services with their backends, and the connections of this node's clients to each
+    /// Show services, their backends, and the number of connections from this node to each backend
     Inspect(InspectArguments),
-    /// Change a service; running TCP connections go on
+    /// Update a service. Established TCP connections are not affected
     Update(UpdateArguments),
-    /// Remove services, which ends their connections
+    /// Remove services and terminate their connections
     #[command(visible_alias = "remove")]
     Rm(RmArguments),
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum AffinityArgument {
-    /// Each connection has a backend of its own
+    /// Choose a backend separately for each connection
     None,
-    /// The connections of one address have the same
+    /// Send all connections from one client address to the same backend
     Client,
 }
 
 #[derive(Debug, clap::Args)]
 struct Choices {
-    /// Port of the service, and the one of the backends that it leads to [default: each leads to the same]
+    /// Service port, and the backend port to which it is forwarded [default: forward every port to
+    /// the same port on the backends]
     #[arg(short, long = "port", value_name = "PORT[:TARGET][/udp]")]
     ports: Vec<ServicePort>,
-    /// Label that its backends have, each of those given [default: they have the service's name]
+    /// Select backends by label. Backends must have all specified labels [default: select the
+    /// endpoints that have the same name as the service]
     #[arg(long = "selector", value_name = "KEY=VALUE", value_parser = values::label)]
     selector: Vec<(String, String)>,
-    /// Which connections stay together [default: none]
+    /// Session affinity [default: none]
     #[arg(long, value_enum)]
     affinity: Option<AffinityArgument>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct CreateArguments {
-    /// Name, which the network's resolver answers with the service's address
+    /// Name of the service. The network's DNS resolver resolves it to the service address
     #[arg(value_parser = decide::name)]
     name: String,
-    /// Network, by name or VNI
+    /// Network name or VNI
     #[arg(long)]
     network: String,
-    /// Address, of one family or one of each [default: a free one]
+    /// Service address: one address, or one IPv4 and one IPv6 address [default: any free address]
     #[arg(long = "ip", visible_alias = "ip6", value_name = "ADDR", value_parser = values::address)]
     addresses: Vec<IpAddr>,
     #[command(flatten)]
     choices: Choices,
-    /// How the result is printed
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
 
 #[derive(Debug, clap::Args)]
 struct Place {
-    /// Network, by name or VNI, where several have a service of the name
+    /// Network name or VNI. Required if several networks have a service with this name
     #[arg(long)]
     network: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct InspectArguments {
-    /// Services
+    /// Names of the services to inspect
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
     place: Place,
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Json)]
     format: Format,
 }
@@ -95,28 +99,28 @@ pub struct InspectArguments {
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["ports", "selector", "affinity", "all_ports", "by_name"]))]
 pub struct UpdateArguments {
-    /// Service; what is given takes the place of all that it has of that kind
+    /// Name of the service. Each option that you pass replaces all current values of that option
     service: String,
     #[command(flatten)]
     place: Place,
     #[command(flatten)]
     choices: Choices,
-    /// Let each port lead to the same one of the backends
+    /// Forward every port to the same port on the backends
     #[arg(long, conflicts_with = "ports")]
     all_ports: bool,
-    /// Take the endpoints that have the service's name
+    /// Select the endpoints that have the same name as the service, instead of selecting by label
     #[arg(long, conflicts_with = "selector")]
     by_name: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct RmArguments {
-    /// Services
+    /// Names of the services to remove
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
     place: Place,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
@@ -166,7 +170,8 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
         ServiceCommand::Rm(arguments) => {
             let found = find(context, &arguments.services, &arguments.place).await?;
             let names = arguments.services.join(", ");
-            let warning = format!("This removes {names}, and ends the connections.");
+            let warning =
+                format!("This will remove {names} and terminate the existing connections.");
             context.terminal.confirm(arguments.yes, &warning)?;
             for it in found {
                 context.client.remove_service(&it.network, &it.name).await?;
@@ -210,13 +215,16 @@ async fn find(context: &Context, names: &[String], place: &Place) -> Result<Vec<
             (Some(network), _) => context.client.service(network, name).await?,
             (None, [service]) => (*service).clone(),
             (None, []) => {
-                let error = anyhow!("there is no service {name}: `overlay service ls` lists them");
+                let error = anyhow!(
+                    "service {name} does not exist: run `overlay service ls` to list the services"
+                );
                 return Err(Failure::Host(error));
             }
             (None, several) => {
                 let networks = joined(several.iter().map(|it| &it.network));
                 return Err(Failure::Input(anyhow!(
-                    "networks {networks} have a service {name}: say --network"
+                    "service {name} exists in several networks ({networks}): select one with \
+                     --network"
                 )));
             }
         };
@@ -228,8 +236,7 @@ async fn find(context: &Context, names: &[String], place: &Place) -> Result<Vec<
 }
 
 async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
-    let filters = &listing.filters;
-    filters.check(&["name", "network"])?;
+    let filters = listing.filters.resolve(filter_keys::SERVICES)?;
     let mut services = context.client.services().await?;
     services.retain(|it| {
         filters.takes("name", |part| it.name.contains(part))
@@ -265,8 +272,8 @@ fn ports(service: &Service) -> String {
 
 fn pretty(service: &Service) -> String {
     let backends = match service.selector.is_empty() {
-        true => format!("named {}", service.name),
-        false => format!("with {}", labels(&service.selector)),
+        true => format!("endpoints named {}", service.name),
+        false => format!("endpoints with labels {}", labels(&service.selector)),
     };
     let affinity = match service.affinity {
         Affinity::None => "none",

@@ -135,7 +135,7 @@ n3        ready     192.0.2.3   eth0      1500      4 SAs        12        12.3k
     );
     let pinged = good(&running, "ping -c 1 n2").await;
     assert!(
-        pinged.starts_with("n2: plain: answers in 0.412 ms, also packets of 1450 bytes\n"),
+        pinged.starts_with("n2: plain: response in 0.412 ms, packets of 1450 bytes get through\n"),
         "{pinged}"
     );
     assert_eq!(good(&running, "network ls -q").await, "my-net\nlab\n");
@@ -148,6 +148,52 @@ n3        ready     192.0.2.3   eth0      1500      4 SAs        12        12.3k
     assert_eq!(
         good(&running, "node ls -q -f name=n1 -f name=n2").await,
         "n1\nn2\n"
+    );
+}
+
+#[test]
+fn every_help_shows_the_directory_options_under_their_own_heading() {
+    fn check(command: &clap::Command) {
+        let help = command.clone().render_long_help().to_string();
+        let (before, after) = help.split_once("\nDirectory options:\n").expect(&help);
+        for option in ["--pin-dir", "--state-dir", "--run-dir", "--socket"] {
+            assert!(
+                after.contains(option) && !before.contains(option),
+                "{option}: {help}"
+            );
+        }
+        assert!(
+            !after.contains("--verbose") && !after.contains("--help"),
+            "{help}"
+        );
+        command
+            .get_subcommands()
+            .filter(|below| below.get_name() != "help")
+            .for_each(check);
+    }
+    let mut root = command();
+    root.build();
+    check(&root);
+}
+
+#[tokio::test]
+async fn listings_accept_host_and_container_as_filters() {
+    let running = Running::start(Fake::default()).await;
+    for (line, expected) in [
+        ("endpoint ls -aq -f host=n2", "web-2\n"),
+        ("endpoint ls -aq -f container=web-1", "web-1\n"),
+        ("endpoint ls -aq -f host=n1 -f node=n2", "web-1\nweb-2\n"),
+        ("endpoint ls -aq -f host=n2 -f container=web-1", ""),
+        ("node ls -q -f host=n2", "n2\n"),
+        ("peers -q -f host=n3", "n3\n"),
+    ] {
+        assert_eq!(good(&running, line).await, expected, "{line}");
+    }
+    let ended = run_with(&running, "endpoint ls -f pod=a", Typed::Nobody("")).await;
+    assert_eq!(ended.status, 2);
+    assert_eq!(
+        ended.err,
+        "unknown filter `pod`: use one of name (or container), node (or host), network, label"
     );
 }
 
@@ -201,12 +247,12 @@ async fn the_status_says_at_once_whether_all_is_encrypted() {
             "\
 Cluster:     {}
 Node:        n1 (manager, index 1, active)
-Encryption:  2 encrypted networks, all 2 peers are open; NOT ENCRYPTED by choice: lab
+Encryption:  2 encrypted networks, all 2 peers are open; configured as NOT ENCRYPTED: lab
 Epoch:       12, stable, 2 hours old; next rotation in less than a second
 Managers:    3 of 3 reachable, leader n1
 Nodes:       25 of 25 ready
-Endpoints:   12 here, 300 on other nodes
-VXLAN:       UDP 4789, also that of device flannel.1 (VNI 1)
+Endpoints:   12 on this node, 300 on other nodes
+VXLAN:       UDP 4789, shared with device flannel.1 (VNI 1)
 Agent:       version 0.1.0
 
 DROPPED   WHERE     PACKETS   BYTES     MEANING
@@ -220,8 +266,8 @@ NoSa      egress    7         9.8kB     the peer has no live outbound SA
     let ended = run_with(&running, "status", Typed::Nobody("")).await;
     assert_eq!(ended.status, 1);
     for part in [
-        "only 1 of 2 peers are open; the others get nothing",
-        "1 of 3 reachable, no leader; NO QUORUM: traffic goes on",
+        "only 1 of 2 peers are open; encrypted traffic to the other peers is dropped",
+        "1 of 3 reachable, no leader; NO QUORUM: traffic continues",
         "23 of 25 ready, 2 down",
         "closed: n3: it has published no key for epoch 12",
         "alarm: node 3 published two keys\n  remedy: stop one of the two\n",
@@ -237,15 +283,15 @@ NoSa      egress    7         9.8kB     the peer has no live outbound SA
         assert!(ended.err.contains(part), "{part}: {}", ended.err);
     }
     assert!(ended.out.contains("plain blocked"), "{}", ended.out);
-    assert!(ended.err.contains("no answer from n3"), "{}", ended.err);
+    assert!(ended.err.contains("no response from n3"), "{}", ended.err);
     let ended = run_with(&running, "ping --count 1 n2", Typed::Nobody("")).await;
     assert_eq!(ended.status, 1);
     assert_eq!(
         ended.out,
         "\
-n2: plain: no answer
+n2: plain: no response
 --- n2 ---
-plain: 1 sent, 0 answered, 100% lost
+plain: 1 sent, 0 received, 100% lost
 n2 does not hear this node on UDP 4789
   remedy: open it
 "
@@ -270,7 +316,7 @@ async fn a_new_cluster_tells_how_to_join_it() {
             "\
 Cluster {} initialised: current node n1 ({}) is now a manager.
 
-To add a worker to this cluster, run the following command on the new node and give it the token
+To add a worker to this cluster, run the following command on the new node and provide the token
 on standard input:
 
     overlay join --token-file - 192.0.2.1:7790
@@ -283,7 +329,7 @@ To unlock a manager after it restarts, run `overlay unlock` and provide the foll
 
     {UNLOCK_KEY}
 
-Keep it in a password manager: without it a manager cannot be restarted.
+Store this key in a password manager. Without it, you cannot restart a manager.
 ",
             "c1".repeat(16),
             "0a".repeat(16)
@@ -364,7 +410,11 @@ async fn what_destroys_asks_and_without_a_terminal_needs_yes() {
     ] {
         let ended = run_with(&running, line, Typed::Nobody(input)).await;
         assert_eq!(ended.status, 2, "{line}");
-        assert!(ended.err.starts_with("nothing done: "), "{}", ended.err);
+        assert!(
+            ended.err.starts_with("confirmation required: "),
+            "{}",
+            ended.err
+        );
         assert!(ended.err.contains("--yes"), "{}", ended.err);
         let said_no = if input.is_empty() { "n\n" } else { "key\nn\n" };
         let ended = run_with(&running, line, Typed::Somebody(said_no)).await;
@@ -419,16 +469,19 @@ async fn a_rotation_that_is_waited_for_tells_its_phases() {
     let running = Running::start(Fake::default()).await;
     assert_eq!(
         good(&running, "keys rotate --wait").await,
-        "staging epoch 13: 3 of 3 live nodes ready\n\
-         activated epoch 13: 3 of 3 live nodes ready\n\
-         retiring the epoch before: 2 nodes still hold SAs of it, for late packets\n\
-         Epoch 13 is active and the old keys are gone.\n"
+        "staging epoch 13: 3 of 3 live nodes ready\nactivated epoch 13: 3 of 3 live nodes \
+         ready\nretiring the previous epoch: 2 nodes still hold its SAs for late packets\nEpoch \
+         13 is active and the old keys have been removed.\n"
     );
     let out = good(&running, "keys rotate").await;
-    assert!(out.contains("Rotation to epoch 13 has begun"), "{out}");
+    assert!(
+        out.contains("Key rotation to epoch 13 has started"),
+        "{out}"
+    );
     assert_eq!(
         good(&running, "keys policy --interval 6h --grace 30s").await,
-        "All keys change every 6h. A rotation waits up to 1m for slow nodes, and keeps the old keys for at least 30s.\n"
+        "Keys rotate every 6h. A rotation waits up to 1m for slow nodes, and keeps the old keys \
+         for at least 30s.\n"
     );
     let asked = running.fake.asked();
     let request = asked.iter().find(|it| it.starts_with("set_key_policy"));
@@ -455,7 +508,7 @@ Phase:          stable
 Age:            2 hours
 Next rotation:  in less than a second (2023-11-14T22:13:20Z), every 12h
 Ready:          2 of 3 live nodes
-  n3: has not fetched the secrets of the epoch (2 nodes wait for it)
+  n3: has not fetched the secrets of the epoch (2 nodes are waiting for this node)
 
 PEER      STATE     EPOCH     SLOT      LANES     AGE       BYTES     SEQUENCE
 n2        open      12        3         4         2 hours   12.3MB    0.012%
@@ -474,7 +527,7 @@ async fn keys_and_tokens_are_printed_where_that_is_asked_for() {
     );
     let out = good(&running, "token rotate worker --expires 1h").await;
     assert!(out.starts_with("Rotated the worker token.\n\n"), "{out}");
-    assert!(out.contains("It expires in"), "{out}");
+    assert!(out.contains("The token expires in"), "{out}");
     assert_eq!(
         good(&running, "unlock-key -q").await,
         format!("{UNLOCK_KEY}\n")
@@ -529,7 +582,7 @@ async fn events_are_lines() {
     );
     assert_eq!(
         ended.err,
-        "overlay: 1 events are left out: they came too fast, or are not kept any longer\n"
+        "overlay: skipped 1 events that arrived too fast or are no longer stored\n"
     );
     let ended = run_with(
         &running,
@@ -552,11 +605,11 @@ async fn arguments_that_make_no_sense_end_with_2_and_ask_nobody() {
         ("init --advertise 127.0.0.1", "loopback"),
         (
             "init --advertise 192.0.2.1,192.0.2.2",
-            "two addresses of one family",
+            "two addresses of the same IP family",
         ),
         (
             "init --advertise 192.0.2.1 --name A_B",
-            "cannot name a node",
+            "not a valid node name",
         ),
         (
             "init --advertise 192.0.2.1 --key-rotation-interval 1m",
@@ -567,7 +620,7 @@ async fn arguments_that_make_no_sense_end_with_2_and_ask_nobody() {
             "10.0.0.1/8",
         ),
         ("init --advertise 192.0.2.1 --listen x", "ADDRESS:PORT"),
-        ("network ls --filter size=big", "`size` is not known"),
+        ("network ls --filter size=big", "unknown filter `size`"),
         ("network ls --filter big", "KEY=VALUE"),
         ("network ls --format xml", "xml"),
         ("network ls -q --format json", "--quiet"),

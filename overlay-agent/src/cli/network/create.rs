@@ -21,24 +21,32 @@ use crate::api::{
 pub struct Arguments {
     /// Name of the network
     name: NetworkName,
-    /// Driver: `overlay` is the only one
+    /// Network driver. Only `overlay` is supported
     #[arg(short, long, default_value = "overlay", value_parser = driver)]
     driver: String,
-    /// Option: `encrypted`, `mtu=BYTES`, `vni=NUMBER`, `replicate`, `gateway`, `egress`, `dns=false`, `service=NAME,…`, or docker's
-    /// `com.docker.network.driver.mtu=BYTES`, `com.docker.network.driver.overlay.vxlanid_list=NUMBER`
+    /// Encrypt the traffic between hosts (same as `--opt encrypted`)
+    #[arg(long)]
+    encrypted: bool,
+    /// Set a network option: `encrypted`, `mtu=BYTES`, `vni=NUMBER`, `replicate` (forward broadcast
+    /// and multicast), `gateway` (connect hosts to the network), `egress` (allow outbound access
+    /// with SNAT), `dns=false` (no DNS resolver) or `service=NAME,…` (create services). Docker's
+    /// `com.docker.network.driver.mtu=BYTES` and
+    /// `com.docker.network.driver.overlay.vxlanid_list=NUMBER` are also accepted
     #[arg(short, long = "opt", value_name = "NAME[=VALUE]")]
     options: Vec<String>,
-    /// Subnet: one, or one of IPv4 and one of IPv6 [default: one of the cluster's pools]
+    /// Subnet in CIDR notation: one subnet, or one IPv4 and one IPv6 subnet [default: allocated
+    /// from the cluster's address pools]
     #[arg(long = "subnet", value_name = "NET", value_parser = values::net)]
     subnets: Vec<IpNet>,
-    /// Address that no endpoint gets; with `--opt gateway` that of its host [default: the first of the subnet]
+    /// Gateway address, which is never assigned to an endpoint. With `--opt gateway`, each host
+    /// uses this address [default: the first address of the subnet]
     #[arg(long = "gateway", value_name = "ADDR", value_parser = values::address, requires = "subnets")]
     gateways: Vec<IpAddr>,
-    /// Part of the subnet that addresses are given from
+    /// Allocate endpoint addresses from this part of the subnet
     #[arg(long = "ip-range", value_name = "NET", value_parser = values::net, requires = "subnets")]
     ranges: Vec<IpNet>,
-    /// Let anyone who may use the agent of a node attach; with `false` only orchestrators, as with
-    /// Docker's networks
+    /// Allow any user with access to a node's agent to attach endpoints. If `false`, only
+    /// orchestrators can attach, as in Docker
     #[arg(
         long,
         value_name = "BOOL",
@@ -48,11 +56,11 @@ pub struct Arguments {
         default_missing_value = "true"
     )]
     attachable: bool,
-    /// Label of the network
+    /// Set a label on the network
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
     labels: Vec<(String, String)>,
-    /// Rule of who may attach: `node.KEY==VALUE`, `node.KEY!=VALUE`, `node.KEY`, `!node.KEY`, or
-    /// `endpoint.…`
+    /// Restrict which nodes and endpoints can attach, based on their labels: `node.KEY==VALUE`,
+    /// `node.KEY!=VALUE`, `node.KEY`, `!node.KEY`, or the same forms with `endpoint.`
     #[arg(long = "constraint", value_name = "RULE")]
     rules: Vec<Rule>,
 
@@ -81,9 +89,11 @@ fn driver(text: &str) -> Result<String, String> {
     match text {
         "overlay" => Ok(text.to_owned()),
         "bridge" | "host" | "ipvlan" | "macvlan" | "none" => Err(
-            "not a driver of this program, which makes networks across hosts: use `docker network create`, or `overlay`".into(),
+            "this command creates only multi-host networks: use `docker network create` for this \
+             driver, or use `overlay` as the driver"
+                .into(),
         ),
-        _ => Err("not a driver: use `overlay`".into()),
+        _ => Err("unknown driver: use `overlay`".into()),
     }
 }
 
@@ -93,19 +103,20 @@ fn unsupported(arguments: &Arguments) -> Option<String> {
     if arguments.internal {
         return refused(
             "internal",
-            "no network reaches outside by itself, so leave it out",
+            "networks have no outbound access by default, so omit this flag",
         );
     }
     if arguments.ingress {
-        return refused("ingress", "there is no routing mesh, so leave it out");
+        return refused("ingress", "there is no routing mesh, so omit this flag");
     }
     if arguments.ipv6 && !arguments.subnets.iter().any(|net| net.addr().is_ipv6()) {
-        return Some("--ipv6 has no IPv6 subnet: add one with --subnet".into());
+        return Some("--ipv6 requires an IPv6 subnet: add one with --subnet".into());
     }
     if arguments.config_only || arguments.config_from.is_some() {
         return refused(
             "config-only and --config-from",
-            "a network is the same on all nodes, so give its options here",
+            "a network has the same configuration on all nodes, so pass its options to this \
+             command",
         );
     }
     match arguments.scope.as_deref() {
@@ -113,7 +124,7 @@ fn unsupported(arguments: &Arguments) -> Option<String> {
         Some(_) => {
             return refused(
                 "scope",
-                "a network is of the whole cluster, so leave it out",
+                "a network always spans the whole cluster, so omit this flag",
             );
         }
     }
@@ -125,13 +136,13 @@ fn unsupported(arguments: &Arguments) -> Option<String> {
     {
         return refused(
             "ipam-driver and --ipam-opt",
-            "nodes lease addresses from the managers, so leave them out",
+            "nodes lease addresses from the managers, so omit these flags",
         );
     }
     if !arguments.aux_address.is_empty() {
         return refused(
             "aux-address",
-            "keep addresses free with an --ip-range that does not hold them",
+            "to keep addresses unallocated, use an --ip-range that excludes them",
         );
     }
     None
@@ -166,7 +177,8 @@ fn subnets(
             .find(|spec| spec.subnet.contains(gateway) && spec.gateway.is_none())
             .ok_or_else(|| {
                 Failure::Input(anyhow!(
-                    "gateway {gateway} is within no subnet, or the second of one: give each subnet at most one of its own addresses"
+                    "gateway {gateway} is not in any subnet, or its subnet already has a \
+                     gateway: specify at most one gateway per subnet, inside that subnet"
                 ))
             })?;
         spec.gateway = Some(*gateway);
@@ -177,7 +189,8 @@ fn subnets(
             .find(|spec| spec.subnet.contains(range) && spec.ip_range.is_none())
             .ok_or_else(|| {
                 Failure::Input(anyhow!(
-                    "ip-range {range} is within no subnet, or the second of one: give each subnet at most one part of it"
+                    "ip-range {range} is not in any subnet, or its subnet already has a range: \
+                     specify at most one range per subnet, inside that subnet"
                 ))
             })?;
         spec.ip_range = Some(*range);
@@ -195,7 +208,8 @@ fn check(request: &NetworkCreate) -> Result<(), Failure> {
         }
         if families.contains(&subnet.family()) {
             return Err(Failure::Input(anyhow!(
-                "network {} has two subnets of one family: give one of IPv4, one of IPv6, or one of each",
+                "network {} has two subnets of the same IP family: specify at most one IPv4 and \
+                 one IPv6 subnet",
                 request.name
             )));
         }
@@ -203,7 +217,7 @@ fn check(request: &NetworkCreate) -> Result<(), Failure> {
     }
     if request.rules.len() > ClusterNetwork::MAX_RULES {
         return Err(Failure::Input(anyhow!(
-            "{} constraints are more than {}: leave some out",
+            "too many constraints ({}, the maximum is {}): remove some of them",
             request.rules.len(),
             ClusterNetwork::MAX_RULES
         )));
@@ -216,10 +230,19 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, Failure> {
         return Err(Failure::Input(anyhow!(why)));
     }
     let options = options(&arguments.options).map_err(|why| Failure::Input(anyhow!(why)))?;
+    let has_value = |option: &&String| option.starts_with("encrypted=");
+    if arguments.encrypted
+        && !options.encrypted
+        && let Some(option) = arguments.options.iter().find(has_value)
+    {
+        return Err(Failure::Input(anyhow!(
+            "--encrypted conflicts with `--opt {option}`: remove one of them"
+        )));
+    }
     let request = NetworkCreate {
         name: arguments.name,
         vni: options.vni,
-        encrypted: options.encrypted,
+        encrypted: arguments.encrypted || options.encrypted,
         attachable: arguments.attachable,
         replicate: options.replicate,
         mtu: options.mtu,
@@ -275,6 +298,24 @@ mod tests {
     }
 
     #[test]
+    fn the_encrypted_flag_equals_the_option() {
+        for line in [
+            "--encrypted n",
+            "--encrypted -o encrypted n",
+            "--encrypted -o encrypted=true n",
+        ] {
+            assert!(create(line).unwrap().encrypted, "{line}");
+        }
+        assert!(!create("n").unwrap().encrypted);
+        for option in ["encrypted=false", "encrypted=0"] {
+            assert_eq!(
+                create(&format!("--encrypted --opt {option} n")).unwrap_err(),
+                format!("--encrypted conflicts with `--opt {option}`: remove one of them")
+            );
+        }
+    }
+
+    #[test]
     fn options_have_docker_s_names_and_ours() {
         for (line, expected) in [
             ("-o encrypted=true n", (true, None, None)),
@@ -312,17 +353,20 @@ mod tests {
             ("-o secure n", "`secure` is not known"),
             ("--driver bridge n", "docker network create"),
             ("--driver weave n", "use `overlay`"),
-            ("--internal n", "reaches outside"),
+            ("--internal n", "no outbound access"),
             ("--ingress n", "routing mesh"),
             ("--ipv6 n", "--subnet"),
             ("--scope local n", "whole cluster"),
             ("--ipam-driver x n", "lease"),
             ("--aux-address a=10.0.9.5 n", "--ip-range"),
-            ("--config-only n", "same on all nodes"),
+            ("--config-only n", "same configuration on all nodes"),
             ("--subnet 10.0.9.1/24 n", "did you mean 10.0.9.0/24"),
             ("--subnet 10.0.9.0 n", "ADDRESS/PREFIX"),
             ("--subnet 169.254.1.0/24 n", "link-local"),
-            ("--subnet 10.0.9.0/24 --subnet 10.0.8.0/24 n", "one family"),
+            (
+                "--subnet 10.0.9.0/24 --subnet 10.0.8.0/24 n",
+                "same IP family",
+            ),
             ("--subnet 10.0.9.0/24 --gateway 10.0.8.1 n", "10.0.8.1"),
             (
                 "--subnet 10.0.9.0/24 --ip-range 10.0.8.0/25 n",
@@ -330,9 +374,9 @@ mod tests {
             ),
             ("--gateway 10.0.8.1 n", "--subnet"),
             ("--constraint zone==a n", "node.KEY==VALUE"),
-            ("--label =x n", "key of a label"),
+            ("--label =x n", "not a valid label key"),
             ("-n", "unexpected argument"),
-            ("_n", "cannot name a network"),
+            ("_n", "not a valid network name"),
         ] {
             let error = create(line).expect_err(line);
             assert!(error.contains(why), "{line}: {error}");

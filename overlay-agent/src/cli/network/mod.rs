@@ -10,7 +10,7 @@ use clap::Subcommand;
 use super::{
     Context, Failure, Format, Outcome,
     endpoint::{self, AttachOptions},
-    human,
+    filter_keys, human,
     listing::{self, Filters, Listing, joined, json, labels},
     table, values,
 };
@@ -28,48 +28,49 @@ pub enum NetworkCommand {
     /// List networks
     #[command(visible_alias = "list")]
     Ls(Listing),
-    /// Show networks in full
+    /// Show detailed information about networks
     Inspect(InspectArguments),
-    /// Change a network
+    /// Update a network
     Update(UpdateArguments),
-    /// Remove networks without endpoints
+    /// Remove networks that have no endpoints
     #[command(visible_alias = "remove")]
     Rm(RmArguments),
-    /// Connect a network namespace of this host to a network: the same as `endpoint attach`
+    /// Connect a network namespace on this host to a network (same as `endpoint attach`)
     Connect(Box<ConnectArguments>),
-    /// Disconnect a network namespace of this host from a network
+    /// Disconnect a network namespace on this host from a network
     Disconnect(DisconnectArguments),
-    /// Remove all networks without endpoints
+    /// Remove all networks that have no endpoints
     Prune(PruneArguments),
 }
 
 #[derive(Debug, clap::Args)]
 pub struct InspectArguments {
-    /// Networks, by name or VNI
+    /// Network names or VNIs
     #[arg(required = true, value_name = "NETWORK")]
     networks: Vec<String>,
+    /// Output format
     #[arg(long, value_enum, default_value_t = Format::Json)]
     format: Format,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct UpdateArguments {
-    /// Network, by name or VNI
+    /// Network name or VNI
     network: String,
-    /// What it is for, in one line that `network inspect` shows on every node
+    /// One-line description, which `network inspect` shows on every node
     #[arg(long, value_name = "TEXT", required = true)]
     description: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct RmArguments {
-    /// Networks, by name or VNI
+    /// Network names or VNIs
     #[arg(required = true, value_name = "NETWORK")]
     networks: Vec<String>,
-    /// Do not mind networks that are not there
+    /// Do not fail if a network does not exist
     #[arg(short, long)]
     force: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
@@ -78,44 +79,45 @@ pub struct RmArguments {
 pub struct ConnectArguments {
     #[command(flatten)]
     options: AttachOptions,
-    /// Network
+    /// Network to connect to
     network: String,
     /// Network namespace: a name in /run/netns, `pid:PID`, or a path
     #[arg(value_name = "CONTAINER", value_parser = netns)]
     container: Netns,
-    /// Another name of the endpoint
+    /// Additional name for the endpoint (not supported)
     #[arg(long, hide = true, value_parser = unsupported_alias)]
     alias: Option<String>,
-    /// A link to another container
+    /// Link to another container (not supported)
     #[arg(long, hide = true, value_parser = unsupported_link)]
     link: Option<String>,
 }
 
 fn unsupported_alias(_: &str) -> Result<String, String> {
-    Err("an endpoint has one name: say --name".into())
+    Err("aliases are not supported because an endpoint has only one name: use --name".into())
 }
 
 fn unsupported_link(_: &str) -> Result<String, String> {
-    Err("links are not supported: endpoints find each other by name".into())
+    Err("links are not supported: endpoints can already reach each other by name".into())
 }
 
 #[derive(Debug, clap::Args)]
 pub struct DisconnectArguments {
-    /// Network
+    /// Network to disconnect from
     network: String,
-    /// Network namespace, as for `connect`, or name of the endpoint
+    /// Endpoint name, or a network namespace in the same form as for `connect`
     container: String,
-    /// Do not mind if it is not connected
+    /// Do not fail if the container is not connected
     #[arg(short, long)]
     force: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct PruneArguments {
-    /// Only those that match: `until=24h` (made so long ago), `label=KEY=VALUE`
+    /// Remove only networks that match: `until=24h` (created at least that long ago) or
+    /// `label=KEY=VALUE`
     #[arg(long = "filter", value_name = "KEY=VALUE", value_parser = listing::filter)]
     filters: Vec<(String, String)>,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long, visible_alias = "force", visible_short_alias = 'f')]
     yes: bool,
 }
@@ -128,11 +130,13 @@ fn netns(text: &str) -> Result<Netns, String> {
     if let Some(pid) = text.strip_prefix("pid:") {
         return match pid.parse() {
             Ok(pid) if pid > 0 => Ok(Netns::Pid(pid)),
-            _ => Err("no process: write pid:NUMBER".into()),
+            _ => Err("not a valid process ID: write pid:NUMBER".into()),
         };
     }
     if text.is_empty() || text.contains('/') {
-        return Err("no network namespace: write a name in /run/netns, pid:PID, or a path".into());
+        return Err(
+            "not a valid network namespace: write a name in /run/netns, pid:PID, or a path".into(),
+        );
     }
     Ok(Netns::Name(text.to_owned()))
 }
@@ -168,16 +172,7 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
 }
 
 async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
-    let filters = &listing.filters;
-    filters.check(&[
-        "name",
-        "id",
-        "driver",
-        "scope",
-        "label",
-        "encrypted",
-        "attachable",
-    ])?;
+    let filters = listing.filters.resolve(filter_keys::NETWORKS)?;
     let mut networks = context.client.networks().await?;
     let is = |wanted: &str, holds: bool| wanted == if holds { "true" } else { "false" };
     networks.retain(|network| {
@@ -264,7 +259,7 @@ fn pretty(detail: &NetworkDetail, now: Time) -> String {
         "MTU",
         network
             .mtu
-            .map_or("of the underlay".into(), |mtu| mtu.to_string()),
+            .map_or("derived from the underlay".into(), |mtu| mtu.to_string()),
     );
     row("Constraints", joined(&network.rules));
     row("Labels", labels(&network.labels));
@@ -292,7 +287,7 @@ fn pretty(detail: &NetworkDetail, now: Time) -> String {
 async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, Failure> {
     context.terminal.confirm(
         arguments.yes,
-        &format!("This removes {}.", arguments.networks.join(", ")),
+        &format!("This will remove {}.", arguments.networks.join(", ")),
     )?;
     for network in &arguments.networks {
         match context.client.remove_network(network).await {
@@ -332,7 +327,8 @@ async fn disconnect(
     };
     if found.is_empty() && !arguments.force {
         return Err(Failure::Host(anyhow!(
-            "{} is not connected to network {} on this node: `overlay endpoint ls {}` lists what is",
+            "{} is not connected to network {} on this node: run `overlay endpoint ls {}` to \
+             list the connected endpoints",
             arguments.container,
             arguments.network,
             arguments.network
@@ -348,17 +344,16 @@ async fn disconnect(
 }
 
 async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outcome, Failure> {
-    let filters = Filters::new(arguments.filters.clone());
-    filters.check(&["until", "label"])?;
+    let filters = Filters::new(arguments.filters.clone()).resolve(filter_keys::PRUNE)?;
     let mut until = filters.values("until");
     let older: Option<Duration> = until
         .next()
         .map(values::duration)
         .transpose()
-        .map_err(|why| Failure::Input(anyhow!("filter `until`: {why}")))?;
+        .map_err(|why| Failure::Input(anyhow!("invalid filter `until`: {why}")))?;
     if until.next().is_some() {
         return Err(Failure::Input(anyhow!(
-            "filter `until` is given twice: give it once"
+            "filter `until` is specified more than once: specify it only once"
         )));
     }
     let wanted: Vec<(String, String)> = filters
@@ -376,7 +371,7 @@ async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outc
     };
     context.terminal.confirm(
         arguments.yes,
-        "This will remove all networks that have no endpoint on any node.",
+        "This will remove all networks that have no endpoints on any node.",
     )?;
     let pruned = context.client.prune_networks(&request).await?;
     if !pruned.networks.is_empty() {

@@ -12,10 +12,15 @@ fn document() -> PathBuf {
 
 fn reference() -> String {
     let mut text = format!(
-        "{HEADING}\nMade of the command line's own definition; `overlay help COMMAND` says the same.\n"
+        "{HEADING}\nThis section is generated from the command-line definition. `overlay help \
+         COMMAND` shows the same text.\n"
     );
     let mut root = command();
     root.build();
+    text += "\n### Global options\n\nEvery command accepts these options.\n\n";
+    for argument in root.get_arguments().filter(|it| it.is_global_set()) {
+        describe_argument(argument, &mut text);
+    }
     for command in root.get_subcommands() {
         describe(command, &mut text);
     }
@@ -45,26 +50,41 @@ fn describe(command: &clap::Command, text: &mut String) {
         if matches!(argument.get_id().as_str(), "help" | "version") {
             continue;
         }
-        let help = argument.get_help().map(ToString::to_string);
-        let mut help = help.unwrap_or_else(|| "How it is printed".into());
-        let values: Vec<String> = argument
-            .get_possible_values()
-            .iter()
-            .map(|value| value.get_name().to_owned())
-            .collect();
-        let is_flag = !argument.get_action().takes_values();
-        if !is_flag && !values.is_empty() {
-            help += &format!(": {}", values.join(", "));
-        }
-        let default: Vec<_> = argument
-            .get_default_values()
-            .iter()
-            .map(|value| value.to_string_lossy())
-            .collect();
-        if !is_flag && !default.is_empty() {
-            help += &format!(" [default: {}]", default.join(","));
-        }
-        let _ = writeln!(text, "- `{argument}`: {help}");
+        describe_argument(argument, text);
+    }
+}
+
+fn describe_argument(argument: &clap::Arg, text: &mut String) {
+    let help = argument.get_help().map(ToString::to_string);
+    let mut help = help.unwrap_or_else(|| "Output format".into());
+    let values: Vec<String> = argument
+        .get_possible_values()
+        .iter()
+        .map(|value| value.get_name().to_owned())
+        .collect();
+    let is_flag = !argument.get_action().takes_values();
+    if !is_flag && !values.is_empty() {
+        help += &format!(": {}", values.join(", "));
+    }
+    let default: Vec<_> = argument
+        .get_default_values()
+        .iter()
+        .map(|value| value.to_string_lossy())
+        .collect();
+    if !is_flag && !default.is_empty() {
+        help += &format!(" [default: {}]", default.join(","));
+    }
+    if let Some(variable) = argument.get_env() {
+        help += &format!(" [env: {}]", variable.to_string_lossy());
+    }
+    let _ = writeln!(text, "- `{argument}`: {help}");
+}
+
+#[test]
+fn the_reference_lists_the_directory_options() {
+    let text = reference();
+    for option in ["--pin-dir", "--state-dir", "--run-dir", "--socket"] {
+        assert!(text.contains(&format!("- `{option} ")), "{option}");
     }
 }
 
@@ -74,7 +94,8 @@ fn the_reference_in_the_documentation_is_of_this_command_line() {
     let at = document.find(HEADING).expect("a reference");
     assert!(
         document[at..] == reference(),
-        "docs/reference/commands.md is of another command line: `cargo test -p overlay-agent --lib -- --ignored write_reference` writes it"
+        "docs/reference/commands.md is out of date: regenerate it with `cargo test -p \
+         overlay-agent --lib -- --ignored write_reference`"
     );
 }
 
