@@ -130,7 +130,7 @@ impl Bpf {
         })?;
         // Until it is pinned the link ends with its descriptor: a failure here leaves nothing.
         let path = self.pins.link(name, ifindex);
-        sys::object_pin(link.as_fd(), &path).map_err(BpfError::pin("pin the link at", path))
+        sys::object_pin(link.as_fd(), &path).map_err(BpfError::pin("pin the BPF link at", path))
     }
 
     /// Gives a link the current version of its program.
@@ -139,7 +139,7 @@ impl Bpf {
             return Ok(());
         }
         sys::link_update(link.fd.as_fd(), self.fd(link.program)?).map_err(BpfError::pin(
-            "replace the program of the link at",
+            "replace the program of the BPF link at",
             &link.path,
         ))
     }
@@ -150,7 +150,7 @@ impl Bpf {
             .netlink()?
             .device(ifindex)
             .map_err(BpfError::netlink(format!(
-                "look at the device with ifindex {ifindex}"
+                "query the device with ifindex {ifindex}"
             )))?;
         Ok(device.map(|device| device.xdp).unwrap_or_default())
     }
@@ -238,7 +238,7 @@ pub(super) fn remove(link: &PinnedLink) -> Result<(), BpfError> {
     match sys::link_detach(link.fd.as_fd()) {
         // Its device is gone.
         Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {}
-        result => result.map_err(BpfError::pin("detach the link at", &link.path))?,
+        result => result.map_err(BpfError::pin("detach the BPF link at", &link.path))?,
     }
     pin_root::unpin(&link.path)
 }
@@ -256,12 +256,13 @@ pub(super) fn removal_order(name: &str) -> usize {
 
 fn hint(hook: Hook, error: &io::Error) -> Option<&'static str> {
     match (hook, error.raw_os_error()?) {
-        (_, libc::ENODEV) => Some("the device is gone"),
+        (_, libc::ENODEV) => Some("the device was deleted"),
         (_, libc::EPERM) => None,
         // Drivers answer what they like.
         (Hook::Xdp(XdpMode::Native), _) => Some(
-            "the driver refuses native XDP here (it may depend on MTU and channels): use the mode \
-             `generic` or `off` (`xdp` in settings, `--mode` of load)",
+            "the driver rejected native XDP; support can depend on the device's MTU and channel \
+             count, so set the XDP mode to `generic` or `off` (`xdp` in the settings, or \
+             `overlay dataplane load --mode`)",
         ),
         _ => None,
     }

@@ -36,11 +36,12 @@ pub(super) fn clear_locked(root: &Path, lock: Lock) -> Result<(), BpfError> {
     }
     links.sort_by_key(|path| removal_order(program_of(path)));
     for path in links {
-        let link = sys::object_get(&path).map_err(BpfError::pin("open the pin", &path))?;
+        let link =
+            sys::object_get(&path).map_err(BpfError::pin("open the pinned BPF object", &path))?;
         match sys::link_detach(link.as_fd()) {
             // Its device is gone.
             Err(error) if error.raw_os_error() == Some(libc::ENOLINK) => {}
-            result => result.map_err(BpfError::pin("detach the link at", &path))?,
+            result => result.map_err(BpfError::pin("detach the BPF link at", &path))?,
         }
         pin_root::unpin(&path)?;
     }

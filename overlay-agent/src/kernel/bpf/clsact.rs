@@ -51,7 +51,7 @@ pub(super) fn list(netlink: &mut Netlink) -> Result<Vec<Attached>, BpfError> {
                 }
                 Err(error) => {
                     return Err(BpfError::netlink(format!(
-                        "list the filters at {} of ifindex {ifindex}",
+                        "list the {} filters of ifindex {ifindex}",
                         hook.name()
                     ))(error));
                 }
@@ -97,13 +97,14 @@ pub(super) fn attach(
         }
     };
     netlink.add_clsact(ifindex).map_err(failed(
-        "the device needs a clsact qdisc: an `ingress` qdisc in its place must go (`tc qdisc del dev \
-         DEVICE ingress`)",
+        "the device needs a clsact qdisc: if it has an `ingress` qdisc instead, delete that \
+         qdisc (`tc qdisc del dev DEVICE ingress`)",
     ))?;
-    netlink.set_filter(ifindex, hook, PRIORITY, handle(name), fd, name)
+    netlink
+        .set_filter(ifindex, hook, PRIORITY, handle(name), fd, name)
         .map_err(failed(
-            "priority 1 must be free or hold BPF filters for all protocols: see `tc filter show dev \
-             DEVICE`",
+            "TC priority 1 must be unused or contain only BPF filters for all protocols: check \
+             `tc filter show dev DEVICE`",
         ))
 }
 

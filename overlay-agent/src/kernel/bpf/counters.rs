@@ -134,7 +134,7 @@ impl<const KS: usize, const VS: usize> PerCpu<KS, VS> {
         /// Leave an entry that exists as it is (include/uapi/linux/bpf.h).
         const BPF_NOEXIST: u64 = 1;
         let cpus = aya::util::nr_cpus()
-            .map_err(|(path, error)| BpfError::io("count the CPUs in", path)(error))?;
+            .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))?;
         let zero = PerCpuValues::try_from(vec![[0; VS]; cpus])
             .map_err(|source| self.failed("prepare a value for", source.into()))?;
         match self.map.insert(key, zero, BPF_NOEXIST) {

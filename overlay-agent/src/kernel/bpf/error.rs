@@ -9,12 +9,13 @@ use super::netlink::NetlinkError;
 #[derive(Debug, thiserror::Error)]
 pub enum BpfError {
     /// The embedded bytes are no BPF object.
-    #[error("the BPF object cannot be read: {0}")]
+    #[error("cannot parse the BPF object: {0}")]
     Object(String),
 
     /// The object and the agent are of different builds.
     #[error(
-        "the BPF object has no {kind} `{name}`{REMEDY}build agent and object from one source with `cargo xtask build`"
+        "the BPF object has no {kind} `{name}`{REMEDY}build the agent and the BPF object from \
+         the same source with `cargo xtask build`"
     )]
     Missing {
         /// "map" or "program".
@@ -24,8 +25,9 @@ pub enum BpfError {
 
     /// The object's idea of a map differs from the agent's.
     #[error(
-        "map `{map}` of the BPF object has {property} {found}, this agent's ABI has {wanted}{REMEDY}build \
-         agent and object from one source with `cargo xtask build`"
+        "map `{map}` in the BPF object has {property} {found}, but this agent's ABI requires \
+         {wanted}{REMEDY}build the agent and the BPF object from the same source with `cargo \
+         xtask build`"
     )]
     ObjectMap {
         map: &'static str,
@@ -36,8 +38,8 @@ pub enum BpfError {
 
     /// Another process works on the same pins.
     #[error(
-        "the data plane at {} is managed by another process{}{REMEDY}waited {waited:?} for {}; stop that \
-         process or wait for it",
+        "the data plane at {} is managed by another process{}{REMEDY}stop that process or wait \
+         for it to exit (timed out after {waited:?} waiting for the lock {})",
         root.display(), holder.map(|pid| format!(" (pid {pid})")).unwrap_or_default(), lock.display()
     )]
     Locked {
@@ -48,7 +50,7 @@ pub enum BpfError {
     },
 
     /// A file or directory operation failed.
-    #[error("{attempt} {}: {source}", path.display())]
+    #[error("cannot {attempt} {}: {source}", path.display())]
     Io {
         attempt: &'static str,
         path: PathBuf,
@@ -57,21 +59,23 @@ pub enum BpfError {
 
     /// Pins can live on a BPF file system only.
     #[error(
-        "{} is not on a BPF file system{REMEDY}choose a directory below /sys/fs/bpf, or mount one there \
-         (`mount -t bpf bpf DIRECTORY`)",
+        "{} is not on a BPF file system{REMEDY}choose a directory under /sys/fs/bpf, or mount a \
+         BPF file system there (`mount -t bpf bpf DIRECTORY`)",
         .0.display()
     )]
     NotBpffs(PathBuf),
 
     /// Somebody else could change the pins.
-    #[error("{} belongs to user {uid} with mode {mode:o}{REMEDY}pins must be writable by this user alone; remove it or change its owner and mode", path.display())]
+    #[error("the BPF pin directory {} has an unsafe owner or mode (user {uid}, mode \
+         {mode:o}){REMEDY}remove the directory, or change its owner and mode so that only the \
+         current user can write to it", path.display())]
     UnsafeOwner { path: PathBuf, uid: u32, mode: u32 },
 
     /// An agent of another map ABI left its pins.
     #[error(
-        "{} holds the data plane of ABI version {found}, this agent speaks version {wanted}{REMEDY}run the \
-         agent of that version, or remove that data plane with `overlay dataplane clear` (its traffic \
-         stops)",
+        "{} contains a data plane with ABI version {found}, but this agent uses version \
+         {wanted}{REMEDY}run an agent with the matching ABI version, or remove the data plane \
+         with `overlay dataplane clear` (this stops its traffic)",
         root.display()
     )]
     OtherAbi {
@@ -90,8 +94,9 @@ pub enum BpfError {
 
     /// A pinned map cannot be taken over.
     #[error(
-        "pinned map `{map}` has {property} {found}, wanted is {wanted}{REMEDY}{remedy}, or remove the data \
-         plane with `overlay dataplane clear` and apply again (its traffic stops meanwhile)"
+        "pinned map `{map}` has {property} {found}, expected {wanted}{REMEDY}{remedy}, or remove \
+         the data plane with `overlay dataplane clear` and apply it again (this interrupts its \
+         traffic)"
     )]
     MapMismatch {
         map: &'static str,
@@ -102,11 +107,14 @@ pub enum BpfError {
     },
 
     /// The object could not be loaded, before any program was verified.
-    #[error("load the BPF object: {}", chain(.0))]
+    #[error("cannot load the BPF object: {}", chain(.0))]
     Load(#[source] EbpfError),
 
     /// The verifier refused a program.
-    #[error("the kernel refused program `{program}`: {source}; end of the verifier's log:\n{log}")]
+    #[error(
+        "the kernel rejected BPF program `{program}`: {source}; last lines of the verifier \
+         log:\n{log}"
+    )]
     Verifier {
         program: &'static str,
         source: io::Error,
@@ -115,7 +123,7 @@ pub enum BpfError {
     },
 
     /// An operation on a program failed.
-    #[error("{attempt} program `{program}`: {}", chain(source))]
+    #[error("cannot {attempt} BPF program `{program}`: {}", chain(source))]
     Program {
         attempt: &'static str,
         program: &'static str,
@@ -123,7 +131,7 @@ pub enum BpfError {
     },
 
     /// An operation on a pinned object failed.
-    #[error("{attempt} {}: {source}", path.display())]
+    #[error("cannot {attempt} {}: {source}", path.display())]
     Pin {
         attempt: &'static str,
         path: PathBuf,
@@ -131,7 +139,8 @@ pub enum BpfError {
     },
 
     /// A program could not be put on a device.
-    #[error("{attempt} `{program}` on {device} (ifindex {ifindex}, {hook}): {source}{}", hint.map(|hint| format!("; {hint}")).unwrap_or_default())]
+    #[error("cannot {attempt} BPF program `{program}` on {device} (ifindex {ifindex}, {hook}): \
+         {source}{}", hint.map(|hint| format!("; {hint}")).unwrap_or_default())]
     Attach {
         /// "attach", "replace", "detach".
         attempt: &'static str,
@@ -145,8 +154,9 @@ pub enum BpfError {
 
     /// The device runs somebody else's XDP program.
     #[error(
-        "{device} already runs XDP program {program} in {mode} mode{REMEDY}detach it with `ip link set dev \
-         {device} xdp off` (or stop what attached it), or set `xdp = off`"
+        "{device} already runs XDP program {program} in {mode} mode{REMEDY}detach that program \
+         with `ip link set dev {device} xdp off` (or stop the software that attached it), or set \
+         `xdp = off`"
     )]
     ForeignXdp {
         device: String,
@@ -156,14 +166,14 @@ pub enum BpfError {
 
     /// The pin of the device's link is of a device with the same index elsewhere.
     #[error(
-        "the link at {} belongs to a device of another network namespace: one data plane per namespace \
-         and pin directory",
+        "the BPF link at {} belongs to a device in another network namespace: use a separate pin \
+         directory for the data plane of each namespace",
         pin.display()
     )]
     OtherNamespace { pin: PathBuf },
 
     /// rtnetlink answered with an error.
-    #[error("{attempt}: {source}")]
+    #[error("cannot {attempt}: {source}")]
     Netlink {
         attempt: String,
         source: NetlinkError,
@@ -171,8 +181,8 @@ pub enum BpfError {
 
     /// The map has no room.
     #[error(
-        "map `{map}` is full{REMEDY}it has {capacity} entries; raise `map_sizes.{setting}`, then `overlay \
-         dataplane clear` and apply again"
+        "BPF map `{map}` is full ({capacity} entries){REMEDY}increase `map_sizes.{setting}`, run \
+         `overlay dataplane clear`, and apply the data plane again"
     )]
     MapFull {
         map: &'static str,
@@ -181,7 +191,7 @@ pub enum BpfError {
     },
 
     /// A map operation failed.
-    #[error("{attempt} map `{map}`: {}", chain(source))]
+    #[error("cannot {attempt} BPF map `{map}`: {}", chain(source))]
     Map {
         attempt: &'static str,
         map: &'static str,
@@ -190,8 +200,8 @@ pub enum BpfError {
 
     /// An entry holds bytes that are no value of its type.
     #[error(
-        "map `{map}` holds an invalid {part} ({reason}) at key {key}{REMEDY}something else wrote to it; \
-         delete the entry with bpftool or run `overlay dataplane clear`"
+        "BPF map `{map}` contains an invalid {part} ({reason}) at key {key}, written by other \
+         software{REMEDY}delete the entry with bpftool, or run `overlay dataplane clear`"
     )]
     InvalidEntry {
         map: &'static str,
@@ -203,23 +213,24 @@ pub enum BpfError {
     },
 
     /// The map was written to faster than it could be read.
-    #[error("map `{0}` changed all the time while it was read{REMEDY}try again")]
+    #[error("BPF map `{0}` kept changing while it was being read{REMEDY}try again")]
     Unsteady(&'static str),
 
     /// Feature `aya-log` of `overlay-ebpf` was off.
     #[error(
-        "the programs below {} were built without logging{REMEDY}build with `cargo xtask build --log` and \
-         apply again with that `overlay` (sampled drops are in `overlay dataplane events`)",
+        "the BPF programs pinned under {} were built without logging{REMEDY}build with `cargo \
+         xtask build --log` and apply the data plane again with the resulting `overlay` binary, \
+         or use `overlay dataplane events` to see sampled drops",
         .0.display()
     )]
     NoLogs(PathBuf),
 
     /// A record of `events` is no drop event.
-    #[error("`events` holds a record that is no drop event ({0})")]
+    #[error("BPF map `events` contains a record that is not a valid drop event ({0})")]
     InvalidEvent(String),
 
     /// A feature could not be probed.
-    #[error("probe for {feature}: {source}")]
+    #[error("cannot probe the kernel for {feature}: {source}")]
     Probe {
         feature: &'static str,
         source: io::Error,

@@ -237,7 +237,7 @@ fn check_pinned_maps(pins: &PinRoot, specs: &[MapSpec]) -> Result<Vec<&'static s
         let path = pins.map(spec.name);
         if path.exists() {
             let info = MapInfo::from_pin(&path).map_err(|source| BpfError::Map {
-                attempt: "open the pin of",
+                attempt: "open the pinned",
                 map: spec.name,
                 source,
             })?;
@@ -258,7 +258,7 @@ fn pin_maps(ebpf: &Ebpf, pins: &PinRoot, pinned: &[&str]) -> Result<(), BpfError
             .ok_or(BpfError::Missing { kind: "map", name })?
             .pin(&path)
             .map_err(|error| {
-                BpfError::pin("pin a map at", &path)(std::io::Error::other(error.to_string()))
+                BpfError::pin("pin a BPF map at", &path)(std::io::Error::other(error.to_string()))
             })?;
     }
     Ok(())
@@ -275,7 +275,7 @@ fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
             name,
         })?;
         let failed = |source| BpfError::Program {
-            attempt: "look at",
+            attempt: "query",
             program: name,
             source,
         };
@@ -291,8 +291,8 @@ fn pin_programs(ebpf: &Ebpf, pins: &PinRoot) -> Result<(), BpfError> {
         let new = pins.program(&format!("{name}_new"));
         // Left by an interrupted load.
         pin_root::unpin(&new)?;
-        sys::object_pin(fd.as_fd(), &new).map_err(BpfError::pin("pin a program at", &new))?;
-        std::fs::rename(&new, &path).map_err(BpfError::pin("pin a program at", &path))?;
+        sys::object_pin(fd.as_fd(), &new).map_err(BpfError::pin("pin a BPF program at", &new))?;
+        std::fs::rename(&new, &path).map_err(BpfError::pin("pin a BPF program at", &path))?;
     }
     Ok(())
 }

@@ -35,7 +35,7 @@ impl Lock {
                     file.set_len(0)
                         .and_then(|()| file.rewind())
                         .and_then(|()| writeln!(file, "{}", std::process::id()))
-                        .map_err(BpfError::io("write to the lock", &path))?;
+                        .map_err(BpfError::io("write to the lock file", &path))?;
                     return Ok(Self { path, _file: file });
                 }
                 // The holder removed the file: this lock excludes nobody who comes now.
@@ -61,7 +61,7 @@ impl Lock {
 
     /// Ends the lock and removes its file.
     pub(super) fn remove(self) -> Result<(), BpfError> {
-        fs::remove_file(&self.path).map_err(BpfError::io("remove the lock", &self.path))?;
+        fs::remove_file(&self.path).map_err(BpfError::io("remove the lock file", &self.path))?;
         // Others may have files there.
         let _ = fs::remove_dir(DIRECTORY);
         Ok(())
@@ -82,18 +82,20 @@ fn open(path: &Path) -> Result<File, BpfError> {
         .mode(0o600)
         .custom_flags(libc::O_NOFOLLOW)
         .open(path)
-        .map_err(BpfError::io("open the lock", path))
+        .map_err(BpfError::io("open the lock file", path))
 }
 
 /// Whether `file` is what stands at `path`.
 fn is_at(file: &File, path: &Path) -> Result<bool, BpfError> {
     let held = file
         .metadata()
-        .map_err(BpfError::io("look at the lock", path))?;
+        .map_err(BpfError::io("read the metadata of the lock file", path))?;
     match fs::symlink_metadata(path) {
         Ok(found) => Ok((found.dev(), found.ino()) == (held.dev(), held.ino())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(BpfError::io("look at the lock", path)(error)),
+        Err(error) => Err(BpfError::io("read the metadata of the lock file", path)(
+            error,
+        )),
     }
 }
 

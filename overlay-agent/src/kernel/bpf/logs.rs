@@ -37,7 +37,7 @@ impl<T: log::Log> Logs<T> {
                 },
                 Error::ProgramNotFound => BpfError::Unsteady(MAP),
                 Error::ProgramError(source) => BpfError::Program {
-                    attempt: "look at",
+                    attempt: "query",
                     program: name,
                     source,
                 },

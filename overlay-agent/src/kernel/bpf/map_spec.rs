@@ -104,7 +104,7 @@ fn ring_size(bytes: u32) -> u32 {
 /// Reads the maps of an object, checks them against the ABI, and applies the sizes.
 pub(super) fn specs(object: &Object, sizes: &MapSizes) -> Result<Vec<MapSpec>, BpfError> {
     let processors = aya::util::nr_cpus()
-        .map_err(|(path, error)| BpfError::io("count the CPUs in", path)(error))?;
+        .map_err(|(path, error)| BpfError::io("read the number of CPUs from", path)(error))?;
     let processors = u32::try_from(processors).unwrap_or(u32::MAX);
     map::ALL
         .into_iter()
@@ -173,7 +173,7 @@ impl MapSpec {
                         ("max_entries", Some(setting)) => {
                             format!("set `map_sizes.{setting}` to {found}")
                         }
-                        _ => "use the agent that loaded it".to_owned(),
+                        _ => "use the agent version that loaded the map".to_owned(),
                     },
                 });
             }

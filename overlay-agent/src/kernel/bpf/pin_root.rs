@@ -65,7 +65,7 @@ impl PinRoot {
             });
         }
         MapData::from_pin(&path).map_err(|source| BpfError::Map {
-            attempt: "open the pin of",
+            attempt: "open the pinned",
             map: name,
             source,
         })
@@ -147,7 +147,7 @@ impl PinRoot {
         let metadata = match fs::symlink_metadata(&self.root) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(BpfError::io("look at", &self.root)(error)),
+            Err(error) => return Err(BpfError::io("read the metadata of", &self.root)(error)),
         };
         let mode = metadata.mode() & 0o7777;
         if !metadata.is_dir()
@@ -201,7 +201,7 @@ fn is_bpffs(path: &Path) -> Result<bool, BpfError> {
     const MAGIC: u32 = 0xcafe_4a11;
     rustix::fs::statfs(path)
         .map(|stat| stat.f_type as u32 == MAGIC)
-        .map_err(|error| BpfError::io("look at the file system of", path)(error.into()))
+        .map_err(|error| BpfError::io("determine the file system type of", path)(error.into()))
 }
 
 /// What is in a directory, sorted; nothing if it does not exist.
@@ -223,7 +223,7 @@ pub(super) fn entries(directory: &Path) -> Result<Vec<PathBuf>, BpfError> {
 pub(super) fn unpin(path: &Path) -> Result<(), BpfError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(BpfError::pin("remove the pin", path)(error))
+            Err(BpfError::pin("remove the pinned BPF object", path)(error))
         }
         _ => Ok(()),
     }

@@ -210,7 +210,7 @@ impl Pinned {
         let mut netlink = self.netlink()?;
         let devices = netlink
             .devices()
-            .map_err(BpfError::netlink("list the devices"))?;
+            .map_err(BpfError::netlink("list the network devices"))?;
         let mut look = Look {
             netlink,
             names: devices
@@ -254,7 +254,7 @@ impl Pinned {
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Vec::new(),
             Err(source) => {
                 return Err(BpfError::Attach {
-                    attempt: "look for",
+                    attempt: "query",
                     program: hook::name(attachment.program),
                     device: attachment.device.clone(),
                     ifindex,
@@ -330,7 +330,7 @@ fn open_program(pins: &PinRoot, name: &'static str) -> Result<Loaded, BpfError> 
         SchedClassifier::from_pin(&path).map(AyaProgram::SchedClassifier)
     };
     let failed = |source| BpfError::Program {
-        attempt: "open the pin of",
+        attempt: "open the pinned",
         program: name,
         source,
     };
@@ -362,11 +362,11 @@ pub(super) fn open_link(
     let fd = match sys::object_get(&path) {
         Ok(fd) => fd,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(BpfError::pin("open the pin", path)(error)),
+        Err(error) => return Err(BpfError::pin("open the pinned BPF object", path)(error)),
     };
     let mut info = sys::link_info(fd.as_fd())
         .and_then(|info| info.ok_or(io::Error::other("not an XDP, TCX or netkit link")))
-        .map_err(BpfError::pin("ask for the link at", &path))?;
+        .map_err(BpfError::pin("query the BPF link at", &path))?;
     if info.attach_type == sys::attach_type(Hook::Netkit) && info.ifindex != 0 {
         // The kernel names the container's end, and wants to be asked by the host's.
         info.ifindex = made_for(&path).map_or(0, |(_, ifindex)| ifindex);
@@ -385,7 +385,10 @@ pub(super) fn in_chain(link: &PinnedLink) -> Result<bool, BpfError> {
         Ok(chain) => Ok(chain.iter().any(|member| member.link == link.info.id)),
         // No device has the index here, or one of another kind.
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENXIO)) => Ok(false),
-        Err(error) => Err(BpfError::pin("look for the link at", &link.path)(error)),
+        Err(error) => Err(BpfError::pin(
+            "check the attachment of the BPF link at",
+            &link.path,
+        )(error)),
     }
 }
 

@@ -109,7 +109,7 @@ where
         match self.map.get(&key, 0) {
             Ok(value) => from_array(self.name, "value", &key, &value).map(Some),
             Err(MapError::KeyNotFound) => Ok(None),
-            Err(source) => Err(self.failed("look up in", source)),
+            Err(source) => Err(self.failed("look up an entry in", source)),
         }
     }
 

@@ -86,7 +86,7 @@ fn load_program(name: &'static str, program: &mut Program) -> Result<ProgramRepo
     .map_err(|error| refused(name, error))?;
     let load_time_us = start.elapsed().as_micros() as u64;
     let info = program.info().map_err(|source| BpfError::Program {
-        attempt: "look at",
+        attempt: "query",
         program: name,
         source,
     })?;
