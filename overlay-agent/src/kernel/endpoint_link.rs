@@ -46,10 +46,11 @@ pub enum EndpointLinkError {
     #[error(transparent)]
     Sysctl(#[from] sysctl::SysctlError),
     /// The container would be the host.
-    #[error("endpoint {device} cannot stand in the host's own network namespace ({netns})")]
+    #[error("endpoint {device} cannot be placed in the host's own network namespace ({netns})")]
     HostNetns { device: String, netns: String },
     #[error(
-        "{netns} has an interface {interface} already{REMEDY}remove it, or give the endpoint another interface name"
+        "{netns} already has an interface {interface}{REMEDY}remove that interface, or choose \
+         another interface name for the endpoint"
     )]
     InterfaceTaken { interface: String, netns: String },
     /// The name of the host-side device is another's, or another endpoint's.
@@ -59,12 +60,15 @@ pub enum EndpointLinkError {
     DeviceTaken { device: String, found: String },
     /// Another has a route there.
     #[error(
-        "{netns} has another route to the network of {route} already{REMEDY}remove it (`ip route delete`), or leave this one out"
+        "{netns} already has a route with the same destination as {route}{REMEDY}remove the \
+         existing route (`ip route delete`), or omit the new route"
     )]
     RouteTaken { route: Route, netns: String },
-    #[error("the namespace and interface of an endpoint must fit {limit} bytes together, {length} do not{REMEDY}give the namespace a shorter path", limit = alias::LIMIT)]
+    #[error("the endpoint's namespace path and interface name are too long: they need {length} bytes \
+         in the device alias, and the limit is {limit}{REMEDY}use a shorter path for the \
+         namespace", limit = alias::LIMIT)]
     AliasTooLong { length: usize },
-    #[error("cannot set the offloads of {interface} in {netns}: {error}")]
+    #[error("cannot configure offloads on {interface} in {netns}: {error}")]
     Offloads {
         interface: String,
         netns: String,
@@ -248,14 +252,22 @@ async fn look_inside(device: &LinkDevice) -> Result<Found, EndpointLinkError> {
     };
     Ok(match inside {
         Some(inside) => Found::Inside(alias, inside),
-        None => Found::Lost(alias, "its other end is not in its namespace".to_owned()),
+        None => Found::Lost(
+            alias,
+            "the container interface is not in the endpoint's network namespace".to_owned(),
+        ),
     })
 }
 
 /// The pair, with its host side as it is now.
 fn endpoint(device: &LinkDevice, found: Found) -> Result<EndpointLink, EndpointLinkError> {
     let (Alias { netns, .. }, inside) = match found {
-        Found::HalfMade => return Ok(unknown(device, "it was left half made".to_owned())),
+        Found::HalfMade => {
+            return Ok(unknown(
+                device,
+                "the endpoint was only partially created".to_owned(),
+            ));
+        }
         Found::Engine(Alias { netns, interface }, mac) => {
             return Ok(EndpointLink {
                 netns,
@@ -322,7 +334,7 @@ fn host_side_altered(device: &LinkDevice, mtu: u32) -> Result<Option<String>, En
         return Ok(Some(format!("{name} is down")));
     }
     if device.master {
-        return Ok(Some(format!("{name} was put into a bridge, bond or VRF")));
+        return Ok(Some(format!("{name} was added to a bridge, bond or VRF")));
     }
     if device.mtu != mtu {
         return Ok(Some(format!("{name} has MTU {}", device.mtu)));
@@ -459,7 +471,7 @@ async fn set_host_side(
         .mtu(wanted.mtu)
         .append_extra_attribute(LinkAttribute::IfAlias(alias.to_owned()))
         .build();
-    links::change(handle, format!("set up device {name}"), message).await?;
+    links::change(handle, format!("configure device {name}"), message).await?;
     Ok(())
 }
 

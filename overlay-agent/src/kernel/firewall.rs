@@ -40,11 +40,13 @@ mod table;
 pub enum FirewallError {
     /// Encrypted networks stay closed without it.
     #[error(
-        "the `nft` command is missing{REMEDY}install nftables; until then encrypted networks stay closed"
+        "the `nft` command is missing{REMEDY}install nftables; until then, encrypted networks \
+         stay closed (their traffic is dropped)"
     )]
     NftMissing,
     #[error(
-        "legacy iptables rules are in force, but there is no `{0}` command to let the overlay's packets pass them{REMEDY}install iptables"
+        "legacy iptables rules are active, but the `{0}` command that is needed to allow overlay \
+         traffic through them is missing{REMEDY}install iptables"
     )]
     IptablesMissing(&'static str),
     #[error("cannot run `{program}`: {error}")]
@@ -52,13 +54,13 @@ pub enum FirewallError {
         program: &'static str,
         error: std::io::Error,
     },
-    #[error("`{program}` could not {action}: {said}{}", hint(.said))]
+    #[error("`{program}` failed to {action}: {said}{}", hint(.said))]
     Refused {
         program: &'static str,
         action: String,
         said: String,
     },
-    #[error("what `{program}` prints cannot be read: {reason}")]
+    #[error("cannot parse the output of `{program}`: {reason}")]
     Output {
         program: &'static str,
         reason: String,
@@ -69,7 +71,7 @@ pub enum FirewallError {
         error: std::io::Error,
     },
     /// What was set is not what is there now.
-    #[error("the firewall is not as it was set: {0}")]
+    #[error("the firewall rules differ from the rules that were just installed: {0}")]
     NotInForce(String),
 }
 
@@ -93,8 +95,8 @@ pub struct Counters {
 
 fn hint(said: &str) -> &'static str {
     if said.contains("Operation not permitted") {
-        " (root, or CAP_NET_ADMIN in this network namespace, is needed; a table that another \
-         daemon owns can be changed by nobody else)"
+        " (this requires root, or CAP_NET_ADMIN in this network namespace; a table that is owned \
+         by another daemon can only be changed by that daemon)"
     } else {
         ""
     }
@@ -194,8 +196,8 @@ impl Listed {
         let mut firewall = table::read(self.table.as_deref()?);
         if let Some(listing) = &self.esp {
             let (peers, difference) = esp::read(listing);
-            let altered =
-                difference.map(|difference| format!("the table inet overlay_esp {difference}"));
+            let altered = difference
+                .map(|difference| format!("the nftables table inet overlay_esp {difference}"));
             firewall.esp_from = peers;
             firewall.altered = firewall.altered.or(altered);
         }
@@ -278,7 +280,7 @@ impl FirewallView {
             tables.extend(table::replace(wanted));
             tables.extend(esp::replace(&wanted.esp_from));
         }
-        let action = "set the overlay's firewall";
+        let action = "install the overlay's firewall rules";
         change(action, tables, &wanted.accepts, &accepts).await?;
         let listed = self.listed().await?;
         if stands(&listed) {
@@ -286,7 +288,7 @@ impl FirewallView {
         }
         let why = listed.tables().and_then(|tables| tables.altered);
         Err(FirewallError::NotInForce(why.unwrap_or_else(|| {
-            "another program changes it at the same time".to_owned()
+            "another program is changing the rules at the same time".to_owned()
         })))
     }
 
@@ -298,7 +300,7 @@ impl FirewallView {
             tables.extend(table::remove());
             tables.extend(esp::replace(&BTreeSet::new()));
         }
-        let action = "remove the overlay's firewall";
+        let action = "remove the overlay's firewall rules";
         let accepts = accepts(&listed, &BTreeSet::new()).await?;
         change(action, tables, &BTreeSet::new(), &accepts).await
     }
@@ -342,7 +344,7 @@ fn observed(listed: &Listed, accepts: &BTreeMap<ForeignChain, Accept>) -> Option
         installed.cloned().partition(|it| accepts[it].in_force);
     let tables = listed.tables().or_else(|| {
         (!in_force.is_empty() || !displaced.is_empty()).then(|| Firewall {
-            altered: Some("the table inet overlay is missing".to_owned()),
+            altered: Some("the nftables table inet overlay is missing".to_owned()),
             ..Firewall::default()
         })
     })?;
@@ -416,7 +418,7 @@ async fn accept_one_by_one(
     let mut result = Ok(());
     for (chain, commands) in commands {
         let action = format!(
-            "let packets of the overlay pass chain {} of table {}",
+            "allow overlay traffic in chain {} of table {}",
             chain.chain, chain.table
         );
         match nft::apply(&action, commands).await {
@@ -430,18 +432,18 @@ async fn accept_one_by_one(
 
 /// Makes the kernel remember flows, whatever stands under the table's name.
 pub async fn set_flow_table() -> Result<(), FirewallError> {
-    nft::apply("have the kernel remember flows", flows::replace(REENTRY)).await
+    nft::apply("create the flowtable", flows::replace(REENTRY)).await
 }
 
 /// Whether this kernel and its `nft` can do that, tried where nothing is sent: in the network namespace of the
 /// calling thread, which must be its own.
 pub async fn try_flow_table() -> Result<(), FirewallError> {
-    nft::apply("have the kernel remember flows", flows::replace("lo")).await
+    nft::apply("create the flowtable", flows::replace("lo")).await
 }
 
 /// Removes the table that remembers flows; what is not there is removed already.
 pub async fn remove_flow_table() -> Result<(), FirewallError> {
-    nft::apply("forget flows", flows::remove()).await
+    nft::apply("remove the flowtable", flows::remove()).await
 }
 
 /// What our table has dropped; `None` without it.

@@ -69,34 +69,42 @@ impl Ownership {
 #[derive(Debug, thiserror::Error)]
 pub enum XfrmError {
     #[error(
-        "cannot open an XFRM netlink socket: {0} (the kernel needs CONFIG_XFRM_USER, and this process CAP_NET_ADMIN)"
+        "cannot open an XFRM netlink socket: {0} (this requires CAP_NET_ADMIN and a kernel with \
+         CONFIG_XFRM_USER)"
     )]
     Open(#[source] io::Error),
-    #[error("XFRM netlink socket: {0}")]
+    #[error("XFRM netlink socket error: {0}")]
     Socket(#[source] io::Error),
     /// The kernel refused; `said` is its own explanation.
-    #[error("cannot {action}: the kernel answered {errno}{}{}", in_brackets(.said), hint(.errno))]
+    #[error("cannot {action}: {errno}{}{}", in_brackets(.said), hint(.errno))]
     Refused {
         action: String,
         errno: io::Error,
         said: Option<String>,
     },
-    #[error("the kernel's description of {what} cannot be read: {reason}")]
+    #[error("cannot parse {what} from the kernel: {reason}")]
     Malformed { what: &'static str, reason: String },
     /// An SA whose key this process does not know cannot be installed.
-    #[error("SA {0} is gone and its key is not known{REMEDY}the pair needs a new slot")]
+    #[error(
+        "SA {0} is missing from the kernel and cannot be reinstalled because its key is \
+         unknown{REMEDY}give this pair of nodes new keys in a new slot"
+    )]
     KeyUnknown(StateKey),
-    #[error("SA {0} exists with another key or other parameters{REMEDY}delete it first")]
+    #[error(
+        "SA {0} already exists with a different key or different parameters{REMEDY}delete the \
+         existing SA first"
+    )]
     StateExists(StateKey),
     #[error(
-        "a policy of other software has the selector of ours ({0}){REMEDY}remove it (`ip xfrm policy` shows it)"
+        "an XFRM policy of other software has the same selector as the overlay's policy \
+         ({0}){REMEDY}remove the other policy (see `ip xfrm policy`)"
     )]
     PolicyExists(PolicyKey),
-    #[error("a replay window of {0} packets is not possible{REMEDY}use 1 to 4096")]
+    #[error("a replay window of {0} packets is out of range{REMEDY}use a value from 1 to 4096")]
     ReplayWindow(u32),
-    #[error("{0} was observed as altered and cannot be created")]
+    #[error("cannot create {0}: its desired state is marked as altered")]
     NotWanted(String),
-    #[error("the kernel's list kept changing while it was read")]
+    #[error("the kernel's list of XFRM objects kept changing while it was being read")]
     Unstable,
     #[error("cannot read {path}: {error} (the kernel needs CONFIG_XFRM_STATISTICS)")]
     Statistics {
@@ -112,11 +120,14 @@ fn in_brackets(said: &Option<String>) -> String {
 
 fn hint(errno: &io::Error) -> &'static str {
     match errno.raw_os_error() {
-        Some(libc::EPERM) => "; CAP_NET_ADMIN in this network namespace is needed",
+        Some(libc::EPERM) => "; this requires CAP_NET_ADMIN in this network namespace",
         Some(libc::EPROTONOSUPPORT | libc::EOPNOTSUPP) => {
-            "; the kernel lacks ESP (modules esp4 and esp6) or the mode"
+            "; the kernel does not support ESP (modules esp4 and esp6) or the requested IPsec \
+             mode"
         }
-        Some(libc::ENOSYS | libc::ENOENT) => "; the kernel lacks rfc4106(gcm(aes))",
+        Some(libc::ENOSYS | libc::ENOENT) => {
+            "; the kernel does not support the cipher rfc4106(gcm(aes))"
+        }
         _ => "",
     }
 }
@@ -224,7 +235,7 @@ impl Handle {
             Err(Refusal::Kernel { errno, .. }) if errno.raw_os_error() == Some(libc::EINVAL) => {
                 Ok(None)
             }
-            Err(refusal) => Err(refusal.into_error(|| "ask for the default XFRM policies".into())),
+            Err(refusal) => Err(refusal.into_error(|| "query the default XFRM policies".into())),
         }
     }
 

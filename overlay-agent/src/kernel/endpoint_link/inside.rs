@@ -53,10 +53,14 @@ pub(super) async fn examine(
             let altered = if !device.up {
                 Some(format!("{} is down in its namespace", device.name))
             } else if !matches!(ethtool::gro(&device.name), Ok(true)) {
-                Some(format!("GRO of {} is off in its namespace", device.name))
+                Some(format!(
+                    "GRO is disabled on {} in its namespace",
+                    device.name
+                ))
             } else if exceeds_gso_limit(&device) {
                 Some(format!(
-                    "{} allows GSO packets beyond 64 KiB, which are slower in an overlay",
+                    "{} allows GSO packets larger than 64 KiB, which are slower on an overlay \
+                     network",
                     device.name
                 ))
             } else {
@@ -165,7 +169,7 @@ pub(super) async fn complete(
                     .address(wanted.mac.0.to_vec())
                     .mtu(wanted.mtu)
                     .build();
-                let action = format!("set MAC and MTU of {interface} in {name}");
+                let action = format!("set the MAC address and MTU of {interface} in {name}");
                 links::change(&handle, action, message).await?;
             }
             if exceeds_gso_limit(&device) {
@@ -215,7 +219,12 @@ async fn limit_gso(handle: &Handle, device: &LinkDevice) -> Result<(), EndpointL
             device.gso_ipv4_max_size,
         )))
         .build();
-    Ok(links::change(handle, format!("limit GSO of {}", device.name), message).await?)
+    Ok(links::change(
+        handle,
+        format!("limit the GSO size of {}", device.name),
+        message,
+    )
+    .await?)
 }
 
 /// After the interface is up: going down takes IPv6 addresses away.

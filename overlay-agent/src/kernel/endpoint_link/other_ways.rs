@@ -43,10 +43,10 @@ pub(super) async fn refuse(handle: &Handle, net: &IpNet) -> Result<(), rtnl::Rtn
             RuleAttribute::Priority(priority),
         ];
         message.attributes.extend(more);
-        request
-            .execute()
-            .await
-            .tolerate(|| format!("refuse other ways to {net}"), &[libc::EEXIST])?;
+        request.execute().await.tolerate(
+            || format!("add the routing rules that keep traffic for {net} off the default route"),
+            &[libc::EEXIST],
+        )?;
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ pub(super) async fn add(
         .tolerate(
             || {
                 format!(
-                    "create endpoint {device} with {} in {}",
+                    "create endpoint {device} with interface {} in {}",
                     wanted.interface,
                     place()
                 )

@@ -63,10 +63,7 @@ pub(super) async fn set(
         .add(message(over, route))
         .execute()
         .await
-        .tolerate(
-            || format!("add route {route} over {device}"),
-            &[libc::EEXIST],
-        )?;
+        .tolerate(|| format!("add route {route} on {device}"), &[libc::EEXIST])?;
     Ok(added.is_some())
 }
 
@@ -84,7 +81,7 @@ pub(super) async fn unset(
         .execute()
         .await
         .tolerate(
-            || format!("remove route {route} over {device}"),
+            || format!("remove route {route} from {device}"),
             &[libc::ESRCH],
         )?;
     Ok(())

@@ -69,7 +69,7 @@ mod tests {
         listing.pop();
         let (found, difference) = read(&listing);
         assert_eq!(found, peers);
-        assert!(difference.unwrap().contains("lacks rule"));
+        assert!(difference.unwrap().contains("is missing rule"));
         assert_eq!(replace(&BTreeSet::new()).len(), 2, "made and deleted");
     }
 }

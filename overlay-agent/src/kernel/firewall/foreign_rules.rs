@@ -137,7 +137,7 @@ impl ForeignRules {
             };
             // A chain that counts as empty moves no accept rule ahead of a drop.
             let listed = list_chain(&name).await.unwrap_or_else(|error| {
-                tracing::debug!(%error, "cannot list {name}");
+                tracing::debug!(%error, "failed to list the nftables chain {name}");
                 Chain::default()
             });
             table.chains.insert(name.chain, listed);

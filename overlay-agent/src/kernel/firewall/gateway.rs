@@ -50,7 +50,7 @@ pub(in crate::kernel) async fn change(
             gateway_rules::chains(wanted)
         );
     }
-    nft::run_script("set the rules of gateways", &script).await?;
+    nft::run_script("install the gateway firewall rules", &script).await?;
     let set = wanted.cloned().zip(nft::list_table(NAME).await?);
     let set = set.map(|(table, listing)| SetTable {
         table,
@@ -65,7 +65,8 @@ pub(in crate::kernel) async fn change(
     if !ports.is_empty()
         && let Err(error) = conntrack::forget_ports(&ports).await
     {
-        tracing::warn!(%error, "clients of published UDP ports follow only after a pause");
+        tracing::warn!(%error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
+             the new destination only after their entries expire");
     }
     Ok(())
 }

@@ -151,7 +151,7 @@ async fn change(verb: &str, position: &[&str], chain: &ForeignChain) -> Result<(
     Err(FirewallError::Refused {
         program,
         action: format!(
-            "let packets of the overlay pass chain {} of table {}",
+            "allow overlay traffic in chain {} of table {}",
             chain.chain, chain.table
         ),
         said: output.stderr,

@@ -246,7 +246,7 @@ pub(super) fn read(listing: &[Value]) -> Firewall {
         firewall.released = true;
         if difference(listing, &objects(&firewall)).is_some() {
             firewall.released = false;
-            firewall.altered = Some(format!("the table inet overlay {found}"));
+            firewall.altered = Some(format!("the nftables table inet overlay {found}"));
         }
     }
     firewall
@@ -262,11 +262,11 @@ pub(super) fn difference(listing: &[Value], objects: &[Value]) -> Option<String>
         let mut these = these.iter();
         these.find(|object| !those.contains(object)).cloned()
     };
-    let added = beyond(&found, &expected).map(|object| format!("has {object}"));
-    let missing = || beyond(&expected, &found).map(|object| format!("lacks {object}"));
+    let added = beyond(&found, &expected).map(|object| format!("has an unexpected {object}"));
+    let missing = || beyond(&expected, &found).map(|object| format!("is missing {object}"));
     added
         .or_else(missing)
-        .or_else(|| Some("has its rules in another order".to_owned()))
+        .or_else(|| Some("has its rules in the wrong order".to_owned()))
 }
 
 /// What the counters of the table say.
@@ -499,7 +499,12 @@ mod tests {
     fn added_rule_and_changed_order_are_seen() {
         let mut listing = listed(&firewall());
         listing.push(TABLE.rule(OUTPUT, "x", vec![json!({ "accept": null })]));
-        assert!(read(&listing).altered.unwrap().contains("has rule"));
+        assert!(
+            read(&listing)
+                .altered
+                .unwrap()
+                .contains("has an unexpected rule")
+        );
 
         let mut listing = listed(&firewall());
         let last = listing.len() - 1;

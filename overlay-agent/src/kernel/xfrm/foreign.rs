@@ -66,7 +66,8 @@ pub(super) fn policy(
     if forwards && !unencrypted_passes {
         return judged(
             Severity::Breaks,
-            "it drops the overlay's packets on their way to IPsec, because they are forwarded",
+            "this policy applies to forwarded packets, so it drops overlay packets before they \
+             reach IPsec",
         );
     }
     let meets = found.info.direction == nl::XFRM_POLICY_OUT
@@ -76,24 +77,27 @@ pub(super) fn policy(
     if meets && unencrypted_passes {
         judged(
             Severity::Opens,
-            "it lets the overlay's packets out in clear ahead of the block policy",
+            "this policy takes precedence over the overlay's block policy and lets overlay \
+             packets leave unencrypted",
         )
     } else if found.has_reqid(ours.reqid) {
         judged(
             Severity::Notice,
-            "it uses the overlay's reqid: set another for one of them",
+            "it uses the same reqid as the overlay: change the reqid of the overlay or of the \
+             other software",
         )
     } else if !meets {
         None
     } else if found.info.priority <= ours.policy_priority {
         judged(
             Severity::Breaks,
-            "it takes packets of the overlay before its own policies do",
+            "this policy matches overlay packets and takes precedence over the overlay's own \
+             policies",
         )
     } else {
         judged(
             Severity::Notice,
-            "it takes packets of the overlay for which there is no SA",
+            "this policy matches overlay packets that have no SA",
         )
     }
 }
@@ -105,17 +109,20 @@ pub(super) fn defaults(found: UserPolicyDefault) -> impl Iterator<Item = Foreign
         (
             found.forward,
             "fwd",
-            "it drops the overlay's packets on their way to IPsec, because they are forwarded",
+            "this policy applies to forwarded packets, so it drops overlay packets before they \
+             reach IPsec",
         ),
         (
             found.input,
             "in",
-            "it drops what other nodes send to the agent, unless a policy lets it pass",
+            "this policy drops traffic from other nodes to the agent, unless another policy \
+             allows that traffic",
         ),
         (
             found.output,
             "out",
-            "it drops what the agent sends to other nodes, unless a policy lets it pass",
+            "this policy drops traffic from the agent to other nodes, unless another policy \
+             allows that traffic",
         ),
     ];
     let blocking = all
@@ -178,17 +185,20 @@ pub(super) fn state(ours: &Ownership, vteps: &[IpAddr], found: &states::Found) -
     let effect = if found.reqid == ours.reqid {
         (
             Severity::Notice,
-            "it uses the overlay's reqid: set another for one of them",
+            "it uses the same reqid as the overlay: change the reqid of the overlay or of the \
+             other software",
         )
     } else if [ours.if_id, datagrams_if_id(ours.if_id)].contains(&found.if_id) && ours.if_id != 0 {
         (
             Severity::Breaks,
-            "it delivers to the overlay's xfrm interface, where its packets are dropped: set another if_id",
+            "this SA delivers packets to the overlay's XFRM interface, which drops them: use a \
+             different if_id",
         )
     } else if vteps.contains(&found.source) || vteps.contains(&found.destination) {
         (
             Severity::Notice,
-            "another IPsec daemon serves this VTEP: its SPIs must stay clear of the overlay's",
+            "another IPsec daemon uses this VTEP address: its SPIs must not overlap with the \
+             overlay's SPIs",
         )
     } else {
         return None;

@@ -32,7 +32,7 @@ impl Found {
         let info = UserPolicyInfo::parse(body).map_err(|error| malformed(WHAT, error))?;
         let rest = body
             .get(XFRM_USER_POLICY_INFO_LEN..)
-            .ok_or_else(|| malformed(WHAT, "it ends early"))?;
+            .ok_or_else(|| malformed(WHAT, "the data is truncated"))?;
         let mut found = Self {
             info,
             mark: Mark::default(),

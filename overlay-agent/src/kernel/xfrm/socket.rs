@@ -345,7 +345,8 @@ pub(in crate::kernel) const ACKNOWLEDGE: u16 = NLM_F_ACK;
 /// Reads `struct nlmsgerr` and, behind the quoted header, the kernel's explanation.
 fn acknowledgement(message: &Message<'_>) -> Result<(), Refusal> {
     let code = u32_at(message.body, 0)
-        .ok_or_else(|| wire::malformed("an acknowledgement", "it is empty"))? as i32;
+        .ok_or_else(|| wire::malformed("an acknowledgement", "the message is empty"))?
+        as i32;
     if code == 0 {
         return Ok(());
     }

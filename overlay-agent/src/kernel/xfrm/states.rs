@@ -117,10 +117,11 @@ impl Found {
         let info = UserSaInfo::parse(body).map_err(|error| malformed(WHAT, error))?;
         let rest = body
             .get(XFRM_USER_SA_INFO_LEN..)
-            .ok_or_else(|| malformed(WHAT, "it ends early"))?;
-        let source = address(&info.saddr, info.family).ok_or_else(|| malformed(WHAT, "family"))?;
-        let destination =
-            address(&info.id.daddr, info.family).ok_or_else(|| malformed(WHAT, "family"))?;
+            .ok_or_else(|| malformed(WHAT, "the data is truncated"))?;
+        let source = address(&info.saddr, info.family)
+            .ok_or_else(|| malformed(WHAT, "unknown address family"))?;
+        let destination = address(&info.id.daddr, info.family)
+            .ok_or_else(|| malformed(WHAT, "unknown address family"))?;
         let key = Spi::new(info.id.spi)
             .ok()
             .filter(|_| info.id.proto == libc::IPPROTO_ESP as u8)

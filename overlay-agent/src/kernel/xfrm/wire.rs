@@ -94,7 +94,7 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Result<Message<
 }
 
 fn read_message<'a>(bytes: &mut &'a [u8]) -> Result<Message<'a>, XfrmError> {
-    let short = || malformed("a netlink message", "it ends early");
+    let short = || malformed("a netlink message", "the data is truncated");
     let length = u32_at(bytes, 0).ok_or_else(short)? as usize;
     let message = bytes
         .get(..length)
@@ -140,7 +140,7 @@ pub(in crate::kernel) fn attributes(
 }
 
 fn read_attribute<'a>(bytes: &mut &'a [u8]) -> Result<(u16, &'a [u8]), XfrmError> {
-    let short = || malformed("a netlink attribute", "it ends early");
+    let short = || malformed("a netlink attribute", "the data is truncated");
     let length = u16_at(bytes, 0).ok_or_else(short)? as usize;
     let kind = u16_at(bytes, 2).ok_or_else(short)? & ATTRIBUTE_TYPE_MASK;
     let value = bytes.get(ATTRIBUTE_HEADER_LEN..length).ok_or_else(short)?;
