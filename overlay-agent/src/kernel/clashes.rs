@@ -58,7 +58,8 @@ pub(super) async fn find(
     let routes = match routes::main_table(&host.rtnl, devices, overlaps).await {
         Ok(routes) => routes,
         Err(error) => {
-            tracing::warn!(%error, "whether this host reaches subnets of networks elsewhere is not known");
+            tracing::warn!(%error, "failed to read the routing table; cannot check whether host routes overlap the \
+                 subnets of overlay networks");
             return Vec::new();
         }
     };

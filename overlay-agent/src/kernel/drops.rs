@@ -62,19 +62,22 @@ fn list(mut errors: BTreeMap<String, u64>, firewall: Option<Counters>) -> Vec<Ke
             counter: BLOCK_POLICY.to_owned(),
             packets: errors.remove(BLOCK_POLICY),
             bytes: None,
-            text: "A block policy (the second barrier) kept it from leaving in clear.",
+            text: "The XFRM block policy (barrier 2) dropped a packet that would have left the \
+                 host unencrypted.",
         },
         KernelDrop {
             counter: LOCAL_INJECTION.to_owned(),
             packets: injected.map(|count| count.packets),
             bytes: injected.map(|count| count.bytes),
-            text: "The firewall dropped a local process' datagram to the overlay's port.",
+            text: "The firewall dropped a datagram that a local process sent to the overlay's \
+                 VXLAN port.",
         },
         KernelDrop {
             counter: STRAY.to_owned(),
             packets: stray.map(|count| count.packets),
             bytes: stray.map(|count| count.bytes),
-            text: "The firewall dropped what came from a device of the overlay without its program.",
+            text: "The firewall dropped a packet from an overlay device whose BPF program was not \
+                 attached.",
         },
     ];
     let cleartext = firewall.and_then(|counters| counters.cleartext);
@@ -82,7 +85,8 @@ fn list(mut errors: BTreeMap<String, u64>, firewall: Option<Counters>) -> Vec<Ke
         counter: CLEARTEXT.to_owned(),
         packets: Some(count.packets),
         bytes: Some(count.bytes),
-        text: "The firewall (the second barrier, beside VXLAN of other software) kept it from leaving in clear.",
+        text: "The firewall (barrier 2 when other software shares the VXLAN port) dropped a packet \
+             that would have left the host unencrypted.",
     }));
     let occurred = errors.into_iter().filter(|(_, packets)| *packets > 0);
     drops.extend(occurred.map(|(counter, packets)| KernelDrop {

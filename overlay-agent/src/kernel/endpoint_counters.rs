@@ -84,7 +84,12 @@ async fn inside(handle: &Handle, pair: &Pair) -> Result<Option<InterfaceCounters
     request.message_mut().attributes.extend(netns);
     let mut found = request.execute();
     let message = found.try_next().await.tolerate(
-        || format!("read the counters behind {}", pair.name),
+        || {
+            format!(
+                "read the counters of the container interface paired with {}",
+                pair.name
+            )
+        },
         // The device, or its namespace, is gone.
         &[libc::ENODEV, libc::EINVAL],
     )?;

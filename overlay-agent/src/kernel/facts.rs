@@ -131,7 +131,9 @@ async fn resolve(
             Ok(route) => {
                 found.insert(peer.vtep, route);
             }
-            Err(error) => tracing::warn!(peer = %peer.name, %error, "no route"),
+            Err(error) => {
+                tracing::warn!(peer = %peer.name, %error, "no underlay route to the peer")
+            }
         }
     }
     found

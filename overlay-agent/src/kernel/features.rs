@@ -70,18 +70,18 @@ pub async fn flow_table_error() -> Option<String> {
 /// Why this kernel cannot do IPsec as the overlay does it.
 #[derive(Debug, thiserror::Error)]
 pub enum IpsecError {
-    #[error("cannot make a network namespace to try IPsec in: {0}")]
+    #[error("cannot create a network namespace to test IPsec: {0}")]
     Namespace(io::Error),
-    #[error("SA over {family}: {source}")]
+    #[error("cannot install a test SA over {family}: {source}")]
     State {
         family: &'static str,
         source: Box<xfrm::XfrmError>,
     },
-    #[error("xfrm interface: {0}")]
+    #[error("cannot create a test XFRM interface: {0}")]
     Interface(Box<links::LinkError>),
     #[error("{0}")]
     Netlink(#[from] rtnl::RtnlError),
-    #[error("random bytes: {0}")]
+    #[error("cannot generate random bytes: {0}")]
     Random(getrandom::Error),
 }
 

@@ -80,7 +80,7 @@ impl Host {
         match conntrack::know(peers.flat_map(|peer| flows(peer, config.port))).await {
             Ok(()) => self.set_flow_lease(end),
             Err(error) => {
-                tracing::debug!(%error, "packets are not tracked");
+                tracing::debug!(%error, "failed to create conntrack entries; encrypted traffic bypasses the flowtable");
                 self.end_flow_lease();
             }
         }
@@ -93,7 +93,7 @@ impl Host {
         }
         let port = self.port;
         if let Err(error) = conntrack::know(peers.flat_map(|peer| flows(peer, port))).await {
-            tracing::debug!(%error, "packets are not tracked");
+            tracing::debug!(%error, "failed to create conntrack entries; encrypted traffic bypasses the flowtable");
             self.end_flow_lease();
         }
     }
@@ -111,7 +111,9 @@ impl Host {
         let until = u64::try_from(end.as_nanos()).unwrap_or(0);
         match bpf.change_maps(|maps| maps.flow_lease.set(until)) {
             Ok(()) => self.flows.leased = until > 0,
-            Err(error) => tracing::warn!(%error, "packets may be tracked for a minute at most"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to update the flowtable lease; the previous lease expires within a minute")
+            }
         }
     }
 }

@@ -54,25 +54,33 @@ pub enum HostError {
     Bpf(#[from] BpfError),
     #[error(transparent)]
     State(#[from] StateError),
-    #[error("there is no device {0}: it went away meanwhile, or was never created")]
+    #[error("device {0} does not exist: it was deleted or was never created")]
     NoDevice(String),
     #[error(
-        "nothing was installed: the ledger of used keys was not written, for a key before this one"
+        "the SA was not installed because the ledger of used keys could not be written; see the \
+         error for the first SA in this batch"
     )]
     Unrecorded,
     #[error(
-        "programs may still use the old entry, for the reason given with a peer before this one"
+        "the BPF programs may still use the old peer entry; see the error for the first peer in \
+         this batch"
     )]
     Remembered,
-    #[error("the programs are not loaded: the step that loads them failed, or this is a look only")]
+    #[error(
+        "the BPF programs are not loaded: either loading them failed, or the data plane was \
+         opened read-only"
+    )]
     NotLoaded,
     #[error(
-        "read /proc/net/udp: {source}; mount /proc, or leave esp_in_udp_port out of the settings"
+        "cannot read /proc/net/udp: {source}; mount /proc, or remove esp_in_udp_port from the \
+         settings"
     )]
     UdpSockets { source: std::io::Error },
-    #[error("it was tried before, and the driver said: {0}")]
+    #[error("not retried, because the driver rejected an earlier attempt: {0}")]
     RefusedBefore(String),
-    #[error("sysctl {0} does not exist: its device or a kernel feature is missing")]
+    #[error(
+        "sysctl {0} does not exist: the device or the kernel feature that provides it is missing"
+    )]
     NoSysctl(String),
     /// The cause for which a whole batch of `unreachable` routes failed.
     #[error("{0}")]

@@ -44,30 +44,33 @@ pub enum LinkError {
     Netlink(#[from] rtnl::RtnlError),
     /// Another's device bears one of our names.
     #[error(
-        "device {name} is {found}, not ours{REMEDY}rename or delete it (`ip link delete {name}`), the overlay needs the name"
+        "device {name} is {found} that the overlay did not create, and the overlay needs its \
+         name{REMEDY}rename or delete the device (`ip link delete {name}`)"
     )]
     Foreign { name: String, found: String },
     /// Decapsulation of our port would be shared with another vxlan device.
     #[error(
-        "vxlan device {device} already uses UDP port {port}{REMEDY}delete it, or set another port for the overlay"
+        "VXLAN device {device} already uses UDP port {port}{REMEDY}delete that device, or \
+         configure another port for the overlay"
     )]
     PortTaken { device: String, port: u16 },
     #[error(
-        "UDP port {port} is taken by a socket{REMEDY}stop its owner (`ss -ulnp`), or set another port for the overlay"
+        "UDP port {port} is in use by another socket{REMEDY}stop the process that owns the \
+         socket (see `ss -ulnp`), or configure another port for the overlay"
     )]
     PortBound { port: u16 },
-    #[error("cannot switch GRO of {device}: {error}")]
+    #[error("cannot change the GRO setting of {device}: {error}")]
     Gro {
         device: String,
         error: std::io::Error,
     },
-    #[error("there is no device {0}")]
+    #[error("device {0} does not exist")]
     Missing(String),
     #[error("device {0} has no Ethernet address")]
     NoMac(String),
-    #[error("a device {name} described as altered cannot be created")]
+    #[error("cannot create device {name}: its desired state is marked as altered")]
     NotWanted { name: String },
-    #[error("no random bytes for the MAC of {name}: {error}")]
+    #[error("cannot generate a random MAC address for {name}: {error}")]
     Random {
         name: String,
         error: getrandom::Error,
@@ -124,7 +127,7 @@ pub fn ours(devices: &BTreeMap<String, LinkDevice>) -> Result<BTreeMap<String, L
             ),
             (Kind::Vxlan(vxlan), GRO) if vxlan.external => altered(device)
                 .or_else(|| {
-                    (!vxlan.zero_checksum6_rx).then(|| format!("{GRO} refuses zero UDP checksums"))
+                    (!vxlan.zero_checksum6_rx).then(|| format!("{GRO} rejects zero UDP checksums"))
                 })
                 .map_or(Link::VxlanExternal { port: vxlan.port }, Link::Altered),
             (Kind::Vxlan(vxlan), SHARED_GRO) if !vxlan.external => {
@@ -150,11 +153,11 @@ fn altered(device: &LinkDevice) -> Option<String> {
     if !device.up {
         Some(format!("{name} is down"))
     } else if !matches!(device.addr_gen, None | Some(In6AddrGenMode::None)) {
-        Some(format!("{name} makes IPv6 addresses of its own"))
+        Some(format!("{name} has IPv6 address generation enabled"))
     } else {
         device
             .master
-            .then(|| format!("{name} was put into a bridge, bond or VRF"))
+            .then(|| format!("{name} was added to a bridge, bond or VRF"))
     }
 }
 
@@ -296,7 +299,7 @@ async fn limit_gso(handle: &Handle, name: &str, segments_ipv6: bool) -> Result<(
         .append_extra_attribute(LinkAttribute::GsoMaxSize(size))
         .append_extra_attribute(LinkAttribute::GsoIpv4MaxSize(GSO_SIZE))
         .build();
-    change(handle, format!("limit GSO packets on {name}"), message).await
+    change(handle, format!("limit the GSO size of {name}"), message).await
 }
 
 pub(super) async fn add(
@@ -322,7 +325,7 @@ async fn set_up(handle: &Handle, name: &str, mtu: Option<u32>) -> Result<(), Lin
     if let Some(mtu) = mtu {
         message = message.mtu(mtu);
     }
-    change(handle, format!("set up device {name}"), message.build()).await
+    change(handle, format!("configure device {name}"), message.build()).await
 }
 
 /// `addrgenmode none`. A kernel without IPv6 has nothing to set.
@@ -343,7 +346,7 @@ pub(super) async fn no_ipv6_addresses(
         .execute()
         .await
         .tolerate(
-            || format!("keep device {name} from making IPv6 addresses"),
+            || format!("disable IPv6 address generation on device {name}"),
             &[libc::EAFNOSUPPORT, libc::EOPNOTSUPP],
         )?;
     Ok(())

@@ -43,7 +43,7 @@ pub const WANTED: [Module; 9] = [
         name: "veth",
         alias: "rtnl-link-veth",
         symbol: "veth_xmit",
-        purpose: "endpoints, and the hop on the way to IPsec",
+        purpose: "endpoint interfaces and the device that passes packets to IPsec",
         role: Role::Base,
     },
     Module {
@@ -57,7 +57,7 @@ pub const WANTED: [Module; 9] = [
         name: "nf_tables",
         alias: "nfnetlink-subsys-10",
         symbol: "nft_do_chain",
-        purpose: "the firewall against local injection",
+        purpose: "the firewall rules that stop local processes from injecting packets",
         role: Role::Base,
     },
     Module {
@@ -78,21 +78,21 @@ pub const WANTED: [Module; 9] = [
         name: "esp4_offload",
         alias: "xfrm-offload-2-50",
         symbol: "esp4_gso_segment",
-        purpose: "GSO through ESP over IPv4",
+        purpose: "GSO for ESP over IPv4",
         role: Role::Offload(Family::V4),
     },
     Module {
         name: "esp6_offload",
         alias: "xfrm-offload-10-50",
         symbol: "esp6_gso_segment",
-        purpose: "GSO through ESP over IPv6",
+        purpose: "GSO for ESP over IPv6",
         role: Role::Offload(Family::V6),
     },
     Module {
         name: "xfrm_interface",
         alias: "rtnl-link-xfrm",
         symbol: "xfrmi_newlink",
-        purpose: "the device on which decrypted packets appear",
+        purpose: "the interface that receives decrypted packets",
         role: Role::Ipsec,
     },
     // The agent lists XFRM objects on every node, to remove those of encrypted networks that no longer exist.
@@ -100,7 +100,7 @@ pub const WANTED: [Module; 9] = [
         name: "xfrm_user",
         alias: "net-pf-16-proto-6",
         symbol: "xfrm_user_rcv_msg",
-        purpose: "IPsec by netlink",
+        purpose: "configuring IPsec through netlink",
         role: Role::Base,
     },
 ];

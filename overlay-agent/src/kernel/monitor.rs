@@ -63,7 +63,7 @@ impl fmt::Display for Origin {
             Self::Route => "rtnetlink",
             Self::Xfrm => "XFRM",
             Self::Nftables => "nftables",
-            Self::Overrun => "more than the kernel kept",
+            Self::Overrun => "netlink buffer overrun",
         })
     }
 }
@@ -76,7 +76,8 @@ pub enum MonitorError {
         error: io::Error,
     },
     #[error(
-        "cannot join {family} group {group}: {error} (CAP_NET_ADMIN in this network namespace is needed)"
+        "cannot subscribe to {family} group {group}: {error} (this requires CAP_NET_ADMIN in \
+         this network namespace)"
     )]
     Join {
         family: &'static str,
@@ -106,7 +107,8 @@ impl Monitor {
         let netfilter = match netfilter {
             Ok(listener) => Some(listener),
             Err(error) => {
-                tracing::warn!(%error, "firewall changes are found by the regular look alone");
+                tracing::warn!(%error, "cannot monitor nftables; firewall changes are detected only by the periodic \
+                     scan");
                 None
             }
         };

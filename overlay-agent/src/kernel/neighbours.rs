@@ -115,7 +115,7 @@ pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighbour
     request.replace().execute().await.map_err(|error| {
         rtnl::RtnlError::new(
             format!(
-                "keep neighbour {} on {} resolved",
+                "add a managed neighbour entry for {} on {}",
                 neighbour.address, neighbour.device
             ),
             error,
@@ -151,7 +151,7 @@ pub async fn remove(handle: &Handle, neighbour: &Neighbour) -> Result<(), Neighb
         .tolerate(
             || {
                 format!(
-                    "remove neighbour {} on {}",
+                    "remove the neighbour entry for {} on {}",
                     neighbour.address, neighbour.device
                 )
             },

@@ -36,9 +36,12 @@ pub struct NetnsId {
 
 #[derive(Debug, thiserror::Error)]
 pub enum NetnsError {
-    #[error("network namespace name {0:?} is not a plain name (for a path, give a path)")]
+    #[error(
+        "{0:?} is not a valid network namespace name (to use a path, specify the namespace as a \
+         path instead of a name)"
+    )]
     Name(String),
-    #[error("the container of interface {0} is not started by its engine yet")]
+    #[error("the container runtime has not yet started the container with interface {0}")]
     NotStarted(MacAddr),
     #[error("cannot open {netns} at {}: {error}{}", .path.display(), hint(.netns, .error))]
     Open {
@@ -48,18 +51,20 @@ pub enum NetnsError {
     },
     #[error("{netns} at {} is not a network namespace", .path.display())]
     NotANetns { netns: NetnsDisplay, path: PathBuf },
-    #[error("cannot enter {netns}: {error} (CAP_SYS_ADMIN is needed)")]
+    #[error("cannot enter {netns}: {error} (this requires CAP_SYS_ADMIN)")]
     Enter { netns: String, error: io::Error },
-    #[error("the thread working in {netns} could not run: {error}")]
+    #[error("cannot run the worker thread for {netns}: {error}")]
     Thread { netns: String, error: io::Error },
-    #[error("the thread working in {netns} panicked")]
+    #[error("the worker thread for {netns} panicked")]
     Panicked { netns: String },
 }
 
 fn hint(netns: &NetnsDisplay, error: &io::Error) -> &'static str {
     match (error.kind(), &netns.0) {
-        (io::ErrorKind::NotFound, NetnsRef::Pid(_)) => " (the process has ended)",
-        (io::ErrorKind::NotFound, NetnsRef::Name(_)) => " (`ip netns list` shows the names)",
+        (io::ErrorKind::NotFound, NetnsRef::Pid(_)) => " (the process has exited)",
+        (io::ErrorKind::NotFound, NetnsRef::Name(_)) => {
+            " (`ip netns list` lists the named namespaces)"
+        }
         _ => "",
     }
 }
@@ -74,7 +79,7 @@ impl fmt::Display for NetnsDisplay {
             NetnsRef::Name(name) => write!(f, "network namespace {name:?}"),
             NetnsRef::Pid(pid) => write!(f, "the network namespace of process {pid}"),
             NetnsRef::Path(path) => write!(f, "network namespace {}", path.display()),
-            NetnsRef::Engine(mac) => write!(f, "the container that an engine starts for {mac}"),
+            NetnsRef::Engine(mac) => write!(f, "the container with MAC address {mac}"),
             NetnsRef::Host => f.write_str("the host"),
         }
     }
@@ -293,7 +298,7 @@ mod tests {
         let refused = Netns::open(&NetnsRef::Pid(u32::MAX)).unwrap_err();
         let words = refused.to_string();
         assert!(words.contains("process 4294967295"), "{words}");
-        assert!(words.contains("has ended"), "{words}");
+        assert!(words.contains("has exited"), "{words}");
     }
 
     #[test]

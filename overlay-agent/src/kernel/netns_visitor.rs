@@ -31,7 +31,10 @@ impl NetnsVisitor {
                     visit();
                     // A thread keeps the namespace alive that it is in.
                     if let Err(error) = home.enter() {
-                        tracing::error!("no more visits: {error}");
+                        tracing::error!(
+                            "the network namespace worker thread failed to return to its own \
+                             namespace and is stopping: {error}"
+                        );
                         return;
                     }
                 }

@@ -36,7 +36,8 @@ impl ProbeSpace {
     pub async fn netns(&self) -> Option<NetnsRef> {
         let netns = self.netns.get_or_init(|| async {
             let made = make().await;
-            made.inspect_err(|error| tracing::warn!(%error, "no path to another node is probed"))
+            made.inspect_err(|error| tracing::warn!(%error, "failed to create the network namespace for probes; paths to other nodes are not \
+                 probed"))
                 .ok()
         });
         let descriptor = netns.await.as_ref()?.as_fd().as_raw_fd();

@@ -18,9 +18,11 @@ where
         // The caller may have given up waiting.
         let _ = sender.send(result);
     })?;
-    receiver
-        .await
-        .unwrap_or_else(|_| Err(io::Error::other("the attempt ended without a result")))
+    receiver.await.unwrap_or_else(|_| {
+        Err(io::Error::other(
+            "the kernel feature probe exited without a result",
+        ))
+    })
 }
 
 /// Moves the calling thread into a network namespace of its own.

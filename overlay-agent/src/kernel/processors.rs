@@ -10,7 +10,7 @@ use super::{bpf, host::Host};
 /// Looks at the processors. Where that fails, ESP stays where it arrives.
 pub(super) fn spread(host: &mut Host, is_possible: bool) -> Spread {
     look(host, is_possible).unwrap_or_else(|error| {
-        tracing::debug!(%error, "the processors are not looked at");
+        tracing::debug!(%error, "failed to read the CPU state; ESP is not steered across CPUs");
         Spread::default()
     })
 }

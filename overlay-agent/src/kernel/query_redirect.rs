@@ -64,7 +64,10 @@ impl QueryRedirect {
     /// Removes the redirection. Needs a tokio runtime.
     pub fn remove(self) {
         if let Err(error) = self.socket.change(vec![delete(REDIRECT, true)]) {
-            tracing::debug!("the kernel removes the table {REDIRECT} later: {error}");
+            tracing::debug!(
+                "failed to delete the nftables table {REDIRECT}; the kernel will remove it \
+                 later: {error}"
+            );
         }
         self.forget_flows();
         // The kernel lets a socket that has changed tables wait for all processors, some 10 ms.
@@ -74,7 +77,7 @@ impl QueryRedirect {
     /// Lets the first server say again that names don't exist.
     pub fn believe(&self) {
         if let Err(error) = believe(&self.socket) {
-            tracing::debug!("the table {MISSING} stays: {error}");
+            tracing::debug!("failed to delete the nftables table {MISSING}: {error}");
         }
     }
 

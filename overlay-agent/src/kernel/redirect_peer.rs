@@ -35,7 +35,7 @@ const BETWEEN_LOOKS: Duration = Duration::from_millis(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum RedirectPeerError {
-    #[error("cannot make a network namespace to try it in: {0}")]
+    #[error("cannot create a network namespace for the test: {0}")]
     Namespace(io::Error),
     #[error(transparent)]
     Netns(#[from] netns::NetnsError),
@@ -45,9 +45,9 @@ pub enum RedirectPeerError {
     Links(#[from] links::LinkError),
     #[error(transparent)]
     Bpf(#[from] BpfError),
-    #[error("packet socket: {0}")]
+    #[error("packet socket error: {0}")]
     Socket(io::Error),
-    #[error("the frame did not come back")]
+    #[error("the test frame was not received")]
     Lost,
 }
 

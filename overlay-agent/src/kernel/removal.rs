@@ -65,7 +65,7 @@ fn open(directories: &Directories, settings: &[DataPlaneSettings]) -> Result<Hos
     match opened {
         Err(HostError::Bpf(error @ bpf::BpfError::Locked { .. })) => Err(error.into()),
         Err(HostError::Bpf(error)) => {
-            tracing::warn!(%error, "removing the pins without taking them over");
+            tracing::warn!(%error, "cannot open the pinned BPF objects; removing them directly");
             bpf::clear(&directories.pins)?;
             Host::open(directories.clone(), &settings[0], settings)
         }

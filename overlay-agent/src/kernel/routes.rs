@@ -29,14 +29,15 @@ pub enum RouteError {
     Rtnl(#[from] rtnl::RtnlError),
     /// The kernel has no route.
     #[error(
-        "no route to VTEP {vtep} from {source_vtep}: {reason}; add one (`ip route get {vtep} from {source_vtep}` shows what the kernel finds)"
+        "no route to VTEP {vtep} from {source_vtep}: {reason}; add a route (check it with `ip \
+         route get {vtep} from {source_vtep}`)"
     )]
     Unreachable {
         vtep: IpAddr,
         source_vtep: IpAddr,
         reason: String,
     },
-    #[error("VTEP {vtep} and local VTEP {source_vtep} are not of one address family")]
+    #[error("VTEP {vtep} and local VTEP {source_vtep} have different address families")]
     Families { vtep: IpAddr, source_vtep: IpAddr },
 }
 
@@ -88,16 +89,15 @@ impl<'a> Routes<'a> {
         let mut next_hops = Vec::new();
         let mut mtu = answer.mtu;
         for hop in answer.next_hops {
-            let device = self
-                .devices
-                .get(&hop.device)
-                .ok_or_else(|| unreachable(format!("its device {} is gone", hop.device)))?;
+            let device = self.devices.get(&hop.device).ok_or_else(|| {
+                unreachable(format!("the route's device {} was deleted", hop.device))
+            })?;
             if device.loopback {
-                return Err(unreachable("the address is one of this host".to_owned()));
+                return Err(unreachable("the address belongs to this host".to_owned()));
             }
             if links::OURS.contains(&device.name.as_str()) {
                 return Err(unreachable(format!(
-                    "the route leads into the overlay's own device {}",
+                    "the route points to the overlay's own device {}",
                     device.name
                 )));
             }
@@ -112,7 +112,7 @@ impl<'a> Routes<'a> {
         next_hops.dedup();
         match mtu {
             Some(mtu) if !next_hops.is_empty() => Ok(UnderlayRoute { next_hops, mtu }),
-            _ => Err(unreachable("the route names no device".to_owned())),
+            _ => Err(unreachable("the route has no output device".to_owned())),
         }
     }
 
@@ -138,10 +138,10 @@ impl<'a> Routes<'a> {
             .try_next()
             .await
             .map_err(refusal)?
-            .ok_or_else(|| "the kernel gave no answer".to_owned())?;
+            .ok_or_else(|| "the kernel did not respond to the route lookup".to_owned())?;
         match route.header.kind {
             RouteType::Unicast => Ok(Answer::of(&route)),
-            RouteType::Local => Err("the address is one of this host".to_owned()),
+            RouteType::Local => Err("the address belongs to this host".to_owned()),
             kind => Err(format!("the route is of type {kind:?}")),
         }
     }

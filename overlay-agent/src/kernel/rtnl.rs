@@ -79,7 +79,7 @@ impl Handle {
 
 /// The number that a namespace has in another one, where devices name that of their other end by it.
 pub(super) async fn number(handle: &Handle, netns: &Netns) -> Result<Option<i32>, RtnlError> {
-    let action = || format!("look {netns} up");
+    let action = || format!("look up the ID of {netns}");
     let mut message = NsidMessage::default();
     let descriptor = netns.as_fd().as_raw_fd().unsigned_abs();
     message.attributes.push(NsidAttribute::Fd(descriptor));
@@ -150,12 +150,13 @@ pub enum RtnlError {
     #[error("cannot open an rtnetlink socket: {0}")]
     Open(#[source] io::Error),
     /// The kernel answered with an error number.
-    #[error("cannot {action}: the kernel answered {errno}{}", hint(.errno))]
+    #[error("cannot {action}: {errno}{}", hint(.errno))]
     Refused { action: String, errno: io::Error },
     #[error("cannot {action}: {reason}")]
     Protocol { action: String, reason: String },
     #[error(
-        "cannot {action}{REMEDY}it changed each of the {DUMP_ATTEMPTS} times that it was read; find what changes it all the time (`ip monitor`)"
+        "cannot {action}: the list changed during each of {DUMP_ATTEMPTS} attempts to read \
+         it{REMEDY}use `ip monitor` to find out what keeps changing"
     )]
     Unstable { action: String },
 }
@@ -179,8 +180,13 @@ impl RtnlError {
             rtnetlink::Error::UnexpectedMessage(message) => Self::Protocol {
                 action,
                 reason: match message.payload {
-                    NetlinkPayload::Overrun(_) => "the answer was lost (overrun)".to_owned(),
-                    _ => format!("unexpected answer of type {}", message.header.message_type),
+                    NetlinkPayload::Overrun(_) => {
+                        "the kernel's response was lost (netlink buffer overrun)".to_owned()
+                    }
+                    _ => format!(
+                        "unexpected netlink response of type {}",
+                        message.header.message_type
+                    ),
                 },
             },
             other => Self::Protocol {
@@ -195,7 +201,7 @@ impl RtnlError {
 fn hint(errno: &io::Error) -> &'static str {
     match errno.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => {
-            " (root, or CAP_NET_ADMIN in this network namespace, is needed)"
+            " (this requires root, or CAP_NET_ADMIN in this network namespace)"
         }
         Some(libc::EOPNOTSUPP) => " (the kernel lacks this feature or its module)",
         _ => "",

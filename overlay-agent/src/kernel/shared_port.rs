@@ -81,7 +81,7 @@ pub async fn others(port: u16) -> Result<Vec<String>, HostError> {
         })
         .collect();
     if others.is_empty() && is_bound(&rtnl, port).await? {
-        others.push("a socket (`ss -ulnp` may name its process)".to_owned());
+        others.push("a socket (`ss -ulnp` may show its process)".to_owned());
     }
     Ok(others)
 }

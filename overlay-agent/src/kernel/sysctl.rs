@@ -22,7 +22,8 @@ pub const IPV4_FORWARDING: &str = "net/ipv4/conf/all/forwarding";
 pub enum SysctlError {
     /// The name is no path below `/proc/sys`, for example `net/ipv4/conf/ovl-in/accept_local`.
     #[error(
-        "{0:?} is not the path of a sysctl below /proc/sys (use slashes{REMEDY}device names may have dots)"
+        "{0:?} is not a valid sysctl path under /proc/sys{REMEDY}separate the components with \
+         slashes, because device names can contain dots"
     )]
     Name(String),
     #[error("cannot read sysctl {name}: {error}")]
@@ -39,7 +40,7 @@ fn hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::NotFound => " (no such device, or the kernel lacks the setting)",
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
-            " (root is needed, and /proc/sys must be mounted writable)"
+            " (this requires root, and /proc/sys must be mounted writable)"
         }
         _ => "",
     }

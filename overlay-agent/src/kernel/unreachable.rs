@@ -111,7 +111,7 @@ fn message(subnet: IpNet, protocol: RouteProtocol) -> RouteMessage {
 /// Adds the route for `subnet`, unless it exists.
 pub async fn add(handle: &Handle, subnet: IpNet) -> Result<(), RtnlError> {
     let request = handle.inner().route().add(message(subnet, KEPT_PROTOCOL));
-    let action = || format!("add route unreachable {subnet}");
+    let action = || format!("add an unreachable route for {subnet}");
     request.execute().await.tolerate(action, &[libc::EEXIST])?;
     Ok(())
 }

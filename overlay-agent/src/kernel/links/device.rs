@@ -118,8 +118,8 @@ impl fmt::Display for Kind {
         match self {
             Self::Veth { .. } => f.write_str("a veth device"),
             Self::Netkit { .. } => f.write_str("a netkit device"),
-            Self::Xfrm { if_id } => write!(f, "an xfrm interface with if_id {if_id:#x}"),
-            Self::Vxlan(vxlan) => write!(f, "a vxlan device on port {}", vxlan.port),
+            Self::Xfrm { if_id } => write!(f, "an XFRM interface with if_id {if_id:#x}"),
+            Self::Vxlan(vxlan) => write!(f, "a VXLAN device on port {}", vxlan.port),
             Self::Other(kind) => write!(f, "a {kind} device"),
             Self::Plain => f.write_str("a hardware device"),
         }

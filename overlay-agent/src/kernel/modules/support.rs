@@ -71,7 +71,7 @@ impl SupportCache {
             // The kernel loads ESP for the probe by running the host's modprobe, which applies the host's rules.
             let probed = features::probe_ipsec(&desired.settings, &families).await;
             if let Err(error) = &probed {
-                tracing::debug!(%error, "this kernel cannot do IPsec");
+                tracing::debug!(%error, "the kernel does not support the required IPsec features");
             }
             support.ipsec = probed.is_ok();
             if support.ipsec && may_change_host {
