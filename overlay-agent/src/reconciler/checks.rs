@@ -88,7 +88,7 @@ impl fmt::Display for DriftEvent {
             Self::Alarm(alarm) => write!(f, "alarm: {alarm}"),
             Self::Repaired(step) => write!(f, "repaired: {step}"),
             Self::Problem(problem) => f.write_str(problem),
-            Self::Gone(problem) => write!(f, "no longer: {problem}"),
+            Self::Gone(problem) => write!(f, "resolved: {problem}"),
         }
     }
 }
@@ -97,7 +97,7 @@ impl fmt::Display for DriftEvent {
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     /// The desired data plane changed before the first step of the check.
-    #[error("something else is wanted now")]
+    #[error("the desired state changed before the check started")]
     Superseded,
     #[error(transparent)]
     Host(#[from] HostError),
@@ -603,8 +603,9 @@ impl Reconciler {
         let without = |endpoint: &LocalEndpoint| {
             let subject = ProblemSubject::endpoint(&self.desired, endpoint);
             let text = format_args!(
-                "{subject}: removed: its network namespace is gone{LABELLED_REMEDY}none is needed, it is \
-                 made again once the namespace is back"
+                "{subject}: removed because its network namespace no longer \
+                 exists{LABELLED_REMEDY}no action is needed; the endpoint is recreated when the \
+                 namespace exists again"
             );
             Finding::error(ProblemCode::ENDPOINT_NETNS_MISSING, text).about(subject.subject())
         };

@@ -147,7 +147,9 @@ impl HostDataPath {
                 self.unsettled = true;
                 return self.record();
             }
-            (None, _) => return Err("the kernel was not taken over".into()),
+            (None, _) => {
+                return Err("the agent has not taken control of the kernel's data plane".into());
+            }
         }
         if first {
             // The record precedes the first step, because `overlay dataplane clear` finds our
@@ -234,7 +236,7 @@ impl HostDataPath {
         });
         if let Some(Failure { step, why }) = failed {
             let (Why::Refused(why) | Why::Blocked(why)) = why;
-            tracing::warn!(target: LOG, "no path to another node is probed: {step}: {why}");
+            tracing::warn!(target: LOG, "failed to set up probes, so paths to other nodes are not probed: {step}: {why}");
             self.probes = None;
             reconciler.probe_from(BTreeMap::new());
         }
@@ -271,7 +273,8 @@ impl HostDataPath {
 
     fn recorded(&mut self) {
         if let Err(error) = self.record() {
-            tracing::warn!(target: LOG, %error, "`overlay dataplane show` goes by what was wanted earlier");
+            tracing::warn!(target: LOG, %error, "failed to save the desired state; `overlay dataplane show` will use an outdated \
+                 one");
         }
     }
 
@@ -290,7 +293,7 @@ impl HostDataPath {
             && self.oldest_epoch.is_some()
             && let Err(error) = reconciler.host().end_epoch()
         {
-            tracing::warn!(target: LOG, %error, "the ledger of used keys grows longer than it need be");
+            tracing::warn!(target: LOG, %error, "failed to prune the ledger of used keys; it will be larger than necessary");
         }
         self.oldest_epoch = oldest;
     }
@@ -363,7 +366,8 @@ impl HostDataPath {
             }
             for step in &report.unsettled {
                 let text = format_args!(
-                    "{step}: it was done and is due again{REMEDY}find what other software undoes it"
+                    "{step}: this change was applied and then reverted{REMEDY}find the other \
+                     software that reverts it"
                 );
                 let finding = Finding::error(ProblemCode::KERNEL_CHANGE_REVERTED, text);
                 outcome
@@ -384,7 +388,7 @@ impl HostDataPath {
                 let why = || match (&self.problem, closing) {
                     (Some(problem), _) => problem.clone(),
                     (None, Some(problem)) => Finding::from(problem).in_cluster().message,
-                    (None, None) => "its device is not there".into(),
+                    (None, None) => "the endpoint's device does not exist".into(),
                 };
                 outcome.refused.entry(device).or_insert_with(why);
             }
@@ -426,7 +430,7 @@ impl HostDataPath {
             // A check observes what failed.
             Ok(_) => {}
             Err(error) => {
-                tracing::error!(target: LOG, "cannot follow what is wanted: {error}");
+                tracing::error!(target: LOG, "failed to apply the change to the desired state: {error}");
             }
         }
         let checked = self.checked(pending(), changes, tell).await;
@@ -475,7 +479,7 @@ impl HostDataPath {
             }
             Err(ReconcileError::Kernel(CheckError::Superseded)) => None,
             Err(error) => {
-                tracing::error!(target: LOG, "cannot check the data path, trying again: {error:#}");
+                tracing::error!(target: LOG, "failed to check the data plane; retrying: {error:#}");
                 self.problem = Some(Message::of(&error));
                 Some(self.outcome(None))
             }
@@ -497,7 +501,7 @@ impl HostDataPath {
         match reconciler.host().xfrm().state_usage().await {
             Ok(used) => tell(ReconcilerEvent::Usage(left_sas::usage(left, &used))),
             Err(error) => {
-                tracing::warn!(target: LOG, %error, "cannot read what the SAs have carried")
+                tracing::warn!(target: LOG, %error, "failed to read the traffic counters of the SAs")
             }
         }
     }
@@ -545,7 +549,7 @@ impl DataPath for HostDataPath {
         // Changes that follow each other without a pause must not delay the probe endpoints.
         let lacked_probes = !self.missing_probes().is_empty();
         if let Err(error) = self.want(desired) {
-            tracing::error!(target: LOG, %error, "the data path stays as it is");
+            tracing::error!(target: LOG, %error, "failed to accept the new desired state; the data plane is unchanged");
             self.problem = Some(error);
             return self.outcome(None);
         }
@@ -600,11 +604,12 @@ impl DataPath for HostDataPath {
                 () = tokio::time::sleep_until(at(give_back_at)) => self.give_back(),
                 heard = monitor => match heard {
                     Ok(origin) => {
-                        tracing::trace!(target: LOG, %origin, "heard of a change");
+                        tracing::trace!(target: LOG, %origin, "received a change notification from the kernel");
                         self.pace.heard(self.start.elapsed());
                     }
                     Err(error) => {
-                        tracing::error!(target: LOG, %error, "changes are found by the regular look alone");
+                        tracing::error!(target: LOG, %error, "kernel change monitoring failed; changes are detected only by the \
+                             periodic scan");
                         self.monitor = None;
                     }
                 },

@@ -241,9 +241,9 @@ impl ReconcilerThread {
                 // The receiver is gone if nobody waits for the end.
                 let _gone = end.send(true);
             })
-            .map_err(|error| format!("cannot start the data path's thread: {error}"))?;
+            .map_err(|error| format!("cannot start the data plane thread: {error}"))?;
         let found = finding.await.map_err(|_| {
-            Message::from("the data path's thread ended").with_remedy("see the log")
+            Message::from("the data plane thread exited").with_remedy("check the agent's log")
         })??;
         Ok((Self { changes, ended }, found, Begin(begin)))
     }
@@ -254,7 +254,7 @@ impl ReconcilerThread {
         let mut ended = self.ended.clone();
         let waited = tokio::time::timeout(END, ended.wait_for(|ended| *ended)).await;
         if waited.is_err() {
-            tracing::warn!(target: LOG, "the data path is still busy with its last step");
+            tracing::warn!(target: LOG, "timed out waiting for the data plane thread to finish its last step");
         }
     }
 }

@@ -26,7 +26,7 @@ pub fn replace(path: &Path, content: &[u8]) -> Result<(), StateError> {
 /// Replaces a file's content, as [`replace`] does, by this value as JSON.
 pub fn replace_json(path: &Path, value: &impl serde::Serialize) -> Result<(), StateError> {
     let text = serde_json::to_vec(value)
-        .map_err(|error| StateError::content(path, error, "report this"))?;
+        .map_err(|error| StateError::content(path, error, "report this as a bug"))?;
     replace(path, &text)
 }
 

@@ -29,7 +29,9 @@ pub enum BackupFileError {
     #[error(transparent)]
     State(#[from] StateError),
     /// The file exists, and a backup never replaces one.
-    #[error("{path} exists{REMEDY}name another file, a backup overwrites none")]
+    #[error(
+        "{path} already exists{REMEDY}choose another file name; a backup never overwrites a file"
+    )]
     Exists { path: String },
     /// The content of the file is invalid, or could not be made.
     #[error("{path}: {source}")]
@@ -159,10 +161,10 @@ mod tests {
         let other = BackupKey::generate(&mut rng(2));
         assert!(error(&other, None).contains("backup key is wrong"));
         let wanted = Some(ClusterId::from_bytes([9; 16]));
-        assert!(error(&key, wanted).contains("is to be restored"));
+        assert!(error(&key, wanted).contains("the cluster to restore is"));
         let whole = fs::read(&path).unwrap();
         fs::write(&path, &whole[..whole.len() / 2]).unwrap();
-        assert!(error(&key, None).contains("cut off"));
+        assert!(error(&key, None).contains("truncated"));
         fs::remove_file(&path).unwrap();
         assert!(error(&key, None).contains("open"));
     }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{StateError, atomic_file};
 
 const NAME: &str = "endpoints.json";
-const REMEDY: &str = "remove it and attach the endpoints again";
+const REMEDY: &str = "remove the file and attach the endpoints again";
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -63,7 +63,7 @@ impl Kept {
                 to: (to.ip, to.prefix_length),
                 via: route.via,
             }),
-            Destination::Default => Err("a route of no family".to_owned()),
+            Destination::Default => Err("a route has no address family".to_owned()),
         });
         Ok(LocalEndpoint {
             vni: Vni::new(self.vni).map_err(|error| error.to_string())?,

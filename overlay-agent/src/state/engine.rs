@@ -13,7 +13,7 @@ pub const NETWORKS: &str = "engine-networks.json";
 /// There, too: the engine ends endpoints of before a reboot after it.
 pub const ENDPOINTS: &str = "engine-endpoints.json";
 
-const REMEDY: &str = "remove it, and restart the containers of the overlay's networks";
+const REMEDY: &str = "remove the file and restart the containers on overlay networks";
 #[derive(Debug, Serialize, Deserialize)]
 struct File<T> {
     format: u32,

@@ -22,15 +22,15 @@ use super::{StateError, atomic_file, private_file};
 pub fn read(path: &Path) -> Result<Vec<KeyEntry>, StateError> {
     let text = encoding::decode(&bytes(path)?).map_err(|error| {
         let reason = format!("the file {error}");
-        StateError::content(path, reason, "name a text file with keys")
+        StateError::content(path, reason, "specify a text file that contains keys")
     })?;
     keys::parse(&text).map_err(|error| StateError::content(path, error, "correct the line"))
 }
 
 fn bytes(path: &Path) -> Result<Zeroizing<Vec<u8>>, StateError> {
-    let remedy = "make one with `overlay dataplane keygen`";
+    let remedy = "create a keys file with `overlay dataplane keygen`";
     private_file::read(path)?
-        .ok_or_else(|| StateError::content(path, "there is no such file", remedy))
+        .ok_or_else(|| StateError::content(path, "the file does not exist", remedy))
 }
 
 /// Random keys for every ordered pair of nodes and every lane.
@@ -67,8 +67,8 @@ pub fn generate(
 pub fn create(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
     let file = private_file::create(path).map_err(|error| {
         if error.kind() == std::io::ErrorKind::AlreadyExists {
-            let remedy = "add to it with --append, or name another file";
-            StateError::content(path, "exists", remedy)
+            let remedy = "use --append to add keys to it, or choose another file name";
+            StateError::content(path, "the file already exists", remedy)
         } else {
             StateError::io("create the keys file", path)(error)
         }
@@ -84,7 +84,7 @@ pub fn append(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
         .collect();
     if let Some(entry) = entries.iter().find(|e| known.contains_key(&identity(e))) {
         let reason = format!(
-            "holds a key from node {} to {} for slot {} lane {} already",
+            "the file already contains a key from node {} to {} for slot {} lane {}",
             entry.sender, entry.receiver, entry.slot, entry.lane
         );
         return Err(StateError::content(path, reason, "use another --slot"));
@@ -93,7 +93,7 @@ pub fn append(path: &Path, entries: &[KeyEntry]) -> Result<(), StateError> {
     if encoding::is_utf16(&before) {
         return Err(StateError::content(
             path,
-            "the file is text in UTF-16, and keys are added in UTF-8",
+            "the file is encoded in UTF-16, but keys can only be appended in UTF-8",
             "save it as UTF-8, or create another file",
         ));
     }

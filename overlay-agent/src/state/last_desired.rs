@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 use super::{StateError, atomic_file};
 
 const NAME: &str = "desired.json";
-const REMEDY: &str = "remove it and apply the data plane again";
+const REMEDY: &str = "remove the file and apply the data plane again";
 
 /// The last data plane. Its SAs have the names of their keys instead of the keys.
 #[derive(Debug, Clone, Deserialize)]

@@ -40,7 +40,8 @@ const STORE: &str = "store.redb";
 /// In the files of before only: the incarnation of the cluster that they are of.
 const INCARNATION: &str = "incarnation";
 
-const JOIN_AGAIN: &str = "restore it from a backup of this host, or remove this manager from the cluster and join it again";
+const JOIN_AGAIN: &str = "restore it from a backup of this host, or remove this manager from the cluster and join \
+     again";
 
 /// Why a manager's files could not be opened or changed.
 #[derive(Debug, thiserror::Error)]
@@ -51,20 +52,24 @@ pub enum ManagerError {
     #[error(transparent)]
     Unlock(#[from] UnlockError),
     /// This host has no state of a manager.
-    #[error("this node is no manager: {} does not exist", path.display())]
+    #[error("this node is not a manager: {} does not exist", path.display())]
     NotManager { path: PathBuf },
     /// The host already has a data key. Replacing it would lose what it has sealed.
     #[error(
-        "{} has the key of a manager's state already{REMEDY}leave the cluster first", path.display()
+        "{} already contains the key for a manager's state{REMEDY}leave the cluster first", path.display()
     )]
     Exists { path: PathBuf },
     /// The key is missing, without which the state cannot be opened.
     #[error(
-        "{} has a manager's state without its key{REMEDY}restore {LOCKED_KEY} beside it, or remove the store if it is not needed", path.display()
+        "{} contains a manager's state, but its key is missing{REMEDY}restore {LOCKED_KEY} to \
+         the same directory, or remove the store if it is not needed", path.display()
     )]
     StoreWithoutKey { path: PathBuf },
     /// There is no unlock key to change, because autolock is off.
-    #[error("autolock is off on this manager, so it has no unlock key{REMEDY}turn it on first")]
+    #[error(
+        "autolock is disabled on this manager, so it has no unlock key{REMEDY}enable autolock \
+         first"
+    )]
     NoAutolock,
 }
 
@@ -134,7 +139,7 @@ impl ManagerFiles {
             return Err(ManagerError::Exists { path });
         }
         let path = self.store();
-        if fs::exists(&path).map_err(StateError::io("look at", &path))? {
+        if fs::exists(&path).map_err(StateError::io("read the metadata of", &path))? {
             return Err(ManagerError::StoreWithoutKey { path });
         }
         atomic_file::create_directory(&self.directory)?;
@@ -284,11 +289,11 @@ impl ManagerFiles {
     fn disk_key(&self) -> Result<DiskKey, ManagerError> {
         let path = self.path(DISK_KEY);
         let content = |reason| StateError::content(&path, reason, JOIN_AGAIN);
-        let bytes = private_file::read(&path)?.ok_or_else(|| content("does not exist"))?;
+        let bytes = private_file::read(&path)?.ok_or_else(|| content("the file does not exist"))?;
         let key: [u8; Secret::LEN] = bytes
             .as_slice()
             .try_into()
-            .map_err(|_| content("is no key: it has another length"))?;
+            .map_err(|_| content("the file is not a valid key because it has the wrong length"))?;
         let key = Zeroizing::new(key);
         Ok(DiskKey::new(Secret::new(*key)))
     }
@@ -296,13 +301,15 @@ impl ManagerFiles {
     /// Checks that nobody else can replace the files in the directory.
     fn check_directory(&self) -> Result<(), StateError> {
         let path = &self.directory;
-        let metadata = fs::symlink_metadata(path).map_err(StateError::io("look at", path))?;
+        let metadata =
+            fs::symlink_metadata(path).map_err(StateError::io("read the metadata of", path))?;
         let (owner, mode) = (metadata.uid(), metadata.mode() & 0o7777);
         if !metadata.is_dir() || owner != geteuid().as_raw() || mode & 0o077 != 0 {
             return Err(StateError::content(
                 path,
-                format!("others may use it (owner {owner}, mode {mode:04o})"),
-                "`chown root:root` and `chmod 700` it, and consider the keys in it known",
+                format!("other users can access the directory (owner {owner}, mode {mode:04o})"),
+                "run `chown root:root` and `chmod 700` on it, and treat the keys in it as \
+                 compromised",
             ));
         }
         Ok(())
@@ -529,9 +536,9 @@ mod tests {
         set(&manager.directory, 0o700);
         atomic_file::replace(&manager.path(DISK_KEY), b"short").unwrap();
         let error = manager.open().unwrap_err().to_string();
-        assert!(error.contains("another length"), "{error}");
+        assert!(error.contains("wrong length"), "{error}");
         atomic_file::remove(&manager.path(DISK_KEY)).unwrap();
         let error = manager.open().unwrap_err().to_string();
-        assert!(error.contains("does not exist"), "{error}");
+        assert!(error.contains("the file does not exist"), "{error}");
     }
 }

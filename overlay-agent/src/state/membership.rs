@@ -35,7 +35,8 @@ const VIEW: &str = "view";
 const LISTEN: &str = "listen";
 const RESERVATIONS: &str = "reservations.json";
 
-const JOIN_AGAIN: &str = "restore it from a backup of this node, or leave and join again";
+const JOIN_AGAIN: &str =
+    "restore the file from a backup of this node, or leave the cluster and join again";
 
 /// The files of this node's membership in a cluster.
 #[derive(Debug)]
@@ -88,7 +89,7 @@ impl MembershipFiles {
         if self.key()?.is_some() {
             return Err(StateError::content(
                 &self.path(KEY),
-                "holds the key of this node already",
+                "the file already contains this node's key",
                 "leave the cluster first",
             ));
         }
@@ -115,8 +116,8 @@ impl MembershipFiles {
         match (copy, value, fault) {
             (Some(copy), Some(value), fault) => {
                 let path = self.path(name);
-                let fault = fault.unwrap_or_else(|| "it is missing".to_owned());
-                tracing::warn!(path = %path.display(), %fault, "a file is replaced by its copy");
+                let fault = fault.unwrap_or_else(|| "the file is missing".to_owned());
+                tracing::warn!(path = %path.display(), %fault, "restoring a missing or damaged state file from its backup copy");
                 atomic_file::replace(&path, &copy)?;
                 Ok(Some(value))
             }
@@ -143,7 +144,7 @@ impl MembershipFiles {
     pub fn load(&self) -> Result<Option<StoredMembership>, StateError> {
         let Some(key) = self.key()? else {
             return match self.has_run() {
-                true => Err(self.damaged(KEY, "it is missing")),
+                true => Err(self.damaged(KEY, "the file is missing")),
                 false => Ok(None),
             };
         };
@@ -172,7 +173,7 @@ impl MembershipFiles {
             _ => {
                 let missing = missing.iter().find(|(_, is_missing)| *is_missing);
                 let name = missing.map_or(VIEW, |(name, _)| name);
-                Err(self.damaged(name, "it is missing"))
+                Err(self.damaged(name, "the file is missing"))
             }
         }
     }
@@ -185,7 +186,7 @@ impl MembershipFiles {
         Ok(match copy {
             Some(copy) if copy != kept && copy.version >= kept.version => {
                 let path = self.path(VIEW);
-                tracing::warn!(path = %path.display(), "a file is damaged, and its copy is taken");
+                tracing::warn!(path = %path.display(), "a state file is damaged; using its backup copy");
                 copy
             }
             _ => kept,
@@ -211,7 +212,8 @@ impl MembershipFiles {
     /// The address for other nodes' connections, if an operator has set it.
     pub fn listen(&self) -> Result<Option<SocketAddr>, StateError> {
         self.checked(LISTEN, |bytes| {
-            number(bytes).ok_or_else(|| "is no address with a port".to_owned())
+            number(bytes)
+                .ok_or_else(|| "the file does not contain a valid address and port".to_owned())
         })
     }
 
@@ -235,7 +237,7 @@ impl MembershipFiles {
 
     fn generation(&self) -> Result<Generation, StateError> {
         let kept = self.checked(GENERATION, |bytes| {
-            number(bytes).ok_or_else(|| "is no number".to_owned())
+            number(bytes).ok_or_else(|| "the file does not contain a valid number".to_owned())
         })?;
         Ok(Generation(kept.unwrap_or(0)))
     }
@@ -292,8 +294,10 @@ impl MembershipFiles {
 fn view(bytes: &[u8], node: NodeId) -> Result<ClusterView, String> {
     match Update::decode(bytes).map_err(|error| error.to_string())? {
         Update::Whole(view) if view.node == node => Ok(*view),
-        Update::Whole(view) => Err(format!("it is of node {}", view.node)),
-        Update::Delta(_) => Err("it is a difference, not a view".to_owned()),
+        Update::Whole(view) => Err(format!("the file belongs to node {}", view.node)),
+        Update::Delta(_) => Err(
+            "the file contains an incremental update instead of the full cluster state".to_owned(),
+        ),
     }
 }
 
@@ -481,7 +485,7 @@ mod tests {
             let _gone = fs::remove_file(files.path(missing));
             let error = files.load().unwrap_err().to_string();
             assert!(
-                error.contains(&format!("{missing}: it is missing")),
+                error.contains(&format!("{missing}: the file is missing")),
                 "{error}"
             );
         }
@@ -496,6 +500,6 @@ mod tests {
         files.keep_view(&testing::view()).unwrap();
         files.copies.remove(VIEW).unwrap();
         let error = files.load().unwrap_err().to_string();
-        assert!(error.contains("it is of node"), "{error}");
+        assert!(error.contains("the file belongs to node"), "{error}");
     }
 }

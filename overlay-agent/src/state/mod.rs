@@ -44,7 +44,9 @@ pub enum StateError {
         remedy: &'static str,
     },
     #[error(
-        "{} holds secrets and others may use it (owner {owner}, mode {mode:04o}){REMEDY}`chown root:root` and `chmod 600` it, and consider the secrets known", path.display()
+        "{} contains secrets, but other users can access it (owner {owner}, mode \
+         {mode:04o}){REMEDY}run `chown root:root` and `chmod 600` on it, and treat the secrets \
+         as compromised", path.display()
     )]
     Exposed {
         path: PathBuf,
@@ -82,7 +84,7 @@ fn check_format(path: &Path, format: u32, remedy: &'static str) -> Result<(), St
         FORMAT => Ok(()),
         _ => Err(StateError::content(
             path,
-            format!("has format {format}, of a later release"),
+            format!("the file has format {format}, which was written by a later release"),
             remedy,
         )),
     }

@@ -44,7 +44,8 @@ impl OriginalSysctls {
     }
 
     fn load(&self) -> Result<Originals, StateError> {
-        let remedy = "remove it; the sysctls then stay as they are when the data plane is cleared";
+        let remedy = "remove the file; clearing the data plane will then not restore the original sysctl \
+             values";
         Ok(atomic_file::read_json(&self.path, remedy)?.unwrap_or_default())
     }
 
@@ -79,7 +80,7 @@ impl OriginalSysctls {
 
     fn write(&self, all: &Originals) -> Result<(), StateError> {
         let text = serde_json::to_vec_pretty(all)
-            .map_err(|error| StateError::content(&self.path, error, "report this"))?;
+            .map_err(|error| StateError::content(&self.path, error, "report this as a bug"))?;
         atomic_file::replace(&self.path, &text)
     }
 }

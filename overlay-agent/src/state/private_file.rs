@@ -36,10 +36,12 @@ pub fn read(path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, StateError> {
 }
 
 fn read_open(mut file: File, path: &Path) -> Result<Zeroizing<Vec<u8>>, StateError> {
-    let metadata = file.metadata().map_err(StateError::io("look at", path))?;
+    let metadata = file
+        .metadata()
+        .map_err(StateError::io("read the metadata of", path))?;
     if !metadata.is_file() {
-        let remedy = "put the file itself there";
-        return Err(StateError::content(path, "is no regular file", remedy));
+        let remedy = "replace it with a regular file";
+        return Err(StateError::content(path, "not a regular file", remedy));
     }
     let (owner, mode) = (metadata.uid(), metadata.mode() & 0o7777);
     if owner != geteuid().as_raw() || (mode != 0o600 && mode != 0o400) {
@@ -50,8 +52,13 @@ fn read_open(mut file: File, path: &Path) -> Result<Zeroizing<Vec<u8>>, StateErr
         });
     }
     if metadata.len() > MAX {
-        let reason = format!("is longer than any file with secrets ({MAX} bytes)");
-        return Err(StateError::content(path, reason, "name the right file"));
+        let reason =
+            format!("the file exceeds the size limit for files with secrets ({MAX} bytes)");
+        return Err(StateError::content(
+            path,
+            reason,
+            "check that the path is correct",
+        ));
     }
     // The buffer has one byte more than the file, so that reading to the end never moves it.
     let length = usize::try_from(metadata.len()).unwrap_or(0);

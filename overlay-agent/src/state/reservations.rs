@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{FORMAT, StateError, atomic_file, check_format};
 
-const REMEDY: &str = "remove it and reserve the addresses again";
+const REMEDY: &str = "remove the file and reserve the addresses again";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct File {

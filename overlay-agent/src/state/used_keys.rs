@@ -28,7 +28,8 @@ const EARLIER: &str = "used-keys-of-epochs-before";
 /// The length of a line: sixteen digits and a newline.
 const LINE: usize = 17;
 
-const REMEDY: &str = "the ledger keeps keys from being used twice: restore it from a backup, or remove it and give every pair new keys";
+const REMEDY: &str = "this ledger prevents key reuse: restore it from a backup, or remove it and generate new \
+     keys for every pair of nodes";
 
 /// The ledger, a file with one key id in each line.
 #[derive(Debug)]
@@ -113,7 +114,7 @@ fn parse(path: &Path, text: &str) -> Result<BTreeSet<KeyId>, StateError> {
 /// Removes an incomplete last line, which a crash has left. Its key was never installed.
 fn cut_torn(path: &Path, file: &mut File) -> Result<(), StateError> {
     let io = |attempt| StateError::io(attempt, path);
-    let length = file.metadata().map_err(io("look at"))?.len();
+    let length = file.metadata().map_err(io("read the metadata of"))?.len();
     let from = length.saturating_sub(LINE as u64);
     file.seek(SeekFrom::Start(from)).map_err(io("seek in"))?;
     let mut end = Vec::new();
