@@ -35,8 +35,20 @@ fn ask_once(socket: &Path, call: &Value) -> Result<Value, Failure> {
         let socket = socket.display();
         // Without the system's words: runtimes take some of them for success.
         match error.kind() {
-            ErrorKind::PermissionDenied => Failure(Code::Refused, format!("this user may not ask the overlay's agent at {socket}: run the container as root")),
-            _ => Failure(Code::TryAgainLater, format!("no agent of the overlay answers at {socket}: start it (`systemctl start overlay-agent`), or look at its pod in overlay-system")),
+            ErrorKind::PermissionDenied => Failure(
+                Code::Refused,
+                format!(
+                    "this user is not allowed to access the overlay agent at {socket}: run the \
+                     container as root"
+                ),
+            ),
+            _ => Failure(
+                Code::TryAgainLater,
+                format!(
+                    "the overlay agent is not responding at {socket}: start the agent (`systemctl \
+                     start overlay-agent`), or check its pod in the overlay-system namespace"
+                ),
+            ),
         }
     })?;
     if succeeded {

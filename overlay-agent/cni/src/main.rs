@@ -65,7 +65,8 @@ fn main() -> ExitCode {
         (None, Some(command)) => call.cni(&command),
         (verb, _) => {
             eprintln!(
-                "ovl {RELEASE}: podman and containerd run this plugin; `overlay cni install` shows it to them"
+                "ovl {RELEASE}: this network plugin is run by podman and containerd; install it \
+                 for them with `overlay cni install`"
             );
             return ExitCode::from(if matches!(verb, None | Some("--help" | "--version")) {
                 0
@@ -92,7 +93,9 @@ impl Call {
         self.input = input.map_err(|error| {
             Failure(
                 Code::Undecodable,
-                format!("the input is no JSON object of at most {MAX_INPUT} bytes: {error}"),
+                format!(
+                    "the input is not a valid JSON object of at most {MAX_INPUT} bytes: {error}"
+                ),
             )
         })?;
         Ok(())
@@ -114,7 +117,7 @@ impl Call {
             _ => {
                 return Err(Failure(
                     Code::Environment,
-                    format!("CNI_COMMAND {command:?} is not known"),
+                    format!("unknown CNI_COMMAND {command:?}"),
                 ));
             }
         };
@@ -123,13 +126,16 @@ impl Call {
             .iter()
             .find(|name| self.environment.get(**name).is_none_or(String::is_empty))
         {
-            return Err(Failure(Code::Environment, format!("{name} is missing")));
+            return Err(Failure(
+                Code::Environment,
+                format!("the environment variable {name} is missing"),
+            ));
         }
         if !VERSIONS.contains(&self.version()) {
             return Err(Failure(
                 Code::Version,
                 format!(
-                    "cniVersion {:?} is none of {}",
+                    "cniVersion {:?} is not supported; the supported versions are {}",
                     self.version(),
                     VERSIONS.join(", ")
                 ),
@@ -183,7 +189,8 @@ fn create(mut network: Value) -> Result<Value, Failure> {
         || network["subnets"].get(0).is_some()
         || network["internal"] == true
     {
-        let why = "podman only names a network of the cluster (`--opt network=NAME`): give subnets and other options to `overlay network create`";
+        let why = "a podman network can only refer to an existing overlay network (`--opt \
+             network=NAME`): set subnets and other options with `overlay network create`";
         return Err(Failure(Code::Configuration, why.into()));
     }
     network["ipam_options"] = json!({"driver": "none"});

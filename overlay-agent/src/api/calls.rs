@@ -16,106 +16,106 @@ use super::Code;
 macro_rules! each_call {
     ($with:ident) => {
         $with! {
-            /// Release and process of the agent
+            /// Get the agent's version and process information
             Host GET "/v1/version": sync version() -> Version;
-            /// The state of the host, its node and the cluster, with problems and remedies
+            /// Get the status of the host, the node and the cluster, including problems and their remedies
             Host GET "/v1/status": async status() -> Status;
-            /// The nodes that share a network with this one
+            /// List the peers: the nodes that share a network with this node
             Node GET "/v1/peers": sync peers() -> Vec<Peer>;
-            /// What happened, one event a line; with `follow` also what will
+            /// List past events, one per line; with `follow`, also stream new events
             Node GET "/v1/events": stream events(?query: EventQuery) -> EventStream;
-            /// What each host says of itself, and which do not answer; within 2 s
+            /// Collect a status report from every host within 2 s, and list the hosts that do not respond
             Node GET "/v1/overview": async overview(?query: OverviewQuery) -> Overview;
-            /// The connections of all hosts, which count them from the first call until 5 s after the last
+            /// List the flows on all hosts; hosts count flows from the first call until 5 s after the last call
             Node POST "/v1/flows": async flows(filters: FlowFilters) -> Flows;
 
-            /// Make a cluster with this host as its first manager
+            /// Create a cluster with this host as its first manager
             Host POST "/v1/cluster/init": async init(request: InitRequest) -> Initialised, Conflict;
-            /// Make this host a node of a cluster
+            /// Join this host to a cluster
             Host POST "/v1/cluster/join": async join(request: JoinRequest) -> Membership, Conflict Forbidden NoQuorum;
-            /// End the membership of this host
+            /// Leave the cluster
             Host POST "/v1/cluster/leave": async leave(request: LeaveRequest) -> Empty, NotMember Conflict Unavailable;
-            /// Open the managers' state after a start of the agent
+            /// Unlock this manager's cluster state after the agent starts
             Node POST "/v1/cluster/unlock": async unlock(request: UnlockRequest) -> Empty, NotManager Conflict Forbidden;
-            /// Whether managers are locked when they start
+            /// Report whether autolock is enabled on this manager
             Node GET "/v1/cluster/unlock-key": sync unlock_key() -> UnlockKey, NotManager;
-            /// Make another unlock key
+            /// Rotate the unlock key
             Manager POST "/v1/cluster/unlock-key/rotate": sync rotate_unlock_key() -> UnlockKey, Conflict;
-            /// Lock this manager when it starts, or no longer
+            /// Enable or disable autolock, which locks this manager whenever it starts
             Manager PUT "/v1/cluster/autolock": sync set_autolock(request: AutolockRequest) -> UnlockKey;
-            /// The token with which hosts join as `worker` or `manager`
+            /// Get the join token for the role `worker` or `manager`
             Manager GET "/v1/cluster/tokens/{role}": sync token([role: Role]) -> JoinToken;
-            /// Make another token; the old one is void
+            /// Create a new join token and revoke the old one
             Manager POST "/v1/cluster/tokens/{role}/rotate": async rotate_token([role: Role] request: RotateToken) -> JoinToken, Conflict;
-            /// Begin to replace the root of all certificates
+            /// Start rotating the cluster's root CA certificate
             Manager POST "/v1/cluster/ca/rotate": async rotate_ca() -> CaRotation, Conflict;
-            /// Let the managers decide again after the cluster was switched off for over a week
+            /// Confirm the current time, so that the managers accept changes again after the cluster was down for more than a week
             Manager POST "/v1/cluster/confirm-time": async confirm_time() -> ConfirmedTime, Conflict;
-            /// What the managers know, sealed under a key that is told once
+            /// Create an encrypted backup of the cluster state; its key is returned only once
             Manager POST "/v1/cluster/backup": sync backup() -> Backup;
-            /// Make this host the only manager of the cluster in a backup
+            /// Restore a cluster from a backup, with this host as its only manager
             Host POST "/v1/cluster/restore": async restore(request: RestoreRequest) -> Restored, NotMember Conflict;
 
-            /// All networks
+            /// List all networks
             Node GET "/v1/networks": sync networks() -> Vec<Network>;
-            /// Make a network
+            /// Create a network
             Manager POST "/v1/networks": async create_network(request: NetworkCreate) -> Network, Conflict;
-            /// One network, by name or VNI
+            /// Get a network by name or VNI
             Node GET "/v1/networks/{network}": sync network([network: String]) -> NetworkDetail, NotFound;
-            /// Change a network
+            /// Update a network
             Manager PATCH "/v1/networks/{network}": async update_network([network: String] update: NetworkUpdate) -> NetworkDetail, NotFound Conflict;
-            /// Remove a network without endpoints
+            /// Remove a network that has no endpoints
             Manager DELETE "/v1/networks/{network}": async remove_network([network: String]) -> Empty, NotFound Conflict;
-            /// Remove all networks without endpoints
+            /// Remove all networks that have no endpoints
             Manager POST "/v1/prune/networks": async prune_networks(request: PruneRequest) -> Pruned, Conflict;
 
-            /// Endpoints of this node, or of `all`
+            /// List the endpoints on this node or, with `all`, on all nodes
             Node GET "/v1/endpoints": sync endpoints(?query: EndpointQuery) -> Vec<Endpoint>, NotFound;
-            /// Attach a container; the answer comes when it can send, or says in `problem` why it cannot
+            /// Attach a container; returns when the container can send traffic, or reports in `problem` why it cannot
             Node POST "/v1/endpoints": async attach(request: EndpointAttach) -> Endpoint, NotFound Forbidden Conflict NoQuorum;
-            /// One endpoint of this node
+            /// Get an endpoint on this node
             Node GET "/v1/endpoints/{network}/{name}": sync endpoint([network: String, name: String]) -> Endpoint, NotFound;
             /// Detach a container
             Node DELETE "/v1/endpoints/{network}/{name}": async detach([network: String, name: String]) -> Empty, NotFound Conflict;
 
-            /// Keep a gateway on this host, also without endpoints and after a reboot, until it is detached
+            /// Attach this host to a network through a gateway, which persists without endpoints and across reboots until it is detached
             Node PUT "/v1/gateways/{network}": async attach_host([network: String]) -> Endpoint, NotFound Conflict NoQuorum;
-            /// A call of a container runtime, which the plugin `ovl` passes on
+            /// Handle a container runtime's request, forwarded by the `ovl` plugin
             Host POST "/v1/cni": async cni(call: PluginCall) -> PluginAnswer, NotMember Unavailable NotFound Conflict NoQuorum Unsupported;
-            /// The addresses that this node keeps for who names them
+            /// List the addresses that are reserved on this node for endpoints that request them
             Node GET "/v1/addresses": sync reservations() -> Vec<Reservation>;
-            /// Keep an address on this node, across containers and reboots
+            /// Reserve an address on this node; the reservation outlives containers and reboots
             Node POST "/v1/addresses": async reserve(request: ReserveRequest) -> Reservation, NotFound Conflict NoQuorum;
-            /// Keep an address no longer; an endpoint that has it goes on to have it
+            /// Release a reserved address; an endpoint that is using the address keeps it
             Node DELETE "/v1/addresses/{network}/{address}": async end_reservation([network: String, address: String]) -> Empty, NotFound;
 
-            /// All services, with their backends and the connections of this node's clients
+            /// List all services, with their backends and the connections from clients on this node
             Node GET "/v1/services": sync services() -> Vec<Service>;
-            /// Make a service
+            /// Create a service
             Manager POST "/v1/services": async create_service(request: ServiceCreate) -> Service, NotFound Conflict;
-            /// One service
+            /// Get a service
             Node GET "/v1/services/{network}/{name}": sync service([network: String, name: String]) -> Service, NotFound;
-            /// Change a service
+            /// Update a service
             Manager PATCH "/v1/services/{network}/{name}": async update_service([network: String, name: String] update: ServiceUpdate) -> Service, NotFound Conflict;
             /// Remove a service
             Manager DELETE "/v1/services/{network}/{name}": async remove_service([network: String, name: String]) -> Empty, NotFound Conflict;
 
-            /// All nodes
+            /// List all nodes
             Node GET "/v1/nodes": sync nodes() -> Vec<Node>;
-            /// One node, by name, id, the beginning of an id, or `self`
+            /// Get a node by name, ID, ID prefix or `self`
             Node GET "/v1/nodes/{node}": sync node([node: String]) -> Node, NotFound;
-            /// Probe the data path to a node at once
+            /// Probe the data path to a node immediately
             Node POST "/v1/nodes/{node}/ping": async ping([node: String]) -> Ping, NotFound Conflict;
-            /// Change name, role, availability or labels of a node
+            /// Update the name, role, availability or labels of a node
             Manager PATCH "/v1/nodes/{node}": async update_node([node: String] update: NodeUpdate) -> Node, NotFound Conflict;
-            /// Remove a node that left or is down, or with `force` evict it
+            /// Remove a node that has left or is down; with `force`, evict the node
             Manager DELETE "/v1/nodes/{node}": async remove_node([node: String] ?query: RemoveQuery) -> Removed, NotFound Conflict;
 
-            /// Epoch, rotation, who lags, and the SAs of each peer
+            /// Get the key epoch, the rotation status, the nodes that are behind, and the SAs of each peer
             Node GET "/v1/keys": sync keys() -> KeysStatus;
-            /// Begin to change all keys; the answer comes before the end
+            /// Start a key rotation; returns without waiting for the rotation to finish
             Manager POST "/v1/keys/rotate": async rotate_keys() -> RotationBegun, Conflict;
-            /// Change how often and how patiently keys are changed
+            /// Set the key rotation interval, deadline and grace period
             Manager PUT "/v1/keys/policy": async set_key_policy(request: PolicyRequest) -> Policy, Conflict;
         }
     };
@@ -232,25 +232,29 @@ mod tests {
 
     fn reference() -> String {
         let mut text = format!(
-            "{HEADING}\nEach may be refused with {}.\n",
+            "{HEADING}\nAny call can fail with these error codes: {}.\n",
             codes(EVERYWHERE)
         );
         let takers = [
-            (Taker::Host, "Every agent takes these"),
-            (Taker::Node, "Agents of nodes take these"),
-            (Taker::Manager, "Managers take these"),
+            (Taker::Host, "Calls available on every host"),
+            (Taker::Node, "Calls available on cluster nodes"),
+            (Taker::Manager, "Calls available on managers"),
         ];
         for (taker, title) in takers {
             let _ = write!(text, "\n### {title}\n\n");
             if !taker.codes().is_empty() {
-                let _ = write!(text, "Others answer {}.\n\n", codes(taker.codes()));
+                let _ = write!(
+                    text,
+                    "These calls can also fail with {}.\n\n",
+                    codes(taker.codes())
+                );
             }
-            text += "| request | does | query or body | answer | also refused with |\n|---|---|---|---|---|\n";
+            text += "| Request | Description | Query or body | Response | Additional error codes |\n|---|---|---|---|---|\n";
             for call in CALLS.iter().filter(|call| call.taker == taker) {
                 let type_name = |name: &str| match name.replace(' ', "").as_str() {
                     "" => String::new(),
                     "Empty" => "`{}`".into(),
-                    "EventStream" => "lines of `Event`".into(),
+                    "EventStream" => "one `Event` per line".into(),
                     name => match name.strip_prefix("Vec<") {
                         Some(one) => format!("list of `{}`", one.trim_end_matches('>')),
                         None => format!("`{name}`"),
@@ -282,7 +286,7 @@ mod tests {
         let at = page.find(HEADING).expect("the list");
         assert!(
             page[at..] == reference(),
-            "docs/reference/api.md has other calls: `cargo test -p overlay-agent --lib -- --ignored write_reference` writes it"
+            "docs/reference/api.md is out of date: run `cargo test -p overlay-agent --lib -- --ignored write_reference`"
         );
     }
 

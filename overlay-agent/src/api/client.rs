@@ -21,30 +21,35 @@ use super::{ApiError, Code, Empty, GROUP, calls::each_call, path, types::*};
 pub enum ClientError {
     /// Nobody listens.
     #[error(
-        "the agent is not running (no answer at {}): start it with `systemctl start overlay-agent`, or `overlay-agent run --config FILE`",
+        "the agent is not running (cannot connect to {}): start it with `systemctl start \
+         overlay-agent` or `overlay-agent run --config FILE`",
         .0.display()
     )]
     NotRunning(PathBuf),
     /// The mode of the socket.
     #[error(
-        "this user may not use the agent at {}: run the command as root, or as a member of the group `{GROUP}`",
+        "this user is not allowed to access the agent at {}: run the command as root or as a \
+         member of the group `{GROUP}`",
         .0.display()
     )]
     Denied(PathBuf),
     /// The socket is there, and cannot be used.
-    #[error("the agent at {} cannot be reached: {source}", path.display())]
+    #[error("cannot connect to the agent at {}: {source}", path.display())]
     Connect { path: PathBuf, source: io::Error },
     /// The agent ended, or is another program.
     #[error(
-        "the connection to the agent broke: {0}; look at its log (`journalctl -u overlay-agent`)"
+        "lost the connection to the agent: {0}; check the agent's log (`journalctl -u \
+         overlay-agent`)"
     )]
     Broken(#[from] hyper::Error),
     /// It takes longer than the agent itself allows.
-    #[error("the agent did not answer within {} seconds: look at its log (`journalctl -u overlay-agent`)", .0.as_secs())]
+    #[error("the agent did not respond within {} seconds: check the agent's log (`journalctl -u \
+         overlay-agent`)", .0.as_secs())]
     Silent(Duration),
     /// The answer is of another program or release.
     #[error(
-        "the answer of the agent cannot be read ({0}): use an `overlay` command of its release"
+        "cannot read the agent's response ({0}): use an `overlay` binary from the same release \
+         as the agent"
     )]
     Answer(String),
     /// The agent refused.
@@ -151,7 +156,9 @@ impl ApiClient {
             .header(header::HOST, "localhost")
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
-            .map_err(|error| ClientError::Answer(format!("the request: {error}")))?;
+            .map_err(|error| {
+                ClientError::Answer(format!("failed to build the request: {error}"))
+            })?;
         Ok((sender.send_request(request).await?, connection))
     }
 
@@ -223,7 +230,7 @@ each_call!(methods);
 
 fn json(request: &impl Serialize) -> Result<Bytes> {
     let body = serde_json::to_vec(request)
-        .map_err(|error| ClientError::Answer(format!("the request: {error}")))?;
+        .map_err(|error| ClientError::Answer(format!("failed to build the request: {error}")))?;
     // It may hold a secret.
     Ok(Bytes::from_owner(Zeroizing::new(body)))
 }
@@ -256,7 +263,7 @@ impl Events {
                     .map_err(|error| ClientError::Answer(error.to_string()));
             }
             if self.line.len() > MAX_LINE {
-                return Err(ClientError::Answer("a line without an end".into()));
+                return Err(ClientError::Answer("a line exceeds the size limit".into()));
             }
             match self.body.frame().await {
                 None => return Ok(None),
@@ -274,7 +281,7 @@ const MAX_LINE: usize = 1024 * 1024;
 
 fn with_query(path: &str, query: &impl Serialize) -> Result<String> {
     let query = serde_urlencoded::to_string(query)
-        .map_err(|error| ClientError::Answer(format!("the request: {error}")))?;
+        .map_err(|error| ClientError::Answer(format!("failed to build the request: {error}")))?;
     Ok(format!("{path}?{query}"))
 }
 
@@ -295,7 +302,9 @@ async fn collect(mut body: Incoming) -> Result<Zeroizing<Vec<u8>>> {
     while let Some(frame) = body.frame().await {
         if let Ok(data) = frame?.into_data() {
             if bytes.len() + data.len() > ANSWER_BYTES {
-                return Err(ClientError::Answer("longer than any".into()));
+                return Err(ClientError::Answer(
+                    "the response exceeds the size limit".into(),
+                ));
             }
             bytes.extend_from_slice(&data);
         }

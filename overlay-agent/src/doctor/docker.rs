@@ -56,8 +56,8 @@ pub fn evaluate(found: &DockerFindings) -> Check {
             engine_answers: false,
             ..
         } => warn(
-            "the engine does not answer at its socket",
-            "`systemctl status docker` says why; run this as root",
+            "cannot connect to the Docker daemon's socket",
+            "check `systemctl status docker`, and run `overlay doctor` as root",
         ),
         DockerFindings {
             driver_mode: None, ..
@@ -66,26 +66,29 @@ pub fn evaluate(found: &DockerFindings) -> Check {
             driver_answers: false,
             ..
         } => warn(
-            "no agent serves the engine: containers can't use the networks by `docker run --network`",
-            "start the agent, with `docker.enabled` in its configuration; run this as root",
+            "the agent's Docker network driver is not reachable, so containers cannot join \
+             overlay networks with `docker run --network`",
+            "start the agent with `docker.enabled` set in its configuration, and run `overlay \
+             doctor` as root",
         ),
         DockerFindings {
             driver_mode: Some(mode),
             ..
         } if mode & 0o077 != 0 => warn(
-            "others than root may use the driver's socket",
-            "restart the agent, which makes it anew",
+            "users other than root can access the network driver's socket",
+            "restart the agent to recreate the socket",
         ),
         DockerFindings {
             socket_first: Some(false),
             ..
         } => warn(
-            "the engine may start before the driver, and then leaves containers of the networks stopped for a while",
-            "`systemctl enable --now overlay-docker.socket` (docs/install.md)",
+            "the Docker daemon can start before the network driver, which delays the start of \
+             containers on overlay networks",
+            "run `systemctl enable --now overlay-docker.socket` (see docs/install.md)",
         ),
         _ => ok(
             NAME,
-            "containers join the networks by `docker run --network`",
+            "containers can join overlay networks with `docker run --network`",
         ),
     }
 }
@@ -130,7 +133,7 @@ mod tests {
                     driver_mode: Some(0o666),
                     ..GOOD
                 },
-                "anew",
+                "recreate",
             ),
             (
                 DockerFindings {

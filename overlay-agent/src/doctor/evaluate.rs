@@ -13,7 +13,7 @@ pub fn evaluate(found: &Findings) -> Vec<Check> {
         capabilities(found),
         kernel(found),
         // Others than this program may look for it.
-        ok("programs", "this binary carries the BPF programs"),
+        ok("programs", "the BPF programs are embedded in this binary"),
         bpf(found),
         tcx(found),
         programs_before(found),
@@ -40,8 +40,8 @@ pub fn evaluate(found: &Findings) -> Vec<Check> {
                 *check = bad(
                     Verdict::Warn,
                     check.check,
-                    "not checked: looking takes the privileges that are missing",
-                    "run this as root",
+                    "not checked: this check requires the missing capabilities",
+                    "run `overlay doctor` as root",
                 );
             }
         }
@@ -108,21 +108,27 @@ fn missing_capabilities(found: &Findings) -> Vec<&'static str> {
 fn capabilities(found: &Findings) -> Check {
     let missing = missing_capabilities(found);
     if missing.is_empty() {
-        ok("privileges", "CAP_NET_ADMIN, CAP_SYS_ADMIN and CAP_BPF")
+        ok(
+            "privileges",
+            "this process has CAP_NET_ADMIN, CAP_SYS_ADMIN and CAP_BPF",
+        )
     } else if found.capabilities == 0 {
         // The agent has its own.
         bad(
             Verdict::Warn,
             "privileges",
-            format!("none: not checked are {}", PRIVILEGED.join(", ")),
-            "run this as root",
+            format!(
+                "this process has no capabilities, so these checks were skipped: {}",
+                PRIVILEGED.join(", ")
+            ),
+            "run `overlay doctor` as root",
         )
     } else {
         bad(
             Verdict::Fail,
             "privileges",
-            format!("{} missing", missing.join(", ")),
-            "run as root, or give the process these capabilities",
+            format!("this process lacks {}", missing.join(", ")),
+            "run as root, or grant these capabilities to the process",
         )
     }
 }
@@ -151,7 +157,8 @@ fn bpf(found: &Findings) -> Check {
             Verdict::Warn,
             "BPF",
             "the kernel has no BTF (/sys/kernel/btf/vmlinux)",
-            "use a kernel with CONFIG_DEBUG_INFO_BTF: tools print maps by field names then",
+            "use a kernel with CONFIG_DEBUG_INFO_BTF, so that tools can show BPF maps with field \
+             names",
         );
     }
     if !found.bpffs {
@@ -159,41 +166,46 @@ fn bpf(found: &Findings) -> Check {
             Verdict::Warn,
             "BPF",
             "no BPF file system is mounted",
-            "`mount -t bpf bpf /sys/fs/bpf`; loading mounts it where it can",
+            "run `mount -t bpf bpf /sys/fs/bpf`; loading the data plane also mounts it if \
+             possible",
         );
     }
     match found.jit {
-        Jit::On => ok("BPF", "BTF, BPF file system and JIT compiler are there"),
+        Jit::On => ok(
+            "BPF",
+            "BTF, the BPF file system and the JIT compiler are available",
+        ),
         Jit::Off => bad(
             Verdict::Warn,
             "BPF",
-            "the JIT compiler is off: programs are interpreted",
-            "`sysctl -w net.core.bpf_jit_enable=1`",
+            "the JIT compiler is disabled, so BPF programs are interpreted",
+            "run `sysctl -w net.core.bpf_jit_enable=1`",
         ),
         Jit::Missing => bad(
             Verdict::Warn,
             "BPF",
-            "the kernel has no JIT compiler, or it is off: programs are interpreted",
-            "`sysctl -w net.core.bpf_jit_enable=1` on the host; without that setting use a kernel with CONFIG_BPF_JIT",
+            "the JIT compiler is missing or disabled, so BPF programs are interpreted",
+            "run `sysctl -w net.core.bpf_jit_enable=1` on the host; if that sysctl does not \
+             exist, use a kernel with CONFIG_BPF_JIT",
         ),
         Jit::Unknown => bad(
             Verdict::Warn,
             "BPF",
-            "no program can be loaded to see whether the kernel compiles it",
-            "run this as root",
+            "cannot load a test BPF program to check the JIT compiler",
+            "run `overlay doctor` as root",
         ),
     }
 }
 
 fn tcx(found: &Findings) -> Check {
     if found.tcx {
-        ok("TCX", "programs change atomically")
+        ok("TCX", "available: BPF programs are replaced atomically")
     } else {
         bad(
             Verdict::Warn,
             "TCX",
-            "not there (it came with Linux 6.6): programs are attached by clsact",
-            "use Linux 6.6 or later for atomic updates of attached programs",
+            "not available (added in Linux 6.6): BPF programs are attached with clsact instead",
+            "use Linux 6.6 or later for atomic updates of attached BPF programs",
         )
     }
 }
@@ -202,15 +214,16 @@ fn programs_before(found: &Findings) -> Check {
     if found.programs_before.is_empty() {
         return ok(
             "program order",
-            "no program of other software runs before ours",
+            "no other software's BPF program runs before the overlay's programs",
         );
     }
     bad(
         Verdict::Warn,
         "program order",
         found.programs_before.join("; "),
-        "ours run only if these end with TC_ACT_UNSPEC: see that they do, or attach them after ours \
-         (`bpftool net show` and `bpftool prog show id` name them)",
+        "the overlay's BPF programs run only if these programs return TC_ACT_UNSPEC: make sure \
+         that they do, or attach them after the overlay's programs (identify them with `bpftool \
+         net show` and `bpftool prog show id`)",
     )
 }
 
@@ -218,21 +231,22 @@ fn aes_gcm(found: &Findings) -> Check {
     // Portable drivers say so in their names; those of instruction sets and devices do not.
     match &found.aes_gcm {
         None if found.ipsec_error.is_some() || found.ipsec_skipped => {
-            ok("AES-GCM", "not in use without IPsec")
+            ok("AES-GCM", "not checked, because IPsec is not in use")
         }
         None => bad(
             Verdict::Warn,
             "AES-GCM",
-            "/proc/crypto names no rfc4106(gcm(aes)) yet",
-            "the first SA loads it",
+            "/proc/crypto does not list rfc4106(gcm(aes)) yet",
+            "no action is needed: the kernel loads the cipher when the first SA is installed",
         ),
         Some(driver) if driver.contains("generic") || driver.contains("(ctr(aes-lib") => bad(
             Verdict::Warn,
             "AES-GCM",
-            format!("computed in portable code ({driver})"),
-            "load the module for this CPU (aesni_intel, ghash_ce…), or use a CPU with AES instructions",
+            format!("not hardware-accelerated ({driver})"),
+            "load the crypto module for this CPU (such as aesni_intel or ghash_ce), or use a CPU \
+             with AES instructions",
         ),
-        Some(driver) => ok("AES-GCM", format!("accelerated: {driver}")),
+        Some(driver) => ok("AES-GCM", format!("hardware-accelerated ({driver})")),
     }
 }
 
@@ -240,7 +254,7 @@ fn conflicts(found: &Findings) -> Check {
     if found.conflicts.is_empty() {
         return ok(
             "XFRM",
-            "no policy or SA of other software meets our traffic",
+            "no XFRM policy or SA of other software affects overlay traffic",
         );
     }
     let opens = found.conflicts.iter().any(|(opens, _)| *opens);
@@ -253,20 +267,24 @@ fn conflicts(found: &Findings) -> Check {
         if opens { Verdict::Fail } else { Verdict::Warn },
         "XFRM",
         list.join("; "),
-        "remove these, or give them selectors that exclude the VTEPs",
+        "remove these policies and SAs, or change their selectors to exclude the nodes' underlay \
+         (VTEP) addresses",
     )
 }
 
 fn disable_xfrm(found: &Findings) -> Check {
     if found.disable_xfrm.is_empty() {
-        ok("disable_xfrm", "off on every device")
+        ok("disable_xfrm", "not set on any device")
     } else {
         let devices = found.disable_xfrm.join(", ");
         bad(
             Verdict::Fail,
             "disable_xfrm",
-            format!("set for {devices}: packets leave there past every IPsec policy"),
-            "`sysctl -w net.ipv4.conf.all.disable_xfrm=0` and the same for these devices",
+            format!(
+                "set on {devices}: packets sent through these devices bypass all IPsec policies"
+            ),
+            "run `sysctl -w net.ipv4.conf.all.disable_xfrm=0`, and set disable_xfrm to 0 for \
+             each of these devices",
         )
     }
 }
@@ -276,8 +294,10 @@ fn rp_filter(found: &Findings) -> Check {
         1 => bad(
             Verdict::Fail,
             "rp_filter",
-            "net.ipv4.conf.all.rp_filter = 1 (strict) drops packets on their way to IPsec: encrypted networks over IPv4 stay closed",
-            "set it for each device instead and `sysctl -w net.ipv4.conf.all.rp_filter=0`, or use 2 (loose)",
+            "net.ipv4.conf.all.rp_filter = 1 (strict) drops packets before they reach IPsec, so \
+             encrypted networks over IPv4 stay closed (their traffic is dropped)",
+            "set rp_filter per device instead and run `sysctl -w net.ipv4.conf.all.rp_filter=0`, \
+             or set it to 2 (loose)",
         ),
         value => ok(
             "rp_filter",
@@ -291,14 +311,16 @@ fn firewall(found: &Findings) -> Check {
         _ if !found.nft => bad(
             Verdict::Fail,
             "nft",
-            "the `nft` command is missing or refused: encrypted networks stay closed",
+            "the `nft` command is missing or failed, so encrypted networks stay closed (their \
+             traffic is dropped)",
             "install nftables (Debian: `apt install nftables`) and run as root",
         ),
         Some(error) => bad(
             Verdict::Fail,
             "nft",
-            format!("the overlay's own firewall does not stand: {error}"),
-            "the agent sets it again within a second: if it stays so, see its log for who changes it",
+            format!("the overlay's firewall rules are not installed correctly: {error}"),
+            "the agent restores the rules within a second; if the problem persists, check the \
+             agent's log to find out what is changing them",
         ),
         None => ok("nft", "the `nft` command works"),
     }
@@ -309,24 +331,26 @@ fn flow_table(found: &Findings) -> Check {
         _ if !found.nft => bad(
             Verdict::Warn,
             "flowtable",
-            "not checked: the `nft` command is missing or refused",
+            "not checked: the `nft` command is missing or failed",
             "install nftables (Debian: `apt install nftables`) and run as root",
         ),
         Some(error) => bad(
             Verdict::Warn,
             "flowtable",
             format!(
-                "this kernel does not remember the way of encrypted packets, and small ones take a quarter more time: {error}"
+                "the kernel cannot use a flowtable for encrypted traffic, so small packets take \
+                 about 25% longer to process: {error}"
             ),
             "use a kernel with nftables flowtables (CONFIG_NF_FLOW_TABLE_INET, CONFIG_NFT_FLOW_OFFLOAD, CONFIG_NFT_NAT)",
         ),
         None if found.flow_table_skipped => ok(
             "flowtable",
-            "not tried: only open encrypted networks use it, and trying would load its modules",
+            "not checked: the check would load kernel modules that only open encrypted networks \
+             need",
         ),
         None => ok(
             "flowtable",
-            "the kernel remembers the way of encrypted packets",
+            "the kernel can use a flowtable to speed up encrypted traffic",
         ),
     }
 }
@@ -344,13 +368,14 @@ fn forward(found: &Findings) -> Check {
     if found.foreign_chains.is_empty() {
         ok(
             "FORWARD",
-            "no chain of other software filters forwarded packets or ESP",
+            "no other software's firewall chain filters forwarded packets or ESP",
         )
     } else {
         ok(
             "FORWARD",
             format!(
-                "other software filters forwarded packets or ESP ({}): tunnel traffic is accepted at the head of each, and its drop rules apply to egress traffic",
+                "other software filters forwarded packets or ESP ({}): a rule at the top of each \
+                 chain accepts tunnel traffic, and the chain's drop rules apply to egress traffic",
                 found.foreign_chains.join(", ")
             ),
         )
@@ -359,12 +384,15 @@ fn forward(found: &Findings) -> Check {
 
 fn vxlan_port(found: &Findings) -> Check {
     if found.port_sharers.is_empty() {
-        return ok("port", format!("no other software has UDP {}", found.port));
+        return ok(
+            "port",
+            format!("no other software uses UDP port {}", found.port),
+        );
     }
     ok(
         "port",
         format!(
-            "UDP {} is also that of {}: both work, unless two networks have the same VNI",
+            "UDP port {} is shared with {}: this works unless two networks use the same VNI",
             found.port,
             found.port_sharers.join(", ")
         ),
@@ -378,9 +406,11 @@ fn ledger(found: &Findings) -> Check {
             Verdict::Warn,
             "ledger",
             format!(
-                "{directory} is in memory: after a reboot a used key would be taken for new, and its nonces repeat"
+                "{directory} is on an in-memory file system, so a reboot erases the ledger of \
+                 used keys; a key could then be used again with repeated nonces"
             ),
-            "put it on a disk (`--state-dir`), or give every pair new keys before the first apply after a reboot",
+            "move the state directory to a disk (`--state-dir`), or generate new keys for every \
+             pair of nodes before you first apply the data plane after a reboot",
         ),
     }
 }
@@ -394,11 +424,12 @@ fn processors(found: &Findings) -> Check {
     let shares = found.decrypted.iter().enumerate();
     let busiest = shares.max_by_key(|(_, bytes)| **bytes);
     let Some((cpu, most)) = busiest.filter(|_| all > 0) else {
-        return ok(CHECK, "no ESP has been received yet");
+        return ok(CHECK, "no ESP traffic has been received yet");
     };
     let percent = 100.0 * *most as f64 / all as f64;
-    let detail =
-        format!("processor {cpu}, the busiest, has decrypted {percent:.0} % of received ESP");
+    let detail = format!(
+        "the busiest CPU (CPU {cpu}) has decrypted {percent:.0}% of the received ESP traffic"
+    );
     if found.decrypted.len() == 1 || all < MUCH || percent < 70.0 {
         return ok(CHECK, detail);
     }
@@ -406,7 +437,9 @@ fn processors(found: &Findings) -> Check {
     let nics: Vec<&str> = nics.map(|(name, _)| name.as_str()).collect();
     let nic = if let [nic] = nics[..] { nic } else { "DEVICE" };
     let remedy = format!(
-        "if it is the bottleneck, let the NIC hash by SPI: `ethtool -N {nic} rx-flow-hash esp4 sdfn` (`esp6` for IPv6). Where it cannot, `xdp = \"native\"` spreads ESP; on virtio_net `auto` does"
+        "if this CPU is the bottleneck, configure the NIC to hash by SPI: `ethtool -N {nic} \
+         rx-flow-hash esp4 sdfn` (`esp6` for IPv6). If the NIC does not support that, set `xdp = \
+         \"native\"` to steer ESP across CPUs; on virtio_net, `auto` also does this"
     );
     bad(Verdict::Warn, CHECK, detail, remedy)
 }
@@ -416,16 +449,22 @@ fn ipv6(found: &Findings) -> Check {
         return bad(
             Verdict::Warn,
             "IPv6",
-            "the kernel has none: no IPv6 VTEPs",
-            "boot without ipv6.disable=1 if you want them",
+            "IPv6 is disabled in the kernel, so nodes cannot use IPv6 underlay (VTEP) addresses",
+            "if you need an IPv6 underlay, boot without ipv6.disable=1",
         );
     }
     if found.force_forwarding || found.ipv6_forwarding {
-        ok("IPv6", "re-entered packets can be forwarded")
+        ok(
+            "IPv6",
+            "the kernel can forward overlay packets to IPsec over IPv6",
+        )
     } else {
         ok(
             "IPv6",
-            "an encrypted network over IPv6 VTEPs will set net.ipv6.conf.all.forwarding = 1 and keep router advertisements working, both until removal; the host then forwards IPv6 between its other devices too: filter that, or use Linux 6.17",
+            "an encrypted network on an IPv6 underlay will set net.ipv6.conf.all.forwarding = 1 \
+             and keep router advertisements working, until the data plane is removed. The host \
+             then also forwards IPv6 between its other devices: filter that traffic, or use \
+             Linux 6.17 or later",
         )
     }
 }
@@ -439,7 +478,8 @@ fn devices(found: &Findings) -> Vec<Check> {
             Some(mtu) if mtu >= MIN_INNER_IPV6 => ok(
                 "MTU",
                 format!(
-                    "{name}: {} outside leaves {} inside encrypted over IPv4, {mtu} over IPv6",
+                    "{name}: MTU {} gives encrypted networks an MTU of {} over IPv4 and {mtu} \
+                     over IPv6",
                     device.mtu,
                     inner_mtu(device.mtu, Family::V4, carrier).unwrap_or(0)
                 ),
@@ -448,10 +488,11 @@ fn devices(found: &Findings) -> Vec<Check> {
                 Verdict::Warn,
                 "MTU",
                 format!(
-                    "{name}: {} outside leaves less than {MIN_INNER_IPV6} inside, the least for IPv6",
+                    "{name}: MTU {} gives encrypted networks an MTU below {MIN_INNER_IPV6}, the \
+                     minimum for IPv6",
                     device.mtu
                 ),
-                "raise its MTU if it carries the underlay",
+                "increase the MTU of this device if it carries underlay traffic",
             ),
         });
         let mut off: Vec<&str> = device
@@ -470,17 +511,22 @@ fn devices(found: &Findings) -> Vec<Check> {
             bad(
                 Verdict::Warn,
                 "offloads",
-                format!("{name}: not checked: the `ethtool` command says nothing"),
+                format!(
+                    "{name}: not checked: the `ethtool` command is missing or returned no output"
+                ),
                 "install ethtool",
             )
         } else if off.is_empty() {
-            ok("offloads", format!("{name}: GRO, GSO and TSO are on"))
+            ok("offloads", format!("{name}: GRO, GSO and TSO are enabled"))
         } else {
             bad(
                 Verdict::Warn,
                 "offloads",
-                format!("{name}: {} off", off.join(", ")),
-                format!("`ethtool -K {name} gro on gso on tso on`, where the NIC can"),
+                format!("{name}: {} disabled", off.join(", ")),
+                format!(
+                    "run `ethtool -K {name} gro on gso on tso on` if the NIC supports these \
+                     offloads"
+                ),
             )
         });
     }

@@ -126,7 +126,7 @@ pub async fn gather(
 async fn firewall_error(view: &firewall::FirewallView) -> Option<String> {
     match view.observe().await {
         Ok(Some(found)) => found.altered,
-        Ok(None) => Some("the table inet overlay is missing".to_owned()),
+        Ok(None) => Some("the nftables table inet overlay is missing".to_owned()),
         Err(error) => Some(error.to_string()),
     }
 }
@@ -283,7 +283,9 @@ async fn programs_before(pins: &Path) -> Vec<String> {
         let before = pinned.programs_before(&attachment, index);
         for other in before.unwrap_or_default() {
             let Attachment { program, device } = &attachment;
-            found.push(format!("program {other} runs before {program} on {device}"));
+            found.push(format!(
+                "BPF program {other} runs before {program} on {device}"
+            ));
         }
     }
     found

@@ -33,14 +33,17 @@ fn forbidden(found: &Findings, status: &ModuleStatus, rule: &ForbiddenModule) ->
         return bad(
             Verdict::Warn,
             MODULE,
-            format!("{rule}, but it is in the kernel, where the overlay may use it"),
+            format!("{rule}, but the module is already loaded, so the overlay can use it"),
             "the rule only prevents loading: reboot the host to unload the module, or remove the rule",
         );
     }
     let (verdict, effect) = match status.module {
         module if module.is_offload() => (Verdict::Warn, "encrypted networks are slower"),
-        module if module.is_for_ipsec() => (ipsec_verdict(found), "encrypted networks stay closed"),
-        _ => (Verdict::Fail, "every network needs it"),
+        module if module.is_for_ipsec() => (
+            ipsec_verdict(found),
+            "encrypted networks stay closed (their traffic is dropped)",
+        ),
+        _ => (Verdict::Fail, "every network needs this module"),
     };
     bad(
         verdict,
@@ -66,15 +69,18 @@ fn allowed(
 ) -> Check {
     let name = module.name;
     match presence {
-        Presence::Loaded => ok(MODULE, format!("{name} is there")),
+        Presence::Loaded => ok(MODULE, format!("{name} is loaded or built in")),
         Presence::Installed => ok(
             MODULE,
-            format!("{name} is installed, and is loaded when a network needs it"),
+            format!("{name} is installed and will be loaded when a network needs it"),
         ),
         Presence::Missing => bad(
             Verdict::Warn,
             MODULE,
-            format!("{name} is not installed; it is for {}", module.purpose),
+            format!(
+                "{name} is not installed; it is needed for {}",
+                module.purpose
+            ),
             "install the modules of the running kernel",
         ),
     }
@@ -87,22 +93,30 @@ fn offload(found: &Findings, status: &ModuleStatus) -> Check {
             Verdict::Warn,
             MODULE,
             format!(
-                "{name} cuts encrypted TCP down to some Mbit/s on Linux {release}, by a fault of that kernel"
+                "{name} limits encrypted TCP to a few Mbit/s on Linux {release} because of a \
+                 kernel bug"
             ),
-            "use Linux 6.12.121 or newer; until then restart the host: the agent leaves the module out on this kernel, and takes it away where no SA uses it",
+            "upgrade to Linux 6.12.121 or later. Until then, reboot the host: on this kernel the \
+             agent does not load the module, and unloads it if no SA uses it",
         ),
         (true, _) => ok(
             MODULE,
-            format!("{name} is left out: on Linux {release} it would slow encrypted TCP down"),
+            format!(
+                "{name} is intentionally not loaded: on Linux {release} it would slow down \
+                 encrypted TCP"
+            ),
         ),
         (false, Presence::Installed) if found.encrypted => bad(
             Verdict::Warn,
             MODULE,
             format!(
-                "{name} is not loaded: without {} encrypted networks are slower",
+                "{name} is not loaded: encrypted networks are slower without {}",
                 status.module.purpose
             ),
-            format!("`modprobe {name}` and `overlay keys rotate`, as only new SAs use it"),
+            format!(
+                "run `modprobe {name}` and then `overlay keys rotate`, because only new SAs use \
+                 the module"
+            ),
         ),
         (false, _) => allowed(status),
     }
@@ -119,8 +133,11 @@ pub(super) fn ipsec(found: &Findings) -> Check {
         return bad(
             ipsec_verdict(found),
             IPSEC,
-            format!("not tried: the host forbids {}", forbidden.join(", ")),
-            "see the check of each module for the rule and its file",
+            format!(
+                "not checked: the host forbids loading {}",
+                forbidden.join(", ")
+            ),
+            "see the `module` checks for each rule and the file that contains it",
         );
     }
     let missing = absent(|it| it == Presence::Missing).map(|it| it.module.name);
@@ -130,16 +147,18 @@ pub(super) fn ipsec(found: &Findings) -> Check {
         None if !found.ipsec_skipped => {
             return ok(
                 IPSEC,
-                "SAs with rfc4106(gcm(aes)), ESN and BEET mode can be installed, and an xfrm interface",
+                "the kernel supports XFRM interfaces and SAs with rfc4106(gcm(aes)), ESN and \
+                 BEET mode",
             );
         }
         None if missing.is_empty() => {
             return ok(
                 IPSEC,
-                "not tried, because that would load ESP and this host has no encrypted network",
+                "not checked: the check would load the ESP modules, and this host has no \
+                 encrypted network",
             );
         }
-        None => "the kernel lacks modules",
+        None => "required kernel modules are not installed",
     };
     bad(
         Verdict::Fail,
@@ -148,6 +167,8 @@ pub(super) fn ipsec(found: &Findings) -> Check {
             true => error.to_owned(),
             false => format!("{error} (missing: {missing})"),
         },
-        "encrypted networks stay closed: install the kernel's modules, or use a kernel that has them (CONFIG_INET_ESP, CONFIG_XFRM_INTERFACE)",
+        "install the kernel's modules, or use a kernel with CONFIG_INET_ESP and \
+         CONFIG_XFRM_INTERFACE; until then, encrypted networks stay closed (their traffic is \
+         dropped)",
     )
 }

@@ -19,7 +19,7 @@ pub fn data_path(peers: &[Peer]) -> Check {
         .map(|(peer, path)| {
             let over = match path.network {
                 NetworkKind::Encrypted => "encrypted",
-                NetworkKind::Plain | NetworkKind::Unknown => "plain",
+                NetworkKind::Plain | NetworkKind::Unknown => "unencrypted",
             };
             format!("{} ({over} networks)", peer.name)
         })
@@ -28,15 +28,16 @@ pub fn data_path(peers: &[Peer]) -> Check {
         return bad(
             Verdict::Fail,
             CHECK,
-            format!("no answer from {}", blocked.join(", ")),
-            "open what `overlay status` names, in the firewalls of both hosts and on the way",
+            format!("no response to probes from {}", blocked.join(", ")),
+            "allow the ports and protocols that `overlay status` lists, in the firewalls of both \
+             hosts and in any firewall between them",
         );
     }
     let (open, unknown) = (answering(Some(true)).count(), answering(None).count());
     let detail = match (open, unknown) {
-        (0, 0) => "no other node shares a network with this one".to_owned(),
-        (open, 0) => format!("{open} open"),
-        (open, unknown) => format!("{open} open, {unknown} not known"),
+        (0, 0) => "no other node shares a network with this node".to_owned(),
+        (open, 0) => format!("paths to peers: {open} open"),
+        (open, unknown) => format!("paths to peers: {open} open, {unknown} unknown"),
     };
     ok(CHECK, detail)
 }
