@@ -379,7 +379,7 @@ pub struct NoMacAddr;
 
 impl fmt::Display for NoMacAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no MAC address: write six bytes as 02:42:0a:00:00:01")
+        f.write_str("not a valid MAC address: write six bytes, such as 02:42:0a:00:00:01")
     }
 }
 
