@@ -98,7 +98,9 @@ fn refuse_live(
     let Some(entry) = known else {
         return Some((
             ProblemCode::SA_FOREIGN,
-            "the kernel holds an SA with this SPI whose key is not known to be ours".into(),
+            "the kernel already has an SA with this SPI, and the agent has no record of \
+             installing its key"
+                .into(),
             format!("{NEW_SLOT}{OR_CLEAR}"),
         ));
     };
@@ -106,7 +108,7 @@ fn refuse_live(
         return Some((
             ProblemCode::SA_UNSAFE,
             format!(
-                "the slot is in use with another key ({} in the kernel, {} in the input)",
+                "the slot is already in use with a different key ({} in the kernel, {} requested)",
                 KeyId(entry.key_id),
                 KeyId(named.key_id)
             ),
@@ -118,7 +120,8 @@ fn refuse_live(
     {
         return Some((
             ProblemCode::SA_UNSAFE,
-            "the SA in the kernel has other settings (mode, if_id, reqid or replay window)".into(),
+            "the SA in the kernel has different settings (mode, if_id, reqid or replay window)"
+                .into(),
             NEW_SLOT.into(),
         ));
     }
@@ -127,7 +130,7 @@ fn refuse_live(
     if live.encap.is_some() && live.encap != wanted.encap {
         return Some((
             ProblemCode::SA_UNSAFE,
-            "the SA in the kernel sends ESP in UDP to another port than esp_in_udp_port says"
+            "the SA in the kernel uses a UDP encapsulation port that differs from esp_in_udp_port"
                 .into(),
             NEW_SLOT.into(),
         ));
@@ -145,19 +148,22 @@ fn refuse_new(
     match wanted.keying {
         Keying::Adopted => Some((
             ProblemCode::SA_UNSAFE,
-            "it was to be taken over from an earlier agent, and is gone from the kernel".into(),
+            "the SA should have been adopted from the previous agent process, but it is missing \
+             from the kernel"
+                .into(),
             NEW_SLOT.into(),
         )),
         Keying::Keyed(_) if used.contains(&key_id) => {
             let harm = if outbound {
-                "would repeat nonces"
+                "would reuse nonces"
             } else {
-                "could accept replayed packets"
+                "could allow replayed packets"
             };
             Some((
                 ProblemCode::SA_UNSAFE,
                 format!(
-                    "its key {key_id} was in use before and is gone from the kernel: installing it again {harm}"
+                    "key {key_id} has already been used and its SA is missing from the kernel: \
+                     installing the key again {harm}"
                 ),
                 NEW_SLOT.into(),
             ))
@@ -231,8 +237,8 @@ fn map_sizes(compiled: &mut Compiled, observed: &Objects) {
         compiled.problems.push(Problem::warning(
             ProblemCode::MAP_SIZES_DIFFER,
             ProblemSubject::Node,
-            "map_sizes differ from those of the loaded maps, which stay as they are",
-            "`overlay dataplane clear`, then apply again; traffic stops meanwhile",
+            "map_sizes differs from the sizes of the loaded BPF maps, which are not resized",
+            "run `overlay dataplane clear`, then apply again; traffic is interrupted in between",
         ));
     }
 }

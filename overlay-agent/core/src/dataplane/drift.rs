@@ -17,7 +17,7 @@ use super::{
 /// device of the underlay is none, and devices that have no part in it come and go with every container.
 pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayFacts) -> Vec<String> {
     if left.programs.is_some() && found.programs.is_none() {
-        return vec!["the programs and maps are gone".to_owned()];
+        return vec!["the BPF programs and maps are missing".to_owned()];
     }
     let (was, now) = (&left.maps, &found.maps);
     [
@@ -78,7 +78,9 @@ pub fn underlay(
             .collect()
     };
     let mut out = others(before).alarms(&others(now), |device, drift| {
-        Some(format!("{device} on the same UDP port {drift}"))
+        Some(format!(
+            "device {device}, which uses the same UDP port, {drift}"
+        ))
     });
     let routes = before.routes.keys().chain(now.routes.keys());
     for vtep in routes.collect::<BTreeSet<_>>() {
@@ -87,14 +89,14 @@ pub fn underlay(
             continue;
         }
         out.push(match new {
-            None => format!("there is no route to {vtep} any more"),
+            None => format!("the route to {vtep} was removed"),
             Some(route) => {
                 let hops = route.next_hops.iter();
                 let hops: Vec<_> = hops
-                    .map(|hop| format!("{} over {}", hop.address, hop.device))
+                    .map(|hop| format!("{} on {}", hop.address, hop.device))
                     .collect();
                 format!(
-                    "the route to {vtep} leads to {}, MTU {}",
+                    "the route to {vtep} has next hop {}, MTU {}",
                     hops.join(" or "),
                     route.mtu
                 )
@@ -111,7 +113,7 @@ pub fn underlay(
     }
     for vtep in before.vteps.keys() {
         if !now.vteps.contains_key(vtep) {
-            out.push(format!("VTEP {vtep} is on no device any more"));
+            out.push(format!("VTEP {vtep} is no longer assigned to any device"));
         }
     }
     out
@@ -259,7 +261,7 @@ mod tests {
             let alarms = alarms(&left, &kernel.objects);
             assert_eq!(alarms.len(), 1);
             assert!(
-                alarms[0].contains(&key.to_string()) && alarms[0].ends_with("is gone"),
+                alarms[0].contains(&key.to_string()) && alarms[0].ends_with("was removed"),
                 "{alarms:?}"
             );
             let done = repair(&mut kernel).done;
@@ -280,7 +282,7 @@ mod tests {
 
     #[test]
     fn lost_sas_do_not_come_back_with_their_keys() {
-        for (outbound, words) in [(true, "repeat nonces"), (false, "accept replayed packets")] {
+        for (outbound, words) in [(true, "reuse nonces"), (false, "allow replayed packets")] {
             let mut kernel = applied();
             let mut states = kernel.objects.states.iter();
             let key = *states
@@ -360,7 +362,7 @@ mod tests {
         let mut gone = before.clone();
         let (vtep, _) = gone.routes.pop_first().unwrap();
         let said = underlay(&before, &gone, &asked(&before));
-        assert_eq!(said, [format!("there is no route to {vtep} any more")]);
+        assert_eq!(said, [format!("the route to {vtep} was removed")]);
         // Nothing is sent to this peer any more, so its route was not looked up.
         assert_eq!(underlay(&before, &gone, &asked(&gone)), [""; 0]);
         let mut now = before.clone();

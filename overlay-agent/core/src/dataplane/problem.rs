@@ -8,9 +8,11 @@ use super::desired::{DataPlane, LocalEndpoint};
 use crate::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
 
 /// Remedies for keys that stand in a file.
-pub const NEW_SLOT: &str = "make keys for a new slot with `overlay dataplane keygen --slot …` on every node of the pair and name the slot in `transmit`";
-pub const ADD_KEYS: &str = "add keys for the pair to the keys file (`overlay dataplane keygen`)";
-pub const NAME_SLOT: &str = "name a slot with outbound SAs in the peer's `transmit`";
+pub const NEW_SLOT: &str = "generate keys for a new slot with `overlay dataplane keygen --slot …` on both nodes of the \
+     pair, and set that slot in `transmit`";
+pub const ADD_KEYS: &str =
+    "add keys for this pair of nodes to the keys file (`overlay dataplane keygen`)";
+pub const NAME_SLOT: &str = "set the peer's `transmit` to a slot that has outbound SAs";
 
 /// Follows the remedy for an SA that the agent did not install.
 pub const OR_CLEAR: &str = ", or remove everything with `overlay dataplane clear`";
@@ -18,8 +20,8 @@ pub const OR_CLEAR: &str = ", or remove everything with `overlay dataplane clear
 /// The remedy on a node of a cluster, where keys come from the managers and not from a file. `None` if the problem's own
 /// remedy applies there too.
 pub fn remedy_in_cluster(code: &ProblemCode) -> Option<String> {
-    const ROTATE: &str =
-        "`overlay keys status` says what is missing, and `overlay keys rotate` makes other keys";
+    const ROTATE: &str = "run `overlay keys status` to see what is missing, and `overlay keys rotate` to generate \
+         new keys";
     if *code == ProblemCode::SA_FOREIGN {
         return Some(format!("{ROTATE}{OR_CLEAR}"));
     }

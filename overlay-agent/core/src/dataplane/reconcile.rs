@@ -149,7 +149,7 @@ impl Report {
 pub enum ReconcileError<E> {
     #[error("the desired data plane is invalid: {}", list(.0))]
     Invalid(Vec<Invalid>),
-    #[error("cannot observe the kernel: {0}")]
+    #[error("cannot read the kernel state: {0}")]
     Kernel(E),
 }
 
@@ -351,16 +351,16 @@ async fn execute_all<K: Kernel>(
         for (step, result) in batch.into_iter().zip(results) {
             match result {
                 Ok(()) => {
-                    tracing::debug!(target: LOG, %step, "done");
+                    tracing::debug!(target: LOG, %step, "reconcile step completed");
                     current.apply(&step);
                     report.done.push(step);
                 }
                 // The next facts name the refusal, and it becomes a problem.
                 Err(error) if step.is_dispensable() => {
-                    tracing::info!(target: LOG, %step, %error, "goes on without");
+                    tracing::info!(target: LOG, %step, %error, "optional reconcile step failed; continuing without it");
                 }
                 Err(error) => {
-                    tracing::warn!(target: LOG, %step, %error, "failed");
+                    tracing::warn!(target: LOG, %step, %error, "reconcile step failed");
                     report.failed.push(Failure {
                         step,
                         why: Why::Refused(Message::of(&error)),
@@ -380,7 +380,7 @@ fn allowed(current: &Objects, batch: impl Iterator<Item = Step>, report: &mut Re
             allowed.push(step);
             continue;
         };
-        tracing::warn!(target: LOG, %step, %why, "not done");
+        tracing::warn!(target: LOG, %step, %why, "reconcile step was blocked by a safety check");
         allowed.extend(closed_instead(current, &step));
         report.failed.push(Failure {
             step,

@@ -28,15 +28,18 @@ pub enum Invalid {
     )]
     VtepAddress { node: String, address: IpAddr },
     #[error(
-        "node: two VTEPs of one family, {first} and {second}{REMEDY}give at most one IPv4 and one IPv6 address"
+        "node: VTEPs {first} and {second} have the same IP family{REMEDY}specify at most one \
+         IPv4 and one IPv6 address"
     )]
     TwoVteps { first: IpAddr, second: IpAddr },
     #[error(
-        "peer {peer}: index {index} is this node's own{REMEDY}give every node an index of its own"
+        "peer {peer}: index {index} is already used by this node{REMEDY}give every node a unique \
+         index"
     )]
     OwnIndex { peer: String, index: PeerIndex },
     #[error(
-        "peer {peer}: VTEP {vtep} is also that of {other}{REMEDY}give every node an address of its own"
+        "peer {peer}: VTEP {vtep} is already used by {other}{REMEDY}give every node a unique \
+         address"
     )]
     DuplicateVtep {
         peer: String,
@@ -51,9 +54,15 @@ pub enum Invalid {
         vtep: IpAddr,
         family: &'static str,
     },
-    #[error("network {name}: VNI {vni} stands under key {key}{REMEDY}use one number")]
+    #[error(
+        "network {name}: VNI {vni} is listed under the key {key}{REMEDY}use the same number for \
+         both"
+    )]
     NetworkKey { name: String, vni: Vni, key: Vni },
-    #[error("peer {name}: index {index} stands under key {key}{REMEDY}use one number")]
+    #[error(
+        "peer {name}: index {index} is listed under the key {key}{REMEDY}use the same number for \
+         both"
+    )]
     PeerKey {
         name: String,
         index: PeerIndex,
@@ -90,7 +99,8 @@ pub enum Invalid {
         second: String,
     },
     #[error(
-        "{endpoint}: MAC {mac} is {what}: use a unicast MAC, for example 02:42{REMEDY}and the IPv4 address"
+        "{endpoint}: MAC {mac} is {what}{REMEDY}use a unicast MAC, for example 02:42 followed by \
+         the four bytes of the IPv4 address"
     )]
     EndpointMac {
         endpoint: String,
@@ -101,7 +111,9 @@ pub enum Invalid {
         "{endpoint}: {address} cannot be an endpoint's address{REMEDY}use a unicast address of the network's subnet"
     )]
     EndpointAddress { endpoint: String, address: IpAddr },
-    #[error("{endpoint}: prefix length {length} does not fit {address}{REMEDY}use at most {most}")]
+    #[error(
+        "{endpoint}: prefix length {length} is too long for {address}{REMEDY}use at most {most}"
+    )]
     PrefixLength {
         endpoint: String,
         address: IpAddr,
@@ -109,11 +121,13 @@ pub enum Invalid {
         most: u8,
     },
     #[error(
-        "{endpoint}: `{interface}` is no interface name: 1 to 15 characters without `/` and spaces"
+        "{endpoint}: `{interface}` is not a valid interface name{REMEDY}use 1 to 15 characters \
+         without `/` or spaces"
     )]
     InterfaceName { endpoint: String, interface: String },
     #[error(
-        "endpoints {first} and {second} ask for the same interface {interface} in the same namespace{REMEDY}rename one"
+        "endpoints {first} and {second} both use the interface name {interface} in the same \
+         namespace{REMEDY}rename one of the interfaces"
     )]
     DuplicateInterface {
         first: String,
@@ -127,17 +141,20 @@ pub enum Invalid {
         why: RouteFault,
     },
     #[error(
-        "{second} leads to {network}, and so does {first} in the same namespace{REMEDY}remove one"
+        "{second} and {first} both add a route to {network} in the same namespace{REMEDY}remove \
+         one"
     )]
     DuplicateRoute {
         first: String,
         second: String,
         network: String,
     },
-    #[error("peer {peer}: lanes = {lanes} is not in 1 to {most}", most = Lane::COUNT)]
+    #[error("peer {peer}: lanes = {lanes} is not between 1 and {most}", most = Lane::COUNT)]
     Lanes { peer: String, lanes: u8 },
     #[error(
-        "peer {peer}: transmit names slot {slot} of epoch {epoch} with {lanes} lanes, but there is no outbound SA for lane {lane}{REMEDY}add its key to the keys file (`overlay dataplane keygen`) or lower lanes"
+        "peer {peer}: transmit specifies slot {slot} of epoch {epoch} with {lanes} lanes, but \
+         there is no outbound SA for lane {lane}{REMEDY}add the lane's key to the keys file \
+         (`overlay dataplane keygen`), or reduce lanes"
     )]
     TransmitWithoutSa {
         peer: String,
@@ -147,7 +164,8 @@ pub enum Invalid {
         lane: u8,
     },
     #[error(
-        "peer {peer}: slot {slot} lane {lane} has two {direction} SAs{REMEDY}they would share SPI; use a slot of its own for each epoch"
+        "peer {peer}: slot {slot} lane {lane} has two {direction} SAs, which would have the same \
+         SPI{REMEDY}use a separate slot for each epoch"
     )]
     DuplicateSa {
         peer: String,
@@ -156,7 +174,8 @@ pub enum Invalid {
         lane: Lane,
     },
     #[error(
-        "peer {peer}: {direction} slot {slot} is used by epochs {first} and {second}{REMEDY}use a slot of its own for each epoch"
+        "peer {peer}: {direction} slot {slot} is used by epochs {first} and {second}{REMEDY}use \
+         a separate slot for each epoch"
     )]
     OverlappingSlots {
         peer: String,
@@ -166,7 +185,8 @@ pub enum Invalid {
         second: u32,
     },
     #[error(
-        "key {key_id} stands for two SAs ({first}, {second}){REMEDY}a key used twice repeats nonces; make new keys with `overlay dataplane keygen`"
+        "key {key_id} is used for two SAs ({first}, {second}), which would reuse \
+         nonces{REMEDY}generate new keys with `overlay dataplane keygen`"
     )]
     KeyUsedTwice {
         key_id: KeyId,
@@ -178,16 +198,20 @@ pub enum Invalid {
 /// Why a container's route makes no sense.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteFault {
-    #[error("prefix length {length} is above {most}")]
+    #[error("prefix length {length} is greater than {most}")]
     Length { length: u8, most: u8 },
-    #[error("it has bits beyond the prefix length{REMEDY}write {address}/{length}")]
+    #[error("the destination has host bits set{REMEDY}write {address}/{length}")]
     HostBits { address: IpAddr, length: u8 },
-    #[error("the next hop is of the other family{REMEDY}use one of the destination's")]
+    #[error(
+        "the next hop and the destination have different IP families{REMEDY}use a next hop of \
+         the same family as the destination"
+    )]
     Family,
     #[error("the endpoint has no {family} address to send from{REMEDY}add one to its addresses")]
     NoAddress { family: &'static str },
     #[error(
-        "the next hop is in no network of the endpoint's addresses{REMEDY}use one that is, or leave `via` out if the destinations are on the link"
+        "the next hop is not in any of the endpoint's subnets{REMEDY}use a next hop in one of \
+         those subnets, or omit `via` if the destination is on-link"
     )]
     OffLink,
     #[error("the next hop is the endpoint itself{REMEDY}use another endpoint of the network")]
@@ -215,44 +239,49 @@ fn settings(settings: &DataPlaneSettings, errors: &mut Vec<Invalid>) {
     let mark = settings.mark;
     if !mark.is_consistent() {
         refuse(format!(
-            "mark value {:#010x}, mask {:#010x} and shift {} do not fit: the mask must cover the value \
-             and the twelve bits from the shift on, the value must be clear of those and not 0, the \
-             shift at most 20",
+            "mark value {:#010x}, mask {:#010x} and shift {} are inconsistent: the mask must \
+             cover the value and the twelve bits that start at the shift, the value must be \
+             nonzero and must not overlap those bits, and the shift must be at most 20",
             mark.value, mark.mask, mark.shift
         ));
     }
     if settings.port == 0 {
-        refuse("port = 0 is no port: use 4789 or another free UDP port".into());
+        refuse("port = 0 is not a valid port: use 4789 or another free UDP port".into());
     }
     if settings.esp_in_udp_port == Some(settings.port) {
         refuse(format!(
-            "esp_in_udp_port = {0} is also port = {0}, on which VXLAN comes in: use 4500 or another UDP \
-             port",
+            "esp_in_udp_port = {0} conflicts with the VXLAN port (port = {0}): use 4500 or \
+             another UDP port",
             settings.port
         ));
     }
     if settings.if_id == 0 {
-        refuse("if_id = 0 means no interface to the kernel: use any other number".into());
+        refuse(
+            "if_id = 0 is not valid, because the kernel treats 0 as having no XFRM interface: \
+             use any other number"
+                .into(),
+        );
     }
     if settings.reqid == 0 {
-        refuse("reqid = 0 matches SAs of any owner: use any other number".into());
+        refuse("reqid = 0 would also match the SAs of other software: use any other number".into());
     }
     if settings.policy_priority >= settings.block_priority {
         refuse(format!(
-            "policy_priority = {} must be below block_priority = {}: the kernel matches the smaller first",
+            "policy_priority = {} must be less than block_priority = {}, because the kernel \
+             matches the lower number first",
             settings.policy_priority, settings.block_priority
         ));
     }
     let sizes = &settings.map_sizes;
     if sizes.events < 4096 || !sizes.events.is_power_of_two() {
         refuse(format!(
-            "map_sizes.events = {} bytes must be a power of two, at least 4096 (a page)",
+            "map_sizes.events = {} bytes must be a power of two and at least 4096 (one page)",
             sizes.events
         ));
     }
     if sizes.connections > Connection::MOST {
         refuse(format!(
-            "map_sizes.connections = {}: the map holds at most {}",
+            "map_sizes.connections = {} is too large: the maximum is {}",
             sizes.connections,
             Connection::MOST
         ));
@@ -270,7 +299,7 @@ fn settings(settings: &DataPlaneSettings, errors: &mut Vec<Invalid>) {
     ] {
         if size == 0 {
             refuse(format!(
-                "map_sizes.{name} = 0: a map holds at least one entry"
+                "map_sizes.{name} = 0 is too small: a map needs at least one entry"
             ));
         }
     }
@@ -293,8 +322,9 @@ fn node(desired: &DataPlane, errors: &mut Vec<Invalid>) {
     let mut seen: BTreeMap<bool, IpAddr> = BTreeMap::new();
     if desired.settings.esp_in_udp_port.is_some() && desired.node.index.get() == VXLAN_LIKE_INDEX {
         errors.push(Invalid::Setting(format!(
-            "esp_in_udp_port with node.index = {VXLAN_LIKE_INDEX}: underlay_audit could take an SPI of this \
-             node for a VXLAN header; give the node another index"
+            "esp_in_udp_port cannot be used with node.index = {VXLAN_LIKE_INDEX}, because the \
+             BPF program underlay_audit could mistake this node's SPIs for a VXLAN header: give \
+             the node a different index"
         )));
     }
     for &vtep in &desired.node.vteps {
@@ -554,9 +584,9 @@ fn twice<'a, K: Ord + Copy>(
 fn unusable(who: Who<'_>, errors: &mut Vec<Invalid>) {
     let (_, mac) = who.mac();
     let what = if mac.is_multicast() {
-        Some("a group address")
+        Some("a multicast address")
     } else if mac.0 == [0; 6] {
-        Some("all zero")
+        Some("all zeros")
     } else {
         None
     };
@@ -804,7 +834,8 @@ pub fn mark_warnings(settings: &DataPlaneSettings) -> Vec<Problem> {
                 ProblemCode::MARK_SHARED,
                 ProblemSubject::Node,
                 format!(
-                    "mark mask {:#010x} shares bits with {other}, which may change our marks",
+                    "mark mask {:#010x} shares bits with {other}, which may change the overlay's \
+                     packet marks",
                     layout.mask
                 ),
                 "use the default mark, or make sure that the other software does not run here",

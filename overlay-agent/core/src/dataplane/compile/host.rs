@@ -203,9 +203,10 @@ fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>
                 ProblemCode::ENDPOINT_IPV6_DISABLED,
                 ProblemSubject::endpoint(plan.desired, endpoint),
                 format!(
-                    "it has no IPv6 addresses and routes: its MTU is {mtu}, and IPv6 needs {MIN_INNER_IPV6}"
+                    "the endpoint's IPv6 addresses and routes are not configured, because its \
+                     MTU is {mtu} and IPv6 needs at least {MIN_INNER_IPV6}"
                 ),
-                "raise the MTU of the underlay, or leave them out",
+                "raise the MTU of the underlay, or remove the IPv6 addresses and routes",
             ));
         }
         // The engine gives the interface its addresses when it has moved it into the container.
@@ -307,8 +308,9 @@ fn attachments(
             Some(why) => problems.push(Problem::warning(
                 ProblemCode::XDP_UNAVAILABLE,
                 ProblemSubject::Node,
-                format!("{device} runs without XDP, at some cost in speed: {why}"),
-                "leave `xdp` out of the settings, or change what the driver names and restart the agent",
+                format!("{device} runs without XDP, which reduces performance: {why}"),
+                "remove `xdp` from the settings, or fix the cause that the driver reports and \
+                 restart the agent",
             )),
         }
     }

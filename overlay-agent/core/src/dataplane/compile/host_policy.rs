@@ -18,8 +18,8 @@ pub(super) fn problems(desired: &DataPlane, facts: &UnderlayFacts) -> Vec<Proble
         Problem::warning(
             ProblemCode::MODULE_FORBIDDEN,
             ProblemSubject::Node,
-            format!("{module}, and every network needs it"),
-            "remove that rule if this host may load the module",
+            format!("{module}, but every network needs this module"),
+            "remove that rule if this host is allowed to load the module",
         )
     });
     egress.chain(modules).collect()
@@ -33,7 +33,7 @@ pub(super) fn ipsec_forbidden(facts: &UnderlayFacts) -> Option<(String, &'static
     (!modules.is_empty()).then(|| {
         (
             format!(
-                "it is encrypted and this kernel cannot do IPsec: {}",
+                "the network is encrypted, but IPsec is unavailable in this kernel: {}",
                 modules.join(", and ")
             ),
             "find out why the module is forbidden, update the kernel if it has a vulnerability, and then remove the rule",

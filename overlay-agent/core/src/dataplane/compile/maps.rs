@@ -280,7 +280,7 @@ pub fn overfull(maps: &MapEntries, sizes: &MapSizes) -> Vec<Invalid> {
         .filter(|&(_, (used, size))| used > size as usize)
         .map(|(map, (used, size))| {
             Invalid::Setting(format!(
-                "map {map} would need {used} entries and holds {size}: raise map_sizes.{}",
+                "BPF map {map} needs {used} entries, but its size is {size}: raise map_sizes.{}",
                 map.split(' ').next().unwrap_or(map)
             ))
         })

@@ -109,8 +109,9 @@ fn present<'a>(
             problems.push(Problem::closes(
                 ProblemCode::ENDPOINT_NETNS_MISSING,
                 ProblemSubject::endpoint(desired, endpoint),
-                "its network namespace is not there, so nothing of it is in the kernel",
-                "make the namespace and apply again, or take the endpoint out",
+                "its network namespace does not exist, so the endpoint is not configured in the \
+                 kernel",
+                "create the namespace and apply again, or remove the endpoint",
             ));
         }
         !gone

@@ -124,8 +124,11 @@ impl<'a> Plan<'a> {
                 problems.push(Problem::closes(
                     ProblemCode::VTEP_UNASSIGNED,
                     ProblemSubject::Node,
-                    format!("VTEP {vtep} is on no device"),
-                    format!("give the address to an underlay device (`ip address add {vtep}/… dev …`), or correct node.vteps"),
+                    format!("VTEP address {vtep} is not assigned to any device"),
+                    format!(
+                        "assign the address to an underlay device (`ip address add {vtep}/… dev \
+                         …`), or correct node.vteps"
+                    ),
                 ));
             }
         }
@@ -139,10 +142,11 @@ impl<'a> Plan<'a> {
                 ProblemCode::XFRM_CONFLICT,
                 ProblemSubject::Node,
                 format!(
-                    "XFRM of other software: {}: {}",
+                    "conflict with the XFRM (IPsec) configuration of other software: {}: {}",
                     conflict.object, conflict.effect
                 ),
-                "remove it or change its priority and selector (`ip xfrm policy`, `ip xfrm state`)",
+                "remove the conflicting policy or SA, or change its priority and selector (see \
+                 `ip xfrm policy` and `ip xfrm state`)",
             ));
         }
         if let Some(port) = desired.settings.esp_in_udp_port
@@ -157,17 +161,20 @@ impl<'a> Plan<'a> {
                 ProblemCode::ESP_PORT_SHARED,
                 ProblemSubject::Node,
                 format!(
-                    "esp_in_udp_port = {port} is also that of other software ({}): ESP with SPIs of the overlay never reaches it",
+                    "esp_in_udp_port = {port} is also used by other software ({}), which will \
+                     not receive ESP packets that have the overlay's SPIs",
                     sockets.join(", ")
                 ),
-                "set another esp_in_udp_port on every node, unless it is an IKE daemon that uses other SPIs",
+                "set a different esp_in_udp_port on every node, unless the other software is an \
+                 IKE daemon that uses different SPIs",
             ));
         }
         if !facts.features.nft {
             problems.push(Problem::warning(
                 ProblemCode::NFT_MISSING,
                 ProblemSubject::Node,
-                "the `nft` command is missing: local processes can inject into plain networks",
+                "the `nft` command is missing, so local processes can inject packets into \
+                 unencrypted networks",
                 "install nftables (Debian: `apt install nftables`)",
             ));
         }
@@ -246,9 +253,9 @@ impl<'a> Plan<'a> {
             problems.push(Problem::closes(
                 ProblemCode::PEER_ROUTE_MISSING,
                 subject(),
-                format!("no route to its VTEP {}", peer.vtep),
+                format!("no route to the peer's VTEP {}", peer.vtep),
                 format!(
-                    "add a route (`ip route get {}` shows the kernel's answer)",
+                    "add a route (check the result with `ip route get {}`)",
                     peer.vtep
                 ),
             ));
@@ -261,9 +268,9 @@ impl<'a> Plan<'a> {
             problems.push(Problem::closes(
                 ProblemCode::PEER_ROUTE_MISSING,
                 subject(),
-                format!("no route to its VTEP {}{what}", peer.vtep),
+                format!("no route to the peer's VTEP {}{what}", peer.vtep),
                 format!(
-                    "add a route (`ip route get {}{mark}` shows the kernel's answer)",
+                    "add a route (check the result with `ip route get {}{mark}`)",
                     peer.vtep
                 ),
             ));
@@ -279,9 +286,11 @@ impl<'a> Plan<'a> {
                 ProblemCode::PEER_DEVICE_UNSUPPORTED,
                 subject(),
                 format!(
-                    "its route leads over {device}, which carries no Ethernet frames: endpoints of unencrypted networks are not reached there"
+                    "the route to the peer uses {device}, which does not carry Ethernet frames, \
+                     so the peer's endpoints in unencrypted networks are unreachable"
                 ),
-                "encrypt the networks shared with it, or reach it over an Ethernet device",
+                "encrypt the networks shared with the peer, or route to the peer through an \
+                 Ethernet device",
             ));
         }
         let mut may_transmit = encrypted && self.facts.features.ipsec && encrypted_route.is_some();
@@ -315,15 +324,21 @@ impl<'a> Plan<'a> {
         if peer.transmit.is_none() {
             obstacles.push((
                 ProblemCode::TRANSMIT_SLOT_MISSING,
-                "it has no transmit slot".to_owned(),
+                "the peer has no transmit slot".to_owned(),
                 NAME_SLOT.to_owned(),
             ));
         }
         if local_vtep.is_ipv4() && self.facts.rp_filter_all == 1 {
             obstacles.push((
                 ProblemCode::RP_FILTER_STRICT,
-                "net.ipv4.conf.all.rp_filter = 1 (strict) drops packets that re-enter through ovl-in: the kernel takes the larger of `all` and the device's own value".to_owned(),
-                "keep strict filtering per device instead: `sysctl -w net.ipv4.conf.DEVICE.rp_filter=1` for each, then `sysctl -w net.ipv4.conf.all.rp_filter=0`; or use 2 (loose) for `all`".to_owned(),
+                "net.ipv4.conf.all.rp_filter = 1 (strict) drops packets that re-enter through \
+                 ovl-in, because the kernel uses the higher of the `all` value and the device's \
+                 own value"
+                    .to_owned(),
+                "enable strict filtering per device instead: run `sysctl -w \
+                 net.ipv4.conf.DEVICE.rp_filter=1` for each device, then `sysctl -w \
+                 net.ipv4.conf.all.rp_filter=0`; or set `all` to 2 (loose)"
+                    .to_owned(),
             ));
         }
         let mut devices = route.into_iter().flat_map(UnderlayRoute::devices);
@@ -334,10 +349,12 @@ impl<'a> Plan<'a> {
             obstacles.push((
                 ProblemCode::XFRM_DISABLED,
                 format!(
-                    "disable_xfrm is set for {device}: packets leave it past every IPsec policy"
+                    "disable_xfrm is set for {device}, so packets sent through that device \
+                     bypass all IPsec policies"
                 ),
                 format!(
-                    "`sysctl -w net.ipv4.conf.{device}.disable_xfrm=0 net.ipv4.conf.all.disable_xfrm=0`"
+                    "run `sysctl -w net.ipv4.conf.{device}.disable_xfrm=0 \
+                     net.ipv4.conf.all.disable_xfrm=0`"
                 ),
             ));
         }
@@ -348,9 +365,11 @@ impl<'a> Plan<'a> {
             obstacles.push((
                 ProblemCode::PEER_DEVICE_UNSUPPORTED,
                 format!(
-                    "its route leads over {device}, whose {kind} header underlay_audit cannot read: it lets nothing out there"
+                    "the route to the peer uses {device}, whose {kind} header the BPF program \
+                     underlay_audit cannot parse, so overlay traffic cannot leave through that \
+                     device"
                 ),
-                "reach it over an Ethernet or IP device".to_owned(),
+                "route to the peer through an Ethernet or IP device".to_owned(),
             ));
         }
         if self.desired.settings.esp_in_udp_port.is_some()
@@ -359,15 +378,18 @@ impl<'a> Plan<'a> {
             obstacles.push((
                 ProblemCode::PEER_DEVICE_UNSUPPORTED,
                 format!(
-                    "esp_in_udp_port is set and {device} has no Ethernet header: underlay_rx, which takes ESP out of UDP, cannot read its packets"
+                    "esp_in_udp_port is set, but {device} has no Ethernet header, so the BPF \
+                     program underlay_rx cannot parse its packets to remove the UDP encapsulation"
                 ),
-                "leave esp_in_udp_port out on every node, or route to the peer through an Ethernet device".to_owned(),
+                "remove esp_in_udp_port on every node, or route to the peer through an Ethernet \
+                 device"
+                    .to_owned(),
             ));
         }
         if !local_vtep.is_ipv4() && !self.facts.features.ipv6 {
             obstacles.push((
                 ProblemCode::IPV6_UNAVAILABLE,
-                "this kernel has no IPv6".to_owned(),
+                "IPv6 is unavailable in this kernel".to_owned(),
                 "boot without ipv6.disable=1, or use IPv4 VTEPs".to_owned(),
             ));
         }
@@ -386,10 +408,11 @@ impl<'a> Plan<'a> {
                 ProblemCode::NETWORK_ROUTE_OVERLAP,
                 subject(),
                 format!(
-                    "its subnet {} overlaps {}, which this host reaches by {}: its containers here do not reach those addresses",
+                    "the network's subnet {} overlaps this host's route to {} ({}), so the \
+                     network's containers on this host cannot reach those addresses",
                     clash.subnet, clash.route, clash.what
                 ),
-                "make the network anew with another subnet, or change that route",
+                "recreate the network with a different subnet, or change that route",
             ));
         }
         let others = self.facts.shared_port.iter().flat_map(|port| &port.devices);
@@ -398,9 +421,11 @@ impl<'a> Plan<'a> {
                 ProblemCode::NETWORK_VNI_SHARED,
                 subject(),
                 format!(
-                    "{device} has the same VNI and UDP port, and gets nothing from the other nodes"
+                    "device {device} uses the same VNI and UDP port, so it receives no traffic \
+                     from the other nodes"
                 ),
-                "make the network again with another VNI (`--opt vni=NUMBER`), or give the other software another port",
+                "recreate the network with a different VNI (`--opt vni=NUMBER`), or configure \
+                 the other software to use a different port",
             ));
         }
         let mut close = |code, reason: String, remedy: &str| {
@@ -428,15 +453,20 @@ impl<'a> Plan<'a> {
             open = false;
             close(
                 ProblemCode::NETWORK_IPSEC_UNAVAILABLE,
-                "it is encrypted and this kernel cannot do IPsec (ESP with AES-GCM, xfrm interfaces)".into(),
-                "`overlay doctor` shows what is missing; load esp4, esp6 and xfrm_interface, or use a kernel that has them",
+                "the network is encrypted, but IPsec is unavailable in this kernel (ESP with \
+                 AES-GCM and XFRM interfaces are required)"
+                    .into(),
+                "run `overlay doctor` to see what is missing; load the modules esp4, esp6 and \
+                 xfrm_interface, or use a kernel that has them",
             );
         }
         if network.encrypted && !self.facts.features.nft {
             open = false;
             close(
                 ProblemCode::NETWORK_NFT_MISSING,
-                "it is encrypted and local processes cannot be kept from injecting: the `nft` command is missing".into(),
+                "the network is encrypted, but the `nft` command is missing, so the agent cannot \
+                 prevent local processes from injecting packets"
+                    .into(),
                 "install nftables (Debian: `apt install nftables`)",
             );
         }
@@ -447,7 +477,7 @@ impl<'a> Plan<'a> {
                 close(
                     ProblemCode::NETWORK_FLOOD_LIMIT,
                     format!(
-                        "it replicates broadcast to {} targets, and at most {} are possible",
+                        "the network replicates broadcasts to {} targets, but the limit is {}",
                         targets.len(),
                         abi::network::FLOOD_TARGETS_MAX
                     ),
@@ -461,9 +491,10 @@ impl<'a> Plan<'a> {
             open = false;
             close(
                 ProblemCode::NETWORK_XFRM_CONFLICT,
-                "it is encrypted and XFRM policies of other software would let it out in clear"
+                "the network is encrypted, but XFRM policies of other software would let its \
+                 traffic leave the host unencrypted"
                     .into(),
-                "remove them: they are named above",
+                "remove those policies (each is listed as a separate problem)",
             );
         }
         match mtu {
@@ -474,20 +505,22 @@ impl<'a> Plan<'a> {
             }
             Ok(None) => close(
                 ProblemCode::NETWORK_MTU_INVALID,
-                "its MTU is unknown: no path to a peer and no device with a VTEP of this node"
+                "the network's MTU cannot be determined, because there is no path to a peer and \
+                 no device has a VTEP address of this node"
                     .into(),
-                "give node.vteps an address of an underlay device",
+                "set node.vteps to an address of an underlay device",
             ),
             Err(error @ MtuError::ManualTooLarge { .. }) => close(
                 ProblemCode::NETWORK_MTU_INVALID,
                 error.to_string(),
-                "leave mtu out to derive it, lower it, or raise the MTU of the underlay",
+                "omit mtu so that it is calculated automatically, lower it, or raise the MTU of \
+                 the underlay",
             ),
             Err(error @ MtuError::ManualTooSmall { .. }) => {
                 close(
                     ProblemCode::NETWORK_MTU_INVALID,
                     error.to_string(),
-                    "leave mtu out to derive it, or raise it",
+                    "omit mtu so that it is calculated automatically, or raise it",
                 );
             }
             Err(error @ MtuError::PathTooSmall { .. }) => {

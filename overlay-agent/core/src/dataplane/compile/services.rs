@@ -84,7 +84,8 @@ pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Prob
             ProblemCode::SERVICE_BACKENDS_FULL,
             ProblemSubject::Node,
             format!(
-                "map backends holds {MOST_BACKENDS} addresses: {} services lack backends here, {first} among them",
+                "the BPF map `backends` is full ({MOST_BACKENDS} addresses), so {} services are \
+                 missing backends on this node, including {first}",
                 cut.len()
             ),
             "remove services, or attach this node to fewer networks",
@@ -95,10 +96,12 @@ pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Prob
             ProblemCode::SERVICE_PORTS_FULL,
             ProblemSubject::Node,
             format!(
-                "the programs hold {MOST_ROUTED} ports of services and {MOST_BACKENDS} backends: the host's own rules serve {} more, {first} among them, and hide their clients' addresses",
+                "the eBPF data plane is limited to {MOST_ROUTED} service ports and \
+                 {MOST_BACKENDS} backends, so the host's own rules handle {} more services, \
+                 including {first}, and their backends do not see the client addresses",
                 left.len()
             ),
-            "remove services, if that matters",
+            "remove services if the backends need to see the client addresses",
         ));
     }
 }
@@ -247,7 +250,7 @@ mod tests {
         };
         super::compile(&routing, &mut maps, &mut problems);
         assert_eq!(maps.backends.len(), MOST_BACKENDS);
-        assert!(problems[0].reason.contains("s2 among"), "{problems:?}");
+        assert!(problems[0].reason.contains("including s2"), "{problems:?}");
 
         // The host serves a routed one whole.
         let routed = services.map(|service| DesiredService {
@@ -266,6 +269,6 @@ mod tests {
         });
         super::compile(&routing, &mut maps, &mut problems);
         assert_eq!((maps.services.len(), maps.backends.len()), (1, 20_000));
-        assert!(problems[1].reason.contains("s2 among"), "{problems:?}");
+        assert!(problems[1].reason.contains("including s2"), "{problems:?}");
     }
 }

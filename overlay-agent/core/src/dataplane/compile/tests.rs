@@ -58,7 +58,7 @@ fn of_an_endpoint_without_a_namespace_nothing_is_wanted() {
     let whole = compile(&desired, &facts).unwrap().objects;
     facts.gone.insert(device.clone());
     let compiled = compile(&desired, &facts).unwrap();
-    assert!(closes(&compiled, "network namespace is not there"));
+    assert!(closes(&compiled, "network namespace does not exist"));
     let Objects {
         endpoints,
         attachments,
@@ -167,7 +167,7 @@ fn kernel_without_esp_keeps_encrypted_networks_closed_and_plain_ones_open() {
     assert_eq!(compiled.objects.maps.networks.len(), 1);
     assert!(compiled.objects.states.is_empty());
     assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(closes(&compiled, "cannot do IPsec"));
+    assert!(closes(&compiled, "IPsec is unavailable"));
     // The barriers stand all the same.
     assert_eq!(compiled.objects.policies.len(), 1);
     assert_eq!(attached(&compiled, Program::UnderlayAudit).len(), 2);
@@ -186,7 +186,7 @@ fn device_without_a_link_layer_carries_encrypted_networks_only() {
     );
     assert_eq!(attached(&compiled, Program::UnderlayAudit), ["eth1"].into());
     assert!(attached(&compiled, Program::UnderlayRx).is_empty());
-    assert!(closes(&compiled, "carries no Ethernet frames"));
+    assert!(closes(&compiled, "does not carry Ethernet frames"));
     let mut neighbours = compiled.objects.neighbours.iter();
     assert!(neighbours.all(|neighbour| neighbour.device == REENTRY));
     assert_eq!(lanes(&compiled, 2), Some(2));
@@ -209,7 +209,7 @@ fn device_that_cannot_be_audited_closes_the_peers_behind_it() {
     let compiled = compile(&desired, &facts).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
     assert!(closes(&compiled, "INFINIBAND header"));
-    assert!(closes(&compiled, "carries no Ethernet frames"));
+    assert!(closes(&compiled, "does not carry Ethernet frames"));
     assert_eq!(attached(&compiled, Program::UnderlayAudit).len(), 2);
 }
 
@@ -232,7 +232,7 @@ fn peer_without_a_route_has_no_entry() {
     let compiled = compile(&desired, &facts).unwrap();
     assert_eq!(lanes(&compiled, 2), None);
     assert_eq!(lanes(&compiled, 3), Some(0));
-    assert!(closes(&compiled, "no route to its VTEP 192.0.2.2"));
+    assert!(closes(&compiled, "no route to the peer's VTEP 192.0.2.2"));
 }
 
 #[test]
@@ -244,7 +244,10 @@ fn vtep_on_no_device_closes_its_peers_and_keeps_the_endpoints() {
     assert!(compiled.objects.maps.peers.is_empty());
     assert!(compiled.objects.maps.networks.is_empty());
     assert_eq!(compiled.objects.endpoints.len(), 2);
-    assert!(closes(&compiled, "VTEP 192.0.2.1 is on no device"));
+    assert!(closes(
+        &compiled,
+        "VTEP address 192.0.2.1 is not assigned to any device"
+    ));
 }
 
 #[test]
@@ -424,7 +427,7 @@ fn network_with_too_many_flood_targets_stays_closed() {
             .contains_key(&abi::NetworkKey { vni: 4097 })
     );
     assert!(compiled.objects.maps.networks.contains_key(&blue()));
-    assert!(closes(&compiled, "at most 64"));
+    assert!(closes(&compiled, "the limit is 64"));
 }
 
 #[test]
@@ -459,7 +462,11 @@ fn below_the_least_mtu_of_ipv6_endpoints_have_no_ipv6_addresses_and_it_is_told()
         let addresses = &compiled.objects.endpoints[&device].addresses;
         assert_eq!(addresses.contains(&ipv6), !told);
         assert!(!addresses.is_empty());
-        let problem = |problem: &Problem| problem.reason.contains("no IPv6 addresses");
+        let problem = |problem: &Problem| {
+            problem
+                .reason
+                .contains("IPv6 addresses and routes are not configured")
+        };
         assert_eq!(compiled.problems.iter().any(problem), told);
     }
 }
@@ -607,7 +614,7 @@ fn subnet_that_the_host_reaches_elsewhere_is_warned_of() {
         !problem.closes
             && problem
                 .reason
-                .contains("overlaps 10.0.0.0/16, which this host reaches by eth1")
+                .contains("overlaps this host's route to 10.0.0.0/16 (eth1)")
     };
     assert_eq!(compiled.problems.iter().filter(warning).count(), 2);
 }
@@ -619,7 +626,7 @@ fn map_too_small_is_an_error_that_names_map_and_setting() {
     let errors = compile(&desired, &facts(&desired)).unwrap_err();
     assert_eq!(
         errors[0].to_string(),
-        "settings: map endpoints would need 5 entries and holds 2: raise map_sizes.endpoints"
+        "settings: BPF map endpoints needs 5 entries, but its size is 2: raise map_sizes.endpoints"
     );
 }
 
@@ -730,7 +737,7 @@ fn contradictions_are_refused_by_name() {
             remotes(d).retain(|e| e.peer != index(3));
             d.peers.insert(index(1), peer);
         }),
-        ("address of its own", |d| {
+        ("a unique address", |d| {
             d.peers.get_mut(&index(3)).unwrap().vtep = "192.0.2.2".parse().unwrap();
         }),
         ("no IPv6 VTEP", |d| {
@@ -762,53 +769,55 @@ fn contradictions_are_refused_by_name() {
         ("used by epochs 0 and 7", |d| {
             d.peers.get_mut(&index(2)).unwrap().sas[3].epoch = abi::Epoch::new(7);
         }),
-        ("they would share SPI", |d| {
+        ("would have the same SPI", |d| {
             let peer = d.peers.get_mut(&index(2)).unwrap();
             peer.sas.push(sa(Direction::In, 2, 0, 0, 5));
         }),
-        ("repeats nonces", |d| {
+        ("would reuse nonces", |d| {
             let peer = d.peers.get_mut(&index(2)).unwrap();
             peer.sas[1].keying = peer.sas[0].keying.clone();
         }),
-        ("do not fit", |d| d.settings.mark.shift = 0),
-        ("on which VXLAN comes in", |d| {
+        ("are inconsistent", |d| d.settings.mark.shift = 0),
+        ("conflicts with the VXLAN port", |d| {
             d.settings.esp_in_udp_port = Some(d.settings.port)
         }),
         ("for a VXLAN header", |d| {
             d.node.index = index(0x8000);
             d.settings.esp_in_udp_port = Some(4500);
         }),
-        ("must be below block_priority", |d| {
+        ("must be less than block_priority", |d| {
             d.settings.policy_priority = u32::MAX
         }),
-        ("is no interface name", |d| {
+        ("is not a valid interface name", |d| {
             d.local_endpoints[0].interface = "a/b".into()
         }),
-        ("a group address", |d| {
+        ("a multicast address", |d| {
             d.local_endpoints[0].mac = abi::MacAddr([1, 0, 0, 0, 0, 1])
         }),
-        ("prefix length 33 is above 32", |d| {
+        ("prefix length 33 is greater than 32", |d| {
             d.local_endpoints[0].routes = vec![route("10.9.0.0", 33, None)]
         }),
         ("write 10.9.0.0/16", |d| {
             d.local_endpoints[0].routes = vec![route("10.9.1.0", 16, None)]
         }),
-        ("the other family", |d| {
+        ("different IP families", |d| {
             d.local_endpoints[0].routes = vec![route("10.9.0.0", 16, Some("fd00::1"))]
         }),
         ("no IPv6 address", |d| {
             d.local_endpoints[0].routes = vec![route("fd00:9::", 32, Some("fd00::1"))]
         }),
-        ("10.9.0.0/16 via 10.0.1.254: the next hop is in no", |d| {
-            d.local_endpoints[0].routes = vec![route("10.9.0.0", 16, Some("10.0.1.254"))]
-        }),
+        (
+            "10.9.0.0/16 via 10.0.1.254: the next hop is not in any",
+            |d| d.local_endpoints[0].routes = vec![route("10.9.0.0", 16, Some("10.0.1.254"))],
+        ),
         ("the endpoint itself", |d| {
             d.local_endpoints[0].routes = vec![route("10.9.0.0", 16, Some("10.0.0.1"))]
         }),
-        ("so does address 10.0.0.1/24 of endpoint local4096-1", |d| {
-            d.local_endpoints[0].routes = vec![route("10.0.0.0", 24, None)]
-        }),
-        ("so does a route of endpoint local4096-1", |d| {
+        (
+            "and address 10.0.0.1/24 of endpoint local4096-1 both",
+            |d| d.local_endpoints[0].routes = vec![route("10.0.0.0", 24, None)],
+        ),
+        ("and a route of endpoint local4096-1 both", |d| {
             d.local_endpoints[1].netns = d.local_endpoints[0].netns.clone();
             d.local_endpoints[0].routes = vec![route("0.0.0.0", 0, Some("10.0.0.254"))];
             d.local_endpoints[1].routes = vec![route("0.0.0.0", 0, None)];

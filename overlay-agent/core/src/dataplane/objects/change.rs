@@ -41,7 +41,7 @@ pub enum Drift<'a, V> {
 impl<V> fmt::Display for Drift<'_, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Gone(_) => "is gone",
+            Self::Gone(_) => "was removed",
             Self::Changed(..) => "was changed",
             Self::Appeared(_) => "appeared",
         })

@@ -42,7 +42,10 @@ pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
         Drift::Gone(link) if matches!(link.netns, NetnsRef::Engine(_)) => return None,
         Drift::Gone(link) => (link, String::new()),
         Drift::Changed(link, now) => {
-            let why = now.altered.as_deref().unwrap_or("it is another one");
+            let why = now
+                .altered
+                .as_deref()
+                .unwrap_or("it was replaced by a different interface");
             (link, format!(": {why}"))
         }
         Drift::Appeared(_) => return None,

@@ -52,7 +52,7 @@ impl fmt::Display for Change<(), Firewall> {
 
 pub fn alarm((): &(), drift: Drift<'_, Firewall>) -> Option<String> {
     Some(match drift {
-        Drift::Gone(_) => "the firewall table inet overlay is gone".to_owned(),
+        Drift::Gone(_) => "the firewall table inet overlay was removed".to_owned(),
         Drift::Appeared(_) => "a firewall table inet overlay appeared".to_owned(),
         Drift::Changed(before, now) => {
             let now = now.without_gateway_accepts();
@@ -60,7 +60,8 @@ pub fn alarm((): &(), drift: Drift<'_, Firewall>) -> Option<String> {
                 _ if now == before.without_gateway_accepts() => return None,
                 (Some(why), _) => format!("the firewall was changed: {why}"),
                 (None, Some(chain)) => format!(
-                    "the firewall was changed: the overlay's accept is not the first rule of {}",
+                    "the firewall was changed: the overlay's accept rule is not the first rule \
+                     of {}",
                     chain.name()
                 ),
                 (None, None) => "the firewall was changed".to_owned(),
@@ -183,11 +184,13 @@ impl OwnedTable {
     pub fn remedy(&self) -> String {
         if self.name == "firewalld" {
             return format!(
-                "`firewall-cmd --permanent --zone=trusted --add-interface={REENTRY}`, `firewall-cmd --permanent --add-protocol=esp`, and `firewall-cmd --reload`"
+                "run `firewall-cmd --permanent --zone=trusted --add-interface={REENTRY}`, \
+                 `firewall-cmd --permanent --add-protocol=esp`, and `firewall-cmd --reload`"
             );
         }
         format!(
-            "have its owner accept what comes from device {REENTRY}, and ESP (IP protocol 50) from the other nodes"
+            "configure the program that owns the table to accept traffic from device {REENTRY}, \
+             and ESP (IP protocol 50) from the other nodes"
         )
     }
 }

@@ -26,7 +26,7 @@ impl fmt::Display for Change<(), FlowTable> {
 
 pub fn alarm((): &(), drift: Drift<'_, FlowTable>) -> Option<String> {
     Some(match drift {
-        Drift::Gone(_) => "the table inet overlay_flows is gone".to_owned(),
+        Drift::Gone(_) => "the table inet overlay_flows was removed".to_owned(),
         Drift::Changed(_, FlowTable::Altered(why)) | Drift::Appeared(FlowTable::Altered(why)) => {
             format!("the table inet overlay_flows {why}")
         }

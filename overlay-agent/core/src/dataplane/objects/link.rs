@@ -84,7 +84,7 @@ impl Objects {
             self.maps.config = None;
         }
         if device == REENTRY && self.flow_table.is_some() {
-            self.flow_table = Some(FlowTable::Altered(format!("has lost {REENTRY}")));
+            self.flow_table = Some(FlowTable::Altered(format!("has lost device {REENTRY}")));
         }
     }
 }

@@ -131,7 +131,7 @@ impl MapValue<abi::PeerKey> for PeerEntry {
 }
 
 pub fn config_alarm((): &(), _drift: Drift<'_, ConfigEntry>) -> Option<String> {
-    Some("map config was changed, or names devices that are gone".to_owned())
+    Some("the BPF map `config` was changed, or refers to devices that were removed".to_owned())
 }
 
 pub fn sa_alarm(

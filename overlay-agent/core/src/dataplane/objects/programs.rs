@@ -8,8 +8,8 @@ use crate::dataplane::desired::MapSizes;
 impl fmt::Display for Change<(), MapSizes> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Set(..) => "load programs and maps",
-            Self::Remove(()) => "unload programs and maps",
+            Self::Set(..) => "load BPF programs and maps",
+            Self::Remove(()) => "unload BPF programs and maps",
         })
     }
 }

@@ -320,7 +320,7 @@ fn key_that_was_used_before_is_refused_after_a_reboot() {
         report
             .problems
             .iter()
-            .any(|problem| problem.closes && problem.reason.contains("repeat nonces")),
+            .any(|problem| problem.closes && problem.reason.contains("reuse nonces")),
         "{:?}",
         report.problems
     );
@@ -346,7 +346,7 @@ fn slot_in_use_with_another_key_is_not_rekeyed() {
     }
     let report = apply(&mut kernel, &other);
     assert!(!report.is_complete());
-    assert!(report.problems[0].reason.contains("another key"));
+    assert!(report.problems[0].reason.contains("a different key"));
     assert_eq!(kernel.objects.states.len(), before.states.len());
     assert_eq!(held(&kernel).maps.sas, before.maps.sas);
     assert!(!kernel.log.iter().any(|step| matches!(step, Step::State(_))));
@@ -374,7 +374,7 @@ fn adopted_sas_stay_as_they_are() {
         report
             .problems
             .iter()
-            .any(|p| p.reason.contains("gone from the kernel"))
+            .any(|p| p.reason.contains("missing from the kernel"))
     );
     assert!(kernel.objects.states.is_empty());
 }
