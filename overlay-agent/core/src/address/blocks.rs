@@ -24,14 +24,18 @@ pub use choose::size;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum BlockRefusal {
     /// The network has no subnet of the family.
-    #[error("network {network} has no {family} subnet{REMEDY}ask for the other family")]
+    #[error(
+        "network {network} has no {family} subnet{REMEDY}request an address of the other IP \
+         family"
+    )]
     NoSubnet {
         network: NetworkName,
         family: Family,
     },
     /// No address of the network is free.
     #[error(
-        "no address is free in {range} of network {network}: {blocks} blocks are leased; detach endpoints, remove nodes that are gone, or make a larger network"
+        "no address is free in {range} of network {network}: {blocks} blocks are leased; detach \
+         endpoints, remove nodes that are permanently down, or create a larger network"
     )]
     Exhausted {
         network: NetworkName,
@@ -40,15 +44,20 @@ pub enum BlockRefusal {
     },
     /// The node has as many blocks of the network as it can have.
     #[error(
-        "the node has {limit} blocks of network {network}, as many as it can{REMEDY}give the network larger blocks"
+        "the node has reached the limit of {limit} address blocks in network \
+         {network}{REMEDY}use a larger block size for the network"
     )]
     TooMany { network: NetworkName, limit: usize },
     /// The cluster has as many blocks as it can have.
-    #[error("{limit} blocks are leased, as many as can be{REMEDY}give networks larger blocks")]
+    #[error(
+        "the cluster has reached the limit of {limit} leased address blocks{REMEDY}use a larger \
+         block size for networks"
+    )]
     Full { limit: usize },
     /// The node counts blocks that the log does not have.
     #[error(
-        "the node counts {known} blocks of network {network}, and the log has {leased}{REMEDY}claim those that the log does not have"
+        "the node reports {known} address blocks of network {network}, but the cluster state has \
+         {leased}{REMEDY}the node must claim the missing blocks"
     )]
     Unknown {
         network: NetworkName,
@@ -57,7 +66,9 @@ pub enum BlockRefusal {
     },
     /// The address or the block is outside the subnet or reserved in it.
     #[error(
-        "{block} holds no address for endpoints in network {network}{REMEDY}choose within {subnet}, without its first and last address and gateway {gateway}"
+        "{block} contains no usable endpoint address in network {network}{REMEDY}choose an \
+         address in {subnet} other than the first address, the last address and the gateway \
+         {gateway}"
     )]
     NotUsable {
         block: IpNet,
@@ -66,7 +77,10 @@ pub enum BlockRefusal {
         gateway: IpAddr,
     },
     /// The requested block is larger than the blocks of the network.
-    #[error("{block} is larger than the blocks of network {network}, /{prefix}{REMEDY}claim parts")]
+    #[error(
+        "{block} is larger than the block size of network {network} (/{prefix}){REMEDY}claim it \
+         in smaller blocks"
+    )]
     TooLarge {
         block: IpNet,
         network: NetworkName,
@@ -74,7 +88,8 @@ pub enum BlockRefusal {
     },
     /// Another node assigns these addresses.
     #[error(
-        "{wanted} overlaps {block}, which node {holder} gives addresses from{REMEDY}choose another address, or attach there"
+        "{wanted} overlaps address block {block}, which is leased to node {holder}{REMEDY}choose \
+         another address, or attach the endpoint on that node"
     )]
     Taken {
         wanted: IpNet,
@@ -83,7 +98,9 @@ pub enum BlockRefusal {
     },
     /// A node that is gone assigned these addresses, and may still use them.
     #[error(
-        "{wanted} overlaps {block} of node {holder}, which is gone{REMEDY}it is free when epoch {epoch} has retired (`overlay keys rotate --wait`)"
+        "{wanted} overlaps address block {block} of node {holder}, which is no longer in the \
+         cluster{REMEDY}wait until key epoch {epoch} is retired, or run `overlay keys rotate \
+         --wait`"
     )]
     Closing {
         wanted: IpNet,
@@ -92,7 +109,10 @@ pub enum BlockRefusal {
         epoch: u32,
     },
     /// The node does not hold the block that it returns.
-    #[error("node {node} does not hold {block} of network {network}{REMEDY}read its blocks again")]
+    #[error(
+        "node {node} does not hold address block {block} of network {network}{REMEDY}the node \
+         must fetch its list of blocks again"
+    )]
     NotHeld {
         node: NodeId,
         block: IpNet,
@@ -481,17 +501,25 @@ impl Blocks {
     ) -> Option<String> {
         for (vni, families) in &self.networks {
             let Some(network) = network(*vni) else {
-                return Some(format!("blocks of VNI {vni}, which no network has"));
+                return Some(format!(
+                    "address blocks exist for VNI {vni}, but no network has that VNI"
+                ));
             };
             for (family, blocks) in families {
                 let Some(subnet) = network.subnets.get(family) else {
-                    return Some(format!("{family} blocks of network {}", network.name));
+                    return Some(format!(
+                        "{family} address blocks exist for network {}, which has no such subnet",
+                        network.name
+                    ));
                 };
                 let mut free = 0;
                 for (key, lease) in &blocks.leases {
                     let (first, last) = bounds(&lease.block);
                     if *key != first || first < free {
-                        return Some(format!("block {} overlaps another", lease.block));
+                        return Some(format!(
+                            "address block {} overlaps another block",
+                            lease.block
+                        ));
                     }
                     free = last.saturating_add(1);
                     let fits = subnet.net().contains(&lease.block)
@@ -499,10 +527,16 @@ impl Blocks {
                         && lease.block.prefix_len() >= subnet.block_prefix()
                         && has_usable(subnet, first, last);
                     if !fits {
-                        return Some(format!("block {} does not fit", lease.block));
+                        return Some(format!(
+                            "address block {} is not valid for its subnet",
+                            lease.block
+                        ));
                     }
                     if lease.closing.is_none() && !present(&lease.node) {
-                        return Some(format!("{} is held by a node that is gone", lease.block));
+                        return Some(format!(
+                            "address block {} is leased to a node that is not in the cluster",
+                            lease.block
+                        ));
                     }
                 }
             }

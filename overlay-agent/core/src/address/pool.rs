@@ -19,19 +19,25 @@ use crate::{diagnostic::REMEDY, network::subnet::Subnet, time::Instant};
 pub enum PoolError {
     /// Every address of the node's blocks is in use or rests.
     #[error(
-        "no address is free in the {blocks} blocks of this node in {subnet}{REMEDY}lease another block"
+        "no address is free in the {blocks} address blocks that this node holds in \
+         {subnet}{REMEDY}lease another block"
     )]
     Empty { subnet: IpNet, blocks: usize },
-    #[error("{address} is not in subnet {subnet} of the network{REMEDY}name an address that is")]
+    #[error(
+        "{address} is not in the network's subnet {subnet}{REMEDY}choose an address in that \
+         subnet"
+    )]
     Outside { address: IpAddr, subnet: IpNet },
     /// The address is not of a block of this node.
     #[error(
-        "{address} is in no block of this node in {subnet}{REMEDY}claim it from the managers first"
+        "{address} is not in any address block that this node holds in {subnet}{REMEDY}claim the \
+         address from the managers first"
     )]
     NotOurs { address: IpAddr, subnet: IpNet },
     /// The address is reserved in the network.
     #[error(
-        "{address} is not for endpoints: it is the first or last address of {subnet}, or its gateway {gateway}"
+        "{address} cannot be assigned to an endpoint: the first and last addresses of {subnet} \
+         and the gateway {gateway} are reserved"
     )]
     NotUsable {
         address: IpAddr,
@@ -40,7 +46,8 @@ pub enum PoolError {
     },
     /// An endpoint of this node has the address.
     #[error(
-        "{address} is in use by an endpoint of this node{REMEDY}choose another, or detach that one"
+        "{address} is in use by an endpoint on this node{REMEDY}choose another address, or \
+         detach that endpoint"
     )]
     InUse { address: IpAddr },
 }

@@ -204,7 +204,7 @@ pub fn violations(objects: &Objects) -> Vec<String> {
             (policy.action, key.destination)
             && !has_outbound(objects, key.source, destination, spi)
         {
-            broken.push(format!("policy {key} names SA {spi}, which is missing"));
+            broken.push(format!("policy {key} refers to SA {spi}, which is missing"));
         }
     }
     broken
@@ -282,13 +282,19 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
                 .iter()
                 .flat_map(|table| &table.gateways);
             let stands = judged.any(|gateway| gateway_name(gateway.vni) == link.interface);
-            (!stands).then(|| "a gateway needs the table inet overlay_gateway, and so `nft` and a kernel with NAT".into())
+            (!stands).then(|| {
+                "a gateway needs the nftables table inet overlay_gateway, which requires `nft` \
+                 and a kernel with NAT support"
+                    .into()
+            })
         }
         Step::Sysctl(Change::Set(path, _)) if opens_device(path) => {
             let table = objects.gateway_table.as_ref();
             let is_judged = table.is_some_and(|table| !table.opened.is_empty());
             (!is_judged).then(|| {
-                "without the table inet overlay_gateway the host would route for anybody".into()
+                "without the nftables table inet overlay_gateway, the host would forward packets \
+                 from any source"
+                    .into()
             })
         }
         Step::Peer(Change::Set(_, entry)) => peer_blocked(objects, entry),
@@ -297,9 +303,11 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
             let was = known.map(|flags| flags & NetworkFlags::ENCRYPTED != 0);
             let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
             match was {
-                Some(was) if was != encrypted => {
-                    Some("a network does not change encryption while it is open".into())
-                }
+                Some(was) if was != encrypted => Some(
+                    "the encryption setting of a network cannot change while the network is \
+                     open (carrying traffic)"
+                        .into(),
+                ),
                 _ if encrypted => encrypted_network_blocked(objects),
                 _ => None,
             }
@@ -318,7 +326,7 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
             _ => None,
         },
         Step::State(Change::Set(key, _)) if objects.states.contains_key(key) => {
-            Some("the SA exists, and an SA is never re-keyed".into())
+            Some("the SA already exists, and the key of an SA is never replaced".into())
         }
         Step::State(Change::Remove(key)) => {
             let mut policies = policies_between(&objects.policies, key.source, key.destination);

@@ -33,7 +33,7 @@ impl fmt::Debug for KeyId {
 
 /// A text that is not 16 hexadecimal digits.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("`{0}` is not a key id: 16 hexadecimal digits")]
+#[error("`{0}` is not a valid key ID: write 16 hexadecimal digits")]
 pub struct ParseKeyIdError(String);
 
 impl FromStr for KeyId {

@@ -24,7 +24,8 @@ pub struct Path<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MtuError {
     #[error(
-        "the path to {to} has MTU {outer_mtu}, which leaves less than {MIN_INNER} bytes inside: {arithmetic}"
+        "the path to {to} has MTU {outer_mtu}, which leaves less than {MIN_INNER} bytes for the \
+         inner packet: {arithmetic}"
     )]
     PathTooSmall {
         to: String,
@@ -32,7 +33,8 @@ pub enum MtuError {
         arithmetic: String,
     },
     #[error(
-        "mtu = {wanted} is too small: IPv4 needs {MIN_INNER} (RFC 791 section 3.2), IPv6 1280 (RFC 8200 section 5)"
+        "mtu = {wanted} is too small: IPv4 needs at least {MIN_INNER} (RFC 791 section 3.2), and \
+         IPv6 at least 1280 (RFC 8200 section 5)"
     )]
     ManualTooSmall { wanted: u32 },
     #[error("mtu = {wanted} is too large: the path to {to} has MTU {outer_mtu}, and {arithmetic}")]
@@ -105,9 +107,9 @@ fn arithmetic(outer_mtu: u32, family: Family, carrier: Carrier) -> String {
         };
         format!(
             "{outer_mtu} − {ip} (outer IP){udp} − {ESP_HEADER_LEN} (ESP) − {ESP_IV_LEN} (IV) − \
-             {ESP_ICV_LEN} (ICV), down to a multiple of {ESP_ALIGNMENT} = {ciphertext}; \
-             {ciphertext} − {TUNNEL_LEN} (UDP, VXLAN, Ethernet) − {ESP_TRAILER_LEN} (ESP trailer) \
-             = {result}"
+             {ESP_ICV_LEN} (ICV), rounded down to a multiple of {ESP_ALIGNMENT} = {ciphertext}; \
+             {ciphertext} − {TUNNEL_LEN} (UDP, VXLAN, Ethernet) − {ESP_TRAILER_LEN} (ESP \
+             trailer) = {result}"
         )
     } else {
         format!("{outer_mtu} − {ip} (outer IP) − {TUNNEL_LEN} (UDP, VXLAN, Ethernet) = {result}")
@@ -161,7 +163,7 @@ mod tests {
         assert_eq!(
             error.to_string(),
             "mtu = 1500 is too large: the path to c has MTU 1400, and 1400 − 40 (outer IP) − 8 (ESP) \
-             − 8 (IV) − 16 (ICV), down to a multiple of 4 = 1328; 1328 − 30 (UDP, VXLAN, Ethernet) − \
+             − 8 (IV) − 16 (ICV), rounded down to a multiple of 4 = 1328; 1328 − 30 (UDP, VXLAN, Ethernet) − \
              2 (ESP trailer) = 1296"
         );
         let error = network_mtu([ETHERNET], Carrier::Plain, Some(1451)).unwrap_err();
@@ -178,7 +180,7 @@ mod tests {
         assert_eq!(
             error.to_string(),
             "mtu = 1416 is too large: the path to b has MTU 1500, and 1500 − 20 (outer IP) − 8 (UDP) \
-             − 8 (ESP) − 8 (IV) − 16 (ICV), down to a multiple of 4 = 1440; 1440 − 30 (UDP, VXLAN, \
+             − 8 (ESP) − 8 (IV) − 16 (ICV), rounded down to a multiple of 4 = 1440; 1440 − 30 (UDP, VXLAN, \
              Ethernet) − 2 (ESP trailer) = 1408"
         );
     }

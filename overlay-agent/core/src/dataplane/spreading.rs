@@ -198,22 +198,27 @@ impl fmt::Display for Decision {
         match self {
             Self::Try { processor } => write!(
                 f,
-                "processor {processor} is the bottleneck for received ESP: XDP spreads it, as a trial"
+                "CPU {processor} is the bottleneck for received ESP traffic; testing whether it \
+                 helps to spread the traffic across CPUs with XDP"
             ),
             Self::Unable { processor } => write!(
                 f,
-                "processor {processor} is the bottleneck for received ESP, and XDP cannot spread it here: `overlay doctor` says what helps"
+                "CPU {processor} is the bottleneck for received ESP traffic, and XDP cannot \
+                 spread the traffic across CPUs on this host: run `overlay doctor` for advice"
             ),
             Self::Keep { percent } => write!(
                 f,
-                "XDP goes on spreading received ESP: the rate is {percent} % of that before"
+                "XDP keeps spreading received ESP traffic across CPUs: the rate is {percent} % \
+                 of the previous rate"
             ),
             Self::GiveUp { percent } => write!(
                 f,
-                "XDP stops spreading received ESP: the rate was {percent} % of that before"
+                "XDP stopped spreading received ESP traffic across CPUs: the rate was {percent} \
+                 % of the previous rate"
             ),
             Self::End => f.write_str(
-                "XDP stops spreading received ESP until a processor is the bottleneck again",
+                "XDP stopped spreading received ESP traffic until a CPU becomes the bottleneck \
+                 again",
             ),
         }
     }

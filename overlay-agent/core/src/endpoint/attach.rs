@@ -71,11 +71,15 @@ pub struct Request {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     /// The cluster has no such network, or this node may not host it.
-    #[error("no network {0} that this node may host{REMEDY}`overlay network ls` lists them")]
+    #[error(
+        "network {0} does not exist, or this node is not allowed to host it{REMEDY}list the \
+         networks with `overlay network ls`"
+    )]
     UnknownNetwork(String),
     /// The node takes no endpoints.
     #[error(
-        "this node is drained and takes no new endpoints{REMEDY}`overlay node update --availability active`, or attach elsewhere"
+        "this node is drained and does not accept new endpoints{REMEDY}run `overlay node update \
+         --availability active`, or attach the endpoint on another node"
     )]
     Drained,
     /// The container cannot have such an interface, or such routes.
@@ -88,21 +92,25 @@ pub enum EndpointError {
     Exposed(#[from] exposed::ExposedError),
     /// The name is not a DNS label.
     #[error(
-        "endpoint name `{0}` is no DNS label{REMEDY}use 1 to {MAX_NAME} letters, digits and hyphens, no hyphen first or last"
+        "endpoint name `{0}` is not a valid DNS label{REMEDY}use 1 to {MAX_NAME} letters, digits \
+         and hyphens, with no hyphen at either end"
     )]
     Name(String),
     /// Names are unique per network and node.
     #[error(
-        "this node has an endpoint {name} in network {network}{REMEDY}choose another name, or detach it"
+        "this node already has an endpoint {name} in network {network}{REMEDY}choose another \
+         name, or detach the existing endpoint"
     )]
     NameTaken { name: String, network: String },
     #[error(
-        "this container is in network {network} already, as endpoint {name}{REMEDY}detach it first if it shall have other settings"
+        "this container is already attached to network {network} as endpoint {name}{REMEDY}to \
+         change its settings, detach it first"
     )]
     Attached { name: String, network: String },
     /// MACs are unique per network and node.
     #[error(
-        "endpoint {holder} of this node has MAC address {mac} in network {network}{REMEDY}choose another"
+        "endpoint {holder} on this node already has MAC address {mac} in network \
+         {network}{REMEDY}choose another MAC address"
     )]
     MacTaken {
         mac: MacAddr,
@@ -110,23 +118,33 @@ pub enum EndpointError {
         holder: String,
     },
     /// The MAC is a group address, all zeros, or that of services.
-    #[error("{0} is no MAC address of a single interface{REMEDY}choose another")]
+    #[error(
+        "{0} is not a valid MAC address for an endpoint (it is multicast, all zeros, or reserved \
+         for services){REMEDY}choose another MAC address"
+    )]
     BadMac(MacAddr),
     /// The address is kept for another owner.
-    #[error("{address} is kept for {owner}{REMEDY}choose another, or end that reservation")]
+    #[error(
+        "{address} is reserved for {owner}{REMEDY}choose another address, or release the \
+         reservation"
+    )]
     Reserved { address: IpAddr, owner: String },
-    #[error("{address} is the address of service {service}{REMEDY}choose another")]
+    #[error("{address} is the address of service {service}{REMEDY}choose another address")]
     Service { address: IpAddr, service: String },
     /// The network has no subnet of the wanted family.
-    #[error("network {0} has no such addresses{REMEDY}ask for its other family")]
+    #[error(
+        "network {0} has no subnet of the requested IP family{REMEDY}request an address of the \
+         other family"
+    )]
     NoFamily(String),
     /// Two addresses have the same family, or the network lacks the family of one.
     #[error(
-        "network {network} gives one address of each of its families, and {address} is not one of those"
+        "cannot assign {address}: an endpoint of network {network} gets at most one address per \
+         IP family, and only in families for which the network has a subnet"
     )]
     Family { address: IpAddr, network: String },
     /// The request has more addresses than a record holds.
-    #[error("{0} addresses are more than {MAX_ADDRESSES}")]
+    #[error("{0} addresses were requested, but the limit is {MAX_ADDRESSES}")]
     TooMany(usize),
     /// The requested address is not available.
     #[error(transparent)]
@@ -143,7 +161,8 @@ pub enum EndpointError {
 /// The node has no endpoint of this name in the network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this node has no endpoint {name} in network {network}{REMEDY}`overlay endpoint ls` lists them"
+    "this node has no endpoint {name} in network {network}{REMEDY}list the endpoints with \
+     `overlay endpoint ls`"
 )]
 pub struct NoEndpoint {
     pub name: String,
@@ -637,15 +656,21 @@ mod tests {
             let error = all.attach(&view, request, false, NOW).unwrap_err();
             error.to_string()
         };
-        assert!(message(&mut all, request("a")).contains("this container is in network"));
+        assert!(
+            message(&mut all, request("a"))
+                .contains("this container is already attached to network")
+        );
         let other = Request {
             netns: NetnsRef::Name("other".into()),
             ..request("a")
         };
         assert!(message(&mut all, other).contains("choose another name"));
-        assert!(message(&mut all, with_mac("b", mac)).contains("endpoint a of this node"));
+        assert!(message(&mut all, with_mac("b", mac)).contains("endpoint a on this node"));
         let group = MacAddr([1, 0, 0, 0, 0, 9]);
-        assert!(message(&mut all, with_mac("b", group)).contains("single interface"));
+        assert!(
+            message(&mut all, with_mac("b", group))
+                .contains("not a valid MAC address for an endpoint")
+        );
         for name in ["", "-a", "a-", "a.b", "ä", &"a".repeat(64)] {
             assert!(
                 message(&mut all, request(name)).contains("DNS label"),
@@ -654,12 +679,12 @@ mod tests {
         }
         let mut elsewhere = with_mac("a", mac);
         elsewhere.network = "net-4097".into();
-        assert!(message(&mut all, elsewhere.clone()).contains("same interface eth0"));
+        assert!(message(&mut all, elsewhere.clone()).contains("both use the interface name eth0"));
         elsewhere.interface = "eth1".into();
         all.attach(&view, elsewhere, false, NOW).unwrap();
         let mut unknown = request("b");
         unknown.network = "net-9".into();
-        assert!(message(&mut all, unknown).contains("no network net-9"));
+        assert!(message(&mut all, unknown).contains("network net-9 does not exist"));
     }
 
     #[test]

@@ -146,12 +146,21 @@ impl fmt::Display for RejectedEndpoint {
             mac,
             reason,
         } = self;
-        write!(f, "node {owner} tells of endpoint {mac} in network {vni}: ")?;
+        write!(
+            f,
+            "node {owner} announced endpoint {mac} in network {vni}, but "
+        )?;
         match reason {
-            RejectionReason::NotLeased(address) => write!(f, "{address} is not leased to it"),
-            RejectionReason::NotUsable(address) => write!(f, "{address} is no endpoint's address"),
-            RejectionReason::BadMac => f.write_str("the MAC address is no host's"),
-            RejectionReason::MacTaken(holder) => write!(f, "node {holder} has that MAC address"),
+            RejectionReason::NotLeased(address) => {
+                write!(f, "{address} is not leased to that node")
+            }
+            RejectionReason::NotUsable(address) => {
+                write!(f, "{address} is not a valid endpoint address")
+            }
+            RejectionReason::BadMac => f.write_str("the MAC address is not valid for an endpoint"),
+            RejectionReason::MacTaken(holder) => {
+                write!(f, "node {holder} already has that MAC address")
+            }
         }
     }
 }

@@ -46,20 +46,22 @@ impl Facts for OwnedFacts {
 /// Why an endpoint cannot own a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum OwnedRefusal {
-    #[error("subnet {0} has bits behind its prefix{REMEDY}did you mean {meant}?", meant = .0.trunc())]
+    #[error("subnet {0} has host bits set{REMEDY}did you mean {meant}?", meant = .0.trunc())]
     HostBits(IpNet),
     #[error(
-        "subnet {0} has addresses of a special use, such as loopback or multicast{REMEDY}name a smaller one"
+        "subnet {0} contains special-purpose addresses, such as loopback or \
+         multicast{REMEDY}specify a smaller subnet"
     )]
     Special(IpNet),
-    #[error("subnet {subnet} overlaps {other} of {owner}{REMEDY}choose another")]
+    #[error("subnet {subnet} overlaps {other} of {owner}{REMEDY}choose another subnet")]
     Taken {
         subnet: IpNet,
         other: IpNet,
         owner: String,
     },
     #[error(
-        "the endpoints of a node own {MAX_OWNED} subnets at most{REMEDY}join them to larger ones"
+        "the endpoints of a node can own at most {MAX_OWNED} subnets{REMEDY}merge them into \
+         larger subnets"
     )]
     TooMany,
 }

@@ -29,13 +29,15 @@ pub struct PublishedPort {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoPort {
     #[error(
-        "no published port{REMEDY}write [ADDR:]HOST:ENDPOINT[/udp] with ports of 1 to 65535, such as 8080:80"
+        "not a valid published port{REMEDY}write [ADDR:]HOST:ENDPOINT[/udp] with ports from 1 to \
+         65535, such as 8080:80"
     )]
     Form,
-    #[error("no such protocol is published{REMEDY}use tcp or udp")]
+    #[error("unsupported protocol for a published port{REMEDY}use tcp or udp")]
     Protocol,
     #[error(
-        "the kernel passes nothing on that is for {0}{REMEDY}use 127.0.0.1, or an address of a device"
+        "cannot publish a port on {0}, because the kernel does not forward packets for that \
+         address{REMEDY}use 127.0.0.1, or the address of a network interface"
     )]
     Address(IpAddr),
 }

@@ -24,7 +24,9 @@ pub struct KeyEntry {
 /// A keys file that cannot be read as one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "line {line} is no valid part of a keys file: each [[key]] has sender, receiver, epoch, slot, lane (numbers) and key (72 hexadecimal digits), and nothing else; make one with `overlay dataplane keygen`"
+    "line {line} of the keys file is not valid: each [[key]] must have exactly the fields \
+     sender, receiver, epoch, slot, lane (numbers) and key (72 hexadecimal digits); generate a \
+     keys file with `overlay dataplane keygen`"
 )]
 pub struct KeysError {
     pub line: usize,
@@ -70,7 +72,7 @@ fn material<'de, D: Deserializer<'de>>(deserializer: D) -> Result<KeyMaterial, D
         }
 
         fn visit_str<E: de::Error>(self, text: &str) -> Result<KeyMaterial, E> {
-            unhex(text).ok_or_else(|| E::custom("not 72 hexadecimal digits"))
+            unhex(text).ok_or_else(|| E::custom("expected 72 hexadecimal digits"))
         }
 
         fn visit_string<E: de::Error>(self, mut text: String) -> Result<KeyMaterial, E> {

@@ -34,7 +34,7 @@ pub enum FileError {
         column: usize,
         message: String,
     },
-    #[error("{what}: there is no network `{name}`: add it to networks")]
+    #[error("{what}: network `{name}` is not defined: add it to networks")]
     UnknownNetwork { what: String, name: String },
     #[error("two networks are named `{0}`: rename one")]
     DuplicateNetworkName(String),
@@ -55,7 +55,8 @@ pub enum FileError {
     )]
     NoMac(String),
     #[error(
-        "endpoint {0}: a route to `default` without `via` is of no family: write 0.0.0.0/0 or ::/0, or add `via`"
+        "endpoint {0}: the IP family of a route to `default` without `via` is ambiguous: write \
+         0.0.0.0/0 or ::/0, or add `via`"
     )]
     NoFamily(String),
 }
@@ -84,8 +85,8 @@ fn without_keys(message: &str) -> &str {
     let digits = |c: char| c.is_ascii_hexdigit();
     let longest = message.split(|c| !digits(c)).map(str::len).max();
     if longest.is_some_and(|longest| longest > 32) {
-        "a value that may be a key (it is not shown) stands where none belongs; keys go into a \
-         file of their own, which `keys` names"
+        "unexpected value that looks like a key (not shown); put keys in a separate file and set \
+         `keys` to its path"
     } else {
         message
     }

@@ -252,8 +252,9 @@ impl TryFrom<String> for Prefix {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let error =
-            || format!("`{text}` is no address with prefix length: write it as 10.0.0.1/24");
+        let error = || {
+            format!("`{text}` is not a valid address with prefix length: write it as 10.0.0.1/24")
+        };
         let (ip, length) = text.split_once('/').ok_or_else(error)?;
         let ip: IpAddr = ip.parse().map_err(|_| error())?;
         // A number may be parsed with a sign, too.
@@ -268,7 +269,7 @@ impl TryFrom<String> for Prefix {
         };
         if prefix_length > most {
             return Err(format!(
-                "prefix length {prefix_length} of `{text}` is above {most}"
+                "prefix length {prefix_length} of `{text}` is greater than {most}"
             ));
         }
         Ok(Self { ip, prefix_length })
@@ -333,7 +334,7 @@ impl TryFrom<String> for Netns {
         if let Some(pid) = text.strip_prefix("pid:").or(process) {
             return match pid.parse() {
                 Ok(pid) if pid > 0 => Ok(Self(NetnsRef::Pid(pid))),
-                _ => Err(format!("`{pid}` is no process id")),
+                _ => Err(format!("`{pid}` is not a valid process ID")),
             };
         }
         if text.starts_with('/') {
@@ -347,7 +348,8 @@ impl TryFrom<String> for Netns {
         }
         if text.is_empty() || text.contains('/') || text == "." || text == ".." {
             return Err(format!(
-                "`{text}` is no network namespace: write a name below /run/netns, pid:NUMBER, or an absolute path"
+                "`{text}` is not a valid network namespace: write a name in /run/netns, \
+                 pid:NUMBER, or an absolute path"
             ));
         }
         Ok(Self(NetnsRef::Name(text)))

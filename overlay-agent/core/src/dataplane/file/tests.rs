@@ -131,7 +131,7 @@ fn errors_name_line_and_remedy() {
     );
     assert_eq!(
         unknown,
-        "endpoint c: there is no network `blue`: add it to networks"
+        "endpoint c: network `blue` is not defined: add it to networks"
     );
     let address = error(
         "[[endpoints]]\nnetwork = \"b\"\nname = \"c\"\nnetns = \"c\"\naddresses = [\"10.0.0.1\"]\n",

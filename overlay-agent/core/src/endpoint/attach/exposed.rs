@@ -16,18 +16,25 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExposedError {
     #[error(
-        "network {0} is closed towards hosts and their ports{REMEDY}make it with `--opt gateway`"
+        "network {0} has no gateway, so it cannot be reached from hosts or through published \
+         ports{REMEDY}create the network with `--opt gateway`"
     )]
     NoGateway(String),
-    #[error("port {port} is taken by {other} of endpoint {holder}{REMEDY}choose another")]
+    #[error(
+        "published port {port} conflicts with {other} of endpoint {holder}{REMEDY}choose another \
+         port"
+    )]
     PortTaken {
         port: PublishedPort,
         other: PublishedPort,
         holder: String,
     },
-    #[error("{0} published ports are more than {MAX_PORTS}{REMEDY}leave some out")]
+    #[error(
+        "{0} published ports were requested, but the limit is {MAX_PORTS}{REMEDY}publish fewer \
+         ports"
+    )]
     TooManyPorts(usize),
-    #[error("{what} needs {family}, which the network does not have{REMEDY}leave it out")]
+    #[error("{what} needs {family}, but the network has no {family} subnet{REMEDY}omit it")]
     Family { what: String, family: Family },
     #[error(transparent)]
     Owned(#[from] OwnedRefusal),

@@ -43,7 +43,8 @@ pub enum Wanted {
 /// This node keeps no such address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this node keeps no address {address} in network {network}{REMEDY}`overlay address ls` lists them"
+    "this node has no reservation for address {address} in network {network}{REMEDY}list the \
+     reservations with `overlay address ls`"
 )]
 pub struct NoReservation {
     pub address: IpAddr,
