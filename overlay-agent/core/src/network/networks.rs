@@ -59,10 +59,10 @@ pub struct ClusterNetwork {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum NetworkRefusal {
     /// No network has this VNI.
-    #[error("no network with VNI {0}{REMEDY}`overlay network ls` lists them")]
+    #[error("no network has VNI {0}{REMEDY}list the networks with `overlay network ls`")]
     Unknown(Vni),
     /// Another network has the name.
-    #[error("network {name} exists (VNI {holder}){REMEDY}choose another name")]
+    #[error("network {name} already exists (VNI {holder}){REMEDY}choose another name")]
     NameTaken { name: NetworkName, holder: Vni },
     /// The VNI is not available.
     #[error(transparent)]
@@ -72,12 +72,14 @@ pub enum NetworkRefusal {
     Subnet(#[from] SubnetError),
     /// The network has no subnet, or two of one family.
     #[error(
-        "network {name} has no subnet, or two of one family{REMEDY}give one of IPv4, one of IPv6, or one of each"
+        "network {name} has no subnet, or has two subnets of the same IP family{REMEDY}specify \
+         one IPv4 subnet, one IPv6 subnet, or one of each"
     )]
     Subnets { name: NetworkName },
     /// The subnet overlaps a subnet of another network.
     #[error(
-        "subnet {subnet} overlaps {other} of network {holder}{REMEDY}choose another, or remove that network"
+        "subnet {subnet} overlaps {other} of network {holder}{REMEDY}choose another subnet, or \
+         remove that network"
     )]
     Overlap {
         subnet: IpNet,
@@ -85,7 +87,10 @@ pub enum NetworkRefusal {
         holder: NetworkName,
     },
     /// The subnet contains the address of a node, which the overlay would hide.
-    #[error("subnet {subnet} holds {address}, the address of node {holder}{REMEDY}choose another")]
+    #[error(
+        "subnet {subnet} contains {address}, the address of node {holder}{REMEDY}choose another \
+         subnet"
+    )]
     HidesNode {
         subnet: IpNet,
         address: IpAddr,
@@ -93,7 +98,8 @@ pub enum NetworkRefusal {
     },
     /// A node has an address inside a subnet, which the overlay would hide.
     #[error(
-        "address {address} is within {subnet} of network {holder}{REMEDY}advertise another, or remove that network"
+        "address {address} is within {subnet} of network {holder}{REMEDY}advertise another \
+         address, or remove that network"
     )]
     HiddenNode {
         address: IpAddr,
@@ -104,22 +110,26 @@ pub enum NetworkRefusal {
     #[error(transparent)]
     Mtu(#[from] SettingsError),
     /// The network has more rules than allowed.
-    #[error("{given} rules are more than {max}{REMEDY}leave some out", max = ClusterNetwork::MAX_RULES)]
+    #[error("the network has {given} constraints, but the limit is {max}{REMEDY}specify fewer \
+         constraints", max = ClusterNetwork::MAX_RULES)]
     TooManyRules { given: usize },
     /// The cluster has as many networks as it can have.
-    #[error("the cluster has {limit} networks, as many as it can{REMEDY}remove some")]
+    #[error("the cluster has reached the limit of {limit} networks{REMEDY}remove unused networks")]
     Full { limit: usize },
     /// Too many removed networks wait for the retirement of an epoch.
     #[error(
-        "{limit} removed networks wait for an epoch to retire{REMEDY}run `overlay keys rotate --wait` first"
+        "{limit} removed networks are still waiting for a key epoch to be retired{REMEDY}run \
+         `overlay keys rotate --wait` first"
     )]
     TooManyClosing { limit: usize },
     /// The network still has endpoints.
-    #[error("network {name} has {endpoints} endpoints{REMEDY}detach them first")]
+    #[error("network {name} still has {endpoints} endpoints{REMEDY}detach them first")]
     HasEndpoints { name: NetworkName, endpoints: u32 },
     /// Nodes still hold addresses of the network.
     #[error(
-        "nodes hold {blocks} address blocks of network {name}, and the command discards {discarded}{REMEDY}detach its endpoints, or name the number to discard them"
+        "nodes still hold {blocks} address blocks of network {name}, but the command allows \
+         discarding {discarded}{REMEDY}detach the network's endpoints, or specify the number of \
+         blocks to discard"
     )]
     HasBlocks {
         name: NetworkName,
@@ -137,12 +147,14 @@ pub enum AttachRefusal {
     /// The network was created without `--attachable`, so only an orchestrator may attach
     /// endpoints.
     #[error(
-        "network {network} is managed and not attachable{REMEDY}attach through what manages it, or create the network with `--attachable`"
+        "network {network} is managed and not attachable{REMEDY}attach through the orchestrator \
+         that manages the network, or create the network with `--attachable`"
     )]
     Managed { network: NetworkName },
     /// The labels of the node or the endpoint do not satisfy a rule.
     #[error(
-        "network {network} demands `{rule}`, and the labels of the {subject} do not satisfy it{REMEDY}change the labels, or choose another {subject}",
+        "network {network} requires `{rule}`, but the labels of the {subject} do not satisfy \
+         that constraint{REMEDY}change the labels, or choose another {subject}",
         subject = rule.subject()
     )]
     Rule { network: NetworkName, rule: Rule },
@@ -389,20 +401,26 @@ impl Networks {
     /// Describes an inconsistency of the networks.
     pub fn fault(&self) -> Option<String> {
         if self.networks.len() > Self::MAX {
-            return Some(format!("{} networks", self.networks.len()));
+            return Some(format!(
+                "there are too many networks ({})",
+                self.networks.len()
+            ));
         }
         let mut names = std::collections::BTreeSet::new();
         let mut subnets: Vec<(u128, u128, Family, &ClusterNetwork)> = Vec::new();
         for (vni, network) in &self.networks {
             if network.vni != *vni {
-                return Some(format!("network {} is kept under VNI {vni}", network.name));
+                return Some(format!(
+                    "network {} is stored under the wrong VNI {vni}",
+                    network.name
+                ));
             }
             if !names.insert(&network.name) {
                 return Some(format!("two networks are named {}", network.name));
             }
             if network.subnets.is_empty() || network.rules.len() > ClusterNetwork::MAX_RULES {
                 return Some(format!(
-                    "network {} has no subnet, or too many rules",
+                    "network {} has no subnet, or too many constraints",
                     network.name
                 ));
             }
@@ -415,7 +433,7 @@ impl Networks {
             for (family, subnet) in &network.subnets {
                 if *family != subnet.family() {
                     return Some(format!(
-                        "subnet {} of {} is unsound",
+                        "subnet {} of network {} is stored under the wrong IP family",
                         subnet.net(),
                         network.name
                     ));

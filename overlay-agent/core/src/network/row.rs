@@ -29,7 +29,7 @@ impl ManagersFacts for NetworkFacts {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a description is one line of at most {} bytes{REMEDY}shorten it",
+    "a description must be a single line of at most {} bytes{REMEDY}shorten it",
     NetworkFacts::MAX_DESCRIPTION
 )]
 pub struct DescriptionError;

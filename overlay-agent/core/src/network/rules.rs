@@ -50,7 +50,8 @@ pub struct Rule {
 pub enum RuleError {
     /// The text has neither form, or does not say whose label it means.
     #[error(
-        "`{0}` is no rule{REMEDY}write `node.KEY==VALUE`, `node.KEY!=VALUE`, `node.KEY` or `!node.KEY`, or `endpoint.…`"
+        "`{0}` is not a valid constraint{REMEDY}write `node.KEY==VALUE`, `node.KEY!=VALUE`, \
+         `node.KEY` or `!node.KEY`, or the same with `endpoint.` in place of `node.`"
     )]
     Form(String),
     /// The label in the rule is not valid.

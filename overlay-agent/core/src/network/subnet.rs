@@ -14,7 +14,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum SubnetError {
     /// The address has bits beyond the prefix.
-    #[error("subnet {given} has bits behind its prefix{REMEDY}did you mean {meant}?")]
+    #[error("subnet {given} has host bits set{REMEDY}did you mean {meant}?")]
     HostBits { given: IpNet, meant: IpNet },
     /// The subnet has too few addresses, or so many that the prefix must be a mistake.
     #[error("subnet {subnet} is too {size}{REMEDY}use a prefix of {shortest} to {longest} bits")]
@@ -25,11 +25,15 @@ pub enum SubnetError {
         longest: u8,
     },
     /// Hosts treat the addresses of the subnet specially.
-    #[error("subnet {subnet} is or holds {what}{REMEDY}use private addresses (RFC 1918, RFC 4193)")]
+    #[error(
+        "subnet {subnet} overlaps the {what} address range{REMEDY}use private addresses (RFC \
+         1918, RFC 4193)"
+    )]
     Special { subnet: IpNet, what: SpecialUse },
     /// The gateway is not the address of a host in the subnet.
     #[error(
-        "gateway {gateway} is not among the host addresses of subnet {subnet}{REMEDY}use {first} to {last}"
+        "gateway {gateway} is not a host address in subnet {subnet}{REMEDY}use an address from \
+         {first} to {last}"
     )]
     Gateway {
         gateway: IpAddr,
@@ -38,11 +42,14 @@ pub enum SubnetError {
         last: IpAddr,
     },
     /// The range for endpoints is not inside the subnet.
-    #[error("ip-range {range} is not within subnet {subnet}{REMEDY}give a part of the subnet")]
+    #[error(
+        "ip-range {range} is not within subnet {subnet}{REMEDY}specify a range inside the subnet"
+    )]
     Range { range: IpNet, subnet: IpNet },
     /// The blocks do not fit into the range.
     #[error(
-        "a block of /{prefix} does not fit {range}{REMEDY}use /{shortest} to /{longest}, or leave it out"
+        "block size /{prefix} is not valid for {range}{REMEDY}use /{shortest} to /{longest}, or \
+         omit the block size"
     )]
     Block {
         prefix: u8,
@@ -287,7 +294,8 @@ fn default_block_prefix(range: &IpNet) -> u8 {
 /// A subnet would hide a route of a host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error(
-    "subnet {subnet} overlaps the route {route} ({what}) of this host{REMEDY}choose another subnet, or remove the route"
+    "subnet {subnet} overlaps this host's route to {route} ({what}){REMEDY}choose another \
+     subnet, or remove the route"
 )]
 pub struct RouteClash {
     pub subnet: IpNet,

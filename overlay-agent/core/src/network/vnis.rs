@@ -12,11 +12,15 @@ use crate::{cluster::log::names::NetworkName, diagnostic::REMEDY};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum VniRefusal {
     /// Another network has the VNI.
-    #[error("VNI {vni} belongs to network {holder}{REMEDY}choose another, or name none")]
+    #[error(
+        "VNI {vni} belongs to network {holder}{REMEDY}choose another VNI, or omit it to have one \
+         allocated"
+    )]
     Taken { vni: Vni, holder: NetworkName },
     /// A removed network had the VNI, and nodes may still hold addresses of it.
     #[error(
-        "VNI {vni} was a removed network's, and nodes may still use it until epoch {epoch} has retired{REMEDY}choose another, or run `overlay keys rotate --wait` first"
+        "VNI {vni} belonged to a removed network, and nodes may still use it until key epoch \
+         {epoch} is retired{REMEDY}choose another VNI, or run `overlay keys rotate --wait` first"
     )]
     Closing { vni: Vni, epoch: u32 },
     /// All VNIs of the range are in use.
@@ -26,7 +30,8 @@ pub enum VniRefusal {
     Exhausted { first: Vni, last: Vni },
     /// More VNIs were requested explicitly than can be remembered.
     #[error(
-        "{limit} VNIs have been named explicitly, as many as are remembered{REMEDY}name none, so that one is given"
+        "the cluster has reached the limit of {limit} explicitly chosen VNIs{REMEDY}omit the VNI \
+         to have one allocated"
     )]
     TooManyNamed { limit: usize },
 }

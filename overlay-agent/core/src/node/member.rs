@@ -48,7 +48,7 @@ pub struct RosterKey(VerifyingKey);
 
 /// The bytes are not a public key that a node may have.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0} is no Ed25519 public key, or a weak one{REMEDY}make a new node key")]
+#[error("{0} is not a valid Ed25519 public key, or is a weak key{REMEDY}generate a new node key")]
 pub struct KeyError(String);
 
 impl RosterKey {
@@ -141,13 +141,19 @@ pub enum ContactError {
     #[error("the node has no VTEP address{REMEDY}advertise one with `--advertise`")]
     NoVtep,
     /// Other hosts cannot reach the address.
-    #[error("{address} is {what}{REMEDY}advertise an address that the other nodes reach")]
+    #[error(
+        "{address} is in the {what} address range{REMEDY}advertise an address that the other \
+         nodes can reach"
+    )]
     Special { address: IpAddr, what: SpecialUse },
     /// The control address has port 0.
-    #[error("control address {0} has no port{REMEDY}give one")]
+    #[error("control address {0} has no port{REMEDY}specify a port")]
     NoPort(SocketAddr),
     /// The control address has a scope, which is valid only on its own host.
-    #[error("control address {0} has a scope{REMEDY}advertise a global or unique local address")]
+    #[error(
+        "control address {0} has an IPv6 scope ID, which is valid only on its own \
+         host{REMEDY}advertise a global or unique local address"
+    )]
     Scoped(SocketAddr),
 }
 

@@ -187,7 +187,10 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
     /// The managers' roster lacks this node.
-    #[error("node {0} is not in the roster{REMEDY}it left or was removed; join again")]
+    #[error(
+        "node {0} is not in the member list, because it left or was removed{REMEDY}join the \
+         cluster again"
+    )]
     NotAMember(NodeId),
 }
 

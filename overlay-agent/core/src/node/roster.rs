@@ -23,11 +23,12 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RosterRefusal {
     /// No member has this id.
-    #[error("no node {0} in this cluster{REMEDY}`overlay node ls` lists them")]
+    #[error("there is no node {0} in this cluster{REMEDY}list the nodes with `overlay node ls`")]
     Unknown(NodeId),
     /// The node was evicted; its key is void for good.
     #[error(
-        "node {node} was evicted as {name} (index {index}){REMEDY}remove its key, and join with a new one"
+        "node {node} was evicted (name {name}, index {index}){REMEDY}remove its node key, and \
+         join with a new key"
     )]
     Evicted {
         node: NodeId,
@@ -35,16 +36,18 @@ pub enum RosterRefusal {
         index: PeerIndex,
     },
     /// The member has left, and does not take part until it joins again.
-    #[error("node {name} has left the cluster{REMEDY}let it join again, or remove it")]
+    #[error("node {name} has left the cluster{REMEDY}join it to the cluster again, or remove it")]
     HasLeft { name: NodeName },
     /// Another node has the name.
     #[error(
-        "name {wanted} belongs to node {holder}{REMEDY}choose another name, or remove that node if it is gone"
+        "name {wanted} belongs to node {holder}{REMEDY}choose another name, or remove that node \
+         if it no longer exists"
     )]
     NameTaken { wanted: NodeName, holder: NodeId },
     /// Another node has the address.
     #[error(
-        "address {address} belongs to node {holder}{REMEDY}advertise another, or remove that node if it is gone"
+        "address {address} belongs to node {holder}{REMEDY}advertise another address, or remove \
+         that node if it no longer exists"
     )]
     AddressTaken { address: IpAddr, holder: NodeName },
     /// Another node has the control address.
@@ -59,7 +62,10 @@ pub enum RosterRefusal {
     #[error(transparent)]
     Contact(#[from] ContactError),
     /// The node is a member under another name.
-    #[error("node {node} is a member as {name}, not {wanted}{REMEDY}join as {name}, or rename it")]
+    #[error(
+        "node {node} is already a member under the name {name}, not {wanted}{REMEDY}join as \
+         {name}, or rename the node"
+    )]
     OtherName {
         node: NodeId,
         name: NodeName,
@@ -67,7 +73,8 @@ pub enum RosterRefusal {
     },
     /// The node is a member with another role than that of the token.
     #[error(
-        "node {name} is a member as {role}, and the token is for a {wanted}{REMEDY}use `overlay node promote` or `demote`"
+        "node {name} is already a {role}, but the join token is for a {wanted}{REMEDY}change its \
+         role with `overlay node promote` or `overlay node demote`"
     )]
     OtherRole {
         name: NodeName,
@@ -79,15 +86,20 @@ pub enum RosterRefusal {
     LastManager { name: NodeName },
     /// The node still takes part, so it must leave or be evicted before it is removed.
     #[error(
-        "node {name} is neither down nor has it left{REMEDY}stop it, let it `overlay leave`, or evict it with `--force`"
+        "node {name} is not down and has not left the cluster{REMEDY}stop the node, run `overlay \
+         leave` on it, or evict it with `--force`"
     )]
     NotDown { name: NodeName },
     /// The cluster has as many nodes as it can have.
-    #[error("the cluster has {limit} nodes, as many as it can{REMEDY}remove nodes that are gone")]
+    #[error(
+        "the cluster has reached the limit of {limit} nodes{REMEDY}remove nodes that no longer \
+         exist"
+    )]
     Full { limit: usize },
     /// All node indices have been assigned, and none is assigned twice.
     #[error(
-        "all {max} node indices have been given, and none is given twice{REMEDY}make a new cluster",
+        "all {max} node indices have been assigned, and indices are never reused{REMEDY}create a \
+         new cluster",
         max = PeerIndex::MAX
     )]
     IndicesExhausted,
@@ -448,10 +460,13 @@ impl Roster {
     /// cause.
     pub fn fault(&self) -> Option<String> {
         if self.members.len() > Self::MAX {
-            return Some(format!("{} members", self.members.len()));
+            return Some(format!(
+                "there are too many members ({})",
+                self.members.len()
+            ));
         }
         if self.managers().next().is_none() {
-            return Some("no manager".into());
+            return Some("there is no manager".into());
         }
         let mut names = std::collections::BTreeSet::new();
         let mut indices = std::collections::BTreeSet::new();
@@ -462,13 +477,16 @@ impl Roster {
                 return Some(format!("node {node} has the key of {}", member.key.id()));
             }
             if self.evicted.contains_key(node) {
-                return Some(format!("node {node} is a member and evicted"));
+                return Some(format!("node {node} is both a member and evicted"));
             }
             if !names.insert(&member.name) {
                 return Some(format!("two nodes are named {}", member.name));
             }
             if !indices.insert(member.index) || member.index.get() >= self.next_index {
-                return Some(format!("node index {} is of no order", member.index));
+                return Some(format!(
+                    "node index {} is a duplicate or was never assigned",
+                    member.index
+                ));
             }
             if let Err(error) = member.contact.check() {
                 return Some(error.to_string());
@@ -487,10 +505,13 @@ impl Roster {
         }
         for evicted in self.evicted.values() {
             if !indices.insert(evicted.index) || evicted.index.get() >= self.next_index {
-                return Some(format!("node index {} is of no order", evicted.index));
+                return Some(format!(
+                    "node index {} is a duplicate or was never assigned",
+                    evicted.index
+                ));
             }
         }
-        (self.next_index > PeerIndex::MAX + 1).then(|| "indices beyond the last".into())
+        (self.next_index > PeerIndex::MAX + 1).then(|| "the next node index is out of range".into())
     }
 }
 

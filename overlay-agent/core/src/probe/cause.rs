@@ -116,12 +116,15 @@ impl Fault {
                 control,
                 hears,
             } => {
-                let hear = if one { "hears" } else { "hear" };
+                let hear = if one { "receives" } else { "receive" };
                 let (reach, direction) = if hears {
-                    ("containers there get nothing from here", "towards")
+                    (
+                        "containers there receive no traffic from this host",
+                        "from this host to",
+                    )
                 } else {
                     (
-                        "containers here and there do not reach each other",
+                        "containers on this host and containers there cannot reach each other",
                         "in both directions between this host and",
                     )
                 };
@@ -129,28 +132,30 @@ impl Fault {
                     code: ProblemCode::PATH_BLOCKED,
                     subjects,
                     message: format!(
-                        "{who} {hear} this node on port {control} but not on {protocol}: {reach}"
+                        "{who} {hear} this node's traffic on port {control} but not on \
+                         {protocol}: {reach}"
                     ),
                     remedy: format!(
-                        "open {protocol} {direction} {who}, in the firewalls of the hosts and on the way"
+                        "allow {protocol} {direction} {who}, in the host firewalls and in any \
+                         firewall between the hosts"
                     ),
                 }
             }
             Self::Narrow { kind, mtu, wanted } => {
                 let networks = match kind {
-                    PathKind::Plain => "plain",
+                    PathKind::Plain => "unencrypted",
                     PathKind::Encrypted => "encrypted",
                 };
                 PathProblem {
                     code: ProblemCode::PATH_MTU_TOO_SMALL,
                     subjects,
                     message: format!(
-                        "packets of {networks} networks above {mtu} bytes are lost on the way to {who}, and containers \
-                         send up to {wanted}"
+                        "packets of {networks} networks larger than {mtu} bytes are lost on the \
+                         path to {who}, but containers send up to {wanted} bytes"
                     ),
                     remedy: format!(
-                        "raise the MTU of the devices on the way, let ICMP \"fragmentation needed\" pass, or make the \
-                         networks with `--opt mtu={mtu}`"
+                        "raise the MTU of the devices on the path, allow ICMP \"fragmentation \
+                         needed\" messages, or create the networks with `--opt mtu={mtu}`"
                     ),
                 }
             }
@@ -161,7 +166,7 @@ impl Fault {
 /// The names, the first of them if there are many.
 fn listed(names: &[&str]) -> String {
     match names {
-        [] => "nobody".to_owned(),
+        [] => "no node".to_owned(),
         [one] => (*one).to_owned(),
         [others @ .., last] if names.len() <= NAMED => format!("{} and {last}", others.join(", ")),
         _ => format!(

@@ -237,16 +237,16 @@ fn a_fault_of_many_is_one_problem_in_words() {
     let found = problems([observed("host-3", PathKind::Plain, silent)]);
     assert_eq!(
         found[0].message,
-        "host-3 hears this node on port 7790 but not on UDP 4789 (VXLAN): containers here and there do not \
-         reach each other"
+        "host-3 receives this node's traffic on port 7790 but not on UDP 4789 (VXLAN): containers \
+         on this host and containers there cannot reach each other"
     );
-    assert!(found[0].remedy.starts_with("open UDP 4789"), "{found:?}");
+    assert!(found[0].remedy.starts_with("allow UDP 4789"), "{found:?}");
     let all = ["a", "b", "c", "d"].map(|name| observed(name, PathKind::Encrypted, silent));
     let found = problems(all);
     assert_eq!(found.len(), 1);
     assert!(
         found[0].message.starts_with(
-            "a, b and 2 other nodes hear this node on port 7790 but not on IP protocol 50"
+            "a, b and 2 other nodes receive this node's traffic on port 7790 but not on IP protocol 50"
         ),
         "{found:?}"
     );
@@ -256,7 +256,10 @@ fn a_fault_of_many_is_one_problem_in_words() {
         ..silent
     };
     let found = problems([observed("a", PathKind::Plain, narrow)]);
-    assert!(found[0].message.contains("above 1200 bytes"), "{found:?}");
+    assert!(
+        found[0].message.contains("larger than 1200 bytes"),
+        "{found:?}"
+    );
     let told = PathReport {
         mtu: Some(1300),
         ..narrow

@@ -27,23 +27,30 @@ pub const MAX_PORTS: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ServiceRefusal {
     #[error(
-        "`{0}` cannot name a service{REMEDY}use 1 to 63 letters, digits, `_` and `-`, with no `-` at either end"
+        "`{0}` is not a valid service name{REMEDY}use 1 to 63 letters, digits, `_` and `-`, with \
+         no `-` at either end"
     )]
     Name(String),
-    #[error("port {0} of the service is given twice: it leads to one port of the backends")]
+    #[error(
+        "service port {0} is specified twice: a service port can forward to only one backend port"
+    )]
     PortTwice(String),
     #[error(
-        "{0} ports are more than {MAX_PORTS}{REMEDY}give none, and each port leads to the same one of the backends"
+        "the service has {0} ports, but the limit is {MAX_PORTS}{REMEDY}specify no ports to \
+         forward every port to the same port on the backends"
     )]
     TooManyPorts(usize),
     #[error(
-        "{address} is no address for a service of network {network}{REMEDY}give at most one of each of its subnets, without their first and last address and gateway"
+        "{address} is not a valid service address in network {network}{REMEDY}specify at most \
+         one address from each of the network's subnets, other than the first address, the last \
+         address and the gateway"
     )]
     NotUsable { address: IpAddr, network: String },
-    #[error("{address} is the address of service {service}{REMEDY}choose another")]
+    #[error("{address} is the address of service {service}{REMEDY}choose another address")]
     Taken { address: IpAddr, service: String },
     #[error(
-        "{address} is in {block}, from which node {node} gives addresses to endpoints{REMEDY}choose another, or leave it out"
+        "{address} is in address block {block}, which is leased to node {node} for its \
+         endpoints{REMEDY}choose another address, or omit it to have one allocated"
     )]
     Leased {
         address: IpAddr,
@@ -51,11 +58,13 @@ pub enum ServiceRefusal {
         node: String,
     },
     #[error(
-        "no address of {0} is free for a service{REMEDY}nodes have leased all; detach endpoints, or make a larger network"
+        "no address in {0} is free for a service, because nodes have leased all of \
+         them{REMEDY}detach endpoints, or create a larger network"
     )]
     Exhausted(IpNet),
     #[error(
-        "all services together would have more than {} addresses and ports{REMEDY}remove some",
+        "the cluster's services would exceed the combined limit of {} addresses and \
+         ports{REMEDY}remove services or ports",
         ServiceKey::MOST
     )]
     Full,

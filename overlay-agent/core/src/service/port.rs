@@ -17,7 +17,8 @@ pub struct ServicePort {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "no port of a service{REMEDY}write PORT[:TARGET][/tcp|/udp] with ports of 1 to 65535, such as 80:8080"
+    "not a valid service port{REMEDY}write PORT[:TARGET][/tcp|/udp] with ports from 1 to 65535, \
+     such as 80:8080"
 )]
 pub struct NoServicePort;
 

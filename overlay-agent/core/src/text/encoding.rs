@@ -11,14 +11,14 @@ const UTF_8: &[u8] = b"\xef\xbb\xbf";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotText {
     /// Latin-1, Windows-1252 or the like.
-    #[error("has a character in line {line} that is not UTF-8{REMEDY}save it as UTF-8")]
+    #[error("has a character in line {line} that is not valid UTF-8{REMEDY}save it as UTF-8")]
     Character { line: usize },
     /// Text never has them, and UTF-16 without a byte-order mark has many.
-    #[error("has zero bytes, as text in UTF-16 has{REMEDY}save it as UTF-8")]
+    #[error("contains NUL bytes and may be encoded as UTF-16{REMEDY}save it as UTF-8")]
     Zeros,
-    #[error("is damaged UTF-16{REMEDY}save it as UTF-8")]
+    #[error("contains invalid UTF-16{REMEDY}save it as UTF-8")]
     Utf16,
-    #[error("is text in UTF-32{REMEDY}save it as UTF-8")]
+    #[error("is encoded as UTF-32{REMEDY}save it as UTF-8")]
     Utf32,
 }
 

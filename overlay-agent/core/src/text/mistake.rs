@@ -33,14 +33,14 @@ pub fn leading_zero(text: &str) -> Option<&str> {
 const fn name(character: char) -> Option<&'static str> {
     Some(match character {
         '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}' => {
-            "a space that is not the one of the keyboard"
+            "a non-ASCII space"
         }
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' => {
             "an invisible character"
         }
         '\u{feff}' => "a byte-order mark",
         '\u{2010}'..='\u{2015}' | '\u{2212}' | '\u{fe58}' | '\u{fe63}' | '\u{ff0d}' => {
-            "a dash that is not the hyphen of the keyboard"
+            "a dash that is not an ASCII hyphen"
         }
         '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => "a typographic quotation mark",
         '\u{ff01}'..='\u{ff5e}' => "a full-width character",
@@ -53,13 +53,14 @@ impl fmt::Display for Mistake<'_> {
         match self {
             Self::Character(found) => write!(
                 f,
-                "there is {} (U+{:04X}): type it again",
+                "the text contains {} (U+{:04X}): retype it instead of pasting it",
                 name(*found).unwrap_or_default(),
                 u32::from(*found)
             ),
             Self::LeadingZero { address } => write!(
                 f,
-                "{address} has a leading zero, and could be octal or decimal: leave leading zeros out"
+                "{address} has a leading zero, so it could be read as octal or decimal: remove \
+                 the leading zeros"
             ),
         }
     }
@@ -74,8 +75,8 @@ mod tests {
     #[test]
     fn what_cannot_be_seen_is_named() {
         for (text, why) in [
-            ("my\u{a0}net", "there is a space"),
-            ("–subnet", "there is a dash"),
+            ("my\u{a0}net", "contains a non-ASCII space"),
+            ("–subnet", "contains a dash"),
             ("a−b", "U+2212"),
             ("“web”", "quotation"),
             ("web\u{200b}1", "invisible"),

@@ -3,9 +3,10 @@
 use super::mistake::mistake;
 
 /// What to write where an address belongs.
-pub const ADDRESS: &str = "no IP address: write one such as 192.0.2.1 or 2001:db8::1";
-const SOCKET_ADDRESS: &str =
-    "no address with a port: write one such as 192.0.2.1:7790 or [2001:db8::1]:7790";
+pub const ADDRESS: &str =
+    "not a valid IP address: write an address such as 192.0.2.1 or 2001:db8::1";
+const SOCKET_ADDRESS: &str = "not a valid address with a port: write an address such as 192.0.2.1:7790 or \
+     [2001:db8::1]:7790";
 
 /// Why a TOML text is refused, without the place.
 pub fn by_toml(error: &toml::de::Error, text: &str) -> String {
@@ -87,10 +88,10 @@ mod tests {
             ),
             (
                 r#"{"ip": ["10.0.0.1"], "listen": "10.0.0.1"}"#,
-                "no address with a port",
+                "not a valid address with a port",
             ),
             ("{\"ip\":\n[\"10.0.0.1\u{200b}\"]}", "invisible character"),
-            (r#"{"ip": ["é", "x"]}"#, "no IP address: write"),
+            (r#"{"ip": ["é", "x"]}"#, "not a valid IP address: write"),
         ] {
             let error = serde_json::from_str::<Place>(json).expect_err(json);
             let said = by_json(&error, json.as_bytes());
@@ -105,7 +106,7 @@ mod tests {
                 "octal or decimal",
             ),
             ("ip = [\"10.0.0−1\"]", "U+2212"),
-            ("listen = \"x\"", "no address with a port"),
+            ("listen = \"x\"", "not a valid address with a port"),
             ("number = \u{a0}1", "U+00A0"),
             ("listen =\u{a0}\"192.0.2.1:80\"", "U+00A0"),
         ] {

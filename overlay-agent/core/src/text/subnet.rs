@@ -11,9 +11,9 @@ use crate::diagnostic::REMEDY;
 /// A text that is no subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoSubnet {
-    #[error("no subnet{REMEDY}write ADDRESS/PREFIX, such as 10.0.9.0/24")]
+    #[error("not a valid subnet{REMEDY}write ADDRESS/PREFIX, such as 10.0.9.0/24")]
     Form,
-    #[error("no subnet: {}", ambiguous(.0))]
+    #[error("not a valid subnet: {}", ambiguous(.0))]
     LeadingZero(String),
 }
 

@@ -69,7 +69,10 @@ impl Default for HostSettings {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// The view lacks the node that it was made for.
-    #[error("node {0} is not in the view that a manager gave it: it left or was removed")]
+    #[error(
+        "node {0} is not in the cluster state that it received from a manager: the node left or \
+         was removed"
+    )]
     NotAMember(NodeId),
 }
 
