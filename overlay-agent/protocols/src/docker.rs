@@ -24,12 +24,18 @@ const GATEWAY: &str = "com.docker.network.gateway";
 /// Why a request can't be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    #[error("there is no call {0}: this driver is of another kind, or older than the engine")]
+    #[error(
+        "unsupported call {0}: the call is for another kind of driver, or this driver is older \
+         than the Docker daemon"
+    )]
     Unknown(String),
     /// What an engine sends when a connection broke before the answer.
-    #[error("{0} came without its content, because the connection to the driver broke: try again")]
+    #[error(
+        "the {0} request has no body, because the connection to the driver was interrupted: try \
+         again"
+    )]
     Empty(&'static str),
-    #[error("the content of {call} can't be read: {reason}")]
+    #[error("cannot parse the body of the {call} request: {reason}")]
     Content { call: &'static str, reason: String },
 }
 
@@ -167,7 +173,7 @@ impl TryFrom<String> for EngineId {
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
         match is_id {
             true => Ok(Self(text)),
-            false => Err(format!("`{}` is no identifier of an engine", quoted(&text))),
+            false => Err(format!("`{}` is not a valid Docker ID", quoted(&text))),
         }
     }
 }
@@ -355,7 +361,7 @@ impl TryFrom<String> for PoolId {
     fn try_from(text: String) -> Result<Self, String> {
         let read = |net: &str| {
             net.parse::<IpNet>()
-                .map_err(|_| format!("`{}` is no pool of this driver", quoted(&text)))
+                .map_err(|_| format!("`{}` is not an address pool of this driver", quoted(&text)))
         };
         let (pool, range) = match text.split_once(' ') {
             Some((pool, range)) => (pool, Some(read(range)?)),

@@ -44,8 +44,10 @@ impl ReserveRequest {
         if self.owner.len() > MAX_OWNER || self.owner.chars().any(char::is_control) {
             return Err(ApiError::new(
                 Code::BadRequest,
-                format!("the owner has more than {MAX_OWNER} bytes or control characters"),
-                "shorten it",
+                format!(
+                    "the owner is longer than {MAX_OWNER} bytes or contains control characters"
+                ),
+                "use a shorter owner without control characters",
             ));
         }
         let is_ipv4 = self.family.map(|family| family == IpFamily::Ipv4);
@@ -54,8 +56,8 @@ impl ReserveRequest {
         {
             return Err(ApiError::new(
                 Code::BadRequest,
-                format!("`family` is not that of `address` {address}"),
-                "leave `family` out",
+                format!("`family` does not match the IP family of `address` {address}"),
+                "omit `family`",
             ));
         }
         Ok(ReservationRequest {

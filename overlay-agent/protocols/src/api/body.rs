@@ -35,9 +35,9 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     };
     if error.classify() != serde_json::error::Category::Data {
         let what = if field.is_empty() {
-            "is no JSON"
+            "is not valid JSON"
         } else {
-            "does not fit"
+            "is malformed"
         };
         let (line, column) = (error.line(), error.column());
         return Err(ApiError::new(
@@ -62,7 +62,7 @@ fn refusal(field: &str, place: &str, message: &str) -> ApiError {
     const VALUE: [&str; 3] = ["unknown variant", "invalid value", "invalid length"];
     let begins = |words: &[&str]| words.iter().any(|words| message.starts_with(words));
     let mut error = if begins(&SHAPE) {
-        let message = format!("{place} does not fit: {message}");
+        let message = format!("{place} does not match the API schema: {message}");
         return ApiError::new(Code::BadRequest, message, RELEASE);
     } else if begins(&VALUE) {
         ApiError::new(Code::BadRequest, message, "")
@@ -82,7 +82,7 @@ fn value_error(text: &str) -> ApiError {
     ApiError::new(Code::BadRequest, message, remedy)
 }
 
-const RELEASE: &str = "use an `overlay` command of the agent's own release";
+const RELEASE: &str = "use an `overlay` command from the same release as the agent";
 
 /// The field at which a request was refused, such as `subnets[0].gateway`. Names that are none of this API end it: they may be a
 /// secret in the wrong place.
@@ -151,7 +151,7 @@ mod tests {
         for (fields, why) in [
             (
                 r#""subnets":[{"subnet":"10.0.9.0"}]"#,
-                "`subnets[0].subnet`: no subnet: write ADDRESS/PREFIX, such as 10.0.9.0/24",
+                "`subnets[0].subnet`: not a valid subnet: write ADDRESS/PREFIX, such as 10.0.9.0/24",
             ),
             (
                 r#""subnets":[{"subnet":"010.0.9.0/24"}]"#,
@@ -159,7 +159,7 @@ mod tests {
             ),
             (
                 r#""subnets":[{"subnet":"10.0.9.0/24","gateway":"10.0.9"}]"#,
-                "`subnets[0].gateway`: no IP address: write one such as 192.0.2.1 or 2001:db8::1",
+                "`subnets[0].gateway`: not a valid IP address: write an address such as 192.0.2.1 or 2001:db8::1",
             ),
             (
                 r#""subnets":[{"subnet":"10.0.9.0/24","gateway":"10.0.9.01"}]"#,
@@ -170,10 +170,13 @@ mod tests {
                 r#""vni":-1"#,
                 "`vni`: invalid value: integer `-1`, expected u32",
             ),
-            (r#""mtu":"big""#, "`mtu` does not fit: invalid type"),
+            (
+                r#""mtu":"big""#,
+                "`mtu` does not match the API schema: invalid type",
+            ),
             (
                 r#""labels":{"a b":"1"}"#,
-                "`labels`: `a b` cannot be the key of a label",
+                "`labels`: `a b` is not a valid label key",
             ),
         ] {
             let error = create(fields);
@@ -181,8 +184,8 @@ mod tests {
         }
         let body = br#"{"network":"n","netns":{"name":"a"},"mac":"02:42"}"#;
         let error = parse::<EndpointAttach>(body).unwrap_err();
-        assert_eq!(error.message, "`mac`: no MAC address");
-        assert_eq!(error.remedy, "write six bytes as 02:42:0a:00:00:01");
+        assert_eq!(error.message, "`mac`: not a valid MAC address");
+        assert_eq!(error.remedy, "write six bytes, such as 02:42:0a:00:00:01");
     }
 
     #[test]

@@ -60,10 +60,10 @@ impl EndpointAttach {
                 return Err(ApiError::new(
                     Code::BadRequest,
                     format!(
-                        "an endpoint in the network namespace of {} has no name",
+                        "an endpoint in the network namespace of {} needs a name",
                         self.netns
                     ),
-                    "give one (`--name`)",
+                    "specify one with `--name`",
                 ));
             }
         };
@@ -71,7 +71,7 @@ impl EndpointAttach {
         if self.netns.to_string().contains(visible::is_control) {
             return Err(ApiError::new(
                 Code::BadRequest,
-                "`netns` has control characters",
+                "`netns` contains control characters",
                 "rename the network namespace",
             ));
         }
@@ -160,15 +160,15 @@ impl RouteSpec {
         if to != to.trunc() {
             return Err(ApiError::new(
                 Code::BadRequest,
-                format!("route to {to} has bits behind its prefix"),
+                format!("route destination {to} has host bits set"),
                 format!("did you mean {}?", to.trunc()),
             ));
         }
         if via.is_some_and(|via| via.is_ipv4() != to.addr().is_ipv4()) {
             return Err(ApiError::new(
                 Code::BadRequest,
-                format!("route to {to} goes over an address of the other family"),
-                "name a next hop of the same family",
+                format!("the route to {to} has a next hop of a different IP family"),
+                "specify a next hop of the same family",
             ));
         }
         Ok(Route {

@@ -136,7 +136,7 @@ impl ApiError {
         Self::new(
             Code::NotMember,
             "this node is not part of a cluster",
-            "make one with `overlay init`, or join one with `overlay join`",
+            "create a cluster with `overlay init`, or join one with `overlay join`",
         )
     }
 
@@ -144,7 +144,7 @@ impl ApiError {
     pub fn locked() -> Self {
         Self::new(
             Code::Locked,
-            "the managers' state on this node is locked",
+            "the manager state on this node is locked",
             "unlock it with `overlay unlock`",
         )
     }
@@ -154,7 +154,8 @@ impl ApiError {
         Self::new(
             Code::NotManager,
             "this node is not a manager",
-            "run the command on a manager, or promote this node with `overlay node promote` there",
+            "run the command on a manager, or run `overlay node promote` on a manager to promote \
+             this node",
         )
     }
 

@@ -140,10 +140,10 @@ impl ClusterKeys {
                 index: *index,
                 name: name(*index),
                 reason: match laggard {
-                    Lagging::Silent => "nothing was heard of it in this epoch".into(),
-                    Lagging::NoSecrets => "has not fetched the secrets of the epoch".into(),
-                    Lagging::Pairs(1) => "waits for one peer".into(),
-                    Lagging::Pairs(pairs) => format!("waits for {pairs} peers"),
+                    Lagging::Silent => "has not reported its status in this epoch".into(),
+                    Lagging::NoSecrets => "has not fetched the secrets for this epoch".into(),
+                    Lagging::Pairs(1) => "is waiting for one peer".into(),
+                    Lagging::Pairs(pairs) => format!("is waiting for {pairs} peers"),
                 },
                 blamed_by: status.blamed.get(index).map_or(0, |blame| blame.by),
             })
@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(
             lag,
             [
-                ("n2", "waits for 2 peers", 1),
+                ("n2", "is waiting for 2 peers", 1),
                 ("n9", "has published no key for the epoch", 2)
             ]
         );

@@ -45,7 +45,7 @@ impl NetworkOptions {
             };
             if let Some(other) = seen.insert(name, text.clone()) {
                 return Err(format!(
-                    "options `{other}` and `{text}` say the same thing: give one of them"
+                    "options `{other}` and `{text}` set the same thing: specify only one of them"
                 ));
             }
             match name {
@@ -64,14 +64,18 @@ impl NetworkOptions {
                     let length = options.made_with().map_or(0, |names| names.len());
                     if length > Labels::MAX_VALUE {
                         return Err(format!(
-                            "option `service` has more than {} characters: make the others with `overlay service create`",
+                            "option `service` is longer than {} characters: create the remaining \
+                             services with `overlay service create`",
                             Labels::MAX_VALUE
                         ));
                     }
                 }
                 "mtu" => {
                     let mtu = value.and_then(|value| value.parse().ok()).ok_or_else(|| {
-                        format!("option `{text}` has no number of bytes: write {name}=1400")
+                        format!(
+                            "option `{text}` needs a number of bytes: write {name}=1400, for \
+                             example"
+                        )
                     })?;
                     options.mtu = Some(mtu);
                 }
@@ -79,14 +83,18 @@ impl NetworkOptions {
                     let vni = value
                         .and_then(|value| value.parse::<u32>().ok())
                         .ok_or_else(|| {
-                            format!("option `{text}` has not one number: write {name}=4097")
+                            format!(
+                                "option `{text}` needs exactly one number: write {name}=4097, \
+                                 for example"
+                            )
                         })?;
                     let vni = Vni::new(vni).map_err(|error| format!("option `{text}`: {error}"))?;
                     options.vni = Some(vni);
                 }
                 _ => {
                     return Err(format!(
-                        "option `{name}` is not known: use encrypted, replicate, gateway, egress, dns, service, mtu or vni"
+                        "unknown option `{name}`: use encrypted, replicate, gateway, egress, \
+                         dns, service, mtu or vni"
                     ));
                 }
             }

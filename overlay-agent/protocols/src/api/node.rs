@@ -183,13 +183,13 @@ pub fn find<'a, T>(
         (Some(node), 0) => Ok(node),
         (Some(_), others) => Err(ApiError::new(
             Code::Conflict,
-            format!("{} nodes have an id that begins with {text}", others + 1),
-            "give more of it, or a name",
+            format!("{} nodes have an ID that starts with {text}", others + 1),
+            "specify more of the ID, or use the node name",
         )),
         (None, _) => Err(ApiError::new(
             Code::NotFound,
-            format!("no node {text} in this cluster"),
-            "`overlay node ls` lists them",
+            format!("there is no node {text} in this cluster"),
+            "list the nodes with `overlay node ls`",
         )),
     }
 }

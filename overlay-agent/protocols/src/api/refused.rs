@@ -110,7 +110,7 @@ mod tests {
         let unknown = RosterRefusal::Unknown(NodeId::from_bytes([1; 16]));
         let error = ApiError::from(&CommandRefusal::Roster(unknown));
         assert_eq!(error.code, Code::NotFound);
-        assert_eq!(error.remedy, "`overlay node ls` lists them");
+        assert_eq!(error.remedy, "list the nodes with `overlay node ls`");
         let managed = AttachRefusal::Managed {
             network: "n".parse().unwrap(),
         };

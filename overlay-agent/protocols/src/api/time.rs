@@ -53,7 +53,7 @@ impl<'de> Deserialize<'de> for Time {
         let text = String::deserialize(deserializer)?;
         let time = OffsetDateTime::parse(&text, &Rfc3339).map_err(de::Error::custom)?;
         let seconds = u64::try_from(time.unix_timestamp())
-            .map_err(|_| de::Error::custom("a time before 1970"))?;
+            .map_err(|_| de::Error::custom("times before 1970 are not supported"))?;
         Ok(Self::from_secs(seconds))
     }
 }

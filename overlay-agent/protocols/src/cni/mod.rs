@@ -132,13 +132,13 @@ impl PluginCall {
 
 fn wrong(what: impl ToString) -> ApiError {
     let message = format!(
-        "the runtime's call can't be read ({})",
+        "invalid request from the container runtime ({})",
         what.to_string().escape_debug()
     );
     ApiError::new(
         Code::BadRequest,
         message,
-        "`overlay cni install` writes a configuration that works",
+        "run `overlay cni install` to write a working configuration",
     )
 }
 
@@ -170,7 +170,7 @@ impl Add {
     pub fn request(&self, is_taken: impl Fn(&str) -> bool) -> Result<attach::Request, ApiError> {
         const SHORT_ID: usize = 12;
         if !self.netns.starts_with('/') || self.netns.contains(is_control) {
-            return Err(wrong("the network namespace has no absolute path"));
+            return Err(wrong("the network namespace is not a valid absolute path"));
         }
         let Attachment {
             configuration,

@@ -79,7 +79,9 @@ pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
             dialect: Dialect::Netavark,
         }))),
         [verb, ..] if verb == "teardown" => Ok(Operation::Delete(attachment)),
-        _ => Err(wrong("it is neither `setup NETNS` nor `teardown NETNS`")),
+        _ => Err(wrong(
+            "expected the arguments `setup NETNS` or `teardown NETNS`",
+        )),
     }
 }
 

@@ -122,7 +122,7 @@ pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
         "STATUS" => Operation::Status {
             network: call.input::<Configuration>()?.network.unwrap_or(name),
         },
-        other => return Err(wrong(format!("CNI_COMMAND {other} is not known"))),
+        other => return Err(wrong(format!("unknown CNI_COMMAND {other}"))),
     })
 }
 

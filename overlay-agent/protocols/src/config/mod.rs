@@ -58,7 +58,8 @@ pub enum ConfigError {
     #[error("{}: {message}", path.display())]
     Contradiction { path: PathBuf, message: String },
     #[error(
-        "the host name {0:?} cannot name this node (1 to 63 of `a` to `z`, `0` to `9` and `-`): set `name` in the configuration"
+        "the host name {0:?} is not a valid node name (1 to 63 characters from `a` to `z`, `0` \
+         to `9` and `-`): set `name` in the configuration"
     )]
     HostName(String),
 }
@@ -302,7 +303,8 @@ impl Config {
         ] {
             if first == second {
                 return Some(format!(
-                    "`directories.{a}` and `directories.{b}` are both {}: choose another for one",
+                    "`directories.{a}` and `directories.{b}` are both {}: use a different \
+                     directory for each",
                     first.display()
                 ));
             }
@@ -315,13 +317,15 @@ impl Config {
         let is_used = |former| subnets.is_empty() || subnets.iter().any(|it| overlap(it, former));
         if former_subnets.iter().any(is_used) {
             return Some(
-                "with `kubernetes.former_subnets` the pods need other addresses: name them by `kubernetes.subnets`".into(),
+                "`kubernetes.former_subnets` requires new pod subnets: set `kubernetes.subnets` \
+                 to subnets that do not overlap the former ones"
+                    .into(),
             );
         }
         let upstream = self.dns.upstream.len();
         (upstream > Dns::MAX_UPSTREAM).then(|| {
             format!(
-                "`dns.upstream` names {upstream} resolvers, more than {}: leave some out",
+                "`dns.upstream` lists {upstream} resolvers, but the limit is {}: remove some",
                 Dns::MAX_UPSTREAM
             )
         })
@@ -333,14 +337,14 @@ impl Config {
         let vxlan = desired::DataPlaneSettings::default().port;
         if self.control.port.get() == vxlan {
             faults.push(format!(
-                "`control.port` is {vxlan}, and the tunnels have that port: choose another"
+                "`control.port` is {vxlan}, which is the VXLAN port: choose another port"
             ));
         }
         let largest = |(name, _): &(String, Value)| name.starts_with("data_plane.map_sizes");
         for (name, size) in self.settings().into_iter().filter(largest) {
             if size.as_integer().is_some_and(|size| size > MAX_ENTRIES) {
                 faults.push(format!(
-                    "`{name}` is {size}, and the kernel makes maps of {MAX_ENTRIES} entries at the most"
+                    "`{name}` is {size}, but the kernel limits a BPF map to {MAX_ENTRIES} entries"
                 ));
             }
         }

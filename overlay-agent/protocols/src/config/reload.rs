@@ -28,12 +28,17 @@ pub struct Reloaded {
 /// How a changed setting that a running daemon keeps comes into force.
 pub fn remedy(setting: &str) -> &'static str {
     match setting {
-        "name" => "it is for a node that joins; `overlay node update --name` renames this one",
+        "name" => {
+            "this setting applies only when a node joins; rename this node with `overlay node \
+             update --name`"
+        }
         "control.port" => {
-            "it is for a node that joins; this one keeps its port, also after a restart, until it leaves and joins again"
+            "this setting applies only when a node joins; this node keeps its port, even after a \
+             restart, until it leaves the cluster and joins again"
         }
         _ if setting.starts_with("data_plane.map_sizes") => {
-            "stop the agent, remove the maps with `overlay dataplane clear`, and start it again"
+            "stop the agent, remove the BPF maps with `overlay dataplane clear`, and start the \
+             agent again"
         }
         _ => "restart the agent",
     }

@@ -139,30 +139,45 @@ fn unknown_setting_is_refused_with_those_that_there_are() {
 #[test]
 fn values_of_another_form_are_refused() {
     for (text, says) in [
-        ("name = \"Node_1\"", "cannot name a node"),
-        ("[directories]\nstate = \"var\"", "no absolute path"),
-        ("[directories]\nrun = \"/run/../etc\"", "no absolute path"),
+        ("name = \"Node_1\"", "not a valid node name"),
+        (
+            "[directories]\nstate = \"var\"",
+            "not a valid absolute path",
+        ),
+        (
+            "[directories]\nrun = \"/run/../etc\"",
+            "not a valid absolute path",
+        ),
         (
             "[directories]\nrun = \"/var/lib/overlay/\"",
-            "choose another",
+            "use a different directory",
         ),
         ("[control]\nport = 65536", "65536"),
         ("[control]\nlisten = \"here\"", "line 2, `listen`"),
-        ("[api]\ngroup = \"a:b\"", "no name of a group"),
-        ("[log]\nlevel = \"loud\"", "no level"),
-        ("[log]\nlevel = \"info,overlay_agent=loud\"", "no level"),
-        ("[log]\nlevel = \"\"", "no level"),
+        ("[api]\ngroup = \"a:b\"", "not a valid group name"),
+        ("[log]\nlevel = \"loud\"", "not a valid log level"),
+        (
+            "[log]\nlevel = \"info,overlay_agent=loud\"",
+            "not a valid log level",
+        ),
+        ("[log]\nlevel = \"\"", "not a valid log level"),
         ("[log]\nformat = \"xml\"", "`journal`"),
         ("[data_plane]\nxdp = \"fast\"", "`native`"),
         (
             "[dns]\nupstream = [\"example.com\"]",
-            "no address of a resolver",
+            "not a valid resolver address",
         ),
-        ("[dns]\nupstream = [\"0.0.0.0\"]", "no single resolver"),
-        ("[dns]\nupstream = [\"ff02::1\"]", "no single resolver"),
+        (
+            "[dns]\nupstream = [\"0.0.0.0\"]",
+            "not the address of a single resolver",
+        ),
+        (
+            "[dns]\nupstream = [\"ff02::1\"]",
+            "not the address of a single resolver",
+        ),
         (
             "[dns]\nupstream = [\"192.0.2.1:0\"]",
-            "no address of a resolver",
+            "not a valid resolver address",
         ),
         ("[metrics]\nlisten = \"7791\"", "line 2, `listen`"),
         ("[metrics]\nlisten = 7791", "line 2, `listen`"),
@@ -170,7 +185,7 @@ fn values_of_another_form_are_refused() {
         ("[metrics]\nlisten = \"127.0.0.1:0\"", "write it as"),
         (
             "[metrics]\nlisten = \"224.0.0.1:7791\"",
-            "no address of this host",
+            "not a valid listen address",
         ),
         ("[metrics]\nport = 7791", "`listen`"),
     ] {
@@ -178,7 +193,7 @@ fn values_of_another_form_are_refused() {
         assert!(said.contains(says), "{text}: {said}");
     }
     let many = format!("[dns]\nupstream = [{}]", "\"192.0.2.1\",".repeat(9));
-    assert!(refusal(&many).contains("leave some out"));
+    assert!(refusal(&many).contains("remove some"));
 }
 
 #[test]

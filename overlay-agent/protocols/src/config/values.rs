@@ -15,26 +15,30 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 /// A text that is not what a setting takes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoValue {
-    #[error("`{0}` is no absolute path: begin it with `/` and leave out `..`")]
+    #[error("`{0}` is not a valid absolute path: start it with `/` and do not use `..`")]
     Path(String),
-    #[error("0 is no port: use 1 to 65535")]
+    #[error("0 is not a valid port: use 1 to 65535")]
     Port,
     #[error(
-        "`{0}` is no name of a group: use 1 to 32 of `a` to `z`, `0` to `9`, `_` and `-`, beginning with a letter or `_`"
+        "`{0}` is not a valid group name: use 1 to 32 characters from `a` to `z`, `0` to `9`, \
+         `_` and `-`, starting with a letter or `_`"
     )]
     Group(String),
     #[error(
-        "`{0}` is no level: use `error`, `warn`, `info`, `debug` or `trace`, or levels of modules such as `info,overlay_agent::daemon=debug`"
+        "`{0}` is not a valid log level: use `error`, `warn`, `info`, `debug` or `trace`, or \
+         per-module levels such as `info,overlay_agent::daemon=debug`"
     )]
     Level(String),
     #[error(
-        "`{0}` is no address of a resolver: write it as 192.0.2.53, 192.0.2.53:5353, 2001:db8::53 or [2001:db8::53]:5353"
+        "`{0}` is not a valid resolver address: write it as 192.0.2.53, 192.0.2.53:5353, \
+         2001:db8::53 or [2001:db8::53]:5353"
     )]
     Upstream(String),
-    #[error("{0} is the address of no single resolver: name another")]
+    #[error("{0} is not the address of a single resolver: specify a unicast address")]
     NoResolver(IpAddr),
     #[error(
-        "`{0}` is no address of this host with a port: write it as 127.0.0.1:7791, [::1]:7791, or 0.0.0.0:7791 for all"
+        "`{0}` is not a valid listen address with a port: write it as 127.0.0.1:7791, \
+         [::1]:7791, or 0.0.0.0:7791 for all interfaces"
     )]
     Metrics(String),
 }

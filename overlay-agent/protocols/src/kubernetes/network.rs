@@ -68,10 +68,14 @@ pub fn request(
 pub fn difference(settings: &Kubernetes, network: &Network) -> Option<&'static str> {
     let has = |subnet: &IpNet| network.subnets.iter().any(|it| it.subnet == *subnet);
     match (settings.encrypted, network.encrypted) {
-        (true, false) => Some("is not encrypted, against `kubernetes.encrypted`"),
-        (false, true) => Some("is encrypted, against `kubernetes.encrypted`"),
-        _ if !settings.subnets.iter().all(has) => Some("lacks one of `kubernetes.subnets`"),
-        _ if Ways::of(&network.labels) != WAYS => Some("lacks `--opt egress` or `--opt dns=false`"),
+        (true, false) => Some("is not encrypted, but `kubernetes.encrypted` is true"),
+        (false, true) => Some("is encrypted, but `kubernetes.encrypted` is false"),
+        _ if !settings.subnets.iter().all(has) => {
+            Some("is missing one of the subnets in `kubernetes.subnets`")
+        }
+        _ if Ways::of(&network.labels) != WAYS => {
+            Some("was created without `--opt egress` or without `--opt dns=false`")
+        }
         _ => None,
     }
 }

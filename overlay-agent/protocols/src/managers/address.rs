@@ -16,7 +16,7 @@ pub struct Address {
 
 /// The text is not the address of a manager.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no address of a manager: it is a node id, an @ and a socket address")]
+#[error("`{0}` is not a valid manager address: expected a node ID, an @ and a socket address")]
 pub struct AddressError(String);
 
 impl Address {

@@ -33,7 +33,7 @@ pub type Chunked = Result<InstallSnapshotResponse<u64>, InstallSnapshotError>;
 
 /// The message is longer than [`MAX_BODY`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a message between managers has {0} bytes, and {MAX_BODY} are the most")]
+#[error("a Raft message between managers has {0} bytes, but the limit is {MAX_BODY}")]
 pub struct TooLong(pub usize);
 
 /// A message from another manager.
@@ -71,19 +71,19 @@ fn membership_fault(membership: &Membership<u64, openraft::BasicNode>) -> Option
     let configs = membership.get_joint_config();
     let sizes = 1..=2;
     if !sizes.contains(&configs.len()) || configs.iter().any(|config| config.is_empty()) {
-        return Some("its managers cannot be");
+        return Some("the set of managers is not valid");
     }
     if membership.nodes().count() > MAX_MANAGERS {
-        return Some("it has too many managers");
+        return Some("the membership has too many managers");
     }
     let known = |id: &u64| membership.get_node(id).is_some();
     if !configs.iter().flatten().all(known) {
-        return Some("it has a voter without an address");
+        return Some("the membership has a voter without an address");
     }
     membership
         .nodes()
         .any(|(_, node)| Address::of_raft(node).is_err())
-        .then_some("it has a manager without a node id")
+        .then_some("the membership has a manager without a node ID")
 }
 
 impl Received for Append {
@@ -91,12 +91,12 @@ impl Received for Append {
 
     fn fault(&self, from: PeerIndex) -> Option<&'static str> {
         if !is_of(&self.vote, from) {
-            return Some("it is of another leader than who sends it");
+            return Some("the sender is not the leader named in the message");
         }
         let mut next = self.prev_log_id.map_or(0, |id| id.index.saturating_add(1));
         for entry in &self.entries {
             if entry.log_id.index != next {
-                return Some("its entries do not follow each other");
+                return Some("the log entries are not consecutive");
             }
             next = next.saturating_add(1);
             if let EntryPayload::Membership(membership) = &entry.payload
@@ -114,9 +114,9 @@ impl Received for Vote {
 
     fn fault(&self, from: PeerIndex) -> Option<&'static str> {
         if !is_of(&self.vote, from) {
-            Some("it is for another candidate than who sends it")
+            Some("the sender is not the candidate named in the message")
         } else if self.vote.committed {
-            Some("it says that it is decided already")
+            Some("the vote is already marked as committed")
         } else {
             None
         }
@@ -124,16 +124,16 @@ impl Received for Vote {
 }
 
 impl Received for Chunk {
-    const NAME: &'static str = "chunk of a snapshot";
+    const NAME: &'static str = "snapshot chunk";
 
     fn fault(&self, from: PeerIndex) -> Option<&'static str> {
         let end = self.offset.saturating_add(self.data.len() as u64);
         if !is_of(&self.vote, from) {
-            Some("it is of another leader than who sends it")
+            Some("the sender is not the leader named in the message")
         } else if end > snapshot::MAX_LEN as u64 {
-            Some("it lies behind the end of any snapshot")
+            Some("the chunk ends beyond the maximum snapshot size")
         } else if self.meta.snapshot_id.len() > 128 {
-            Some("its name is too long")
+            Some("the snapshot ID is too long")
         } else {
             membership_fault(self.meta.last_membership.membership())
                 // The snapshot belongs to a log that has no membership yet.
@@ -143,7 +143,7 @@ impl Received for Chunk {
 }
 
 impl Received for Appended {
-    const NAME: &'static str = "append-entries answer";
+    const NAME: &'static str = "append-entries response";
 
     fn fault(&self, _: PeerIndex) -> Option<&'static str> {
         None
@@ -151,7 +151,7 @@ impl Received for Appended {
 }
 
 impl Received for Voted {
-    const NAME: &'static str = "vote answer";
+    const NAME: &'static str = "vote response";
 
     fn fault(&self, _: PeerIndex) -> Option<&'static str> {
         None
@@ -159,7 +159,7 @@ impl Received for Voted {
 }
 
 impl Received for Chunked {
-    const NAME: &'static str = "answer to a chunk";
+    const NAME: &'static str = "snapshot chunk response";
 
     fn fault(&self, _: PeerIndex) -> Option<&'static str> {
         None
@@ -270,36 +270,52 @@ mod tests {
     #[test]
     fn nobody_speaks_for_another_manager() {
         for fault in [fault(&append(1), 2), fault(&vote(), 2), fault(&chunk(), 2)] {
-            assert!(fault.expect("refused").contains("who sends it"));
+            assert!(fault.expect("refused").contains("the sender is not the"));
         }
         let mut decided = vote();
         decided.vote.committed = true;
-        assert!(fault(&decided, 1).expect("refused").contains("decided"));
+        assert!(
+            fault(&decided, 1)
+                .expect("refused")
+                .contains("marked as committed")
+        );
     }
 
     #[test]
     fn what_openraft_would_believe_is_checked() {
         let mut gap = append(3);
         gap.entries.remove(1);
-        assert!(fault(&gap, 1).expect("refused").contains("follow"));
+        assert!(fault(&gap, 1).expect("refused").contains("not consecutive"));
         let mut nobody = append(2);
         let voter = vec![BTreeSet::from([1])];
         nobody.entries[1].payload = EntryPayload::Membership(Membership::new(
             voter,
             BTreeMap::from([(1, openraft::BasicNode::new("192.0.2.1:7946"))]),
         ));
-        assert!(fault(&nobody, 1).expect("refused").contains("node id"));
+        assert!(fault(&nobody, 1).expect("refused").contains("node ID"));
         let mut empty = append(1);
         empty.entries[0].payload = EntryPayload::Membership(Membership::default());
-        assert!(fault(&empty, 1).expect("refused").contains("cannot be"));
+        assert!(
+            fault(&empty, 1)
+                .expect("refused")
+                .contains("set of managers is not valid")
+        );
         empty.entries[0].payload = EntryPayload::Membership(Membership::new(
             vec![BTreeSet::new()],
             BTreeMap::<u64, openraft::BasicNode>::new(),
         ));
-        assert!(fault(&empty, 1).expect("refused").contains("cannot be"));
+        assert!(
+            fault(&empty, 1)
+                .expect("refused")
+                .contains("set of managers is not valid")
+        );
         let mut far = chunk();
         far.offset = u64::MAX;
-        assert!(fault(&far, 1).expect("refused").contains("behind the end"));
+        assert!(
+            fault(&far, 1)
+                .expect("refused")
+                .contains("beyond the maximum snapshot size")
+        );
         let long = Chunk {
             data: vec![0; MAX_BODY],
             ..chunk()

@@ -74,24 +74,27 @@ impl Load {
             let gigabits = f64::from(device.speed_megabits?) / 1000.0;
             return Some((
                 ProblemCode::LINK_SATURATED,
-                format!("{name} carries {used}% of its {gigabits} Gbit/s"),
-                "give the host a faster link, or move busy containers to the hosts of their partners",
+                format!("{name} is using {used}% of its {gigabits} Gbit/s link"),
+                "give the host a faster link, or run containers that exchange a lot of traffic \
+                 on the same host",
             ));
         }
         if let Some(device) = device.filter(|device| device.overflows()) {
             let (name, dropped) = (&device.name, device.dropped_per_second);
             return Some((
                 ProblemCode::QUEUE_DROPS,
-                format!("the queues of {name} drop {dropped} packets a second"),
-                "`tc -s qdisc` and `ethtool -S` show which: lift its limit, or lengthen the rings with `ethtool -G`",
+                format!("the queues of {name} drop {dropped} packets per second"),
+                "find the queue with `tc -s qdisc` and `ethtool -S`, then raise its limit or \
+                 enlarge the ring buffers with `ethtool -G`",
             ));
         }
         let percent = self.soft_interrupts_percent;
         is_full(percent).then(|| {
             (
                 ProblemCode::CPU_SATURATED,
-                format!("one processor spends {percent}% of its time in soft interrupts"),
-                "spread packets over more processors: `overlay doctor` on that host says how",
+                format!("one CPU spends {percent}% of its time in soft interrupts"),
+                "spread packet processing across more CPUs; run `overlay doctor` on that host \
+                 for instructions",
             )
         })
     }
@@ -170,15 +173,15 @@ mod tests {
         let said = |load: Load| load.limit.map(|limit| limit.message).unwrap_or_default();
         assert_eq!(
             said(load(60_000_000, 0, 0)),
-            "eth0 carries 96% of its 1 Gbit/s"
+            "eth0 is using 96% of its 1 Gbit/s link"
         );
         assert_eq!(
             said(load(1_000_000, 50, 0)),
-            "the queues of eth0 drop 100 packets a second"
+            "the queues of eth0 drop 100 packets per second"
         );
         assert_eq!(
             said(load(0, 0, 450)),
-            "one processor spends 90% of its time in soft interrupts"
+            "one CPU spends 90% of its time in soft interrupts"
         );
         assert_eq!(said(load(0, 2, 0)), "", "frames of a switch");
         assert_eq!(said(load(40_000_000, 20, 300)), "");

@@ -62,9 +62,10 @@ pub fn missed(host: &str, per_second: u64) -> Option<Problem> {
         code: ProblemCode::FLOWS_UNCOUNTED,
         subjects: vec![Subject::node(host)],
         message: format!(
-            "{host} has no room to count {per_second} packets a second, so its rates are too low"
+            "the flow table of {host} is full, so {per_second} packets per second are not \
+             counted and the rates shown are too low"
         ),
-        remedy: "`overlay peers` there has the totals".into(),
+        remedy: "run `overlay peers` on that host to see the totals".into(),
     })
 }
 
@@ -72,13 +73,14 @@ pub fn missed(host: &str, per_second: u64) -> Option<Problem> {
 pub fn hidden(names: &NetworkNames) -> Option<Problem> {
     (!names.hidden.is_empty()).then(|| Problem {
         severity: Severity::Warning,
-code: ProblemCode::NETWORKS_HIDDEN,
-subjects: names.hidden.iter().map(Subject::network).collect(),
+        code: ProblemCode::NETWORKS_HIDDEN,
+        subjects: names.hidden.iter().map(Subject::network).collect(),
         message: format!(
-            "other hosts tell this worker nothing of networks with constraints in which it has no containers: {}",
+            "other hosts do not report to this worker about networks that have constraints and \
+             no containers on this worker: {}",
             names.hidden.join(", ")
         ),
-        remedy: "ask a manager".into(),
+        remedy: "query a manager instead".into(),
     })
 }
 

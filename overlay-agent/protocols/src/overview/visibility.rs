@@ -83,7 +83,7 @@ impl Visibility {
             code: ProblemCode::PROBLEM_HIDDEN,
             subjects: Vec::new(),
             message: "a problem is not shown, because it may concern a network that this worker cannot see".into(),
-            remedy: "ask a manager".into(),
+            remedy: "query a manager instead".into(),
         }
     }
 
