@@ -1,4 +1,4 @@
-# Alerts for the overlay. Prometheus scrapes the agents as job `overlay`.
+# Prometheus alerting rules for the overlay network. They assume that the scrape job for the agents is named `overlay`.
 groups:
   - name: overlay
     rules:
@@ -8,8 +8,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The overlay's agent on {{ $labels.instance }} does not answer.
-          remedy: Traffic goes on, but follows no change. Look at `systemctl status overlay-agent` and `journalctl -u overlay-agent` there.
+          summary: The overlay agent on {{ $labels.instance }} is not responding.
+          remedy: Existing traffic continues, but the host does not apply cluster changes. Check `systemctl status overlay-agent` and `journalctl -u overlay-agent` on that host.
 
       - alert: OverlayProblem
         expr: overlay_problems{severity=~"error|alarm"} > 0
@@ -17,8 +17,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The overlay on {{ $labels.instance }} has {{ $value }} problem(s) of severity {{ $labels.severity }}.
-          remedy: Run `overlay status` there. It names each one with its remedy. Alarms stay until the agent is restarted, also when their cause is gone.
+          summary: The overlay agent on {{ $labels.instance }} reports {{ $value }} problem(s) of severity {{ $labels.severity }}.
+          remedy: Run `overlay status` on that host to list each problem and its remedy. An alarm remains until the agent restarts, even after its cause is fixed.
 
       - alert: OverlayNetworkPlain
         expr: overlay_network_encrypted == 0
@@ -27,7 +27,7 @@ groups:
           severity: info
         annotations:
           summary: Network {{ $labels.network }} on {{ $labels.instance }} is not encrypted.
-          remedy: Make an encrypted one with `overlay network create --opt encrypted NAME` and attach the containers there. If it is plain on purpose, leave this rule out.
+          remedy: Create an encrypted network with `overlay network create --opt encrypted NAME` and attach the containers to it. If the network is intentionally unencrypted, remove this rule.
 
       - alert: OverlayNetworkClosed
         expr: overlay_network_closed == 1
@@ -35,8 +35,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Network {{ $labels.network }} carries nothing on {{ $labels.instance }}.
-          remedy: Run `overlay status` and `overlay doctor` there. They say what the host lacks.
+          summary: Network {{ $labels.network }} is closed on {{ $labels.instance }}, so its traffic is dropped.
+          remedy: Run `overlay status` and `overlay doctor` on that host to see which requirement is not met.
 
       - alert: OverlayPeerClosed
         expr: overlay_peer_closed == 1
@@ -44,8 +44,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Encrypted networks on {{ $labels.instance }} are closed to {{ $labels.peer }}.
-          remedy: Run `overlay keys status` to see who lags, and look whether the agent of {{ $labels.peer }} runs and TCP and UDP 7790 are open between both.
+          summary: "{{ $labels.instance }} has no live IPsec security associations with {{ $labels.peer }}, so traffic to that peer on encrypted networks is dropped."
+          remedy: Run `overlay keys status` to see which nodes are lagging. Check that the agent on {{ $labels.peer }} is running and that TCP and UDP port 7790 are open between the two hosts.
 
       - alert: OverlayDrops
         expr: sum by (instance, reason) (rate(overlay_dropped_packets_total{reason=~"NoOutboundSa|NoRoute|NoPeer|EncapFailed|DecapFailed|NotConfigured|UnknownSa|MulticastReplicationFailed"}[5m])) > 1
@@ -53,16 +53,16 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} drops {{ $value | humanize }} packets a second: {{ $labels.reason }}."
-          remedy: "`overlay dataplane events --follow` there shows samples with network and peer; docs/reference/drop-reasons.md explains the reason."
+          summary: "{{ $labels.instance }} is dropping {{ $value | humanize }} packets per second with reason {{ $labels.reason }}."
+          remedy: Run `overlay dataplane events --follow` on that host to see samples of the dropped packets with their network and peer. docs/reference/drop-reasons.md explains each reason.
 
       - alert: OverlayCleartextStopped
         expr: sum by (instance, reason) (increase(overlay_dropped_packets_total{reason=~"CleartextEncryptedVni|XfrmOutPolBlock|cleartext|PlainInEsp|SpoofedSpi"}[10m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: "A barrier on {{ $labels.instance }} stopped packets that were not encrypted as they must be: {{ $labels.reason }}."
-          remedy: Nothing left in clear. `overlay events --filter type=drop` there shows who sent them. XfrmOutPolBlock and cleartext come from the kernel, which only counts them. Then look in `overlay events` and in the host's own rules for software that changes IPsec or the firewall.
+          summary: "{{ $labels.instance }} dropped packets that were not encrypted as required (reason {{ $labels.reason }})."
+          remedy: No cleartext left the host. Run `overlay events --filter type=drop` on that host to identify the sender. The reasons XfrmOutPolBlock and cleartext are kernel counters and have no such events. Then check `overlay events` and the host's own rules for software that changes IPsec or the firewall.
 
       - alert: OverlayNodeLags
         expr: overlay_rotation_lagging == 1
@@ -70,8 +70,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.node }} is not ready for the new keys."
-          remedy: Run `overlay keys status` on a manager. It says what {{ $labels.node }} waits for. See whether its agent runs.
+          summary: "{{ $labels.node }} is not ready for the new key epoch."
+          remedy: Run `overlay keys status` on a manager to see why {{ $labels.node }} is lagging. Check that its agent is running.
 
       - alert: OverlayRotationStuck
         expr: overlay_rotation_phase_duration_seconds > 1800
@@ -79,8 +79,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The rotation of keys has not gone on for {{ $value | humanizeDuration }}, as {{ $labels.instance }} sees it."
-          remedy: Run `overlay keys status` on a manager. It names the nodes that lag. Without a quorum nothing is rotated.
+          summary: Key rotation has been in the same phase for {{ $value | humanizeDuration }}, as seen from {{ $labels.instance }}.
+          remedy: Run `overlay keys status` on a manager to list the lagging nodes. Keys cannot rotate while the managers have no quorum.
 
       - alert: OverlayKeysOld
         expr: overlay_epoch_age_seconds > 2 * overlay_rotation_interval_seconds
@@ -88,8 +88,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The keys on {{ $labels.instance }} are {{ $value | humanizeDuration }} old, twice as old as the policy wants."
-          remedy: Run `overlay status` on a manager. Without a quorum nothing is rotated. `overlay keys rotate --wait` changes them now.
+          summary: The keys on {{ $labels.instance }} are {{ $value | humanizeDuration }} old, more than twice the rotation interval.
+          remedy: Run `overlay status` on a manager, because keys cannot rotate while the managers have no quorum. To rotate the keys immediately, run `overlay keys rotate --wait`.
 
       - alert: OverlaySequenceSpace
         expr: overlay_peer_sa_sequence_ratio > 0.6 or overlay_peer_sa_volume_ratio > 0.6
@@ -97,8 +97,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of what its SAs to {{ $labels.peer }} may carry."
-          remedy: A rotation should have begun at half. Run `overlay keys rotate --wait`, and `overlay keys policy --interval` to change keys more often.
+          summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of the sequence numbers or byte limit of an IPsec security association to {{ $labels.peer }}."
+          remedy: A key rotation should have started at 50%. Run `overlay keys rotate --wait`, then shorten the rotation interval with `overlay keys policy --interval`.
 
       - alert: OverlayNoQuorum
         expr: overlay_managers_quorum == 0
@@ -106,8 +106,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The managers can decide nothing, as {{ $labels.instance }} sees it."
-          remedy: Traffic goes on. Start the managers that `overlay node ls` shows as down; docs/operation.md says what to do if half or more are lost.
+          summary: The managers have no quorum, as seen from {{ $labels.instance }}, so the cluster state cannot change.
+          remedy: Existing traffic continues. Start the managers that `overlay node ls` shows as down. If half or more of the managers are permanently lost, follow the recovery steps in docs/operation.md.
 
       - alert: OverlayPeerUnreachable
         expr: overlay_path_up == 0
@@ -115,8 +115,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Containers on {{ $labels.instance }} do not reach those on {{ $labels.peer }} over {{ $labels.network }} networks."
-          remedy: Run `overlay ping {{ $labels.peer }}` there. It names the port or protocol that a firewall drops.
+          summary: Containers on {{ $labels.instance }} cannot reach containers on {{ $labels.peer }} over {{ $labels.network }} networks.
+          remedy: Run `overlay ping {{ $labels.peer }}` on {{ $labels.instance }} to see which port or protocol a firewall is blocking.
 
       - alert: OverlayMapNearlyFull
         expr: overlay_map_entries / overlay_map_capacity > 0.9
@@ -124,8 +124,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The map {{ $labels.map }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full."
-          remedy: Raise its size below `[data_plane.map_sizes]` as docs/reference/configuration.md says under "Larger maps". That stops the host's traffic for some seconds.
+          summary: BPF map {{ $labels.map }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full.
+          remedy: Increase the size of the map in `[data_plane.map_sizes]`, as described under "Larger maps" in docs/reference/configuration.md. The procedure interrupts the host's overlay traffic for a few seconds.
 
       - alert: OverlayClock
         expr: abs(overlay_time_seconds - timestamp(overlay_time_seconds)) > 60
@@ -133,5 +133,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off that of Prometheus."
-          remedy: Let both follow a time server (`timedatectl`). Managers with wrong clocks are not believed, and certificates may seem expired.
+          summary: The clock on {{ $labels.instance }} differs from the Prometheus server's clock by {{ $value | humanizeDuration }}.
+          remedy: Synchronize both clocks with an NTP server (see `timedatectl`). Managers with incorrect clocks are not trusted, and certificates may appear to be expired.

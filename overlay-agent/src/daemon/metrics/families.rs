@@ -67,118 +67,118 @@ macro_rules! families {
 
 families! {
     BUILD: Info "overlay_build" "" ["version"]
-        "Release of the agent.";
+        "Version of the agent.";
     NODE: Info "overlay_node" "" ["node", "role"]
-        "Name and role of this node; absent while the host is in no cluster.";
+        "Name and role of this node. Absent while the host is not in a cluster.";
     STATE: Gauge "overlay_state" "" ["state"]
-        "1 for the part that this host has in a cluster, 0 for the others.";
+        "Cluster membership state of this host: 1 for the current state, 0 for all others.";
     START_TIME: Gauge "overlay_start_time" "seconds" []
-        "Start of the agent, since the Unix epoch.";
+        "Start time of the agent, in seconds since the Unix epoch.";
     TIME: Gauge "overlay_time" "seconds" []
-        "Clock of the host, since the Unix epoch.";
+        "Current time on the host's clock, in seconds since the Unix epoch.";
     PROBLEMS: Gauge "overlay_problems" "" ["severity"]
-        "Problems that `overlay status` shows now.";
+        "Number of problems that `overlay status` currently reports.";
 
     PEER_SENT_PACKETS: Counter "overlay_peer_sent" "packets" ["peer"]
-        "Frames of containers that were sent to a peer; a GSO packet counts as one.";
+        "Container frames sent to the peer. A GSO packet counts as one frame.";
     PEER_SENT_BYTES: Counter "overlay_peer_sent" "bytes" ["peer"]
-        "Bytes of these frames, without the outer headers.";
+        "Bytes of container frames sent to the peer, excluding the outer headers.";
     PEER_RECEIVED_PACKETS: Counter "overlay_peer_received" "packets" ["peer"]
-        "Frames for containers that a peer sent; a GRO packet counts as one.";
+        "Container frames received from the peer. A GRO packet counts as one frame.";
     PEER_RECEIVED_BYTES: Counter "overlay_peer_received" "bytes" ["peer"]
-        "Bytes of these frames, without the outer headers.";
+        "Bytes of container frames received from the peer, excluding the outer headers.";
 
     NETWORK_SENT_PACKETS: Counter "overlay_network_sent" "packets" ["network"]
-        "Packets that containers of this node sent into a network, since the first scrape.";
+        "Packets that this node's containers sent on the network since the first scrape.";
     NETWORK_SENT_BYTES: Counter "overlay_network_sent" "bytes" ["network"]
-        "Bytes of these packets.";
+        "Bytes that this node's containers sent on the network since the first scrape.";
     NETWORK_RECEIVED_PACKETS: Counter "overlay_network_received" "packets" ["network"]
-        "Packets that containers of this node got from a network, since the first scrape.";
+        "Packets that this node's containers received on the network since the first scrape.";
     NETWORK_RECEIVED_BYTES: Counter "overlay_network_received" "bytes" ["network"]
-        "Bytes of these packets.";
+        "Bytes that this node's containers received on the network since the first scrape.";
     NETWORK_ENDPOINTS: Gauge "overlay_network_endpoints" "" ["network"]
-        "Endpoints of this node in a network.";
+        "Number of endpoints that this node has in the network.";
     NETWORK_ENCRYPTED: Gauge "overlay_network_encrypted" "" ["network"]
-        "1 if the network is encrypted, 0 if it is plain.";
+        "1 if the network is encrypted, 0 if it is unencrypted.";
     NETWORK_CLOSED: Gauge "overlay_network_closed" "" ["network"]
-        "1 if the network carries nothing on this node; `overlay status` says why.";
+        "1 if the network is closed on this node, so its traffic is dropped. `overlay status` shows the reason.";
 
     SERVICE_BACKENDS: Gauge "overlay_service_backends" "" ["network", "service", "state"]
-        "Endpoints behind a service, in networks of this node's endpoints.";
+        "Number of backends of the service, by state. Covers only networks in which this node has endpoints.";
     SERVICE_CONNECTIONS: Counter "overlay_service" "connections" ["network", "service", "endpoint", "host"]
-        "Connections that clients of this node have opened to a backend; absent before the first.";
+        "Connections that clients on this node have opened to the backend. Absent until the first connection.";
     SERVICE_OPEN: Gauge "overlay_service_open" "connections" ["network", "service", "endpoint", "host"]
-        "Those of them that TCP has not ended, or by which UDP has sent lately.";
+        "Open connections from clients on this node to the backend: TCP connections that are not closed, and UDP flows with recent traffic.";
 
     DECRYPTED_PACKETS: Counter "overlay_decrypted" "packets" ["cpu"]
-        "Packets that a processor got from IPsec; a GRO packet counts as one.";
+        "Packets that IPsec decrypted, by CPU. A GRO packet counts as one packet.";
     DECRYPTED_BYTES: Counter "overlay_decrypted" "bytes" ["cpu"]
-        "Bytes of these packets. Where one processor has nearly all, `overlay doctor` says what helps.";
+        "Bytes that IPsec decrypted, by CPU. If one CPU handles almost all of them, run `overlay doctor` for advice.";
 
     DROPPED: Counter "overlay_dropped" "packets" ["layer", "reason", "direction"]
-        "Dropped packets, by the reasons of `overlay status`.";
+        "Dropped packets, by the drop reasons that `overlay status` shows.";
 
     EPOCH: Gauge "overlay_epoch" "" []
-        "Number of the key epoch that traffic belongs to.";
+        "Number of the key epoch that traffic currently uses.";
     EPOCH_AGE: Gauge "overlay_epoch_age" "seconds" []
-        "Time since the last rotation of keys began.";
+        "Time since the last key rotation started.";
     ROTATION_INTERVAL: Gauge "overlay_rotation_interval" "seconds" []
-        "Time from one rotation of keys to the next, as the cluster's policy says.";
+        "Interval between key rotations, as set in the cluster's key policy.";
     ROTATION_PHASE: Gauge "overlay_rotation_phase_duration" "seconds" []
-        "How long the present phase of a rotation has taken; 0 while none is under way.";
+        "Time spent in the current phase of a key rotation, or 0 if no rotation is in progress.";
     ROTATION_LAGGING: Gauge "overlay_rotation_lagging" "" ["node"]
-        "1 for each node that is not ready in the newest epoch; only the leading manager knows.";
+        "1 for each node that is not ready for the newest key epoch. Only the leader reports this metric.";
     PEER_CLOSED: Gauge "overlay_peer_closed" "" ["peer"]
-        "1 if encrypted networks are closed to the peer, because it has no live SAs with this node.";
+        "1 if this node has no live IPsec security associations (SAs) with the peer, so traffic to the peer on encrypted networks is dropped.";
     PEER_SA_EPOCH: Gauge "overlay_peer_sa_epoch" "" ["peer"]
-        "Epoch of the SAs that carry the traffic to a peer.";
+        "Key epoch of the SAs that carry traffic to the peer.";
     PEER_SA_AGE: Gauge "overlay_peer_sa_age" "seconds" ["peer"]
-        "How long this node has been sending in these SAs.";
+        "Time since this node started sending to the peer with the current SAs.";
     PEER_SA_SEQUENCE: Gauge "overlay_peer_sa_sequence" "ratio" ["peer"]
-        "Used part of the sequence numbers, of the SA to the peer that used most.";
+        "Fraction of the sequence numbers that the most-used SA to the peer has consumed.";
     PEER_SA_BYTES: Gauge "overlay_peer_sa_volume" "ratio" ["peer"]
-        "Used part of the bytes after which an SA ends, if one SA carried all traffic to the peer.";
+        "Fraction of an SA's byte limit that has been consumed, assuming that a single SA carried all traffic to the peer.";
 
     PATH_UP: Gauge "overlay_path_up" "" ["peer", "network"]
-        "1 if the peer answers probes on the data path of plain or encrypted networks, 0 if not; absent while the node is down.";
+        "1 if the peer responds to data-plane probes, 0 if not. The `network` label is `plain` (unencrypted) or `encrypted`. Absent while the peer is down.";
     PATH_LOSS: Gauge "overlay_path_loss" "ratio" ["peer", "network"]
-        "Part of the latest probes that got no answer.";
+        "Fraction of recent probes to the peer that received no response.";
     PATH_ROUND_TRIP: Gauge "overlay_path_round_trip" "seconds" ["peer", "network"]
-        "Time of the latest probe, there and back.";
+        "Round-trip time of the latest probe to the peer.";
 
     PASSES: Histogram "overlay_reconciler_pass" "seconds" ["pass"]
-        "Time that the reconciler took to follow a change, or to check the whole data path.";
+        "Duration of reconciler passes. A `follow` pass applies a change, and a `check` pass verifies the whole data plane.";
     REPAIRS: Counter "overlay_reconciler_repairs" "" []
-        "Repairs of what other software changed.";
+        "Number of times the reconciler repaired data-plane state that other software had changed.";
 
     NODES: Gauge "overlay_nodes" "" ["state"]
-        "Nodes of the cluster, as gossip sees them.";
+        "Number of nodes in the cluster, by their state according to gossip.";
     GOSSIP_SENT: Counter "overlay_gossip_sent" "messages" []
-        "Messages of gossip that were sent to other nodes.";
+        "Gossip messages sent to other nodes.";
     GOSSIP_RECEIVED: Counter "overlay_gossip_received" "messages" []
-        "Messages of gossip that other nodes sent and this one accepted.";
+        "Gossip messages received from other nodes and accepted.";
     GOSSIP_REFUSED: Counter "overlay_gossip_refused" "messages" ["reason"]
-        "Messages of gossip that were refused, by the reasons of `overlay status`.";
+        "Gossip messages rejected, by the reasons that `overlay status` shows.";
     GOSSIP_UNSENT: Counter "overlay_gossip_unsent" "messages" []
-        "Messages of gossip that could not be sent.";
+        "Gossip messages that could not be sent.";
 
     MANAGERS: Gauge "overlay_managers" "" []
-        "Managers of the cluster.";
+        "Number of managers in the cluster.";
     MANAGERS_REACHABLE: Gauge "overlay_managers_reachable" "" []
-        "Managers that this node reaches, itself included.";
+        "Number of managers that this node can reach, including itself if it is a manager.";
     MANAGERS_QUORUM: Gauge "overlay_managers_quorum" "" []
-        "1 if the managers can decide, as far as this node knows.";
+        "1 if the managers have a quorum, as seen from this node.";
     MANAGER_LEADS: Gauge "overlay_manager_leads" "" []
-        "1 on the manager that leads, 0 on the others.";
+        "1 on the Raft leader, 0 on the other managers.";
     MANAGER_VOTERS: Gauge "overlay_manager_voters" "" []
-        "Managers with a vote; only managers know.";
+        "Number of managers that are Raft voters. Only managers report this metric.";
     MANAGER_LOG: Gauge "overlay_manager_log_index" "" []
-        "Last entry of this manager's log.";
+        "Index of the last entry in this manager's Raft log.";
     MANAGER_APPLIED: Gauge "overlay_manager_applied_index" "" []
-        "Last entry of the log that is in force on this manager.";
+        "Index of the last Raft log entry that this manager has applied.";
 
     MAP_ENTRIES: Gauge "overlay_map_entries" "" ["map"]
-        "Entries of a BPF map, as the reconciler left it.";
+        "Number of entries in the BPF map after the last reconciler pass.";
     MAP_CAPACITY: Gauge "overlay_map_capacity" "" ["map"]
-        "Entries that a BPF map can have.";
+        "Maximum number of entries in the BPF map.";
 }

@@ -68,19 +68,21 @@ pub async fn serve(agent: Arc<Agent>, address: SocketAddr, mut stop: watch::Rece
         }
     };
     agent.report("metrics", None);
-    tracing::info!(%address, "metrics are served");
+    tracing::info!(%address, "serving metrics");
     MetricsServer::new(source).serve(listener, stop).await;
 }
 
 fn unserved(address: SocketAddr, error: &io::Error) -> Problem {
     let (why, remedy) = match error.kind() {
         io::ErrorKind::AddrInUse => (
-            "another program has the port".to_owned(),
-            "stop that (`ss -ltnp` names it), or set another port in `metrics.listen` and restart the agent",
+            "another program is using the port".to_owned(),
+            "stop that program (`ss -ltnp` shows it), or set another port in `metrics.listen` \
+             and restart the agent",
         ),
         io::ErrorKind::AddrNotAvailable => (
-            "this host does not have the address".to_owned(),
-            "give it to the host, or set another in `metrics.listen` and restart the agent",
+            "the address is not assigned to this host".to_owned(),
+            "assign the address to this host, or set another address in `metrics.listen` and \
+             restart the agent",
         ),
         _ => (
             error.to_string(),
@@ -91,7 +93,7 @@ fn unserved(address: SocketAddr, error: &io::Error) -> Problem {
         severity: Severity::Warning,
         code: ProblemCode::METRICS_UNAVAILABLE,
         subjects: Vec::new(),
-        message: format!("no metrics are served at {address}, because {why}"),
+        message: format!("cannot serve metrics at {address}: {why}"),
         remedy: remedy.to_owned(),
     }
 }

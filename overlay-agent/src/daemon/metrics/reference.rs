@@ -13,8 +13,9 @@ fn document(name: &str) -> PathBuf {
 
 fn reference() -> String {
     let mut text = format!(
-        "{HEADING}\nMade of the agent's own list. A histogram has `_bucket`, `_sum` and `_count`.\n\n\
-         | metric | type | labels | is |\n|---|---|---|---|\n"
+        "{HEADING}\nThis table is generated from the agent's source code. The series of a \
+         histogram have the suffixes `_bucket`, `_sum` and `_count`.\n\n\
+         | Metric | Type | Labels | Description |\n|---|---|---|---|\n"
     );
     for family in families::ALL {
         let labels = family.labels.iter().map(|label| format!("`{label}`"));
@@ -36,7 +37,7 @@ fn the_documentation_lists_these_metrics() {
     let at = page.find(HEADING).expect("a list of metrics");
     assert!(
         page[at..] == reference(),
-        "docs/monitoring/README.md lists other metrics: `cargo test -p overlay-agent --lib -- --ignored write_reference` writes it"
+        "docs/monitoring/README.md is out of date: regenerate it with `cargo test -p overlay-agent --lib -- --ignored write_reference`"
     );
 }
 

@@ -47,7 +47,7 @@ impl<S: Source> MetricsServer<S> {
 
     async fn answer<B: Body>(self: Arc<Self>, request: Request<B>) -> Answer {
         if request.uri().path() != PATH {
-            let said = format!("there is nothing here: the metrics are at {PATH}\n");
+            let said = format!("not found: the metrics are at {PATH}\n");
             return refusal(StatusCode::NOT_FOUND, said);
         }
         if request.method() != Method::GET {
@@ -57,7 +57,9 @@ impl<S: Source> MetricsServer<S> {
         let accept: Vec<_> = accept.filter_map(|value| value.to_str().ok()).collect();
         let format = TextFormat::accepted(&accept.join(","));
         let Ok(readings) = timeout(READ, self.read()).await else {
-            let said = "the agent is busy: see `overlay status`, and scrape again\n".to_owned();
+            let said = "timed out reading the metrics because the agent is busy: check `overlay \
+                 status`, then scrape again\n"
+                .to_owned();
             return refusal(StatusCode::SERVICE_UNAVAILABLE, said);
         };
         match expose(readings, format) {
