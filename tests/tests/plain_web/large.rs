@@ -89,13 +89,13 @@ fn a_host_is_found_among_a_thousand(browser: &Browser) -> Result<()> {
     browser.click("#map .cell.silent")?;
     browser.shows(
         "#details",
-        &[&lost, "4 minutes ago", "look at its power"],
+        &[&lost, "4 minutes ago", "check the host's power"],
         SOON,
     )?;
     browser.picture("1000-lost")?;
     browser.press(ESCAPE)?;
 
-    browser.shows(".legend", &["Of each host's busiest paths"], SOON)?;
+    browser.shows(".legend", &["Only each host's busiest paths"], SOON)?;
     browser.evaluate(
         "document.querySelector('#map .line.encrypted').focus()",
         &[],
@@ -128,11 +128,11 @@ fn a_host_is_found_among_a_thousand(browser: &Browser) -> Result<()> {
     is_tidy(browser)?;
 
     browser.click("a[href='#containers']")?;
-    browser.shows("main", &["The first 200 of 4,500 rows"], SOON)?;
+    browser.shows("main", &["Showing the first 200 of 4,500 rows"], SOON)?;
     browser.press("/backup-992")?;
     browser.shows(
         "tbody tr:only-child",
-        &["backup-992", "node-992", "plain"],
+        &["backup-992", "node-992", "unencrypted"],
         SOON,
     )?;
     is_tidy(browser)

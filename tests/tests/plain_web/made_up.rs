@@ -118,8 +118,8 @@ impl Shop {
             .filter(|((_, network), _)| *network == "encrypted");
         let encrypted: u64 = encrypted.map(|(_, link)| link[0]).sum();
         let links = links.iter().map(|((peer, network), [sent, received])| {
-            let message = format!("{} does not answer {} over IP protocol 50 (ESP)", host_name(*peer), host_name(host));
-            let blocked = self.is_lost(*peer).then(|| problem("error", &message, "look at the links of both hosts"));
+            let message = format!("{} does not respond to {} over IP protocol 50 (ESP)", host_name(*peer), host_name(host));
+            let blocked = self.is_lost(*peer).then(|| problem("error", &message, "check the network links of both hosts"));
             json!({
                 "peer": host_name(*peer), "network": network, "per_second": rates(*sent, *received), "closed": false,
                 "latency_microseconds": 180 + (host + peer) * 37 % 400, "loss_percent": 0, "mtu": 1422, "blocked": blocked,
@@ -175,7 +175,7 @@ impl Shop {
             "traffic": traffic,
             "load": {
                 "soft_interrupts_percent": ((sent + received) / 9_000_000).min(70),
-                "limit": is_full.then(|| problem("warning", "eth0 carries 94% of its 10 Gbit/s", "give the host a faster link")),
+                "limit": is_full.then(|| problem("warning", "eth0 is using 94% of its 10 Gbit/s", "give the host a faster link")),
                 "device": {
                     "name": "eth0", "speed_megabits": 10_000, "sent_bytes_per_second": sent, "received_bytes_per_second": received,
                     "used_percent": if is_full { 94 } else { (sent.max(received) / 12_500_000).min(70) },
@@ -186,8 +186,8 @@ impl Shop {
         let address = format!("198.18.{}.{}", host / 250, host % 250 + 1);
         let lost = problem(
             "error",
-            &format!("{name} does not answer at {address}:7790"),
-            "look at its power and its link",
+            &format!("{name} does not respond at {address}:7790"),
+            "check the host's power and network link",
         );
         json!({
             "name": name, "role": if host < 3 { "manager" } else { "worker" }, "availability": "active", "status": "ready",

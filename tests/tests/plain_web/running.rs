@@ -66,7 +66,7 @@ fn the_page_says_what_containers_do_and_what_befalls_the_cluster() -> Result<()>
     kill_process(process, Signal::INT)?;
     ensure!(web.process.wait()?.success(), "Ctrl-C is an ordinary end");
     browser
-        .shows("#trouble", &["overlay web has ended"], SOON)
+        .shows("#trouble", &["overlay web is no longer running"], SOON)
         .map(drop)
 }
 
@@ -136,7 +136,7 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
         ["node-1", "node-3"],
     ]
     .map(|[one, other]| format!("#map {}", thing(&["line", one, other, "plain"])));
-    browser.shows(&fast, &["plain", "Mbit/s"], SOON)?;
+    browser.shows(&fast, &["unencrypted", "Mbit/s"], SOON)?;
     browser.click(&format!("{fast} text"))?;
     shows_rate(browser, "To node-2", 8.0)?;
     browser.shows(
@@ -165,7 +165,7 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
     shows_rate(browser, "Sent", 0.96)?;
     let parts = [
         "billing",
-        "node-3 · plain",
+        "node-3 · unencrypted",
         "round trip",
         "orders",
         "node-2 · local",
@@ -179,7 +179,7 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
         "#details",
         &[
             "of 10 Gbit/s",
-            "of a core",
+            "of one CPU",
             "0/s on wire0",
             "epoch 1, ",
             MARKUP,
@@ -205,7 +205,7 @@ fn lists_are_searched(browser: &Browser, shop: &Shop) -> Result<()> {
             "onerror",
             &["node-2", "ready", "worker", version, "now", MARKUP][..],
         ),
-        ("networks", "BLUE", &["blue", "plain", "\t4\t3\t"]),
+        ("networks", "BLUE", &["blue", "unencrypted", "\t4\t3\t"]),
         (
             "containers",
             &format!("{orders}, node-2"),
@@ -259,7 +259,7 @@ fn the_keyboard_reaches_the_map(browser: &Browser) -> Result<()> {
     ensure!(is_there()?, "the focus is lost while the map changes");
     browser.press(ESCAPE)?;
     browser
-        .shows("#details", &["as node-1 sees it"], SOON)
+        .shows("#details", &["As seen from node-1"], SOON)
         .map(drop)
 }
 
@@ -277,11 +277,7 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
         )?)
     };
     cluster.overlay(1, &["keys", "rotate"])?;
-    promptly(
-        "a rotation",
-        "#details",
-        &["A rotation of all keys began: epoch 2"],
-    )?;
+    promptly("a rotation", "#details", &["Key rotation started: epoch 2"])?;
     browser.shows("#keys", &["epoch 2"], SOON)?;
 
     // Between two hosts that both still answer the one that is asked.
@@ -295,7 +291,7 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
     cluster.unblock()?;
     browser.shows(
         "#details",
-        &["path between node-2 and node-3 is open again"],
+        &["path between node-2 and node-3 is no longer blocked"],
         SOON,
     )?;
 
@@ -305,7 +301,11 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
         thing(&["line", "node-2", "node-3", "plain"])
     );
     promptly("a cut wire", &both, &["node-3"])?;
-    browser.shows("#cluster", &["2 of 3 hosts", "no answer from node-3"], SOON)?;
+    browser.shows(
+        "#cluster",
+        &["2 of 3 hosts", "no response from node-3"],
+        SOON,
+    )?;
     browser.picture("running-cut")?;
 
     cluster.overlay(1, &["node", "rm", "--force", "--yes", "node-3"])?;

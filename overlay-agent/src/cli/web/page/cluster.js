@@ -72,7 +72,12 @@ function host(told) {
   const { report, silence, name } = told;
   const missed = report?.traffic?.missed_per_second;
   const uncounted = missed
-    ? { severity: "warning", message: `no room to count ${missed} packets a second: rates are too low`, remedy: "" }
+    ? {
+      severity: "warning",
+      message:
+        `the flow table is full: ${missed} packets per second are not counted, so the displayed rates are too low`,
+      remedy: "",
+    }
     : null;
   const own = [...report?.problems ?? [], report?.load.limit, uncounted].flatMap((problem) =>
     problem ? { ...problem, message: `${name}: ${problem.message}` } : []

@@ -9,7 +9,7 @@
 import { blockages, fastest, id } from "./cluster.js";
 import { h } from "./dom.js";
 import * as words from "./words.js";
-import { count, latency, NONE, percent, rate } from "./words.js";
+import { count, latency, NONE, percent, rate, stateName } from "./words.js";
 
 /** Items of each list in the panel. */
 const FEW = 8;
@@ -42,7 +42,7 @@ export function summary({ overview, hosts, lines, containers }) {
       silent.length ? "bad" : "good",
       `${answering.toLocaleString("en")} of ${count(all.length, "host")}`,
       silent.length
-        ? `no answer from ${silent.map((host) => host.name).join(", ")}`
+        ? `no response from ${silent.map((host) => host.name).join(", ")}`
         : count(containers.size, "container"),
       silent[0]?.id,
     ),
@@ -50,29 +50,31 @@ export function summary({ overview, hosts, lines, containers }) {
       "Traffic",
       blocked ? "bad" : "good",
       rate(total("encrypted") + total("plain")),
-      blocked ? `${count(blocked, "path")} blocked` : "between hosts, no path blocked",
+      blocked ? `${count(blocked, "path")} blocked` : "between hosts; no blocked paths",
     ),
     tile(
       "Encryption",
       isPlain || egress.length ? "warning" : "good",
-      isPlain ? plain.length ? count(plain.length, "plain network") : "plain networks" : "all networks",
+      isPlain
+        ? plain.length ? count(plain.length, "unencrypted network") : "unencrypted networks"
+        : "all networks encrypted",
       [
-        isPlain && `${rate(total("plain"))} in clear: ${plain.join(", ") || "ask a manager"}`,
-        egress.length > 0 && `with a way out in clear: ${egress.join(", ")}`,
-      ].filter(Boolean).join("; ") || "nothing in clear between hosts",
+        isPlain && `${rate(total("plain"))} unencrypted: ${plain.join(", ") || "see a manager for the network names"}`,
+        egress.length > 0 && `unencrypted egress: ${egress.join(", ")}`,
+      ].filter(Boolean).join("; ") || "no cleartext between hosts",
     ),
     tile(
       "Keys",
       isRotating ? "neutral" : "good",
       isRotating ? `rotating: ${epoch.phase}` : `${words.duration(epoch.age_seconds)} old`,
-      `epoch ${epoch.number}, next in ${words.duration(words.between(overview.time, epoch.next_rotation))}`,
+      `epoch ${epoch.number}, next rotation in ${words.duration(words.between(overview.time, epoch.next_rotation))}`,
     ),
     tile(
       "Bottleneck",
       limited ? "warning" : "good",
       limited?.name ?? "none",
       limited?.report?.load.limit?.message ??
-        (answering < all.length ? "of those that answer" : "no host is at a limit"),
+        (answering < all.length ? "among the hosts that respond" : "no host is at a limit"),
       limited?.id,
     ),
   ];
@@ -99,7 +101,11 @@ export function details(cluster, scene, selected, news) {
     ),
     host && ofHost(cluster, host) || line && ofLine(cluster, line) || container && ofContainer(cluster, container) ||
     bundle && ofBundle(cluster, bundle) ||
-    title("Gone", "neutral", `This ${kind} is not there any more.`),
+    title(
+      "Not found",
+      "neutral",
+      `The selected ${["line", "bundle"].includes(kind) ? "path" : kind} no longer exists.`,
+    ),
   ];
 }
 
@@ -113,18 +119,18 @@ function ofCluster({ hosts, lines, overview }, news) {
   const problems = [...all.flatMap((host) => host.problems), ...blockages(cut)];
   const { hidden } = overview.networks;
   if (hidden.length) {
-    const message = `Other hosts tell this worker nothing of ${hidden.join(", ")}`;
+    const message = `This host is a worker, so other hosts do not report these networks to it: ${hidden.join(", ")}`;
     problems.push({ severity: "warning", message, remedy: "run `overlay web` on a manager" });
   }
   return [
     title(
-      problems.length ? count(problems.length, "problem") : "All is well",
+      problems.length ? count(problems.length, "problem") : "No problems",
       problems.some((it) => it.severity !== "warning") ? "bad" : problems.length ? "warning" : "good",
-      `as ${overview.node} sees it. Select a host, a line or a container for more.`,
+      `As seen from ${overview.node}. Select a host, a line or a container for details.`,
     ),
     advice(problems.sort((a, b) => +(a.severity === "warning") - +(b.severity === "warning")), false),
     section("Busiest paths", fastest(lines.values()).filter((line) => line.rate).slice(0, 3).map((it) => lineItem(it))),
-    section("Last events", news.map(({ time, text, tone }) => timed(time, text, tone))),
+    section("Recent events", news.map(({ time, text, tone }) => timed(time, text, tone))),
   ];
 }
 
@@ -144,15 +150,15 @@ function ofHost({ overview }, host) {
       "Last seen": words.lastSeen(host, overview.time),
       Sent: device && rate(host.sent),
       Received: device && rate(host.received),
-      Link: device && (speed ? meter(device.used_percent, ` of ${rate(speed * 125_000)}`) : "speed unknown"),
-      "Soft interrupts": report && meter(report.load.soft_interrupts_percent, " of a core"),
+      "Link usage": device && (speed ? meter(device.used_percent, ` of ${rate(speed * 125_000)}`) : "speed unknown"),
+      "Soft interrupts": report && meter(report.load.soft_interrupts_percent, " of one CPU"),
       "Queue drops": device && `${device.dropped_per_second}/s on ${device.name}`,
       Keys: report && (report.epoch === overview.epoch.number ? words.keys(overview) : `epoch ${report.epoch}`),
       Labels: words.labels(host.labels),
     }),
     section("Paths", lines.map((line) => lineItem(line, host))),
     overview.hosts.length > FEW && lines.length > 0 &&
-    h("button", { type: "button", class: "action", "data-open": host.id }, "Show it with its busiest peers"),
+    h("button", { type: "button", class: "action", "data-open": host.id }, "Show this host and its busiest peers"),
     section(
       "Containers",
       fastest(host.containers).map((it) => item(it.id, it.name, it.rate ? rate(it.rate) : "idle", it.network)),
@@ -185,13 +191,13 @@ function ofLine({ overview }, line) {
   const plain = {
     severity: "warning",
     message: "This traffic is not encrypted.",
-    remedy: "make its networks with `--opt encrypted`",
+    remedy: "to encrypt it, recreate the networks with `--opt encrypted`",
   };
   return [
     title(
       `${ends[0].name} and ${ends[1].name}`,
       line.state,
-      `${line.state === "blocked" ? "blocked: " : ""}${network} networks`,
+      `${line.state === "blocked" ? "blocked: " : ""}${stateName(network)} networks`,
     ),
     advice([...ends.flatMap((end) => end.silence ?? []), ...blockages([line]), ...network === "plain" ? [plain] : []]),
     facts({
@@ -201,7 +207,7 @@ function ofLine({ overview }, line) {
       Keys: network === "plain" || links.some((link) => link.closed) ? "none" : words.keys(overview),
     }),
     section(
-      "Who talks",
+      "Traffic between containers",
       fastest(talks).map((it) => item(it.container.id, `${it.container.name} ↔ ${it.name}`, rate(it.rate))),
     ),
     drops(ends.flatMap((end) => end.report?.traffic?.dropped ?? []).filter(isBetween), []),
@@ -221,7 +227,7 @@ function ofBundle({ overview, unlisted }, { ends, state, lines, rate: total }) {
   const hosts = [...new Set(lines.flatMap((line) => line.ends))];
   const all = hosts.flatMap((host) => host.report?.events ?? []);
   return [
-    title(`${ends[0].name} and ${ends[1].name}`, state, `${count(lines.length, "path")}, ${state}`),
+    title(`${ends[0].name} and ${ends[1].name}`, state, `${count(lines.length, "path")}, ${stateName(state)}`),
     advice(blockages(lines)),
     facts({
       Rate: `${unlisted.links ? "at least " : ""}${rate(total)}`,
@@ -268,14 +274,18 @@ function ofContainer({ overview, inventory }, { name, network, host, endpoint, t
   const partner = (/** @type {api.Partner} */ it) =>
     item(
       it.node && id("container", it.node, network, it.name),
-      it.service ? `${it.name} by ${it.service}` : it.name,
+      it.service ? `${it.name} via ${it.service}` : it.name,
       rate(it.per_second.sent_bytes + it.per_second.received_bytes),
-      [it.node, it.encryption, it.round_trip_microseconds && `${latency(it.round_trip_microseconds)} round trip`]
+      [
+        it.node,
+        stateName(it.encryption),
+        it.round_trip_microseconds && `${latency(it.round_trip_microseconds)} round trip`,
+      ]
         .filter(Boolean).join(" · "),
     );
   const fault = endpoint?.problem ? [{ severity: "error", message: endpoint.problem, remedy: "" }] : [];
   return [
-    title(name, kind, `in ${network}, ${isEncrypted ? "an encrypted" : "a plain"} network`),
+    title(name, kind, `in ${network}, ${isEncrypted ? "an encrypted" : "an unencrypted"} network`),
     advice([...fault, ...host.silence ? [host.silence] : [], ...blockages(lines)]),
     facts({
       Host: h("button", { type: "button", "data-select": host.id }, host.name),
@@ -286,8 +296,8 @@ function ofContainer({ overview, inventory }, { name, network, host, endpoint, t
       Keys: isEncrypted ? words.keys(overview) : "none",
       Labels: endpoint && words.labels(endpoint.labels),
     }),
-    section("Talks with", partners.map(partner), traffic?.other_partners),
-    section("Over the paths", lines.map((line) => lineItem(line, host))),
+    section("Talks to", partners.map(partner), traffic?.other_partners),
+    section("Paths used", lines.map((line) => lineItem(line, host))),
     drops(dropped ?? [], []),
     events(host.report?.events.filter((it) => it.name === name || it.attributes.endpoint === name) ?? []),
   ];
@@ -335,7 +345,7 @@ function advice(problems, saysNothing = true) {
       remedy && h("p", {}, commands(remedy)),
     )
   );
-  return section("What to do", items.length || !saysNothing ? items : [h("li", { class: "faint" }, "Nothing.")]);
+  return section("Problems", items.length || !saysNothing ? items : [h("li", { class: "faint" }, "None.")]);
 }
 
 /**
@@ -366,7 +376,7 @@ function lineItem(line, from) {
     `loss ${percent(link?.loss_percent)}`,
     `MTU ${link?.mtu ?? NONE}`,
   ];
-  const note = [line.state, ...line.state === "blocked" ? [] : figures].join(" · ");
+  const note = [stateName(line.state), ...line.state === "blocked" ? [] : figures].join(" · ");
   return item(line.id, h("span", { class: `tone ${line.state}` }, name), rate(line.rate), note);
 }
 
@@ -384,7 +394,7 @@ function drops(flows, counted) {
         null,
         it.text,
         count(it.lately ?? it.packets, "packet"),
-        `${words.place(it.direction)}, within the last hour`,
+        `${words.place(it.direction)}, in the last hour`,
       )
     ),
   ];
@@ -395,7 +405,7 @@ function drops(flows, counted) {
 function events(all) {
   const newest = all.toSorted((a, b) => Date.parse(b.time) - Date.parse(a.time)).slice(0, FEW);
   const items = newest.map((event) => timed(event.time, words.sentence(event), "neutral"));
-  return section("Last events", items.length ? items : [h("li", { class: "faint" }, "None lately.")]);
+  return section("Recent events", items.length ? items : [h("li", { class: "faint" }, "None.")]);
 }
 
 /** @type {(time: string, text: string, tone: string) => Content} */

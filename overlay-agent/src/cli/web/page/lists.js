@@ -12,7 +12,7 @@ import { compare, count, labels, lastSeen, NONE, parties, percent, place, rate }
 
 /** Rows that are shown; the search finds the others. */
 const SHOWN = 200;
-const STATES = { good: "ready", warning: "warning", bad: "has problems", silent: "no answer" };
+const STATES = { good: "ready", warning: "warning", bad: "has problems", silent: "no response" };
 
 /** @type {(order: number | null | undefined, text: (value: number) => string) => Cell} */
 const figure = (order, text) => typeof order === "number" ? { order, text: text(order) } : { order: -1, text: NONE };
@@ -20,7 +20,7 @@ const figure = (order, text) => typeof order === "number" ? { order, text: text(
 const encryption = (encrypted) =>
   encrypted === undefined
     ? { text: NONE }
-    : { text: encrypted ? "encrypted" : "plain", tone: encrypted ? "encrypted" : "plain" };
+    : { text: encrypted ? "encrypted" : "unencrypted", tone: encrypted ? "encrypted" : "plain" };
 /** @type {(number: number) => string} */
 const number = (value) => value.toLocaleString("en");
 
@@ -35,7 +35,7 @@ export const LISTS = {
       "Last seen",
       "Sent",
       "Received",
-      "Link",
+      "Link usage",
       "Soft IRQ",
       "Queue drops",
       "Labels",
@@ -80,11 +80,11 @@ export const LISTS = {
         "VNI",
         "Containers",
         "Hosts",
-        unlisted.containers ? "Rate, at least" : "Rate",
+        unlisted.containers ? "Rate (at least)" : "Rate",
         "Labels",
       ],
       order: 0,
-      empty: "There is no network yet: overlay network create --opt encrypted NAME makes one.",
+      empty: "No networks yet. To create one, run: overlay network create --opt encrypted NAME",
       rows: inventory.networks.map((network) => ({
         key: network.name,
         cells: [
@@ -112,14 +112,16 @@ export const LISTS = {
         "Sent",
         "Received",
         "Retransmits",
-        "With",
+        "Talks to",
         "Addresses",
         "Labels",
       ],
       order: 4,
-      empty: "No container is attached yet.",
+      empty: "No containers are attached yet.",
       note: unlisted.containers
-        ? `${count(unlisted.containers, "slower container")} have no rates here: select their host.`
+        ? `Rates are omitted for ${
+          count(unlisted.containers, "low-traffic container")
+        }. Select a host to load its rates.`
         : "",
       rows: [...containers.values()].map(({ id, name, host, network, endpoint, traffic }) => ({
         key: id,
@@ -143,7 +145,7 @@ export const LISTS = {
   services: ({ inventory }) => ({
     head: ["Service", "Network", "Addresses", "Ports", "Ready", "Backends"],
     order: 0,
-    empty: "There is no service yet: overlay service create makes one.",
+    empty: "No services yet. To create one, run: overlay service create",
     rows: inventory.services.map(({ name, network, addresses, ports, backends }) => {
       const ready = backends.filter((backend) => backend.state === "ready").length;
       const tone = !ready ? "bad" : ready < backends.length ? "warning" : "good";
@@ -163,9 +165,9 @@ export const LISTS = {
   }),
 
   drops: ({ hosts }) => ({
-    head: ["Host", "What", "Where", "Packets", "When", "Reason"],
+    head: ["Host", "Description", "Location", "Packets", "Period", "Reason"],
     order: 3,
-    empty: "Nothing was dropped within the last hour.",
+    empty: "No packets were dropped in the last hour.",
     rows: [...hosts.values()].flatMap((host) => [
       ...(host.report?.traffic?.dropped ?? []).map((flow) => ({
         key: id(host.name, parties(flow), String(flow.client.port)),
@@ -175,7 +177,7 @@ export const LISTS = {
           flow.drop?.text ?? "",
           `${parties(flow)} in ${flow.network}`,
           figure(flow.client.dropped + flow.server.dropped, number),
-          "while watched",
+          "while monitoring",
           flow.drop?.reason ?? "",
         ],
       })),
@@ -235,6 +237,6 @@ export function table(list, { search, selected, order = list.order }) {
     ),
     list.note && h("p", { class: "empty" }, list.note),
     found.length > SHOWN &&
-    h("p", { class: "empty" }, `The first ${SHOWN} of ${count(found.length, "row")}: search for others.`),
+    h("p", { class: "empty" }, `Showing the first ${SHOWN} of ${count(found.length, "row")}. Search to find others.`),
   ];
 }

@@ -79,7 +79,7 @@ async function keepAsking(name, query, take) {
       const arrived = performance.now();
       const text = await answer?.text().catch(() => undefined);
       troubles[name] = text === undefined || answer?.status === 403
-        ? "overlay web has ended. Run it again, and open the address that it prints."
+        ? "overlay web is no longer running. Start it again and open the address that it prints."
         : answer?.ok
         ? ""
         : text;
@@ -88,7 +88,7 @@ async function keepAsking(name, query, take) {
         draw();
       } catch (error) {
         reportError(error);
-        show(element("trouble"), `The agent's answer cannot be shown: ${error}`);
+        show(element("trouble"), `Cannot display the agent's response: ${error}`);
       }
       work = performance.now() - (name === "inventory" ? begun : arrived);
     }

@@ -6,7 +6,7 @@
 import { fastest, id, matches } from "./cluster.js";
 import { h } from "./dom.js";
 import { HEAD, ROW } from "./layout.js";
-import { compare, count, labels, rate } from "./words.js";
+import { compare, count, labels, rate, stateName } from "./words.js";
 
 /** @typedef {{ selected: string, search: string, isSelected: (line: Line) => boolean, partners: Set<string> }} Focus */
 /** @typedef {NonNullable<Scene["card"]>} Card */
@@ -22,7 +22,7 @@ const TAG = { width: 90, height: 22 };
 const DOTS = 3;
 /** A card of so many pixels has room for rates. */
 const WIDE = 180;
-const STATES = { good: "", warning: "has a warning", bad: "has problems", silent: "no answer" };
+const STATES = { good: "", warning: "has a warning", bad: "has problems", silent: "no response" };
 
 /**
  * What is selected, and the lines and containers that belong to it.
@@ -73,16 +73,18 @@ export function map(scene, focus) {
     h(
       "div",
       { class: "legend" },
-      scope && h("button", { type: "button", "data-open": id("others") }, `← All hosts, not only ${scope.name}`),
+      scope &&
+        h("button", { type: "button", "data-open": id("others") }, `← Back to all hosts (showing ${scope.name})`),
       ["encrypted", "plain", "blocked"].map((state) =>
-        h("span", {}, h("svg", { width: 34, height: 10, class: state }, stroke("M3 5H31", state, 3)), state)
+        h("span", {}, h("svg", { width: 34, height: 10, class: state }, stroke("M3 5H31", state, 3)), stateName(state))
       ),
       h(
         "span",
         { class: "faint" },
         hint,
-        all.length > bundles.length ? `${count(all.length - bundles.length, "slower line")} left out. ` : "",
-        scene.isPartial ? "Of each host's busiest paths; thicker is faster." : "Thicker is faster.",
+        all.length > bundles.length ? `${count(all.length - bundles.length, "low-traffic line")} hidden. ` : "",
+        scene.isPartial ? "Only each host's busiest paths are shown. " : "",
+        "Thicker lines carry more traffic.",
       ),
     ),
   ];
@@ -154,7 +156,7 @@ function line(scene, bundle, { most, isDim, isTagged }, focus) {
   const share = Math.min(1, bundle.rate / most) ** (isCrowded ? 1 : 0.5);
   const width = state === "blocked" ? (isCrowded ? 3 : 4) : 1.2 + (thickest - 1.2) * share;
   const text = state === "blocked" ? "✕ blocked" : bundle.rate ? rate(bundle.rate) : "idle";
-  const name = `${a.name} and ${b.name}: ${state}, ${rate(bundle.rate)}`;
+  const name = `${a.name} and ${b.name}: ${stateName(state)}, ${rate(bundle.rate)}`;
   return h(
     "g",
     {
@@ -357,7 +359,7 @@ function subtitle({ kind, hosts }) {
   const total = rate(hosts.reduce((sum, host) => sum + host.sent + host.received, 0));
   if (kind === "host") return [hosts[0].role, STATES[hosts[0].state] || total];
   const troubled = hosts.filter((host) => host.state !== "good").length;
-  return [count(hosts.length, "host"), troubled ? `${troubled} in trouble` : total];
+  return [count(hosts.length, "host"), troubled ? `${troubled} unhealthy` : total];
 }
 
 /**

@@ -2,7 +2,7 @@
 
 /** @import { Cluster } from "./cluster.js" */
 
-import { count, sentence } from "./words.js";
+import { count, sentence, stateName } from "./words.js";
 
 /** @typedef {{ id?: string, time: string, text: string, tone: "good" | "bad" | "neutral" }} Item */
 
@@ -57,13 +57,13 @@ function changes(before, now) {
   const names = (/** @type {boolean} */ answers) => hosts.filter((it) => !!it.report === answers).map((it) => it.name);
   const paths = (/** @type {boolean} */ blocked) =>
     lines.filter((line) => (line.state === "blocked") === blocked)
-      .map(({ network, ends }) => `The ${network} path between ${ends[0].name} and ${ends[1].name}`);
+      .map(({ network, ends }) => `The ${stateName(network)} path between ${ends[0].name} and ${ends[1].name}`);
   /** @type {[string[], string, string, string, Item["tone"]][]} */
   const kinds = [
-    [names(false), "host", "does not answer", "do not answer", "bad"],
+    [names(false), "host", "is not responding", "are not responding", "bad"],
     [paths(true), "path", "is blocked", "are blocked", "bad"],
-    [names(true), "host", "answers again", "answer again", "good"],
-    [paths(false), "path", "is open again", "are open again", "good"],
+    [names(true), "host", "is responding again", "are responding again", "good"],
+    [paths(false), "path", "is no longer blocked", "are no longer blocked", "good"],
   ];
   return kinds.flatMap(([all, noun, one, many, tone]) => {
     const texts = all.length > NAMED ? [`${count(all.length, noun)} ${many}`] : all.map((it) => `${it} ${one}`);

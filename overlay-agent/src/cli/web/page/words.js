@@ -67,14 +67,22 @@ export function labels(all) {
   return Object.entries(all).map(([key, value]) => `${key}=${value}`).join(", ");
 }
 
+/**
+ * The display name of a path state or an encryption value from the API.
+ * @param {string} value
+ */
+export function stateName(value) {
+  return value === "plain" ? "unencrypted" : value;
+}
+
 /** @param {string} direction */
 export function place(direction) {
   /** @type {Record<string, string>} */
   const places = {
     "": "in the kernel",
     FromEndpoint: "from a container",
-    ToUnderlay: "to the wire",
-    FromUnderlay: "from the wire",
+    ToUnderlay: "to the underlay",
+    FromUnderlay: "from the underlay",
     FromIpsec: "after decryption",
     Internal: "inside the overlay",
     Gossip: "in the agent",
@@ -92,21 +100,21 @@ export function parties({ client, server, service, protocol }) {
 export function sentence({ kind, action, name, attributes }) {
   /** @type {Record<string, string>} */
   const sentences = {
-    "keys stage": `A rotation of all keys began: epoch ${name}`,
-    "keys activate": `Traffic moved to the keys of epoch ${name}`,
+    "keys stage": `Key rotation started: epoch ${name}`,
+    "keys activate": `Traffic switched to the keys of epoch ${name}`,
     "keys retire": `The keys of epoch ${name} were destroyed`,
     "node join": `${name} joined the cluster`,
     "node remove": `${name} was removed from the cluster`,
-    "network create": `Network ${name} was made`,
+    "network create": `Network ${name} was created`,
     "network remove": `Network ${name} was removed`,
     "endpoint attach": `${name} was attached to ${attributes.network}`,
     "endpoint detach": `${name} was detached from ${attributes.network}`,
-    "service create": `Service ${name} was made`,
-    "service update": `Service ${name} was changed`,
+    "service create": `Service ${name} was created`,
+    "service update": `Service ${name} was updated`,
     "service remove": `Service ${name} was removed`,
-    "service backend": `${attributes.endpoint} behind ${name} is ${attributes.state}`,
-    "alarm evicted": `This host was put out: ${attributes.reason}`,
-    "agent solved": `Solved: ${name}`,
+    "service backend": `Backend ${attributes.endpoint} of service ${name} is ${attributes.state}`,
+    "alarm evicted": `This host was evicted: ${attributes.reason}`,
+    "agent solved": `Resolved: ${name}`,
   };
   return sentences[`${kind} ${action}`] ?? (["agent", "alarm"].includes(kind) ? name : `${kind} ${action} ${name}`);
 }
