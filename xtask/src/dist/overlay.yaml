@@ -1,4 +1,4 @@
-# The encrypted overlay as the pod network of Kubernetes: kubectl apply -f overlay.yaml
+# Installs the encrypted overlay as the Kubernetes pod network (CNI plugin): kubectl apply -f overlay.yaml
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -9,29 +9,31 @@ apiVersion: v1
 kind: ConfigMap
 metadata: { name: overlay, namespace: overlay-system }
 data:
-  # Agents read it when they start: kubectl -n overlay-system rollout restart daemonset/overlay
+  # Agents read this configuration only at startup. After a change, run:
+  #   kubectl -n overlay-system rollout restart daemonset/overlay
   overlay-agent.toml: |
     dns.enabled = false
     docker.enabled = false
     [kubernetes]
     enabled = true
-    # These two count when the network is made. Without subnets it has those that kubeadm has told kube-proxy, or else
-    # 10.244.0.0/16 and fd00:10:244::/64, as far as the nodes have these families.
+    # `encrypted` and `subnets` apply only when the pod network is created. If `subnets` is empty, the agent uses the
+    # pod subnets from kubeadm's kube-proxy configuration. If there are none, it uses 10.244.0.0/16 and
+    # fd00:10:244::/64, for the address families that the nodes have.
     encrypted = true
     subnets = []
-    # Before Kubernetes 1.33: the subnets of ClusterIPs.
+    # Service CIDRs (the ClusterIP ranges). Set them on Kubernetes versions before 1.33, which do not report them.
     service_subnets = []
-    # While the cluster moves over from another pod network: its subnets.
+    # Subnets of the previous pod network, while the cluster migrates from another CNI plugin.
     former_subnets = []
     # Names of overlay members that are not Kubernetes Nodes. Any other member without a Node is evicted.
     # external_members = []
 ---
-# By which nodes join. The leading agent fills it.
+# Holds the join token that nodes use to join the overlay cluster. The leader fills it in.
 apiVersion: v1
 kind: Secret
 metadata: { name: overlay, namespace: overlay-system }
 ---
-# Who holds it begins the cluster.
+# The agent that acquires this Lease creates the overlay cluster.
 apiVersion: coordination.k8s.io/v1
 kind: Lease
 metadata: { name: overlay, namespace: overlay-system }
@@ -54,7 +56,7 @@ metadata: { name: overlay, namespace: overlay-system }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: overlay }
 subjects: [{ kind: ServiceAccount, name: overlay, namespace: overlay-system }]
 ---
-# For the subnets of the pods.
+# Lets the agents read the pod subnets from the kube-proxy configuration.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: { name: overlay, namespace: kube-system }
@@ -97,7 +99,7 @@ spec:
       nodeSelector: { kubernetes.io/os: linux }
       tolerations: [{ operator: Exists }]
       hostNetwork: true
-      # Some runtimes name the namespace of a pod by a process.
+      # Some container runtimes identify a pod's network namespace by a process ID.
       hostPID: true
       containers:
         - name: agent
@@ -106,11 +108,12 @@ spec:
           env:
             - name: OVERLAY_KUBERNETES_NODE
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
-          # It sets sysctls of the host, and loads modules.
+          # The agent sets sysctls on the host and loads kernel modules.
           securityContext: { privileged: true }
           resources:
             requests: { cpu: 50m, memory: 64Mi }
-          # An update goes on to the next node when this one sees the network. It may wait for a manager for long.
+          # A rolling update proceeds to the next node when this agent sees the pod network. The failure threshold is
+          # high because the agent may have to wait a long time for a manager.
           startupProbe:
             exec: { command: [overlay, endpoint, ls, --quiet, pods] }
             periodSeconds: 3
@@ -133,7 +136,7 @@ spec:
         - { name: run, hostPath: { path: /run/overlay, type: DirectoryOrCreate } }
         - { name: pins, hostPath: { path: /sys/fs/bpf, type: Directory } }
         - { name: namespaces, hostPath: { path: /run/netns, type: DirectoryOrCreate } }
-        # Where the runtime looks for these two.
+        # The directories in which the container runtime looks for CNI plugins and CNI configuration.
         - { name: plugins, hostPath: { path: /opt/cni/bin, type: DirectoryOrCreate } }
         - { name: lists, hostPath: { path: /etc/cni/net.d, type: DirectoryOrCreate } }
         - { name: modules, hostPath: { path: /lib/modules } }
@@ -150,7 +153,7 @@ metadata: { name: ovl-manager, namespace: overlay-system }
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [overlay], verbs: [get, update] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [overlay], verbs: [get, update] }
-  # To revoke this account's token on a Node that has become a worker.
+  # Needed to revoke this account's token on a Node that has become a worker.
   - { apiGroups: [""], resources: [pods], verbs: [delete] }
   - { apiGroups: [apps], resources: [deployments/scale], resourceNames: [ovl-bootstrap], verbs: [patch] }
 ---
@@ -164,9 +167,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: ovl-manager }
 rules:
-  # For the label overlay-role and the annotation overlay/member-id.
+  # Needed to set the label overlay-role and the annotation overlay/member-id.
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
-  # For the condition NetworkUnavailable.
+  # Needed to set the Node condition NetworkUnavailable.
   - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -175,7 +178,8 @@ metadata: { name: ovl-manager }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ovl-manager }
 subjects: [{ kind: ServiceAccount, name: ovl-manager, namespace: overlay-system }]
 ---
-# Gives the managers' token to the agents of the Nodes that may be managers. A kubelet cannot set these labels.
+# Passes the managers' service account token to the agents on Nodes that are allowed to be managers. A kubelet cannot
+# set the labels that select these Nodes.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: { name: ovl-manager, namespace: overlay-system }
@@ -219,7 +223,7 @@ spec:
             - { name: handover, mountPath: /run/overlay/kubernetes }
       volumes:
         - { name: handover, hostPath: { path: /run/overlay/kubernetes, type: DirectoryOrCreate } }
-        # A projected token expires with its pod. The default token does so only from Kubernetes 1.21 on.
+        # A projected token expires with its pod. The default token does so only on Kubernetes 1.21 and later.
         - name: account
           projected:
             sources:
@@ -228,8 +232,8 @@ spec:
               - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
 ---
 # Labels the first manager of a cluster that has no control-plane Nodes. The leader labels every other Node as a worker,
-# which keeps this pod off it. With control-plane Nodes the Deployment scales itself to zero, so do not set `replicas`.
-# Remove it if you label the managers yourself.
+# which keeps this pod off those Nodes. If the cluster has control-plane Nodes, the Deployment scales itself to zero,
+# so do not set `replicas`. Remove this Deployment if you label the managers yourself.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: ovl-bootstrap, namespace: overlay-system }
