@@ -14,9 +14,7 @@ fn main() -> ExitCode {
             "--keep" => keep = true,
             "--without-ipsec" => without_ipsec = true,
             other => {
-                eprintln!(
-                    "demo: unknown argument {other}; only --keep and --without-ipsec are known"
-                );
+                eprintln!("demo: unknown argument {other}; expected --keep or --without-ipsec");
                 return ExitCode::from(2);
             }
         }

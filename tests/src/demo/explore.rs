@@ -18,7 +18,7 @@ pub fn stay(cluster: &Cluster, report: &mut Report) -> Result<()> {
     );
     let a = lab.netns("a")?.name().to_owned();
     let ip = lab.ip("b", "blue")?;
-    report.title("To look around");
+    report.title("Commands to explore the cluster");
     report.say(&format!(
         "nsenter --net=/run/netns/{netns} tcpdump -ni {WIRE} 'esp or udp port 4789'"
     ));
@@ -36,11 +36,17 @@ pub fn stay(cluster: &Cluster, report: &mut Report) -> Result<()> {
         crate::lab::overlay_binary()?.display()
     ));
     if std::io::stdin().is_terminal() {
-        report.say("\nThis is a shell; when you leave it, everything is removed.");
-        Command::new("bash").status().context("start bash")?;
+        report.say("\nStarting a shell. The demo cluster is deleted when you exit the shell.");
+        Command::new("bash")
+            .status()
+            .context("failed to start bash")?;
         return Ok(());
     }
-    report.say("\nThere is no terminal: everything is removed when the standard input ends.");
-    std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).context("wait for the end")?;
+    report.say(
+        "\nStandard input is not a terminal, so no shell is started. The demo cluster is deleted \
+         when standard input is closed.",
+    );
+    std::io::copy(&mut std::io::stdin(), &mut std::io::sink())
+        .context("failed to read standard input")?;
     Ok(())
 }

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// What `overlay status` says of an encrypted network where the kernel cannot encrypt.
-const NO_IPSEC: &str = "this kernel cannot do IPsec";
+const NO_IPSEC: &str = "IPsec is unavailable in this kernel";
 /// What containers say; it must be found in clear on the plain network only.
 const SECRET: &[u8] = b"the launch code is 0451";
 const PUBLIC: &[u8] = b"nothing to hide over here";
@@ -36,7 +36,12 @@ const GRACE: &str = "5s";
 /// encrypted network must stay closed.
 pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
     let mut report = Report::new();
-    report.title("A cluster of three nodes");
+    report.title("Create a cluster of three nodes");
+    report.say(
+        "The nodes and containers are network namespaces on this machine.\n\
+         Containers a, b and c run on nodes 1, 2 and 3. Each is attached to two networks:\n\
+         blue is encrypted, and green is unencrypted for comparison.",
+    );
     let mut cluster = Cluster::new(nodes(&["a", "b", "c"]))?;
     make(&mut cluster, &mut report)?;
     let status = cluster.overlay_or_reported(1, &["status"])?;
@@ -47,7 +52,7 @@ pub fn run(keep: bool, without_ipsec: bool) -> Result<bool> {
         let networks = ["blue", "green"];
         for node in 1..=3 {
             report.check_result(
-                &format!("node {node}: every peer is open, encrypted"),
+                &format!("node {node} is healthy and has keys for all peers"),
                 eventually(SETTLE, || cluster.good(node)),
             );
         }
@@ -81,10 +86,7 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         cluster.join(node, 1, "worker")?;
     }
     for (network, options) in [
-        (
-            "blue",
-            &["--opt", "encrypted", "--subnet", "10.0.9.0/24"][..],
-        ),
+        ("blue", &["--encrypted", "--subnet", "10.0.9.0/24"][..]),
         ("green", &["--subnet", "10.0.10.0/24"]),
     ] {
         report.command(
@@ -107,7 +109,7 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         }
     }
     report.check(
-        "cluster, networks and endpoints are made",
+        "created the cluster, networks and endpoints",
         true,
         &format!("in {:.1} s", started.elapsed().as_secs_f64()),
     );
@@ -118,7 +120,7 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     eventually(SETTLE, || {
         let all = cluster.json(1, &["endpoint", "ls", "--all"])?;
         let known = all.as_array().map_or(0, Vec::len);
-        ensure!(known == 6, "node 1 knows {known} of 6 endpoints");
+        ensure!(known == 6, "node 1 lists only {known} of 6 endpoints");
         Ok(())
     })?;
     report.command(1, "overlay endpoint ls --all");
@@ -128,21 +130,23 @@ fn make(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
 
 /// A kernel without IPsec: the encrypted network must be closed, not open in clear.
 fn plain_only(cluster: &Cluster, report: &mut Report) -> Result<()> {
-    report.title("This kernel has no IPsec: blue stays closed");
+    report.title(
+        "This kernel has no IPsec, so the encrypted network blue is closed (traffic is dropped)",
+    );
     cluster.reaches("a", "b", "green")?;
     let blue = vni(cluster, "blue")?;
     let capture = cluster.lab.capture()?;
     let ping = cluster.lab.ping("a", "b", "blue")?.run()?;
     let wire = capture.stop()?;
     report.check(
-        "blue carries nothing",
+        "pings on blue are dropped",
         ping.received == 0,
-        &format!("{} of {} pings answered", ping.received, ping.sent),
+        &format!("{} of {} ping replies", ping.received, ping.sent),
     );
     report.check(
-        "and leaks nothing",
+        "no unencrypted blue traffic is on the wire",
         wire.vxlan(blue) == 0,
-        &format!("{} frames of blue on the wire", wire.vxlan(blue)),
+        &format!("{} VXLAN frames", wire.vxlan(blue)),
     );
     pings(cluster, report, &["green"])?;
     throughput(cluster, report, &["green"])
@@ -160,7 +164,7 @@ fn vni(cluster: &Cluster, network: &str) -> Result<u32> {
 }
 
 fn pings(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()> {
-    report.title("Pings between containers");
+    report.title("Ping between containers on different nodes");
     for network in networks {
         for (from, to) in [("a", "b"), ("a", "c"), ("b", "c")] {
             cluster.reaches(from, to, network)?;
@@ -171,7 +175,7 @@ fn pings(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()
             report.check(
                 &format!("{network:5} {from} → {to}"),
                 ping.lost() == 0,
-                &format!("{} of {} answered{time}", ping.received, ping.sent),
+                &format!("{} of {} ping replies{time}", ping.received, ping.sent),
             );
         }
     }
@@ -180,7 +184,7 @@ fn pings(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()
 
 fn throughput(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Result<()> {
     let lab = &cluster.lab;
-    report.title("TCP throughput a → b (one second, one stream)");
+    report.title("Measure TCP throughput from a to b (one stream, one second)");
     for network in networks {
         let ip = lab.ip("b", network)?;
         let result = Iperf::new(lab.netns("a")?, lab.netns("b")?, ip).run()?;
@@ -188,7 +192,7 @@ fn throughput(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Resu
             &format!("{network:5}"),
             result.bits_per_second > 0.0,
             &format!(
-                "{:.0} Mbit/s, {} segments sent again",
+                "{:.0} Mbit/s, {} retransmits",
                 result.bits_per_second / 1e6,
                 result.retransmits
             ),
@@ -198,45 +202,48 @@ fn throughput(cluster: &Cluster, report: &mut Report, networks: &[&str]) -> Resu
 }
 
 fn wire(cluster: &Cluster, report: &mut Report) -> Result<()> {
-    report.title("On the wire");
+    report.title("Capture the traffic between the nodes");
+    report.say("Container a sends a known message to b on each network. The capture contains:");
     let lab = &cluster.lab;
     let (blue, green) = (vni(cluster, "blue")?, vni(cluster, "green")?);
     let capture = lab.capture()?;
     let (a, b) = (lab.netns("a")?, lab.netns("b")?);
-    transfer(a, b, lab.ip("b", "blue")?, 512 << 10, SECRET).context("send a text over blue")?;
-    transfer(a, b, lab.ip("b", "green")?, 512 << 10, PUBLIC).context("send a text over green")?;
+    transfer(a, b, lab.ip("b", "blue")?, 512 << 10, SECRET)
+        .context("failed to send the test message over network blue")?;
+    transfer(a, b, lab.ip("b", "green")?, 512 << 10, PUBLIC)
+        .context("failed to send the test message over network green")?;
     let wire = capture.stop()?;
-    report.check("the capture missed nothing", wire.complete().is_ok(), "");
     picture(&wire, report);
+    report.check("the capture is complete", wire.complete().is_ok(), "");
     report.check(
-        "blue is on the wire as ESP",
+        "blue traffic is encrypted (IPsec ESP)",
         wire.esp() > 0,
         &format!("{} frames", wire.esp()),
     );
     report.check(
-        "and never as VXLAN",
+        "blue traffic never appears as unencrypted VXLAN",
         wire.vxlan(blue) == 0,
         &format!("{} frames", wire.vxlan(blue)),
     );
     report.check(
-        "green is on the wire as VXLAN",
+        "green traffic is unencrypted VXLAN",
         wire.vxlan(green) > 0,
         &format!("{} frames", wire.vxlan(green)),
     );
     let (public, secret) = (wire.frames_with(PUBLIC), wire.frames_with(SECRET));
     report.check(
-        "green's text is found in clear: the search works",
+        "the message on green is readable, as expected",
         public > 0,
-        &format!("in {public} frames"),
+        &format!("found in {public} frames"),
     );
     report.check(
-        "blue's text is not found anywhere",
+        "the message on blue is not readable",
         secret == 0,
-        &format!("in {secret} frames"),
+        &format!("found in {secret} frames"),
     );
     let repeated = wire.repeated_nonces().len();
     report.check(
-        "no nonce was used twice",
+        "no AES-GCM nonce was reused",
         repeated == 0,
         &format!("{} ESP packets", wire.esp()),
     );
@@ -280,27 +287,27 @@ impl Traffic {
         } = self;
         let complete = sent.lossless().is_ok() && sent.duplicates == 0;
         report.check(
-            "not a datagram lost or doubled from a to b",
+            "no UDP datagram was lost or duplicated",
             complete,
             &sent.described(),
         );
         if !complete {
             for (name, counters) in losses {
-                report.say(&format!("{name} has counted: {counters}"));
+                report.say(&format!("drop counters of {name}: {counters}"));
             }
         }
         report.check(
-            "and every TCP byte as it was sent",
+            "all TCP data arrived intact",
             *bytes > 0,
             &format!("{} KiB", bytes >> 10),
         );
         report.check(
-            "nothing in clear meanwhile",
+            "no blue traffic was sent unencrypted",
             wire.vxlan(blue) == 0 && wire.frames_with(SECRET) == 0,
             &format!("{} ESP packets", wire.esp()),
         );
         let repeated = wire.repeated_nonces().len();
-        report.check("no nonce was used twice", repeated == 0, "");
+        report.check("no AES-GCM nonce was reused", repeated == 0, "");
         Ok(())
     }
 }
@@ -335,7 +342,7 @@ fn under_traffic<T>(
 }
 
 fn rotation(cluster: &Cluster, report: &mut Report) -> Result<()> {
-    report.title("All keys change under traffic");
+    report.title("Rotate all keys while a sends UDP and TCP traffic to b");
     report.command(1, "overlay keys rotate --wait");
     let timeline = Timeline::begin(cluster)?;
     let (said, traffic) = under_traffic(cluster, || {
@@ -351,24 +358,26 @@ fn rotation(cluster: &Cluster, report: &mut Report) -> Result<()> {
         .map(|esp| esp.spi >> 4 & 0xff)
         .collect();
     report.check(
-        "old and new SAs were seen on the wire",
+        "the capture shows both the old and the new keys",
         slots.len() > 1,
-        &format!("slots {slots:?}"),
+        &format!("key slots {slots:?}"),
     );
     Ok(())
 }
 
 fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
-    report.title("A node is put out under traffic of the others");
-    report.say("Its agent is killed before, so that its kernel keeps every key that it had.");
+    report.title("Evict node 3 while a sends UDP and TCP traffic to b");
+    report.say(
+        "The demo first kills the agent on node 3, so that node's kernel keeps all of its keys.",
+    );
     let before = cluster.epoch(1)?;
     let token = cluster.token(1, "worker")?;
     cluster.agent_mut(3)?.kill()?;
     let open = cluster.lab.ping("c", "a", "blue")?.run()?;
     report.check(
-        "node 3 still reaches the others without an agent",
+        "c can reach a while node 3's agent is down",
         open.received > 0,
-        &format!("{} of {} pings answered", open.received, open.sent),
+        &format!("{} of {} ping replies", open.received, open.sent),
     );
     report.command(1, "overlay node rm --force --yes node-3");
     let timeline = Timeline::begin(cluster)?;
@@ -378,7 +387,10 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
         eventually(SETTLE, || {
             for to in ["a", "b"] {
                 let ping = cluster.lab.ping("c", to, "blue")?.count(1).run()?;
-                ensure!(ping.received == 0, "node 3 still reaches {to}");
+                ensure!(
+                    ping.received == 0,
+                    "container c on node 3 can still reach {to}"
+                );
             }
             Ok(())
         })?;
@@ -394,32 +406,32 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
     timeline.show(cluster, report)?;
     traffic.check(cluster, report)?;
     report.check(
-        "node 3 is cut off, and a new epoch began",
+        "node 3 is cut off and the keys were rotated",
         true,
         &format!(
-            "after {:.1} s, with a process for each ping",
+            "cut off after {:.1} s, including the time to run ping",
             cut.as_secs_f64()
         ),
     );
     thread::sleep(Duration::from_millis(300));
     let ping = cluster.lab.ping("c", "a", "blue")?.run()?;
     report.check(
-        "it stays so",
+        "node 3 stays cut off",
         ping.received == 0,
-        &format!("{} of {} pings answered", ping.received, ping.sent),
+        &format!("{} of {} ping replies", ping.received, ping.sent),
     );
     report.command(1, "overlay node ls");
     report.say(&cluster.overlay(1, &["node", "ls"])?);
-    report.say("Its agent is started again.");
+    report.say("The demo restarts the agent on node 3.");
     cluster.agent_mut(3)?.start()?;
     let refused = eventually(SETTLE, || {
         let status = cluster.status(3)?;
         ensure!(status["state"] == "evicted", "{status}");
         Ok(())
     });
-    report.check_result("its certificate does not let it back", refused);
+    report.check_result("node 3 cannot rejoin with its old certificate", refused);
     report.check(
-        "nor would the token that it knew",
+        "the join token that node 3 knew was replaced",
         cluster.token(1, "worker")? != token,
         "",
     );
@@ -430,7 +442,7 @@ fn eviction(cluster: &mut Cluster, report: &mut Report) -> Result<()> {
             ensure!(!peers.contains("node-3"), "{peers}");
             Ok(())
         });
-        let what = format!("node {node} has nothing to report, and no peer node-3");
+        let what = format!("node {node} is healthy and has removed peer node-3");
         report.check_result(&what, forgotten);
     }
     Ok(())

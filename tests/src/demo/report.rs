@@ -69,7 +69,7 @@ impl Report {
     pub fn verdict(&self) -> bool {
         println!();
         if self.failed.is_empty() {
-            let text = format!("All {} checks held.", self.held);
+            let text = format!("All {} checks passed.", self.held);
             println!("{}", self.paint("1;32", &text));
             return true;
         }

@@ -18,13 +18,15 @@ pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
         report.say(&cluster.overlay_or_reported(1, arguments)?);
     }
 
-    report.title(
-        "ip xfrm policy (node 1): one per peer, slot and lane; the block policies come last",
+    report.title("ip xfrm policy (node 1)");
+    report.say(
+        "There is one IPsec policy per peer, slot (set of keys) and lane (parallel SA).\n\
+         The block policies come last and drop tunnel traffic that no other policy encrypts.",
     );
     let policies = node.netns.run("ip", "xfrm policy")?;
     report.say(&policies);
     report.check(
-        "a block policy guards the VTEP",
+        "a block policy drops unencrypted tunnel traffic",
         policies.contains("action block"),
         "",
     );
@@ -41,7 +43,7 @@ pub fn show(cluster: &Cluster, report: &mut Report) -> Result<()> {
             report.say("…");
         }
         let named = text.contains("\"peer\"") || text.contains("\"reason\"");
-        report.check("fields have names", named, "");
+        report.check("bpftool shows the map's fields by name", named, "");
     }
     Ok(())
 }

@@ -31,8 +31,11 @@ impl Timeline {
                 if !matches!(event["kind"].as_str(), Some("keys" | "node")) {
                     continue;
                 }
-                let at = event["time"].as_str().context("an event has a time")?;
-                let at = humantime::parse_rfc3339(at).context("read the time of an event")?;
+                let at = event["time"]
+                    .as_str()
+                    .context("the event has no `time` field")?;
+                let at =
+                    humantime::parse_rfc3339(at).context("failed to parse the time of an event")?;
                 let word = |field: &str| event[field].as_str().unwrap_or_default().to_owned();
                 steps.push((at, *node, word("kind"), word("action"), word("name")));
             }
@@ -42,6 +45,7 @@ impl Timeline {
             return Ok(());
         };
         let first = *first;
+        report.say("Events reported by the agents:");
         for (at, node, kind, action, name) in &steps {
             let after = at.duration_since(first).unwrap_or_default();
             report.say(&format!(
@@ -57,6 +61,8 @@ fn events(cluster: &Cluster, node: u32, after: u64) -> Result<Vec<Value>> {
     let after = after.to_string();
     let text = cluster.overlay(node, &["events", "--after", &after, "--format", "json"])?;
     text.lines()
-        .map(|line| serde_json::from_str(line).with_context(|| format!("read event {line}")))
+        .map(|line| {
+            serde_json::from_str(line).with_context(|| format!("failed to parse the event {line}"))
+        })
         .collect()
 }
