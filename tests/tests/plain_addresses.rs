@@ -171,15 +171,15 @@ fn what_one_asks_wrongly_costs_the_others_nothing() -> Result<()> {
         [&place[..], &["--interface", interface]].concat()
     };
     for (bad, why) in [
-        ("a/b", "no interface name"),
-        ("much-too-long-a-name", "no interface name"),
+        ("a/b", "is not a valid interface name"),
+        ("much-too-long-a-name", "is not a valid interface name"),
     ] {
         let (_, said) = cluster.refused(1, &attach("green", bad))?;
         ensure!(said.contains(why), "{bad}: {said}");
     }
     cluster.overlay(1, &attach("green", "eth0"))?;
     let (_, said) = cluster.refused(1, &attach("red", "eth0"))?;
-    ensure!(said.contains("same interface eth0"), "{said}");
+    ensure!(said.contains("both use the interface name eth0"), "{said}");
     cluster.overlay(1, &attach("red", "eth1"))?;
     cluster.good(1)?;
 
@@ -246,6 +246,6 @@ fn networks_that_are_made_at_once_each_get_a_subnet_and_no_two_names_are_alike()
         "{listed}"
     );
     let (_, said) = cluster.refused(3, &["network", "create", "NET-7"])?;
-    ensure!(said.contains("network net-7 exists"), "{said}");
+    ensure!(said.contains("network net-7 already exists"), "{said}");
     Ok(())
 }

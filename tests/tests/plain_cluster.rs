@@ -228,7 +228,7 @@ fn who_may_not_join_is_told_why_on_both_sides() -> Result<()> {
     cluster.overlay(1, &["token", "rotate", "worker"])?;
     let log = cluster.agent(1)?.log_text();
     ensure!(
-        log.contains("may not join"),
+        log.contains("rejected a join request"),
         "the manager does not say whom it refused: {log}"
     );
     // A name that is taken.
@@ -312,7 +312,7 @@ fn networks_and_endpoints_are_refused_with_the_clash_named() -> Result<()> {
     refused(
         &cluster,
         &["network", "create", "--subnet", &net, "x"],
-        &[&net, "this host reaches"],
+        &[&net, "overlaps this host's route to"],
     )?;
     refused(
         &cluster,
@@ -572,7 +572,7 @@ fn a_node_that_answers_on_tcp_alone_is_named_with_the_port_to_open() -> Result<(
         })?;
         let status = cluster.overlay_or_reported(node, &["status"])?;
         ensure!(
-            status.contains(&format!("{other} answers {text}")),
+            status.contains(&format!("{other} responds {text}")),
             "{status}"
         );
         let peers = cluster.json(node, &["peers"])?;
@@ -618,6 +618,7 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
             "ForeignTraffic",
             "Lies",
             "no route",
+            "no underlay route",
             "repaired:",
             "openraft",
         ] {
@@ -627,6 +628,10 @@ fn a_healthy_cluster_reports_nothing() -> Result<()> {
                 "node {node}: {line:?} {drops}"
             );
         }
+        let lost_route = log
+            .lines()
+            .find(|line| line.contains("the route to ") && line.contains(" was removed"));
+        ensure!(lost_route.is_none(), "node {node}: {lost_route:?}");
     }
     for (command, path) in ASKED_OFTEN {
         eventually(SETTLE, || {

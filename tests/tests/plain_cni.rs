@@ -95,7 +95,12 @@ fn each_command_of_the_specification_is_answered() -> Result<()> {
     let (a, c) = (Container::of(&cluster, "a")?, Container::of(&cluster, "c")?);
     ensure!(a.succeeds("VERSION", NOTHING)?["supportedVersions"][4] == "1.1.0");
     a.succeeds("STATUS", NOTHING)?;
-    a.fails("STATUS", &json!({"network": "red"}), 50, "no network red")?;
+    a.fails(
+        "STATUS",
+        &json!({"network": "red"}),
+        50,
+        "network red does not exist",
+    )?;
     a.fails("ADD", &json!({"network": "red"}), 7, "overlay network ls")?;
     a.fails("ADD", &json!({"cniVersion": "0.1.0"}), 1, "1.1.0")?;
     a.fails(
@@ -131,7 +136,7 @@ fn each_command_of_the_specification_is_answered() -> Result<()> {
         "of endpoint web",
     )?;
     c.succeeds("ADD", NOTHING)?;
-    c.fails("CHECK", &known, 100, "other addresses")?;
+    c.fails("CHECK", &known, 100, "unexpected addresses")?;
     ensure!(resolve(inside, "web.")?.len() == 2);
 
     a.fails("GC", NOTHING, 7, "valid-attachments")?;
@@ -165,7 +170,7 @@ fn a_late_agent_and_a_forgetful_runtime_leave_nothing() -> Result<()> {
         .enter(|| std::net::UdpSocket::bind("0.0.0.0:53"))??;
     cluster.agent_mut(1)?.stop()?;
     a.fails("STATUS", NOTHING, 50, "systemctl start")?;
-    a.fails("CHECK", NOTHING, 11, "no agent")?;
+    a.fails("CHECK", NOTHING, 11, "agent is not responding")?;
     a.succeeds("DEL", NOTHING)?;
     let waiting = thread::spawn(move || c.succeeds("ADD", &port));
     thread::sleep(Duration::from_millis(500));

@@ -55,7 +55,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
     let mut times = vec![repaired(
         &watch,
         "underlay_audit detached",
-        &["alarm: ", "underlay_audit on ", "is gone"],
+        &["alarm: ", "underlay_audit on ", "was removed"],
         &["attach underlay_audit"],
         || damage::detach_audit_with_qdisc(node),
     )?];
@@ -95,7 +95,10 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
     times.push(repaired(
         &watch,
         "neighbour of the next hop deleted",
-        &["alarm: ", &format!("neighbour {peer} on {WIRE} is gone")],
+        &[
+            "alarm: ",
+            &format!("neighbour {peer} on {WIRE} was removed"),
+        ],
         &["keep neighbour"],
         || {
             node.netns.ip(&format!("neigh del {peer} dev {WIRE}"))?;
@@ -105,7 +108,7 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
     times.push(repaired(
         &watch,
         "firewall table deleted",
-        &["alarm: ", "the firewall table inet overlay is gone"],
+        &["alarm: ", "the firewall table inet overlay was removed"],
         &["set firewall table"],
         || {
             node.netns.run("nft", "delete table inet overlay")?;
@@ -136,7 +139,10 @@ fn what_others_change_is_told_and_repaired_and_the_watch_leaves_the_data_path() 
 
     let since = Instant::now();
     node.netns.ip("route add 10.64.0.0/24 dev wire0")?;
-    let overlaps = ["network green", "warning: its subnet 10.64.0.0/16 overlaps"];
+    let overlaps = [
+        "network green",
+        "warning: the network's subnet 10.64.0.0/16 overlaps",
+    ];
     watch.heard(since, &overlaps, LIMIT)?;
     lab.ping("a", "b", "green")?.lossless()?;
     // It ends and leaves everything in place.
@@ -154,7 +160,7 @@ fn endpoint_goes_with_its_namespace_and_comes_back_with_it() -> Result<()> {
     let name = lab.netns("a")?.name().to_owned();
     let since = Instant::now();
     overlay_tests::lab::command::shell("ip", &format!("netns del {name}"))?;
-    watch.heard(since, &["its network namespace is gone"], LIMIT)?;
+    watch.heard(since, &["its network namespace no longer exists"], LIMIT)?;
     eventually(LIMIT, || {
         let shown = node.show()?;
         let local = shown["endpoints"].to_string();

@@ -347,9 +347,9 @@ fn top_and_status_show_all_hosts_from_a_worker() -> Result<()> {
         begun.elapsed()
     );
     for said in [
-        "1 of 3 answer; NO ANSWER from node-1, node-2",
-        "no agent answers on node-1",
-        "node-2 does not answer at",
+        "1 of 3 responding; NO RESPONSE from node-1, node-2",
+        "cannot reach the agent on node-1",
+        "node-2 does not respond at",
     ] {
         ensure!(
             output.status.code() == Some(1) && output.stdout.contains(said),

@@ -172,7 +172,7 @@ fn a_host_that_asks_keeps_its_gateway_and_nothing_stays_of_a_network() -> Result
     arrives_from(host, "10.0.9.3:80", b, "10.0.9.254")?;
     cluster.overlay(1, &["endpoint", "detach", "blue", "host-node-1"])?;
     let (_, said) = cluster.refused(2, &["endpoint", "detach", "blue", "host-node-2"])?;
-    ensure!(said.contains("detach those first"), "{said}");
+    ensure!(said.contains("detach those endpoints first"), "{said}");
     cluster.overlay(2, &["endpoint", "detach", "blue", "b"])?;
     cluster.has_endpoints(1, &[])?;
     eventually(Duration::from_secs(40), || {
@@ -343,12 +343,20 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
         (
             "c",
             "-p198.18.1.1:8080:81",
-            "taken by 8080:80/tcp of endpoint a",
+            "conflicts with 8080:80/tcp of endpoint a",
         ),
-        ("c", "-p81:80 -p81:82", "taken by 81:80/tcp of endpoint c"),
-        ("c", "-p2222:22", "taken by a program of this host"),
+        (
+            "c",
+            "-p81:80 -p81:82",
+            "conflicts with 81:80/tcp of endpoint c",
+        ),
+        ("c", "-p2222:22", "in use by another process on this host"),
         ("c", "-p4789:1/udp", "the overlay's own tunnels"),
-        ("c", "-p203.0.113.9:80:80", "at no address of this host"),
+        (
+            "c",
+            "-p203.0.113.9:80:80",
+            "an IP address that this host does not have",
+        ),
         ("c", "-p80", "such as 8080:80"),
         (
             "c",
@@ -362,7 +370,7 @@ fn what_is_taken_is_refused_by_name_and_leaves_nothing() -> Result<()> {
         ),
         ("c", "--owns=10.0.9.64/26", "of network blue"),
         ("c", "--owns=10.0.8.0/25", "of network closed"),
-        ("c", "--owns=0.0.0.0/0", "special use"),
+        ("c", "--owns=0.0.0.0/0", "special-purpose addresses"),
     ] {
         cluster.attach_refused(
             container,

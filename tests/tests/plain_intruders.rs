@@ -327,10 +327,10 @@ fn strangers_get_nothing_and_hold_nobody_up() -> Result<()> {
     let log = cluster.agent(1)?.log_text();
     let from = format!("from={}", cluster.address(INTRUDER)?);
     for why in [
-        "a control connection was ended",
-        "a control connection is refused",
-        "the handshake failed",
-        "the handshake was not over",
+        "a control connection ended with an error",
+        "rejected a control connection",
+        "the TLS handshake failed",
+        "the TLS handshake did not complete",
     ] {
         let named = log
             .lines()
@@ -712,7 +712,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
             let log = cluster.agent(node)?.log_text();
             for doubted in [mac_b.to_string(), own_mac(0).to_string()] {
                 ensure!(
-                    log.contains(&format!("tells of endpoint {doubted}")),
+                    log.contains(&format!("announced endpoint {doubted}")),
                     "node {node} does not name the lie about {doubted}"
                 );
             }
@@ -796,7 +796,7 @@ fn a_release_too_far_away_is_refused_in_words_on_both_sides() -> Result<()> {
     ensure!(refused.contains("NoApplicationProtocol"), "{refused}");
     eventually(SETTLE, || {
         let log = cluster.agent(1)?.log_text();
-        let words = "speaks overlay-member/9 and this release overlay-member/1";
+        let words = "uses protocol overlay-member/9 and this node uses overlay-member/1";
         ensure!(log.contains(words), "the manager does not say why: {log}");
         Ok(())
     })?;

@@ -56,7 +56,7 @@ fn one_command_makes_a_pod_network_that_goes_on_whoever_is_away() -> Result<()> 
         cluster.apply(
             "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}",
         )?;
-        let named = "nothing enforces the NetworkPolicies default/deny";
+        let named = "these NetworkPolicies are not enforced: default/deny";
         eventually(SETTLE, || {
             let said = problems(cluster, 2)?;
             ensure!(said.contains(named), "{said}");
@@ -186,7 +186,7 @@ fn pods_go_on_without_the_api_server(cluster: &mut Kubernetes) -> Result<()> {
         );
         let said = problems(cluster, 2)?;
         ensure!(
-            said.contains("API server of Kubernetes does not answer"),
+            said.contains("a request to the Kubernetes API server failed"),
             "{said}"
         );
         Ok(())

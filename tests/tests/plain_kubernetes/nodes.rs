@@ -183,7 +183,8 @@ fn with_its_only_manager_lost_a_cluster_says_so_and_begins_anew_when_told() -> R
         eventually(SETTLE, || {
             let said = [problems(cluster, 2)?, problems(cluster, 3)?];
             ensure!(
-                said.iter().all(|it| it.contains("no manager leads")),
+                said.iter()
+                    .all(|it| it.contains("the overlay cluster has no leader")),
                 "{said:?}"
             );
             Ok(())
