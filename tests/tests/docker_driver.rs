@@ -227,9 +227,15 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
     // What the engine of node 1 gives by itself, other hosts don't.
     let low = ["run", "--network=blue", "--ip=10.0.9.5", "box", "true"];
     let (_, said) = engines.docker_refused(2, &low)?;
-    ensure!(said.contains("choose one in 10.0.9.128/25"), "{said}");
+    ensure!(
+        said.contains("choose an address in 10.0.9.128/25"),
+        "{said}"
+    );
     let (_, kept) = cluster.refused(1, &["address", "reserve", "--ip", "10.0.9.5", "blue"])?;
-    ensure!(kept.contains("choose one in 10.0.9.128/25"), "{kept}");
+    ensure!(
+        kept.contains("choose an address in 10.0.9.128/25"),
+        "{kept}"
+    );
 
     // A network with the subnet of another one does not stay.
     let twice = ["--ipam-driver=ovl", "--subnet=10.0.9.0/24", "twin"];
@@ -256,7 +262,10 @@ fn what_cannot_be_is_refused_before_a_container_runs() -> Result<()> {
     let fails = |line: &str| line.contains("FAIL") && line.contains("IPsec");
     if doctor.lines().any(fails) {
         let (_, said) = engines.docker_refused(2, &["run", "--network=secret", "box", "true"])?;
-        ensure!(said.contains("cannot do IPsec"), "{said}");
+        ensure!(
+            said.contains("IPsec is unavailable in this kernel"),
+            "{said}"
+        );
     }
 
     // A network to which only orchestrators attach.
@@ -343,7 +352,7 @@ fn a_name_that_the_cluster_does_not_take_is_told() -> Result<()> {
         eventually(SETTLE, || {
             let status = cluster.status(1)?.to_string();
             let (said, remedy) = (
-                format!("in network {name} of Docker"),
+                format!("cannot start in Docker network {name}"),
                 format!("docker network rm {}", &id[..12]),
             );
             ensure!(
@@ -628,7 +637,8 @@ fn a_container_that_the_overlay_let_down_is_started_again_or_named() -> Result<(
     cluster.join(2, 1, "worker")?;
     eventually(Duration::from_secs(60), || {
         let status = cluster.overlay_or_reported(2, &["status"])?;
-        let named = status.contains("container web runs without its interface in network blue");
+        let named =
+            status.contains("container web is running without its interface in network blue");
         ensure!(named, "{status}");
         Ok(())
     })?;

@@ -31,21 +31,21 @@ struct Damage {
 const DAMAGE: [Damage; 7] = [
     Damage {
         what: "outbound policy deleted",
-        alarm: &["alarm: policy ", "is gone"],
+        alarm: &["alarm: policy ", "was removed"],
         repair: "set policy",
         closes: true,
         command: "ip xfrm policy deleteall src SELF/32 dst PEER/32 dir out",
     },
     Damage {
         what: "block policy deleted",
-        alarm: &["alarm: block policy ", "is gone"],
+        alarm: &["alarm: block policy ", "was removed"],
         repair: "set block policy",
         closes: true,
         command: "ip xfrm policy deleteall dir out action block",
     },
     Damage {
         what: "xfrm interface deleted",
-        alarm: &["alarm: device ovl-xfrm is gone"],
+        alarm: &["alarm: device ovl-xfrm was removed"],
         repair: "ovl-xfrm",
         closes: true,
         command: "ip link del ovl-xfrm",
@@ -150,7 +150,7 @@ fn drift_is_repaired_and_nothing_is_in_clear_meanwhile() -> Result<()> {
     damage::detach_audit_with_qdisc(node)?;
     let detached = Damage {
         what: "underlay_audit detached",
-        alarm: &["alarm: underlay_audit on ", "is gone"],
+        alarm: &["alarm: underlay_audit on ", "was removed"],
         repair: "attach underlay_audit",
         closes: true,
         command: "",
@@ -161,15 +161,15 @@ fn drift_is_repaired_and_nothing_is_in_clear_meanwhile() -> Result<()> {
     // Its replay window is lost with it: it does not come back with the same key.
     let since = Instant::now();
     damage(&lab, node, "ip xfrm state deleteall src PEER dst SELF")?;
-    watch.heard(since, &["alarm: inbound SA ", "is gone"], LIMIT)?;
-    watch.heard(since, &["could accept replayed packets", "closed"], LIMIT)?;
+    watch.heard(since, &["alarm: inbound SA ", "was removed"], LIMIT)?;
+    watch.heard(since, &["could allow replayed packets", "closed"], LIMIT)?;
     ensure!(lab.ping("a", "b", "red")?.run()?.received == 0);
 
     // Nor does this one, and the peer stays closed with the reason.
     let since = Instant::now();
     damage(&lab, node, "ip xfrm state deleteall src SELF dst PEER")?;
-    watch.heard(since, &["alarm: outbound SA ", "is gone"], LIMIT)?;
-    watch.heard(since, &["would repeat nonces", "closed"], LIMIT)?;
+    watch.heard(since, &["alarm: outbound SA ", "was removed"], LIMIT)?;
+    watch.heard(since, &["would reuse nonces", "closed"], LIMIT)?;
     let shown = node.show()?;
     ensure!(shown["peers"][0]["lanes"] == 0, "{}", shown["peers"]);
     ensure!(lab.ping("a", "b", "red")?.run()?.received == 0);

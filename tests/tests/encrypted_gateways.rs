@@ -23,7 +23,7 @@ fn hosts_and_owned_subnets_are_never_on_the_wire_in_clear() -> Result<()> {
     attach_both(&mut cluster, &["--owns=10.20.0.0/24", "--publish=8080:80"])?;
     let status = cluster.overlay_or_reported(1, &["status"])?;
     ensure!(
-        status.contains("a way out in clear by choice: blue"),
+        status.contains("configured with unencrypted egress: blue"),
         "{status}"
     );
     let capture = cluster.lab.capture()?;

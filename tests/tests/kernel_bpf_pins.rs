@@ -556,7 +556,7 @@ fn native_xdp_on_a_driver_without_it_says_what_to_set() {
             .unwrap_err();
         let text = error.to_string();
         assert!(
-            text.contains("on lo") && text.contains("the mode `generic` or `off`"),
+            text.contains("on lo") && text.contains("the XDP mode to `generic` or `off`"),
             "{text}"
         );
         assert!(!ip("link show dev lo").contains("xdp"));
@@ -741,7 +741,7 @@ fn a_map_of_another_size_is_refused_by_name_and_nothing_changes() {
         for part in [
             "`addresses`",
             "max_entries 64",
-            "wanted is 128",
+            "expected 128",
             "set `map_sizes.addresses` to 64",
             "overlay dataplane clear",
         ] {

@@ -173,9 +173,9 @@ impl Siege {
                 0 => {}
                 1 => {
                     const LOST: [&str; 3] = [
-                        "repeat nonces",
-                        "accept replayed packets",
-                        "not known to be ours",
+                        "reuse nonces",
+                        "allow replayed packets",
+                        "no record of installing its key",
                     ];
                     ensure!(
                         applied.stderr.contains("closed:")

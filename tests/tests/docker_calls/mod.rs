@@ -157,10 +157,9 @@ fn every_call_of_every_engine_is_answered() -> Result<()> {
         let expected = |error: &&String| {
             // A connection that broke before, the second network with one subnet, and a network without a subnet.
             [
-                "came without its content",
+                "request has no body",
                 "overlaps",
-                "has this subnet",
-                "each Docker engine gives",
+                "default range that every Docker daemon uses",
             ]
             .iter()
             .any(|reason| error.contains(reason))

@@ -298,7 +298,9 @@ fn servers_of_the_container_keep_their_port() {
         let refused = dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap_err();
         assert!(matches!(refused, DnsError::Sockets { .. }), "{refused}");
         assert!(
-            refused.to_string().contains("has UDP 127.0.0.11:53"),
+            refused
+                .to_string()
+                .contains("is listening on UDP 127.0.0.11:53"),
             "{refused}"
         );
         assert_eq!(dns.containers().await, 0);

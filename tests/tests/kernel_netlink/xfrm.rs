@@ -104,7 +104,7 @@ async fn esp(handle: &Handle) -> bool {
         }
         Err(error) => {
             let words = error.to_string();
-            assert!(words.contains("the kernel lacks"), "{words}");
+            assert!(words.contains("the kernel does not support"), "{words}");
             assert!(!words.contains("a7a7"), "{words}");
             println!("no SAs on this kernel, so they are left to the VM: {words}");
             false
