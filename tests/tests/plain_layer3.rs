@@ -147,7 +147,7 @@ fn packets_without_an_ethernet_header_are_audited_and_plain_networks_refused() -
         .ip(&format!("route add {peer}/32 dev {TUNNEL}"))?;
     let applied = node.try_apply(&lab.keyring)?;
     ensure!(
-        applied.status == 1 && applied.stderr.contains("carries no Ethernet frames"),
+        applied.status == 1 && applied.stderr.contains("does not carry Ethernet frames"),
         "{applied:?}"
     );
     ensure!(lab.ping("a", "b", "green")?.run()?.received == 0);

@@ -357,7 +357,10 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
     created("first")?;
     heard("first")?;
     let quiet = loud.replace(level, "level = \"error\"");
-    reload(&quiet, &["INFO", "`log.level` is taken over", &path])?;
+    reload(
+        &quiet,
+        &["INFO", "applied the new value of `log.level`", &path],
+    )?;
     created("silent")?;
     // An error is said at any level: where it stands, and what is wrong.
     let broken = format!("{loud}[dns]\nenabled = perhaps\n");
@@ -366,14 +369,17 @@ fn a_reload_takes_over_what_makes_sense_and_nothing_else() -> Result<()> {
         &broken,
         &[
             "ERROR",
-            "the configuration stays as it is",
+            "failed to reload the configuration; keeping the current settings",
             &path,
             &line,
             "enabled",
         ],
     )?;
     let unknown = format!("unknown = 1\n{loud}");
-    reload(&unknown, &["ERROR", "stays as it is", &path, "unknown"])?;
+    reload(
+        &unknown,
+        &["ERROR", "keeping the current settings", &path, "unknown"],
+    )?;
     created("still-silent")?;
 
     // What only a start takes over is named; the rest of the file is taken over.
@@ -521,7 +527,10 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
         ensure!(now >= first + 3, "{now} after {first}");
         Ok(())
     })?;
-    for (why, is_older) in [("is an older copy", true), ("is not there", false)] {
+    for (why, is_older) in [
+        ("is an outdated copy", true),
+        ("is missing, so this manager does not vote", false),
+    ] {
         cluster.agent_mut(3)?.stop()?;
         fs::remove_file(&store)?;
         if is_older {
@@ -555,7 +564,7 @@ fn a_manager_whose_log_is_gone_or_older_does_not_vote_until_it_is_taken_out_and_
     let evict = ["node", "rm", "--force", "--yes", "node-3"];
     let output = command::run(&mut cluster.command(1, &evict)?, SETTLE)?;
     ensure!(
-        output.stderr.contains("let no host join before"),
+        output.stderr.contains("Do not join any hosts before"),
         "{output:?}"
     );
     let root = |token: &str| token.split('-').nth(2).map(str::to_owned);

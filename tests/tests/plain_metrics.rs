@@ -109,11 +109,11 @@ fn served_once_the_port_is_free(cluster: &mut Cluster) -> Result<()> {
         let status = cluster.status(1)?;
         let problems = status["problems"].as_array().into_iter().flatten();
         let mut texts = problems.map(ToString::to_string);
-        Ok(texts.find(|text| text.contains("no metrics are served at 127.0.0.1:7791")))
+        Ok(texts.find(|text| text.contains("cannot serve metrics at 127.0.0.1:7791")))
     };
     eventually(SETTLE, || {
         let said = problem(cluster)?.context("the status does not name the port")?;
-        ensure!(said.contains("another program has the port") && said.contains("`ss -ltnp`"));
+        ensure!(said.contains("another program is using the port") && said.contains("`ss -ltnp`"));
         Ok(())
     })?;
     drop(other);

@@ -114,7 +114,7 @@ fn a_mistyped_address_leaves_no_node_behind() -> Result<()> {
     let typo = ["--advertise", "192.0.2.22", "192.0.2.1"];
     let (_, said) = cluster.refused(2, &[&join[..], &typo].concat())?;
     ensure!(
-        said.contains("advertise one that it has: 192.0.2.2"),
+        said.contains("advertise one of this host's addresses: 192.0.2.2"),
         "{said}"
     );
     let nodes = cluster.json(1, &["node", "ls"])?;
@@ -138,8 +138,11 @@ fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
             .join(2, 1, "worker")
             .expect_err("its clock is wrong");
         let said = format!("{said:#}");
+        // Either this host rejects the manager's certificate, or the manager rejects the request.
+        let names_the_clock =
+            said.contains("clock of this host") || said.contains("clocks of the joining host");
         ensure!(
-            said.contains("clock of this host") && !said.contains("Other("),
+            names_the_clock && !said.contains("Other("),
             "{days}: {said}"
         );
         cluster.agent_mut(2)?.stop()?;
@@ -154,7 +157,10 @@ fn a_clock_that_is_days_wrong_is_named() -> Result<()> {
     cluster.agent_mut(2)?.start()?;
     eventually(SETTLE, || {
         let status = cluster.overlay_or_reported(2, &["status"])?;
-        ensure!(status.contains("if not, set the clock"), "{status}");
+        ensure!(
+            status.contains("set the clock if it is wrong; otherwise the node renews"),
+            "{status}"
+        );
         Ok(())
     })
 }

@@ -46,7 +46,10 @@ fn a_firewall_that_drops_vxlan_is_named_until_it_is_opened() -> Result<()> {
     let shown = cluster.overlay(1, &["dataplane", "show"])?;
     ensure!(!shown.contains("100.80."), "{shown}");
 
-    for (node, said) in [("nobody", "no node nobody"), ("node-1", "is this node")] {
+    for (node, said) in [
+        ("nobody", "node nobody does not exist"),
+        ("node-1", "is the local node"),
+    ] {
         let (status, error) = cluster.refused(1, &["ping", node])?;
         ensure!(status == 1 && error.contains(said), "{status}: {error}");
     }

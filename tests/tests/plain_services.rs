@@ -521,7 +521,7 @@ fn a_full_table_refuses_new_connections_by_name_and_breaks_none() -> Result<()> 
         );
     }
     let status = shop.cluster.overlay_or_reported(1, &["status"])?;
-    ensure!(status.contains("map connections was full"), "{status}");
+    ensure!(status.contains("map `connections` was full"), "{status}");
     shop.has_counted(DropReason::ServiceTableFull)?;
     // Entries become free without an agent.
     shop.cluster.agent_mut(1)?.kill()?;
@@ -535,22 +535,27 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
     let cluster = &shop.cluster;
     let (web, own) = (shop.addresses[0], cluster.lab.ip("b", "blue")?);
     for (node, line, status, words) in [
-        (1, "create web --network blue", 1, "has a service web"),
-        (1, "create a.b --network blue", 2, "cannot name a service"),
-        (1, "create x --network red", 1, "no network red"),
+        (1, "create web --network blue", 1, "has a service named web"),
+        (
+            1,
+            "create a.b --network blue",
+            2,
+            "is not a valid service name",
+        ),
+        (1, "create x --network red", 1, "network red does not exist"),
         (2, "create x --network blue", 1, "manager"),
         (1, "create x --network blue -p 0", 2, "such as 80:8080"),
         (
             1,
             "create x --network blue -p 80 -p 80:81",
             2,
-            "80/tcp of the service is given twice",
+            "service port 80/tcp is specified twice",
         ),
         (
             1,
             "create x --network blue --ip 10.9.9.9",
             2,
-            "no address for a service",
+            "is not a valid service address",
         ),
         (
             1,
@@ -562,10 +567,10 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
             1,
             &format!("create x --network blue --ip {own}"),
             1,
-            "node node-2 gives addresses",
+            "leased to node node-2 for its endpoints",
         ),
         (1, "update web", 2, "--affinity"),
-        (1, "rm --yes nobody", 1, "no service nobody"),
+        (1, "rm --yes nobody", 1, "service nobody does not exist"),
     ] {
         let words_of_line: Vec<_> = ["service"].into_iter().chain(line.split(' ')).collect();
         let (found, said) = cluster.refused(node, &words_of_line)?;
@@ -581,7 +586,7 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
         cluster
             .refused(1, &["service", "inspect", "web"])?
             .1
-            .contains("say --network")
+            .contains("select one with --network")
     );
     cluster.overlay(1, &["network", "rm", "--yes", "red"])?;
 
@@ -596,7 +601,7 @@ fn what_is_wrong_or_taken_is_refused_by_name() -> Result<()> {
         "{one} and {all:?}"
     );
     let (_, said) = cluster.refused(1, &["service", "create", "two", "--network=small"])?;
-    ensure!(said.contains("no address of 10.0.7.0/28 is free"), "{said}");
+    ensure!(said.contains("no address in 10.0.7.0/28 is free"), "{said}");
     shop.detach("b")?;
     let named = format!("--ip={web}");
     shop.cluster

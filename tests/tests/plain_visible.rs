@@ -159,7 +159,7 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
     let ended = capture.wait(QUICK)?;
     ensure!(ended.status.success(), "{}", ended.stderr);
     ensure!(
-        ended.stderr.contains("packets of network green"),
+        ended.stderr.contains("packets in network green"),
         "{}",
         ended.stderr
     );
@@ -171,14 +171,14 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
     );
     let (status, why) = cluster.refused(1, &["capture", "red", "--out", "-"])?;
     ensure!(
-        status == 1 && why.contains("no network red"),
+        status == 1 && why.contains("network red does not exist"),
         "{status}: {why}"
     );
     let counted = Running::spawn(&mut cluster.command(1, &["capture", "green", "-c1", "-o-"])?)?;
     eventually(SETTLE, || ask_for_nobody(&cluster))?;
     let counted = counted.wait(SETTLE)?;
     ensure!(
-        counted.stderr.starts_with("overlay: 1 packets"),
+        counted.stderr.starts_with("overlay: captured 1 packets"),
         "{}",
         counted.stderr
     );

@@ -69,7 +69,8 @@ fn says_why(applied: &Applied) -> Result<()> {
     ensure!(
         applied.status == 1
             && applied.stderr.contains(
-                "network blue (VNI 4096): closed: it is encrypted and this kernel cannot do IPsec"
+                "network blue (VNI 4096): closed: the network is encrypted, but IPsec is \
+                 unavailable in this kernel"
             )
             && applied.stderr.contains("remedy: ")
             && applied.stderr.contains(WITHHELD),

@@ -101,9 +101,9 @@ fn begin_trial(siege: &Siege) -> Result<()> {
         ensure!(config.processors == 4, "{}", watcher.said(began));
         Ok(())
     })?;
-    let named = format!("processor {processor} is the bottleneck");
+    let named = format!("CPU {processor} is the bottleneck");
     watcher
-        .heard(began, &[&named, "as a trial"], 2 * PATIENCE)
+        .heard(began, &[&named, "testing whether it helps"], 2 * PATIENCE)
         .map(drop)
 }
 
@@ -178,7 +178,7 @@ fn the_agent_spreads_while_one_processor_is_the_bottleneck() -> Result<()> {
     is_spread(&siege)?;
     let began = Instant::now();
     let watcher = node.watch(&lab.keyring)?;
-    watcher.heard(began, &["XDP stops spreading"], PATIENCE)?;
+    watcher.heard(began, &["XDP stopped spreading"], PATIENCE)?;
     eventually(PATIENCE, || {
         ensure!(!has_xdp(node)?, "the program stays");
         Ok(())

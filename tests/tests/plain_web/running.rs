@@ -89,7 +89,7 @@ fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
 
     let (status, error) = cluster.refused(1, &["web", "--port", &socket.port().to_string()])?;
     ensure!(
-        status == 1 && error.contains("another program listens"),
+        status == 1 && error.contains("the port is already in use"),
         "{error}"
     );
     // By its descriptor, because the directories above it may be closed to others.
@@ -100,10 +100,10 @@ fn only_who_may_gets_in(cluster: &Cluster, address: &str) -> Result<()> {
         .arg(cluster.agent(1)?.socket())
         .arg("web");
     let output = command::run(stranger.uid(65_534).gid(65_534), LIMIT)?;
-    ensure!(
-        output.stdout.is_empty() && output.stderr.contains("may not use the agent"),
-        "{output:?}"
-    );
+    // Either the mode of the socket or the agent denies access.
+    let is_denied = output.stderr.contains("is not allowed to access the agent")
+        || output.stderr.contains("is not allowed to use the agent");
+    ensure!(output.stdout.is_empty() && is_denied, "{output:?}");
     Ok(())
 }
 
@@ -287,7 +287,7 @@ fn what_happens_is_shown_at_once(browser: &Browser, cluster: &Cluster) -> Result
         "ip saddr {second} ip daddr {third} udp dport 4789"
     ))?;
     promptly("a firewall", &line, &["blocked"])?;
-    browser.shows("#details", &["open UDP 4789 (VXLAN)"], SOON)?;
+    browser.shows("#details", &["allow UDP 4789 (VXLAN)"], SOON)?;
     cluster.unblock()?;
     browser.shows(
         "#details",
