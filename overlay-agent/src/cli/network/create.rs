@@ -350,7 +350,7 @@ mod tests {
                 "-o mtu=1400 -o com.docker.network.driver.mtu=1500 n",
                 "the same thing",
             ),
-            ("-o secure n", "`secure` is not known"),
+            ("-o secure n", "unknown option `secure`"),
             ("--driver bridge n", "docker network create"),
             ("--driver weave n", "use `overlay`"),
             ("--internal n", "no outbound access"),

@@ -235,7 +235,10 @@ fn another_node_than_the_one_called_is_refused() {
     let (at_client, at_server) = shake_hands(&mut client, &mut server);
     let text = refusal(at_client);
     assert!(
-        text.contains(&format!("node {} answered where {}", c.id, b.id)),
+        text.contains(&format!(
+            "expected to reach node {}, but node {} responded",
+            b.id, c.id
+        )),
         "{text}"
     );
     assert!(at_server.is_err());
@@ -270,7 +273,7 @@ fn nodes_of_another_cluster_are_refused_by_both_sides() {
         &mut a.client(Service::Member, &b, NOW),
         &mut b.server(Service::Member, NOW),
     );
-    assert!(refusal(at_client).contains("is of cluster"));
+    assert!(refusal(at_client).contains("certificate belongs to cluster"));
     assert_eq!(alert(at_server), AlertDescription::CertificateUnknown);
 
     // A client that trusts anybody is refused by the server.
@@ -284,7 +287,7 @@ fn nodes_of_another_cluster_are_refused_by_both_sides() {
     let mut client = call(anybody, server_name(b.id));
     let mut server = b.server(Service::Member, NOW);
     let (at_client, at_server) = shake_hands(&mut client, &mut server);
-    assert!(refusal(at_server).contains("is of cluster"));
+    assert!(refusal(at_server).contains("certificate belongs to cluster"));
     assert_eq!(alert(at_client), AlertDescription::CertificateUnknown);
 }
 
@@ -347,9 +350,9 @@ fn an_evicted_or_unknown_node_is_refused_by_both_sides() {
 
     cluster.set_standing(a.id, Standing::Unknown);
     let (_, at_server) = meet(&a, &b);
-    assert!(refusal(at_server).contains("not in the roster"));
+    assert!(refusal(at_server).contains("not in this node's member list"));
     let (at_client, _) = meet(&b, &a);
-    assert!(refusal(at_client).contains("not in the roster"));
+    assert!(refusal(at_client).contains("not in this node's member list"));
 
     // An eviction is noticed on a connection that is already there.
     cluster.set_standing(a.id, member(Role::Worker));
@@ -378,7 +381,7 @@ fn a_node_that_left_and_one_with_a_certificate_of_before_are_refused_by_both_sid
         (
             // Its certificate begins an hour before.
             Standing::Member { role, joined: NOW },
-            "of an earlier membership",
+            "from an earlier membership",
         ),
     ] {
         cluster.set_standing(a.id, standing);
@@ -435,13 +438,13 @@ fn a_certificate_without_its_key_is_refused() {
     config.cert_resolver = stolen(&b.certificate);
     let mut server = ServerConnection::new(Arc::new(config)).expect("a connection");
     let (at_client, _) = shake_hands(&mut a.client(Service::Member, &b, NOW), &mut server);
-    assert!(refusal(at_client).contains("does not have the key"));
+    assert!(refusal(at_client).contains("does not have the private key"));
 
     let mut config = thief.tls(NOW).client(Service::Member).expect("a config");
     config.client_auth_cert_resolver = stolen(&a.certificate);
     let mut client = call(config, server_name(b.id));
     let (_, at_server) = shake_hands(&mut client, &mut b.server(Service::Member, NOW));
-    assert!(refusal(at_server).contains("does not have the key"));
+    assert!(refusal(at_server).contains("does not have the private key"));
 }
 
 #[test]
@@ -474,7 +477,7 @@ fn a_joining_node_finds_the_manager_by_the_root_of_its_token() {
     let ((at_client, _), ..) = join(other, &manager_node, NOW);
     assert!(refusal(at_client).contains("cluster of the join token"));
     let ((at_client, _), ..) = join(root, &worker, NOW);
-    assert!(refusal(at_client).contains("only a manager does this"));
+    assert!(refusal(at_client).contains("this operation requires a manager"));
     let ((at_client, _), ..) = join(root, &manager_node, NOW.saturating_sub(DAY));
     assert!(refusal(at_client).contains("the clock of this host"));
 }
@@ -505,7 +508,7 @@ fn members_meet_while_the_root_changes() {
     };
     assert_eq!(join(old_root, &old), Ok(()));
     assert_eq!(join(new_root, &new), Ok(()));
-    assert!(refusal(join(old_root, &new)).contains("token of today"));
+    assert!(refusal(join(old_root, &new)).contains("get the current token"));
 
     cluster.change_trust(|trust| {
         trust.promote(new_root, NOW).expect("known");

@@ -93,7 +93,10 @@ async fn a_rotation_at_will_waits_for_nobody_when_all_that_live_are_ready() {
         .rotate(Reason::Operator)
         .await;
     if let Err(refused) = again {
-        assert!(refused.to_string().contains("under way"), "{refused}");
+        assert!(
+            refused.to_string().contains("already in progress"),
+            "{refused}"
+        );
     }
     world.stop().await;
 }

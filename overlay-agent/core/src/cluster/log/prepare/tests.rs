@@ -228,7 +228,12 @@ fn two_networks_are_not_named_alike_but_for_letter_case() {
     let mut state = state(1, "10.0.9.0/24");
     let other = Command::CreateNetwork(network("BLUE", "10.0.10.0/24"));
     let refused = propose(&mut state, other.clone(), &[]).expect_err("blue exists");
-    assert!(refused.refusal.to_string().contains("network blue exists"));
+    assert!(
+        refused
+            .refusal
+            .to_string()
+            .contains("network blue already exists")
+    );
     // Those of earlier releases go on.
     apply(&mut state, 0, other);
     let third = Command::CreateNetwork(network("green", "10.0.11.0/24"));
