@@ -8,7 +8,7 @@ use overlay_core::dataplane::{
     validate,
 };
 
-use super::{Failure, Outcome, report, stop::Stop};
+use super::{Failure, Outcome, human, report, stop::Stop};
 use crate::{
     kernel::host::{Directories, Host},
     state::{
@@ -109,7 +109,10 @@ async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, Failur
     for step in &plan.steps {
         println!("would {step}");
     }
-    println!("{} changes to apply", plan.steps.len());
+    println!(
+        "{} to apply",
+        human::count(plan.steps.len(), "change", "changes")
+    );
     report::problems(&plan.problems);
     let open = plan.problems.iter().all(|problem| !problem.closes);
     Ok(Outcome::good_if(open))

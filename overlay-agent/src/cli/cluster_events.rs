@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use overlay_core::text::visible;
 use tokio::time::{Instant, sleep};
 
-use super::{Context, Failure, Format, Outcome, filter_keys, listing::Filters};
+use super::{Context, Failure, Format, Outcome, filter_keys, human, listing::Filters};
 use crate::api::{
     client::{ApiClient, ClientError, Events},
     error::Code,
@@ -127,7 +127,9 @@ async fn print(
         // What the agent keeps has a beginning, whatever was asked for.
         if missed > 0 && !first {
             context.terminal.note(format!(
-                "overlay: skipped {missed} events that arrived too fast or are no longer stored"
+                "overlay: skipped {} that arrived too fast or {} no longer stored",
+                human::count_u64(missed, "event", "events"),
+                if missed == 1 { "is" } else { "are" }
             ))?;
         }
         first = false;

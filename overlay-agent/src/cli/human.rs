@@ -76,12 +76,24 @@ pub fn share(share: f64) -> String {
 
 /// A number with its noun.
 pub fn count(number: usize, one: &str, many: &str) -> String {
+    count_u64(number as u64, one, many)
+}
+
+/// The same for a counter.
+pub fn count_u64(number: u64, one: &str, many: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { many })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_count_of_one_is_singular() {
+        assert_eq!(count(0, "change", "changes"), "0 changes");
+        assert_eq!(count(1, "change", "changes"), "1 change");
+        assert_eq!(count_u64(2, "event", "events"), "2 events");
+    }
 
     #[test]
     fn durations_read_as_those_of_docker() {

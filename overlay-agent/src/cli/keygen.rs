@@ -3,7 +3,7 @@ use std::{collections::BTreeSet, path::PathBuf, thread};
 use anyhow::anyhow;
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 
-use super::{Failure, Outcome};
+use super::{Failure, Outcome, human};
 use crate::state::key_file;
 
 /// In the name of `--out`: one file per node, with that node's keys alone.
@@ -82,9 +82,10 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, Failure> {
     } else {
         write(&arguments.out, &keys).map_err(Failure::input)?;
         println!(
-            "{}: {} keys, {lanes} lanes per node pair and direction, epoch {}, slot {}",
+            "{}: {} keys, {} per node pair and direction, epoch {}, slot {}",
             arguments.out.display(),
             keys.len(),
+            human::count(usize::from(lanes), "lane", "lanes"),
             arguments.epoch,
             arguments.slot
         );

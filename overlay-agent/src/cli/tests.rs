@@ -582,7 +582,7 @@ async fn events_are_lines() {
     );
     assert_eq!(
         ended.err,
-        "overlay: skipped 1 events that arrived too fast or are no longer stored\n"
+        "overlay: skipped 1 event that arrived too fast or is no longer stored\n"
     );
     let ended = run_with(
         &running,
@@ -601,7 +601,7 @@ async fn arguments_that_make_no_sense_end_with_2_and_ask_nobody() {
         ("", "Usage"),
         ("fly", "fly"),
         ("init", "--advertise"),
-        ("init --advertise 192.0.2", "write one such as"),
+        ("init --advertise 192.0.2", "write an address such as"),
         ("init --advertise 127.0.0.1", "loopback"),
         (
             "init --advertise 192.0.2.1,192.0.2.2",
@@ -624,7 +624,7 @@ async fn arguments_that_make_no_sense_end_with_2_and_ask_nobody() {
         ("network ls --filter big", "KEY=VALUE"),
         ("network ls --format xml", "xml"),
         ("network ls -q --format json", "--quiet"),
-        ("network create --opt secure x", "`secure` is not known"),
+        ("network create --opt secure x", "unknown option `secure`"),
         ("network connect --alias x my-net a", "--name"),
         ("network prune --filter until=soon --yes", "until"),
         ("endpoint attach my-net", "--netns"),

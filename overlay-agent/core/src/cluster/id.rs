@@ -122,6 +122,7 @@ impl fmt::Display for EpochName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.incarnation {
             0 => write!(f, "{}", self.number),
+            1 => write!(f, "{} (restored once)", self.number),
             restored => write!(f, "{} (restored {restored} times)", self.number),
         }
     }

@@ -123,7 +123,7 @@ pub enum NetworkRefusal {
     )]
     TooManyClosing { limit: usize },
     /// The network still has endpoints.
-    #[error("network {name} still has {endpoints} endpoints{REMEDY}detach them first")]
+    #[error("network {name} still has attached endpoints ({endpoints}){REMEDY}detach them first")]
     HasEndpoints { name: NetworkName, endpoints: u32 },
     /// Nodes still hold addresses of the network.
     #[error(

@@ -23,7 +23,7 @@ use self::{
     order::{Order, Packet, Way},
     tap::Tap,
 };
-use super::{Context, Failure, Outcome, loaded, secret_file, values};
+use super::{Context, Failure, Outcome, human, loaded, secret_file, values};
 use crate::{
     api::endpoint::{Endpoint, EndpointQuery},
     kernel::{
@@ -173,14 +173,14 @@ pub async fn run(
         written, dropped, ..
     } = capture;
     context.terminal.note(format!(
-        "overlay: captured {written} packets in network {name}, of which the data plane dropped \
-         {dropped}"
+        "overlay: captured {} in network {name}, of which the data plane dropped {dropped}",
+        human::count_u64(written, "packet", "packets")
     ))?;
     if taps.missed > 0 {
         context.terminal.note(format!(
-            "overlay: {} packets arrived too fast and are missing from the capture: use a \
-             smaller --snaplen, or capture fewer endpoints",
-            taps.missed
+            "overlay: the capture is missing {} that arrived too fast: use a smaller --snaplen, \
+             or capture fewer endpoints",
+            human::count_u64(taps.missed, "packet", "packets")
         ))?;
     }
     Ok(Outcome::Good)
