@@ -37,7 +37,7 @@ pub enum StateError {
         path: PathBuf,
         source: io::Error,
     },
-    #[error("{}: {reason}; {remedy}", path.display())]
+    #[error("{}: {reason}{REMEDY}{remedy}", path.display())]
     Content {
         path: PathBuf,
         reason: String,
@@ -87,5 +87,20 @@ fn check_format(path: &Path, format: u32, remedy: &'static str) -> Result<(), St
             format!("the file has format {format}, which was written by a later release"),
             remedy,
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_core::diagnostic::Message;
+
+    use super::*;
+
+    #[test]
+    fn the_advice_about_a_bad_file_is_its_remedy() {
+        let error = StateError::content(Path::new("/keys"), "bad line", "correct the line");
+        let message = Message::of(&error);
+        assert_eq!(message.description(), "/keys: bad line");
+        assert_eq!(message.remedy(), "correct the line");
     }
 }

@@ -74,11 +74,11 @@ pub fn upstream(error: &UpstreamError) -> ApiError {
         },
         UpstreamError::Removed(_) => ApiError::from_error(Code::NotMember, error),
         UpstreamError::NoManager | UpstreamError::NotOpen | UpstreamError::Unreachable(_) => {
-            ApiError::new(
-                Code::NoQuorum,
-                error.to_string(),
-                "existing traffic is not affected; run `overlay status` on a manager",
-            )
+            let mut refused = ApiError::from_error(Code::NoQuorum, error);
+            refused
+                .remedy
+                .push_str("; existing traffic is not affected");
+            refused
         }
         UpstreamError::Undecided(_) => ApiError::from_error(Code::Timeout, error),
         UpstreamError::Unexpected | UpstreamError::Secrets(_) | UpstreamError::Update(_) => {
@@ -112,5 +112,16 @@ mod tests {
             Code::BadRequest
         );
         assert_eq!(code(NetworkRefusal::Full { limit: 9 }), Code::Conflict);
+    }
+
+    #[test]
+    fn the_advice_about_a_missing_manager_is_only_in_the_remedy() {
+        let error = upstream(&UpstreamError::NoManager);
+        assert_eq!(error.code, Code::NoQuorum);
+        assert_eq!(error.message, "this node does not know of any manager");
+        assert_eq!(
+            error.remedy,
+            "join the cluster again; existing traffic is not affected"
+        );
     }
 }

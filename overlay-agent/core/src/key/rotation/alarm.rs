@@ -23,8 +23,9 @@ pub enum Alarm {
     /// The kernel or a peer has seen a later start of this node's agent than the present one.
     #[error(
         "this node was started from an old copy of its state: the agent's generation (start \
-         counter) is {ours}, but peers have already seen generation {known}{REMEDY}start the \
-         agent with a generation above {known}"
+         counter) is {ours}, but peers have already seen generation {known}{REMEDY}restart the \
+         agent, which then continues from the generation that its peers report; if this alarm \
+         returns, run `overlay leave --force` and join the cluster again"
     )]
     GenerationBehind { ours: Generation, known: Generation },
     /// A peer has published two ephemeral keys for one epoch and generation. The first one is kept.
