@@ -184,12 +184,13 @@ export function fastest(items) {
 }
 
 /**
- * Whether each word of a search is in one of the texts.
+ * Whether each word of a search is in one of the texts. "encrypted" does not match "unencrypted".
  * @param {string} search
  * @param {string[]} texts
  */
 export function matches(search, texts) {
   if (!search) return true;
   const text = texts.join(" ").toLowerCase();
-  return search.toLowerCase().split(/\s+/).every((word) => text.includes(word));
+  const rest = text.replaceAll("unencrypted", "");
+  return search.toLowerCase().split(/\s+/).every((word) => ("encrypted".startsWith(word) ? rest : text).includes(word));
 }
