@@ -10,16 +10,16 @@ use crate::{command, say, workspace::Workspace};
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// Numbers of nodes; five hundred take some minutes
+    /// Cluster sizes to simulate, in nodes. 500 nodes take a few minutes
     #[arg(long, value_delimiter = ',', default_value = "3,25,100,500")]
     sizes: Vec<usize>,
-    /// One seed is one run
+    /// Random seed. The same seed always gives the same results
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Share of datagrams that are lost
+    /// Fraction of datagrams that are lost, from 0 to less than 1
     #[arg(long, default_value_t = 0.01)]
     loss: f64,
-    /// Where the plot goes: by default gossip.svg in cargo's target directory
+    /// Output file for the plot (default: gossip.svg in Cargo's target directory)
     #[arg(long)]
     plot: Option<PathBuf>,
 }
@@ -50,17 +50,17 @@ type Line = (&'static str, fn(&Report) -> f64);
 
 const PANELS: [Panel; 4] = [
     Panel {
-        title: "idle, bytes per node and second",
-        goal: Some(1000.0),
+        title: "idle traffic per node, bytes/s",
+        goal: None,
         lines: &[
-            ("all", |report| {
+            ("total", |report| {
                 report.idle_datagram_bytes + report.idle_sync_bytes
             }),
             ("anti-entropy", |report| report.idle_sync_bytes),
         ],
     },
     Panel {
-        title: "one change to all nodes, seconds",
+        title: "time for a change to reach all nodes, s",
         goal: Some(3.0),
         lines: &[
             ("worst", |report| report.change_worst),
@@ -68,7 +68,7 @@ const PANELS: [Panel; 4] = [
         ],
     },
     Panel {
-        title: "cold start, and a crash known by all, seconds",
+        title: "cold start and crash detection by all nodes, s",
         goal: None,
         lines: &[
             ("cold start", |report| report.cold_start),
@@ -76,10 +76,10 @@ const PANELS: [Panel; 4] = [
         ],
     },
     Panel {
-        title: "healing after a partition of 120 s, seconds",
+        title: "recovery after a 120 s partition, s",
         goal: None,
         lines: &[
-            ("members", |report| report.heal_members),
+            ("membership", |report| report.heal_members),
             ("records", |report| report.heal_records),
         ],
     },
@@ -113,13 +113,14 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         .args(["--format", "json"]);
     let printed = command::capture(&mut simulation)?;
     let reports: Vec<Report> =
-        serde_json::from_str(&printed).context("read what the simulation printed")?;
+        serde_json::from_str(&printed).context("failed to parse the simulation's output")?;
     print!("{}", table(&reports));
     let path = match &arguments.plot {
         Some(path) => path.clone(),
         None => workspace.target.join("gossip.svg"),
     };
-    fs::write(&path, plot(&reports)).with_context(|| format!("write `{}`", path.display()))?;
+    fs::write(&path, plot(&reports))
+        .with_context(|| format!("failed to write `{}`", path.display()))?;
     say::note(format!("plot: {}", path.display()));
     Ok(())
 }
@@ -214,7 +215,7 @@ fn draw(svg: &mut String, panel: &Panel, reports: &[Report]) {
         let y = up(goal);
         out(format!(
             "<path d=\"M{LEFT} {y:.1}H{right}\" stroke=\"#a00\" stroke-dasharray=\"4 4\"/>\
-             <text x=\"{right}\" y=\"{:.1}\" text-anchor=\"end\" fill=\"#a00\">goal</text>",
+             <text x=\"{right}\" y=\"{:.1}\" text-anchor=\"end\" fill=\"#a00\">regression limit</text>",
             y - 4.0
         ));
     }

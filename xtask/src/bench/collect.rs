@@ -85,7 +85,7 @@ impl Collector<'_> {
     }
 
     fn detail_here(&self, detail: Detail, record: &mut Record) -> Result<()> {
-        say::step(format_args!("{}, running kernel", detail.title()));
+        say::step(format_args!("{}, host kernel", detail.title()));
         let words = [self.program(), detail.name().to_owned()];
         let said = self.here(&words)?;
         record.reports.push(Report {
@@ -111,12 +111,14 @@ impl Collector<'_> {
             .stderr(Stdio::piped());
         let child = command
             .spawn()
-            .with_context(|| format!("start `{}`", command::display(&command)))?;
-        let output = child.wait_with_output().context("wait for the benchmark")?;
+            .with_context(|| format!("failed to start `{}`", command::display(&command)))?;
+        let output = child
+            .wait_with_output()
+            .context("failed to wait for the benchmark")?;
         let err = String::from_utf8_lossy(&output.stderr).into_owned();
         eprint!("{err}");
         if !output.status.success() {
-            bail!("`{}` ended with {}", shown(words), output.status);
+            bail!("`{}` failed with {}", shown(words), output.status);
         }
         let kernel = command::capture(Command::new("uname").arg("-r"))?;
         Ok(Said {
@@ -145,7 +147,7 @@ impl Collector<'_> {
             let Some(arguments) = detail.counted() else {
                 continue;
             };
-            let _timed = say::timed(format_args!("{}, VM, instructions", detail.title()));
+            let _timed = say::timed(format_args!("{}, counted instructions", detail.title()));
             let mut words = vec![self.program()];
             words.extend(arguments.iter().map(|&word| word.to_owned()));
             match self.ask(&mut guest, &words).and_then(|said| {
@@ -195,7 +197,7 @@ impl Collector<'_> {
             }
         })?;
         if status != 0 {
-            bail!("`{}` ended with status {status} in the VM", shown(words));
+            bail!("`{}` exited with status {status} in the VM", shown(words));
         }
         Ok(Said {
             kernel: kernel.trim().to_owned(),
@@ -277,11 +279,11 @@ fn parse<T: serde::de::DeserializeOwned>(out: &str) -> Result<Vec<T>> {
         .lines()
         .map(|line| {
             serde_json::from_str(line)
-                .with_context(|| format!("read the line `{line}` of the benchmark"))
+                .with_context(|| format!("failed to parse the benchmark's output line `{line}`"))
         })
         .collect::<Result<_>>()?;
     if rows.is_empty() {
-        bail!("the benchmark measured nothing");
+        bail!("the benchmark printed no measurements");
     }
     Ok(rows)
 }

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Detail {
-    /// Every program on one packet at a time
+    /// The cost of each BPF program for one packet
     Programs,
-    /// The same where the maps hold more and more
+    /// The cost per packet as the BPF maps grow
     Growth,
-    /// How long an attach takes, how fast the agent fills the kernel, takes over and replaces SAs, and
-    /// what memory that holds
+    /// The agent's memory use, and its time to attach endpoints, program the kernel, take over
+    /// existing state and rotate SAs
     Control,
 }
 
@@ -32,9 +32,9 @@ impl Detail {
     /// As a heading.
     pub fn title(self) -> &'static str {
         match self {
-            Self::Programs => "Single programs",
-            Self::Growth => "Growth",
-            Self::Control => "The agent",
+            Self::Programs => "Individual BPF programs",
+            Self::Growth => "Scaling with map size",
+            Self::Control => "Control plane",
         }
     }
 

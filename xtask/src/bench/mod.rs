@@ -30,37 +30,37 @@ use crate::{build, command, say, setup, vm};
 /// Arguments of `bench`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Within five minutes: one turn each, without WireGuard and the bare wire,
-    /// the three loads that tell most
+    /// Finish within five minutes: run one round of three loads, without WireGuard
+    /// and the no-overlay baseline
     #[arg(long)]
     quick: bool,
-    /// Write the result below docs/development/benchmarks, under this name; without it, to
-    /// the target directory
+    /// Write the results to docs/development/benchmarks under this name. By default,
+    /// they are written to Cargo's target directory
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Only these; all by default
+    /// Run only these settings (default: all)
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SETTING")]
     only: Vec<Setting>,
-    /// What is measured besides; all by default, nothing with --only or --quick
+    /// Additional benchmarks to run (default: all, or none with --only or --quick)
     #[arg(long, value_enum, value_delimiter = ',', value_name = "DETAIL")]
     details: Vec<Detail>,
-    /// Only these loads, by the names in the table
+    /// Run only these loads, named as in the result tables (for example udp-64)
     #[arg(long, value_delimiter = ',', value_name = "LOAD")]
     loads: Vec<String>,
-    /// Only these competitors, by the names in the table
+    /// Compare only these setups, named as in the result tables (for example ours,kernel)
     #[arg(long, value_delimiter = ',', value_name = "COMPETITOR")]
     competitors: Vec<String>,
-    /// Turns of everyone in wall time [default: 5]
+    /// Number of rounds for wall-clock measurements [default: 5]
     #[arg(long, value_name = "N")]
     rounds: Option<u32>,
-    /// How long each load runs in wall time
+    /// Duration of each load in wall-clock measurements
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 1000)]
     duration: u64,
-    /// Skip the second run of what counts instructions, by which it is seen that
-    /// its ratios repeat
+    /// Run the instruction-counted settings only once. By default, a second run
+    /// checks that the ratios are reproducible
     #[arg(long)]
     once: bool,
-    /// Kernel of the VM
+    /// Kernel version for the VM
     #[arg(long, value_enum, default_value_t = vm::Kernel::V6_12, value_name = "VERSION")]
     kernel: vm::Kernel,
     #[command(flatten)]
@@ -76,8 +76,8 @@ const QUICK_COMPETITORS: [&str; 3] = ["ours", "docker", "kernel"];
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     if !setup::is_root() {
         bail!(
-            "the benchmark's network namespaces need root: run `sudo -E env PATH=\"$PATH\" cargo \
-             xtask bench`"
+            "the benchmark needs root to create network namespaces: run `sudo -E env \
+             PATH=\"$PATH\" cargo xtask bench`"
         );
     }
     setup::ensure(workspace, setup::NETWORK)?;
@@ -108,7 +108,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
         save(&record, &directory, name)?;
     }
     if !record.failures.is_empty() {
-        bail!("not all was measured:\n{}", record.failures.join("\n"));
+        bail!("some measurements failed:\n{}", record.failures.join("\n"));
     }
     Ok(())
 }
@@ -189,13 +189,15 @@ fn this_command() -> String {
 
 /// Writes JSON, page and plots.
 fn save(record: &Record, directory: &std::path::Path, name: &str) -> Result<()> {
-    fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+    fs::create_dir_all(directory)
+        .with_context(|| format!("failed to create {}", directory.display()))?;
     let write = |file: String, text: String| {
         let path = directory.join(file);
         write_if_changed(&path, text.as_bytes()).map(|_| say::note(path.display()))
     };
-    say::step("writing");
-    let mut json = serde_json::to_string_pretty(record).context("write the record as JSON")?;
+    say::step("writing the results");
+    let mut json =
+        serde_json::to_string_pretty(record).context("failed to serialize the results as JSON")?;
     json.push('\n');
     write(format!("{name}.json"), json)?;
     let mut plots = Vec::new();

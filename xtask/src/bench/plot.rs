@@ -63,7 +63,7 @@ pub fn ratios(record: &Record, setting: Setting) -> Option<String> {
     ));
     line("<rect width=\"100%\" height=\"100%\" fill=\"white\"/>".to_owned());
     line(format!(
-        "<text x=\"{LEFT}\" y=\"16\" font-size=\"13\">{}: rate, {BASE} = 1</text>",
+        "<text x=\"{LEFT}\" y=\"16\" font-size=\"13\">{}: relative rate ({BASE} = 1)</text>",
         setting.title()
     ));
     for (number, competitor) in competitors.iter().enumerate() {

@@ -17,23 +17,23 @@ use std::fmt;
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Setting {
-    /// Plain networks on the running kernel
+    /// Unencrypted network on the host's kernel, in wall-clock time
     PlainHere,
-    /// Plain networks in the VM that counts instructions
+    /// Unencrypted network in a VM, in counted instructions
     PlainCounted,
-    /// ESP with the null cipher in the VM that counts instructions
+    /// ESP with the null cipher in a VM, in counted instructions
     NullCounted,
-    /// Plain networks in such a VM with Debian's newest kernel
+    /// Like plain-counted, on Debian's newest kernel
     PlainNewest,
-    /// ESP with the null cipher there
+    /// Like null-counted, on Debian's newest kernel
     NullNewest,
-    /// Plain networks over a wire that takes 9,000 bytes, in the VM that counts instructions
+    /// Like plain-counted, with an underlay MTU of 9000
     PlainJumbo,
-    /// ESP with the null cipher over such a wire
+    /// Like null-counted, with an underlay MTU of 9000
     NullJumbo,
-    /// AES-256-GCM, and WireGuard, in the VM that counts instructions
+    /// AES-256-GCM and WireGuard in a VM, in counted instructions
     AesGcmCounted,
-    /// AES-256-GCM, and WireGuard, in the VM in wall time
+    /// AES-256-GCM and WireGuard in an emulated VM, in wall-clock time
     AesGcmWall,
 }
 
@@ -68,15 +68,15 @@ impl Setting {
     /// As a heading.
     pub fn title(self) -> &'static str {
         match self {
-            Self::PlainHere => "Plain, running kernel, wall time",
-            Self::PlainCounted => "Plain, VM, instructions",
-            Self::NullCounted => "Encrypted with the null cipher, VM, instructions",
-            Self::PlainNewest => "Plain, newest kernel, VM, instructions",
-            Self::NullNewest => "Encrypted with the null cipher, newest kernel, VM, instructions",
-            Self::PlainJumbo => "Plain, wire of MTU 9000, VM, instructions",
-            Self::NullJumbo => "Encrypted with the null cipher, wire of MTU 9000, VM, instructions",
-            Self::AesGcmCounted => "Encrypted with AES-256-GCM, VM, instructions",
-            Self::AesGcmWall => "Encrypted with AES-256-GCM, VM, wall time under emulation",
+            Self::PlainHere => "Unencrypted, host kernel, wall-clock time",
+            Self::PlainCounted => "Unencrypted, counted instructions",
+            Self::NullCounted => "ESP with the null cipher, counted instructions",
+            Self::PlainNewest => "Unencrypted, newest kernel, counted instructions",
+            Self::NullNewest => "ESP with the null cipher, newest kernel, counted instructions",
+            Self::PlainJumbo => "Unencrypted, underlay MTU 9000, counted instructions",
+            Self::NullJumbo => "ESP with the null cipher, underlay MTU 9000, counted instructions",
+            Self::AesGcmCounted => "Encrypted with AES-256-GCM, counted instructions",
+            Self::AesGcmWall => "Encrypted with AES-256-GCM, wall-clock time in an emulator",
         }
     }
 

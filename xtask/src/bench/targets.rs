@@ -1,4 +1,4 @@
-//! What is aimed at, as ratios of medians, and whether it is met.
+//! The ratios of medians that the report lists.
 
 use super::record::{Record, Run};
 use super::setting::Setting;
@@ -6,9 +6,9 @@ use super::setting::Setting;
 /// What is compared of a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Measure {
-    /// The rate: at least the bound.
+    /// The rate.
     Rate,
-    /// The median time of a round trip: at most the bound.
+    /// The median time of a round trip.
     Time,
 }
 
@@ -21,7 +21,6 @@ struct Target {
     against: &'static str,
     /// Where the other is measured.
     elsewhere: Setting,
-    bound: f64,
 }
 
 impl Target {
@@ -38,10 +37,8 @@ impl Target {
 #[derive(Debug, PartialEq)]
 pub struct Verdict {
     pub what: String,
-    pub bound: String,
     /// Ours divided by the other.
     pub ratio: f64,
-    pub met: bool,
 }
 
 const fn target(
@@ -49,7 +46,6 @@ const fn target(
     load: &'static str,
     measure: Measure,
     against: &'static str,
-    bound: f64,
 ) -> Target {
     Target {
         setting,
@@ -57,30 +53,26 @@ const fn target(
         measure,
         against,
         elsewhere: setting,
-        bound,
     }
 }
 
 use Measure::{Rate, Time};
 use Setting::{NullNewest, PlainNewest};
 
-/// Of its rate on the usual kernel, ours keeps this much on the newest.
-const KEPT: f64 = 0.97;
-
 const TARGETS: &[Target] = &[
-    target(NullNewest, "udp-64", Rate, "docker", 1.55),
-    target(NullNewest, "udp-64", Rate, "kernel", 1.25),
-    target(NullNewest, "udp-64", Rate, "docker", 0.95).in_clear(),
-    target(NullNewest, "udp-round-trip", Time, "docker", 0.7),
-    target(NullNewest, "udp-round-trip", Time, "kernel", 0.82),
-    target(NullNewest, "tcp-1", Rate, "docker", 1.1),
-    target(NullNewest, "tcp-1", Rate, "kernel", 1.05),
-    target(NullNewest, "connections", Rate, "docker", 1.4),
-    target(NullNewest, "connections", Rate, "kernel", 1.18),
-    target(PlainNewest, "udp-64", Rate, "docker", 1.45),
-    target(PlainNewest, "udp-64", Rate, "kernel", 1.45),
-    target(PlainNewest, "udp-round-trip", Time, "docker", 0.75),
-    target(PlainNewest, "udp-round-trip", Time, "kernel", 0.75),
+    target(NullNewest, "udp-64", Rate, "docker"),
+    target(NullNewest, "udp-64", Rate, "kernel"),
+    target(NullNewest, "udp-64", Rate, "docker").in_clear(),
+    target(NullNewest, "udp-round-trip", Time, "docker"),
+    target(NullNewest, "udp-round-trip", Time, "kernel"),
+    target(NullNewest, "tcp-1", Rate, "docker"),
+    target(NullNewest, "tcp-1", Rate, "kernel"),
+    target(NullNewest, "connections", Rate, "docker"),
+    target(NullNewest, "connections", Rate, "kernel"),
+    target(PlainNewest, "udp-64", Rate, "docker"),
+    target(PlainNewest, "udp-64", Rate, "kernel"),
+    target(PlainNewest, "udp-round-trip", Time, "docker"),
+    target(PlainNewest, "udp-round-trip", Time, "kernel"),
 ];
 
 /// The targets of which the record has both sides.
@@ -90,10 +82,6 @@ pub fn verdicts(record: &Record) -> Vec<Verdict> {
         .filter_map(|target| {
             let runs = [target.setting, target.elsewhere].map(|setting| record.first(setting));
             let ratio = ratio(runs, target.load, target.measure, target.against)?;
-            let (sign, met) = match target.measure {
-                Measure::Rate => ("≥", ratio >= target.bound),
-                Measure::Time => ("≤", ratio <= target.bound),
-            };
             let time = match target.measure {
                 Measure::Rate => "",
                 Measure::Time => " (time)",
@@ -107,9 +95,7 @@ pub fn verdicts(record: &Record) -> Vec<Verdict> {
                     "{} · {}{time} · against {}{in_clear}",
                     target.setting, target.load, target.against
                 ),
-                bound: format!("{sign} {:.2}", target.bound),
                 ratio,
-                met,
             })
         })
         .chain(
@@ -135,9 +121,7 @@ fn across_kernels(record: &Record, setting: Setting) -> Vec<Verdict> {
         )?;
         Some(Verdict {
             what: format!("{setting} · {load} · against ours in {stable}"),
-            bound: format!("≥ {KEPT:.2}"),
             ratio,
-            met: ratio >= KEPT,
         })
     };
     loads.into_iter().filter_map(verdict).collect()

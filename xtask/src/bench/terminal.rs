@@ -5,7 +5,7 @@ use super::record::{Record, Run};
 use super::targets::{self, Verdict};
 use crate::table;
 
-/// Tables of all settings, repeats, and targets.
+/// Tables of all settings, repeats, and ratios.
 pub fn render(record: &Record) -> String {
     let mut text = String::new();
     for setting in record.settings() {
@@ -33,7 +33,7 @@ pub fn render(record: &Record) -> String {
     }
     let verdicts = targets::verdicts(record);
     if !verdicts.is_empty() {
-        text.push_str("\nTargets\n");
+        text.push_str("\nSelected ratios (ours divided by the other setup)\n");
         text.push_str(&table::render(&verdict_rows(&verdicts)));
     }
     text
@@ -110,8 +110,8 @@ pub fn repeat_line(record: &Record) -> Option<String> {
         .filter(|repeat| repeat.difference() <= ALLOWED)
         .count();
     Some(format!(
-        "Instruction-counted ratios repeat: {within} of {} within {:.0} %; largest difference {:.2} % \
-         ({} {} against {}: {:.3}, then {:.3})",
+        "In a second run, {within} of {} instruction-counted ratios were within {:.0} % of the first \
+         run. The largest difference was {:.2} % ({} {} against {}: {:.3}, then {:.3})",
         repeats.len(),
         ALLOWED * 100.0,
         worst.difference() * 100.0,
@@ -123,16 +123,11 @@ pub fn repeat_line(record: &Record) -> Option<String> {
     ))
 }
 
-/// A row per target.
+/// A row per ratio.
 pub fn verdict_rows(verdicts: &[Verdict]) -> Vec<Vec<String>> {
-    let head = ["setting · load", "target", "measured", ""].map(str::to_owned);
-    let rows = verdicts.iter().map(|verdict| {
-        vec![
-            verdict.what.clone(),
-            verdict.bound.clone(),
-            format!("{:.2}", verdict.ratio),
-            if verdict.met { "met" } else { "MISSED" }.to_owned(),
-        ]
-    });
+    let head = ["setting · load · comparison", "ratio"].map(str::to_owned);
+    let rows = verdicts
+        .iter()
+        .map(|verdict| vec![verdict.what.clone(), format!("{:.2}", verdict.ratio)]);
     std::iter::once(head.into()).chain(rows).collect()
 }
