@@ -8,16 +8,16 @@ use overlay_tests::{
     supervise::{self, Interrupt},
 };
 
-/// Measures, and prints a line of JSON for each measurement.
+/// Runs benchmarks and prints one line of JSON per measurement.
 #[derive(Debug, Parser)]
 enum Verb {
-    /// Loads over every competitor
+    /// Run traffic loads over this project and the setups it is compared with
     Traffic(bench::Traffic),
-    /// Every program on a packet at a time
+    /// Measure the cost of each BPF program for one packet
     Programs(bench::Programs),
-    /// The same where the maps hold more and more
+    /// Measure the cost per packet as the BPF maps grow
     Growth(bench::Growth),
-    /// How fast the agent fills the kernel
+    /// Measure the agent's speed and memory use
     Control(bench::Control),
 }
 

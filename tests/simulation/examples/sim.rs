@@ -6,7 +6,7 @@ use std::{env, process::ExitCode};
 use overlay_simulation::{GossipReport, RotationReport};
 
 const USAGE: &str =
-    "usage: sim [rotation] [--sizes N,N,…] [--seed N] [--loss SHARE] [--format table|json]";
+    "usage: sim [rotation] [--sizes N,N,…] [--seed N] [--loss FRACTION] [--format table|json]";
 
 struct Options {
     rotation: bool,
@@ -71,7 +71,7 @@ fn main() -> ExitCode {
         false => {}
     }
     for size in sizes {
-        eprintln!("{size} nodes …");
+        eprintln!("simulating {size} nodes …");
         if rotation {
             println!("{}", overlay_simulation::rotation(size, seed, loss).row());
             continue;

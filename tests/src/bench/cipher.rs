@@ -13,12 +13,12 @@ use crate::lab::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "kebab-case")]
 pub enum Cipher {
-    /// No IPsec at all.
+    /// Unencrypted, without IPsec.
     Plain,
-    /// AES-256-GCM with an ICV of 128 bits; for WireGuard its own ChaCha20-Poly1305.
+    /// AES-256-GCM with a 128-bit ICV. WireGuard uses ChaCha20-Poly1305.
     AesGcm,
-    /// ESP that neither encrypts nor authenticates: the path without the arithmetic. Nothing but this
-    /// benchmark installs such SAs; the agent has no way to.
+    /// ESP that neither encrypts nor authenticates, to measure the packet path without the cost of
+    /// cryptography. Only this benchmark installs such SAs; the agent cannot.
     Null,
 }
 
@@ -63,7 +63,13 @@ impl Cipher {
             command.args(["sel", "src", &sa.source, "dst", &sa.destination]);
         }
         command::capture(&mut command, QUICK)
-            .with_context(|| format!("an SA with {} in {}", self.name(), netns.name()))
+            .with_context(|| {
+                format!(
+                    "failed to install an SA with the cipher {} in {}",
+                    self.name(),
+                    netns.name()
+                )
+            })
             .map(drop)
     }
 }
@@ -135,8 +141,8 @@ fn parse(listed: &str) -> Result<Vec<Sa>> {
         };
         if !line.starts_with(char::is_whitespace) {
             found.push(Sa {
-                source: after("src").context("an SA has a source")?,
-                destination: after("dst").context("an SA has a destination")?,
+                source: after("src").context("the SA has no source address")?,
+                destination: after("dst").context("the SA has no destination address")?,
                 spi: 0,
                 reqid: 0,
                 mode: String::new(),
@@ -149,8 +155,8 @@ fn parse(listed: &str) -> Result<Vec<Sa>> {
         };
         if let (Some(spi), Some(reqid), Some(mode)) = (after("spi"), after("reqid"), after("mode"))
         {
-            sa.spi =
-                u32::from_str_radix(spi.trim_start_matches("0x"), 16).context("read an SPI")?;
+            sa.spi = u32::from_str_radix(spi.trim_start_matches("0x"), 16)
+                .context("failed to parse an SPI")?;
             sa.reqid = number(&reqid)?;
             sa.mode = mode;
         }
@@ -166,7 +172,7 @@ fn number(text: &str) -> Result<u32> {
     let digits = text.split('(').next().unwrap_or(text);
     digits
         .parse()
-        .with_context(|| format!("read the number {text}"))
+        .with_context(|| format!("failed to parse the number {text}"))
 }
 
 #[cfg(test)]

@@ -8,18 +8,19 @@ use super::Cipher;
 pub enum Competitor {
     /// This project.
     Ours,
-    /// Docker's overlay driver: a sandbox with bridge and vxlan, a mark by a rule for the VNI, a
-    /// policy by mark, rules on what comes in.
+    /// Docker's overlay driver: a namespace with a bridge and a VXLAN device, an iptables rule
+    /// that marks the VNI, an XFRM policy that matches the mark, and input rules.
     Docker,
-    /// The best of the kernel: bridge and vxlan on the host, a policy by selector alone.
+    /// A minimal kernel setup: a bridge and a VXLAN device on the host, and an XFRM policy that
+    /// matches by selector.
     Kernel,
-    /// The same over a WireGuard device.
+    /// A bridge and a VXLAN device on top of a WireGuard device.
     WireguardVxlan,
-    /// Containers routed through a WireGuard device: no layer 2.
+    /// Containers routed through a WireGuard device, without layer 2.
     WireguardRouted,
-    /// Flannel's way: a bridge, the host's routes and its translation of addresses, and vxlan. Runs only by name.
+    /// Flannel's data path: a bridge, host routes, NAT and VXLAN. Runs only when selected.
     Flannel,
-    /// No overlay: from host to host.
+    /// Host-to-host traffic without an overlay.
     Raw,
 }
 

@@ -21,7 +21,7 @@ use crate::testrun::{Harness, harness::Timed, place, row::Row};
 /// How often each path runs.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Programs {
-    /// Runs per path
+    /// Number of runs for each packet path
     #[arg(long, default_value_t = 2000)]
     pub runs: u32,
 }
@@ -29,7 +29,7 @@ pub struct Programs {
 /// Measures every path, and prints a line for each and for what the verifier counted.
 pub fn programs(options: &Programs) -> Result<()> {
     let runs = options.runs;
-    for verified in Bpf::verify().context("verify the programs")? {
+    for verified in Bpf::verify().context("failed to verify the BPF programs")? {
         let report = verified.outcome?;
         let line = json!({
             "program": verified.program,
@@ -64,9 +64,9 @@ pub fn programs(options: &Programs) -> Result<()> {
 fn harness(sizes: &overlay_core::dataplane::desired::MapSizes) -> Result<Harness> {
     ensure!(
         Harness::missing().is_none(),
-        "the programs cannot be loaded here"
+        "the BPF programs cannot be loaded on this host"
     );
-    Harness::load(sizes).map_err(|error| anyhow!("load the programs: {error}"))
+    Harness::load(sizes).map_err(|error| anyhow!("failed to load the BPF programs: {error}"))
 }
 
 /// What the shim, which sets what a test run cannot, adds: the difference it makes to the shortest
@@ -81,10 +81,10 @@ fn shim_cost(harness: &mut Harness, runs: u32) -> Result<u32> {
 
 /// The sorted times of runs that take the rows in turn. All rows have the world of the first.
 fn runs_of(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) -> Result<Vec<u32>> {
-    let first = rows.first().context("a row to run")?;
+    let first = rows.first().context("there is no test packet to run")?;
     harness
         .fill(&first.world)
-        .map_err(|error| anyhow!("fill the maps: {error}"))?;
+        .map_err(|error| anyhow!("failed to fill the BPF maps: {error}"))?;
     timed(harness, rows, runs, with_shim)
 }
 
@@ -97,7 +97,7 @@ fn timed(harness: &mut Harness, rows: &[Row], runs: u32, with_shim: bool) -> Res
             nanoseconds,
         } = harness
             .time(row, with_shim)
-            .with_context(|| format!("run {}: {}", row.program, row.name))?;
+            .with_context(|| format!("failed to run {}: {}", row.program, row.name))?;
         // Another path would have another cost.
         let wanted = row.verdict.of(row.program);
         ensure!(

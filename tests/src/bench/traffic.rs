@@ -15,19 +15,19 @@ pub struct Traffic {
     /// How the network is encrypted
     #[arg(long, value_enum)]
     pub cipher: Cipher,
-    /// Who takes part; all that can by default
+    /// Setups to compare (default: all that the kernel supports)
     #[arg(long, value_enum, value_delimiter = ',')]
     pub competitors: Vec<Competitor>,
-    /// What runs; everything by default
+    /// Loads to run (default: all)
     #[arg(long, value_enum, value_delimiter = ',')]
     pub loads: Vec<Load>,
-    /// How often everyone has a turn
+    /// Number of rounds for each load and setup
     #[arg(long, default_value_t = 3)]
     pub rounds: u32,
-    /// Largest IP packet on the cable, bytes
+    /// MTU of the link between the hosts
     #[arg(long, default_value_t = super::WIRE_MTU, value_name = "BYTES")]
     pub wire_mtu: u32,
-    /// How long a load runs
+    /// Duration of each load
     #[arg(long, default_value_t = 1000, value_name = "MILLISECONDS")]
     pub duration: u64,
 }
@@ -53,17 +53,17 @@ pub fn traffic(options: &Traffic) -> Result<()> {
     let mut rigs = Vec::new();
     for &competitor in wanted.iter().filter(|c| c.runs_with(*cipher)) {
         if let Some(lacking) = competitor.lacking(*cipher)? {
-            eprintln!("{NOTE}{} is left out: {lacking}", competitor.name());
+            eprintln!("{NOTE}{} was skipped: {lacking}", competitor.name());
             continue;
         }
         let rig = Rig::build(competitor, *cipher, *wire_mtu)
-            .with_context(|| format!("set up {}", competitor.name()))?;
+            .with_context(|| format!("failed to set up {}", competitor.name()))?;
         rig.passes_traffic()
-            .with_context(|| format!("first packets over {}", competitor.name()))?;
+            .with_context(|| format!("the connectivity check failed for {}", competitor.name()))?;
         rigs.push(rig);
     }
     if rigs.is_empty() {
-        bail!("nobody is left to compare");
+        bail!("none of the selected setups can run with this cipher on this kernel");
     }
     if *cipher == Cipher::AesGcm
         && let Some(driver) = cipher::aes_driver()
@@ -74,9 +74,9 @@ pub fn traffic(options: &Traffic) -> Result<()> {
         for round in 0..*rounds {
             for rig in &rigs {
                 let competitor = rig.competitor();
-                let measured = load
-                    .run(&rig.ends()?, duration)
-                    .with_context(|| format!("{} over {}", load.name(), competitor.name()))?;
+                let measured = load.run(&rig.ends()?, duration).with_context(|| {
+                    format!("the load {} failed on {}", load.name(), competitor.name())
+                })?;
                 eprintln!(
                     "{} {} {} {round}: {:.0}",
                     cipher.name(),

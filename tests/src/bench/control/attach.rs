@@ -38,7 +38,9 @@ pub fn measure(count: u32, attaches: u32) -> Result<()> {
     let namespaces = (0..count.div_ceil(NETWORKS) + 1)
         .map(|number| Netns::new(&format!("{prefix}e{number}")))
         .collect::<Result<Vec<_>>>()?;
-    let (last, filled) = namespaces.split_last().context("a namespace")?;
+    let (last, filled) = namespaces
+        .split_last()
+        .context("no network namespace is available")?;
     let bench = Bench {
         cluster: &cluster,
         client: ApiClient::new(cluster.agent(1)?.socket()),

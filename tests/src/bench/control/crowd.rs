@@ -105,11 +105,11 @@ impl<'a> Crowd<'a> {
                 .filter(|at| Some(*at) > known);
             ensure!(
                 next.is_some(),
-                "node 1 has no key in an epoch after {known:?}"
+                "node 1 has no key for an epoch after {known:?}"
             );
             Ok(())
         })?;
-        let next = next.context("an epoch")?;
+        let next = next.context("the epoch is missing")?;
         for member in &mut self.members {
             member.ephemerals.push(ephemeral(next));
         }
@@ -149,7 +149,9 @@ impl<'a> Crowd<'a> {
                 for member in &self.members {
                     let number = member.number;
                     let said = member.acknowledge(node, &live).await;
-                    said.with_context(|| format!("member {number} to node {node}"))?;
+                    said.with_context(|| {
+                        format!("failed to send a message from member {number} to node {node}")
+                    })?;
                 }
                 Ok(())
             })?;
@@ -174,7 +176,7 @@ impl<'a> Crowd<'a> {
 
     /// The last to join, whose view has all nodes.
     fn bringer(&self) -> Result<&Member> {
-        self.members.last().context("a member")
+        self.members.last().context("the member is missing")
     }
 }
 
@@ -212,7 +214,7 @@ impl Member {
         let mut networks = joined.view.networks.values();
         let network = networks
             .find(|known| known.name.as_str() == network(number.div_ceil(TOGETHER)))
-            .context("the network is in the view")?;
+            .context("the network is missing from the cluster state")?;
         let mut member = Self {
             number,
             has_pods,
@@ -232,9 +234,11 @@ impl Member {
         let leased = connection.propose(lease, false).await?;
         connection.close().await;
         let CommandOutcome::Leased { blocks } = leased else {
-            anyhow::bail!("a lease gives {leased:?}");
+            anyhow::bail!("unexpected response to a lease request: {leased:?}");
         };
-        member.block = *blocks.first().context("a block")?;
+        member.block = *blocks
+            .first()
+            .context("the lease contains no address block")?;
         Ok(member)
     }
 
@@ -285,7 +289,7 @@ impl Member {
 
     /// The record of its newest key, after all others.
     fn newest_key(&self) -> Result<Vec<u8>> {
-        let newest = *self.ephemerals.last().context("a key")?;
+        let newest = *self.ephemerals.last().context("the key is missing")?;
         let counter = u64::from(newest.epoch.number) << 32;
         self.sign(counter, Body::Ephemeral(newest))
     }
@@ -296,7 +300,7 @@ impl Member {
 
     /// Tells the agent whose keys these are that it has staged SAs for it in each of their epochs.
     async fn acknowledge(&self, node: u32, live: &[EphemeralRecord]) -> Result<()> {
-        let generation = live.first().context("the agent has a key")?.generation;
+        let generation = live.first().context("the agent has no key")?.generation;
         let (to, _) = self.agent(node)?;
         let epochs = live.iter().filter_map(|theirs| {
             let mut own = self.ephemerals.iter();
@@ -354,7 +358,7 @@ impl Member {
         let mut peers = self.joined.view.peers.iter();
         let (id, peer) = peers
             .find(|(_, peer)| peer.name.as_str() == cluster::name(node))
-            .context("the agent is in the view")?;
+            .context("the agent is missing from the cluster state")?;
         Ok((*id, peer.contact.control))
     }
 }

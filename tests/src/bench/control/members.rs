@@ -169,7 +169,7 @@ fn sas(cluster: &Cluster, node: u32) -> Result<u32> {
     let counted = cluster.lab.node(node)?.netns.ip("xfrm state count")?;
     let count = counted.split_whitespace().last();
     let count = count.and_then(|count| count.parse().ok());
-    count.with_context(|| format!("`ip xfrm state count` says {counted:?}"))
+    count.with_context(|| format!("unexpected output from `ip xfrm state count`: {counted:?}"))
 }
 
 struct Bench {
@@ -232,7 +232,10 @@ impl Bench {
         for node in AGENTS {
             eventually(crate::cluster::SETTLE, || {
                 let held = sas(cluster, node)?;
-                ensure!(held >= wanted, "node {node} has {held} SAs of {wanted}");
+                ensure!(
+                    held >= wanted,
+                    "node {node} has {held} SAs, expected {wanted}"
+                );
                 Ok(())
             })?;
         }

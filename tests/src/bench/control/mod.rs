@@ -38,43 +38,44 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// What is filled in.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Control {
-    /// Agents that are started, each on a fresh host, until containers are attached
+    /// Number of times to measure the time from agent start to first endpoint on a new host
     #[arg(long, default_value_t = 5)]
     pub starts: u32,
-    /// Remote endpoints of a plain network on one peer
+    /// Numbers of remote endpoints to apply from a data-plane file (one peer, unencrypted network)
     #[arg(long, value_delimiter = ',', num_args = 0.., default_values_t = [100, 1000, 10_000, 100_000])]
     pub endpoints: Vec<u32>,
-    /// Peers of an encrypted network, each with two SAs; needs ESP
+    /// Numbers of peers to apply from a data-plane file, each with two SAs. Requires ESP
     #[arg(long, value_delimiter = ',')]
     pub peers: Vec<u32>,
-    /// Endpoints of a node on which others are attached and detached
+    /// Numbers of existing local endpoints at which to measure attach and detach
     #[arg(long, value_delimiter = ',', num_args = 0.., default_values_t = [1, 100, 1000])]
     pub local: Vec<u32>,
-    /// So many others
+    /// Number of attach and detach operations to measure for each --local value
     #[arg(long, default_value_t = 200)]
     pub attaches: u32,
-    /// Remote endpoints that come at once, on a thousand peers
+    /// Numbers of remote endpoints to install in one update, spread over 1,000 peers
     #[arg(long, value_delimiter = ',', num_args = 0.., default_values_t = [1000, 50_000])]
     pub remote: Vec<u32>,
-    /// Services of ten remote endpoints each, of which one changes
+    /// Numbers of services, with ten remote backends each, at which to measure a backend change
     #[arg(long, value_delimiter = ',')]
     pub services: Vec<u32>,
-    /// Peers whose SAs are staged, switched to and retired; needs ESP
+    /// Numbers of peers at which to measure a key rotation. Requires ESP
     #[arg(long, value_delimiter = ',')]
     pub rotate: Vec<u32>,
-    /// SAs of each of them in each direction
+    /// Number of lanes (SAs per peer and direction) for --rotate
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub lanes: u8,
-    /// Members with 50 endpoints each, whose records come by gossip
+    /// Numbers of simulated nodes, each of which announces 50 endpoints by gossip
     #[arg(long, value_delimiter = ',', num_args = 0.., default_values_t = [1000])]
     pub members: Vec<u32>,
-    /// Their network is encrypted. Where the kernel has no ESP it stays closed, and all but the SAs is there
+    /// Use encrypted networks for --members. On a kernel without ESP, the networks stay closed and
+    /// everything except the SAs is installed
     #[arg(long)]
     pub encrypted: bool,
-    /// Their endpoints have labels, as pods of Kubernetes have them
+    /// Give the endpoints of --members the labels of Kubernetes pods
     #[arg(long)]
     pub pods: bool,
-    /// How often endpoints come, or SAs are replaced
+    /// Number of rounds for --remote and --rotate
     #[arg(long, default_value_t = 5)]
     pub rounds: u32,
 }
@@ -147,7 +148,7 @@ fn measure(lab: &Lab, what: &str, count: u32, keys: &Keyring) -> Result<()> {
     let again = apply(node, keys)?;
     ensure!(
         again.changes == 0,
-        "a second apply made {} changes",
+        "the second apply made {} changes, expected none",
         again.changes
     );
     let line = json!({
@@ -184,7 +185,7 @@ fn apply(node: &Node, keys: &Keyring) -> Result<Applied> {
     let output = running.wait(QUICK)?;
     ensure!(
         output.status.success(),
-        "apply ended with {}: {}{}",
+        "apply failed with {}: {}{}",
         output.status,
         output.stderr,
         output.stdout
@@ -194,7 +195,7 @@ fn apply(node: &Node, keys: &Keyring) -> Result<Applied> {
         .lines()
         .rev()
         .find_map(|line| line.split_once(" change")?.0.parse().ok())
-        .context("apply says how many changes it made")?;
+        .context("apply did not print the number of changes")?;
     Ok(Applied {
         milliseconds,
         peak_kib,
@@ -207,7 +208,7 @@ fn maps_kib(node: &Node) -> Result<u64> {
     let directory = node.map("");
     let mut bytes = 0;
     for entry in fs::read_dir(&directory)
-        .with_context(|| format!("list the maps in {}", directory.display()))?
+        .with_context(|| format!("failed to list the maps in {}", directory.display()))?
     {
         bytes += locked_bytes(&entry?.path())?;
     }
@@ -218,7 +219,7 @@ fn locked_bytes(map: &Path) -> Result<u64> {
     let mut bpftool = Command::new("bpftool");
     bpftool.args(["-j", "map", "show", "pinned"]).arg(map);
     let shown: Value = serde_json::from_str(&command::capture(&mut bpftool, QUICK)?)
-        .context("read what bpftool says of a map")?;
+        .context("failed to parse the output of `bpftool map show`")?;
     Ok(shown["bytes_memlock"].as_u64().unwrap_or(0))
 }
 

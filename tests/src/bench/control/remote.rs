@@ -83,13 +83,23 @@ async fn run(directories: &Directories, base: &DataPlane, count: u32, rounds: u3
         let began = Instant::now();
         let steps = diff(&compiled.objects, &observed);
         rows.entry("diff").or_default().push(began.elapsed());
-        ensure!(steps.len() >= 2 * count as usize, "{} steps", steps.len());
+        ensure!(
+            steps.len() >= 2 * count as usize,
+            "the plan has only {} steps",
+            steps.len()
+        );
         drop((compiled, steps, observed));
 
         let planned = follow(&mut reconciler, &full).await?;
         rows.entry("whole, coming").or_default().push(planned);
-        let maps = beside.pinned().context("the maps")?.observe_maps()?;
-        ensure!(maps.endpoints.len() == count as usize, "not all are there");
+        let maps = beside
+            .pinned()
+            .context("the BPF maps are not pinned")?
+            .observe_maps()?;
+        ensure!(
+            maps.endpoints.len() == count as usize,
+            "the endpoint map does not contain the expected number of endpoints"
+        );
         let began = Instant::now();
         check(&mut reconciler).await?;
         rows.entry("check").or_default().push(began.elapsed());
@@ -125,7 +135,8 @@ pub async fn follow(reconciler: &mut Reconciler, desired: &DataPlane) -> Result<
     reconciler.want(desired);
     let report = reconciler.follow(|| false, &mut |_| {}).await?;
     let took = began.elapsed();
-    let report = report.context("the reconciler wants to look first")?;
+    let report = report
+        .context("the reconciler must read the kernel's state before it can apply changes")?;
     ensure!(report.is_complete(), "{:?}", report.failed);
     Ok(took)
 }

@@ -166,8 +166,15 @@ async fn run(
         }
         bench.phase("3 retire", &mut desired, 2 * sas).await?;
         bench.phase("4 check", &mut desired, 0).await?;
-        let held = bench.reconciler.left().context("a look")?;
-        ensure!(held.states.len() == 2 * sas, "{} SAs", held.states.len());
+        let held = bench
+            .reconciler
+            .left()
+            .context("the reconciler has not read the kernel's state")?;
+        ensure!(
+            held.states.len() == 2 * sas,
+            "unexpected number of SAs: {}",
+            held.states.len()
+        );
     }
     Ok(bench.phases)
 }
@@ -182,12 +189,19 @@ impl Bench {
     ) -> Result<()> {
         let facts = self.beside.facts(desired).await?;
         let used = self.beside.used_keys()?;
-        let left = self.reconciler.left().context("a look")?;
+        let left = self
+            .reconciler
+            .left()
+            .context("the reconciler has not read the kernel's state")?;
         let began = Instant::now();
         let plan =
             reconcile::plan(desired, &facts, left, &used).map_err(|all| anyhow!("{all:?}"))?;
         let planned = began.elapsed();
-        ensure!(plan.steps.len() >= sas, "{} steps", plan.steps.len());
+        ensure!(
+            plan.steps.len() >= sas,
+            "the plan has only {} steps",
+            plan.steps.len()
+        );
         drop((plan, facts, used));
         let wanted = desired.clone();
         // The peak is that of this phase.
@@ -197,7 +211,9 @@ impl Bench {
         if sas > 0 {
             self.reconciler.want(wanted);
             let report = self.reconciler.follow(|| false, &mut |_| {}).await?;
-            let report = report.context("the reconciler wants to look first")?;
+            let report = report.context(
+                "the reconciler must read the kernel's state before it can apply changes",
+            )?;
             let problem = report.problems.iter().find(|problem| problem.closes);
             ensure!(
                 report.is_complete(),
@@ -207,7 +223,7 @@ impl Bench {
             self.reconciler.forget_keys();
         } else {
             let done = self.check().await?;
-            ensure!(done == 0, "a check found {done} steps to do");
+            ensure!(done == 0, "the check ran {done} steps, expected none");
         }
         let took = began.elapsed();
         let after = cpu()?;

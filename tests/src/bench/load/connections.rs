@@ -39,10 +39,18 @@ pub(super) fn run(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
 pub(super) fn once(address: SocketAddr) -> Result<()> {
     let mut stream = TcpStream::connect_timeout(&address, STALLED).context("connect")?;
     stream.set_read_timeout(Some(STALLED))?;
-    stream.write_all(&[7; SIZE]).context("send a request")?;
+    stream
+        .write_all(&[7; SIZE])
+        .context("failed to send a request")?;
     let mut answer = Vec::with_capacity(SIZE);
-    stream.read_to_end(&mut answer).context("read an answer")?;
-    ensure!(answer.len() == SIZE, "an answer of {} bytes", answer.len());
+    stream
+        .read_to_end(&mut answer)
+        .context("failed to read a response")?;
+    ensure!(
+        answer.len() == SIZE,
+        "unexpected response size: {} bytes",
+        answer.len()
+    );
     Ok(())
 }
 

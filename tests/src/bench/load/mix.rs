@@ -42,7 +42,7 @@ pub(super) fn run(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
     let elapsed = started.elapsed().as_secs_f64();
     let bytes = received.load(Ordering::Relaxed);
     over.store(true, Ordering::Relaxed);
-    let panicked = |_| anyhow!("a thread of the mix panicked");
+    let panicked = |_| anyhow!("a thread of the mix load panicked");
     sender.join().map_err(panicked)???;
     let connections = caller.join().map_err(panicked)???;
     receiver.join().map_err(panicked)??;
@@ -58,21 +58,29 @@ pub(super) fn run(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
 }
 
 fn send(address: SocketAddr, over: &AtomicBool) -> Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, STALLED).context("connect the stream")?;
+    let mut stream = TcpStream::connect_timeout(&address, STALLED)
+        .context("failed to connect the TCP stream")?;
     stream.set_write_timeout(Some(STALLED))?;
     let chunk = vec![0; 128 << 10];
     while !over.load(Ordering::Relaxed) {
-        stream.write_all(&chunk).context("send the stream")?;
+        stream
+            .write_all(&chunk)
+            .context("failed to write to the TCP stream")?;
     }
     Ok(())
 }
 
 fn receive(listener: &TcpListener, received: &AtomicU64) -> Result<()> {
-    let (mut stream, _) = listener.accept().context("accept the stream")?;
+    let (mut stream, _) = listener
+        .accept()
+        .context("failed to accept the TCP stream")?;
     stream.set_read_timeout(Some(STALLED))?;
     let mut buffer = vec![0; 128 << 10];
     loop {
-        match stream.read(&mut buffer).context("receive the stream")? {
+        match stream
+            .read(&mut buffer)
+            .context("failed to read from the TCP stream")?
+        {
             0 => return Ok(()),
             length => received.fetch_add(length as u64, Ordering::Relaxed),
         };

@@ -52,27 +52,27 @@ pub struct Measured {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "kebab-case")]
 pub enum Load {
-    /// One stream of iperf3, bit/s.
+    /// One iperf3 TCP stream, in bit/s.
     #[value(name = "tcp-1")]
     Tcp1,
-    /// Eight streams of iperf3, bit/s.
+    /// Eight iperf3 TCP streams, in bit/s.
     #[value(name = "tcp-8")]
     Tcp8,
-    /// One stream from an interface that allows GSO packets of 192 KiB, bit/s. Runs only by name, and last.
+    /// One TCP stream with GSO packets of up to 192 KiB, in bit/s. Runs only when selected; list it last.
     BigTcp,
-    /// Datagrams of 64 bytes that arrive, per second.
+    /// 64-byte UDP datagrams received per second.
     #[value(name = "udp-64")]
     Udp64,
-    /// Datagrams of 1,400 bytes (less where the network's MTU is smaller) that arrive, per second.
+    /// UDP datagrams of about 1,400 bytes received per second.
     #[value(name = "udp-1400")]
     Udp1400,
-    /// Requests of 64 bytes with an answer on one TCP connection, per second.
+    /// Round trips per second with 64-byte messages on one TCP connection.
     TcpRoundTrip,
-    /// The same by UDP.
+    /// Round trips per second with 64-byte UDP datagrams.
     UdpRoundTrip,
-    /// TCP connections with a request and an answer each, one after the other, per second.
+    /// Sequential TCP connections per second, each with one request and one response.
     Connections,
-    /// A TCP stream, connections and UDP round trips at once: round trips per second.
+    /// A TCP stream, connections and UDP round trips at the same time, in round trips per second.
     Mix,
 }
 

@@ -63,7 +63,7 @@ pub(super) fn sockets(ends: &Ends<'_>) -> Result<(UdpSocket, UdpSocket)> {
     let receiver = ends
         .server
         .enter(|| UdpSocket::bind(ends.to_bind()))?
-        .context("open the receiving socket")?;
+        .context("failed to open the receiving socket")?;
     receiver.set_read_timeout(Some(LOST))?;
     let address: SocketAddr = ends.service.unwrap_or(receiver.local_addr()?);
     let sender = ends
@@ -78,7 +78,7 @@ pub(super) fn sockets(ends: &Ends<'_>) -> Result<(UdpSocket, UdpSocket)> {
             socket.connect(address)?;
             Ok::<_, std::io::Error>(socket)
         })?
-        .context("open the sending socket")?;
+        .context("failed to open the sending socket")?;
     sender.set_read_timeout(Some(LOST))?;
     Ok((sender, receiver))
 }
@@ -95,7 +95,9 @@ fn bursts(
     let started = Instant::now();
     while started.elapsed() < duration {
         for _ in 0..BURST {
-            sender.send(&datagram).context("send a datagram")?;
+            sender
+                .send(&datagram)
+                .context("failed to send a datagram")?;
         }
         sent += BURST;
         for _ in 0..BURST {
@@ -103,7 +105,7 @@ fn bursts(
                 Ok(_) => received += 1,
                 // What is missing is lost.
                 Err(error) if is_timeout(&error) => break,
-                Err(error) => return Err(error).context("receive a datagram"),
+                Err(error) => return Err(error).context("failed to receive a datagram"),
             }
         }
     }
@@ -152,7 +154,7 @@ fn flood(
     let received = counter
         .join()
         .map_err(|_| anyhow!("the receiver panicked"))?
-        .context("receive a datagram")?;
+        .context("failed to receive a datagram")?;
     Ok(Counts {
         sent,
         received,

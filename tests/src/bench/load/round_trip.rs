@@ -31,11 +31,11 @@ pub(super) fn udp(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
     let started = Instant::now();
     while started.elapsed() < duration {
         let sent = Instant::now();
-        client.send(&request).context("send a request")?;
+        client.send(&request).context("failed to send a request")?;
         match client.recv(&mut answer) {
             Ok(_) => latencies.push(sent.elapsed()),
             Err(error) if is_timeout(&error) => lost += 1.0,
-            Err(error) => return Err(error).context("receive an answer"),
+            Err(error) => return Err(error).context("failed to receive a response"),
         }
     }
     let mut measured = latencies.measured(started.elapsed());
@@ -68,8 +68,12 @@ pub(super) fn tcp(ends: &Ends<'_>, duration: Duration) -> Result<Measured> {
     let started = Instant::now();
     while started.elapsed() < duration {
         let sent = Instant::now();
-        client.write_all(&buffer).context("send a request")?;
-        client.read_exact(&mut buffer).context("read an answer")?;
+        client
+            .write_all(&buffer)
+            .context("failed to send a request")?;
+        client
+            .read_exact(&mut buffer)
+            .context("failed to read a response")?;
         latencies.push(sent.elapsed());
     }
     let elapsed = started.elapsed();

@@ -28,7 +28,7 @@ const FIRST_VNI: u32 = 100_000;
 /// How often each size runs.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Growth {
-    /// Runs per size
+    /// Number of runs for each map size
     #[arg(long, default_value_t = 4096)]
     pub runs: u32,
 }

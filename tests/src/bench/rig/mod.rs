@@ -100,14 +100,20 @@ impl Rig {
     pub fn add_services(&self) -> Result<()> {
         match &self.held {
             Held::Lab(lab) => balancer::ours(lab, &self.ends()?),
-            Held::Pair(_) => bail!("{} has none of our services", self.competitor.name()),
+            Held::Pair(_) => bail!(
+                "{} does not support this project's services",
+                self.competitor.name()
+            ),
         }
     }
 
     /// Does the work while all hosts count flows.
     pub fn counting<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let Held::Lab(lab) = &self.held else {
-            bail!("{} counts no flows", self.competitor.name());
+            bail!(
+                "{} does not support flow monitoring",
+                self.competitor.name()
+            );
         };
         let mut all = Vec::new();
         for node in &lab.nodes {
@@ -158,7 +164,7 @@ impl Competitor {
         let place = Netns::new(&format!("{}-probe", unique_prefix()))?;
         if wireguard {
             let made = place.ip("link add probe type wireguard").is_ok();
-            return Ok((!made).then_some("the running kernel has no WireGuard device"));
+            return Ok((!made).then_some("the running kernel does not support WireGuard"));
         }
         let sa = Sa {
             source: pair::HOST[0].to_owned(),
@@ -170,7 +176,7 @@ impl Competitor {
         };
         Ok(match cipher.install(&place, &sa) {
             Ok(()) => None,
-            Err(_) => Some("the running kernel has no ESP with this cipher"),
+            Err(_) => Some("the running kernel does not support ESP with this cipher"),
         })
     }
 }

@@ -69,12 +69,12 @@ fn rules(host: &Netns) -> Result<()> {
                 format!("-p udp --dport {PORT} {matching} -j DROP"),
             ] {
                 iptables(host, program, &format!("-A INPUT {input}"))
-                    .with_context(|| format!("Docker's rules by {program}"))?;
+                    .with_context(|| format!("failed to install Docker's rules with {program}"))?;
             }
             return Ok(());
         }
     }
-    bail!("no iptables here can match a VNI: {refused}")
+    bail!("no iptables variant on this host can match a VNI: {refused}")
 }
 
 /// Bytecode is one argument, and has spaces.
