@@ -2,7 +2,9 @@
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    if std::env::var_os("CARGO_FEATURE_KERNEL").is_none() {
+    // The demo, which is built without the default features, runs no tests.
+    let has = |feature: &str| std::env::var_os(format!("CARGO_FEATURE_{feature}")).is_some();
+    if has("DEFAULT") && !has("KERNEL") {
         println!(
             "cargo:warning=without the kernel tests: `cargo xtask test` runs them, with the programs, \
              the privileges and the kernels that they need"

@@ -3,6 +3,9 @@
 //! [`overlay_core`] decides, this crate does. [`daemon`] runs a node of the cluster; [`reconciler`] makes the kernel equal
 //! to what that wants, by way of [`kernel`]; [`state`] is what is on disk; [`cli`] asks the daemon by [`api`].
 
+// Some methods of the agent have only one caller, the Kubernetes controller.
+#![cfg_attr(not(feature = "kubernetes"), allow(dead_code, unused_imports))]
+
 // First: the macros in it replace those of the standard library in all that follows.
 #[macro_use]
 mod output;

@@ -34,6 +34,16 @@ pub fn build(workspace: &Workspace, log: bool) -> Result<()> {
     kept::write(&workspace.described_object(), &bytes, &made_of)
 }
 
+/// Returns a BPF object that matches the sources. The BPF toolchain is needed only if the checked-in object does not.
+pub fn current(workspace: &Workspace) -> Result<PathBuf> {
+    if let Some(object) = kept::current(workspace)? {
+        return Ok(object);
+    }
+    say::note("the sources of `overlay-ebpf` differ from those of the checked-in BPF object");
+    build(workspace, false)?;
+    Ok(workspace.bpf_object())
+}
+
 /// Such as `rustc 1.96.0 (ac68faa20 2026-05-25), host: x86_64-unknown-linux-gnu, LLVM version: 22.1.8`.
 fn compiler(rust: &Rust) -> Result<String> {
     let said = command::capture(Command::new(&rust.rustc).arg("-vV"))?;

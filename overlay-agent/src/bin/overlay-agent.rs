@@ -1,5 +1,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    overlay_agent::daemon::command::main()
+    overlay_agent::daemon::command::main_without_kubernetes()
 }

@@ -7,7 +7,7 @@ use overlay_core::address::family::Family;
 
 use super::{
     config::{self, Config, DEFAULT_PATH, remedy},
-    kubernetes,
+    integration::{self, HelperPod, Integration},
     logging::Logging,
     restore_routes,
 };
@@ -43,7 +43,7 @@ enum Command {
     RestoreRoutes(File),
     /// Run one of the helper pods that overlay.yaml starts in Kubernetes
     #[command(subcommand)]
-    Kubernetes(kubernetes::HelperPod),
+    Kubernetes(HelperPod),
     /// Print a shell completion script
     Completions {
         /// Shell to generate the script for
@@ -79,9 +79,30 @@ const HOST: u8 = 1;
 /// Parses the arguments, runs the command, and returns the exit status: 0, 1 if the host could not, 2
 /// if the input makes no sense.
 pub fn main() -> ExitCode {
+    #[cfg(feature = "kubernetes")]
+    let kubernetes = Some(super::kubernetes::INTEGRATION);
+    #[cfg(not(feature = "kubernetes"))]
+    let kubernetes = None;
+    dispatch(kubernetes)
+}
+
+/// Like [`main`], but does not link the Kubernetes client. A command that needs the client executes
+/// `overlay-agent-kubernetes`.
+pub fn main_without_kubernetes() -> ExitCode {
+    dispatch(None)
+}
+
+fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
+    let exec_kubernetes_binary = || {
+        eprintln!("overlay-agent: {}", integration::exec_kubernetes_binary());
+        ExitCode::from(HOST)
+    };
     match arguments::parse::<Arguments>(definition()).command {
         Command::Run(file) => match file.load() {
-            Ok(config) => run(file.config, config),
+            Ok(config) if config.kubernetes.enabled && kubernetes.is_none() => {
+                exec_kubernetes_binary()
+            }
+            Ok(config) => run(file.config, config, kubernetes),
             Err(status) => status,
         },
         Command::Modules => {
@@ -96,9 +117,10 @@ pub fn main() -> ExitCode {
             }
             ExitCode::from(if errors.is_empty() { 0 } else { HOST })
         }
-        Command::Kubernetes(pod) => match pod.run() {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
+        Command::Kubernetes(pod) => match kubernetes.map(|it| (it.run_helper_pod)(pod)) {
+            None => exec_kubernetes_binary(),
+            Some(Ok(())) => ExitCode::SUCCESS,
+            Some(Err(error)) => {
                 eprintln!("overlay-agent: {error:#}");
                 ExitCode::from(HOST)
             }
@@ -142,7 +164,7 @@ fn check(config: &Config) -> ExitCode {
     }
 }
 
-fn run(path: Option<PathBuf>, config: Config) -> ExitCode {
+fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -> ExitCode {
     let fails = |error: &dyn std::fmt::Display| {
         eprintln!("overlay-agent: {error}");
         ExitCode::from(HOST)
@@ -163,6 +185,7 @@ fn run(path: Option<PathBuf>, config: Config) -> ExitCode {
         path,
         config,
         logging,
+        kubernetes,
     };
     match runtime.block_on(super::run(configured)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -179,6 +202,7 @@ pub struct Configured {
     path: Option<PathBuf>,
     config: Config,
     logging: Logging,
+    pub(super) kubernetes: Option<Integration>,
 }
 
 impl Configured {
@@ -242,6 +266,7 @@ mod tests {
             path: Some(path.clone()),
             config: config::load(Some(&path)).unwrap(),
             logging,
+            kubernetes: None,
         };
         assert!(!configured.reload());
         write("[log]\nlevel = \"debug\"\n[control]\nport = 9\n");

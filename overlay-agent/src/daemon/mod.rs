@@ -11,6 +11,8 @@ pub mod config;
 pub mod control;
 pub mod dns;
 pub mod docker;
+mod integration;
+#[cfg(feature = "kubernetes")]
 mod kubernetes;
 pub mod listening;
 pub mod logging;
@@ -38,6 +40,7 @@ use self::{
     api::{Access, Socket},
     command::Configured,
     config::Config,
+    control::request_handler::JoinPolicy,
     dns::Dns,
     docker::Docker,
     service::{Service, ServiceSignal},
@@ -53,10 +56,11 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
         .await
         .context("failed to open the local API socket")?;
     let dns = config.dns.enabled.then(|| Dns::start(&config.dns));
-    let admission = kubernetes::Admission::new(&config.kubernetes);
-    let agent = Agent::start(options(config, admission.clone())?, dns).await;
+    let controller = configured.kubernetes.and_then(|it| (it.controller)(config));
+    let join_policy = controller.as_ref().map(|it| it.join_policy.clone());
+    let agent = Agent::start(options(config, join_policy)?, dns).await;
     let docker = Docker::start(&agent, &config.docker);
-    let kubernetes = admission.map(|admission| kubernetes::start(&agent, config, admission));
+    let kubernetes = controller.map(|controller| (controller.start)(&agent, config));
     let server = api::ApiServer::new(
         Arc::new(AgentBackend(agent.clone())),
         access,
@@ -100,10 +104,7 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
 }
 
 /// What the configuration says to the agent.
-fn options(
-    config: &Config,
-    admission: Option<Arc<kubernetes::Admission>>,
-) -> anyhow::Result<Options> {
+fn options(config: &Config, join_policy: Option<Arc<dyn JoinPolicy>>) -> anyhow::Result<Options> {
     Ok(Options {
         directories: config::directories(config),
         host: config.host_settings(),
@@ -111,6 +112,6 @@ fn options(
         name: config::node_name(config)?,
         listen: Some(config.control.listen).filter(|ip| !ip.is_unspecified()),
         port: config.control.port.get(),
-        join_policy: admission.map(|it| it as _),
+        join_policy,
     })
 }

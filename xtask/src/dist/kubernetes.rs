@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
-use super::tree::{Files, PROGRAMS};
+use super::tree::{Files, KUBERNETES_AGENT, PROGRAMS};
 use super::{Release, Target, libraries};
 use crate::image::Image;
 use crate::unpacked;
@@ -39,9 +39,13 @@ pub fn build(
     let root = workspace.cache().join("image");
     make_dir_atomically(&root, |root| {
         files.write(root)?;
+        // Every agent in a pod needs the Kubernetes client, so the image contains only that build.
+        let bin = root.join("usr/bin");
+        fs::rename(bin.join(KUBERNETES_AGENT), bin.join("overlay-agent"))
+            .with_context(|| format!("install {KUBERNETES_AGENT} as the image's agent"))?;
         fs::write(root.join("etc/passwd"), "root:x:0:0::/:\n")?;
         fs::write(root.join("etc/group"), "root:x:0:\n")?;
-        let needed = libraries::c_library(&PROGRAMS.map(|it| root.join("usr/bin").join(it)))?;
+        let needed = libraries::c_library(&PROGRAMS.map(|it| bin.join(it)))?;
         let suite = SUITES.iter().find(|(_, has)| needed[..] <= has[..]);
         let (suite, _) = suite.context("no Debian has a C library as new as this machine's")?;
         unpacked::copy(&unpacked::bare(workspace, suite, target, &PACKAGES)?, root)

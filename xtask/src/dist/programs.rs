@@ -6,22 +6,16 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use super::target::Target;
-use super::tree::{PLUGIN, PROGRAMS};
+use super::tree::{KUBERNETES_AGENT, PLUGIN, PROGRAMS};
 use crate::workspace::{Workspace, make_dir_atomically};
-use crate::{bpf, build, command, kept, say};
+use crate::{bpf, build, command, say};
 
 /// In the root `Cargo.toml`.
 const PROFILE: &str = "packed";
 
 /// Builds them small and without debug information; the directory that they are in.
 pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
-    let bpf_object = match kept::current(workspace)? {
-        Some(object) => object,
-        None => {
-            bpf::build(workspace, false)?;
-            workspace.bpf_object()
-        }
-    };
+    let bpf_object = bpf::current(workspace)?;
     let _timed = say::timed(format_args!(
         "building optimised programs for {}",
         target.machine()
@@ -63,9 +57,10 @@ pub fn unoptimised(workspace: &Workspace) -> Result<PathBuf> {
 pub fn stripped(workspace: &Workspace, programs: &Path) -> Result<PathBuf> {
     let directory = workspace.cache().join("stripped");
     make_dir_atomically(&directory, |directory| {
-        // The previous release is built without its plugin.
-        let plugin = Some(PLUGIN).filter(|name| programs.join(name).exists());
-        for name in PROGRAMS.into_iter().chain(plugin) {
+        // The previous release is built without these.
+        let optional = [PLUGIN, KUBERNETES_AGENT].into_iter();
+        let optional = optional.filter(|name| programs.join(name).exists());
+        for name in PROGRAMS.into_iter().chain(optional) {
             let mut strip = Command::new("strip");
             strip
                 .arg("-o")

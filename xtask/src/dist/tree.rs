@@ -20,6 +20,9 @@ pub const CONFIGURATION: &str = "etc/overlay/overlay-agent.toml";
 /// Both are in `usr/bin`.
 pub const PROGRAMS: [&str; 2] = ["overlay", "overlay-agent"];
 
+/// The agent with the Kubernetes client. `overlay-agent` executes it when Kubernetes is configured.
+pub const KUBERNETES_AGENT: &str = "overlay-agent-kubernetes";
+
 /// The plugin for podman and containerd, and where Debian's builds of them look for it.
 pub const PLUGIN: &str = "ovl";
 const PLUGIN_DIRECTORIES: [&str; 2] = ["usr/lib/cni", "usr/lib/netavark"];
@@ -109,6 +112,10 @@ pub fn collect(
     let mut files = Files::default();
     for name in PROGRAMS {
         files.program(name, programs.join(name));
+    }
+    // Tests also pack the previous release, which has no such binary.
+    if programs.join(KUBERNETES_AGENT).exists() {
+        files.program(KUBERNETES_AGENT, programs.join(KUBERNETES_AGENT));
     }
     let mut copied = FILES.to_vec();
     if programs.join(PLUGIN).exists() {

@@ -22,7 +22,7 @@ use super::{
     objects::{self, CONTROL_PLANE},
 };
 use crate::{
-    daemon::{config::Config, logging::Logging},
+    daemon::{config::Config, integration::HelperPod, logging::Logging},
     state::atomic_file,
 };
 
@@ -30,14 +30,6 @@ use crate::{
 const POD_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 /// Interval between checks for a Node that may be a manager.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(30);
-
-#[derive(Debug, Clone, Copy, clap::Subcommand)]
-pub enum HelperPod {
-    /// Give this pod's service account token to the agent on the same Node
-    ManagerToken,
-    /// Label this pod's Node as a manager if the cluster has no control-plane or manager Node
-    Bootstrap,
-}
 
 impl HelperPod {
     /// Runs until SIGTERM or SIGINT.

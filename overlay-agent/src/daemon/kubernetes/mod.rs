@@ -39,12 +39,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub use self::{admission::Admission, helper_pod::HelperPod};
-use self::{manager_client::ManagerToken, mirror::Mirror, objects::OwnNode};
+use self::{admission::Admission, manager_client::ManagerToken, mirror::Mirror, objects::OwnNode};
 use super::{
     agent::{Agent, AgentBackend},
     api::Backend as _,
     config::Config,
+    integration::{Controller, HelperPod, Integration},
 };
 use crate::api::{
     network::Network,
@@ -74,8 +74,22 @@ struct Door {
     own: Mirror<OwnNode>,
 }
 
+/// The only way into this module. A binary that does not use it does not contain the Kubernetes client.
+pub const INTEGRATION: Integration = Integration {
+    controller,
+    run_helper_pod: HelperPod::run,
+};
+
+fn controller(config: &Config) -> Option<Controller> {
+    let admission = Admission::new(&config.kubernetes)?;
+    Some(Controller {
+        join_policy: admission.clone(),
+        start: Box::new(|agent, config| start(agent, config, admission)),
+    })
+}
+
 /// Runs until the task is aborted.
-pub fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> JoinHandle<()> {
+fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> JoinHandle<()> {
     let (agent, config) = (agent.clone(), config.clone());
     let run = async move {
         match Door::open(agent.clone(), config, admission).await {

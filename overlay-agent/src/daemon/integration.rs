@@ -1,0 +1,74 @@
+//! The boundary between the daemon and its Kubernetes integration.
+//!
+//! The Kubernetes client is a large part of the agent's code, and the kernel keeps most of a running binary resident. The
+//! daemon therefore reaches the client only through an [`Integration`] that `main` passes in. `overlay-agent` passes
+//! none, so the linker drops the client from it. `overlay-agent-kubernetes` is the same daemon with the client.
+
+use std::{
+    env, io, os::unix::process::CommandExt as _, path::PathBuf, process::Command, sync::Arc,
+};
+
+use tokio::task::JoinHandle;
+
+use super::{agent::Agent, config::Config, control::request_handler::JoinPolicy};
+
+/// File name of the binary that contains the Kubernetes client. It is installed next to `overlay-agent`.
+const KUBERNETES_BINARY: &str = "overlay-agent-kubernetes";
+
+/// The entry points of the Kubernetes integration.
+#[derive(Debug, Clone, Copy)]
+pub struct Integration {
+    /// Returns `None` unless `kubernetes.enabled` is set.
+    pub controller: fn(&Config) -> Option<Controller>,
+    /// Runs until SIGTERM or SIGINT.
+    pub run_helper_pod: fn(HelperPod) -> anyhow::Result<()>,
+}
+
+/// A Kubernetes controller that has not started yet. The agent needs the join policy before the controller can start.
+pub struct Controller {
+    pub join_policy: Arc<dyn JoinPolicy>,
+    pub start: Start,
+}
+
+/// Spawns the controller, which runs until its task is aborted.
+type Start = Box<dyn FnOnce(&Arc<Agent>, &Config) -> JoinHandle<()> + Send>;
+
+#[derive(Debug, Clone, Copy, clap::Subcommand)]
+pub enum HelperPod {
+    /// Give this pod's service account token to the agent on the same Node
+    ManagerToken,
+    /// Label this pod's Node as a manager if the cluster has no control-plane or manager Node
+    Bootstrap,
+}
+
+/// The binary with the Kubernetes client could not be started.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "Kubernetes support is in a separate binary, and {} cannot be started ({source}): install {KUBERNETES_BINARY} from \
+     the same release in the directory of overlay-agent",
+    path.display()
+)]
+pub struct ExecError {
+    path: PathBuf,
+    source: io::Error,
+}
+
+/// Replaces this process with the binary that contains the Kubernetes client. The process keeps its ID, arguments,
+/// environment and inherited sockets, so a service manager sees no difference. Returns only on failure.
+pub fn exec_kubernetes_binary() -> ExecError {
+    let own = match env::current_exe() {
+        Ok(own) => own,
+        Err(source) => {
+            let path = KUBERNETES_BINARY.into();
+            return ExecError { path, source };
+        }
+    };
+    let path = own.with_file_name(KUBERNETES_BINARY);
+    // Without this check, a copy of `overlay-agent` under the other name, or a link to it, would execute itself forever.
+    let source = if path.canonicalize().is_ok_and(|path| path == own) {
+        io::Error::other("it was built without the Kubernetes client")
+    } else {
+        Command::new(&path).args(env::args_os().skip(1)).exec()
+    };
+    ExecError { path, source }
+}
