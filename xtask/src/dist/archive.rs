@@ -14,7 +14,7 @@ pub fn build(stage: &Path, release: &Release, packing: Packing, out: &Path) -> R
     let name = stage.file_name().context("a directory without a name")?;
     let archive = out.join(format!("{}.tar.gz", name.display()));
     let gzip = match packing {
-        Packing::Small => "gzip --no-name --best",
+        Packing::Small => "gzip --no-name",
         Packing::Fast => "gzip --no-name --fast",
     };
     let mut tar = Command::new("tar");

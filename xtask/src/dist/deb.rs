@@ -63,7 +63,7 @@ pub fn build(
     dpkg_deb
         .args(["--root-owner-group", "--threads-max=1"])
         .args(match packing {
-            Packing::Small => ["-Zxz", "-z9"],
+            Packing::Small => ["-Zxz", "-z2"],
             Packing::Fast => ["-Znone", "-z0"],
         })
         .arg("--build")

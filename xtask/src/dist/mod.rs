@@ -62,7 +62,7 @@ pub struct Arguments {
 /// How the files are packed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packing {
-    /// As small as it gets.
+    /// Compressed for distribution. Higher levels would add a minute to the build.
     Small,
     /// As fast as it gets.
     Fast,
