@@ -1,17 +1,27 @@
-//! Programs from conda-forge, for tests that need what Debian lacks.
+//! Programs from conda-forge, for tests and checks that need a tool which Debian does not package.
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use crate::command;
+use crate::workspace::Workspace;
+use crate::{command, say};
+
+/// How to get `micromamba`, for the end of a message.
+pub const REMEDY: &str =
+    "install micromamba, the package manager for conda-forge, in a directory on PATH";
+
+/// Whether packages can be installed.
+pub fn is_available() -> bool {
+    command::find_program("micromamba").is_some()
+}
 
 /// Makes an environment at `prefix` with these packages and options.
 pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) -> Result<()> {
-    let micromamba = command::find_program("micromamba").context(
-        "the tests of Kubernetes and of the page get programs from conda-forge: install micromamba",
-    )?;
+    let micromamba = command::find_program("micromamba")
+        .with_context(|| format!("cannot install programs from conda-forge: {REMEDY}"))?;
     let mut create = Command::new(micromamba);
     create
         .args(["create", "--quiet", "--yes", "--channel=conda-forge"])
@@ -19,4 +29,19 @@ pub fn install<'a>(arguments: impl IntoIterator<Item = &'a str>, prefix: &Path) 
         .arg("--prefix")
         .arg(prefix);
     command::capture(&mut create).map(drop)
+}
+
+/// Returns the self-contained executable `name` of `package`, which is downloaded into the cache on first use.
+pub fn program(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
+    let entry = workspace.store.get_or_make(name, &[package], |entry| {
+        let _timed = say::timed(format_args!("fetching {package}"));
+        let scratch = entry.join("conda");
+        install(["--no-deps", package], &scratch)?;
+        fs::rename(scratch.join("bin").join(name), entry.join(name))
+            .with_context(|| format!("{package} does not contain {name}"))?;
+        fs::remove_dir_all(&scratch).with_context(|| format!("cannot remove {}", scratch.display()))
+    });
+    Ok(entry
+        .with_context(|| format!("cannot get {name}"))?
+        .join(name))
 }

@@ -1,13 +1,16 @@
 //! The verb `demo`: an encrypted three-node cluster, here if the kernel has IPsec, else in a guest.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
 use crate::vm::{self, Guest, Job};
 use crate::workspace::Workspace;
-use crate::{build, command, say, setup, toolchain};
+use crate::{bpf, build, command, ipsec, say, setup};
+
+/// The example of the crate `tests` that is the demo.
+const DEMO: &str = "overlay-demo";
 
 /// Arguments of `demo`.
 #[derive(Debug, clap::Args)]
@@ -19,8 +22,8 @@ pub struct Arguments {
     /// Leave the cluster in place and give a shell to look around
     #[arg(long)]
     keep: bool,
-    /// Run in QEMU, with Debian's own kernel: some ten times slower than user-mode
-    /// Linux, in which it runs where this kernel has no IPsec
+    /// Run in QEMU with Debian's kernel, even if the running kernel or a cached
+    /// user-mode kernel could run the demo faster
     #[arg(long, conflicts_with = "host")]
     qemu: bool,
     /// Kernel of the guest, where one is needed
@@ -32,24 +35,24 @@ pub struct Arguments {
 
 /// Returns the demo's exit status: 0 if every check held.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
+    // A user without root learns about missing tools and about root in one message.
+    let tools = setup::ensure(workspace, setup::NETWORK);
     if !setup::is_root() {
-        // All of it at once: who installs it will not want to come back for the next.
-        let lacks: Vec<String> = [
-            setup::ensure(workspace, setup::NETWORK),
-            setup::ensure(workspace, setup::USER_MODE),
-            toolchain::ensure(workspace).map(drop),
-        ]
-        .into_iter()
-        .filter_map(|done| Some(format!("{:#}\n", done.err()?)))
-        .collect();
         bail!(
-            "{}the demo's network namespaces need root: run `sudo -E env PATH=\"$PATH\" cargo xtask demo`",
-            lacks.concat()
+            "{}the demo needs root to create network namespaces: run `sudo -E env PATH=\"$PATH\" cargo xtask demo`",
+            tools
+                .err()
+                .map(|error| format!("{error:#}\n"))
+                .unwrap_or_default()
         );
     }
-    setup::ensure(workspace, setup::NETWORK)?;
-    let overlay = build::run(workspace, arguments.build)?;
-    let demo = build::example(workspace, "overlay-demo", false)?;
+    tools?;
+    let guest = prepare_guest(workspace, arguments)?;
+    let directory = compile(workspace, arguments.build)?;
+    let (overlay, demo) = (
+        directory.join("overlay"),
+        directory.join("examples").join(DEMO),
+    );
     let mut words = vec![demo.to_string_lossy().into_owned()];
     if arguments.keep {
         words.push("--keep".to_owned());
@@ -57,7 +60,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     if arguments.host {
         words.push("--without-ipsec".to_owned());
     }
-    if arguments.host || (!arguments.qemu && has_ipsec(&overlay)) {
+    let Some(options) = guest else {
         say::step("running the demo on this kernel");
         let [program, rest @ ..] = words.as_slice() else {
             bail!("the demo has no program");
@@ -70,16 +73,6 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             .status()
             .with_context(|| format!("start {program}"))?;
         return Ok(status.code().unwrap_or(1));
-    }
-    let options = if arguments.qemu {
-        vm::Options::new(arguments.kernel)
-    } else {
-        say::note(format_args!(
-            "this kernel has no IPsec (`{} doctor` says more): the demo runs in user-mode Linux {}",
-            overlay.display(),
-            arguments.kernel
-        ));
-        vm::Options::user_mode(arguments.kernel)
     };
     if arguments.keep {
         let line: Vec<String> = words.iter().map(|word| command::quote(word)).collect();
@@ -94,16 +87,45 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     Guest::boot(workspace, &options)?.run(&job, &mut vm::to_our_output)
 }
 
-/// Whether an SA can be installed here: the doctor tries.
-fn has_ipsec(overlay: &Path) -> bool {
-    let output = Command::new(overlay)
-        .args(["doctor", "--format", "json"])
-        .output();
-    let Ok(output) = output else { return false };
-    let Ok(checks) = serde_json::from_slice::<Vec<serde_json::Value>>(&output.stdout) else {
-        return false;
+/// Chooses the guest and fetches its kernel; `None` if the demo runs on the running kernel. Never builds a kernel.
+fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<vm::Options>> {
+    let kernel = arguments.kernel;
+    if arguments.host || (!arguments.qemu && ipsec::is_supported()) {
+        return Ok(None);
+    }
+    if !arguments.qemu {
+        say::note("the running kernel does not support IPsec, so the demo runs in a guest");
+        if vm::has_user_mode_kernel(workspace, kernel)? {
+            vm::user_mode_kernel(workspace, kernel)?;
+            return Ok(Some(vm::Options::user_mode(kernel)));
+        }
+    }
+    vm::fetch(workspace, kernel)?;
+    Ok(Some(vm::Options::new(kernel)))
+}
+
+/// Builds the agent, the CLI and the demo in one cargo run, and returns their directory.
+fn compile(workspace: &Workspace, options: build::Options) -> Result<PathBuf> {
+    let bpf_object = if options.log {
+        bpf::build(workspace, true)?;
+        workspace.bpf_object()
+    } else {
+        bpf::current(workspace)?
     };
-    checks
-        .iter()
-        .any(|check| check["check"] == "IPsec" && check["verdict"] == "ok")
+    let profile = if options.release { "release" } else { "quick" };
+    let _timed = say::timed("building the agent and the demo");
+    let mut cargo = command::cargo();
+    cargo
+        .current_dir(&workspace.root)
+        .args([
+            "build",
+            "--package=overlay-agent",
+            "--package=overlay-tests",
+        ])
+        .args(["--bins", "--example", DEMO, "--profile", profile])
+        // Leaves out the Kubernetes client.
+        .args(["--no-default-features", "--features=overlay-agent/aya-log"])
+        .env("OVERLAY_BPF_OBJECT", bpf_object);
+    command::run(&mut cargo).context("cannot build the demo")?;
+    Ok(workspace.target.join(profile))
 }

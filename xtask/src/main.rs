@@ -8,10 +8,12 @@ mod command;
 mod conda;
 mod demo;
 mod deno;
+mod deny;
 mod dist;
 mod engines;
 mod fuzz;
 mod image;
+mod ipsec;
 mod kept;
 mod kubernetes;
 mod load;
@@ -76,8 +78,10 @@ enum Verb {
     Sim(sim::Arguments),
     /// Boot a guest, and run a command in it or give a shell
     Vm(vm::Arguments),
-    /// Build the user-mode kernels of guests anew, from Debian's newest source
+    /// Build the user-mode Linux kernels for test guests into the cache
     Kernel(vm::BuildArguments),
+    /// Check the licences, sources and duplicate versions of dependencies with cargo-deny
+    Deny,
 }
 
 fn main() -> ExitCode {
@@ -106,6 +110,7 @@ fn run(verb: Verb) -> Result<i32> {
         Verb::Fuzz(arguments) => fuzz::run(&workspace, &arguments),
         Verb::Sim(arguments) => sim::run(&workspace, &arguments).map(|()| 0),
         Verb::Vm(arguments) => vm::run(&workspace, arguments),
+        Verb::Deny => deny::run(&workspace).map(|()| 0),
         Verb::Kernel(arguments) => vm::build(&workspace, &arguments).map(|()| 0),
     }
 }

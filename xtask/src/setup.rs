@@ -10,7 +10,8 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::workspace::Workspace;
 use crate::{
-    bpf_linker, command, deno, dist, engines, fuzz, kubernetes, promtool, say, test, toolchain, vm,
+    bpf_linker, command, conda, deno, dist, engines, fuzz, kubernetes, promtool, say, test,
+    toolchain, vm,
 };
 
 /// Something a verb needs on this machine.
@@ -309,22 +310,29 @@ pub fn run(workspace: &Workspace) -> Result<()> {
     bpf_linker::ensure(workspace, &rust)?;
     ensure(workspace, dist::TOOLS)?;
     fetch_for_tests(workspace)?;
+    vm::user_mode_kernel(workspace, vm::Kernel::V6_12)?;
+    if !conda::is_available() {
+        say::warn(format_args!(
+            "the Kubernetes tests and the web UI's lint test will be skipped. To include them, {}",
+            conda::REMEDY
+        ));
+    }
     say::step("this machine has all that xtask needs");
     Ok(())
 }
 
-/// Gets the kernels, engines and programs that tests run besides this release.
+/// Downloads Debian's kernels, the Docker daemons and the other programs that tests run.
 pub fn fetch_for_tests(workspace: &Workspace) -> Result<()> {
     for kernel in vm::Kernel::ALL {
         vm::fetch(workspace, kernel)?;
-        vm::user_mode_kernel(workspace, kernel)?;
     }
-    vm::user_mode_kernel(workspace, vm::Kernel::Newest)?;
     engines::fetch(workspace)?;
     test::debian(workspace)?;
     promtool::fetch(workspace)?;
-    deno::fetch(workspace)?;
-    kubernetes::fetch(workspace, true)?;
+    if conda::is_available() {
+        deno::fetch(workspace)?;
+        kubernetes::fetch(workspace, true)?;
+    }
     Ok(())
 }
 

@@ -72,6 +72,19 @@ impl Store {
         Ok(entry)
     }
 
+    /// Makes the entry again. The old one stays in place until `fill` has succeeded.
+    pub fn replace(
+        &self,
+        kind: &str,
+        parts: &[impl AsRef<str>],
+        fill: impl FnOnce(&Path) -> Result<()>,
+    ) -> Result<PathBuf> {
+        let _lock = self.lock(kind)?;
+        let entry = self.entry(kind, parts);
+        make_dir_atomically(&entry, fill)?;
+        Ok(entry)
+    }
+
     fn entry(&self, kind: &str, parts: &[impl AsRef<str>]) -> PathBuf {
         let hash = hash(parts.iter().map(|part| part.as_ref().as_bytes()));
         self.root.join(format!("{kind}-{}", &hash[..16]))

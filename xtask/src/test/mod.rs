@@ -14,6 +14,7 @@ mod places;
 mod pool;
 mod queue;
 mod second_look;
+mod skipped;
 mod summary;
 mod targets;
 mod task;
@@ -36,11 +37,12 @@ use self::history::{History, Past};
 use self::order::Subjects;
 pub use self::packages::debian;
 use self::places::{Breadth, Machine, Place, counts};
+use self::skipped::{Reason, Skipped};
 use self::summary::Summary;
 use self::targets::{Selection, TESTS, Target};
 use self::task::Task;
 use crate::workspace::Workspace;
-use crate::{bpf, command, deno, engines, kubernetes, previous, promtool, say, setup, vm};
+use crate::{bpf, command, conda, deno, engines, kubernetes, previous, promtool, say, setup, vm};
 
 /// The test module that loads the programs with logging.
 const LOG_TESTS: &str = "plain_log";
@@ -71,6 +73,9 @@ const METRICS_TESTS: &str = "plain_metrics";
 
 /// The test module of the page, which runs a browser and checks the scripts.
 const PAGE_TESTS: &str = "plain_web";
+
+/// The one test of that module that needs `deno` from conda-forge.
+const DENO_TEST: &str = "plain_web::the_scripts_have_their_format_and_pass_lints_and_type_checks";
 
 /// Part of the names of test modules that run Docker engines.
 const WITH_ENGINES: &str = "docker";
@@ -180,7 +185,7 @@ impl Run {
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let mut clock = Clock::start();
     let filter = arguments.filter.as_deref();
-    let Selection { targets, tests } = targets::select(targets::all(workspace)?, filter);
+    let Selection { mut targets, tests } = targets::select(targets::all(workspace)?, filter);
     if targets.is_empty() {
         bail!(
             "no test has a name that contains `{}`",
@@ -189,23 +194,35 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     }
     let root = setup::is_root();
     let machine = Machine::look(root);
+    let unbuilt = unbuilt_kernels(workspace)?;
     let breadth = Breadth {
         kernels: arguments.kernel.kernels(),
         all_kernels: arguments.all_kernels,
         quick: arguments.quick,
         qemu: arguments.qemu,
+        unbuilt: &unbuilt,
     };
     let places = |target: &Target| match target.package.as_str() {
         TESTS => places::of(&target.name, &machine, breadth),
         _ => vec![Place::Here],
     };
-    let (targets, left_out): (Vec<Target>, Vec<Target>) = targets
-        .into_iter()
-        .partition(|target| !places(target).is_empty());
+    let has_conda = conda::is_available();
+    let mut skipped = Skipped::default();
+    targets.retain(|target| {
+        let reason = if places(target).is_empty() {
+            Reason::Root
+        } else if !has_conda && target.name.contains(WITH_KUBERNETES) {
+            Reason::Micromamba
+        } else {
+            return true;
+        };
+        skipped.add(reason, &target.name);
+        false
+    });
     announce(&targets, places);
 
-    if arguments.kernel == vm::Choice::Newest {
-        vm::follow(workspace)?;
+    if arguments.kernel == vm::Choice::Newest && root && !arguments.qemu {
+        vm::update_user_mode_kernel(workspace, vm::Kernel::Newest)?;
     }
     let whole = filter.is_none() && root;
     prepare(workspace, &targets, root)?;
@@ -226,14 +243,12 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     if filter.is_none() {
         command::run(&mut binaries::documentation_tests(workspace, DOCUMENTED))?;
     }
-    clock.lap("building");
 
-    let mut left_out: Vec<String> = left_out.into_iter().map(|target| target.name).collect();
     let mut tasks = Vec::new();
     let mut listed = BTreeSet::new();
     for (target, binary) in targets.iter().zip(&binaries) {
         if RELEASES.contains(&target.name.as_str()) && run.previous.is_none() {
-            left_out.push(target.name.clone());
+            skipped.add(Reason::PreviousRelease, &target.name);
             continue;
         }
         if listed.is_empty() && binary.prefix.is_some() {
@@ -246,6 +261,17 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             );
         }
     }
+    if !has_conda
+        && tasks
+            .extract_if(.., |task| task.name() == DENO_TEST)
+            .count()
+            > 0
+    {
+        skipped.add(Reason::Micromamba, DENO_TEST);
+    }
+    prepare_kernels(workspace, &tasks)?;
+    clock.lap("building");
+
     let memory = workspace.store.root().join("tests.json");
     let mut history = History::load(&memory);
     in_order(workspace, &mut tasks, &targets, &history);
@@ -265,12 +291,38 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     Ok(summary::print(
         &board,
         &Summary {
-            left_out: &left_out,
+            skipped,
             seed: &run.seed,
             time: clock.to_string(),
             is_pipeline: std::env::var("CI").is_ok_and(|ci| ci == "true"),
         },
     ))
+}
+
+/// The user-mode kernels that a test run would have to build before it can use them.
+fn unbuilt_kernels(workspace: &Workspace) -> Result<Vec<vm::Kernel>> {
+    let mut unbuilt = Vec::new();
+    for kernel in vm::Kernel::ALL.into_iter().chain([vm::Kernel::Newest]) {
+        if !vm::has_user_mode_kernel(workspace, kernel)? {
+            unbuilt.push(kernel);
+        }
+    }
+    Ok(unbuilt)
+}
+
+/// Downloads or builds the kernels of `tasks`. A build in the middle of the run would make other tests time out.
+fn prepare_kernels(workspace: &Workspace, tasks: &[Task]) -> Result<()> {
+    let places: BTreeSet<Place> = tasks.iter().map(|task| task.place).collect();
+    for place in places {
+        match place {
+            Place::Guest(vm::Flavour::UserMode, kernel) => {
+                drop(vm::user_mode_kernel(workspace, kernel)?)
+            }
+            Place::Guest(vm::Flavour::Debian, kernel) => drop(vm::fetch(workspace, kernel)?),
+            Place::Here => {}
+        }
+    }
+    Ok(())
 }
 
 /// Gets what these tests run besides this release.
@@ -302,7 +354,9 @@ fn equip(workspace: &Workspace, arguments: &Arguments, targets: &[Target]) -> Re
     }
     if named(&[PAGE_TESTS]) {
         setup::ensure(workspace, setup::BROWSER)?;
-        fetched.push((deno::VARIABLE, deno::fetch(workspace)?));
+        if conda::is_available() {
+            fetched.push((deno::VARIABLE, deno::fetch(workspace)?));
+        }
     }
     let lengths = LENGTHS.into_iter().filter_map(|(name, length)| {
         let asked = std::env::var_os(name);

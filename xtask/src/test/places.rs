@@ -2,9 +2,8 @@
 
 use std::fmt;
 
-use crate::command;
-use crate::say;
 use crate::vm::{Flavour, Kernel};
+use crate::{ipsec, say};
 
 /// A place where tests run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,7 +36,7 @@ pub struct Machine {
 impl Machine {
     /// Looks at this machine.
     pub fn look(root: bool) -> Self {
-        let ipsec = root && has_ipsec();
+        let ipsec = root && ipsec::is_supported();
         if root && !ipsec {
             say::note("the running kernel lacks ESP: encrypted tests run in guests");
         }
@@ -56,6 +55,8 @@ pub struct Breadth<'a> {
     pub quick: bool,
     /// Guests run Debian's own kernels, also where user-mode Linux would do.
     pub qemu: bool,
+    /// User-mode kernels that are neither cached nor prebuilt.
+    pub unbuilt: &'a [Kernel],
 }
 
 /// Modules with a test that differs on the oldest kernel, and the test: the programs have other helpers for frames there.
@@ -110,12 +111,36 @@ pub fn counts(name: &str) -> bool {
 }
 
 /// The places for a binary of this name; none if they need root.
+///
+/// A user-mode kernel takes about seven minutes to build. That pays off only for the kernel that runs most tests, so the
+/// few tests for any other unbuilt kernel run on Debian's build of it in QEMU.
 pub fn of(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
+    let needs_user_mode = |kernel| {
+        breadth.all_kernels
+            || breadth.kernels.iter().max() == Some(&kernel)
+            || name == "encrypted_kubernetes"
+    };
+    let places = preferred(name, machine, breadth)
+        .into_iter()
+        .map(|place| match place {
+            Place::Guest(Flavour::UserMode, kernel)
+                if breadth.unbuilt.contains(&kernel) && !needs_user_mode(kernel) =>
+            {
+                Place::Guest(Flavour::Debian, kernel)
+            }
+            place => place,
+        });
+    sorted(places.collect())
+}
+
+/// The places for a binary of this name if every user-mode kernel is available.
+fn preferred(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
     let Breadth {
         kernels,
         all_kernels,
         quick,
         qemu,
+        unbuilt: _,
     } = breadth;
     let prefix = name.split('_').next().unwrap_or_default();
     if !matches!(
@@ -162,7 +187,7 @@ pub fn of(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
             _ => flavour,
         };
         places.extend(kernels.iter().copied().map(guest(flavour)));
-        return sorted(places);
+        return places;
     }
     match name {
         // The verifier of each kernel judges them.
@@ -185,7 +210,7 @@ pub fn of(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
     if kernels == Kernel::ALL && ON_THE_NEWEST.iter().any(|(module, _)| *module == name) {
         places.push(Place::Guest(Flavour::UserMode, Kernel::Newest));
     }
-    sorted(places)
+    places
 }
 
 /// Whether a test of a module runs in a place: of some modules, further kernels run only what differs.
@@ -213,17 +238,6 @@ fn sorted(mut places: Vec<Place>) -> Vec<Place> {
     places
 }
 
-/// Tries it in a network namespace of its own, which ends with the trial.
-fn has_ipsec() -> bool {
-    let key = "00".repeat(36);
-    let script = format!(
-        "ip link set lo up && ip link add x0 type xfrm dev lo if_id 7 && \
-         ip xfrm state add src 127.0.0.1 dst 127.0.0.2 proto esp spi 0x1001 mode beet if_id 7 \
-         sel src 127.0.0.1/32 dst 127.0.0.2/32 aead 'rfc4106(gcm(aes))' 0x{key} 128"
-    );
-    command::succeeds(std::process::Command::new("unshare").args(["--net", "sh", "-c", &script]))
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -246,6 +260,7 @@ mod tests {
         all_kernels: false,
         quick: false,
         qemu: false,
+        unbuilt: &[],
     };
     const QUICK: Breadth<'_> = Breadth {
         quick: true,
@@ -301,6 +316,42 @@ mod tests {
             ..ONCE
         };
         assert!(runs("encrypted_frames", "other", oldest, oldest_alone));
+    }
+
+    #[test]
+    fn a_first_run_builds_one_kernel_and_still_tests_every_version() {
+        let first = Breadth {
+            unbuilt: &[V6_1, V6_12, Kernel::Newest],
+            ..ONCE
+        };
+        let versions = |places: Vec<Place>| -> BTreeSet<Option<Kernel>> {
+            let version = |place| match place {
+                Guest(_, kernel) => Some(kernel),
+                Here => None,
+            };
+            places.into_iter().map(version).collect()
+        };
+        let mut built = BTreeSet::new();
+        for entry in std::fs::read_dir("../tests/tests").unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_stem().unwrap().to_str().unwrap();
+            let places = of(name, &NO_IPSEC, first);
+            // That module has only `--long` tests.
+            if name != "encrypted_kubernetes" {
+                built.extend(
+                    places
+                        .iter()
+                        .copied()
+                        .filter(|it| matches!(it, Guest(UserMode, _))),
+                );
+            }
+            assert_eq!(
+                versions(places),
+                versions(of(name, &NO_IPSEC, ONCE)),
+                "{name}"
+            );
+        }
+        assert_eq!(built, BTreeSet::from([Guest(UserMode, V6_12)]));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::board::{Board, Done};
 use super::outcome::{Counts, Failure};
 use super::places::Place;
+use super::skipped::Skipped;
 use super::task::Task;
 use crate::table;
 
@@ -20,8 +21,7 @@ const WIDTH: usize = 300;
 
 /// What the run was about, besides its tasks.
 pub struct Summary<'a> {
-    /// Names of what needs root.
-    pub left_out: &'a [String],
+    pub skipped: Skipped,
     /// Repeats the random choices of property tests.
     pub seed: &'a str,
     /// Where the time went.
@@ -114,7 +114,7 @@ fn closing(tasks: &[Task], done: &[Done], summary: &Summary<'_>) -> (Vec<String>
         .filter(|done| !done.ended.last().outcome.is_good());
     let failed: Vec<&Done> = failed.collect();
     if total.passed + total.failed == 0 {
-        after.push("no test has a name that contains the filter".to_owned());
+        after.push("no test ran: check the filter".to_owned());
         status = 1;
     }
     if !failed.is_empty() {
@@ -132,15 +132,10 @@ fn closing(tasks: &[Task], done: &[Done], summary: &Summary<'_>) -> (Vec<String>
             summary.seed
         ));
     }
-    if !summary.left_out.is_empty() {
-        after.push(format!(
-            "left out, because they need root: {}",
-            summary.left_out.join(", ")
-        ));
-        after.push("run them with `sudo -E env PATH=\"$PATH\" cargo xtask test`".to_owned());
-        if summary.is_pipeline {
-            status = 1;
-        }
+    after.extend(summary.skipped.notices());
+    if summary.is_pipeline && !summary.skipped.is_empty() {
+        after.push("skipped tests count as a failure because CI=true is set".to_owned());
+        status = 1;
     }
     let Counts {
         passed,
@@ -213,15 +208,18 @@ mod tests {
     use super::super::board::Ended;
     use super::super::outcome::Outcome;
     use super::super::pool::Attempt;
+    use super::super::skipped::Reason;
     use super::super::task::testing::task;
     use super::*;
 
-    const SUMMARY: Summary<'_> = Summary {
-        left_out: &[],
-        seed: "7",
-        time: String::new(),
-        is_pipeline: true,
-    };
+    fn summary() -> Summary<'static> {
+        Summary {
+            skipped: Skipped::default(),
+            seed: "7",
+            time: String::new(),
+            is_pipeline: true,
+        }
+    }
 
     fn attempt(verdict: &str, words: &str) -> Attempt {
         let output = format!(
@@ -250,7 +248,7 @@ mod tests {
         for count in [1, 3, 70] {
             let failed = |task| done(task, Ended::Once(attempt("FAILED", &words)));
             let all: Vec<Done> = (0..count).map(failed).collect();
-            let (lines, status) = closing(&tasks(count + 1), &all, &SUMMARY);
+            let (lines, status) = closing(&tasks(count + 1), &all, &summary());
             assert_eq!(status, 1);
             assert!(lines.len() <= CLOSING, "{count}: {lines:#?}");
             assert!(lines[0].starts_with("FAILED a (running kernel); its log: "));
@@ -264,7 +262,7 @@ mod tests {
     #[test]
     fn an_unsteady_test_is_named_and_does_not_fail_the_run() {
         let twice = Ended::Twice(attempt("FAILED", "late"), attempt("ok", ""));
-        let (lines, status) = closing(&tasks(1), &[done(0, twice)], &SUMMARY);
+        let (lines, status) = closing(&tasks(1), &[done(0, twice)], &summary());
         assert_eq!(status, 0);
         assert!(
             lines[0].starts_with("unsteady: a (running kernel)"),
@@ -274,16 +272,22 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_root_fails_a_pipeline_and_no_person() {
+    fn skipped_tests_get_one_notice_and_fail_only_in_ci() {
         let good = [done(0, Ended::Once(attempt("ok", "")))];
-        for is_pipeline in [true, false] {
-            let summary = Summary {
-                left_out: &["plain_tcp".to_owned()],
-                is_pipeline,
-                ..SUMMARY
-            };
-            let (_, status) = closing(&tasks(1), &good, &summary);
-            assert_eq!(status, i32::from(is_pipeline));
+        for reason in [Reason::Root, Reason::Micromamba, Reason::PreviousRelease] {
+            for is_pipeline in [true, false] {
+                let mut summary = Summary {
+                    is_pipeline,
+                    ..summary()
+                };
+                summary.skipped.add(reason, "plain_tcp");
+                summary.skipped.add(reason, "plain_web");
+                let (lines, status) = closing(&tasks(1), &good, &summary);
+                assert_eq!(status, i32::from(is_pipeline));
+                let notices: Vec<_> = lines.iter().filter(|it| it.contains("plain_")).collect();
+                assert_eq!(notices.len(), 1, "{lines:?}");
+                assert!(notices[0].contains("plain_tcp, plain_web. To include them"));
+            }
         }
     }
 
@@ -293,7 +297,7 @@ mod tests {
             outcome: Outcome::of("running 0 tests\n", Ok(0), Duration::ZERO),
             log: Vec::new(),
         };
-        let (_, status) = closing(&tasks(1), &[done(0, Ended::Once(none))], &SUMMARY);
+        let (_, status) = closing(&tasks(1), &[done(0, Ended::Once(none))], &summary());
         assert_eq!(status, 1);
     }
 }

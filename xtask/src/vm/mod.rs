@@ -23,7 +23,10 @@ mod verb;
 pub use guest::{Guest, Stream, to_our_output};
 pub use job::Job;
 pub use kernel::{Flavour, Kernel, fetch};
-pub use user_mode::{Arguments as BuildArguments, build, ensure as user_mode_kernel, follow};
+pub use user_mode::{
+    Arguments as BuildArguments, build, ensure as user_mode_kernel,
+    is_available as has_user_mode_kernel, update as update_user_mode_kernel,
+};
 pub use verb::{Arguments, Choice, interactive, run};
 
 use std::path::PathBuf;

@@ -1,13 +1,15 @@
 //! Building user-mode Linux from Debian's source package.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 
 use anyhow::{Context as _, Result};
 
-use super::program::{self, MODULES, PROGRAM, Recipe};
+use super::cache::{self, MODULES, PROGRAM};
+use super::prebuilt::Prebuilt;
+use super::recipe::Recipe;
 use crate::vm::{Choice, Kernel};
 use crate::workspace::{Workspace, make_dir_atomically};
 use crate::{command, mirror, say, setup};
@@ -15,18 +17,31 @@ use crate::{command, mirror, say, setup};
 /// Arguments of `kernel`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Kernels to build
+    /// Kernels to build; `all` is 6.1, 6.12 and newest
     #[arg(long, value_enum, default_value_t = Choice::All, value_name = "VERSION")]
     kernel: Choice,
+    /// Rebuild a cached kernel if Debian has published newer source
+    #[arg(long)]
+    update: bool,
+    /// Also write the kernels to this directory, for use as OVERLAY_KERNELS on other machines
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
 }
 
-/// The verb `kernel`.
+/// Runs `cargo xtask kernel`.
 pub fn build(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
-    for &kernel in arguments.kernel.kernels() {
-        match kernel {
-            // It is too large for the repository, and stays in the store.
-            Kernel::Kasan => say::note(program::ensure(workspace, kernel)?.display()),
-            _ => program::renew(workspace, kernel)?,
+    if let Some(out) = &arguments.out {
+        fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
+    }
+    let newest = (arguments.kernel == Choice::All).then_some(Kernel::Newest);
+    for kernel in arguments.kernel.kernels().iter().copied().chain(newest) {
+        let entry = match arguments.update {
+            true => cache::update(workspace, kernel)?,
+            false => cache::ensure(workspace, kernel)?,
+        };
+        say::note(entry.display());
+        if let Some(out) = &arguments.out {
+            say::note(Prebuilt(out.clone()).pack(kernel, &entry)?.display());
         }
     }
     Ok(())
@@ -41,7 +56,7 @@ pub fn compile(
 ) -> Result<String> {
     setup::ensure(workspace, setup::KERNEL_BUILD)?;
     let _timed = say::timed(format_args!(
-        "building Linux {kernel} as a program (some seven minutes on two cores, twice that with KASAN)"
+        "building user-mode Linux {kernel} into the cache (about seven minutes on two cores, twice that with KASAN)"
     ));
     let scratch = workspace.cache().join("kernel-build");
     let mut package = String::new();

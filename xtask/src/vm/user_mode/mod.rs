@@ -2,7 +2,9 @@
 //! whatever this machine's kernel has. It has one CPU and no JIT compiler for BPF.
 
 mod build;
-mod program;
+mod cache;
+mod prebuilt;
+mod recipe;
 
 use std::fs;
 use std::os::fd::AsRawFd as _;
@@ -13,8 +15,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context as _, Result, bail};
 
 pub use self::build::{Arguments, build};
-use self::program::{MODULES, PROGRAM};
-pub use self::program::{ensure, follow};
+use self::cache::{MODULES, PROGRAM};
+pub use self::cache::{ensure, is_available, update};
 use super::guest::Booting;
 use super::machine::{Channels, Display, Machine, ends_with_us, socket_pair};
 use super::mount::Mount;
@@ -25,7 +27,7 @@ use crate::workspace::Workspace;
 /// Where its memory can be, a sparse file. On a disk the guest is slower.
 const MEMORY: [&str; 3] = ["/dev/shm", "/tmp", "/var/tmp"];
 
-/// Unpacks the kernel if need be, and starts it.
+/// Starts the kernel, after putting it into the cache if necessary.
 pub fn start(
     workspace: &Workspace,
     options: &Options,
@@ -33,7 +35,7 @@ pub fn start(
     channels: Channels,
     display: Display,
 ) -> Result<Booting> {
-    let files = program::ensure(workspace, options.kernel)?;
+    let files = cache::ensure(workspace, options.kernel)?;
     let program = files.join(PROGRAM);
     let release = command::capture(Command::new(&program).arg("--version"))?;
     let release = release.trim();

@@ -1,0 +1,28 @@
+//! `cargo xtask deny`: checks the licences, sources and duplicate versions of dependencies against `deny.toml`.
+
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::workspace::Workspace;
+use crate::{command, conda, say};
+
+const PROGRAM: &str = "cargo-deny";
+const PACKAGE: &str = "cargo-deny=0.19.0";
+
+/// Uses the `cargo-deny` on PATH, or else the one from conda-forge.
+pub fn run(workspace: &Workspace) -> Result<()> {
+    let program = match command::find_program(PROGRAM) {
+        Some(program) => program,
+        None => conda::program(workspace, PROGRAM, PACKAGE)?,
+    };
+    say::step("checking the licences, sources and duplicate versions of dependencies");
+    // The check is offline, and reads the licence of every crate in `Cargo.lock`.
+    let mut fetch = command::plain_cargo();
+    fetch.args(["fetch", "--locked", "--quiet"]);
+    command::run(fetch.current_dir(&workspace.root))?;
+    let mut deny = Command::new(program);
+    deny.args(["--frozen", "check", "licenses", "sources", "bans"]);
+    command::run(deny.current_dir(&workspace.root))
+        .context("a dependency violates deny.toml: replace the dependency, or add an exception with its reason")
+}

@@ -1,0 +1,45 @@
+//! Tests that this machine cannot run, grouped by the reason.
+
+use std::collections::BTreeMap;
+
+use crate::conda;
+
+/// Why a test is skipped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reason {
+    Root,
+    Micromamba,
+    PreviousRelease,
+}
+
+/// Names of skipped tests and test modules.
+#[derive(Debug, Default)]
+pub struct Skipped(BTreeMap<Reason, Vec<String>>);
+
+impl Skipped {
+    pub fn add(&mut self, reason: Reason, name: &str) {
+        self.0.entry(reason).or_default().push(name.to_owned());
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// One line for each reason: the tests, and how to run them.
+    pub fn notices(&self) -> impl Iterator<Item = String> {
+        self.0.iter().map(|(reason, names)| {
+            let (requirement, remedy) = match reason {
+                Reason::Root => ("root", "run `sudo -E env PATH=\"$PATH\" cargo xtask test`"),
+                Reason::Micromamba => ("micromamba", conda::REMEDY),
+                Reason::PreviousRelease => (
+                    "the previous release in the Git history",
+                    "run `git fetch --unshallow`",
+                ),
+            };
+            format!(
+                "skipped because they need {requirement}: {}. To include them, {remedy}",
+                names.join(", ")
+            )
+        })
+    }
+}

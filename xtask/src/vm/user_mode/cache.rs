@@ -1,0 +1,89 @@
+//! User-mode kernels in the cache. A kernel gets there from a [`Prebuilt`] directory or from a build of its [`Recipe`].
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+
+use super::build;
+use super::prebuilt::{Prebuilt, Unusable, VARIABLE};
+use super::recipe::Recipe;
+use crate::vm::Kernel;
+use crate::workspace::Workspace;
+use crate::{mirror, say, setup};
+
+/// Name of the kernel's executable in a cache entry and in an archive.
+pub const PROGRAM: &str = "linux";
+/// Name of the directory with the kernel's modules.
+pub const MODULES: &str = "modules";
+/// Name of the file in a cache entry that records the source package and the recipe's hash.
+pub const ORIGIN: &str = "origin";
+
+/// Whether [`ensure`] can return `kernel` without building it.
+pub fn is_available(workspace: &Workspace, kernel: Kernel) -> Result<bool> {
+    let recipe = Recipe::read(&workspace.root, kernel)?;
+    let prebuilt = Prebuilt::from_environment()?;
+    let cached = workspace.store.get(&kind(kernel), &[&recipe.digest]);
+    Ok(cached.is_some() || prebuilt.is_some_and(|it| it.check(kernel, &recipe).is_ok()))
+}
+
+/// Returns the cache entry of `kernel`. Builds the kernel if it is neither cached nor prebuilt.
+pub fn ensure(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
+    if !cfg!(target_arch = "x86_64") {
+        bail!(
+            "user-mode Linux runs only on x86_64, and this machine is {}",
+            std::env::consts::ARCH
+        );
+    }
+    let recipe = Recipe::read(&workspace.root, kernel)?;
+    let fill = |entry: &Path| {
+        if let Some(prebuilt) = Prebuilt::from_environment()? {
+            let reason = match prebuilt.check(kernel, &recipe) {
+                Ok(()) => {
+                    setup::ensure(workspace, setup::USER_MODE)?;
+                    return prebuilt.unpack(kernel, entry);
+                }
+                Err(Unusable::Missing) => "does not contain it",
+                Err(Unusable::OtherRecipe) => "contains a build from a different recipe",
+            };
+            say::warn(format_args!(
+                "Linux {kernel} must be built from source: {} ({VARIABLE}) {reason}",
+                prebuilt.0.display()
+            ));
+        }
+        compile(workspace, kernel, &recipe, entry)
+    };
+    workspace
+        .store
+        .get_or_make(&kind(kernel), &[&recipe.digest], fill)
+}
+
+/// Like [`ensure`], but rebuilds the kernel if Debian has published a newer source package.
+pub fn update(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
+    let was_available = is_available(workspace, kernel)?;
+    let entry = ensure(workspace, kernel)?;
+    if !was_available {
+        return Ok(entry);
+    }
+    let newest = mirror::newest(kernel.suites(), "linux-source", &workspace.cache())?;
+    let recipe = Recipe::read(&workspace.root, kernel)?;
+    if fs::read_to_string(entry.join(ORIGIN)).is_ok_and(|it| it == recipe.origin(&newest)) {
+        return Ok(entry);
+    }
+    say::note(format_args!("Debian has a newer kernel: {newest}"));
+    let fill = |entry: &Path| compile(workspace, kernel, &recipe, entry);
+    workspace
+        .store
+        .replace(&kind(kernel), &[&recipe.digest], fill)
+}
+
+fn compile(workspace: &Workspace, kernel: Kernel, recipe: &Recipe, entry: &Path) -> Result<()> {
+    let source = build::compile(workspace, kernel, recipe, entry)?;
+    let origin = entry.join(ORIGIN);
+    fs::write(&origin, recipe.origin(&source))
+        .with_context(|| format!("cannot write {}", origin.display()))
+}
+
+fn kind(kernel: Kernel) -> String {
+    format!("user-mode-linux-{kernel}")
+}
