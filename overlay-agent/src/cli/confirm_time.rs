@@ -20,7 +20,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     )?;
     let confirmed = context.client.confirm_time().await?;
     context.terminal.line(format!(
-        "The managers resume at {}; the cluster state was last updated at {}.",
+        "Confirmed that the current time is {}. The previous change to the cluster state was at {}.",
         confirmed.time, confirmed.before
     ))?;
     Ok(Outcome::Good)

@@ -219,5 +219,5 @@ async fn check(running: &Node, attachment: &Attachment, known: &[IpNet]) -> Resu
     };
     link.altered
         .or_else(|| Some(running.problem_of(endpoint.vni, &device)?.to_string()))
-        .map_or(Ok(()), |why| refuse(&why))
+        .map_or(Ok(()), |why| refuse(&format!("has a problem: {why}")))
 }

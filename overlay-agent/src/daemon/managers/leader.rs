@@ -80,7 +80,7 @@ impl Inner {
                     Err(error) => {
                         let error = error.to_string();
                         if error != said {
-                            tracing::warn!(%error, "failed to commit a key rotation step: {what}");
+                            tracing::warn!(%error, "failed to commit the key rotation step `{what}`");
                             said = error;
                         }
                         sleep(self.setup.timing.tick).await;

@@ -232,7 +232,7 @@ async fn wait_to_lead(inner: &Inner) -> Result<(), ManagersError> {
                 return Err(ManagersError::Raft(failure.to_string()));
             }
             if metrics.changed().await.is_err() {
-                return Err(ManagersError::Raft("Raft is shutting down".into()));
+                return Err(ManagersError::Raft("it shut down during startup".into()));
             }
         }
     });

@@ -226,7 +226,7 @@ impl fmt::Display for What {
             Self::Rejected(text) => write!(f, "rejected endpoint: {text}"),
             Self::Repaired { text } | Self::Underlay { text } => f.write_str(text),
             Self::Problem(text) => write!(f, "problem: {text}"),
-            Self::Solved(text) => write!(f, "solved: {text}"),
+            Self::Solved(text) => write!(f, "resolved: {text}"),
             Self::Dropped(dropped) => write!(f, "dropped: {}", dropped.reason.text()),
         }
     }
