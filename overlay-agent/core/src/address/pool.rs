@@ -469,7 +469,7 @@ mod tests {
             ]
         );
         let error = pool.pick(at(0)).expect_err("empty").to_string();
-        assert!(error.contains("2 blocks"), "{error}");
+        assert!(error.contains("2 address blocks"), "{error}");
     }
 
     #[test]

@@ -413,7 +413,10 @@ mod tests {
         };
         for gateway in ["10.0.9.0", "10.0.9.255", "10.0.8.1", "fd00::1"] {
             let error = Subnet::new(&with(gateway)).expect_err(gateway).to_string();
-            assert!(error.contains("use 10.0.9.1 to 10.0.9.254"), "{error}");
+            assert!(
+                error.contains("use an address from 10.0.9.1 to 10.0.9.254"),
+                "{error}"
+            );
         }
         let range = SubnetRequest {
             range: Some(net("10.0.8.0/25")),

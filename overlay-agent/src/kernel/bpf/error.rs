@@ -38,8 +38,8 @@ pub enum BpfError {
 
     /// Another process works on the same pins.
     #[error(
-        "the data plane at {} is managed by another process{}{REMEDY}stop that process or wait \
-         for it to exit (timed out after {waited:?} waiting for the lock {})",
+        "the data plane at {} is managed by another process{}, which did not release the lock {} \
+         within {waited:?}{REMEDY}stop that process or wait for it to exit",
         root.display(), holder.map(|pid| format!(" (pid {pid})")).unwrap_or_default(), lock.display()
     )]
     Locked {

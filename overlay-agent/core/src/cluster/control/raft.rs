@@ -96,7 +96,7 @@ impl fmt::Display for LogOf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "cluster {}, restored {} times",
+            "cluster {}, restore count {}",
             self.cluster, self.incarnation
         )
     }

@@ -118,7 +118,7 @@ pub enum SettingsError {
     )]
     Mark { value: u32, mask: u32, shift: u32 },
     /// The number of lanes is 0, or more than the four bits of a lane allow.
-    #[error("{lanes} lanes is outside the allowed range{REMEDY}use 1 to {max} lanes", max = Lane::COUNT)]
+    #[error("a lane count of {lanes} is outside the allowed range{REMEDY}use 1 to {max} lanes", max = Lane::COUNT)]
     Lanes { lanes: u8 },
     /// The MTU is out of range: IPv6 needs 1280 (RFC 8200 section 5), and IPv4 needs [`MIN_INNER`].
     #[error("an MTU of {mtu} is outside the allowed range{REMEDY}use {least} to {MTU_MAX} bytes")]
@@ -141,7 +141,7 @@ pub enum SettingsError {
     Pool { net: IpNet, prefix: u8 },
     /// Hosts treat the addresses of the pool specially.
     #[error(
-        "pool {net} overlaps a special-use address range, {what}{REMEDY}use private addresses \
+        "pool {net} overlaps the {what} address range{REMEDY}use private addresses \
          (RFC 1918, RFC 4193)"
     )]
     SpecialPool { net: IpNet, what: SpecialUse },

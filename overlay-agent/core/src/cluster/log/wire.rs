@@ -10,7 +10,7 @@ use crate::diagnostic::REMEDY;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes are empty, so they lack the version.
-    #[error("the {what} is empty{REMEDY}fetch it again, because it was truncated")]
+    #[error("the {what} is empty, so it was truncated{REMEDY}fetch it again")]
     Empty { what: &'static str },
     /// Another release has written the bytes.
     #[error(

@@ -40,7 +40,8 @@ pub fn compile(
             problems.push(Problem::warning(
                 ProblemCode::SA_MISSING,
                 ProblemSubject::Peer(peer.peer.index, peer.peer.name.clone()),
-                "it shares an encrypted network and has no SA: nothing can be received from it",
+                "the peer shares an encrypted network with this node but has no SA, so this node \
+                 cannot receive encrypted traffic from the peer",
                 ADD_KEYS,
             ));
         }
