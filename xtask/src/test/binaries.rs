@@ -91,10 +91,12 @@ fn build(workspace: &Workspace, arguments: &[&str]) -> Result<Built> {
     if !arguments.contains(&"--package") || arguments.contains(&TESTS) {
         cargo.arg(format!("--features={TESTS}/kernel"));
     }
-    let output = cargo.output().context("start cargo to build the tests")?;
+    let output = cargo
+        .output()
+        .context("failed to start cargo to build the tests")?;
     ensure!(
         output.status.success(),
-        "`{}` ended with {}",
+        "`{}` failed ({})",
         command::display(&cargo),
         output.status
     );
@@ -119,8 +121,8 @@ fn parse(messages: &str) -> Result<Built> {
     }
     let mut built = Built::new();
     for line in messages.lines().filter(|line| line.starts_with('{')) {
-        let message: Message =
-            serde_json::from_str(line).with_context(|| format!("read cargo's message `{line}`"))?;
+        let message: Message = serde_json::from_str(line)
+            .with_context(|| format!("failed to parse the message `{line}` from cargo"))?;
         if message.reason != "compiler-artifact" || !message.profile.is_some_and(|p| p.test) {
             continue;
         }
@@ -140,9 +142,9 @@ fn find(targets: &[Target], built: &Built) -> Result<Vec<Binary>> {
             source,
             module,
         } = target;
-        let path = built
-            .get(source)
-            .with_context(|| format!("cargo made no test program of {}", source.display()))?;
+        let path = built.get(source).with_context(|| {
+            format!("cargo did not build a test binary for {}", source.display())
+        })?;
         // `src/lib.rs`, `tests/NAME.rs` or `tests/NAME/main.rs`.
         let crate_directory = source
             .ancestors()

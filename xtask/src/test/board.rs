@@ -140,14 +140,16 @@ impl Board {
                 self.running[at].again = true;
                 self.show(&first);
                 let name = self.name(task);
-                say::warn(format_args!("{name} failed: once more, alone"));
+                say::warn(format_args!(
+                    "{name} failed; retrying with no other tests running"
+                ));
             }
             (Event::Ended(ended), Some(at)) => {
                 self.running.remove(at);
                 self.end(task, ended);
             }
             (Event::Output(..) | Event::Again(_) | Event::Ended(_), None) => {
-                unreachable!("every task begins")
+                unreachable!("received an event for a task that has not started")
             }
         }
     }
@@ -156,7 +158,7 @@ impl Board {
         let outcome = &ended.last().outcome;
         let verdict = match (outcome.is_good(), ended.is_unsteady()) {
             (false, _) => "FAILED",
-            (true, true) => "unsteady",
+            (true, true) => "flaky",
             (true, false) => "ok",
         };
         let failed = !outcome.is_good() || ended.is_unsteady();
@@ -200,7 +202,7 @@ impl Board {
     /// Writes the logs of a task down, one file for each run.
     fn keep(&self, task: usize, ended: &Ended) -> Result<Vec<PathBuf>> {
         fs::create_dir_all(&self.logs)
-            .with_context(|| format!("create {}", self.logs.display()))?;
+            .with_context(|| format!("failed to create {}", self.logs.display()))?;
         let attempts = match ended {
             Ended::Once(attempt) => vec![attempt],
             Ended::Twice(first, second) => vec![first, second],
@@ -209,7 +211,8 @@ impl Board {
         let name: String = self.name(task).chars().map(plain).collect();
         let files = (1..).zip(attempts).map(|(number, attempt)| {
             let file = self.logs.join(format!("{name}.{number}.log"));
-            fs::write(&file, &attempt.log).with_context(|| format!("write {}", file.display()))?;
+            fs::write(&file, &attempt.log)
+                .with_context(|| format!("failed to write {}", file.display()))?;
             Ok(file)
         });
         files.collect()
@@ -226,7 +229,7 @@ impl Board {
             .map(|running| {
                 let mut line = self.name(running.task);
                 if running.again {
-                    line += ", again";
+                    line += ", retry";
                 }
                 if self.tasks()[running.task].has_many() {
                     let log = Log::parse(&String::from_utf8_lossy(&running.out));

@@ -28,7 +28,7 @@ impl Clock {
 impl fmt::Display for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let total: Duration = self.laps.iter().map(|(_, took)| *took).sum();
-        write!(f, "time: {} s in all", total.as_secs())?;
+        write!(f, "total time {} s", total.as_secs())?;
         for (index, (name, took)) in self.laps.iter().enumerate() {
             let mark = if index == 0 { ':' } else { ',' };
             write!(f, "{mark} {name} {} s", took.as_secs())?;
@@ -50,7 +50,7 @@ mod tests {
         };
         assert_eq!(
             clock.to_string(),
-            "time: 630 s in all: building 30 s, VMs 600 s"
+            "total time 630 s: building 30 s, VMs 600 s"
         );
     }
 }

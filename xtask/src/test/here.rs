@@ -18,7 +18,7 @@ pub fn run(command: &mut Command, output: &mut dyn FnMut(Stream, &[u8])) -> Resu
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("start `{}`", command::display(command)))?;
+        .with_context(|| format!("failed to start `{}`", command::display(command)))?;
     let (sender, pieces) = mpsc::channel();
     if let Some(stdout) = child.stdout.take() {
         forward(Stream::Out, stdout, sender.clone());
@@ -31,7 +31,7 @@ pub fn run(command: &mut Command, output: &mut dyn FnMut(Stream, &[u8])) -> Resu
     }
     let status = child
         .wait()
-        .with_context(|| format!("wait for `{}`", command::display(command)))?;
+        .with_context(|| format!("failed to wait for `{}`", command::display(command)))?;
     Ok(status
         .code()
         .unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))

@@ -41,7 +41,7 @@ impl History {
     }
 
     pub fn save(&self, file: &Path) -> Result<()> {
-        let text = serde_json::to_vec(&self.0).context("write down how tests ended")?;
+        let text = serde_json::to_vec(&self.0).context("failed to serialize the test history")?;
         write_if_changed(file, &text).map(drop)
     }
 }

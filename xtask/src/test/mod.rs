@@ -90,36 +90,35 @@ const DOCUMENTED: &str = "overlay-ebpf";
 /// Arguments of `test`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Run only tests whose name contains this; if it is part of the names of
-    /// modules of the crate `tests`, run those whole
+    /// Run only tests whose name contains this string. If it matches module names in the `tests`
+    /// crate, run all tests in those modules
     filter: Option<String>,
-    /// Kernels of guests to test on
+    /// VM kernels to test on
     #[arg(long, value_enum, default_value_t = vm::Choice::All, value_name = "VERSION")]
     kernel: vm::Choice,
-    /// Run each test on every kernel that can run it, also where no difference is
-    /// expected
+    /// Run each test on every kernel that supports it, even if no difference is expected
     #[arg(long, conflicts_with = "quick")]
     all_kernels: bool,
-    /// Run each test in one place only: the running kernel where it can, else the
-    /// newest kernel of a guest
+    /// Run each test only once: on the running kernel if possible, otherwise on the newest VM
+    /// kernel
     #[arg(long)]
     quick: bool,
-    /// Use Debian's own kernels in QEMU, also where user-mode Linux would do: some ten
-    /// times slower
+    /// Use Debian's kernels in QEMU even for tests that can run in user-mode Linux (about ten times
+    /// slower)
     #[arg(long)]
     qemu: bool,
-    /// Go on after a failure
+    /// Continue after a test fails
     #[arg(long)]
     no_fail_fast: bool,
-    /// Keep processors busy meanwhile, to find out what a test expects of time: by a loop
-    /// for each, or by so many
+    /// Add CPU load during the run to find timing-sensitive tests. Starts LOOPS busy loops, or one
+    /// per CPU if no value is given
     #[arg(long, value_name = "LOOPS", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
     busy: Option<usize>,
-    /// Let the tests that are meant run to their full length, those too that are left out
-    /// otherwise: many rotations, everything that can befall one
+    /// Run the selected tests at full length, including long tests that are skipped by default,
+    /// such as many key rotations and every fault during a rotation
     #[arg(long, requires = "filter")]
     long: bool,
-    /// Time limit for each run of a test program
+    /// Timeout for each run of a test binary
     #[arg(long, default_value_t = 2400, value_name = "SECONDS")]
     timeout: u64,
 }
@@ -187,10 +186,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let filter = arguments.filter.as_deref();
     let Selection { mut targets, tests } = targets::select(targets::all(workspace)?, filter);
     if targets.is_empty() {
-        bail!(
-            "no test has a name that contains `{}`",
-            filter.unwrap_or_default()
-        );
+        bail!("no test name contains `{}`", filter.unwrap_or_default());
     }
     let root = setup::is_root();
     let machine = Machine::look(root);
@@ -233,7 +229,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             let built = binaries::build_all(workspace, &targets)?;
             fetched
                 .join()
-                .map_err(|_| anyhow!("the thread that fetches has panicked"))??;
+                .map_err(|_| anyhow!("the download thread panicked"))??;
             Ok::<_, anyhow::Error>(built)
         })?
     } else {
@@ -433,7 +429,7 @@ fn announce(targets: &[Target], places: impl Fn(&Target) -> Vec<Place>) {
             None => lines.push((places, vec![name])),
         }
     }
-    say::step("what runs, and where");
+    say::step("test plan");
     for (places, names) in lines {
         let places: Vec<String> = places.iter().map(Place::to_string).collect();
         say::note(format_args!(
@@ -451,7 +447,7 @@ fn prepare(workspace: &Workspace, targets: &[Target], root: bool) -> Result<()> 
     }
     if !root {
         // What needs the programs needs root too.
-        say::warn("not root: only tests run that need neither the kernel nor a guest");
+        say::warn("not running as root: skipping the tests that need kernel privileges or a VM");
         return Ok(());
     }
     setup::ensure(workspace, setup::NETWORK)?;

@@ -104,7 +104,7 @@ impl Log {
             announced, done, ..
         } = self;
         match &self.running {
-            Some(test) => format!("at {test}, {done} of {announced} tests done"),
+            Some(test) => format!("running {test}, {done} of {announced} tests done"),
             None if *announced == 0 => "starting".to_owned(),
             None => format!("{done} of {announced} tests done"),
         }
@@ -159,7 +159,7 @@ impl Outcome {
         let reason = match status {
             Err(error) => Some(format!("{error:#}")),
             Ok(status) if status != 0 && (failures.is_empty() || running.is_some()) => {
-                Some(format!("ended with status {status}"))
+                Some(format!("exited with status {status}"))
             }
             Ok(_) => None,
         };
@@ -170,7 +170,10 @@ impl Outcome {
                 Some(_) => {
                     counts.failed += 1;
                     let after = announced.saturating_sub(done + 1);
-                    format!("it was running, and {after} more were to run: {reason}\n{last}")
+                    format!(
+                        "the run stopped during this test, with {after} more not yet started: \
+                         {reason}\n{last}"
+                    )
                 }
                 None => format!("{reason}\n{last}"),
             };
@@ -287,7 +290,7 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
         let crashed = outcome(good, Ok(139));
         assert!(!crashed.is_good());
         let words = &crashed.failures[0].words;
-        assert!(words.starts_with("ended with status 139"), "{words}");
+        assert!(words.starts_with("exited with status 139"), "{words}");
     }
 
     #[test]
@@ -316,7 +319,8 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
             assert_eq!(Vec::from_iter(names), ["b", "hangs"]);
             let words = &killed.failures[1].words;
             assert!(
-                words.starts_with("it was running, and 1 more were to run: "),
+                words
+                    .starts_with("the run stopped during this test, with 1 more not yet started: "),
                 "{words}"
             );
         }

@@ -18,7 +18,7 @@ const RECIPE: &str = "1";
 const TOOLS: &[setup::Tool] = &[setup::Tool {
     probe: &["mmdebstrap"],
     packages: &["mmdebstrap"],
-    purpose: "installs a Debian for tests of packages",
+    purpose: "installs a Debian system for the package tests",
 }];
 
 /// Each by the variable that names it to tests. `overlay` and `before` are the commands of both releases.
@@ -28,7 +28,7 @@ pub fn make(
     before: &Path,
 ) -> Result<Vec<(&'static str, PathBuf)>> {
     let debian = debian(workspace)?;
-    let _timed = say::timed("packing this release and the one before it");
+    let _timed = say::timed("packaging this release and the previous release");
     let release = Release::find(workspace)?;
     let earlier = Release {
         version: "0".to_owned(),
@@ -38,7 +38,9 @@ pub fn make(
     let out = workspace.cache().join("packages");
     make_dir_atomically(&out, |_| Ok(()))?;
     let pack = |release: &Release, overlay: &Path, configuration| {
-        let programs = overlay.parent().context("a program without a directory")?;
+        let programs = overlay
+            .parent()
+            .context("the path of the binary has no parent directory")?;
         dist::deb_for_tests(workspace, release, programs, configuration, &out)
     };
     Ok(vec![
@@ -59,7 +61,8 @@ pub fn debian(workspace: &Workspace) -> Result<PathBuf> {
         .get_or_make("debian", &[RECIPE, SUITE], |entry| {
             let _timed = say::timed(format_args!("installing Debian {SUITE} into a directory"));
             let sources = entry.with_extension("list");
-            fs::write(&sources, mirror::sources_list(SUITE)?).context("write a sources list")?;
+            fs::write(&sources, mirror::sources_list(SUITE)?)
+                .context("failed to write a sources list")?;
             let mut mmdebstrap = Command::new("mmdebstrap");
             mmdebstrap
                 .args(["--quiet", "--mode=root", "--variant=apt"])
@@ -67,10 +70,10 @@ pub fn debian(workspace: &Workspace) -> Result<PathBuf> {
                 .arg(entry)
                 .arg(&sources);
             let made = command::run(&mut mmdebstrap);
-            fs::remove_file(&sources).context("remove a sources list")?;
+            fs::remove_file(&sources).context("failed to remove a sources list")?;
             made?;
             // Tests install into a copy that nobody keeps.
             fs::write(entry.join("etc/dpkg/dpkg.cfg.d/fast"), "force-unsafe-io\n")
-                .context("configure dpkg")
+                .context("failed to configure dpkg")
         })
 }

@@ -38,7 +38,10 @@ impl Machine {
     pub fn look(root: bool) -> Self {
         let ipsec = root && ipsec::is_supported();
         if root && !ipsec {
-            say::note("the running kernel lacks ESP: encrypted tests run in guests");
+            say::note(
+                "the running kernel does not support IPsec (ESP), so the encryption tests run in \
+                 VMs",
+            );
         }
         Self { root, ipsec }
     }

@@ -70,7 +70,7 @@ fn table(tasks: &[Task], done: &[Done]) -> String {
         if !one.ended.last().outcome.is_good() {
             row.verdict = "FAILED";
         } else if one.ended.is_unsteady() && row.verdict == "ok" {
-            row.verdict = "unsteady";
+            row.verdict = "flaky";
         }
     }
     rows.sort_by(|a, b| (a.name, a.place).cmp(&(b.name, b.place)));
@@ -104,7 +104,7 @@ fn closing(tasks: &[Task], done: &[Done], summary: &Summary<'_>) -> (Vec<String>
     let (mut after, mut status) = (Vec::new(), 0);
     for unsteady in done.iter().filter(|done| done.ended.is_unsteady()) {
         after.push(format!(
-            "unsteady: {} failed, and held when it ran again, alone{}",
+            "flaky: {} failed, then passed on retry{}",
             name(unsteady),
             logs(unsteady)
         ));
@@ -114,7 +114,7 @@ fn closing(tasks: &[Task], done: &[Done], summary: &Summary<'_>) -> (Vec<String>
         .filter(|done| !done.ended.last().outcome.is_good());
     let failed: Vec<&Done> = failed.collect();
     if total.passed + total.failed == 0 {
-        after.push("no test ran: check the filter".to_owned());
+        after.push("no tests ran: check the filter".to_owned());
         status = 1;
     }
     if !failed.is_empty() {
@@ -122,13 +122,13 @@ fn closing(tasks: &[Task], done: &[Done], summary: &Summary<'_>) -> (Vec<String>
         let left = tasks.len() - done.len();
         if left > 0 {
             after.push(format!(
-                "{left} runs of tests were left out then: --no-fail-fast has them, too"
+                "{left} test runs were skipped after the failure: use --no-fail-fast to run them"
             ));
         }
     }
     if !failed.is_empty() || !after.is_empty() {
         after.push(format!(
-            "property tests make the same choices again with PROPTEST_RNG_SEED={}",
+            "to repeat the property tests with the same inputs, set PROPTEST_RNG_SEED={}",
             summary.seed
         ));
     }
@@ -167,8 +167,8 @@ fn logs(done: &Done) -> String {
     let logs: Vec<_> = done.logs.iter().map(|log| log.display()).collect();
     match logs.as_slice() {
         [] => String::new(),
-        [log] => format!("; its log: {log}"),
-        [first, .., last] => format!("; its logs: {first} and {last}"),
+        [log] => format!("; log: {log}"),
+        [first, .., last] => format!("; logs: {first} and {last}"),
     }
 }
 
@@ -199,7 +199,7 @@ fn shorten(lines: &[String], room: usize) -> Vec<String> {
     let first = room / 4;
     let last = room - first - 1;
     let left_out = lines.len() - first - last;
-    let middle = [format!("  … {left_out} lines …")];
+    let middle = [format!("  … {left_out} lines omitted …")];
     [&lines[..first], &middle, &lines[lines.len() - last..]].concat()
 }
 
@@ -251,7 +251,7 @@ mod tests {
             let (lines, status) = closing(&tasks(count + 1), &all, &summary());
             assert_eq!(status, 1);
             assert!(lines.len() <= CLOSING, "{count}: {lines:#?}");
-            assert!(lines[0].starts_with("FAILED a (running kernel); its log: "));
+            assert!(lines[0].starts_with("FAILED a (running kernel); log: "));
             assert!(
                 lines.contains(&"      nobody answers".to_owned()),
                 "{lines:#?}"
@@ -265,7 +265,7 @@ mod tests {
         let (lines, status) = closing(&tasks(1), &[done(0, twice)], &summary());
         assert_eq!(status, 0);
         assert!(
-            lines[0].starts_with("unsteady: a (running kernel)"),
+            lines[0].starts_with("flaky: a (running kernel)"),
             "{lines:?}"
         );
         assert!(lines[1].ends_with("PROPTEST_RNG_SEED=7"), "{lines:?}");

@@ -57,7 +57,7 @@ fn with_modules(targets: Vec<Target>) -> Result<Vec<Target>> {
             continue;
         }
         let text = fs::read_to_string(&target.source)
-            .with_context(|| format!("read {}", target.source.display()))?;
+            .with_context(|| format!("failed to read {}", target.source.display()))?;
         let modules = text
             .lines()
             .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'));
@@ -97,7 +97,7 @@ fn parse(metadata: &str) -> Result<Vec<Target>> {
         test: bool,
     }
     let metadata: Metadata =
-        serde_json::from_str(metadata).context("read the answer of `cargo metadata`")?;
+        serde_json::from_str(metadata).context("failed to parse the output of `cargo metadata`")?;
     let mut targets: Vec<Target> = metadata
         .packages
         .into_iter()

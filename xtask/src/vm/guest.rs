@@ -93,7 +93,7 @@ impl Guest {
         setup::ensure(workspace, options.flavour.tools())?;
         let shares = options.shares.iter().map(|path| {
             path.canonicalize()
-                .with_context(|| format!("share {}", path.display()))
+                .with_context(|| format!("failed to share {}", path.display()))
         });
         let options = &Options {
             shares: shares.collect::<Result<_>>()?,
@@ -138,11 +138,11 @@ impl Guest {
         };
         guest
             .finish(BOOT_LIMIT, BOOT_LIMIT, &mut to_our_output)
-            .with_context(|| format!("boot {what}"))?;
+            .with_context(|| format!("failed to boot {what}"))?;
         guest.mount(workspace, mounts)?;
         guest.directory = workspace.root.clone();
         say::note(format_args!(
-            "{what} is up after {:.1} s",
+            "{what} booted in {:.1} s",
             started.elapsed().as_secs_f32()
         ));
         Ok(guest)
@@ -155,10 +155,10 @@ impl Guest {
         line.push('\n');
         self.commands
             .write_all(line.as_bytes())
-            .with_context(|| format!("send `{}` to the guest", job.line))?;
+            .with_context(|| format!("failed to send `{}` to the guest", job.line))?;
         let limit = job.timeout.unwrap_or(self.timeout);
         self.finish(limit, job.silence.unwrap_or(limit), output)
-            .with_context(|| format!("run `{}` in the guest", job.line))
+            .with_context(|| format!("failed to run `{}` in the guest", job.line))
     }
 
     /// Runs a command that must succeed, and returns its standard output.
@@ -170,13 +170,13 @@ impl Guest {
         })?;
         if status != 0 {
             bail!(
-                "`{}` ended with status {status} in the guest: {}",
+                "`{}` exited with status {status} in the guest: {}",
                 job.line,
                 String::from_utf8_lossy(&err).trim()
             );
         }
         String::from_utf8(out)
-            .with_context(|| format!("read the output of `{}` as UTF-8", job.line))
+            .with_context(|| format!("the output of `{}` is not valid UTF-8", job.line))
     }
 
     /// Paths in the guest are as here: the sources and the store read-only, the target directory and the
@@ -195,7 +195,7 @@ impl Guest {
         );
         self.capture(&Job::line(line))
             .map(drop)
-            .context("mount the workspace in the guest")
+            .context("failed to mount the workspace in the guest")
     }
 
     /// Waits for the marker in both outputs.
@@ -218,15 +218,15 @@ impl Guest {
                     }
                 }
                 Ok((_, Event::Closed)) | Err(RecvTimeoutError::Disconnected) => {
-                    bail!("the guest died: {}", self.last_words())
+                    bail!("the guest exited unexpectedly: {}", self.last_words())
                 }
                 Err(RecvTimeoutError::Timeout) if silence < left => bail!(
-                    "silent for {} s, the guest was killed: {}",
+                    "killed the guest because it produced no output for {} s: {}",
                     silence.as_secs(),
                     self.last_words()
                 ),
                 Err(RecvTimeoutError::Timeout) => bail!(
-                    "not done after {} s, the guest was killed: {}",
+                    "killed the guest because it timed out after {} s: {}",
                     limit.as_secs(),
                     self.last_words()
                 ),
@@ -238,10 +238,10 @@ impl Guest {
         let console = self.machine.last_words();
         let mut words: Vec<String> = self.servers.iter_mut().filter_map(Share::failure).collect();
         if !console.is_empty() {
-            words.push(format!("last lines of its console:\n{console}"));
+            words.push(format!("last lines of the guest console:\n{console}"));
         }
         if words.is_empty() {
-            return "its console says nothing".to_owned();
+            return "the guest console is empty".to_owned();
         }
         words.join("\n")
     }

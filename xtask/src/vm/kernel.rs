@@ -81,7 +81,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
     const PACKAGE: &str = "linux-image-cloud-amd64";
     if !cfg!(target_arch = "x86_64") {
         bail!(
-            "the test VM exists for x86_64 only, this is {}",
+            "the test VM runs only on x86_64, but this machine is {}",
             std::env::consts::ARCH
         );
     }
@@ -114,14 +114,19 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
         say::note(format_args!("{} {}", found.package, found.version));
         for deb in found.parts.iter().chain([&found.deb]) {
             command::run(Command::new("dpkg-deb").arg("-x").arg(deb).arg(dir))
-                .with_context(|| format!("unpack {}", deb.display()))?;
+                .with_context(|| format!("failed to unpack {}", deb.display()))?;
         }
         // From Debian 13 on, modules are below /usr.
         if !dir.join("lib").exists() {
-            fs::rename(dir.join("usr/lib"), dir.join("lib")).context("move the modules")?;
+            fs::rename(dir.join("usr/lib"), dir.join("lib"))
+                .context("failed to move the modules")?;
         }
-        let image = find(dir)
-            .with_context(|| format!("{} holds no kernel with modules", found.deb.display()))?;
+        let image = find(dir).with_context(|| {
+            format!(
+                "{} does not contain a kernel with modules",
+                found.deb.display()
+            )
+        })?;
         // A package's installation does this; ours is only unpacked.
         command::run(
             Command::new(command::find_program("depmod").unwrap_or("depmod".into()))
@@ -131,11 +136,11 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
         )?;
         for unneeded in [&download, &dir.join("usr")] {
             fs::remove_dir_all(unneeded)
-                .with_context(|| format!("remove {}", unneeded.display()))?;
+                .with_context(|| format!("failed to remove {}", unneeded.display()))?;
         }
         Ok(())
     })?;
-    find(&dir).with_context(|| format!("find the kernel in {}", dir.display()))
+    find(&dir).with_context(|| format!("failed to find the kernel in {}", dir.display()))
 }
 
 fn find(dir: &std::path::Path) -> Option<Image> {

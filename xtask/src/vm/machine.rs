@@ -73,7 +73,7 @@ impl Machine {
             .preserved_fds(given);
         let mut child = process
             .spawn()
-            .with_context(|| format!("start {program}"))?;
+            .with_context(|| format!("failed to start {program}"))?;
         // Our copies of the guest's ends would hide its end from us.
         drop(process);
         let console = Console::default();
@@ -180,7 +180,7 @@ pub fn ends_with_us(program: &str) -> Command {
 
 /// Two connected sockets.
 pub fn socket_pair() -> Result<(UnixStream, UnixStream)> {
-    UnixStream::pair().context("make a pair of sockets for a guest")
+    UnixStream::pair().context("failed to create a socket pair for the guest")
 }
 
 #[cfg(test)]

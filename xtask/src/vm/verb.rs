@@ -14,33 +14,35 @@ use crate::workspace::Workspace;
 /// Arguments of `vm`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Kernel to boot; `all` runs the command on one after the other
+    /// Kernel to boot; `all` runs the command on each stable kernel in turn
     #[arg(long, value_enum, default_value_t = Choice::V6_12, value_name = "VERSION")]
     kernel: Choice,
-    /// User-mode Linux instead of QEMU: fast, with one CPU, without JIT and modules
+    /// Use user-mode Linux instead of QEMU. It is fast, but has one CPU, no BPF JIT and no kernel
+    /// modules
     #[arg(long, conflicts_with_all = ["cpus", "icount"])]
     user_mode: bool,
-    /// Virtual CPUs; emulated ones take turns
+    /// Number of virtual CPUs. Emulated CPUs do not run in parallel
     #[arg(long, default_value_t = 1, value_name = "N")]
     cpus: u32,
-    /// Guest time counts instructions (one CPU, emulated): for measuring ratios
+    /// Derive the guest's clock from the instruction count, to compare relative performance (uses
+    /// one emulated CPU)
     #[arg(long)]
     icount: bool,
-    /// Memory, 2048 or in user-mode Linux 3072
+    /// Guest memory [default: 2048, or 3072 with --user-mode]
     #[arg(long, value_name = "MIB")]
     memory: Option<u32>,
-    /// Directory that the guest may write, at the same path (the target
-    /// directory always is); may be given several times
+    /// Share a directory with the guest, writable and at the same path. Can be repeated. Cargo's
+    /// target directory is always shared
     #[arg(long, value_name = "DIR")]
     share: Vec<PathBuf>,
-    /// Kill the VM when the command takes longer
+    /// Kill the VM if the command runs longer than this
     #[arg(long, default_value_t = 600, value_name = "SECONDS")]
     timeout: u64,
-    /// Show the kernel's console
+    /// Show the guest kernel's console output
     #[arg(long)]
     console: bool,
-    /// Command to run, and its arguments; a single word is a line for bash.
-    /// Without a command: an interactive shell
+    /// Command to run, with its arguments. A single argument is run as a bash command line. Without
+    /// a command, an interactive shell starts
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -54,11 +56,11 @@ pub enum Choice {
     /// Debian 12 backports, Debian 13
     #[value(name = "6.12")]
     V6_12,
-    /// Debian unstable, as new as it is
+    /// Latest kernel in Debian unstable
     Newest,
     /// 6.12 with KASAN and symbols; user-mode Linux only, built on first use
     Kasan,
-    /// Those of stable releases
+    /// The kernels of all stable Debian releases
     All,
 }
 
@@ -122,7 +124,8 @@ pub fn run(workspace: &Workspace, arguments: Arguments) -> Result<i32> {
 fn shell(workspace: &Workspace, options: &Options) -> Result<i32> {
     if !std::io::stdin().is_terminal() {
         bail!(
-            "an interactive shell needs a terminal; or give a command: `cargo xtask vm -- COMMAND`"
+            "an interactive shell requires a terminal: run this command in a terminal, or \
+             specify a command with `cargo xtask vm -- COMMAND`"
         );
     }
     interactive(workspace, options, "exec bash -l")
@@ -131,7 +134,10 @@ fn shell(workspace: &Workspace, options: &Options) -> Result<i32> {
 /// A line of shell on our terminal, without time limit.
 pub fn interactive(workspace: &Workspace, options: &Options, line: &str) -> Result<i32> {
     if !std::io::stdin().is_terminal() {
-        bail!("the VM ends with its command: to look around in it takes a terminal");
+        bail!(
+            "an interactive session in the VM requires a terminal, but standard input is not a \
+             terminal"
+        );
     }
     let size = Terminal::size();
     let _restored = Terminal::save();

@@ -51,15 +51,16 @@ impl Accel {
         }
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let qemu = command::capture(Command::new("qemu-system-x86_64").arg("--version"))
-            .context("ask QEMU for its version")?;
+            .context("failed to get the QEMU version")?;
         let trial = workspace
             .store
             .get_or_make("kvm-trial", &[&boot, &qemu], |dir| {
-                say::note("trying whether /dev/kvm runs a guest");
+                say::note("checking whether KVM (/dev/kvm) can run a guest");
                 if probe(options, image, initramfs)? {
-                    fs::write(dir.join(WORKS), "").context("note that KVM works")?;
+                    fs::write(dir.join(WORKS), "")
+                        .context("failed to cache the result of the KVM check")?;
                 } else {
-                    say::note("it does not: guests are emulated");
+                    say::note("KVM does not work on this machine, so guests will be emulated");
                 }
                 Ok(())
             })?;

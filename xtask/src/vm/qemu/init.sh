@@ -10,10 +10,10 @@ read -r cmdline < /proc/cmdline
 case " $cmdline " in
 *" xtask.probe "*) echo "xtask: probe ok"; fail "probe done" ;;
 esac
-modprobe -a virtio_pci virtio_console virtiofs overlay || fail "cannot load the VM's own modules"
-mount -a -T /host.fstab || fail "cannot mount the host's root"
+modprobe -a virtio_pci virtio_console virtiofs overlay || fail "cannot load the virtio and overlayfs kernel modules"
+mount -a -T /host.fstab || fail "cannot mount the host's root file system"
 mkdir /above/upper /above/work
-mount -a -T /new.fstab || fail "cannot put a tmpfs over the host's root"
+mount -a -T /new.fstab || fail "cannot mount a writable overlay on the host's root file system"
 cp -P /links/* /dev
 # The script is read by its descriptor: the initramfs goes away.
 exec 9< /guest.sh

@@ -72,7 +72,7 @@ fn files(image: &Image) -> Result<BTreeMap<String, PathBuf>> {
     let mut files = BTreeMap::new();
     for (path, name) in PROGRAMS {
         let program = command::find_program(name)
-            .with_context(|| format!("find `{name}`, which the test VM starts with"))?;
+            .with_context(|| format!("cannot find `{name}`, which the test VM needs to boot"))?;
         let ldd = command::capture(Command::new("ldd").arg(&program).env("LC_ALL", "C"))?;
         for library in libraries(&ldd) {
             files.insert(library.trim_start_matches('/').to_owned(), library.into());
@@ -82,7 +82,7 @@ fn files(image: &Image) -> Result<BTreeMap<String, PathBuf>> {
     let modules = format!("lib/modules/{}", image.release);
     let read = |name: &str| {
         let path = image.modules.join(name);
-        fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+        fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))
     };
     let dep = read("modules.dep")?;
     let mut needed: Vec<String> = Dependencies::parse(&dep)
@@ -117,7 +117,8 @@ fn fingerprint(files: &BTreeMap<String, PathBuf>) -> Result<u64> {
     let mut hasher = DefaultHasher::new();
     (TEXTS, LINKS, MOUNT_POINTS).hash(&mut hasher);
     for (name, path) in files {
-        let meta = fs::metadata(path).with_context(|| format!("read {}", path.display()))?;
+        let meta =
+            fs::metadata(path).with_context(|| format!("failed to read {}", path.display()))?;
         (name, path, meta.len(), meta.mtime(), meta.mtime_nsec()).hash(&mut hasher);
     }
     Ok(hasher.finish())
@@ -138,7 +139,7 @@ fn archive(files: &BTreeMap<String, PathBuf>) -> Result<Vec<u8>> {
         entries.insert((*point).into(), (DIRECTORY, Vec::new()));
     }
     for (name, path) in files {
-        let bytes = fs::read(path).with_context(|| format!("read {}", path.display()))?;
+        let bytes = fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
         for parent in Path::new(name).ancestors().skip(1) {
             match parent.to_str() {
                 Some("") => {}
@@ -147,7 +148,7 @@ fn archive(files: &BTreeMap<String, PathBuf>) -> Result<Vec<u8>> {
                         .entry(parent.into())
                         .or_insert((DIRECTORY, Vec::new()));
                 }
-                None => bail!("{name} is no UTF-8 path"),
+                None => bail!("the path of {name} is not valid UTF-8"),
             }
         }
         entries.insert(name.clone(), (PROGRAM, bytes));
@@ -160,7 +161,7 @@ fn archive(files: &BTreeMap<String, PathBuf>) -> Result<Vec<u8>> {
             let entry = cpio::NewcBuilder::new(&name).mode(mode).ino(inode).nlink(1);
             (entry, Cursor::new(bytes))
         });
-    cpio::write_cpio(inputs, Vec::new()).context("write the initramfs")
+    cpio::write_cpio(inputs, Vec::new()).context("failed to write the initramfs")
 }
 
 #[cfg(test)]

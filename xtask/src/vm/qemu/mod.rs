@@ -45,8 +45,8 @@ pub fn start(
 ) -> Result<Booting> {
     if !setup::is_root() {
         bail!(
-            "the test VM shares this machine's files by virtiofsd, which needs root: run this as \
-             root"
+            "the test VM requires root because it shares this machine's files through virtiofsd: \
+             run this command as root"
         );
     }
     let image = kernel::fetch(workspace, options.kernel)?;
@@ -107,7 +107,8 @@ fn boot(options: &Options, parts: Parts<'_>) -> Result<Machine> {
     let Parts {
         channels, display, ..
     } = parts;
-    Machine::start(qemu, (console_ours, console_guest), channels, display).context("run QEMU")
+    Machine::start(qemu, (console_ours, console_guest), channels, display)
+        .context("failed to run QEMU")
 }
 
 fn arguments(qemu: &mut Command, options: &Options, parts: &Parts<'_>, console: &UnixStream) {

@@ -35,14 +35,14 @@ impl Share {
             std::process::id(),
             COUNT.fetch_add(1, Ordering::Relaxed)
         );
-        let address =
-            SocketAddr::from_abstract_name(&socket).context("name a socket for virtiofsd")?;
+        let address = SocketAddr::from_abstract_name(&socket)
+            .context("failed to create a socket address for virtiofsd")?;
         let listener = UnixListener::bind_addr(&address)
-            .with_context(|| format!("listen on the abstract socket {socket}"))?;
+            .with_context(|| format!("failed to listen on the abstract socket {socket}"))?;
         let program = ["/usr/lib/qemu/virtiofsd", "/usr/libexec/virtiofsd"]
             .into_iter()
             .find(|program| Path::new(program).exists())
-            .context("find virtiofsd")?;
+            .context("failed to find virtiofsd")?;
         let cache = if fixed { "always" } else { "auto" };
         let server = ends_with_us(program)
             .arg(format!("--fd={}", listener.as_raw_fd()))
@@ -56,7 +56,7 @@ impl Share {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
-            .with_context(|| format!("start {program} for {}", path.display()))?;
+            .with_context(|| format!("failed to start {program} for {}", path.display()))?;
         Ok(Self {
             tag: tag.to_owned(),
             path: path.to_owned(),
@@ -75,7 +75,7 @@ impl Share {
         let mut said = String::new();
         let _ignored = self.server.stderr.as_mut()?.read_to_string(&mut said);
         Some(format!(
-            "virtiofsd for {} ended with {status}: {}",
+            "virtiofsd for {} exited ({status}): {}",
             self.path.display(),
             said.trim()
         ))

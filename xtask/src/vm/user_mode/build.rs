@@ -93,7 +93,8 @@ pub fn compile(
             make
         };
         let config = dir.join("config");
-        fs::write(&config, &recipe.config).context("write the options")?;
+        fs::write(&config, &recipe.config)
+            .context("failed to write the kernel configuration options")?;
         let mut all_config = std::ffi::OsString::from("KCONFIG_ALLCONFIG=");
         all_config.push(&config);
         command::run(make().arg(all_config).arg("allnoconfig"))?;
@@ -102,14 +103,16 @@ pub fn compile(
         let (built, program) = (source.join("linux"), entry.join(PROGRAM));
         if kernel == Kernel::Kasan {
             // The debug information maps the addresses of a report to source lines.
-            fs::copy(&built, &program).with_context(|| format!("copy {}", built.display()))?;
+            fs::copy(&built, &program)
+                .with_context(|| format!("failed to copy {}", built.display()))?;
         } else {
             command::run(Command::new("strip").arg("-o").arg(&program).arg(&built))?;
         }
         install_modules(&mut make(), dir, &entry.join(MODULES))
     })?;
     // Two gigabytes that serve nothing else.
-    fs::remove_dir_all(&scratch).with_context(|| format!("remove {}", scratch.display()))?;
+    fs::remove_dir_all(&scratch)
+        .with_context(|| format!("failed to remove {}", scratch.display()))?;
     Ok(package)
 }
 
@@ -124,7 +127,7 @@ fn install_modules(make: &mut Command, scratch: &Path, modules: &Path) -> Result
     )?;
     let releases = root.join("lib/modules");
     let release = fs::read_dir(&releases)
-        .with_context(|| format!("read {}", releases.display()))?
+        .with_context(|| format!("failed to read {}", releases.display()))?
         .next()
         .context("the kernel has no modules")??
         .path();
@@ -132,5 +135,5 @@ fn install_modules(make: &mut Command, scratch: &Path, modules: &Path) -> Result
         // Only some kernels make them.
         let _absent = fs::remove_file(release.join(link));
     }
-    fs::rename(&release, modules).with_context(|| format!("move {}", release.display()))
+    fs::rename(&release, modules).with_context(|| format!("failed to move {}", release.display()))
 }

@@ -16,7 +16,7 @@ tmpfs /mnt/new/run tmpfs mode=755 0 0
 proc /mnt/new/proc proc defaults 0 0
 sysfs /mnt/new/sys sysfs defaults 0 0
 devtmpfs /mnt/new/dev devtmpfs defaults 0 0" > /mnt/fstab
-mount -a -T /mnt/fstab || fail "cannot put a tmpfs over the host's root"
-cd /mnt/new && mkdir run/host && pivot_root . run/host || fail "cannot enter the new root"
+mount -a -T /mnt/fstab || fail "cannot mount a writable overlay on the host's root file system"
+cd /mnt/new && mkdir run/host && pivot_root . run/host || fail "cannot switch to the new root file system"
 ln -s /proc/self/fd dev/fd
 exec chroot . /bin/bash /proc/self/fd/9 9

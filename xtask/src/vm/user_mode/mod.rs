@@ -85,7 +85,7 @@ pub fn start(
             Some(channels),
             display,
         )
-        .context("run user-mode Linux")?,
+        .context("failed to run user-mode Linux")?,
         mounts: std::iter::once(Mount::host(
             &files.join(MODULES),
             &Path::new("/lib/modules").join(release),
@@ -111,7 +111,8 @@ fn host_directory(directory: &Path) -> Mount {
 fn identity(workspace: &Workspace) -> Result<(PathBuf, String)> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let directory = workspace.cache().join("user-mode");
-    fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
+    fs::create_dir_all(&directory)
+        .with_context(|| format!("failed to create {}", directory.display()))?;
     for left in fs::read_dir(&directory).into_iter().flatten().flatten() {
         let name = left.file_name();
         let owner = name.to_str().and_then(|name| name.split('-').next());
@@ -132,7 +133,8 @@ fn memory_directory(mib: u32) -> Result<&'static str> {
     };
     let Some(directory) = MEMORY.into_iter().find(|directory| room(directory)) else {
         bail!(
-            "no room for {mib} MiB, the memory of a guest, in any of {}",
+            "not enough free space for the guest's memory ({mib} MiB) in any of these \
+             directories: {}",
             MEMORY.join(", ")
         );
     };

@@ -25,7 +25,7 @@ impl Recipe {
         let directory = root.join("xtask/user-mode-linux");
         let read = |name: &str| {
             let path = directory.join(name);
-            fs::read(&path).with_context(|| format!("read {}", path.display()))
+            fs::read(&path).with_context(|| format!("failed to read {}", path.display()))
         };
         let mut config = read("kernel.config")?;
         let patch = match kernel {
