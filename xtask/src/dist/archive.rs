@@ -11,7 +11,9 @@ use crate::command;
 
 /// Packs a directory under its own name.
 pub fn build(stage: &Path, release: &Release, packing: Packing, out: &Path) -> Result<PathBuf> {
-    let name = stage.file_name().context("a directory without a name")?;
+    let name = stage
+        .file_name()
+        .context("the path of the directory to archive has no final component")?;
     let archive = out.join(format!("{}.tar.gz", name.display()));
     let gzip = match packing {
         Packing::Small => "gzip --no-name",
@@ -25,7 +27,11 @@ pub fn build(stage: &Path, release: &Release, packing: Packing, out: &Path) -> R
         .arg("--file")
         .arg(&archive)
         .arg("--directory")
-        .arg(stage.parent().context("a directory without a parent")?)
+        .arg(
+            stage
+                .parent()
+                .context("the directory to archive has no parent directory")?,
+        )
         .arg(name);
     command::run(&mut tar)?;
     Ok(archive)

@@ -60,11 +60,11 @@ fn read_tree(text: &str, needs: &mut BTreeMap<Id, BTreeSet<Id>>) -> Result<()> {
         let id = name
             .zip(version)
             .map(|(name, version)| (name.to_owned(), version.to_owned()))
-            .with_context(|| format!("read `{line}` of `cargo tree`"))?;
+            .with_context(|| format!("failed to parse the line `{line}` from `cargo tree`"))?;
         above.truncate(
             depth
                 .parse()
-                .with_context(|| format!("read `{line}` of `cargo tree`"))?,
+                .with_context(|| format!("failed to parse the line `{line}` from `cargo tree`"))?,
         );
         if let Some(parent) = above.last() {
             needs.entry(parent.clone()).or_default().insert(id.clone());
@@ -93,7 +93,7 @@ fn describe(workspace: &Workspace, needs: BTreeMap<Id, BTreeSet<Id>>) -> Result<
         .current_dir(&workspace.root)
         .args(["metadata", "--locked", "--format-version=1"]);
     let metadata: Metadata = serde_json::from_str(&command::capture(&mut cargo)?)
-        .context("read the answer of `cargo metadata`")?;
+        .context("failed to parse the output of `cargo metadata`")?;
     let mut checksums = checksums(workspace)?;
     let mut packages: BTreeMap<Id, Package> = metadata
         .packages
@@ -105,10 +105,10 @@ fn describe(workspace: &Workspace, needs: BTreeMap<Id, BTreeSet<Id>>) -> Result<
         let (name, version) = &id;
         let package = packages
             .remove(&id)
-            .with_context(|| format!("`cargo metadata` does not know {name} {version}"))?;
+            .with_context(|| format!("`cargo metadata` does not list {name} {version}"))?;
         let licence = package
             .license
-            .with_context(|| format!("{name} {version} names no licence"))?;
+            .with_context(|| format!("{name} {version} does not declare a licence"))?;
         let one = Crate {
             // The notation of old manifests.
             licence: licence.replace(" / ", "/").replace('/', " OR "),
@@ -117,13 +117,13 @@ fn describe(workspace: &Workspace, needs: BTreeMap<Id, BTreeSet<Id>>) -> Result<
             directory: package
                 .manifest_path
                 .parent()
-                .context("a manifest without a directory")?
+                .context("the manifest path has no parent directory")?
                 .to_owned(),
             needs,
         };
         crates.insert(id, one);
     }
-    ensure!(!crates.is_empty(), "`cargo tree` names no crate");
+    ensure!(!crates.is_empty(), "`cargo tree` listed no crates");
     Ok(crates)
 }
 
@@ -140,8 +140,10 @@ fn checksums(workspace: &Workspace) -> Result<BTreeMap<Id, String>> {
         checksum: Option<String>,
     }
     let path = workspace.root.join("Cargo.lock");
-    let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
-    let lock: Lock = toml::from_str(&text).with_context(|| format!("read {}", path.display()))?;
+    let text =
+        fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
+    let lock: Lock =
+        toml::from_str(&text).with_context(|| format!("failed to read {}", path.display()))?;
     let known = lock
         .package
         .into_iter()

@@ -23,10 +23,11 @@ const SCRIPTS: [(&str, &str); 3] = [
 const NEEDS: [&str; 2] = ["nftables", "passwd"];
 
 const DESCRIPTION: &str = "encrypted overlay network for containers
- Gives containers on different hosts a common layer-2 network, and encrypts what
- leaves a host: eBPF programs forward, and the kernel's IPsec encrypts.
+ Connects containers on different hosts to a shared layer-2 network. An eBPF
+ data plane forwards the traffic, and kernel IPsec encrypts it between hosts.
  .
- overlay-agent runs on every host; overlay is the command to control it.";
+ This package contains overlay-agent, the daemon that runs on every host, and
+ overlay, the command-line tool that controls it.";
 
 /// Packs the files below a directory, which gets dpkg's own beside them.
 pub fn build(
@@ -96,7 +97,7 @@ fn control(stage: &Path, target: Target, release: &Release) -> Result<String> {
     let size = size
         .split_whitespace()
         .next()
-        .context("read the answer of `du`")?;
+        .context("failed to parse the output of `du`")?;
     Ok(format!(
         "Package: overlay\nVersion: {}\nArchitecture: {}\nMaintainer: {MAINTAINER}\nInstalled-Size: {size}\n\
          Depends: {}\nSection: net\nPriority: optional\nDescription: {DESCRIPTION}\n",
@@ -109,7 +110,8 @@ fn control(stage: &Path, target: Target, release: &Release) -> Result<String> {
 /// Debian's policy wants one.
 fn changelog(release: &Release) -> Result<String> {
     Ok(format!(
-        "overlay ({}) unstable; urgency=medium\n\n  * The history of the sources has the changes.\n\n -- {MAINTAINER}  {}\n",
+        "overlay ({}) unstable; urgency=medium\n\n  * See CHANGELOG.md in the source repository \
+         for the list of changes.\n\n -- {MAINTAINER}  {}\n",
         release.version,
         release.date("+%a, %d %b %Y %H:%M:%S %z")?
     ))

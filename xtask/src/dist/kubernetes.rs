@@ -41,13 +41,16 @@ pub fn build(
         files.write(root)?;
         // Every agent in a pod needs the Kubernetes client, so the image contains only that build.
         let bin = root.join("usr/bin");
-        fs::rename(bin.join(KUBERNETES_AGENT), bin.join("overlay-agent"))
-            .with_context(|| format!("install {KUBERNETES_AGENT} as the image's agent"))?;
+        fs::rename(bin.join(KUBERNETES_AGENT), bin.join("overlay-agent")).with_context(|| {
+            format!("failed to install {KUBERNETES_AGENT} as the image's agent")
+        })?;
         fs::write(root.join("etc/passwd"), "root:x:0:0::/:\n")?;
         fs::write(root.join("etc/group"), "root:x:0:\n")?;
         let needed = libraries::c_library(&PROGRAMS.map(|it| bin.join(it)))?;
         let suite = SUITES.iter().find(|(_, has)| needed[..] <= has[..]);
-        let (suite, _) = suite.context("no Debian has a C library as new as this machine's")?;
+        let (suite, _) = suite.context(
+            "no supported Debian release has a C library as new as the one on this machine",
+        )?;
         unpacked::copy(&unpacked::bare(workspace, suite, target, &PACKAGES)?, root)
     })?;
     let archive = out.join(format!(
@@ -56,10 +59,10 @@ pub fn build(
         target.machine()
     ));
     image.pack(&root, &archive)?;
-    fs::remove_dir_all(&root).with_context(|| format!("remove {}", root.display()))?;
+    fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))?;
     let manifest = out.join("overlay.yaml");
     fs::write(&manifest, MANIFEST.replace("@IMAGE@", image.name))
-        .with_context(|| format!("write {}", manifest.display()))?;
+        .with_context(|| format!("failed to write {}", manifest.display()))?;
     Ok([archive, manifest])
 }
 
@@ -74,7 +77,7 @@ pub fn image_name(text: &str) -> Result<String> {
     });
     ensure!(
         has_parts && text.chars().all(is_plain),
-        "give registry, name in lower case and tag, such as registry.example/overlay:1"
+        "expected REGISTRY/NAME:TAG with a lower-case name, such as registry.example/overlay:1"
     );
     Ok(text.to_owned())
 }

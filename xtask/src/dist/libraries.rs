@@ -28,21 +28,31 @@ pub fn c_library(programs: &[PathBuf]) -> Result<Vec<u32>> {
 fn versions(programs: &[PathBuf]) -> Result<BTreeMap<&'static str, Vec<u32>>> {
     let mut newest: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for program in programs {
-        let bytes = fs::read(program).with_context(|| format!("read {}", program.display()))?;
-        let elf = Builder::read(&*bytes).with_context(|| format!("read {}", program.display()))?;
+        let bytes =
+            fs::read(program).with_context(|| format!("failed to read {}", program.display()))?;
+        let elf = Builder::read(&*bytes)
+            .with_context(|| format!("failed to read {}", program.display()))?;
         for version in &elf.versions {
             let VersionData::Need(need) = &version.data else {
                 continue;
             };
             let name = String::from_utf8_lossy(need.name.as_slice());
-            let (package, version) = package(&name)
-                .with_context(|| format!("{} needs symbols of {name}", program.display()))?;
+            let (package, version) = package(&name).with_context(|| {
+                format!(
+                    "cannot determine which package provides the symbol version {name}, which {} \
+                     requires",
+                    program.display()
+                )
+            })?;
             let known = newest.entry(package).or_default();
             *known = version.max(std::mem::take(known));
         }
     }
     if !newest.contains_key("libc6") {
-        bail!("the programs name no version of the C library: are they linked to another one?");
+        bail!(
+            "the binaries do not require any glibc symbol version: check that they are linked \
+             against glibc"
+        );
     }
     Ok(newest)
 }
@@ -51,10 +61,13 @@ fn package(symbols: &str) -> Result<(&'static str, Vec<u32>)> {
     for (start, package) in PACKAGES {
         if let Some(version) = symbols.strip_prefix(start) {
             let numbers = version.split('.').map(str::parse).collect::<Result<_, _>>();
-            return Ok((package, numbers.context("read the version")?));
+            return Ok((
+                package,
+                numbers.context("failed to parse the version number")?,
+            ));
         }
     }
-    bail!("no package is known for them")
+    bail!("the symbol version does not belong to a known library")
 }
 
 #[cfg(test)]

@@ -21,11 +21,11 @@ const NAMES: [&str; 6] = [
 /// All texts that come with the crates, each once, below the crates that have it.
 pub fn texts(crates: &Crates) -> Result<String> {
     let mut texts: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let mut all = String::from("Crates in the programs, and their licences:\n\n");
+    let mut all = String::from("Crates included in the binaries, and their licences:\n\n");
     for ((name, version), one) in crates {
         writeln!(all, "  {name} {version}: {}", one.licence)?;
         let entries = fs::read_dir(&one.directory)
-            .with_context(|| format!("list {}", one.directory.display()))?;
+            .with_context(|| format!("failed to list {}", one.directory.display()))?;
         let mut files: Vec<_> = entries
             .filter_map(|entry| Some(entry.ok()?.path()))
             .filter(|path| {
@@ -37,7 +37,8 @@ pub fn texts(crates: &Crates) -> Result<String> {
             .collect();
         files.sort();
         for file in files {
-            let text = fs::read(&file).with_context(|| format!("read {}", file.display()))?;
+            let text =
+                fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?;
             let text = String::from_utf8_lossy(&text).replace('\r', "");
             let users = texts.entry(text.trim_end().to_owned()).or_default();
             users.push(format!("{name} {version}"));

@@ -28,17 +28,17 @@ pub const TOOLS: &[setup::Tool] = &[
     setup::Tool {
         probe: &["dpkg-deb"],
         packages: &["dpkg"],
-        purpose: "makes the Debian package",
+        purpose: "builds the Debian package",
     },
     setup::Tool {
         probe: &["strip"],
         packages: &["binutils"],
-        purpose: "takes debug information out of programs",
+        purpose: "strips debug information from the binaries",
     },
     setup::Tool {
         probe: &["gzip"],
         packages: &["gzip"],
-        purpose: "packs manual pages and the archive",
+        purpose: "compresses the manual pages and the archive",
     },
 ];
 
@@ -48,13 +48,14 @@ const ENDS: [&str; 4] = [".deb", ".tar.gz", ".oci.tar", ".yaml"];
 /// Arguments of `dist`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Machines that the package is for [default: such as this one]
+    /// CPU architecture to build for [default: this machine's architecture]
     #[arg(long, value_enum)]
     target: Option<Target>,
-    /// Pack the programs of `cargo xtask build`: soon made, large and slow
+    /// Package the debug binaries from `cargo xtask build`. They build faster, but are large and
+    /// run slowly
     #[arg(long, conflicts_with = "target")]
     dev: bool,
-    /// Name of the image for Kubernetes, as its nodes find it [default: localhost/overlay:VERSION]
+    /// Image name that Kubernetes nodes use to pull the image [default: localhost/overlay:VERSION]
     #[arg(long, value_name = "REGISTRY/NAME:TAG", value_parser = kubernetes::image_name)]
     image: Option<String>,
 }
@@ -93,7 +94,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let _timed = say::timed("packing");
     let files = tree::collect(workspace, target, &release, sources)?;
     let out = workspace.target.join("dist");
-    fs::create_dir_all(&out).with_context(|| format!("create {}", out.display()))?;
+    fs::create_dir_all(&out).with_context(|| format!("failed to create {}", out.display()))?;
     remove_earlier(&out, target)?;
     let stage = workspace.cache().join("dist");
     let mut made = pack(&files, target, &release, packing, &stage, &out)?.to_vec();
@@ -101,7 +102,9 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     match kubernetes::build(workspace, &files, target, &release, name, &out) {
         Ok(both) => made.extend(both),
         // It is made of Debian's packages, and the others are made on Ubuntu, too.
-        Err(error) if name.is_none() => say::warn(format_args!("no image is made: {error:#}")),
+        Err(error) if name.is_none() => {
+            say::warn(format_args!("skipping the Kubernetes image: {error:#}"))
+        }
         Err(error) => return Err(error),
     }
     for file in made {
@@ -130,7 +133,7 @@ pub fn deb_for_tests(
     let stage = workspace.cache().join("dist-for-tests");
     make_dir_atomically(&stage, |stage| files.write(stage))?;
     let deb = deb::build(&stage, Target::here()?, release, Packing::Fast, out)?;
-    fs::remove_dir_all(&stage).with_context(|| format!("remove {}", stage.display()))?;
+    fs::remove_dir_all(&stage).with_context(|| format!("failed to remove {}", stage.display()))?;
     Ok(deb)
 }
 
@@ -164,13 +167,13 @@ fn pack(
     make_dir_atomically(&root, |root| files.write(root))?;
     let archive = archive::build(&root, release, packing, out)?;
     let deb = deb::build(&root, target, release, packing, out)?;
-    fs::remove_dir_all(stage).with_context(|| format!("remove {}", stage.display()))?;
+    fs::remove_dir_all(stage).with_context(|| format!("failed to remove {}", stage.display()))?;
     Ok([deb, archive])
 }
 
 /// The packages in `out`, by name.
 fn packages(out: &Path) -> Result<Vec<String>> {
-    let entries = fs::read_dir(out).with_context(|| format!("list {}", out.display()))?;
+    let entries = fs::read_dir(out).with_context(|| format!("failed to list {}", out.display()))?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut packages: Vec<String> = names
         .filter(|name| name.starts_with("overlay"))
@@ -190,7 +193,8 @@ fn remove_earlier(out: &Path, target: Target) -> Result<()> {
     for package in packages(out)? {
         if ends.iter().any(|end| package.ends_with(end)) {
             let package = out.join(package);
-            fs::remove_file(&package).with_context(|| format!("remove {}", package.display()))?;
+            fs::remove_file(&package)
+                .with_context(|| format!("failed to remove {}", package.display()))?;
         }
     }
     Ok(())
@@ -201,7 +205,7 @@ fn write_sums(out: &Path) -> Result<()> {
     let mut sha256sum = std::process::Command::new("sha256sum");
     sha256sum.current_dir(out).args(packages(out)?);
     let sums = command::capture(&mut sha256sum)?;
-    fs::write(out.join(SUMS), sums).with_context(|| format!("write {SUMS}"))
+    fs::write(out.join(SUMS), sums).with_context(|| format!("failed to write {SUMS}"))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ const PROFILE: &str = "packed";
 pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
     let bpf_object = bpf::current(workspace)?;
     let _timed = say::timed(format_args!(
-        "building optimised programs for {}",
+        "building optimised binaries for {}",
         target.machine()
     ));
     let options = [
@@ -41,7 +41,7 @@ pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
             .env("OVERLAY_BPF_OBJECT", &bpf_object)
             .env("CARGO_ENCODED_RUSTFLAGS", nameless(workspace)?.join("\x1f"))
             .env_remove("RUSTFLAGS");
-        command::run(&mut cargo).context("build the programs of the package")?;
+        command::run(&mut cargo).context("failed to build the binaries for the package")?;
     }
     Ok(workspace.target.join(target.triple()).join(PROFILE))
 }
@@ -50,7 +50,7 @@ pub fn optimised(workspace: &Workspace, target: Target) -> Result<PathBuf> {
 pub fn unoptimised(workspace: &Workspace) -> Result<PathBuf> {
     let overlay = build::run(workspace, build::Options::default())?;
     let directory = overlay.parent().map(Path::to_owned);
-    directory.context("a program without a directory")
+    directory.context("the path of the binary has no parent directory")
 }
 
 /// Copies of programs for this machine without debug information, in a directory of xtask's.

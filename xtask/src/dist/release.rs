@@ -29,15 +29,18 @@ impl Release {
         let Ok(commit) = git(&["log", "-1", "--format=%ct %H"]) else {
             // Sources without their history.
             let epoch = given.context(
-                "git does not know this commit, so nothing says how old the sources are: build in a clone, or set \
-                 SOURCE_DATE_EPOCH to their time in seconds since 1970",
+                "cannot get the date of the sources from Git: build in a Git clone, or set \
+                 SOURCE_DATE_EPOCH to the date in seconds since 1970",
             )?;
             return Ok(Self {
                 version: version.to_owned(),
                 epoch: seconds(&epoch)?,
             });
         };
-        let (time, hash) = commit.trim().split_once(' ').context("read git's answer")?;
+        let (time, hash) = commit
+            .trim()
+            .split_once(' ')
+            .context("failed to parse the output of git")?;
         let tag = format!("refs/tags/v{version}");
         let after = git(&["rev-list", "--count", &format!("{tag}..HEAD")])
             .is_ok_and(|commits| commits.trim() != "0");
@@ -58,7 +61,7 @@ impl Release {
 
 fn seconds(text: &str) -> Result<u64> {
     text.parse()
-        .with_context(|| format!("read `{text}` as seconds since 1970"))
+        .with_context(|| format!("`{text}` is not a valid number of seconds since 1970"))
 }
 
 fn date(epoch: u64, format: &str) -> Result<String> {
@@ -89,7 +92,7 @@ mod tests {
             let mut dpkg = Command::new("dpkg");
             dpkg.args(["--compare-versions", &pair[0], "lt", &pair[1]]);
             match dpkg.status() {
-                Err(_) => println!("left out: there is no dpkg"),
+                Err(_) => println!("skipped: dpkg is not installed"),
                 Ok(status) => assert!(status.success(), "{pair:?}"),
             }
         }

@@ -27,7 +27,7 @@ const CROSS_X86_64: &[setup::Tool] = &[
     setup::Tool {
         probe: &["/usr/x86_64-linux-gnu/include/stdio.h"],
         packages: &["libc6-dev-amd64-cross"],
-        purpose: "the C library for x86_64",
+        purpose: "provides the C library for x86_64",
     },
 ];
 const CROSS_AARCH64: &[setup::Tool] = &[
@@ -39,7 +39,7 @@ const CROSS_AARCH64: &[setup::Tool] = &[
     setup::Tool {
         probe: &["/usr/aarch64-linux-gnu/include/stdio.h"],
         packages: &["libc6-dev-arm64-cross"],
-        purpose: "the C library for aarch64",
+        purpose: "provides the C library for aarch64",
     },
 ];
 
@@ -50,7 +50,10 @@ impl Target {
             "x86_64" => Ok(Self::X86_64),
             "aarch64" => Ok(Self::Aarch64),
             other => {
-                bail!("there are packages for x86_64 and aarch64, and this machine is {other}")
+                bail!(
+                    "packages can be built only for x86_64 and aarch64, but this machine is \
+                     {other}"
+                )
             }
         }
     }
@@ -109,8 +112,8 @@ impl Target {
             return Ok(());
         }
         let remedy = format!(
-            "Rust's library for {triple} is missing: `rustup target add {triple}`, or the package of your \
-             distribution that has it"
+            "the Rust standard library for {triple} is not installed: run `rustup target add \
+             {triple}`, or install your distribution's package for that target"
         );
         say::step(format_args!("rustup target add {triple}"));
         let mut rustup = Command::new("rustup");

@@ -129,7 +129,8 @@ pub fn collect(
     }
     for (source, at) in copied {
         let source = workspace.root.join(source);
-        let text = fs::read(&source).with_context(|| format!("read {}", source.display()))?;
+        let text =
+            fs::read(&source).with_context(|| format!("failed to read {}", source.display()))?;
         files.text(at, text);
     }
     if let Some(text) = configuration {
@@ -164,7 +165,7 @@ impl Files {
     /// Everything below a directory of the repository.
     fn documents(&mut self, workspace: &Workspace, below: &Path) -> Result<()> {
         let directory = workspace.root.join(below);
-        let reading = || format!("read {}", directory.display());
+        let reading = || format!("failed to read {}", directory.display());
         for entry in fs::read_dir(&directory).with_context(reading)? {
             let entry = entry.with_context(reading)?;
             let path = below.join(entry.file_name());
@@ -196,12 +197,14 @@ impl Files {
             let mut command = Command::new(programs.join(PROGRAMS[0]));
             command::capture(command.args(["man", "--out"]).arg(pages)).map(drop)
         })?;
-        for page in fs::read_dir(&pages).with_context(|| format!("list {}", pages.display()))? {
+        for page in
+            fs::read_dir(&pages).with_context(|| format!("failed to list {}", pages.display()))?
+        {
             let page = page?;
             let at = format!("usr/share/man/man1/{}.gz", page.file_name().display());
             self.text(&at, gzip(&fs::read(page.path())?)?);
         }
-        fs::remove_dir_all(&pages).with_context(|| format!("remove {}", pages.display()))
+        fs::remove_dir_all(&pages).with_context(|| format!("failed to remove {}", pages.display()))
     }
 
     /// Writes them below a directory.
@@ -213,7 +216,7 @@ impl Files {
                 Content::Text(text) => write(&at, text),
                 Content::Program(source) => directories(&at)
                     .and_then(|()| Ok(fs::copy(source, &at).map(drop)?))
-                    .with_context(|| format!("copy {}", source.display())),
+                    .with_context(|| format!("failed to copy {}", source.display())),
             };
             written?;
             allow(&at, if program { 0o755 } else { 0o644 })?;
@@ -232,24 +235,28 @@ impl Files {
 
 pub fn allow(path: &Path, mode: u32) -> Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
-        .with_context(|| format!("set the mode of {}", path.display()))
+        .with_context(|| format!("failed to set the mode of {}", path.display()))
 }
 
 /// Writes a file, and makes the directories that it is in.
 pub fn write(at: &Path, text: &[u8]) -> Result<()> {
     directories(at)?;
-    fs::write(at, text).with_context(|| format!("write {}", at.display()))
+    fs::write(at, text).with_context(|| format!("failed to write {}", at.display()))
 }
 
 fn directories(of: &Path) -> Result<()> {
-    let directory = of.parent().context("a file without a directory")?;
-    fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))
+    let directory = of
+        .parent()
+        .context("the file path has no parent directory")?;
+    fs::create_dir_all(directory)
+        .with_context(|| format!("failed to create {}", directory.display()))
 }
 
 /// The licence of the project with its text, as Debian's machine-readable form has it.
 fn copyright(workspace: &Workspace) -> Result<String> {
     let path = workspace.root.join("LICENSE-MIT");
-    let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    let text =
+        fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
     let lines = text
         .lines()
         .skip_while(|line| !line.starts_with("Permission"));
@@ -260,7 +267,7 @@ fn copyright(workspace: &Workspace) -> Result<String> {
     let holder = text
         .lines()
         .find_map(|line| line.strip_prefix("Copyright (c) "))
-        .with_context(|| format!("{} names nobody", path.display()))?;
+        .with_context(|| format!("{} does not contain a copyright line", path.display()))?;
     Ok(COPYRIGHT
         .replace("@HOLDER@", holder)
         .replace("@MIT@\n", &indented.collect::<String>()))
@@ -272,15 +279,20 @@ pub fn gzip(text: &[u8]) -> Result<Vec<u8>> {
     gzip.args(["--no-name", "--best"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped());
-    let mut running = gzip.spawn().context("start gzip")?;
-    let mut input = running.stdin.take().context("gzip has no input")?;
+    let mut running = gzip.spawn().context("failed to start gzip")?;
+    let mut input = running
+        .stdin
+        .take()
+        .context("failed to open the standard input of gzip")?;
     std::thread::scope(|scope| {
         let fed = scope.spawn(move || std::io::Write::write_all(&mut input, text));
-        let output = running.wait_with_output().context("wait for gzip")?;
-        anyhow::ensure!(output.status.success(), "gzip ended with {}", output.status);
+        let output = running
+            .wait_with_output()
+            .context("failed to wait for gzip")?;
+        anyhow::ensure!(output.status.success(), "gzip failed ({})", output.status);
         fed.join()
-            .map_err(|_| anyhow::anyhow!("writing to gzip panicked"))?
-            .context("write to gzip")?;
+            .map_err(|_| anyhow::anyhow!("the thread that writes to gzip panicked"))?
+            .context("failed to write to gzip")?;
         Ok(output.stdout)
     })
 }

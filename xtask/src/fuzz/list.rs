@@ -47,7 +47,7 @@ pub fn select(name: Option<&str>) -> Result<Vec<&'static Target>> {
     if found.is_empty() {
         let names: Vec<_> = ALL.iter().map(|target| target.name).collect();
         bail!(
-            "no fuzz target has `{name}` in its name; there are\n  {}",
+            "no fuzz target name contains `{name}`; the available targets are:\n  {}",
             names.join("\n  ")
         );
     }

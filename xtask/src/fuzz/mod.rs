@@ -30,7 +30,7 @@ pub const TOOLS: &[Tool] = &[
     Tool {
         probe: &["setpriv"],
         packages: &["util-linux"],
-        purpose: "ends the fuzzers when xtask ends",
+        purpose: "stops the fuzzers when xtask exits",
     },
 ];
 
@@ -41,9 +41,9 @@ const INTERRUPTED: i32 = 72;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
-    /// A target, or a part of the names of several [default: all]
+    /// Fuzz target to run, or a substring that matches several targets [default: all]
     target: Option<String>,
-    /// How long each runs
+    /// Time to run each target, in minutes
     #[arg(long, default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
 }
@@ -51,7 +51,7 @@ pub struct Arguments {
 fn minutes(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(minutes) if (0.01..=100_000.0).contains(&minutes) => Ok(minutes),
-        _ => Err("write a number of minutes, such as 1 or 0.5".to_owned()),
+        _ => Err("expected a number of minutes from 0.01 to 100000, such as 1 or 0.5".to_owned()),
     }
 }
 
@@ -135,11 +135,12 @@ fn one(
 ) -> Result<Run> {
     let home = workspace.target.join("fuzz/runs").join(target.name);
     let corpus = home.join("corpus");
-    fs::create_dir_all(&corpus).with_context(|| format!("create {}", corpus.display()))?;
+    fs::create_dir_all(&corpus)
+        .with_context(|| format!("failed to create {}", corpus.display()))?;
     let input = home.join("input");
     remove(&input)?;
     let log = home.join("log");
-    let file = File::create(&log).with_context(|| format!("create {}", log.display()))?;
+    let file = File::create(&log).with_context(|| format!("failed to create {}", log.display()))?;
     let folder = workspace.root.join("tests/fuzz").join(target.folder);
     let known = ["seeds", "crashers"].map(|name| folder.join(name));
     let status = program::start(program, target)
@@ -151,8 +152,8 @@ fn one(
         .stdout(std::process::Stdio::null())
         .stderr(file)
         .status()
-        .with_context(|| format!("start {}", program.display()))?;
-    let text = fs::read(&log).with_context(|| format!("read {}", log.display()))?;
+        .with_context(|| format!("failed to start {}", program.display()))?;
+    let text = fs::read(&log).with_context(|| format!("failed to read {}", log.display()))?;
     let mut report = Report::read(&String::from_utf8_lossy(&text));
     if status.success() {
         report.fault = None;
@@ -163,11 +164,11 @@ fn one(
         });
     }
     if status.code() == Some(INTERRUPTED) {
-        bail!("interrupted; what was learned is kept");
+        bail!("fuzzing was interrupted; the corpus is saved for the next run");
     }
     if !input.exists() {
         bail!(
-            "{} ended with {status} and left no input: see {}",
+            "{} failed ({status}) without saving the failing input: see {}",
             target.name,
             log.display()
         );
@@ -194,18 +195,19 @@ fn keep(program: &Path, target: &Target, input: &Path, crashers: &Path) -> Resul
     // libFuzzer may leave one that breaks nothing, such as an empty one.
     let is_found = shorter.exists() && !succeeds(&[], &shorter);
     let found = if is_found { &shorter } else { input };
-    let bytes = fs::read(found).with_context(|| format!("read {}", found.display()))?;
+    let bytes = fs::read(found).with_context(|| format!("failed to read {}", found.display()))?;
     let hash = data_encoding::HEXLOWER.encode(&Sha256::digest(&bytes)[..4]);
     let kept = crashers.join(format!("{}_{hash}", target.name));
-    fs::create_dir_all(crashers).with_context(|| format!("create {}", crashers.display()))?;
-    fs::write(&kept, bytes).with_context(|| format!("write {}", kept.display()))?;
+    fs::create_dir_all(crashers)
+        .with_context(|| format!("failed to create {}", crashers.display()))?;
+    fs::write(&kept, bytes).with_context(|| format!("failed to write {}", kept.display()))?;
     Ok(kept)
 }
 
 fn remove(file: &Path) -> Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", file.display()))
+            Err(error).with_context(|| format!("failed to remove {}", file.display()))
         }
         _ => Ok(()),
     }
@@ -213,7 +215,7 @@ fn remove(file: &Path) -> Result<()> {
 
 /// Prints the table and what was found, and returns the exit status.
 fn print(workspace: &Workspace, runs: &[Run]) -> i32 {
-    let head = ["target", "executions", "new coverage", "found"].map(str::to_owned);
+    let head = ["target", "executions", "new coverage", "failures"].map(str::to_owned);
     let rows = runs.iter().map(|run| {
         vec![
             run.target.name.to_owned(),
@@ -231,7 +233,10 @@ fn print(workspace: &Workspace, runs: &[Run]) -> i32 {
             let kept = kept.strip_prefix(&workspace.root).unwrap_or(kept);
             let (package, test) = run.target.replay;
             println!("{}: {fault}", run.target.name);
-            println!("  kept as {}; this runs it again:", kept.display());
+            println!(
+                "  input saved as {}; to reproduce the failure, run:",
+                kept.display()
+            );
             println!("  cargo test -p {package} --test {test}");
         }
     }

@@ -29,12 +29,12 @@ const MEMORY_KIB: u32 = 2 << 20;
 
 /// Builds it with the compiler that is there: a stable one takes the flags of the fuzzer if it is told so.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
-    let _timed = say::timed("building the fuzz targets; the first time takes some minutes");
+    let _timed = say::timed("building the fuzz targets (the first build takes a few minutes)");
     let version = command::capture(Command::new("rustc").arg("-vV"))?;
     let host = version
         .lines()
         .find_map(|line| line.strip_prefix("host: "))
-        .context("`rustc -vV` names no host")?;
+        .context("`rustc -vV` did not report a host triple")?;
     let target = workspace.target.join("fuzz");
     let mut cargo = command::plain_cargo();
     cargo
@@ -45,7 +45,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
         .arg(&target)
         .env("RUSTC_BOOTSTRAP", "1")
         .env("CARGO_ENCODED_RUSTFLAGS", FLAGS.join("\u{1f}"));
-    command::run(&mut cargo).context("build the fuzz targets")?;
+    command::run(&mut cargo).context("failed to build the fuzz targets")?;
     Ok(target.join(host).join("release/overlay-fuzz"))
 }
 

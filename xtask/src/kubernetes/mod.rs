@@ -64,12 +64,14 @@ pub fn fetch(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static st
 pub fn equip(workspace: &Workspace, with_suite: bool) -> Result<Vec<(&'static str, PathBuf)>> {
     let mut all = fetch(workspace, with_suite)?;
     build::plugin(workspace, false)?;
-    let _timed = say::timed("packing the image");
+    let _timed = say::timed("building the container image");
     let (overlay, out) = (
         workspace.overlay(false),
         workspace.cache().join("kubernetes"),
     );
-    let programs = overlay.parent().context("a program without a directory")?;
+    let programs = overlay
+        .parent()
+        .context("the path of the binary has no parent directory")?;
     make_dir_atomically(&out, |out| {
         dist::kubernetes_for_tests(workspace, programs, out)
     })?;
@@ -88,8 +90,9 @@ fn programs(workspace: &Workspace, version: &str) -> Result<PathBuf> {
             conda::install(["--no-deps"].into_iter().chain(packages), &scratch)?;
             for name in PROGRAMS {
                 fs::rename(scratch.join("bin").join(name), entry.join(name))
-                    .with_context(|| format!("find {name} of Kubernetes {version}"))?;
+                    .with_context(|| format!("failed to find {name} of Kubernetes {version}"))?;
             }
-            fs::remove_dir_all(&scratch).with_context(|| format!("remove {}", scratch.display()))
+            fs::remove_dir_all(&scratch)
+                .with_context(|| format!("failed to remove {}", scratch.display()))
         })
 }

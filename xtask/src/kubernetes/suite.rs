@@ -20,7 +20,7 @@ const RECIPE: &str = "1";
 const TOOLS: &[setup::Tool] = &[setup::Tool {
     probe: &["dpkg-source"],
     packages: &["dpkg-dev"],
-    purpose: "unpacks the source of Kubernetes' suite",
+    purpose: "unpacks the source of the Kubernetes test suite",
 }];
 
 /// What specs run in their pods beside `agnhost`.
@@ -46,7 +46,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
         .store
         .get_or_make("kubernetes-suite", &[RECIPE], |entry| {
             setup::ensure(workspace, TOOLS)?;
-            let _timed = say::timed("building Kubernetes' suite, once for this machine");
+            let _timed = say::timed("building the Kubernetes test suite (first run only)");
             let scratch = entry.join("scratch");
             let source = scratch.join("src/k8s.io/kubernetes");
             fs::create_dir_all(scratch.join("src/k8s.io"))?;
@@ -64,7 +64,8 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
             )?;
             compile(workspace, &scratch, &source, [&files, entry])?;
             image(&source, &files, &entry.join("agnhost.tar"))?;
-            fs::remove_dir_all(&scratch).with_context(|| format!("remove {}", scratch.display()))
+            fs::remove_dir_all(&scratch)
+                .with_context(|| format!("failed to remove {}", scratch.display()))
         })
 }
 
