@@ -19,7 +19,8 @@ pub fn build(workspace: &Workspace, log: bool) -> Result<()> {
     let sources = kept::hash(&workspace.root)?;
     let object = workspace.bpf_object();
     let (rust, linker) = build_source(workspace, log, &object)?;
-    kept::prefer(workspace, &object).with_context(|| format!("look at {}", object.display()))?;
+    kept::prefer(workspace, &object)
+        .with_context(|| format!("failed to read the metadata of {}", object.display()))?;
     if log {
         return Ok(());
     }
@@ -30,7 +31,8 @@ pub fn build(workspace: &Workspace, log: bool) -> Result<()> {
             .to_owned(),
         sources,
     };
-    let bytes = fs::read(&object).with_context(|| format!("read {}", object.display()))?;
+    let bytes =
+        fs::read(&object).with_context(|| format!("failed to read {}", object.display()))?;
     kept::write(&workspace.described_object(), &bytes, &made_of)
 }
 
@@ -39,7 +41,9 @@ pub fn current(workspace: &Workspace) -> Result<PathBuf> {
     if let Some(object) = kept::current(workspace)? {
         return Ok(object);
     }
-    say::note("the sources of `overlay-ebpf` differ from those of the checked-in BPF object");
+    say::note(
+        "the sources of `overlay-ebpf` have changed since the checked-in BPF object was built",
+    );
     build(workspace, false)?;
     Ok(workspace.bpf_object())
 }
@@ -66,7 +70,7 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Rust
     let linker = bpf_linker::ensure(workspace, &rust)?;
     say::step(format_args!(
         "building the BPF programs{} with {} ({}, LLVM {})",
-        if log { " that log" } else { "" },
+        if log { " (logging enabled)" } else { "" },
         rust.rustc.display(),
         rust.version.release,
         rust.version.llvm
@@ -103,15 +107,15 @@ fn build_source(workspace: &Workspace, log: bool, object: &Path) -> Result<(Rust
     if let Some(dir) = linker.parent() {
         cargo.env("PATH", command::path_with(dir)?);
     }
-    command::run(&mut cargo).context("build the BPF programs")?;
+    command::run(&mut cargo).context("failed to build the BPF programs")?;
 
     let built = scratch
         .join(target_triple())
         .join("bpf")
         .join("overlay-ebpf");
-    let bytes = fs::read(&built).with_context(|| format!("read {}", built.display()))?;
-    let bytes =
-        without_debug_information(&bytes).with_context(|| format!("strip {}", built.display()))?;
+    let bytes = fs::read(&built).with_context(|| format!("failed to read {}", built.display()))?;
+    let bytes = without_debug_information(&bytes)
+        .with_context(|| format!("failed to strip {}", built.display()))?;
     if write_if_changed(object, &bytes)? {
         say::note(format_args!(
             "{} ({} KiB)",
@@ -138,14 +142,14 @@ pub fn crates(root: &Path) -> Result<PathBuf> {
         .current_dir(root)
         .args(["metadata", "--format-version=1"]);
     let metadata: Metadata = serde_json::from_str(&command::capture(&mut cargo)?)
-        .context("read the answer of `cargo metadata`")?;
+        .context("failed to parse the output of `cargo metadata`")?;
     metadata
         .packages
         .iter()
         .find(|package| package.name == "aya-ebpf")
         .and_then(|package| package.manifest_path.ancestors().nth(2))
         .map(Path::to_owned)
-        .context("the programs do not use aya-ebpf")
+        .context("the BPF programs do not depend on aya-ebpf")
 }
 
 /// The kernel and `bpftool` read BTF, which stays; the rest is four fifths of the object.

@@ -29,16 +29,20 @@ pub fn ensure(workspace: &Workspace, rust: &Rust) -> Result<PathBuf> {
     let prefix = llvm_prefix(llvm);
     if !has_llvm(llvm) {
         let _lock = workspace.lock()?;
-        setup::install(&[&[&format!("llvm-{llvm}-dev")]])
-            .with_context(|| format!("bpf-linker for LLVM {llvm} needs {}", prefix.display()))?;
+        setup::install(&[&[&format!("llvm-{llvm}-dev")]]).with_context(|| {
+            format!(
+                "building bpf-linker for LLVM {llvm} requires {}",
+                prefix.display()
+            )
+        })?;
     }
     let made = workspace.store.get_or_make(KIND, &made_of(llvm), |root| {
         build(workspace, llvm, &prefix, root)
     })?;
     existing(workspace, llvm).with_context(|| {
         format!(
-            "the bpf-linker in {} does not run or has another LLVM than {llvm}: remove it, and it is \
-             built anew",
+            "the bpf-linker in {} does not run or does not use LLVM {llvm}: remove that \
+             directory and run the command again to rebuild it",
             made.display()
         )
     })
@@ -55,14 +59,15 @@ pub fn check_obtainable(workspace: &Workspace, llvm: u32) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "no bpf-linker with LLVM {llvm} in PATH, and no {} to build one (Debian: {package})",
+        "no bpf-linker for LLVM {llvm} is in PATH, and building one requires {}, which is \
+         missing (Debian package: {package})",
         llvm_prefix(llvm).display()
     )
 }
 
 fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result<()> {
     let _timed = say::timed(format_args!(
-        "building bpf-linker for LLVM {llvm}, once (about two minutes)"
+        "building bpf-linker for LLVM {llvm} (first run only, about two minutes)"
     ));
     let scratch = workspace.cache().join("bpf-linker-build");
     let mut cargo = command::plain_cargo();
@@ -89,8 +94,8 @@ fn build(workspace: &Workspace, llvm: u32, prefix: &Path, root: &Path) -> Result
         .env_remove("CARGO_ENCODED_RUSTFLAGS");
     command::run(&mut cargo).with_context(|| {
         format!(
-            "build bpf-linker with the LLVM of {}; a missing library (`-lxyz`) is installed by its -dev \
-             package",
+            "failed to build bpf-linker with the LLVM in {} (if the linker reports a missing \
+             library such as `-lxyz`, install that library's -dev package)",
             prefix.display()
         )
     })?;

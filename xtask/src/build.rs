@@ -13,7 +13,7 @@ use crate::{bpf, command, kept, say};
 pub struct Arguments {
     #[command(flatten)]
     pub options: Options,
-    /// Put the BPF object into the repository, too, where builds without xtask take it from
+    /// Also update the checked-in BPF object, which builds without xtask use
     #[arg(long, conflicts_with = "log")]
     pub keep: bool,
 }
@@ -21,11 +21,11 @@ pub struct Arguments {
 /// How to build.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct Options {
-    /// Build the agent optimised, without debug assertions
+    /// Build the agent with optimisations and without debug assertions
     #[arg(long)]
     pub release: bool,
-    /// Let the BPF programs log what they do to each packet (feature aya-log;
-    /// bpftool cannot load such an object)
+    /// Log how the BPF programs handle each packet (enables the aya-log feature; bpftool cannot
+    /// load the resulting object)
     #[arg(long)]
     pub log: bool,
 }
@@ -58,7 +58,7 @@ pub fn as_plugin<'a>(cargo: &'a mut Command, options: &[&str]) -> &'a mut Comman
 pub fn plugin(workspace: &Workspace, release: bool) -> Result<()> {
     let mut cargo = command::cargo();
     as_plugin(&mut cargo, release.then_some("--release").as_slice());
-    command::run(cargo.current_dir(&workspace.root)).context("build the plugin")
+    command::run(cargo.current_dir(&workspace.root)).context("failed to build the CNI plugin")
 }
 
 /// Builds a program of the crate `tests` and returns its path.
@@ -88,7 +88,7 @@ fn agent(workspace: &Workspace, options: Options) -> Result<PathBuf> {
     if options.release {
         cargo.arg("--release");
     }
-    command::run(&mut cargo).context("build the agent")?;
+    command::run(&mut cargo).context("failed to build the agent")?;
     let overlay = workspace.overlay(options.release);
     say::note(overlay.display());
     Ok(overlay)

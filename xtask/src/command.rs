@@ -12,9 +12,9 @@ use anyhow::{Context as _, Result, bail};
 pub fn run(command: &mut Command) -> Result<()> {
     let status = command
         .status()
-        .with_context(|| format!("start `{}`", display(command)))?;
+        .with_context(|| format!("failed to start `{}`", display(command)))?;
     if !status.success() {
-        bail!("`{}` ended with {status}", display(command));
+        bail!("`{}` failed ({status})", display(command));
     }
     Ok(())
 }
@@ -28,14 +28,10 @@ pub fn capture(command: &mut Command) -> Result<String> {
         if said.is_empty() {
             said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         }
-        bail!(
-            "`{}` ended with {}: {said}",
-            display(command),
-            output.status
-        );
+        bail!("`{}` failed ({}): {said}", display(command), output.status);
     }
     String::from_utf8(output.stdout)
-        .with_context(|| format!("read the output of `{}` as UTF-8", display(command)))
+        .with_context(|| format!("the output of `{}` is not valid UTF-8", display(command)))
 }
 
 /// Whether `command` runs and succeeds; its output is thrown away.
@@ -52,7 +48,7 @@ fn output(command: &mut Command) -> Result<Output> {
     command
         .stdin(Stdio::null())
         .output()
-        .with_context(|| format!("start `{}`", display(command)))
+        .with_context(|| format!("failed to start `{}`", display(command)))
 }
 
 /// The command as one would type it, for messages.
@@ -108,7 +104,7 @@ fn is_executable(file: &Path) -> bool {
 pub fn path_with(dir: &Path) -> Result<std::ffi::OsString> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::join_paths(std::iter::once(dir.to_owned()).chain(std::env::split_paths(&path)))
-        .with_context(|| format!("put {} into PATH", dir.display()))
+        .with_context(|| format!("failed to add {} to PATH", dir.display()))
 }
 
 /// The cargo that runs us, so that `cargo +toolchain xtask` stays with it.

@@ -42,6 +42,6 @@ pub fn program(workspace: &Workspace, name: &str, package: &str) -> Result<PathB
         fs::remove_dir_all(&scratch).with_context(|| format!("cannot remove {}", scratch.display()))
     });
     Ok(entry
-        .with_context(|| format!("cannot get {name}"))?
+        .with_context(|| format!("failed to install {name}"))?
         .join(name))
 }

@@ -15,18 +15,18 @@ const DEMO: &str = "overlay-demo";
 /// Arguments of `demo`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Run on this machine's kernel even if it lacks IPsec: the encrypted
-    /// network then stays closed, and the demo shows that
+    /// Run on this machine's kernel even if it does not support IPsec. Without IPsec, the demo
+    /// shows that the encrypted network stays closed (its traffic is dropped)
     #[arg(long)]
     host: bool,
-    /// Leave the cluster in place and give a shell to look around
+    /// Keep the cluster running after the demo and open a shell to explore it
     #[arg(long)]
     keep: bool,
     /// Run in QEMU with Debian's kernel, even if the running kernel or a cached
     /// user-mode kernel could run the demo faster
     #[arg(long, conflicts_with = "host")]
     qemu: bool,
-    /// Kernel of the guest, where one is needed
+    /// Kernel to boot if the demo needs a VM
     #[arg(long, value_enum, default_value_t = vm::Kernel::V6_12, value_name = "VERSION")]
     kernel: vm::Kernel,
     #[command(flatten)]
@@ -63,7 +63,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let Some(options) = guest else {
         say::step("running the demo on this kernel");
         let [program, rest @ ..] = words.as_slice() else {
-            bail!("the demo has no program");
+            bail!("the demo command line is empty");
         };
         // It removes what it has made when it is told to end, and so when we end.
         let status = Command::new("setpriv")
@@ -71,7 +71,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
             .args(rest)
             .env("OVERLAY_BIN", &overlay)
             .status()
-            .with_context(|| format!("start {program}"))?;
+            .with_context(|| format!("failed to start {program}"))?;
         return Ok(status.code().unwrap_or(1));
     };
     if arguments.keep {
@@ -94,7 +94,7 @@ fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<
         return Ok(None);
     }
     if !arguments.qemu {
-        say::note("the running kernel does not support IPsec, so the demo runs in a guest");
+        say::note("the running kernel does not support IPsec, so the demo runs in a VM");
         if vm::has_user_mode_kernel(workspace, kernel)? {
             vm::user_mode_kernel(workspace, kernel)?;
             return Ok(Some(vm::Options::user_mode(kernel)));

@@ -73,7 +73,7 @@ fn fetch_one(workspace: &Workspace, release: Release) -> Result<PathBuf> {
     for suite in others {
         got = got.or_else(|error| {
             say::warn(format_args!(
-                "the engine of Debian {suite} takes its place: {error:#}"
+                "falling back to the Docker daemon from Debian {suite}: {error:#}"
             ));
             unpacked::host(workspace, suite, release.packages())
         });

@@ -29,11 +29,14 @@ impl Image<'_> {
     pub fn pack(&self, files: &Path, archive: &Path) -> Result<()> {
         let layout = archive.with_extension("layout");
         fs::create_dir_all(layout.join("blobs/sha256"))
-            .with_context(|| format!("create {}", layout.display()))?;
+            .with_context(|| format!("failed to create {}", layout.display()))?;
         let new = layout.join("new");
         let blob = |kind: &str| -> Result<(Value, String)> {
             let sum = command::capture(Command::new("sha256sum").arg(&new))?;
-            let sum = sum.trim_start_matches('\\').get(..64).context("no sum")?;
+            let sum = sum
+                .trim_start_matches('\\')
+                .get(..64)
+                .context("failed to parse the output of `sha256sum`")?;
             let (path, size) = (format!("blobs/sha256/{sum}"), fs::metadata(&new)?.len());
             fs::rename(&new, layout.join(&path))?;
             let (kind, digest) = (format!("{TYPE}.{kind}"), format!("sha256:{sum}"));
@@ -75,7 +78,8 @@ impl Image<'_> {
             fs::write(layout.join(name), content.to_string())?;
         }
         self.tar(&layout, archive)?;
-        fs::remove_dir_all(&layout).with_context(|| format!("remove {}", layout.display()))
+        fs::remove_dir_all(&layout)
+            .with_context(|| format!("failed to remove {}", layout.display()))
     }
 
     fn tar(&self, directory: &Path, archive: &Path) -> Result<()> {

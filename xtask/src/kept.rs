@@ -42,12 +42,12 @@ pub fn keep(workspace: &Workspace) -> Result<()> {
     let (built, made_of) = read(&workspace.described_object())?;
     ensure!(
         made_of.sources == hash(&workspace.root)?,
-        "the sources of `overlay-ebpf` changed while they were built: try again"
+        "the sources of `overlay-ebpf` changed during the build: run the command again"
     );
     let object = object(&workspace.root);
     write(&object, &built, &made_of)?;
     say::note(format_args!(
-        "{}: commit it with the change",
+        "wrote {}: commit it together with the source change",
         object.display()
     ));
     Ok(())
@@ -76,10 +76,11 @@ pub fn prefer(workspace: &Workspace, built: &Path) -> Result<()> {
 }
 
 fn read(object: &Path) -> Result<(Vec<u8>, MadeOf)> {
-    let read = |path: &Path| fs::read(path).with_context(|| format!("read {}", path.display()));
+    let read =
+        |path: &Path| fs::read(path).with_context(|| format!("failed to read {}", path.display()));
     let note = note(object);
     let made_of = serde_json::from_slice(&read(&note)?)
-        .with_context(|| format!("read {}", note.display()))?;
+        .with_context(|| format!("failed to read {}", note.display()))?;
     Ok((read(object)?, made_of))
 }
 
@@ -97,14 +98,14 @@ pub fn hash(root: &Path) -> Result<String> {
                 .into_owned()
                 .into(),
         );
-        parts.push(fs::read(&file).with_context(|| format!("read {}", file.display()))?);
+        parts.push(fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?);
     }
     Ok(store::hash(parts))
 }
 
 fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
-    let entries =
-        fs::read_dir(directory).with_context(|| format!("read {}", directory.display()))?;
+    let entries = fs::read_dir(directory)
+        .with_context(|| format!("failed to read {}", directory.display()))?;
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
@@ -120,7 +121,7 @@ fn collect(directory: &Path, files: &mut Vec<PathBuf>) -> Result<()> {
 mod tests {
     use super::*;
 
-    const REMEDY: &str = "`cargo xtask build --keep` makes it anew";
+    const REMEDY: &str = "`cargo xtask build --keep` rebuilds it";
 
     #[test]
     fn the_kept_object_is_of_these_sources() {
@@ -136,10 +137,13 @@ mod tests {
         let (kept, kept_of) = read(&object(&workspace.root)).expect(REMEDY);
         match read(&workspace.described_object()) {
             Ok((built, built_of)) if built_of == kept_of => {
-                assert!(built == kept, "it has other bytes; {REMEDY}");
+                assert!(
+                    built == kept,
+                    "the rebuilt object differs from the checked-in one; {REMEDY}"
+                );
             }
-            Ok((_, built_of)) => eprintln!("left out: {built_of:?} is not {kept_of:?}"),
-            Err(error) => eprintln!("left out: {error:#}; `cargo xtask build` builds it"),
+            Ok((_, built_of)) => eprintln!("skipped: {built_of:?} differs from {kept_of:?}"),
+            Err(error) => eprintln!("skipped: {error:#}; `cargo xtask build` builds it"),
         }
     }
 }

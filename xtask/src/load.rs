@@ -11,11 +11,10 @@ use crate::{build, command, setup};
 /// Arguments of `load`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Interface that carries the underlay
+    /// Underlay network interface
     #[arg(long, value_name = "IF")]
     iface: String,
-    /// Where the XDP program runs: in the driver, in the generic path, or not
-    /// at all
+    /// XDP attach mode: in the driver (native), in the network stack (generic), or disabled (off)
     #[arg(long, value_enum, default_value_t = Mode::Native)]
     mode: Mode,
     #[command(flatten)]
@@ -47,7 +46,7 @@ pub fn load(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let mut load = Command::new(overlay);
     load.args(["dataplane", "load", "--iface", iface])
         .args(["--mode", mode.word()]);
-    command::run(&mut load).with_context(|| format!("load the data plane on {iface}"))
+    command::run(&mut load).with_context(|| format!("failed to load the data plane on {iface}"))
 }
 
 /// Detaches and unpins what `load` left.
@@ -64,12 +63,15 @@ pub fn unload(workspace: &Workspace) -> Result<()> {
         None => build::run(workspace, build::Options::default())?,
     };
     command::run(Command::new(overlay).args(["dataplane", "unload"]))
-        .context("unload the data plane")
+        .context("failed to unload the data plane")
 }
 
 fn need_root(what: &str) -> Result<()> {
     if !setup::is_root() {
-        bail!("{what} needs root: run this as root, or try it with `cargo xtask vm`");
+        bail!(
+            "{what} requires root: run this command as root, or try it in a VM with `cargo xtask \
+             vm`"
+        );
     }
     Ok(())
 }

@@ -39,9 +39,8 @@ use clap::{Parser, Subcommand};
 
 use crate::workspace::Workspace;
 
-/// Builds, loads and tests the overlay network. Each verb does the set-up it
-/// needs by itself: on Debian as root missing packages are installed, elsewhere
-/// what is missing is printed.
+/// Build, test and package the overlay network. Each command sets up the tools that it needs. When
+/// run as root on Debian, it installs missing packages. Otherwise it lists them.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Cli {
@@ -51,34 +50,33 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Get all that any verb needs: packages, BPF toolchain, VM kernels
+    /// Install the dependencies of all commands: packages, the BPF toolchain and VM kernels
     Setup,
-    /// Build the BPF programs, and the agent with them inside
+    /// Build the BPF programs and the agent that embeds them
     Build(build::Arguments),
-    /// Build, then load the data plane on an interface of this machine
+    /// Build the eBPF data plane and load it on a network interface of this machine
     Load(load::Arguments),
-    /// Remove what `load` loaded
+    /// Unload the eBPF data plane that `load` loaded
     Unload,
-    /// Make a Debian package and an archive of the product, in `target/dist`
+    /// Build the Debian package, the archive and the Kubernetes image in `target/dist`
     Dist(dist::Arguments),
-    /// Load every program on the running kernel and in the VM kernels, and
-    /// print what the verifier counted
+    /// Check that the BPF verifier accepts every program on the running kernel and the VM kernels,
+    /// and print its statistics
     Verify(verify::Arguments),
-    /// Bring up an encrypted three-node cluster and show what is on the wire
+    /// Start an encrypted three-node cluster and show its traffic on the underlay network
     Demo(demo::Arguments),
-    /// Measure this project against Docker's data path, the kernel's best case,
-    /// WireGuard and the bare wire
+    /// Benchmark this project against Docker's data path, the kernel's best case, WireGuard and the
+    /// underlay alone
     Bench(bench::Arguments),
-    /// Run all tests: host tests, then kernel tests on the running kernel and in
-    /// the VM kernels
+    /// Run all tests: unprivileged tests, and kernel tests on the running kernel and in VMs
     Test(test::Arguments),
-    /// Fuzz what the product reads from others, and keep what breaks it as a regression
+    /// Fuzz the code that handles untrusted input, and save failing inputs as regression tests
     Fuzz(fuzz::Arguments),
-    /// Simulate gossip with up to a thousand nodes: print the figures and plot them
+    /// Simulate gossip in clusters of up to 1,000 nodes, then print and plot the results
     Sim(sim::Arguments),
-    /// Boot a guest, and run a command in it or give a shell
+    /// Boot a test VM and run a command or an interactive shell in it
     Vm(vm::Arguments),
-    /// Build the user-mode Linux kernels for test guests into the cache
+    /// Build and cache the user-mode Linux kernels for the test VMs
     Kernel(vm::BuildArguments),
     /// Check the licences, sources and duplicate versions of dependencies with cargo-deny
     Deny,

@@ -56,7 +56,7 @@ pub fn download_source(suite: &str, package: &str, dir: &Path) -> Result<PathBuf
         .map(|it| it.path());
     files
         .find(|path| path.extension().is_some_and(|it| it == "dsc"))
-        .with_context(|| format!("apt-get left no source of {package}"))
+        .with_context(|| format!("apt-get did not download the source of {package}"))
 }
 
 /// The package that `metapackage` of one of the `suites` depends on today, with its version; nothing is downloaded.
@@ -80,8 +80,8 @@ pub fn sources_list(suite: &str) -> Result<String> {
 fn source_and_key() -> Result<(Source, Option<String>)> {
     if command::find_program("apt-get").is_none() || command::find_program("dpkg-deb").is_none() {
         bail!(
-            "this needs Debian's packages, and there is no apt here: run it on Debian, or in a Debian \
-             container"
+            "this command downloads Debian packages, but apt-get or dpkg-deb is not installed: \
+             run it on Debian or in a Debian container"
         );
     }
     let source = match Source::of_this_machine() {
@@ -124,7 +124,7 @@ fn from_first_suite<T>(
         }
     }
     bail!(
-        "found no {wanted} at the mirror of this machine's apt; is the network there?\n{}",
+        "cannot get {wanted} from this machine's apt mirror; check the network connection\n{}",
         refused.join("\n")
     )
 }
@@ -144,7 +144,7 @@ impl Source {
             "$(ORIGIN)|$(COMPONENT)|$(CODENAME)|$(REPO_URI)|$(SOURCESENTRY)",
             "Created-By: Packages",
         ]))
-        .context("ask apt for its sources")?;
+        .context("failed to query apt for its sources")?;
         Self::pick(&targets)
     }
 
@@ -165,8 +165,9 @@ impl Source {
             })
             .next()
             .context(
-                "apt has no lists of a Debian release (component main): run `apt-get update`; on \
-                 another distribution, run this in a Debian container",
+                "apt has no package lists for the main component of a Debian release: run \
+                 `apt-get update`, or on another distribution, run this command in a Debian \
+                 container",
             )
     }
 
@@ -225,9 +226,10 @@ impl PrivateApt {
     fn new(dir: &Path) -> Result<Self> {
         for sub in ["lists/partial", "cache/archives/partial", "parts", "debs"] {
             let sub = dir.join(sub);
-            fs::create_dir_all(&sub).with_context(|| format!("create {}", sub.display()))?;
+            fs::create_dir_all(&sub)
+                .with_context(|| format!("failed to create {}", sub.display()))?;
         }
-        fs::write(dir.join("status"), "").context("write an empty package status")?;
+        fs::write(dir.join("status"), "").context("failed to write an empty dpkg status file")?;
         Ok(Self {
             dir: dir.to_owned(),
             options: Vec::new(),
@@ -268,11 +270,11 @@ impl PrivateApt {
             .current_dir(self.dir.join("debs"))
             .stdin(Stdio::null())
             .output()
-            .with_context(|| format!("start {program}"))?;
+            .with_context(|| format!("failed to start {program}"))?;
         if !output.status.success() {
             // Without the options: they say nothing to the user.
             bail!(
-                "`{program} {}`: {}",
+                "`{program} {}` failed: {}",
                 arguments.join(" "),
                 String::from_utf8_lossy(&output.stderr).trim()
             );
@@ -281,14 +283,16 @@ impl PrivateApt {
     }
 
     fn update(&self, list: &str) -> Result<()> {
-        fs::write(self.dir.join("sources.list"), list).context("write the sources list")?;
+        fs::write(self.dir.join("sources.list"), list)
+            .context("failed to write the sources list")?;
         self.run("apt-get", &["-qq", "update"]).map(drop)
     }
 
     fn dependency(&self, metapackage: &str, prefix: &str) -> Result<(String, String)> {
         let depends = self.run("apt-cache", &["show", metapackage])?;
-        real_package(&depends, prefix)
-            .with_context(|| format!("{metapackage} depends on no {prefix}… there"))
+        real_package(&depends, prefix).with_context(|| {
+            format!("{metapackage} does not depend on any {prefix}… package in this suite")
+        })
     }
 
     fn download_one(&self, metapackage: &str, prefix: &str) -> Result<Download> {
@@ -313,7 +317,7 @@ impl PrivateApt {
         self.run("apt-get", &["-qq", "download", package])?;
         let mut debs = debs(&self.dir.join("debs"))?;
         debs.pop()
-            .with_context(|| format!("apt-get left no {package}"))
+            .with_context(|| format!("apt-get did not download {package}"))
     }
 
     /// As no package is installed here, everything they depend on is missing.
@@ -329,7 +333,7 @@ impl PrivateApt {
 /// The packages in a directory, by name.
 fn debs(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut debs: Vec<PathBuf> = fs::read_dir(directory)
-        .with_context(|| format!("list {}", directory.display()))?
+        .with_context(|| format!("failed to list {}", directory.display()))?
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|extension| extension == "deb"))
         .collect();

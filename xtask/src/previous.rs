@@ -22,17 +22,15 @@ pub fn build(workspace: &Workspace) -> Result<Option<PathBuf>> {
     let commit = &workspace.previous_release;
     if !has(workspace, commit) {
         say::warn(format_args!(
-            "this clone does not have the release before this one ({commit}), so no test runs both: \
-             `git fetch --unshallow` gets it"
+            "skipping the upgrade tests because this clone does not contain the previous release \
+             ({commit}): run `git fetch --unshallow` to fetch it"
         ));
         return Ok(None);
     }
     let entry = workspace
         .store
         .get_or_make("previous-release", &[commit], |entry| {
-            let _timed = say::timed(format_args!(
-                "building the release before this one ({commit})"
-            ));
+            let _timed = say::timed(format_args!("building the previous release ({commit})"));
             compile(workspace, commit, entry)
         })?;
     Ok(Some(entry.join("overlay")))
@@ -60,13 +58,13 @@ fn compile(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
         .env("CARGO_BUILD_BUILD_DIR", &workspace.build)
         // Else it would take the newest, which is of this release.
         .env("OVERLAY_BPF_OBJECT", kept::object(&source));
-    command::run(&mut cargo).context("build the release before this one")?;
+    command::run(&mut cargo).context("failed to build the previous release")?;
     for program in PROGRAMS {
         let built = root.join("target/debug").join(program);
         fs::copy(&built, directory.join(program))
-            .with_context(|| format!("copy {}", built.display()))?;
+            .with_context(|| format!("failed to copy {}", built.display()))?;
     }
-    fs::remove_dir_all(&root).with_context(|| format!("remove {}", root.display()))
+    fs::remove_dir_all(&root).with_context(|| format!("failed to remove {}", root.display()))
 }
 
 fn git(workspace: &Workspace) -> Command {
@@ -95,5 +93,5 @@ fn extract(workspace: &Workspace, commit: &str, directory: &Path) -> Result<()> 
     let mut tar = Command::new("tar");
     tar.arg("-xf").arg(&archive).arg("-C").arg(directory);
     command::run(&mut tar)?;
-    fs::remove_file(&archive).with_context(|| format!("remove {}", archive.display()))
+    fs::remove_file(&archive).with_context(|| format!("failed to remove {}", archive.display()))
 }

@@ -20,7 +20,7 @@ const SUITE: &str = "bookworm";
 /// The program, fetched once for all clones of this machine.
 pub fn fetch(workspace: &Workspace) -> Result<PathBuf> {
     let entry = workspace.store.get_or_make(PROGRAM, &[SUITE], |entry| {
-        let _timed = say::timed(format_args!("fetching {PROGRAM} of Debian {SUITE}"));
+        let _timed = say::timed(format_args!("fetching {PROGRAM} from Debian {SUITE}"));
         let download = entry.join("apt");
         let deb = mirror::download_package(SUITE, PACKAGE, &download)?;
         let root = download.join("root");
@@ -30,10 +30,11 @@ pub fn fetch(workspace: &Workspace) -> Result<PathBuf> {
                 .args([&deb, &root]),
         )?;
         fs::rename(root.join("usr/bin").join(PROGRAM), entry.join(PROGRAM))
-            .with_context(|| format!("find {PROGRAM} in {}", deb.display()))?;
-        fs::remove_dir_all(&download).with_context(|| format!("remove {}", download.display()))
+            .with_context(|| format!("failed to find {PROGRAM} in {}", deb.display()))?;
+        fs::remove_dir_all(&download)
+            .with_context(|| format!("failed to remove {}", download.display()))
     });
     Ok(entry
-        .with_context(|| format!("get {PROGRAM}"))?
+        .with_context(|| format!("failed to fetch {PROGRAM}"))?
         .join(PROGRAM))
 }

@@ -50,7 +50,7 @@ pub const VM: &[Tool] = &[
     Tool {
         probe: &["setpriv"],
         packages: &["util-linux"],
-        purpose: "ends the test VM when xtask ends",
+        purpose: "stops the test VM when xtask exits",
     },
 ];
 
@@ -64,7 +64,7 @@ pub const USER_MODE: &[Tool] = &[
     Tool {
         probe: &["unshare"],
         packages: &["util-linux"],
-        purpose: "ends all processes of a guest with it",
+        purpose: "stops all of a guest's processes when the guest exits",
     },
     Tool {
         probe: &["mount"],
@@ -74,7 +74,7 @@ pub const USER_MODE: &[Tool] = &[
     Tool {
         probe: &["setpriv"],
         packages: &["util-linux"],
-        purpose: "ends the guest when xtask ends",
+        purpose: "stops the guest when xtask exits",
     },
 ];
 
@@ -93,37 +93,37 @@ pub const KERNEL_BUILD: &[Tool] = &[
     Tool {
         probe: &["patch"],
         packages: &["patch"],
-        purpose: "changes the kernel's source",
+        purpose: "patches the kernel source",
     },
     Tool {
         probe: &["flex"],
         packages: &["flex"],
-        purpose: "reads the kernel's configuration",
+        purpose: "builds the kernel's configuration parser",
     },
     Tool {
         probe: &["bison"],
         packages: &["bison"],
-        purpose: "reads the kernel's configuration",
+        purpose: "builds the kernel's configuration parser",
     },
     Tool {
         probe: &["bc"],
         packages: &["bc"],
-        purpose: "computes constants of the kernel",
+        purpose: "computes constants during the kernel build",
     },
     Tool {
         probe: &["pahole"],
         packages: &["dwarves"],
-        purpose: "makes the kernel's BTF",
+        purpose: "generates the kernel's BTF",
     },
     Tool {
         probe: &["/usr/include/libelf.h"],
         packages: &["libelf-dev"],
-        purpose: "reads the kernel's BTF",
+        purpose: "lets the kernel build read ELF files and BTF",
     },
     Tool {
         probe: &["xz"],
         packages: &["xz-utils"],
-        purpose: "packs the kernel",
+        purpose: "compresses the kernel",
     },
 ];
 
@@ -132,22 +132,22 @@ pub const NETWORK: &[Tool] = &[
     Tool {
         probe: &["mount", "umount"],
         packages: &["mount"],
-        purpose: "small disks of the tests",
+        purpose: "mounts small file systems for tests",
     },
     Tool {
         probe: &["ip"],
         packages: &["iproute2"],
-        purpose: "links, namespaces, XFRM",
+        purpose: "configures interfaces, network namespaces and XFRM",
     },
     Tool {
         probe: &["tc"],
         packages: &["iproute2"],
-        purpose: "filters of test links",
+        purpose: "configures TC filters on test interfaces",
     },
     Tool {
         probe: &["bridge"],
         packages: &["iproute2"],
-        purpose: "stock VXLAN peers of the tests",
+        purpose: "configures standard Linux VXLAN peers for tests",
     },
     Tool {
         probe: &["ss"],
@@ -157,12 +157,12 @@ pub const NETWORK: &[Tool] = &[
     Tool {
         probe: &["nstat"],
         packages: &["iproute2"],
-        purpose: "what TCP has sent again",
+        purpose: "counts TCP retransmissions",
     },
     Tool {
         probe: &["script"],
         packages: &["bsdutils"],
-        purpose: "a terminal for `overlay top`",
+        purpose: "provides a terminal for tests of `overlay top`",
     },
     Tool {
         probe: &["nsenter"],
@@ -172,32 +172,32 @@ pub const NETWORK: &[Tool] = &[
     Tool {
         probe: &["unshare"],
         packages: &["util-linux"],
-        purpose: "namespaces of the kernel tests",
+        purpose: "creates namespaces for the kernel tests",
     },
     Tool {
         probe: &["setpriv"],
         packages: &["util-linux"],
-        purpose: "ends tests when xtask ends",
+        purpose: "stops tests when xtask exits",
     },
     Tool {
         probe: &["sysctl"],
         packages: &["procps"],
-        purpose: "compares settings before and after",
+        purpose: "reads kernel settings before and after a test",
     },
     Tool {
         probe: &["modprobe"],
         packages: &["kmod"],
-        purpose: "loads what the data plane needs",
+        purpose: "loads the kernel modules that the data plane needs",
     },
     Tool {
         probe: &["rmmod"],
         packages: &["kmod"],
-        purpose: "tests without a module",
+        purpose: "unloads kernel modules to test hosts that lack them",
     },
     Tool {
         probe: &["nft"],
         packages: &["nftables"],
-        purpose: "firewall rules of the tests",
+        purpose: "configures firewall rules for tests",
     },
     Tool {
         probe: &[
@@ -208,52 +208,52 @@ pub const NETWORK: &[Tool] = &[
             "iptables-legacy",
         ],
         packages: &["iptables"],
-        purpose: "the firewall of hosts that have not moved to nftables",
+        purpose: "tests hosts whose firewall uses iptables",
     },
     Tool {
         probe: &["ipvsadm"],
         packages: &["ipvsadm"],
-        purpose: "what services are compared with",
+        purpose: "provides a baseline for the load balancing benchmarks",
     },
     Tool {
         probe: &["iptables-restore"],
         packages: &["iptables"],
-        purpose: "what services are compared with",
+        purpose: "provides a baseline for the load balancing benchmarks",
     },
     Tool {
         probe: &["ethtool"],
         packages: &["ethtool"],
-        purpose: "offloads of test links",
+        purpose: "configures offloads on test interfaces",
     },
     Tool {
         probe: &["tcpdump"],
         packages: &["tcpdump"],
-        purpose: "captures of the underlay",
+        purpose: "captures underlay traffic",
     },
     Tool {
         probe: &["iperf3"],
         packages: &["iperf3"],
-        purpose: "traffic",
+        purpose: "generates test traffic",
     },
     Tool {
         probe: &["ping"],
         packages: &["iputils-ping"],
-        purpose: "traffic",
+        purpose: "generates test traffic",
     },
     Tool {
         probe: &["faketime"],
         packages: &["faketime"],
-        purpose: "the clock of the day on which a stored cluster was made",
+        purpose: "sets the clock to the date on which a stored test cluster was created",
     },
     Tool {
         probe: &["networkctl"],
         packages: &["systemd"],
-        purpose: "systemd-networkd, which must not delete our routes",
+        purpose: "tests that systemd-networkd does not delete the agent's routes",
     },
     Tool {
         probe: &["bpftool"],
         packages: &["bpftool"],
-        purpose: "inspects programs and maps",
+        purpose: "inspects BPF programs and maps",
     },
 ];
 
@@ -262,12 +262,12 @@ pub const BROWSER: &[Tool] = &[
     Tool {
         probe: &["chromium", "chromium-browser"],
         packages: &["chromium"],
-        purpose: "shows the page of `overlay web`",
+        purpose: "runs the web UI in tests",
     },
     Tool {
         probe: &["chromedriver"],
         packages: &["chromium-driver"],
-        purpose: "clicks and types in it",
+        purpose: "controls the browser in web UI tests",
     },
 ];
 
@@ -276,12 +276,12 @@ pub const BENCH: &[Tool] = &[
     Tool {
         probe: &["iptables"],
         packages: &["iptables"],
-        purpose: "the rules of Docker's data path",
+        purpose: "installs the rules of Docker's data path for benchmarks",
     },
     Tool {
         probe: &["wg"],
         packages: &["wireguard-tools"],
-        purpose: "keys and peers of WireGuard",
+        purpose: "configures WireGuard keys and peers for benchmarks",
     },
 ];
 
@@ -317,7 +317,7 @@ pub fn run(workspace: &Workspace) -> Result<()> {
             conda::REMEDY
         ));
     }
-    say::step("this machine has all that xtask needs");
+    say::step("setup is complete");
     Ok(())
 }
 
@@ -362,11 +362,14 @@ pub fn ensure(workspace: &Workspace, tools: &[Tool]) -> Result<()> {
                 )
             })
             .collect();
-        format!("this machine lacks\n{}", list.join("\n"))
+        format!(
+            "the following required tools are missing:\n{}\ncannot install them automatically",
+            list.join("\n")
+        )
     })?;
     if let Some(tool) = missing(&wanted).first() {
         bail!(
-            "installed {}, yet found no {}",
+            "installed the package {}, but still cannot find {}",
             tool.packages.join(" or "),
             tool.probe.join(" or ")
         );
@@ -382,17 +385,23 @@ pub fn install(choices: &[&[&str]]) -> Result<()> {
     let first = Vec::from_iter(first);
     let by_hand = format!("sudo apt-get install {}", first.join(" "));
     if command::find_program("apt-get").is_none() {
-        bail!("there is no apt here: install them with your distribution's package manager");
+        bail!(
+            "apt-get is not available: install the packages with your distribution's package \
+             manager"
+        );
     }
     if !is_root() {
-        bail!("not root, so nothing was installed; run\n  {by_hand}");
+        bail!("installing packages requires root; run:\n  {by_hand}");
     }
     let packages = match known(choices) {
         Some(packages) => packages,
         None => {
             apt_update()?;
             known(choices).with_context(|| {
-                format!("apt's sources offer none of these, even refreshed; try\n  {by_hand}")
+                format!(
+                    "apt cannot find all of the packages, even after `apt-get update`; check \
+                     your apt sources, then run:\n  {by_hand}"
+                )
             })?
         }
     };
@@ -411,9 +420,10 @@ pub fn install(choices: &[&[&str]]) -> Result<()> {
     }
     // The usual reasons are a list older than the mirror, and an earlier run that was interrupted.
     command::run(Command::new("dpkg").args(["--configure", "-a"]))
-        .context("finish what an interrupted installation has left")?;
+        .context("failed to complete an interrupted package installation")?;
     apt_update()?;
-    command::run(&mut install).with_context(|| format!("by hand: {by_hand}"))
+    command::run(&mut install)
+        .with_context(|| format!("failed to install packages (to try manually, run `{by_hand}`)"))
 }
 
 /// Installs the newest that the mirrors offer, whatever version is here and whatever the lists said.
@@ -426,7 +436,7 @@ pub fn upgrade(choices: &[&[&str]]) -> Result<()> {
 pub fn apt_update() -> Result<()> {
     say::step("apt-get update");
     command::run(apt_get().args(["-qq", "update"]))
-        .context("refresh apt's lists; is the network there?")
+        .context("failed to update apt's package lists (check the network connection)")
 }
 
 /// Of each group the first package with an installation candidate; `None` when

@@ -93,13 +93,16 @@ impl Store {
     /// Released by the kernel, however this process ends.
     fn lock(&self, kind: &str) -> Result<File> {
         fs::create_dir_all(&self.root)
-            .with_context(|| format!("create {}", self.root.display()))?;
+            .with_context(|| format!("failed to create {}", self.root.display()))?;
         let path = self.root.join(format!("{kind}.lock"));
-        let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
+        let file =
+            File::create(&path).with_context(|| format!("failed to create {}", path.display()))?;
         if file.try_lock().is_err() {
-            say::note(format_args!("waiting for another xtask that makes {kind}"));
+            say::note(format_args!(
+                "waiting for another xtask process to finish preparing {kind}"
+            ));
             file.lock()
-                .with_context(|| format!("lock {}", path.display()))?;
+                .with_context(|| format!("failed to lock {}", path.display()))?;
         }
         Ok(file)
     }

@@ -42,7 +42,9 @@ impl Version {
             verbose
                 .lines()
                 .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
-                .with_context(|| format!("`rustc -vV` has no line `{name}`:\n{verbose}"))
+                .with_context(|| {
+                    format!("the output of `rustc -vV` has no `{name}` line:\n{verbose}")
+                })
         };
         let llvm = field("LLVM version")?;
         Ok(Self {
@@ -51,7 +53,7 @@ impl Version {
                 .split('.')
                 .next()
                 .and_then(|major| major.parse().ok())
-                .with_context(|| format!("read the LLVM version `{llvm}`"))?,
+                .with_context(|| format!("failed to parse the LLVM version `{llvm}`"))?,
         })
     }
 
@@ -71,16 +73,17 @@ pub fn ensure(workspace: &Workspace) -> Result<Rust> {
         return Ok(rust);
     }
     let lock = workspace.lock()?;
-    say::step("no Rust toolchain here can build BPF programs; taking Debian's");
+    say::step("no installed Rust toolchain can build BPF programs; installing Debian's toolchain");
     for reason in &rejected {
         say::note(reason);
     }
-    let remedy = "either of these will do:\n  \
-         - rustup component add rust-src, and a bpf-linker with the LLVM of that toolchain\n  \
-         - Debian's packages rustc-web, rust-web-src";
+    let remedy = "install one of the following:\n  - the rust-src component (`rustup component add \
+         rust-src`) and a bpf-linker that uses the same LLVM version as that toolchain\n  - the \
+         Debian packages rustc-web and rust-web-src";
     setup::install(DEBIAN_PACKAGES).with_context(|| {
         format!(
-            "building BPF programs needs a Rust toolchain with the source of its library; {remedy}"
+            "building BPF programs requires a Rust toolchain with the standard library source; \
+             {remedy}"
         )
     })?;
     let debian = |rejected: &mut Vec<String>| {
@@ -91,7 +94,7 @@ pub fn ensure(workspace: &Workspace) -> Result<Rust> {
     if found.is_none() {
         // Lists as old as the machine's image offer the release's compiler, not the one of its updates.
         say::note(format_args!(
-            "{}; looking for a newer one",
+            "{}; checking for a newer toolchain",
             rejected.join("; ")
         ));
         setup::upgrade(DEBIAN_PACKAGES).context(remedy)?;
@@ -100,7 +103,7 @@ pub fn ensure(workspace: &Workspace) -> Result<Rust> {
     drop(lock);
     found.with_context(|| {
         format!(
-            "Debian's toolchain is installed and yet does not fit: {}; {remedy}",
+            "Debian's Rust toolchain is installed but cannot build the BPF programs: {}; {remedy}",
             rejected.join("; ")
         )
     })
@@ -151,7 +154,7 @@ fn examine(rustc: &Path, workspace: &Workspace) -> Result<Rust> {
     if version.is_old() {
         let (major, minor) = OLDEST;
         bail!(
-            "{} is older than {major}.{minor}, the oldest that builds this workspace",
+            "Rust {} is older than {major}.{minor}, the minimum version for this workspace",
             version.release
         );
     }
@@ -159,7 +162,7 @@ fn examine(rustc: &Path, workspace: &Workspace) -> Result<Rust> {
     let library = Path::new(sysroot.trim()).join("lib/rustlib/src/rust/library");
     if !library.join("core").is_dir() {
         bail!(
-            "no source of the standard library at {} (component rust-src)",
+            "the standard library source (component rust-src) is missing from {}",
             library.display()
         );
     }

@@ -73,7 +73,7 @@ fn fetch(
     packages: &[&str],
     finish: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<PathBuf> {
-    let what = format!("{} of Debian {suite}", packages[0]);
+    let what = format!("{} from Debian {suite}", packages[0]);
     let parts = [&[RECIPE, suite, target.debian()], packages].concat();
     let root = workspace.store.get_or_make(kind, &parts, |root| {
         let _timed = say::timed(format_args!("fetching {what}"));
@@ -83,15 +83,17 @@ fn fetch(
             symlink(Path::new("usr").join(merged), root.join(merged))?;
         }
         for deb in mirror::download_all(suite, target.debian(), packages, &download)? {
-            unpack_one(&deb, root).with_context(|| format!("unpack {}", deb.display()))?;
+            unpack_one(&deb, root)
+                .with_context(|| format!("failed to unpack {}", deb.display()))?;
         }
-        fs::remove_dir_all(&download).with_context(|| format!("remove {}", download.display()))?;
+        fs::remove_dir_all(&download)
+            .with_context(|| format!("failed to remove {}", download.display()))?;
         fs::create_dir_all(root.join("var"))?;
         let _none = fs::remove_dir(root.join("var/run"));
         symlink("/run", root.join("var/run"))?;
         finish(root)
     });
-    root.with_context(|| format!("get {what}"))
+    root.with_context(|| format!("failed to fetch {what}"))
 }
 
 /// Copies all that is in a directory into another.
@@ -107,13 +109,13 @@ fn furnish(root: &Path) -> Result<()> {
     for directory in DIRECTORIES {
         let directory = root.join(directory);
         fs::create_dir_all(&directory)
-            .with_context(|| format!("create {}", directory.display()))?;
+            .with_context(|| format!("failed to create {}", directory.display()))?;
     }
     for (name, text) in FILES {
         let file = root.join(name);
         // Some are links that lead out of here.
         let _none = fs::remove_file(&file);
-        fs::write(&file, text).with_context(|| format!("write {}", file.display()))?;
+        fs::write(&file, text).with_context(|| format!("failed to write {}", file.display()))?;
     }
     let verbs = ["", "-save", "-restore"];
     for name in verbs
@@ -121,9 +123,9 @@ fn furnish(root: &Path) -> Result<()> {
         .flat_map(|it| [format!("iptables{it}"), format!("ip6tables{it}")])
     {
         symlink("xtables-nft-multi", root.join("usr/sbin").join(&name))
-            .with_context(|| format!("link {name}"))?;
+            .with_context(|| format!("failed to link {name}"))?;
     }
-    image(root).context("make the image of the tests")
+    image(root).context("failed to build the container image for the tests")
 }
 
 fn unpack_one(deb: &Path, root: &Path) -> Result<()> {
@@ -132,17 +134,22 @@ fn unpack_one(deb: &Path, root: &Path) -> Result<()> {
         .arg(deb)
         .stdout(Stdio::piped())
         .spawn()
-        .context("start dpkg-deb")?;
+        .context("failed to start dpkg-deb")?;
     let mut tar = Command::new("tar");
     tar.args(["-x", "--keep-directory-symlink"])
         .args(LEFT_OUT.map(|name| format!("--exclude=./usr/share/{name}")))
         .arg("-C")
         .arg(root)
-        .stdin(archive.stdout.take().context("no output of dpkg-deb")?);
+        .stdin(
+            archive
+                .stdout
+                .take()
+                .context("failed to open the standard output of dpkg-deb")?,
+        );
     let unpacked = command::run(&mut tar);
-    let status = archive.wait().context("wait for dpkg-deb")?;
+    let status = archive.wait().context("failed to wait for dpkg-deb")?;
     unpacked?;
-    ensure!(status.success(), "dpkg-deb ended with {status}");
+    ensure!(status.success(), "dpkg-deb failed ({status})");
     Ok(())
 }
 

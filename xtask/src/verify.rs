@@ -14,10 +14,10 @@ use crate::{build, command, say, setup, table};
 /// Arguments of `verify`.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// VM kernels to verify on, besides the running kernel
+    /// VM kernels to verify on, in addition to the running kernel
     #[arg(long, value_enum, default_value_t = vm::Choice::All, value_name = "VERSION")]
     kernel: vm::Choice,
-    /// Leave the running kernel out
+    /// Skip the running kernel
     #[arg(long)]
     vm_only: bool,
     #[command(flatten)]
@@ -71,7 +71,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
             result: here(Command::new(program).args(arguments)),
         });
     } else if !vm_only {
-        say::warn("not root: the running kernel is left out");
+        say::warn("not running as root: skipping the running kernel");
     }
     for &kernel in kernel.kernels() {
         let result = Guest::boot(workspace, &vm::Options::new(kernel))
@@ -85,7 +85,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
     let refused = refusals(&columns);
     if !refused.is_empty() {
         bail!(
-            "not every program loads everywhere:\n{}",
+            "verification failed on at least one kernel:\n{}",
             refused.join("\n")
         );
     }
@@ -96,7 +96,7 @@ fn here(command: &mut Command) -> Result<Vec<Report>> {
     let output = command
         .stdin(Stdio::null())
         .output()
-        .with_context(|| format!("start `{}`", command::display(command)))?;
+        .with_context(|| format!("failed to start `{}`", command::display(command)))?;
     judge(output.status.success(), &output.stdout, &output.stderr)
 }
 
@@ -128,12 +128,13 @@ fn parse(json: &str) -> Result<Vec<Report>> {
         .lines()
         .filter(|line| !line.trim().is_empty())
         .map(|line| {
-            serde_json::from_str(line)
-                .with_context(|| format!("read the line `{line}` of `overlay dataplane verify`"))
+            serde_json::from_str(line).with_context(|| {
+                format!("failed to parse the line `{line}` from `overlay dataplane verify`")
+            })
         })
         .collect::<Result<_>>()?;
     if reports.is_empty() {
-        bail!("`overlay dataplane verify` named no program");
+        bail!("`overlay dataplane verify` reported no BPF programs");
     }
     Ok(reports)
 }

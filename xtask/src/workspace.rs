@@ -44,13 +44,15 @@ impl Workspace {
         if let Some(dir) = std::env::var_os("CARGO_MANIFEST_DIR") {
             cargo.current_dir(dir);
         }
-        let json = command::capture(&mut cargo).context("ask cargo where the workspace is")?;
+        let json =
+            command::capture(&mut cargo).context("failed to locate the workspace with cargo")?;
         let Metadata {
             workspace_root,
             target_directory,
             build_directory,
             metadata,
-        } = serde_json::from_str(&json).context("read the answer of `cargo metadata`")?;
+        } = serde_json::from_str(&json)
+            .context("failed to parse the output of `cargo metadata`")?;
         Ok(Self {
             store: Store::find(&target_directory.join("xtask/store")),
             root: workspace_root,
@@ -93,12 +95,13 @@ impl Workspace {
     pub fn lock(&self) -> Result<File> {
         let path = self.cache().join("lock");
         fs::create_dir_all(self.cache())
-            .with_context(|| format!("create {}", self.cache().display()))?;
-        let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
+            .with_context(|| format!("failed to create {}", self.cache().display()))?;
+        let file =
+            File::create(&path).with_context(|| format!("failed to create {}", path.display()))?;
         if file.try_lock().is_err() {
-            say::note("waiting for another xtask that is setting up this workspace");
+            say::note("waiting for another xtask process to finish setting up this workspace");
             file.lock()
-                .with_context(|| format!("lock {}", path.display()))?;
+                .with_context(|| format!("failed to lock {}", path.display()))?;
         }
         Ok(file)
     }
@@ -109,11 +112,12 @@ impl Workspace {
 pub fn make_dir_atomically(to: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let partial = beside(to, "partial");
     remove_dir(&partial)?;
-    fs::create_dir_all(&partial).with_context(|| format!("create {}", partial.display()))?;
+    fs::create_dir_all(&partial)
+        .with_context(|| format!("failed to create {}", partial.display()))?;
     fill(&partial)?;
     remove_dir(to)?;
     fs::rename(&partial, to)
-        .with_context(|| format!("rename {} to {}", partial.display(), to.display()))
+        .with_context(|| format!("failed to rename {} to {}", partial.display(), to.display()))
 }
 
 /// Writes `to` by way of a temporary file and a rename, and only when that
@@ -123,12 +127,12 @@ pub fn write_if_changed(to: &Path, bytes: &[u8]) -> Result<bool> {
         return Ok(false);
     }
     if let Some(dir) = to.parent() {
-        fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+        fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     }
     let partial = beside(to, &format!("partial.{}", std::process::id()));
-    fs::write(&partial, bytes).with_context(|| format!("write {}", partial.display()))?;
+    fs::write(&partial, bytes).with_context(|| format!("failed to write {}", partial.display()))?;
     fs::rename(&partial, to)
-        .with_context(|| format!("rename {} to {}", partial.display(), to.display()))?;
+        .with_context(|| format!("failed to rename {} to {}", partial.display(), to.display()))?;
     Ok(true)
 }
 
@@ -143,7 +147,7 @@ fn beside(path: &Path, suffix: &str) -> PathBuf {
 fn remove_dir(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", dir.display()))
+            Err(error).with_context(|| format!("failed to remove {}", dir.display()))
         }
         _ => Ok(()),
     }
