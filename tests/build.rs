@@ -6,8 +6,8 @@ fn main() {
     let has = |feature: &str| std::env::var_os(format!("CARGO_FEATURE_{feature}")).is_some();
     if has("DEFAULT") && !has("KERNEL") {
         println!(
-            "cargo:warning=without the kernel tests: `cargo xtask test` runs them, with the programs, \
-             the privileges and the kernels that they need"
+            "cargo:warning=the kernel tests are not included in this build: run `cargo xtask test`, \
+             which sets up the tools, privileges and kernels that they need"
         );
     }
 }

@@ -49,7 +49,7 @@ fn a_service_costs_little_and_less_than_the_kernels() -> Result<()> {
     let with = costs("by a service", &by_service(ours.ends()?))?;
     let mut missed = Vec::new();
     for (what, ratio, least) in [
-        // The goal is 0.97: docs/development/benchmarks/README.md.
+        // Regression limits. The results are in docs/development/benchmarks/README.md ("Services").
         ("connections, against none", without[0] / with[0], 0.94),
         ("connections, against IPVS", ipvs[0] / with[0], 1.2),
         ("connections, against iptables", iptables[0] / with[0], 1.3),

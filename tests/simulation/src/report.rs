@@ -47,8 +47,11 @@ fn s(duration: Duration) -> String {
 }
 
 impl GossipReport {
-    pub const HEAD: &'static str = "| nodes | cold start | bytes for it, per node | idle, bytes per node and second \
-         | change to all, median | worst | crash known by one | by all | healed: records | members |\n\
+    pub const HEAD: &'static str = "| Nodes | Cold start, time | Cold start, traffic per node \
+         | Idle traffic per node (B/s) | Change reaches all nodes, median \
+         | Change reaches all nodes, worst | Crash detected by the first node \
+         | Crash detected by all nodes | Partition recovery, records \
+         | Partition recovery, membership |\n\
          |--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
 
     pub fn idle(&self) -> f64 {
@@ -93,8 +96,9 @@ impl GossipReport {
 }
 
 impl RotationReport {
-    pub const HEAD: &'static str = "| nodes | all staged | old epoch removed | acknowledgements sent | their bytes \
-         | digest bytes | eviction | lost |\n|--:|--:|--:|--:|--:|--:|--:|--:|";
+    pub const HEAD: &'static str = "| Nodes | New epoch staged on all nodes | Old epoch removed \
+         | Acknowledgments sent per node | Acknowledgment bytes per node | Digest bytes per node \
+         | Eviction | Packets lost |\n|--:|--:|--:|--:|--:|--:|--:|--:|";
 
     /// A row below [`Self::HEAD`], in Markdown.
     pub fn row(&self) -> String {

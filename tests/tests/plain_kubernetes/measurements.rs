@@ -1,4 +1,5 @@
-//! What the pod network costs. docs/kubernetes.md has the figures.
+//! Measures the overhead of the pod network. The results are in
+//! docs/development/benchmarks/README.md, under "Kubernetes".
 
 use std::{
     fmt::Write as _,
