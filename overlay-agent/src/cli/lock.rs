@@ -17,7 +17,7 @@ pub struct UnlockArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct KeyArguments {
-    /// Generate a new unlock key. The old key stops working immediately
+    /// Generate a new unlock key for this manager. The old key stops working immediately
     #[arg(long)]
     rotate: bool,
     /// Print only the key
@@ -27,7 +27,8 @@ pub struct KeyArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct AutolockArguments {
-    /// Whether each manager must be unlocked with `overlay unlock` after a restart
+    /// Whether this manager must be unlocked with `overlay unlock` after a restart. Each manager
+    /// has its own setting and its own key, so enable autolock on every manager
     #[arg(value_enum)]
     autolock: Switch,
     /// Print only the key
@@ -61,17 +62,17 @@ pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outc
     };
     if key.key.is_none() {
         return Err(Failure::Host(anyhow!(if key.autolock {
-            "autolock is on, but the cluster does not store the unlock key: use your saved copy, \
-             or run `overlay unlock-key --rotate` to generate a new key"
+            "autolock is on, but this manager does not store its unlock key: use your saved \
+             copy, or run `overlay unlock-key --rotate` to generate a new key"
         } else {
-            "autolock is off, so there is no unlock key: run `overlay autolock on` to generate \
-             one"
+            "autolock is off, so this manager has no unlock key: run `overlay autolock on` to \
+             generate one"
         })));
     }
     if arguments.rotate && !arguments.quiet {
         context
             .terminal
-            .line("Rotated the managers' unlock key.\n")?;
+            .line("Rotated this manager's unlock key.\n")?;
     }
     print(context, &key, arguments.quiet)
 }
@@ -87,9 +88,10 @@ pub async fn autolock(
         .await?;
     if !arguments.quiet {
         context.terminal.line(if on {
-            "Autolock is on.\n"
+            "Autolock is on for this manager. Each manager has its own setting and its own key, so \
+             run `overlay autolock on` on every manager.\n"
         } else {
-            "Autolock is off."
+            "Autolock is off for this manager."
         })?;
     }
     print(context, &key, arguments.quiet)

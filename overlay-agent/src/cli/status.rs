@@ -126,8 +126,9 @@ fn render(status: &Status, now: Time) -> String {
             row(
                 "Outdated",
                 &format!(
-                    "{}: until these nodes are upgraded, endpoint labels are not shared between \
-                     nodes and network descriptions cannot be set",
+                    "{}: until these nodes are upgraded, you cannot use services, subnets behind \
+                     endpoints or network descriptions, endpoint labels are not shared between \
+                     nodes, and cluster-wide queries get no data from these nodes",
                     nodes.outdated.join(", ")
                 ),
             );

@@ -533,7 +533,10 @@ async fn keys_and_tokens_are_printed_where_that_is_asked_for() {
         format!("{UNLOCK_KEY}\n")
     );
     assert!(good(&running, "autolock on").await.contains(UNLOCK_KEY));
-    assert_eq!(good(&running, "autolock off").await, "Autolock is off.\n");
+    assert_eq!(
+        good(&running, "autolock off").await,
+        "Autolock is off for this manager.\n"
+    );
     assert_eq!(
         running.fake.take_asked(),
         [

@@ -103,7 +103,7 @@ fn unsupported(arguments: &Arguments) -> Option<String> {
     if arguments.internal {
         return refused(
             "internal",
-            "networks have no outbound access by default, so omit this flag",
+            "to create a network without outbound access, use `--opt egress=false`",
         );
     }
     if arguments.ingress {
@@ -353,7 +353,7 @@ mod tests {
             ("-o secure n", "unknown option `secure`"),
             ("--driver bridge n", "docker network create"),
             ("--driver weave n", "use `overlay`"),
-            ("--internal n", "no outbound access"),
+            ("--internal n", "use `--opt egress=false`"),
             ("--ingress n", "routing mesh"),
             ("--ipv6 n", "--subnet"),
             ("--scope local n", "whole cluster"),
