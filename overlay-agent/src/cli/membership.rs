@@ -50,7 +50,7 @@ pub struct InitArguments {
     advertise: Vec<IpAddr>,
     #[command(flatten)]
     place: Place,
-    /// Require managers to be unlocked with `overlay unlock` after a restart
+    /// Require this manager to be unlocked with `overlay unlock` after a restart
     #[arg(long)]
     autolock: bool,
     /// Time between key rotations, from 10m to 7d [default: 12h]
@@ -183,9 +183,9 @@ pub fn how_to_join(role: Role, token: &SecretText, managers: &[SocketAddr]) -> S
 
 pub fn how_to_unlock(key: &SecretText) -> String {
     format!(
-        "To unlock a manager after it restarts, run `overlay unlock` and provide the following \
-         key:\n\n    {}\n\nStore this key in a password manager. Without it, you cannot restart \
-         a manager.\n",
+        "To unlock this manager after it restarts, run `overlay unlock` and provide the following \
+         key:\n\n    {}\n\nStore this key in a password manager. Without it, you cannot unlock \
+         this manager.\n",
         key.expose()
     )
 }

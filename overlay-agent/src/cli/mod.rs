@@ -179,9 +179,9 @@ enum Command {
     Ca(backup::Ca),
     /// Unlock this manager after a restart
     Unlock(lock::UnlockArguments),
-    /// Show or rotate the key that unlocks managers
+    /// Rotate this manager's unlock key with `--rotate`. The current key is not stored and cannot be shown
     UnlockKey(lock::KeyArguments),
-    /// Set whether managers must be unlocked after a restart
+    /// Set whether this manager must be unlocked after a restart
     Autolock(lock::AutolockArguments),
     /// Confirm that the clock is correct, so that the managers resume after the cluster was shut
     /// down for more than a week

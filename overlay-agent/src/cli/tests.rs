@@ -325,11 +325,11 @@ on standard input:
 
 To add a manager, run `overlay token show manager` and follow the instructions.
 
-To unlock a manager after it restarts, run `overlay unlock` and provide the following key:
+To unlock this manager after it restarts, run `overlay unlock` and provide the following key:
 
     {UNLOCK_KEY}
 
-Store this key in a password manager. Without it, you cannot restart a manager.
+Store this key in a password manager. Without it, you cannot unlock this manager.
 ",
             "c1".repeat(16),
             "0a".repeat(16)
