@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 
@@ -11,6 +12,8 @@ use crate::{bpf, build, command, ipsec, say, setup};
 
 /// The example of the crate `tests` that is the demo.
 const DEMO: &str = "overlay-demo";
+/// Unoptimized agents are slow on an emulated CPU.
+const QEMU_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Arguments of `demo`.
 #[derive(Debug, clap::Args)]
@@ -101,7 +104,14 @@ fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<
         }
     }
     vm::fetch(workspace, kernel)?;
-    Ok(Some(vm::Options::new(kernel)))
+    say::note(
+        "the guest runs in QEMU. Without KVM, the demo takes several minutes there; \
+         `cargo xtask kernel --kernel 6.12` builds a kernel that runs it in less than one",
+    );
+    Ok(Some(vm::Options {
+        timeout: QEMU_TIMEOUT,
+        ..vm::Options::new(kernel)
+    }))
 }
 
 /// Builds the agent, the CLI and the demo in one cargo run, and returns their directory.

@@ -1,4 +1,4 @@
-//! Where a test binary must hold. What this machine lacks is not skipped: a guest has it.
+//! Where a test binary must hold. A test that needs a kernel feature which this machine lacks runs in a guest.
 
 use std::fmt;
 

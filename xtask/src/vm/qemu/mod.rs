@@ -122,6 +122,8 @@ fn arguments(qemu: &mut Command, options: &Options, parts: &Parts<'_>, console: 
         ))
         .args(["-m", &format!("{memory}M")])
         .args(parts.accel.arguments(options));
+    // QEMU translates code again for each address at which it runs, so address randomization slows down every process.
+    let layout = if options.icount { "" } else { " norandmaps" };
     qemu.arg("-kernel")
         .arg(&parts.image.vmlinuz)
         .arg("-initrd")
@@ -129,7 +131,7 @@ fn arguments(qemu: &mut Command, options: &Options, parts: &Parts<'_>, console: 
         .arg("-append")
         .arg(format!(
             // A kernel that is broken must not go on testing.
-            "console=ttyS0 quiet panic=-1 oops=panic mitigations=off {}",
+            "console=ttyS0 quiet panic=-1 oops=panic mitigations=off{layout} {}",
             parts.kernel_arguments
         ));
     qemu.arg("-chardev")
