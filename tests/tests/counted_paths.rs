@@ -27,7 +27,7 @@ struct Kept {
 #[test]
 fn no_path_has_become_longer() -> Result<()> {
     if std::env::var_os("OVERLAY_COUNTED").is_none() {
-        eprintln!("left out: `cargo xtask test` runs this where time counts instructions");
+        eprintln!("skipped: `cargo xtask test` runs this where time counts instructions");
         return Ok(());
     }
     let kept: Kept = serde_json::from_str(include_str!("../counted_costs.json"))

@@ -644,7 +644,7 @@ fn the_xdp_program_of_others_is_named_and_left_alone() {
 fn our_tc_programs_run_before_those_of_others() {
     bed("order", |bed| {
         if !bpf::supports_tcx().unwrap() {
-            eprintln!("left out: no TCX before 6.6, and clsact orders by priority");
+            eprintln!("skipped: no TCX before 6.6, and clsact orders by priority");
             return;
         }
         let other = || {
@@ -704,7 +704,7 @@ fn a_pin_directory_serves_one_namespace() {
     bed("netns", |bed| {
         let mut bpf = bed.load(TcHook::Auto);
         if !bpf.uses_tcx() {
-            eprintln!("left out: clsact filters have no pins");
+            eprintln!("skipped: clsact filters have no pins");
             return;
         }
         ip("link add ep0 index 77 type veth peer name ep1");

@@ -199,13 +199,16 @@ fn bpf(found: &Findings) -> Check {
 
 fn tcx(found: &Findings) -> Check {
     if found.tcx {
-        ok("TCX", "available: BPF programs are replaced atomically")
+        ok(
+            "TCX",
+            "available: BPF programs are attached as pinned links",
+        )
     } else {
         bad(
             Verdict::Warn,
             "TCX",
             "not available (added in Linux 6.6): BPF programs are attached with clsact instead",
-            "use Linux 6.6 or later for atomic updates of attached BPF programs",
+            "use Linux 6.6 or later, where `tc` commands cannot remove the BPF programs",
         )
     }
 }

@@ -137,7 +137,7 @@ impl Harness {
             std::env::var_os("OVERLAY_BIN").is_none(),
             "cannot test the programs: {missing}"
         );
-        eprintln!("left out: {missing}; `cargo xtask test`, as root, does what is needed");
+        eprintln!("skipped: {missing}; `cargo xtask test`, as root, does what is needed");
         Some(missing)
     }
 

@@ -331,7 +331,7 @@ fn program_that_keeps_its_socket_hears_of_endpoints_as_they_come_and_go() {
     inside(|| async {
         if !has_filter() {
             println!(
-                "left out: connection tracking forgets no flows by destination before Linux 6.9"
+                "skipped: connection tracking forgets no flows by destination before Linux 6.9"
             );
             return;
         }

@@ -141,13 +141,7 @@ fn clicks_show_the_rates(browser: &Browser) -> Result<()> {
     shows_rate(browser, "To node-2", 8.0)?;
     browser.shows(
         "#details",
-        &[
-            " ms",
-            "0%",
-            "1450 bytes",
-            "client ↔ orders",
-            "--opt encrypted",
-        ],
+        &[" ms", "0%", "1450 bytes", "client ↔ orders", "--encrypted"],
         SOON,
     )?;
     browser.picture("running-line")?;

@@ -148,8 +148,8 @@ pub struct Nodes {
     pub ready: usize,
     pub down: usize,
     pub drained: usize,
-    /// Names of those whose release is too old for labels of endpoints and descriptions of networks. Nobody has these until
-    /// they are updated.
+    /// Names of nodes whose release predates replicated records. Endpoint labels, network descriptions, services and
+    /// subnets behind endpoints are unavailable in the whole cluster until these nodes are upgraded.
     #[serde(default)]
     pub outdated: Vec<String>,
 }

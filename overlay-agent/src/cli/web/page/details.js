@@ -191,7 +191,7 @@ function ofLine({ overview }, line) {
   const plain = {
     severity: "warning",
     message: "This traffic is not encrypted.",
-    remedy: "to encrypt it, recreate the networks with `--opt encrypted`",
+    remedy: "to encrypt it, recreate the networks with `--encrypted`",
   };
   return [
     title(

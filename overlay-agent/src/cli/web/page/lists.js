@@ -84,7 +84,7 @@ export const LISTS = {
         "Labels",
       ],
       order: 0,
-      empty: "No networks yet. To create one, run: overlay network create --opt encrypted NAME",
+      empty: "No networks yet. To create one, run: overlay network create --encrypted NAME",
       rows: inventory.networks.map((network) => ({
         key: network.name,
         cells: [
