@@ -32,6 +32,7 @@ mod kernel_netlink;
 mod kernel_programs;
 mod kernel_verified_insns;
 mod plain_addresses;
+mod plain_agent_binaries;
 mod plain_cluster;
 mod plain_cni;
 mod plain_drift;

@@ -489,7 +489,7 @@ mod tests {
 
     use super::*;
 
-    /// Parts of every Debian (coreutils, bash, dpkg, tar and gzip are essential packages), and subcommands of
+    /// Parts of every Debian (coreutils, bash, dpkg, grep, tar and gzip are essential packages), and subcommands of
     /// `overlay` that tests run by a method of the same name. `systemd-analyze` and `systemctl` are used only where they exist.
     const NO_TOOLS: &[&str] = &[
         "apt-get",
@@ -498,6 +498,7 @@ mod tests {
         "chroot",
         "chmod",
         "find",
+        "grep",
         "systemctl",
         "dpkg",
         "getent",

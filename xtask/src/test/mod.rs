@@ -453,3 +453,15 @@ fn prepare(workspace: &Workspace, targets: &[Target], root: bool) -> Result<()> 
     setup::ensure(workspace, setup::NETWORK)?;
     bpf::build(workspace, false)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_test_that_is_skipped_without_deno_exists() {
+        let (module, name) = DENO_TEST.split_once("::").unwrap();
+        let source = std::fs::read_to_string(format!("../tests/tests/{module}/mod.rs")).unwrap();
+        assert!(source.contains(&format!("fn {name}(")), "{DENO_TEST}");
+    }
+}
