@@ -21,12 +21,15 @@ fn reference() -> String {
         (HEADING, ProblemCode::ALL),
         ("\n## Event codes\n", EventCode::ALL),
     ] {
-        let _ = writeln!(text, "{heading}\n| code | scope | meaning |\n|---|---|---|");
+        let _ = writeln!(
+            text,
+            "{heading}\n| code | what the message can reveal (scope) | meaning |\n|---|---|---|"
+        );
         for row in rows {
             let scope = match row.scope {
-                Scope::Node => "node",
-                Scope::Subjects => "subjects",
-                Scope::Any => "any",
+                Scope::Node => "no network details (node)",
+                Scope::Subjects => "networks in `subjects` (subjects)",
+                Scope::Any => "any network (any)",
             };
             let _ = writeln!(text, "| `{}` | {scope} | {} |", row.name, row.meaning);
         }

@@ -34,85 +34,85 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// A header extends beyond the end of the frame.
+    /// The packet is too short to contain its own headers.
     TooShort = 1, "truncated frame";
-    /// The inner frame has an 802.1Q or 802.1ad VLAN tag. RFC 7348 section 6.1 recommends discarding such frames.
+    /// A container's Ethernet frame has a VLAN tag (802.1Q or 802.1ad). Overlay networks do not carry VLAN-tagged frames, as RFC 7348 section 6.1 recommends.
     VlanTag = 2, "inner VLAN tag";
-    /// The source MAC address is a multicast or broadcast address (its group bit is set).
+    /// The source MAC address is a multicast or broadcast address, which is never a valid sender.
     SourceMacMulticast = 3, "multicast source MAC";
-    /// The BPF program ran on a device that has no entry in the `local_ports` map.
+    /// The packet came from an interface that is not registered as a container interface (endpoint) on this node. The interface has no entry in the BPF map `local_ports`.
     UnknownPort = 4, "device does not belong to an endpoint";
-    /// The `networks` map has no entry for the VNI, so this node drops the network's traffic (the network is closed).
-    UnknownNetwork = 5, "VNI not configured on this node";
+    /// The packet's VXLAN network ID (VNI) belongs to a network that this node does not have or has closed because of a problem. `overlay status` lists closed networks.
+    UnknownNetwork = 5, "network (VNI) not configured on this node";
     /// A container sent a frame with a source MAC address other than its own.
     SpoofedMac = 6, "source MAC is not the endpoint's";
     /// The source IP address, or the sender address in an ARP or Neighbor Discovery message, is not assigned to the sending endpoint.
     SpoofedAddress = 7, "source address is not the endpoint's";
-    /// A peer sent a frame whose source endpoint is not on that peer.
+    /// Another node sent a frame with the source address of a container that does not run on that node.
     SourceNotOwned = 8, "peer does not own the source endpoint";
-    /// A peer sent a frame for a network (VNI) in which that peer has no endpoint.
+    /// Another node sent a frame for a network in which that node has no container interface (endpoint).
     NotMember = 9, "peer does not share the network";
-    /// No endpoint in the network has the destination MAC or IP address.
+    /// No container interface (endpoint) in the network has the destination MAC or IP address.
     UnknownDestination = 10, "unknown unicast destination";
-    /// The network does not replicate broadcast and multicast frames, or this kind of frame is never replicated.
-    MulticastNotReplicated = 11, "broadcast or multicast not replicated";
-    /// No endpoint in the network has the address requested by ARP or Neighbor Discovery.
-    UnknownNeighbour = 12, "ARP or ND target unknown";
-    /// A peer sent a frame for an endpoint that is not on this node.
+    /// A broadcast or multicast frame was not forwarded. Either the network was created without `--opt replicate`, or this kind of frame is never forwarded.
+    MulticastNotReplicated = 11, "broadcast or multicast not forwarded";
+    /// A container used ARP or IPv6 Neighbor Discovery to look up an IP address that no container in the network has.
+    UnknownNeighbour = 12, "ARP or IPv6 neighbour lookup for an unknown address";
+    /// Another node sent a frame for a container that is not on this node.
     DestinationNotLocal = 13, "destination endpoint is not on this node";
-    /// The node that hosts the destination endpoint has no entry in the `peers` map.
-    NoPeer = 14, "peer entry missing";
-    /// The network is encrypted, but this node has no live outbound security association (SA) for the peer.
-    NoOutboundSa = 15, "no live outbound SA (barrier 1)";
-    /// A frame of an unencrypted network could not be sent, because the underlay has no route to the peer or no resolved neighbour entry.
+    /// The destination container is on a node to which this node has no tunnel. That node has no entry in the BPF map `peers`.
+    NoPeer = 14, "no tunnel to the destination node";
+    /// The network is encrypted, but this node has no usable IPsec key (security association) for sending to the destination node. The packet was dropped so that it does not leave the host unencrypted.
+    NoOutboundSa = 15, "no encryption key for the destination node";
+    /// A frame of an unencrypted network could not be sent, because this host has no route to the destination node or has not resolved the MAC address of the next hop.
     NoRoute = 16, "no route or neighbour to the peer";
-    /// The encapsulated packet would exceed the path MTU. An ICMP error was returned to the container.
+    /// With the tunnel headers added, the packet would exceed the MTU of the path to the destination node. An ICMP error was returned to the container.
     FrameTooBig = 17, "frame exceeds the path MTU";
-    /// The kernel failed to add space for the outer headers.
-    EncapFailed = 18, "failed to add the outer headers";
-    /// The kernel failed to remove the outer headers.
-    DecapFailed = 19, "failed to remove the outer headers";
-    /// A GSO packet with `gso_segs = 0` was about to enter XFRM (kernel IPsec), where encrypting it would reuse a nonce.
-    GsoSegsZero = 20, "GSO packet without a segment count";
-    /// A local process, not the `endpoint_tx` program, created a packet for the overlay's VXLAN port or an ESP packet with one of the overlay's SPIs.
-    LocalInjection = 21, "locally injected underlay packet";
-    /// A packet that does not belong to the overlay appeared on `ovl-hop`, `ovl-in`, `ovl-xfrm` or `ovl-gro`.
+    /// The kernel failed to add the tunnel (VXLAN) headers to an outgoing packet.
+    EncapFailed = 18, "failed to add the tunnel headers";
+    /// The kernel failed to remove the tunnel (VXLAN) headers from a received packet.
+    DecapFailed = 19, "failed to remove the tunnel headers";
+    /// A large packet that the kernel splits later (GSO) did not specify its number of segments. IPsec would have reused a one-time value (nonce) to encrypt it, which breaks the encryption.
+    GsoSegsZero = 20, "large (GSO) packet without a segment count";
+    /// A process on this host sent a packet that imitates the overlay's own VXLAN or IPsec tunnel traffic. It was dropped so that local processes cannot inject traffic into overlay networks.
+    LocalInjection = 21, "tunnel packet forged by a local process";
+    /// A packet that does not belong to the overlay appeared on one of the overlay's internal interfaces (`ovl-hop`, `ovl-in`, `ovl-xfrm` or `ovl-gro`).
     ForeignTraffic = 22, "foreign traffic on an overlay device";
-    /// An unencrypted VXLAN packet with the VNI of an encrypted or unknown network was received or was about to be sent. This reason also counts packets that were marked for encryption but were about to leave the host without ESP.
-    CleartextEncryptedVni = 23, "cleartext VXLAN of an encrypted VNI (barrier 3)";
-    /// The packet is a fragment of a UDP datagram between tunnel endpoints (VTEPs). Overlay packets have the Don't Fragment flag and are never fragmented.
-    UnderlayFragment = 24, "fragment of an underlay datagram";
-    /// A VXLAN packet, or an ESP packet with one of the overlay's SPIs, came from an address that does not belong to a peer.
-    UnknownVtep = 25, "outer source is not a peer's VTEP";
-    /// A GSO packet was about to be encrypted with ESP over IPv6, where the kernel would reuse IVs across its segments. The packet should have been segmented earlier.
-    GsoOverIpv6 = 26, "unsegmented GSO packet for ESP over IPv6";
-    /// The outer IP header has options or extension headers. Overlay packets never have them.
-    OuterIpOptions = 27, "outer IP options or extension headers";
-    /// The length field of the outer UDP header does not match the payload length of the outer IP header.
-    BadUdpLength = 28, "outer UDP length does not match the IP length";
-    /// The VXLAN header lacks the I flag, or an outgoing packet has a reserved bit set (RFC 7348 section 5).
+    /// An unencrypted tunnel (VXLAN) packet of an encrypted or unknown network was received or was about to be sent. This reason also counts packets that were marked for encryption but were about to leave the host unencrypted.
+    CleartextEncryptedVni = 23, "cleartext packet of an encrypted or unknown network";
+    /// The packet is an IP fragment of a UDP datagram between two nodes. The overlay never fragments its tunnel packets, so it does not accept fragments.
+    UnderlayFragment = 24, "fragmented UDP packet between nodes";
+    /// A tunnel packet (VXLAN, or IPsec with one of the overlay's key identifiers) came from an IP address that does not belong to any node with which this node has a tunnel.
+    UnknownVtep = 25, "tunnel packet from an unknown host";
+    /// A large packet (GSO) should have been split into segments before it was encrypted for an IPv6 tunnel. The kernel would have reused a one-time value (IV) across the segments, which breaks the encryption.
+    GsoOverIpv6 = 26, "large (GSO) packet not split before IPsec over IPv6";
+    /// The IP header of a tunnel packet has options or extension headers. The overlay never sends such packets.
+    OuterIpOptions = 27, "tunnel packet with IP options or extension headers";
+    /// A tunnel packet is malformed: the length in its UDP header does not match the payload length in its IP header.
+    BadUdpLength = 28, "tunnel packet with a wrong UDP length";
+    /// The VXLAN header is malformed: the flag that marks the network ID as valid is missing, or an outgoing packet has a reserved bit set (RFC 7348 section 5).
     BadVxlanFlags = 29, "invalid VXLAN flags or reserved bits";
-    /// The packet has VNI 0, which no network uses.
-    VniZero = 30, "VNI 0";
-    /// A frame of an unencrypted network arrived through IPsec.
-    PlainInEsp = 31, "VNI of an unencrypted network inside IPsec";
-    /// The packet was decrypted by an SA that has the overlay's `if_id` but was not installed by the agent.
-    UnknownSa = 32, "unknown SA on the overlay's XFRM interface";
-    /// The SA that decrypted the packet belongs to one peer, but the outer source address is not that peer's.
-    SpoofedSpi = 33, "SPI does not belong to the outer source";
-    /// The outer header has the Congestion Experienced (CE) mark, but the inner packet is not ECN-capable (RFC 6040 section 4.2).
+    /// The packet has the VXLAN network ID (VNI) 0, which no network uses.
+    VniZero = 30, "invalid network ID (VNI 0)";
+    /// A packet arrived encrypted with IPsec, but belongs to an unencrypted network. Nodes never encrypt the traffic of such a network.
+    PlainInEsp = 31, "encrypted packet for an unencrypted network";
+    /// The packet arrived on the overlay's IPsec interface, but was decrypted with a key (security association) that the agent did not install. Other software may be using the same IPsec interface ID (`if_id`).
+    UnknownSa = 32, "decrypted with an IPsec key that is not the overlay's";
+    /// The packet was encrypted with the IPsec key of one node, but its source IP address is not that node's.
+    SpoofedSpi = 33, "IPsec key does not belong to the sending node";
+    /// A router marked the tunnel packet to signal congestion, but the container's packet inside does not support such marks (ECN). RFC 6040 section 4.2 requires dropping the packet, so that the sender slows down.
     EcnCongestion = 34, "congestion mark on a packet that is not ECN-capable";
-    /// The `config` map is empty or has a different ABI version.
+    /// The overlay's BPF programs are loaded but have no usable configuration. The BPF map `config` is empty or was written by an incompatible release.
     NotConfigured = 35, "data plane not configured";
-    /// The kernel failed to clone a broadcast or multicast frame for one of the targets in the flood list.
-    MulticastReplicationFailed = 36, "replication to some targets failed";
+    /// The kernel failed to copy a broadcast or multicast frame for one of its destinations, so that destination did not receive it.
+    MulticastReplicationFailed = 36, "broadcast or multicast not copied to all destinations";
     /// The packet is addressed to a port that the service does not have. An error was returned to the client.
     ServiceNoPort = 37, "service has no such port";
     /// The service has no backend, or none on a reachable node. An error was returned to the client.
     ServiceNoBackend = 38, "service has no backend";
     /// A TCP segment for a service belongs to an unknown connection, or the connection's backend was removed. A TCP reset was returned to the client.
     ServiceNoConnection = 39, "connection to a service has ended";
-    /// The `connections` map has no room for a new connection. An error was returned to the client. Existing connections are not affected.
+    /// The table of connections to services (the BPF map `connections`) is full, so a new connection was rejected with an error to the client. Existing connections are not affected.
     ServiceTableFull = 40, "service connection table is full";
 }
 

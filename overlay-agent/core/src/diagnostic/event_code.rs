@@ -8,25 +8,25 @@ super::code::codes! {
     pub struct EventCode {
         NODE_JOINED = "node_joined", Node, "A node joined the cluster.";
         NODE_REMOVED = "node_removed", Node, "A node left the cluster, or was removed or evicted.";
-        SELF_REMOVED = "self_removed", Node, "The managers removed or evicted this node.";
+        SELF_REMOVED = "self_removed", Node, "The managers removed or evicted this node from the cluster.";
         NETWORK_CREATED = "network_created", Subjects, "A network was created.";
         NETWORK_REMOVED = "network_removed", Subjects, "A network was removed.";
-        ENDPOINT_ATTACHED = "endpoint_attached", Subjects, "An endpoint was attached on this node.";
-        ENDPOINT_DETACHED = "endpoint_detached", Subjects, "An endpoint was detached on this node.";
-        ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "This node rejected an endpoint that another node announced.";
+        ENDPOINT_ATTACHED = "endpoint_attached", Subjects, "A container interface (endpoint) on this node was attached to a network.";
+        ENDPOINT_DETACHED = "endpoint_detached", Subjects, "A container interface (endpoint) on this node was detached from a network.";
+        ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "This node ignored a container interface (endpoint) that another node announced, for example because that node may not use the address.";
         SERVICE_CREATED = "service_created", Subjects, "A service was created.";
         SERVICE_UPDATED = "service_updated", Subjects, "A service was changed.";
         SERVICE_REMOVED = "service_removed", Subjects, "A service was removed.";
-        BACKEND_CHANGED = "backend_changed", Subjects, "A backend of a service changed its state.";
-        EPOCH_STAGED = "epoch_staged", Node, "A key rotation started.";
-        EPOCH_ACTIVATED = "epoch_activated", Node, "Traffic moved to the keys of a new epoch.";
-        EPOCH_RETIRED = "epoch_retired", Node, "The keys of an old epoch were destroyed.";
-        PROBLEM_RAISED = "problem_raised", Any, "A problem appeared. The field `problem` has its code.";
-        PROBLEM_SOLVED = "problem_solved", Any, "A problem disappeared. The field `problem` has its code.";
-        ALARM_RAISED = "alarm_raised", Any, "A problem that needs an operator appeared. The field `problem` has its code.";
-        UNDERLAY_CHANGED = "underlay_changed", Node, "A route, a device or the use of XDP changed in the underlay.";
-        KERNEL_STATE_CHANGED = "kernel_state_changed", Any, "Other software changed the overlay's kernel objects, or added conflicting ones.";
-        KERNEL_STATE_REPAIRED = "kernel_state_repaired", Any, "The agent restored one of its kernel objects.";
-        PACKETS_DROPPED = "packets_dropped", Any, "The BPF programs dropped packets. The field `name` has the drop reason.";
+        BACKEND_CHANGED = "backend_changed", Subjects, "The state of a service's backend changed. The state determines whether the backend receives new connections.";
+        EPOCH_STAGED = "epoch_staged", Node, "A key rotation started. Nodes install the new encryption keys, but still send with the old ones.";
+        EPOCH_ACTIVATED = "epoch_activated", Node, "Traffic switched to the new encryption keys of a key rotation.";
+        EPOCH_RETIRED = "epoch_retired", Node, "The old encryption keys were destroyed, which completes a key rotation.";
+        PROBLEM_RAISED = "problem_raised", Any, "A new problem was detected. The event's `problem` field contains the problem code.";
+        PROBLEM_SOLVED = "problem_solved", Any, "A problem was resolved. The event's `problem` field contains the problem code.";
+        ALARM_RAISED = "alarm_raised", Any, "A problem was detected that requires action from an operator. The event's `problem` field contains the problem code.";
+        UNDERLAY_CHANGED = "underlay_changed", Node, "The way this host reaches other nodes changed: a route, a network interface, or whether that interface uses XDP (the kernel's fast receive path).";
+        KERNEL_STATE_CHANGED = "kernel_state_changed", Any, "Other software changed the overlay's network configuration in the kernel, such as interfaces, routes or IPsec policies, or added conflicting configuration.";
+        KERNEL_STATE_REPAIRED = "kernel_state_repaired", Any, "The agent restored a part of the overlay's network configuration in the kernel that had been changed or deleted.";
+        PACKETS_DROPPED = "packets_dropped", Any, "The overlay dropped packets on this node. The event's `name` field contains the drop reason.";
     }
 }

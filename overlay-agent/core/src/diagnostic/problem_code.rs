@@ -7,118 +7,117 @@ super::code::codes! {
     /// The stable identifier of the kind of a problem.
     pub struct ProblemCode {
         // The agent
-        AGENT_START_FAILED = "agent_start_failed", Any, "The agent cannot start the node from its stored state.";
+        AGENT_START_FAILED = "agent_start_failed", Any, "The agent cannot start this node from the state that is stored on its disk.";
         STATE_WRITE_FAILED = "state_write_failed", Node, "The agent cannot write the node's state to disk.";
-        COUNTERS_UNREADABLE = "counters_unreadable", Any, "The agent cannot read drop counters from the kernel.";
-        METRICS_UNAVAILABLE = "metrics_unavailable", Node, "The agent cannot listen on the address in `metrics.listen`.";
+        COUNTERS_UNREADABLE = "counters_unreadable", Any, "The agent cannot read the counters of dropped packets from the kernel, so the reported drops are incomplete.";
+        METRICS_UNAVAILABLE = "metrics_unavailable", Node, "The agent cannot listen on the address in the `metrics.listen` setting, so Prometheus cannot scrape this node.";
 
         // Membership and managers
-        NODE_REMOVED = "node_removed", Node, "The managers have removed or evicted this node.";
-        NODE_ADDRESS_STALE = "node_address_stale", Any, "The host has a new address, and the managers have not accepted it.";
-        GOSSIP_BLOCKED = "gossip_blocked", Node, "Nodes respond on the TCP control port, but not on the UDP port.";
-        MANAGERS_UNREACHABLE = "managers_unreachable", Node, "This node cannot get the cluster state from any manager.";
-        NO_QUORUM = "no_quorum", Node, "Too few managers are reachable for a quorum, so the cluster state cannot change.";
-        MANAGER_ROLE_FAILED = "manager_role_failed", Node, "This node cannot start or stop its manager as its role requires.";
-        MANAGER_STOPPED = "manager_stopped", Node, "Raft has stopped on this manager, usually because of a disk error.";
-        MANAGER_VOTE_PENDING = "manager_vote_pending", Node, "A manager cannot gain or lose its Raft vote while too few managers respond.";
-        MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, "The clock of a manager differs from the clocks of the majority.";
+        NODE_REMOVED = "node_removed", Node, "The managers have removed or evicted this node from the cluster. The host must join again to use the cluster's networks.";
+        NODE_ADDRESS_STALE = "node_address_stale", Any, "The host's IP address has changed, and the managers have not accepted the new address. Other nodes still use the old one.";
+        GOSSIP_BLOCKED = "gossip_blocked", Node, "Other nodes respond on the cluster's control port over TCP, but not over UDP, usually because of a firewall. Nodes use UDP to announce endpoints and to detect failed nodes (gossip).";
+        MANAGERS_UNREACHABLE = "managers_unreachable", Node, "This node cannot get the cluster state from any manager, so it does not learn of changes such as new networks or nodes.";
+        NO_QUORUM = "no_quorum", Node, "Half or more of the managers are unreachable (no quorum). Changes to the cluster, such as creating a network, fail until a majority is reachable.";
+        MANAGER_ROLE_FAILED = "manager_role_failed", Node, "This node was given the manager role but cannot start acting as a manager, or lost the role but cannot stop.";
+        MANAGER_STOPPED = "manager_stopped", Node, "This manager has stopped replicating the cluster state (Raft), usually because of a disk error.";
+        MANAGER_VOTE_PENDING = "manager_vote_pending", Node, "The promotion or demotion of a manager is incomplete, because too few managers respond to change the set of voting managers.";
+        MANAGER_CLOCK_SKEW = "manager_clock_skew", Node, "The system clock of one manager differs too much from the clocks of the majority of managers.";
         TWO_MANAGERS = "two_managers", Node, "The cluster has two voting managers, so it loses its quorum if either one fails.";
 
         // Keys
-        EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "This node cannot get the secrets of a key epoch from the managers.";
-        NODE_CLONED = "node_cloned", Node, "Another agent runs with the identity of this node.";
-        NODE_STATE_OUTDATED = "node_state_outdated", Node, "This node was started from an old copy of its state.";
-        PEER_CLONED = "peer_cloned", Node, "Two agents run with the identity of a peer.";
-        PEER_KEY_INVALID = "peer_key_invalid", Node, "A peer published an invalid ephemeral key.";
-        MANAGER_STATE_OUTDATED = "manager_state_outdated", Node, "The managers were started from an old copy of their state.";
-        EPOCH_SECRETS_CONFLICT = "epoch_secrets_conflict", Node, "The managers offer two different secrets for one epoch.";
-        TOO_MANY_EPOCHS = "too_many_epochs", Node, "The cluster state lists more epochs than this release supports.";
-        SA_INSTALL_FAILED = "sa_install_failed", Node, "The kernel repeatedly rejected the SAs of a peer.";
-        SA_MISSING = "sa_missing", Node, "A peer shares an encrypted network with this node, but has no SA.";
-        SA_UNSAFE = "sa_unsafe", Node, "The agent does not install or keep an SA, because its key or settings conflict with an earlier SA.";
-        SA_FOREIGN = "sa_foreign", Node, "The kernel has an SA with one of the overlay's SPIs and an unknown key.";
-        TRANSMIT_SLOT_MISSING = "transmit_slot_missing", Node, "No outbound SA is selected for a peer.";
+        EPOCH_SECRETS_UNAVAILABLE = "epoch_secrets_unavailable", Node, "This node cannot fetch the secrets from which it derives its encryption keys. The managers issue new secrets at each key rotation, and this node cannot use the new keys without them.";
+        NODE_CLONED = "node_cloned", Node, "Another agent runs with the identity of this node, for example because this host's disk was cloned.";
+        NODE_STATE_OUTDATED = "node_state_outdated", Node, "This node was started from an old copy of its state directory, such as a disk snapshot. Other nodes have already seen a later start of its agent.";
+        PEER_CLONED = "peer_cloned", Node, "Two agents claim to be the same remote node, which means that the disk of that node was cloned.";
+        PEER_KEY_INVALID = "peer_key_invalid", Node, "Another node published an invalid public key, from which no encryption keys can be derived. Treat that node as compromised and evict it.";
+        MANAGER_STATE_OUTDATED = "manager_state_outdated", Node, "The managers were started from an old copy of their state, such as a disk snapshot. They offer older encryption keys than this node has already seen.";
+        EPOCH_SECRETS_CONFLICT = "epoch_secrets_conflict", Node, "This node received two different secrets for the same key rotation. This means that two groups of managers are running independently of each other.";
+        TOO_MANY_EPOCHS = "too_many_epochs", Node, "The cluster state lists more sets of encryption keys in use at the same time than this release supports. The managers run a different release.";
+        SA_INSTALL_FAILED = "sa_install_failed", Node, "The kernel repeatedly refused to install the IPsec keys (security associations) for another node. Encrypted traffic with that node needs those keys.";
+        SA_MISSING = "sa_missing", Node, "This node has no IPsec key (security association) for a node with which it shares an encrypted network, so it cannot receive encrypted traffic from that node.";
+        SA_UNSAFE = "sa_unsafe", Node, "The agent refuses to use an IPsec key (security association), because the key was used before or conflicts with one in the kernel. Encrypted traffic that needs the key is dropped until the keys are rotated.";
+        SA_FOREIGN = "sa_foreign", Node, "The kernel has an IPsec key (security association) that the agent has no record of, under an identifier that the overlay needs. Encrypted traffic that needs this identifier is dropped until the keys are rotated.";
+        TRANSMIT_SLOT_MISSING = "transmit_slot_missing", Node, "No encryption key is selected for sending to another node, so traffic to that node on encrypted networks is dropped.";
 
         // The host
-        VTEP_UNASSIGNED = "vtep_unassigned", Node, "No device has the VTEP address of this node.";
-        XFRM_CONFLICT = "xfrm_conflict", Node, "An XFRM policy or SA of other software affects the overlay.";
-        ESP_PORT_SHARED = "esp_port_shared", Node, "Other software uses the UDP port in `esp_in_udp_port`.";
-        MARK_SHARED = "mark_shared", Node, "The configured packet mark shares bits with the marks of other software.";
-        NFT_MISSING = "nft_missing", Node, "The `nft` command is not installed.";
-        FIREWALL_TABLE_OWNED = "firewall_table_owned", Node, "An nftables table that other software owns can drop the overlay's packets.";
-        MODULE_FORBIDDEN = "module_forbidden", Node, "The host forbids a kernel module that every network needs.";
-        IPV6_UNAVAILABLE = "ipv6_unavailable", Node, "A peer has an IPv6 VTEP, and IPv6 is disabled in this kernel.";
-        XDP_UNAVAILABLE = "xdp_unavailable", Node, "The driver of an underlay device rejected the XDP program.";
-        MAP_SIZES_DIFFER = "map_sizes_differ", Node, "The configured map sizes differ from those of the loaded BPF maps.";
-        DATA_PLANE_FAILED = "data_plane_failed", Any, "The agent cannot read or update the kernel's state.";
-        KERNEL_CHANGE_FAILED = "kernel_change_failed", Any, "One change to the kernel failed, or depends on a change that failed.";
-        KERNEL_CHANGE_REVERTED = "kernel_change_reverted", Any, "Other software keeps reverting a change to the kernel.";
+        VTEP_UNASSIGNED = "vtep_unassigned", Node, "The IP address that this node uses for tunnel traffic to other nodes (its VTEP address) is not assigned to any of the host's network interfaces.";
+        XFRM_CONFLICT = "xfrm_conflict", Node, "Other software on this host, such as a VPN, has IPsec (XFRM) policies or keys that interfere with the overlay's traffic.";
+        ESP_PORT_SHARED = "esp_port_shared", Node, "Other software on this host uses the UDP port that the `esp_in_udp_port` setting selects for the overlay's encrypted traffic.";
+        MARK_SHARED = "mark_shared", Node, "The overlay and other software use the same bits of the firewall mark (fwmark) on packets, so that software may overwrite the overlay's marks.";
+        NFT_MISSING = "nft_missing", Node, "The `nft` command (nftables) is not installed, so processes on this host can inject packets into unencrypted networks.";
+        FIREWALL_TABLE_OWNED = "firewall_table_owned", Node, "Other software has an nftables firewall table that can drop the overlay's packets. Only that software can change the table, so the agent cannot add an exception.";
+        MODULE_FORBIDDEN = "module_forbidden", Node, "The host's configuration forbids loading a kernel module that every overlay network needs.";
+        IPV6_UNAVAILABLE = "ipv6_unavailable", Node, "Another node receives tunnel traffic at an IPv6 address, but IPv6 is disabled in this host's kernel, so this node cannot send to it.";
+        XDP_UNAVAILABLE = "xdp_unavailable", Node, "The driver of a host network interface rejected XDP, the kernel's fast path for received packets. Traffic still flows, with lower performance.";
+        MAP_SIZES_DIFFER = "map_sizes_differ", Node, "The `map_sizes` setting differs from the sizes of the tables (BPF maps) that are already in the kernel. The old sizes stay in effect until the data plane is cleared and set up again.";
+        DATA_PLANE_FAILED = "data_plane_failed", Any, "The agent cannot read or update the overlay's network configuration in the kernel, so changes may not take effect on this node.";
+        KERNEL_CHANGE_FAILED = "kernel_change_failed", Any, "The agent could not make one change to the kernel's network configuration, such as adding an interface or a route, or skipped the change because an earlier one failed.";
+        KERNEL_CHANGE_REVERTED = "kernel_change_reverted", Any, "Other software on this host keeps undoing a change that the agent makes to the kernel's network configuration.";
 
         // Paths to peers
-        PEER_ROUTE_MISSING = "peer_route_missing", Node, "The host has no route to the VTEP of a peer.";
-        PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, "The route to a peer uses a device that cannot carry the overlay's packets.";
-        RP_FILTER_STRICT = "rp_filter_strict", Node, "Strict reverse-path filtering drops encrypted traffic.";
-        XFRM_DISABLED = "xfrm_disabled", Node, "`disable_xfrm` is set on the device that the route to a peer uses.";
-        PATH_BLOCKED = "path_blocked", Node, "A peer does not respond to probes over VXLAN or ESP.";
-        PATH_CLOSED = "path_closed", Node, "This node sends no traffic to a peer, for example because the two nodes have no \
-             shared keys.";
-        PATH_MTU_TOO_SMALL = "path_mtu_too_small", Node, "The path to a peer drops packets that containers must be able to send.";
+        PEER_ROUTE_MISSING = "peer_route_missing", Node, "This host has no route to the IP address of another node, so it cannot send container traffic to that node.";
+        PEER_DEVICE_UNSUPPORTED = "peer_device_unsupported", Node, "The host's route to another node uses a network interface that cannot carry the overlay's packets.";
+        RP_FILTER_STRICT = "rp_filter_strict", Node, "The host's `rp_filter` sysctl is set to strict reverse-path filtering, which makes the kernel drop the overlay's encrypted traffic.";
+        XFRM_DISABLED = "xfrm_disabled", Node, "The `disable_xfrm` sysctl turns off IPsec on the network interface through which this host reaches another node, so traffic to that node cannot be encrypted.";
+        PATH_BLOCKED = "path_blocked", Node, "Another node does not respond to test packets sent through the tunnel. A firewall may be blocking VXLAN (unencrypted networks) or IPsec ESP (encrypted networks).";
+        PATH_CLOSED = "path_closed", Node, "This node drops container traffic for another node instead of sending it, for example because the two nodes have no shared encryption keys.";
+        PATH_MTU_TOO_SMALL = "path_mtu_too_small", Node, "The MTU of the path to another node is too small for the overlay network's MTU, so large packets from containers are lost.";
 
         // Networks, endpoints and services
-        NETWORK_ROUTE_OVERLAP = "network_route_overlap", Subjects, "The subnet of a network overlaps a route of the host.";
-        NETWORK_VNI_SHARED = "network_vni_shared", Subjects, "A VXLAN device of other software has the VNI and UDP port of a network.";
-        NETWORK_IPSEC_UNAVAILABLE = "network_ipsec_unavailable", Subjects, "An encrypted network is closed because the kernel lacks IPsec.";
-        NETWORK_MODULE_FORBIDDEN = "network_module_forbidden", Subjects, "The network is encrypted, and the host forbids a kernel module that IPsec needs.";
-        NETWORK_EGRESS_BLOCKED = "network_egress_blocked", Subjects, "The host's firewall blocks egress for the whole network.";
-        NETWORK_NFT_MISSING = "network_nft_missing", Subjects, "An encrypted network is closed because the `nft` command is not installed.";
-        NETWORK_XFRM_CONFLICT = "network_xfrm_conflict", Subjects, "An encrypted network is closed because XFRM policies of other software would bypass encryption.";
-        NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, "A network is closed because it replicates broadcasts to too many targets.";
-        NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, "A network is closed because its MTU is unknown or does not fit the underlay.";
-        GATEWAY_FAILED = "gateway_failed", Any, "The agent cannot create or remove a gateway.";
-        OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot report to the managers which subnets the local endpoints own.";
-        ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint does not exist.";
-        ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "The MTU of an endpoint is too small for IPv6.";
-        ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced an endpoint with an address that it may not use.";
-        SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The BPF map of backends is full, so some services lack backends.";
-        SERVICE_PORTS_FULL = "service_ports_full", Any, "The BPF maps of services are full, so the host's rules handle some services.";
-        SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The BPF map of connections was full, and new connections to services were rejected.";
+        NETWORK_ROUTE_OVERLAP = "network_route_overlap", Subjects, "The subnet of an overlay network overlaps a route of this host, so the network's containers on this host cannot reach the addresses behind that route.";
+        NETWORK_VNI_SHARED = "network_vni_shared", Subjects, "A VXLAN interface of other software uses the same VXLAN ID (VNI) and UDP port as an overlay network. That interface receives no traffic from the cluster's other nodes.";
+        NETWORK_IPSEC_UNAVAILABLE = "network_ipsec_unavailable", Subjects, "This node drops the traffic of an encrypted network, because its kernel lacks IPsec support.";
+        NETWORK_MODULE_FORBIDDEN = "network_module_forbidden", Subjects, "An encrypted network cannot work on this node, because the host's configuration forbids loading a kernel module that IPsec needs.";
+        NETWORK_EGRESS_BLOCKED = "network_egress_blocked", Subjects, "The host's firewall blocks outbound traffic (egress) from all containers of a network to destinations outside the overlay.";
+        NETWORK_NFT_MISSING = "network_nft_missing", Subjects, "This node drops the traffic of an encrypted network, because the `nft` command (nftables) is not installed.";
+        NETWORK_XFRM_CONFLICT = "network_xfrm_conflict", Subjects, "This node drops the traffic of an encrypted network, because IPsec (XFRM) policies of other software would let that traffic bypass the overlay's encryption.";
+        NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, "This node drops the traffic of a network, because each broadcast would have to be copied to more destinations than the data plane supports.";
+        NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, "This node drops the traffic of a network, because the network's MTU cannot be determined or is too large for the network between the hosts.";
+        GATEWAY_FAILED = "gateway_failed", Any, "The agent cannot create or remove a gateway, the interface that connects the host itself to an overlay network.";
+        OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot report to the managers which subnets are routed through containers on this node, so other nodes may have outdated routes for those subnets.";
+        ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";
+        ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "A container's interface has no IPv6, because its MTU is below the 1280 bytes that IPv6 requires.";
+        ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced a container interface (endpoint) with an address that the announcing node is not allowed to use. This node ignores that endpoint.";
+        SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
+        SERVICE_PORTS_FULL = "service_ports_full", Any, "There are more service ports or backends than the eBPF load balancer supports. The host's own rules (such as those of kube-proxy) handle the remaining services, whose backends do not see the client addresses.";
+        SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full within the last hour, so new connections were rejected. Established connections are not affected.";
 
         // Docker
-        DOCKER_IPV6_ONLY_UNSUPPORTED = "docker_ipv6_only_unsupported", Subjects, "This version of Docker cannot create an IPv6-only network.";
-        DOCKER_NETWORK_MISSING = "docker_network_missing", Any, "Docker failed to create a network of the cluster.";
-        DOCKER_NETWORK_UNUSABLE = "docker_network_unusable", Any, "A Docker network uses the overlay's driver, but is not a network of the cluster.";
-        DOCKER_NETWORK_NAME_TAKEN = "docker_network_name_taken", Subjects, "Docker has a different network with the name of a network of the cluster.";
-        DOCKER_NETWORK_SUBNET_TAKEN = "docker_network_subnet_taken", Subjects, "A Docker network has the subnet of another network of the cluster.";
-        DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, "A running container has lost its interface.";
-        DOCKER_RESTART_FAILED = "docker_restart_failed", Any, "A container with a restart policy does not start.";
+        DOCKER_IPV6_ONLY_UNSUPPORTED = "docker_ipv6_only_unsupported", Subjects, "The cluster has an IPv6-only network, but the Docker version on this host cannot create such networks, so its containers cannot use that network.";
+        DOCKER_NETWORK_MISSING = "docker_network_missing", Any, "The agent could not create one of the cluster's networks in Docker on this host, so `docker run --network` cannot use it here.";
+        DOCKER_NETWORK_UNUSABLE = "docker_network_unusable", Any, "A Docker network on this host uses the overlay's driver but does not correspond to a network of the cluster, so containers cannot start in it.";
+        DOCKER_NETWORK_NAME_TAKEN = "docker_network_name_taken", Subjects, "One of the cluster's networks cannot be added to Docker on this host, because an unrelated Docker network already has the same name.";
+        DOCKER_NETWORK_SUBNET_TAKEN = "docker_network_subnet_taken", Subjects, "A Docker network on this host cannot be used, because a cluster network with a different name already has the same subnet.";
+        DOCKER_INTERFACE_MISSING = "docker_interface_missing", Subjects, "A running Docker container has lost its interface in an overlay network, so it cannot send or receive traffic on that network.";
+        DOCKER_RESTART_FAILED = "docker_restart_failed", Any, "A Docker container that uses an overlay network should be running according to its restart policy, but it fails to start.";
 
         // Kubernetes
-        KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, "The agent cannot find its Node name or the API server.";
-        KUBERNETES_API_UNREACHABLE = "kubernetes_api_unreachable", Node, "A request to the API server failed.";
-        KUBERNETES_OBJECT_MISSING = "kubernetes_object_missing", Node, "An object from `overlay.yaml` does not exist.";
-        KUBERNETES_CLUSTER_PENDING = "kubernetes_cluster_pending", Node, "No node has initialised the overlay's cluster yet.";
-        KUBERNETES_CLUSTER_MISMATCH = "kubernetes_cluster_mismatch", Node, "The join Secret belongs to a different cluster.";
-        KUBERNETES_MANAGER_TOKEN_MISSING = "kubernetes_manager_token_missing", Node, "The node needs the managers' token to write to the API server, and does not have it.";
-        KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, "The managers of the overlay's cluster have no leader.";
-        KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, "The Node object has no address.";
-        KUBERNETES_NETWORK_FAILED = "kubernetes_network_failed", Any, "The agent cannot create the pod network.";
-        KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, "The pod network differs from the settings in `overlay.yaml`.";
-        KUBERNETES_SERVICE_CIDR_UNKNOWN = "kubernetes_service_cidr_unknown", Node, "The Service CIDR is unknown.";
-        KUBERNETES_POLICIES_IGNORED = "kubernetes_policies_ignored", Any, "NetworkPolicies exist, and the overlay does not enforce them.";
-        KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "Another step of the Kubernetes integration failed.";
+        KUBERNETES_CONFIG_INVALID = "kubernetes_config_invalid", Node, "The agent cannot determine the name of its Kubernetes Node, or how to connect to the Kubernetes API server.";
+        KUBERNETES_API_UNREACHABLE = "kubernetes_api_unreachable", Node, "A request from the agent to the Kubernetes API server failed.";
+        KUBERNETES_OBJECT_MISSING = "kubernetes_object_missing", Node, "A Kubernetes object that the installation manifest `overlay.yaml` creates does not exist.";
+        KUBERNETES_CLUSTER_PENDING = "kubernetes_cluster_pending", Node, "The agents form their own cluster inside Kubernetes, and no node has created that cluster yet. This node is waiting to join it.";
+        KUBERNETES_CLUSTER_MISMATCH = "kubernetes_cluster_mismatch", Node, "The Kubernetes Secret with the join token belongs to a different overlay cluster than the one that this node has joined.";
+        KUBERNETES_MANAGER_TOKEN_MISSING = "kubernetes_manager_token_missing", Node, "This node needs to write to the Kubernetes API, but no `ovl-manager` pod on the node has given it the token that permits writing.";
+        KUBERNETES_NO_LEADER = "kubernetes_no_leader", Node, "The overlay's managers (not the Kubernetes control plane) have not elected a leader, so the overlay's cluster state cannot change.";
+        KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, "The Kubernetes Node object of this host lists no IP address that the agent can advertise to other nodes.";
+        KUBERNETES_NETWORK_FAILED = "kubernetes_network_failed", Any, "The agent cannot create the overlay network for pods.";
+        KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, "The existing pod network has different settings than the installation manifest `overlay.yaml` specifies.";
+        KUBERNETES_SERVICE_CIDR_UNKNOWN = "kubernetes_service_cidr_unknown", Node, "The agent does not know the Kubernetes Service CIDR, so pod traffic to an unassigned ClusterIP leaves the node unencrypted.";
+        KUBERNETES_POLICIES_IGNORED = "kubernetes_policies_ignored", Any, "The Kubernetes cluster has NetworkPolicies, but the overlay does not enforce them. Every pod can reach every other pod.";
+        KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "The agent failed to synchronize with Kubernetes for a reason that has no code of its own. The problem's message has the details.";
 
         // Views of the whole cluster
-        HOST_OUTDATED = "host_outdated", Node, "A host runs a release that does not support cluster-wide queries.";
-        HOST_REFUSED = "host_refused", Node, "A host refuses connections to its control port.";
-        HOST_SLOW = "host_slow", Node, "A host responds too slowly.";
-        HOST_UNREACHABLE = "host_unreachable", Node, "A host does not respond.";
-        HOST_QUERY_FAILED = "host_query_failed", Node, "A host responded to a query with an error.";
-        LINK_SATURATED = "link_saturated", Node, "An underlay device is close to its link speed.";
-        QUEUE_DROPS = "queue_drops", Node, "The queues of an underlay device drop packets.";
-        CPU_SATURATED = "cpu_saturated", Node, "One CPU spends most of its time in soft interrupts.";
-        FLOWS_TRUNCATED = "flows_truncated", Node, "A host has more matching flows than it reports, so the list is incomplete.";
-        FLOWS_UNCOUNTED = "flows_uncounted", Node, "The flow table of a host is full, so the rates that it reports are too low.";
-        NETWORKS_HIDDEN = "networks_hidden", Subjects, "Other hosts hide some networks from this worker.";
-        PROBLEM_HIDDEN = "problem_hidden", Node, "A host has a problem whose details this worker may not see.";
+        HOST_OUTDATED = "host_outdated", Node, "A host runs an older release that does not support cluster-wide queries such as `overlay status --cluster`, so its data is missing from the result.";
+        HOST_REFUSED = "host_refused", Node, "A host refused the connection for a cluster-wide query, so its data is missing from the result. Its agent may not be running.";
+        HOST_SLOW = "host_slow", Node, "A host responded too slowly to a cluster-wide query such as `overlay status --cluster`.";
+        HOST_UNREACHABLE = "host_unreachable", Node, "A host did not respond to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";
+        HOST_QUERY_FAILED = "host_query_failed", Node, "A host responded to a cluster-wide query with an error, so its data is missing from the result.";
+        LINK_SATURATED = "link_saturated", Node, "The traffic on a host's network interface is close to the link speed, which limits throughput.";
+        QUEUE_DROPS = "queue_drops", Node, "A host's network interface drops packets because its queues are full.";
+        CPU_SATURATED = "cpu_saturated", Node, "One CPU of a host spends most of its time processing packets (soft interrupts), which limits throughput.";
+        FLOWS_TRUNCATED = "flows_truncated", Node, "A host has more matching connections than it can report in one response, so the list from `overlay flows` is incomplete.";
+        FLOWS_UNCOUNTED = "flows_uncounted", Node, "The table in which a host counts traffic per connection is full. Some connections are not counted, so the reported traffic rates are too low.";
+        NETWORKS_HIDDEN = "networks_hidden", Subjects, "The result omits some networks, because the query came from a worker that may not see them. Run the command on a manager to see all networks.";
+        PROBLEM_HIDDEN = "problem_hidden", Node, "A host has a problem whose details could reveal a network that this worker may not see. Run the command on a manager to see the details.";
     }
 }

@@ -71,7 +71,8 @@ families! {
     NODE: Info "overlay_node" "" ["node", "role"]
         "Name and role of this node. Absent while the host is not in a cluster.";
     STATE: Gauge "overlay_state" "" ["state"]
-        "Cluster membership state of this host: 1 for the current state, 0 for all others.";
+        "Whether this host is in a cluster, as one series per membership state: 1 for the \
+         current state, 0 for all others.";
     START_TIME: Gauge "overlay_start_time" "seconds" []
         "Start time of the agent, in seconds since the Unix epoch.";
     TIME: Gauge "overlay_time" "seconds" []
@@ -80,13 +81,17 @@ families! {
         "Number of problems that `overlay status` currently reports.";
 
     PEER_SENT_PACKETS: Counter "overlay_peer_sent" "packets" ["peer"]
-        "Container frames sent to the peer. A GSO packet counts as one frame.";
+        "Packets that this node sent to another node (the peer) for its containers. A large \
+         packet that the kernel splits later (GSO) counts as one.";
     PEER_SENT_BYTES: Counter "overlay_peer_sent" "bytes" ["peer"]
-        "Bytes of container frames sent to the peer, excluding the outer headers.";
+        "Bytes of container traffic sent to another node (the peer), excluding the tunnel \
+         headers.";
     PEER_RECEIVED_PACKETS: Counter "overlay_peer_received" "packets" ["peer"]
-        "Container frames received from the peer. A GRO packet counts as one frame.";
+        "Packets of container traffic received from another node (the peer). Packets that the \
+         kernel merged on receipt (GRO) count as one.";
     PEER_RECEIVED_BYTES: Counter "overlay_peer_received" "bytes" ["peer"]
-        "Bytes of container frames received from the peer, excluding the outer headers.";
+        "Bytes of container traffic received from another node (the peer), excluding the tunnel \
+         headers.";
 
     NETWORK_SENT_PACKETS: Counter "overlay_network_sent" "packets" ["network"]
         "Packets that this node's containers sent on the network since the first scrape.";
@@ -97,7 +102,7 @@ families! {
     NETWORK_RECEIVED_BYTES: Counter "overlay_network_received" "bytes" ["network"]
         "Bytes that this node's containers received on the network since the first scrape.";
     NETWORK_ENDPOINTS: Gauge "overlay_network_endpoints" "" ["network"]
-        "Number of endpoints that this node has in the network.";
+        "Number of container interfaces (endpoints) that this node has in the network.";
     NETWORK_ENCRYPTED: Gauge "overlay_network_encrypted" "" ["network"]
         "1 if the network is encrypted, 0 if it is unencrypted.";
     NETWORK_CLOSED: Gauge "overlay_network_closed" "" ["network"]
@@ -111,7 +116,8 @@ families! {
         "Open connections from clients on this node to the backend: TCP connections that are not closed, and UDP flows with recent traffic.";
 
     DECRYPTED_PACKETS: Counter "overlay_decrypted" "packets" ["cpu"]
-        "Packets that IPsec decrypted, by CPU. A GRO packet counts as one packet.";
+        "Packets that IPsec decrypted, by CPU. Packets that the kernel merged on receipt (GRO) \
+         count as one.";
     DECRYPTED_BYTES: Counter "overlay_decrypted" "bytes" ["cpu"]
         "Bytes that IPsec decrypted, by CPU. If one CPU handles almost all of them, run `overlay doctor` for advice.";
 
@@ -119,42 +125,55 @@ families! {
         "Dropped packets, by the drop reasons that `overlay status` shows.";
 
     EPOCH: Gauge "overlay_epoch" "" []
-        "Number of the key epoch that traffic currently uses.";
+        "Version number (epoch) of the encryption keys that traffic currently uses. It increases \
+         with each key rotation.";
     EPOCH_AGE: Gauge "overlay_epoch_age" "seconds" []
         "Time since the last key rotation started.";
     ROTATION_INTERVAL: Gauge "overlay_rotation_interval" "seconds" []
-        "Interval between key rotations, as set in the cluster's key policy.";
+        "Interval between key rotations, as set with `overlay keys policy`.";
     ROTATION_PHASE: Gauge "overlay_rotation_phase_duration" "seconds" []
         "Time spent in the current phase of a key rotation, or 0 if no rotation is in progress.";
     ROTATION_LAGGING: Gauge "overlay_rotation_lagging" "" ["node"]
-        "1 for each node that is not ready for the newest key epoch. Only the leader reports this metric.";
+        "1 for each node that delays a key rotation because it is not ready for the new \
+         encryption keys. Only the leading manager reports this metric.";
     PEER_CLOSED: Gauge "overlay_peer_closed" "" ["peer"]
-        "1 if this node has no live IPsec security associations (SAs) with the peer, so traffic to the peer on encrypted networks is dropped.";
+        "1 if this node has no usable IPsec keys (security associations) for the peer, so \
+         traffic to the peer on encrypted networks is dropped.";
     PEER_SA_EPOCH: Gauge "overlay_peer_sa_epoch" "" ["peer"]
-        "Key epoch of the SAs that carry traffic to the peer.";
+        "Version number (epoch) of the encryption keys with which this node sends to the peer.";
     PEER_SA_AGE: Gauge "overlay_peer_sa_age" "seconds" ["peer"]
-        "Time since this node started sending to the peer with the current SAs.";
+        "Time since this node started sending to the peer with the current encryption keys.";
     PEER_SA_SEQUENCE: Gauge "overlay_peer_sa_sequence" "ratio" ["peer"]
-        "Fraction of the sequence numbers that the most-used SA to the peer has consumed.";
+        "Each IPsec key may encrypt a limited number of packets. This is the used fraction (0 to \
+         1) of that limit for the busiest key to the peer. A key rotation should start at 0.5.";
     PEER_SA_BYTES: Gauge "overlay_peer_sa_volume" "ratio" ["peer"]
-        "Fraction of an SA's byte limit that has been consumed, assuming that a single SA carried all traffic to the peer.";
+        "Each IPsec key may encrypt a limited number of bytes. This is the used fraction (0 to \
+         1) of that limit, counting all traffic to the peer against one key, so it can \
+         overestimate. A key rotation should start at 0.5.";
 
     PATH_UP: Gauge "overlay_path_up" "" ["peer", "network"]
-        "1 if the peer responds to data-plane probes, 0 if not. The `network` label is `plain` (unencrypted) or `encrypted`. Absent while the peer is down.";
+        "1 if the peer responds to test packets (probes) sent through the tunnel, 0 if not. The \
+         `network` label is `plain` (unencrypted) or `encrypted`. Absent while the peer is down.";
     PATH_LOSS: Gauge "overlay_path_loss" "ratio" ["peer", "network"]
-        "Fraction of recent probes to the peer that received no response.";
+        "Fraction of recent test packets (probes) sent through the tunnel to the peer that \
+         received no response.";
     PATH_ROUND_TRIP: Gauge "overlay_path_round_trip" "seconds" ["peer", "network"]
-        "Round-trip time of the latest probe to the peer.";
+        "Round-trip time of the latest test packet (probe) sent through the tunnel to the peer.";
 
     PASSES: Histogram "overlay_reconciler_pass" "seconds" ["pass"]
-        "Duration of reconciler passes. A `follow` pass applies a change, and a `check` pass verifies the whole data plane.";
+        "Time that the agent takes to bring the kernel's network configuration in line with the \
+         desired state. A `follow` pass applies one change, and a `check` pass verifies the \
+         whole configuration.";
     REPAIRS: Counter "overlay_reconciler_repairs" "" []
-        "Number of times the reconciler repaired data-plane state that other software had changed.";
+        "Number of times the agent restored the overlay's network configuration in the kernel \
+         after other software had changed it.";
 
     NODES: Gauge "overlay_nodes" "" ["state"]
-        "Number of nodes in the cluster, by their state according to gossip.";
+        "Number of nodes in the cluster, by their state as seen by this node's failure detection \
+         (gossip).";
     GOSSIP_SENT: Counter "overlay_gossip_sent" "messages" []
-        "Gossip messages sent to other nodes.";
+        "Gossip messages sent to other nodes. Nodes use gossip to announce endpoints and to \
+         detect failed nodes.";
     GOSSIP_RECEIVED: Counter "overlay_gossip_received" "messages" []
         "Gossip messages received from other nodes and accepted.";
     GOSSIP_REFUSED: Counter "overlay_gossip_refused" "messages" ["reason"]
@@ -167,18 +186,24 @@ families! {
     MANAGERS_REACHABLE: Gauge "overlay_managers_reachable" "" []
         "Number of managers that this node can reach, including itself if it is a manager.";
     MANAGERS_QUORUM: Gauge "overlay_managers_quorum" "" []
-        "1 if the managers have a quorum, as seen from this node.";
+        "1 if more than half of the managers are reachable (a quorum), as seen from this node. \
+         Without a quorum, the cluster state cannot change.";
     MANAGER_LEADS: Gauge "overlay_manager_leads" "" []
-        "1 on the Raft leader, 0 on the other managers.";
+        "1 on the manager that is the elected (Raft) leader, 0 on the other managers.";
     MANAGER_VOTERS: Gauge "overlay_manager_voters" "" []
-        "Number of managers that are Raft voters. Only managers report this metric.";
+        "Number of managers that vote on changes to the cluster state and so count toward the \
+         quorum. Only managers report this metric.";
     MANAGER_LOG: Gauge "overlay_manager_log_index" "" []
-        "Index of the last entry in this manager's Raft log.";
+        "Sequence number of the latest change to the cluster state that this manager has stored \
+         in its Raft log.";
     MANAGER_APPLIED: Gauge "overlay_manager_applied_index" "" []
-        "Index of the last Raft log entry that this manager has applied.";
+        "Sequence number of the latest change in the Raft log that this manager has applied to \
+         its copy of the cluster state.";
 
     MAP_ENTRIES: Gauge "overlay_map_entries" "" ["map"]
-        "Number of entries in the BPF map after the last reconciler pass.";
+        "Number of entries in one of the overlay's kernel tables (BPF maps), as of the agent's \
+         last update or check.";
     MAP_CAPACITY: Gauge "overlay_map_capacity" "" ["map"]
-        "Maximum number of entries in the BPF map.";
+        "Maximum number of entries in one of the overlay's kernel tables (BPF maps). A full \
+         table cannot accept new entries.";
 }

@@ -45,7 +45,10 @@ pub const BUCKETS: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// The store has this record or a newer one.
-    #[error("this node already has the gossip record or a newer version of it")]
+    #[error(
+        "this node already has the gossip record or a newer version of it, so the received copy \
+         is ignored"
+    )]
     Known,
     /// The record is below the owner's floor.
     #[error("the gossip record was revoked by the node that published it")]
@@ -55,12 +58,15 @@ pub enum Refused {
     Stranger(NodeId),
     /// The record is not signed by its owner.
     #[error(
-        "the gossip record claims to be from node {0}, but is not signed by that node: a holder \
-         of the gossip key forged it"
+        "the gossip record claims to be from node {0}, but is not signed by that node: a host \
+         that has the cluster's gossip encryption key forged it"
     )]
     Signature(NodeId),
     /// The owner has too many records.
-    #[error("node {0} has reached the maximum number of gossip records")]
+    #[error(
+        "node {0} has reached the maximum number of gossip records (announcements, such as its \
+         endpoints), so further records from that node are rejected"
+    )]
     Quota(NodeId),
 }
 

@@ -15,23 +15,24 @@ use crate::{
 pub enum Alarm {
     /// A record has this node's identity and its generation, but another key.
     #[error(
-        "another agent runs with this node's identity (generation {generation}): the disk was \
-         cloned, or two agents are running{REMEDY}stop one of the agents and join its host as a \
-         new node"
+        "another agent runs with this node's identity (both have the start counter \
+         {generation}): the disk was cloned, or two agents are running{REMEDY}stop one of the \
+         agents and join its host as a new node"
     )]
     Cloned { generation: Generation },
     /// The kernel or a peer has seen a later start of this node's agent than the present one.
     #[error(
-        "this node was started from an old copy of its state: the agent's generation (start \
-         counter) is {ours}, but peers have already seen generation {known}{REMEDY}restart the \
-         agent, which then continues from the generation that its peers report; if this alarm \
-         returns, run `overlay leave --force` and join the cluster again"
+        "this node was started from an old copy of its state: the agent's start counter is \
+         {ours}, but other nodes have already seen it at {known}{REMEDY}restart the agent, which \
+         then continues from the higher number; if this alarm returns, run `overlay leave \
+         --force` and join the cluster again"
     )]
     GenerationBehind { ours: Generation, known: Generation },
     /// A peer has published two ephemeral keys for one epoch and generation. The first one is kept.
     #[error(
-        "node {peer} published two different keys ({kept} and {refused}) in one run of its \
-         agent, which means that its disk was cloned{REMEDY}stop one of the two copies"
+        "node {peer} published two different keys ({kept} and {refused}) without restarting its \
+         agent, which means that its disk was cloned and two copies are running{REMEDY}stop one \
+         of the two copies"
     )]
     PeerCloned {
         peer: PeerIndex,
@@ -40,34 +41,35 @@ pub enum Alarm {
     },
     /// The managers were restored from a backup and offer epochs of an older incarnation.
     #[error(
-        "the managers were started from an old copy of their state: they offer epoch \
-         {offered:?}, but this node has already seen incarnation {seen} (the number of restores \
-         from a backup)"
+        "the managers were started from an old copy of their state: they offer encryption keys \
+         (epoch {offered:?}) from before restore number {seen} of the cluster from a backup, \
+         which this node has already seen"
     )]
     OldIncarnation { offered: EpochName, seen: u32 },
     /// Two epochs with the same number have different secrets.
     #[error(
-        "received two different secrets for the same epoch ({kept:?} and {refused:?}), which \
-         means that two groups of managers are running independently{REMEDY}stop one of the \
-         groups"
+        "received two different secrets for the same epoch (version of the encryption keys), \
+         {kept:?} and {refused:?}, which means that two groups of managers are running \
+         independently{REMEDY}stop one of the groups"
     )]
     TwoSecrets { kept: EpochName, refused: EpochName },
     /// The log names more epochs than can be live.
     #[error(
-        "the cluster state lists {0} epochs in use, which is more than this release supports: \
-         the managers run a different release"
+        "the cluster state lists {0} versions of the encryption keys (epochs) in use at the same \
+         time, which is more than this release supports: the managers run a different release"
     )]
     TooManyEpochs(usize),
     /// A peer's ephemeral key is of small order.
     #[error(
-        "node {peer} published the invalid ephemeral key {public}{REMEDY}treat the node as \
-         compromised and evict it"
+        "node {peer} published the invalid public key {public}, from which no encryption keys \
+         can be derived{REMEDY}treat the node as compromised and evict it"
     )]
     BrokenKey { peer: PeerIndex, public: PublicKey },
     /// The kernel has refused the SAs of a peer several times in a row.
     #[error(
-        "the kernel rejected the SAs ({direction:?}, slot {slot}) for node {peer} {failures} \
-         times in a row{REMEDY}check the agent's log for data plane errors"
+        "the kernel rejected the IPsec keys for encrypted traffic with node {peer} {failures} \
+         times in a row ({direction:?}, key set {slot}){REMEDY}check the agent's log for data \
+         plane errors"
     )]
     KernelRefuses {
         peer: PeerIndex,

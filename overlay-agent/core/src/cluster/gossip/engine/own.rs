@@ -32,8 +32,8 @@ pub enum PublishError {
     Refused(#[from] Refused),
     /// The floor is raised by [`Gossip::complete`] and never deleted.
     #[error(
-        "cannot withdraw the floor record, which sets the oldest valid version of this node's \
-         gossip records"
+        "cannot withdraw the floor record: other nodes need it to recognize which of this node's \
+         gossip announcements are outdated"
     )]
     Floor,
 }

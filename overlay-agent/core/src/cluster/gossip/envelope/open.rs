@@ -46,23 +46,27 @@ pub enum OpenError {
     #[error(transparent)]
     Header(#[from] HeaderError),
     /// The sender is not a member, or is this node itself.
-    #[error("the sender of the gossip datagram, {0}, is not in the member list")]
+    #[error(
+        "the sender of the gossip datagram, {0}, is not in the member list of this cluster, so \
+         the datagram is ignored"
+    )]
     Stranger(NodeId),
     /// The datagram is sealed with an epoch whose secret this node does not have.
     #[error(
-        "the gossip datagram from {sender} is encrypted for epoch {epoch}, and this node does \
-         not have the secret of that epoch"
+        "cannot decrypt the gossip datagram from {sender}: this node does not have the key \
+         version (epoch {epoch}) that it is encrypted with"
     )]
     Epoch { sender: NodeId, epoch: EpochId },
     /// No signed record of the sender names this boot nonce.
     #[error(
-        "the gossip datagram from {sender} comes from an agent run for which this node has not \
-         received a signed record yet"
+        "cannot verify the gossip datagram from {sender}: that node's agent has started or \
+         restarted, and this node has not received the signed announcement of that start yet"
     )]
     Boot { sender: NodeId, boot: BootNonce },
     /// The datagram was received before, or is older than the replay window.
     #[error(
-        "the gossip datagram from {sender} with counter {counter} is a duplicate or is too old"
+        "the gossip datagram from {sender} with counter {counter} is a duplicate or is too old, \
+         so it is ignored as a possible replay"
     )]
     Replayed { sender: NodeId, counter: u64 },
     /// The authentication tag is wrong.

@@ -13,12 +13,15 @@ use crate::{
 pub enum EnvelopeSealError {
     /// No epoch has been activated, or the last one was retired.
     #[error(
-        "cannot encrypt the gossip datagram: this node has not fetched the epoch's secrets from \
-         a manager yet"
+        "cannot encrypt the gossip datagram: this node has not fetched the current encryption \
+         secrets from a manager yet"
     )]
     NoEpoch,
     /// The counter has reached its end, where it stops.
-    #[error("the gossip datagram counter is exhausted: restart the agent")]
+    #[error(
+        "cannot send gossip because the counter that numbers this agent's datagrams is \
+         exhausted: restart the agent"
+    )]
     Exhausted,
     /// The payload is empty or too long.
     #[error(

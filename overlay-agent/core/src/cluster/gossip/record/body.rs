@@ -127,7 +127,7 @@ impl fmt::Display for RecordKey {
         match self {
             Self::Node => f.write_str("node"),
             Self::Endpoint { vni, mac } => write!(f, "endpoint {mac} of network {vni}"),
-            Self::Ephemeral { epoch } => write!(f, "ephemeral key of epoch {epoch}"),
+            Self::Ephemeral { epoch } => write!(f, "public key for key version (epoch) {epoch}"),
             Self::Floor => f.write_str("floor"),
             Self::Row(hash) => write!(f, "row {:032x}", u128::from_be_bytes(*hash)),
         }
@@ -219,18 +219,22 @@ pub enum Invalid {
     #[error("MAC address {0} is a multicast address or all zeros")]
     Mac(MacAddr),
     /// The ephemeral key is a point of small order, whose shared secret would be zero.
-    #[error("the ephemeral public key is zero")]
+    #[error("the public key from which encryption keys are derived is all zeros")]
     ZeroKey,
     /// The number of lanes is not 1 to 16.
-    #[error("the record specifies {0} lanes, but a pair of nodes must have 1 to {max}", max = Lane::COUNT)]
+    #[error("the record specifies {0} lanes (IPsec keys used in parallel), but a pair of nodes must \
+         have 1 to {max}", max = Lane::COUNT)]
     Lanes(u8),
     /// A tombstone of the floor would let deleted records return.
-    #[error("a floor record (the oldest valid record version of a node) cannot be deleted")]
+    #[error(
+        "the record deletes a node's floor record, which must always exist because it marks the \
+         node's older announcements as outdated"
+    )]
     DeletedFloor,
     /// A floor above itself would void its owner's own later records.
     #[error(
-        "the floor record sets the oldest valid version to {floor}, which is above its own \
-         version {version}"
+        "the record marks all versions below {floor} as outdated, which includes its own version \
+         {version}"
     )]
     HighFloor { floor: Version, version: Version },
 }
