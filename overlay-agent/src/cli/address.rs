@@ -36,7 +36,7 @@ pub struct ReserveArguments {
     /// Allocate an IPv6 address
     #[arg(long, conflicts_with = "ip")]
     ipv6: bool,
-    /// Free-form note that records who the address is reserved for
+    /// Free-form note that records who or what the address is reserved for
     #[arg(long, value_name = "TEXT")]
     owner: Option<String>,
     /// Output format

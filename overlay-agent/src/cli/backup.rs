@@ -33,8 +33,8 @@ pub struct BackupArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreArguments {
-    /// Backup file [default: this manager's own copy of the cluster state, for use when the other
-    /// managers are lost]
+    /// Backup file to restore from, as written by `overlay backup`. If the other managers are
+    /// permanently lost, omit the file to restore from this manager's own copy of the cluster state
     #[arg(requires = "key_file")]
     file: Option<PathBuf>,
     /// File that contains the backup key (mode 0600), or `-` for standard input
@@ -55,8 +55,8 @@ pub struct RestoreArguments {
     /// Node name for this host, if the host is new to the cluster [default: the hostname]
     #[arg(long)]
     name: Option<NodeName>,
-    /// Restore even if a manager listed in the backup still responds. This results in two separate
-    /// clusters
+    /// Restore even if a manager listed in the backup still responds. The old cluster then keeps
+    /// running separately from the restored one
     #[arg(short, long)]
     force: bool,
     /// Do not prompt for confirmation

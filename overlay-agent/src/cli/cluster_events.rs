@@ -20,7 +20,8 @@ pub struct Arguments {
     /// Keep printing new events until interrupted, even across agent restarts
     #[arg(long)]
     follow: bool,
-    /// Show only events after this sequence number
+    /// Show only events whose sequence number is higher than this one, for example to resume after
+    /// the last event that you read
     #[arg(long, value_name = "SEQUENCE")]
     after: Option<u64>,
     #[command(flatten)]

@@ -43,8 +43,8 @@ struct Place {
     /// Path of a network namespace, such as /var/run/docker/netns/…
     #[arg(long, value_name = "FILE")]
     path: Option<PathBuf>,
-    /// Attach the host itself, so that it keeps its gateway even when it has no endpoints in the
-    /// network
+    /// Attach the host itself instead of a container. The host then keeps its interface in the
+    /// network (its gateway) even when none of its containers are attached
     #[arg(long, conflicts_with_all = ["ip", "mac", "interface", "name", "labels", "routes", "publish", "owns"])]
     host: bool,
 }
@@ -57,7 +57,8 @@ pub struct AttachArguments {
     place: Place,
     #[command(flatten)]
     options: AttachOptions,
-    /// Attach as an orchestrator, which is also allowed for networks that are not attachable
+    /// Attach on behalf of a container orchestrator. Required for networks created with
+    /// `--attachable=false`
     #[arg(long)]
     managed: bool,
 }
@@ -82,7 +83,8 @@ pub struct AttachOptions {
     /// Set a label on the endpoint. Network constraints can match labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
     labels: Vec<(String, String)>,
-    /// Add a route through the interface, in addition to the routes to the network's subnets
+    /// Add a route in the network namespace that sends this subnet through the new interface.
+    /// Routes to the network's own subnets are always added
     #[arg(long = "route", value_name = "NET[,via=ADDR]", value_parser = route)]
     routes: Vec<RouteSpec>,
     /// Publish a port of the endpoint on this host. Requires a network created with `--opt gateway`

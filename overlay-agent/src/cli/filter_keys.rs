@@ -154,9 +154,13 @@ fn add_at(command: Command, path: &str) -> Command {
             return argument;
         }
         let help = argument.get_help().map(ToString::to_string);
+        let mut help = help.unwrap_or_default();
+        if keys.keys.contains(&"label") {
+            help.push_str(". If `label` is repeated, all of the labels must match");
+        }
         let complete = move |prefix: &OsStr| keys.complete(prefix);
         argument
-            .help(format!("{}. Keys: {keys}", help.unwrap_or_default()))
+            .help(format!("{help}. Keys: {keys}"))
             .add(ArgValueCompleter::new(complete))
     })
 }

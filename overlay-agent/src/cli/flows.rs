@@ -24,11 +24,11 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Collect flows for this duration, then print them
+    /// Monitor connections for this duration, then print them
     #[arg(short, long, value_parser = values::duration, default_value = "3s")]
     duration: Duration,
-    /// Run until interrupted, even across agent restarts. Print a line whenever a flow starts, its
-    /// verdict changes or its TCP connection closes
+    /// Run until interrupted, even across agent restarts. Print a line whenever a connection
+    /// starts, its verdict (forwarded, dropped or partial) changes, or a TCP connection closes
     #[arg(long, conflicts_with = "duration")]
     follow: bool,
     #[command(flatten)]

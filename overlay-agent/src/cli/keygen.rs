@@ -11,17 +11,20 @@ const NODE: &str = "{node}";
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Node indices, for example 1,2,3
+    /// Numbers that identify the nodes (`index` in their data-plane files), for example 1,2,3
     #[arg(long, value_delimiter = ',', required = true, value_parser = node)]
     nodes: Vec<PeerIndex>,
-    /// Number of parallel SAs in a slot, for each pair of nodes and each direction [default: the
+    /// Number of IPsec keys that each node uses in parallel to send to another node. More keys let
+    /// more CPUs share the traffic between two nodes, which can raise throughput [default: the
     /// number of CPUs, at most 4]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
-    /// Key epoch that the keys belong to
+    /// Version number of this set of keys. `transmit` in the data-plane file selects the keys by
+    /// this number and by the slot
     #[arg(long, default_value_t = 1)]
     epoch: u32,
-    /// Slot in which the SAs are installed. Use a different slot for each new set of keys
+    /// Numbered position in which the kernel holds this set of keys. Use a different slot for each
+    /// new set, so that old and new keys can both be installed during a key rotation
     #[arg(long, default_value_t = 0)]
     slot: u8,
     /// Key file to create (mode 0600). If the name contains `{node}`, a separate file is created

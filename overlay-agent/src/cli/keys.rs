@@ -16,8 +16,8 @@ const LOOK: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
-    /// Show the key epoch, the progress of a key rotation, any nodes that delay it, and the SAs for
-    /// each peer
+    /// Show which version of the encryption keys (epoch) is in use, the progress of a key rotation,
+    /// any nodes that delay it, and the IPsec keys for each peer
     Status(FormatArguments),
     /// Rotate all keys now
     Rotate(RotateArguments),
@@ -27,7 +27,8 @@ pub enum KeysCommand {
 
 #[derive(Debug, clap::Args)]
 pub struct RotateArguments {
-    /// Wait until all live nodes have removed the old keys
+    /// Wait until the rotation is complete, which is when all reachable nodes have removed the old
+    /// keys
     #[arg(short, long)]
     wait: bool,
     /// Stop waiting after this duration. The rotation itself continues

@@ -19,8 +19,8 @@ pub struct Listing {
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Filters {
-    /// Filter the output (can be repeated). Different keys must all match; for a repeated key other
-    /// than `label`, one value must match
+    /// Filter the output (can be repeated). Different keys must all match; for a repeated key, one
+    /// value must match
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
     filters: Vec<(String, String)>,
 }

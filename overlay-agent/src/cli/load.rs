@@ -13,11 +13,11 @@ use crate::kernel::{
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Underlay network interface
+    /// Host network interface that carries the traffic to other nodes
     #[arg(long, value_name = "IF")]
     iface: String,
-    /// XDP attach mode: in the driver (native), in the kernel's generic receive path (generic), or
-    /// without XDP (off)
+    /// How to attach XDP, the kernel's fast path for received packets: in the network driver
+    /// (native), in the kernel's slower driver-independent code (generic), or not at all (off)
     #[arg(long, value_enum, default_value_t = Mode::Native)]
     mode: Mode,
 }

@@ -27,8 +27,9 @@ pub struct KeyArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct AutolockArguments {
-    /// Whether this manager must be unlocked with `overlay unlock` after a restart. Each manager
-    /// has its own setting and its own key, so enable autolock on every manager
+    /// Whether to encrypt this manager's stored secrets, so that it must be unlocked with `overlay
+    /// unlock` after a restart. Each manager has its own setting and its own key, so enable
+    /// autolock on every manager
     #[arg(value_enum)]
     autolock: Switch,
     /// Print only the key

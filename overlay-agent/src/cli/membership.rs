@@ -50,7 +50,8 @@ pub struct InitArguments {
     advertise: Vec<IpAddr>,
     #[command(flatten)]
     place: Place,
-    /// Require this manager to be unlocked with `overlay unlock` after a restart
+    /// Encrypt this manager's stored secrets with an unlock key, which you must supply with
+    /// `overlay unlock` after each restart
     #[arg(long)]
     autolock: bool,
     /// Time between key rotations, from 10m to 7d [default: 12h]

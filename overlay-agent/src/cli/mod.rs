@@ -77,7 +77,8 @@ const DIRECTORY_OPTIONS: &str = "Directory options";
 #[derive(Debug, Parser)]
 #[command(name = "overlay", version)]
 struct Arguments {
-    /// Directory for pinned BPF programs and maps. It must be on a BPF file system
+    /// Directory that keeps the overlay's BPF programs and maps loaded (pinned) while the agent is
+    /// not running. It must be on a BPF file system
     #[arg(
         long,
         global = true,
@@ -160,7 +161,7 @@ enum Command {
     Flows(flows::Arguments),
     /// List the nodes to which this node has tunnels
     Peers(listing::Listing),
-    /// Test the data plane's connectivity to another node
+    /// Test whether container traffic can reach another node through the tunnel
     ///
     /// If the node does not respond, the command prints the likely cause and exits with status 1.
     Ping(ping::Arguments),
@@ -177,14 +178,15 @@ enum Command {
     /// Manage the certificate authority that issues node certificates
     #[command(subcommand)]
     Ca(backup::Ca),
-    /// Unlock this manager after a restart
+    /// Supply the unlock key to a manager that has autolock enabled, so that it can resume after a
+    /// restart
     Unlock(lock::UnlockArguments),
     /// Rotate this manager's unlock key with `--rotate`. The current key is not stored and cannot be shown
     UnlockKey(lock::KeyArguments),
     /// Set whether this manager must be unlocked after a restart
     Autolock(lock::AutolockArguments),
-    /// Confirm that the clock is correct, so that the managers resume after the cluster was shut
-    /// down for more than a week
+    /// Confirm that this host's clock is correct. After the cluster was shut down for more than a
+    /// week, the managers wait for this confirmation before they resume
     ConfirmTime(confirm_time::Arguments),
     /// Write an encrypted backup of the cluster state
     Backup(backup::BackupArguments),
@@ -196,7 +198,8 @@ enum Command {
     /// Set up podman and containerd on this host
     #[command(subcommand)]
     Cni(cni::CniCommand),
-    /// Manage this node's data plane directly, without a cluster
+    /// Manage this host's packet forwarding and encryption (the data plane) directly, without a
+    /// cluster
     #[command(subcommand)]
     Dataplane(Dataplane),
     /// Check whether this host meets the requirements, and suggest a fix for each problem
@@ -217,29 +220,35 @@ enum Command {
 
 #[derive(Debug, Subcommand)]
 enum Dataplane {
-    /// Configure the kernel to match a data-plane file
+    /// Set up the networks, peers and endpoints that a configuration file (the data-plane file)
+    /// describes
     Apply(apply::Arguments),
     /// Apply a data-plane file, then keep running and revert changes made by other software
     ///
     /// SIGHUP reloads the file. SIGINT and SIGTERM stop the command and leave the data plane in
     /// place.
     Watch(watch::Arguments),
-    /// Show the data plane in the kernel and how it differs from the last applied state
+    /// Show the overlay's current configuration in the kernel and how it differs from the last
+    /// applied configuration
     Show(FormatArguments),
-    /// Print a sample of dropped packets (one in every `event_sample` drops)
+    /// Print a sample of dropped packets. The `event_sample` setting determines how many drops
+    /// there are for each printed one
     Events(events::Arguments),
     /// Print a line for every dropped packet until interrupted. Requires BPF programs built with
     /// `cargo xtask build --log`
     Log,
-    /// Remove the entire data plane from the kernel
+    /// Remove all of the overlay's interfaces, BPF programs and keys from the kernel, which stops
+    /// overlay traffic on this host
     Clear(clear::Arguments),
-    /// Generate random keys for every pair of nodes
+    /// Generate random encryption keys for every pair of nodes, for use with a data-plane file
     Keygen(keygen::Arguments),
-    /// Load, pin and attach the underlay BPF programs with an empty configuration
+    /// Load the overlay's BPF programs and attach them to a host network interface, without
+    /// configuring any networks. They stay loaded after the command exits
     Load(load::Arguments),
     /// Undo `load` (same as `clear --yes`)
     Unload,
-    /// Load each BPF program into the kernel once and print the verifier's result
+    /// Check that this kernel accepts the overlay's BPF programs: load each one and print the
+    /// result of the kernel's safety check (the verifier)
     Verify(verify::Arguments),
 }
 

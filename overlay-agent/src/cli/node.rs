@@ -56,7 +56,8 @@ pub struct InspectArguments {
 pub struct RmArguments {
     #[command(flatten)]
     nodes: Nodes,
-    /// Evict the nodes: revoke their keys permanently and rotate all cluster keys immediately
+    /// Evict the nodes, for example if they are compromised: permanently revoke their access and
+    /// immediately rotate all encryption keys of the cluster
     #[arg(short, long)]
     force: bool,
     /// Do not prompt for confirmation

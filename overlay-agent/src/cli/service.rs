@@ -53,7 +53,8 @@ struct Choices {
     /// endpoints that have the same name as the service]
     #[arg(long = "selector", value_name = "KEY=VALUE", value_parser = values::label)]
     selector: Vec<(String, String)>,
-    /// Session affinity [default: none]
+    /// Whether connections from the same client always go to the same backend (session affinity)
+    /// [default: none]
     #[arg(long, value_enum)]
     affinity: Option<AffinityArgument>,
 }
@@ -63,7 +64,7 @@ pub struct CreateArguments {
     /// Name of the service. The network's DNS resolver resolves it to the service address
     #[arg(value_parser = decide::name)]
     name: String,
-    /// Network name or VNI
+    /// Network name or VXLAN ID (VNI)
     #[arg(long)]
     network: String,
     /// Service address: one address, or one IPv4 and one IPv6 address [default: any free address]
@@ -78,7 +79,7 @@ pub struct CreateArguments {
 
 #[derive(Debug, clap::Args)]
 struct Place {
-    /// Network name or VNI. Required if several networks have a service with this name
+    /// Network name or VXLAN ID (VNI). Required if several networks have a service with this name
     #[arg(long)]
     network: Option<String>,
 }

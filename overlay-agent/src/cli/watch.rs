@@ -19,7 +19,8 @@ use crate::{
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Data-plane file that describes the desired state, in TOML or JSON
+    /// File that describes this host's networks, peers and endpoints (the data-plane file), in TOML
+    /// or JSON
     file: PathBuf,
 }
 

@@ -50,7 +50,7 @@ const WHOLE: u32 = 262_144;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Network name or VNI
+    /// Network name or VXLAN ID (VNI)
     network: String,
     /// pcapng file to create (mode 0600), or `-` for standard output, for example to pipe into
     /// `wireshark -k -i -`

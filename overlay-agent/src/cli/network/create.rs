@@ -45,8 +45,8 @@ pub struct Arguments {
     /// Allocate endpoint addresses from this part of the subnet
     #[arg(long = "ip-range", value_name = "NET", value_parser = values::net, requires = "subnets")]
     ranges: Vec<IpNet>,
-    /// Allow any user with access to a node's agent to attach endpoints. If `false`, only
-    /// orchestrators can attach, as in Docker
+    /// Allow any user with access to a node's agent to attach containers. If `false`, only an
+    /// orchestrator (or `overlay endpoint attach --managed`) can attach them, as in Docker
     #[arg(
         long,
         value_name = "BOOL",

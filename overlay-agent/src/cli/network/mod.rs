@@ -45,7 +45,7 @@ pub enum NetworkCommand {
 
 #[derive(Debug, clap::Args)]
 pub struct InspectArguments {
-    /// Network names or VNIs
+    /// Network names or VXLAN IDs (VNIs)
     #[arg(required = true, value_name = "NETWORK")]
     networks: Vec<String>,
     /// Output format
@@ -55,7 +55,7 @@ pub struct InspectArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct UpdateArguments {
-    /// Network name or VNI
+    /// Network name or VXLAN ID (VNI)
     network: String,
     /// One-line description, which `network inspect` shows on every node
     #[arg(long, value_name = "TEXT", required = true)]
@@ -64,7 +64,7 @@ pub struct UpdateArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct RmArguments {
-    /// Network names or VNIs
+    /// Network names or VXLAN IDs (VNIs)
     #[arg(required = true, value_name = "NETWORK")]
     networks: Vec<String>,
     /// Do not fail if a network does not exist
