@@ -62,8 +62,8 @@ fn list(mut errors: BTreeMap<String, u64>, firewall: Option<Counters>) -> Vec<Ke
             counter: BLOCK_POLICY.to_owned(),
             packets: errors.remove(BLOCK_POLICY),
             bytes: None,
-            text: "The XFRM block policy (barrier 2) dropped a packet that would have left the \
-                 host unencrypted.",
+            text: "The kernel's IPsec policy dropped a packet of an encrypted network, because the \
+                 packet would have left the host unencrypted.",
         },
         KernelDrop {
             counter: LOCAL_INJECTION.to_owned(),
@@ -85,8 +85,9 @@ fn list(mut errors: BTreeMap<String, u64>, firewall: Option<Counters>) -> Vec<Ke
         counter: CLEARTEXT.to_owned(),
         packets: Some(count.packets),
         bytes: Some(count.bytes),
-        text: "The firewall (barrier 2 when other software shares the VXLAN port) dropped a packet \
-             that would have left the host unencrypted.",
+        text: "The firewall dropped a packet of an encrypted network, because the packet would \
+             have left the host unencrypted. This check is used when other software shares the \
+             VXLAN port.",
     }));
     let occurred = errors.into_iter().filter(|(_, packets)| *packets > 0);
     drops.extend(occurred.map(|(counter, packets)| KernelDrop {
