@@ -17,7 +17,7 @@ super::code::codes! {
         NODE_ADDRESS_STALE = "node_address_stale", Any, "The host's IP address has changed, and the managers have not accepted the new address. Other nodes still use the old one.";
         GOSSIP_BLOCKED = "gossip_blocked", Node, "Other nodes respond on the cluster's control port over TCP, but not over UDP, usually because of a firewall. Nodes use UDP to announce endpoints and to detect failed nodes (gossip).";
         MANAGERS_UNREACHABLE = "managers_unreachable", Node, "This node cannot get the cluster state from any manager, so it does not learn of changes such as new networks or nodes.";
-        NO_QUORUM = "no_quorum", Node, "Half or more of the managers are unreachable (no quorum). Changes to the cluster, such as creating a network, fail until a majority is reachable.";
+        NO_QUORUM = "no_quorum", Node, "This node cannot confirm that a majority of the managers is reachable (no quorum). Changes to the cluster, such as creating a network, fail until a majority is reachable.";
         MANAGER_ROLE_FAILED = "manager_role_failed", Node, "This node was given the manager role but cannot start acting as a manager, or lost the role but cannot stop.";
         MANAGER_STOPPED = "manager_stopped", Node, "This manager has stopped replicating the cluster state (Raft), usually because of a disk error.";
         MANAGER_VOTE_PENDING = "manager_vote_pending", Node, "The promotion or demotion of a manager is incomplete, because too few managers respond to change the set of voting managers.";
@@ -35,7 +35,7 @@ super::code::codes! {
         TOO_MANY_EPOCHS = "too_many_epochs", Node, "The cluster state lists more sets of encryption keys in use at the same time than this release supports. The managers run a different release.";
         SA_INSTALL_FAILED = "sa_install_failed", Node, "The kernel repeatedly refused to install the IPsec keys (security associations) for another node. Encrypted traffic with that node needs those keys.";
         SA_MISSING = "sa_missing", Node, "This node has no IPsec key (security association) for a node with which it shares an encrypted network, so it cannot receive encrypted traffic from that node.";
-        SA_UNSAFE = "sa_unsafe", Node, "The agent refuses to use an IPsec key (security association), because the key was used before or conflicts with one in the kernel. Encrypted traffic that needs the key is dropped until the keys are rotated.";
+        SA_UNSAFE = "sa_unsafe", Node, "The agent refuses to use an IPsec key (security association), because the key was used before, has disappeared from the kernel, or conflicts with one in the kernel. Encrypted traffic that needs the key is dropped until the keys are rotated.";
         SA_FOREIGN = "sa_foreign", Node, "The kernel has an IPsec key (security association) that the agent has no record of, under an identifier that the overlay needs. Encrypted traffic that needs this identifier is dropped until the keys are rotated.";
         TRANSMIT_SLOT_MISSING = "transmit_slot_missing", Node, "No encryption key is selected for sending to another node, so traffic to that node on encrypted networks is dropped.";
 
@@ -47,7 +47,7 @@ super::code::codes! {
         NFT_MISSING = "nft_missing", Node, "The `nft` command (nftables) is not installed, so processes on this host can inject packets into unencrypted networks.";
         FIREWALL_TABLE_OWNED = "firewall_table_owned", Node, "Other software has an nftables firewall table that can drop the overlay's packets. Only that software can change the table, so the agent cannot add an exception.";
         MODULE_FORBIDDEN = "module_forbidden", Node, "The host's configuration forbids loading a kernel module that every overlay network needs.";
-        IPV6_UNAVAILABLE = "ipv6_unavailable", Node, "Another node receives tunnel traffic at an IPv6 address, but IPv6 is disabled in this host's kernel, so this node cannot send to it.";
+        IPV6_UNAVAILABLE = "ipv6_unavailable", Node, "Another node receives tunnel traffic at an IPv6 address, but IPv6 is disabled in this host's kernel, so this node cannot send encrypted traffic to it.";
         XDP_UNAVAILABLE = "xdp_unavailable", Node, "The driver of a host network interface rejected XDP, the kernel's fast path for received packets. Traffic still flows, with lower performance.";
         MAP_SIZES_DIFFER = "map_sizes_differ", Node, "The `map_sizes` setting differs from the sizes of the tables (BPF maps) that are already in the kernel. The old sizes stay in effect until the data plane is cleared and set up again.";
         DATA_PLANE_FAILED = "data_plane_failed", Any, "The agent cannot read or update the overlay's network configuration in the kernel, so changes may not take effect on this node.";
@@ -72,15 +72,15 @@ super::code::codes! {
         NETWORK_NFT_MISSING = "network_nft_missing", Subjects, "This node drops the traffic of an encrypted network, because the `nft` command (nftables) is not installed.";
         NETWORK_XFRM_CONFLICT = "network_xfrm_conflict", Subjects, "This node drops the traffic of an encrypted network, because IPsec (XFRM) policies of other software would let that traffic bypass the overlay's encryption.";
         NETWORK_FLOOD_LIMIT = "network_flood_limit", Subjects, "This node drops the traffic of a network, because each broadcast would have to be copied to more destinations than the data plane supports.";
-        NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, "This node drops the traffic of a network, because the network's MTU cannot be determined or is too large for the network between the hosts.";
+        NETWORK_MTU_INVALID = "network_mtu_invalid", Subjects, "This node drops the traffic of a network, because the network's MTU cannot be determined, is too small, or is too large for the network between the hosts.";
         GATEWAY_FAILED = "gateway_failed", Any, "The agent cannot create or remove a gateway, the interface that connects the host itself to an overlay network.";
-        OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot report to the managers which subnets are routed through containers on this node, so other nodes may have outdated routes for those subnets.";
+        OWNED_SUBNETS_STALE = "owned_subnets_stale", Any, "The agent cannot update the managers' record of the subnets that containers on this node route. A subnet that is no longer in use may stay reserved for this node.";
         ENDPOINT_NETNS_MISSING = "endpoint_netns_missing", Subjects, "The network namespace of an endpoint (a container's network interface) does not exist, for example because the container has exited.";
         ENDPOINT_IPV6_DISABLED = "endpoint_ipv6_disabled", Subjects, "A container's interface has no IPv6, because its MTU is below the 1280 bytes that IPv6 requires.";
-        ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced a container interface (endpoint) with an address that the announcing node is not allowed to use. This node ignores that endpoint.";
+        ENDPOINT_REJECTED = "endpoint_rejected", Subjects, "Another node announced a container interface (endpoint) with an IP or MAC address that is invalid or that the announcing node is not allowed to use. This node ignores that endpoint.";
         SERVICE_BACKENDS_FULL = "service_backends_full", Any, "The kernel table (BPF map) of service backends is full, so on this node some services send connections to only some of their backends, or to none.";
         SERVICE_PORTS_FULL = "service_ports_full", Any, "There are more service ports or backends than the eBPF load balancer supports. The host's own rules (such as those of kube-proxy) handle the remaining services, whose backends do not see the client addresses.";
-        SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full within the last hour, so new connections were rejected. Established connections are not affected.";
+        SERVICE_CONNECTIONS_FULL = "service_connections_full", Node, "The kernel table (BPF map) of connections to services was full or nearly full within the last hour, so new connections were rejected. Established connections are not affected.";
 
         // Docker
         DOCKER_IPV6_ONLY_UNSUPPORTED = "docker_ipv6_only_unsupported", Subjects, "The cluster has an IPv6-only network, but the Docker version on this host cannot create such networks, so its containers cannot use that network.";
@@ -102,16 +102,16 @@ super::code::codes! {
         KUBERNETES_NODE_ADDRESS_MISSING = "kubernetes_node_address_missing", Node, "The Kubernetes Node object of this host lists no IP address that the agent can advertise to other nodes.";
         KUBERNETES_NETWORK_FAILED = "kubernetes_network_failed", Any, "The agent cannot create the overlay network for pods.";
         KUBERNETES_NETWORK_MISMATCH = "kubernetes_network_mismatch", Any, "The existing pod network has different settings than the installation manifest `overlay.yaml` specifies.";
-        KUBERNETES_SERVICE_CIDR_UNKNOWN = "kubernetes_service_cidr_unknown", Node, "The agent does not know the Kubernetes Service CIDR, so pod traffic to an unassigned ClusterIP leaves the node unencrypted.";
+        KUBERNETES_SERVICE_CIDR_UNKNOWN = "kubernetes_service_cidr_unknown", Node, "Kubernetes does not report its Service CIDR, so the agent estimates it. If the estimate is too wide, pods cannot reach other addresses in the estimated range. If it is too narrow, traffic to unassigned ClusterIPs outside it can leave the node unencrypted.";
         KUBERNETES_POLICIES_IGNORED = "kubernetes_policies_ignored", Any, "The Kubernetes cluster has NetworkPolicies, but the overlay does not enforce them. Every pod can reach every other pod.";
         KUBERNETES_SYNC_FAILED = "kubernetes_sync_failed", Any, "The agent failed to synchronize with Kubernetes for a reason that has no code of its own. The problem's message has the details.";
 
         // Views of the whole cluster
         HOST_OUTDATED = "host_outdated", Node, "A host runs an older release that does not support cluster-wide queries such as `overlay status --cluster`, so its data is missing from the result.";
         HOST_REFUSED = "host_refused", Node, "A host refused the connection for a cluster-wide query, so its data is missing from the result. Its agent may not be running.";
-        HOST_SLOW = "host_slow", Node, "A host responded too slowly to a cluster-wide query such as `overlay status --cluster`.";
+        HOST_SLOW = "host_slow", Node, "A host responded too slowly to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";
         HOST_UNREACHABLE = "host_unreachable", Node, "A host did not respond to a cluster-wide query such as `overlay status --cluster`, so its data is missing from the result.";
-        HOST_QUERY_FAILED = "host_query_failed", Node, "A host responded to a cluster-wide query with an error, so its data is missing from the result.";
+        HOST_QUERY_FAILED = "host_query_failed", Node, "A host responded to a cluster-wide query with an error or an invalid response, so its data is missing from the result.";
         LINK_SATURATED = "link_saturated", Node, "The traffic on a host's network interface is close to the link speed, which limits throughput.";
         QUEUE_DROPS = "queue_drops", Node, "A host's network interface drops packets because its queues are full.";
         CPU_SATURATED = "cpu_saturated", Node, "One CPU of a host spends most of its time processing packets (soft interrupts), which limits throughput.";
