@@ -4,12 +4,12 @@ use std::{
     fs,
     os::unix::fs::{PermissionsExt as _, symlink},
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Stdio},
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
-use overlay_tests::lab::{command, overlay_binary};
+use overlay_tests::lab::{command, eventually, overlay_binary};
 
 const AGENT: &str = "overlay-agent";
 const KUBERNETES_AGENT: &str = "overlay-agent-kubernetes";
@@ -84,6 +84,44 @@ fn the_kubernetes_agent_replaces_the_process_and_gets_its_arguments() -> Result<
         );
     }
     Ok(())
+}
+
+#[test]
+fn a_configuration_from_a_pipe_reaches_the_kubernetes_agent() -> Result<()> {
+    let installation = Installation::new("pipe")?;
+    let script = installation.0.join(KUBERNETES_AGENT);
+    let check = format!("#!/bin/sh\nshift\nexec ./{AGENT} check-config \"$@\"\n");
+    fs::write(&script, check)?;
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+    let mut agent = Command::new(installation.0.join(AGENT));
+    agent
+        .args(["run", "--config", "/dev/stdin"])
+        .current_dir(&installation.0);
+    let config = fs::read_to_string(installation.0.join("agent.toml"))?;
+    let from_pipe = command::feed(&mut agent, &config)?;
+    let from_file = installation.run(COMMANDS[0])?.stdout;
+    ensure!(
+        from_pipe == from_file && from_pipe.contains("/proc/overlay/agent.sock"),
+        "{from_pipe}"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_kubernetes_agent_has_the_process_name_of_the_agent() -> Result<()> {
+    // It waits for a configuration on its standard input.
+    let mut agent = Command::new(overlay_binary()?.with_file_name(KUBERNETES_AGENT))
+        .args(["check-config", "--config", "/dev/stdin"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()?;
+    let named = eventually(TIMEOUT, || {
+        let name = fs::read_to_string(format!("/proc/{}/comm", agent.id()))?;
+        ensure!(name.trim_end() == AGENT, "{name}");
+        Ok(())
+    });
+    agent.wait()?;
+    named
 }
 
 #[test]

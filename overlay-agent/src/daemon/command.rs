@@ -93,14 +93,18 @@ pub fn main_without_kubernetes() -> ExitCode {
 }
 
 fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
-    let exec_kubernetes_binary = || {
-        eprintln!("overlay-agent: {}", integration::exec_kubernetes_binary());
+    let exec_kubernetes_binary = |piped: Option<&Config>| {
+        eprintln!(
+            "overlay-agent: {}",
+            integration::exec_kubernetes_binary(piped)
+        );
         ExitCode::from(HOST)
     };
     match arguments::parse::<Arguments>(definition()).command {
         Command::Run(file) => match file.load() {
             Ok(config) if config.kubernetes.enabled && kubernetes.is_none() => {
-                exec_kubernetes_binary()
+                let is_pipe = file.config.is_some_and(|path| !path.is_file());
+                exec_kubernetes_binary(is_pipe.then_some(&config))
             }
             Ok(config) => run(file.config, config, kubernetes),
             Err(status) => status,
@@ -118,7 +122,7 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
             ExitCode::from(if errors.is_empty() { 0 } else { HOST })
         }
         Command::Kubernetes(pod) => match kubernetes.map(|it| (it.run_helper_pod)(pod)) {
-            None => exec_kubernetes_binary(),
+            None => exec_kubernetes_binary(None),
             Some(Ok(())) => ExitCode::SUCCESS,
             Some(Err(error)) => {
                 eprintln!("overlay-agent: {error:#}");

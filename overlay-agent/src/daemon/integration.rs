@@ -5,9 +5,17 @@
 //! none, so the linker drops the client from it. `overlay-agent-kubernetes` is the same daemon with the client.
 
 use std::{
-    env, io, os::unix::process::CommandExt as _, path::PathBuf, process::Command, sync::Arc,
+    convert::Infallible,
+    env,
+    fs::File,
+    io::{self, Write as _},
+    os::{fd::AsRawFd as _, unix::process::CommandExt as _},
+    path::PathBuf,
+    process::Command,
+    sync::Arc,
 };
 
+use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::task::JoinHandle;
 
 use super::{agent::Agent, config::Config, control::request_handler::JoinPolicy};
@@ -55,20 +63,39 @@ pub struct ExecError {
 
 /// Replaces this process with the binary that contains the Kubernetes client. The process keeps its ID, arguments,
 /// environment and inherited sockets, so a service manager sees no difference. Returns only on failure.
-pub fn exec_kubernetes_binary() -> ExecError {
-    let own = match env::current_exe() {
-        Ok(own) => own,
-        Err(source) => {
-            let path = KUBERNETES_BINARY.into();
-            return ExecError { path, source };
+///
+/// `piped` is a configuration that this process has read from a pipe, which the other binary cannot read again.
+pub fn exec_kubernetes_binary(piped: Option<&Config>) -> ExecError {
+    let mut path = PathBuf::from(KUBERNETES_BINARY);
+    let mut exec = || -> io::Result<Infallible> {
+        let own = env::current_exe()?;
+        path = own.with_file_name(KUBERNETES_BINARY);
+        // Without this check, a copy of `overlay-agent` under the other name, or a link to it, would execute itself forever.
+        if path.canonicalize()? == own {
+            return Err(io::Error::other(
+                "it was built without the Kubernetes client",
+            ));
         }
+        let mut command = Command::new(&path);
+        let copy = piped.map(inheritable_copy).transpose()?;
+        match &copy {
+            Some(copy) => command.args([
+                "run",
+                "--config",
+                &format!("/proc/self/fd/{}", copy.as_raw_fd()),
+            ]),
+            None => command.args(env::args_os().skip(1)),
+        };
+        Err(command.exec())
     };
-    let path = own.with_file_name(KUBERNETES_BINARY);
-    // Without this check, a copy of `overlay-agent` under the other name, or a link to it, would execute itself forever.
-    let source = if path.canonicalize().is_ok_and(|path| path == own) {
-        io::Error::other("it was built without the Kubernetes client")
-    } else {
-        Command::new(&path).args(env::args_os().skip(1)).exec()
-    };
+    let Err(source) = exec();
     ExecError { path, source }
+}
+
+/// Writes the configuration to an anonymous file that stays open across `exec`.
+fn inheritable_copy(config: &Config) -> io::Result<File> {
+    let text = toml::to_string(config).map_err(io::Error::other)?;
+    let mut file = File::from(memfd_create("overlay-agent.toml", MemfdFlags::empty())?);
+    file.write_all(text.as_bytes())?;
+    Ok(file)
 }
