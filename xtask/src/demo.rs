@@ -39,7 +39,7 @@ pub struct Arguments {
 /// Returns the demo's exit status: 0 if every check held.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     // A user without root learns about missing tools and about root in one message.
-    let tools = setup::ensure(workspace, setup::NETWORK);
+    let tools = setup::ensure(workspace, &setup::demo_tools());
     if !setup::is_root() {
         bail!(
             "{}the demo needs root to create network namespaces: run `sudo -E env PATH=\"$PATH\" cargo xtask demo`",

@@ -111,6 +111,11 @@ pub const KERNEL_BUILD: &[Tool] = &[
         purpose: "computes constants during the kernel build",
     },
     Tool {
+        probe: &["depmod"],
+        packages: &["kmod"],
+        purpose: "indexes the kernel's modules",
+    },
+    Tool {
         probe: &["pahole"],
         packages: &["dwarves"],
         purpose: "generates the kernel's BTF",
@@ -284,6 +289,15 @@ pub const BENCH: &[Tool] = &[
         purpose: "configures WireGuard keys and peers for benchmarks",
     },
 ];
+
+/// The part of [`NETWORK`] that the demo needs.
+pub fn demo_tools() -> Vec<Tool> {
+    const ONLY_FOR_TESTS: [&str; 4] = ["faketime", "iptables", "ipvsadm", "systemd"];
+    let tools = NETWORK.iter().copied();
+    tools
+        .filter(|tool| !ONLY_FOR_TESTS.contains(&tool.packages[0]))
+        .collect()
+}
 
 impl Tool {
     /// Whether this machine has it.

@@ -42,7 +42,8 @@ impl Workspace {
         let mut cargo = command::cargo();
         cargo.args(["metadata", "--no-deps", "--format-version=1"]);
         if let Some(dir) = std::env::var_os("CARGO_MANIFEST_DIR") {
-            cargo.current_dir(dir);
+            // The builds run in the workspace root, so a relative `CARGO_TARGET_DIR` must be resolved there too.
+            cargo.current_dir(Path::new(&dir).join(".."));
         }
         let json =
             command::capture(&mut cargo).context("failed to locate the workspace with cargo")?;

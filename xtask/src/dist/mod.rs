@@ -116,7 +116,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<()> {
 
 /// Image and manifest alone, of programs that are there already: for tests.
 pub fn kubernetes_for_tests(workspace: &Workspace, programs: &Path, out: &Path) -> Result<()> {
-    let release = Release::find(workspace)?;
+    let release = Release::for_tests(workspace);
     let files = files_for_tests(workspace, &release, programs, None)?;
     kubernetes::build(workspace, &files, Target::here()?, &release, None, out).map(drop)
 }

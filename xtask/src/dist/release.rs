@@ -53,6 +53,14 @@ impl Release {
         })
     }
 
+    /// Like [`Self::find`], but also works without Git. The date of a package for tests does not matter.
+    pub fn for_tests(workspace: &Workspace) -> Self {
+        Self::find(workspace).unwrap_or_else(|_| Self {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            epoch: 0,
+        })
+    }
+
     /// The time as `date` writes it.
     pub fn date(&self, format: &str) -> Result<String> {
         date(self.epoch, format)

@@ -189,6 +189,10 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         bail!("no test name contains `{}`", filter.unwrap_or_default());
     }
     let root = setup::is_root();
+    if root && targets.iter().any(|target| target.package == TESTS) {
+        // Before the IPsec check, which runs `ip`.
+        setup::ensure(workspace, setup::NETWORK)?;
+    }
     let machine = Machine::look(root);
     let unbuilt = unbuilt_kernels(workspace)?;
     let breadth = Breadth {
@@ -440,7 +444,7 @@ fn announce(targets: &[Target], places: impl Fn(&Target) -> Vec<Place>) {
     }
 }
 
-/// Gets the tools that these tests need, and builds the BPF programs, which the agent brings.
+/// Builds the BPF programs if these tests run the agent.
 fn prepare(workspace: &Workspace, targets: &[Target], root: bool) -> Result<()> {
     if targets.iter().all(|target| target.package != TESTS) {
         return Ok(());
@@ -450,7 +454,6 @@ fn prepare(workspace: &Workspace, targets: &[Target], root: bool) -> Result<()> 
         say::warn("not running as root: skipping the tests that need kernel privileges or a VM");
         return Ok(());
     }
-    setup::ensure(workspace, setup::NETWORK)?;
     bpf::build(workspace, false)
 }
 

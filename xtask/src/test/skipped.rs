@@ -33,7 +33,7 @@ impl Skipped {
                 Reason::Micromamba => ("micromamba", conda::REMEDY),
                 Reason::PreviousRelease => (
                     "the previous release in the Git history",
-                    "run `git fetch --unshallow`",
+                    "run the tests in a complete clone (`git fetch --unshallow`)",
                 ),
             };
             format!(

@@ -4,10 +4,11 @@ use std::fmt;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, write_if_changed};
 use crate::{command, mirror, say, setup};
 
 /// A kernel that a guest can run: the oldest supported one, the one that Debian's stable releases run today, and the one that
@@ -93,7 +94,7 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
     }
     setup::ensure(workspace, setup::VM)?;
     let newest = match kernel {
-        Kernel::Newest => mirror::newest(kernel.suites(), PACKAGE, &workspace.cache())?,
+        Kernel::Newest => newest_version(workspace, PACKAGE)?,
         _ => String::new(),
     };
     let mut made_of = [&[PACKAGE], kernel.suites()].concat();
@@ -141,6 +142,32 @@ pub fn fetch(workspace: &Workspace, kernel: Kernel) -> Result<Image> {
         Ok(())
     })?;
     find(&dir).with_context(|| format!("failed to find the kernel in {}", dir.display()))
+}
+
+/// The current version of Debian unstable's kernel. The mirror is queried once per process, so all guests of a run boot
+/// the same kernel. If the mirror is unreachable, this is the result of the last successful query.
+fn newest_version(workspace: &Workspace, package: &str) -> Result<String> {
+    static VERSION: OnceLock<String> = OnceLock::new();
+    if let Some(version) = VERSION.get() {
+        return Ok(version.clone());
+    }
+    let last = workspace.store.root().join("linux-newest.version");
+    let version = match mirror::newest(Kernel::Newest.suites(), package, &workspace.cache()) {
+        Ok(version) => {
+            write_if_changed(&last, version.as_bytes())?;
+            version
+        }
+        Err(error) => {
+            let Ok(version) = fs::read_to_string(&last) else {
+                return Err(error);
+            };
+            say::warn(format_args!(
+                "using {version}, because the check for a newer kernel failed: {error:#}"
+            ));
+            version
+        }
+    };
+    Ok(VERSION.get_or_init(|| version).clone())
 }
 
 fn find(dir: &std::path::Path) -> Option<Image> {

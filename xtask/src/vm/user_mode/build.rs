@@ -58,7 +58,8 @@ pub fn compile(
     let _timed = say::timed(format_args!(
         "building user-mode Linux {kernel} into the cache (about seven minutes on two cores, twice that with KASAN)"
     ));
-    let scratch = workspace.cache().join("kernel-build");
+    // Not in the clone, whose path may contain a space: the kernel's build system rejects such paths.
+    let scratch = entry.join("build");
     let mut package = String::new();
     make_dir_atomically(&scratch, |dir| {
         let found = mirror::download(

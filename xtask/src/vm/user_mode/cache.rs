@@ -1,7 +1,9 @@
 //! User-mode kernels in the cache. A kernel gets there from a [`Prebuilt`] directory or from a build of its [`Recipe`].
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context as _, Result, bail};
 
@@ -22,9 +24,32 @@ pub const ORIGIN: &str = "origin";
 /// Whether [`ensure`] can return `kernel` without building it.
 pub fn is_available(workspace: &Workspace, kernel: Kernel) -> Result<bool> {
     let recipe = Recipe::read(&workspace.root, kernel)?;
-    let prebuilt = Prebuilt::from_environment()?;
     let cached = workspace.store.get(&kind(kernel), &[&recipe.digest]);
-    Ok(cached.is_some() || prebuilt.is_some_and(|it| it.check(kernel, &recipe).is_ok()))
+    Ok(cached.is_some() || prebuilt(kernel, &recipe)?.is_some())
+}
+
+/// The directory of prebuilt kernels, if one is selected and has `kernel`. Warns once if it does not have it.
+fn prebuilt(kernel: Kernel, recipe: &Recipe) -> Result<Option<Prebuilt>> {
+    static WARNED: Mutex<BTreeSet<Kernel>> = Mutex::new(BTreeSet::new());
+    let Some(prebuilt) = Prebuilt::from_environment()? else {
+        return Ok(None);
+    };
+    let reason = match prebuilt.check(kernel, recipe) {
+        Ok(()) => return Ok(Some(prebuilt)),
+        Err(Unusable::Missing) => "does not contain it",
+        Err(Unusable::OtherRecipe) => "contains a build from a different recipe",
+    };
+    if WARNED
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .insert(kernel)
+    {
+        say::warn(format_args!(
+            "no prebuilt Linux {kernel}: {VARIABLE} ({}) {reason}. `cargo xtask kernel --out DIR` updates such a directory",
+            prebuilt.0.display()
+        ));
+    }
+    Ok(None)
 }
 
 /// Returns the cache entry of `kernel`. Builds the kernel if it is neither cached nor prebuilt.
@@ -36,22 +61,12 @@ pub fn ensure(workspace: &Workspace, kernel: Kernel) -> Result<PathBuf> {
         );
     }
     let recipe = Recipe::read(&workspace.root, kernel)?;
-    let fill = |entry: &Path| {
-        if let Some(prebuilt) = Prebuilt::from_environment()? {
-            let reason = match prebuilt.check(kernel, &recipe) {
-                Ok(()) => {
-                    setup::ensure(workspace, setup::USER_MODE)?;
-                    return prebuilt.unpack(kernel, entry);
-                }
-                Err(Unusable::Missing) => "does not contain it",
-                Err(Unusable::OtherRecipe) => "contains a build from a different recipe",
-            };
-            say::warn(format_args!(
-                "Linux {kernel} must be built from source: {} ({VARIABLE}) {reason}",
-                prebuilt.0.display()
-            ));
+    let fill = |entry: &Path| match prebuilt(kernel, &recipe)? {
+        Some(prebuilt) => {
+            setup::ensure(workspace, setup::USER_MODE)?;
+            prebuilt.unpack(kernel, entry)
         }
-        compile(workspace, kernel, &recipe, entry)
+        None => compile(workspace, kernel, &recipe, entry),
     };
     workspace
         .store
