@@ -165,7 +165,7 @@ mod tests {
                 DataPlaneProblem::closes(code, ProblemSubject::Node, "no key", "run keygen");
             let text = Finding::from(&problem).in_cluster().to_string();
             assert!(
-                text.starts_with("node: closed: no key; remedy: `overlay keys"),
+                text.starts_with("node: closed: no key; remedy: run `overlay keys"),
                 "{text}"
             );
             assert!(!text.contains("keygen"), "{text}");

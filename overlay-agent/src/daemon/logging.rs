@@ -199,7 +199,7 @@ mod tests {
         log.rewind().expect("rewinds");
         log.read_to_string(&mut text).expect("text");
         let steps = text
-            .matches("overlay_agent::dataplane::reconcile: done")
+            .matches("overlay_agent::dataplane::reconcile: reconcile step completed")
             .count();
         assert_eq!(steps, kernel.log.len(), "{text}");
     }
