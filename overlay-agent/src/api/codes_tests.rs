@@ -23,13 +23,13 @@ fn reference() -> String {
     ] {
         let _ = writeln!(
             text,
-            "{heading}\n| code | what the message can reveal (scope) | meaning |\n|---|---|---|"
+            "{heading}\n| code | visible to workers | meaning |\n|---|---|---|"
         );
         for row in rows {
             let scope = match row.scope {
-                Scope::Node => "no network details (node)",
-                Scope::Subjects => "networks in `subjects` (subjects)",
-                Scope::Any => "any network (any)",
+                Scope::Node => "always",
+                Scope::Subjects => "unless it concerns a hidden network",
+                Scope::Any => "only if no network is hidden",
             };
             let _ = writeln!(text, "| `{}` | {scope} | {} |", row.name, row.meaning);
         }

@@ -28,7 +28,7 @@ pub enum CniCommand {
 
 #[derive(Debug, clap::Args)]
 pub struct InstallArguments {
-    /// Overlay network to configure. Container runtimes use the same name for it
+    /// Overlay network to configure. The generated CNI and Podman networks get the same name
     #[arg(default_value = "ovl")]
     network: String,
     /// Root directory under which the plugin and its configuration are installed

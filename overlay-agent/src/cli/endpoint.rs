@@ -80,7 +80,7 @@ pub struct AttachOptions {
     /// namespace]
     #[arg(long)]
     name: Option<String>,
-    /// Set a label on the endpoint. Network constraints can match labels
+    /// Set a label on the endpoint. `network create --constraint` uses labels to limit who can attach
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
     labels: Vec<(String, String)>,
     /// Add a route in the network namespace that sends this subnet through the new interface.

@@ -30,7 +30,7 @@ struct Place {
     /// Name of the node [default: the hostname]
     #[arg(long)]
     name: Option<NodeName>,
-    /// Set a label on the node. Network constraints can match labels
+    /// Set a label on the node. `network create --constraint` uses labels to limit who can attach
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
     labels: Vec<(String, String)>,
 }

@@ -68,7 +68,9 @@ pub enum LinkError {
     Missing(String),
     #[error("device {0} has no Ethernet address")]
     NoMac(String),
-    #[error("cannot create device {name}: its desired state is marked as altered")]
+    #[error(
+        "cannot create device {name}: the agent computed an invalid configuration for it; please report this bug"
+    )]
     NotWanted { name: String },
     #[error("cannot generate a random MAC address for {name}: {error}")]
     Random {

@@ -76,8 +76,8 @@ pub enum MonitorError {
         error: io::Error,
     },
     #[error(
-        "cannot subscribe to {family} group {group}: {error} (this requires CAP_NET_ADMIN in \
-         this network namespace)"
+        "cannot subscribe to the kernel's change notifications ({family} netlink group {group}): \
+         {error} (this requires CAP_NET_ADMIN in this network namespace)"
     )]
     Join {
         family: &'static str,

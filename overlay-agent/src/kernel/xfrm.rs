@@ -102,7 +102,9 @@ pub enum XfrmError {
     PolicyExists(PolicyKey),
     #[error("a replay window of {0} packets is out of range{REMEDY}use a value from 1 to 4096")]
     ReplayWindow(u32),
-    #[error("cannot create {0}: its desired state is marked as altered")]
+    #[error(
+        "cannot create {0}: the agent computed an invalid configuration for it; please report this bug"
+    )]
     NotWanted(String),
     #[error("the kernel's list of XFRM objects kept changing while it was being read")]
     Unstable,
