@@ -107,6 +107,9 @@ pub struct Timed {
     pub nanoseconds: u32,
 }
 
+/// The 17 ms for which the programs cache a route, plus one tick of the coarse clock that they read.
+const NEXT_HOP_CACHE_EXPIRY: Duration = Duration::from_millis(30);
+
 /// Counters and records at one moment.
 struct Counts {
     drops: BTreeMap<(DropReason, Direction), PacketCount>,
@@ -175,6 +178,10 @@ impl Harness {
     /// network. An error lists all that does not hold.
     pub fn check(&mut self, row: &Row) -> Result<(), String> {
         self.fill(&row.world).map_err(|error| error.to_string())?;
+        if matches!(row.drop, Some((DropReason::NoRoute, _))) {
+            // The route that an earlier row looked up must not be served from the cache.
+            std::thread::sleep(NEXT_HOP_CACHE_EXPIRY);
+        }
         let checked = self
             .check_counted(row)
             .and_then(|()| self.check_unfilled(row))
