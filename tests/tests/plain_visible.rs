@@ -178,7 +178,7 @@ fn a_capture_has_what_containers_send_and_get_and_why_something_was_dropped() ->
     eventually(SETTLE, || ask_for_nobody(&cluster))?;
     let counted = counted.wait(SETTLE)?;
     ensure!(
-        counted.stderr.starts_with("overlay: captured 1 packets"),
+        counted.stderr.starts_with("overlay: captured 1 packet in"),
         "{}",
         counted.stderr
     );
