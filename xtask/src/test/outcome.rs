@@ -298,7 +298,7 @@ test result: FAILED. 1 passed; 1 failed; 1 ignored; 0 measured; 0 filtered out; 
         let log = Log::parse("running 3 tests\ntest a ... ok\ntest slow ... said by a child\n");
         assert_eq!(log.running.as_deref(), Some("slow"));
         assert_eq!(log.counts.passed, 1);
-        assert_eq!(log.progress(), "at slow, 1 of 3 tests done");
+        assert_eq!(log.progress(), "running slow, 1 of 3 tests done");
         assert_eq!(Log::parse("").progress(), "starting");
         let log =
             Log::parse("running 2 tests\ntest slow ... said\nFAILED\ntest b ... ignored, x\n");

@@ -731,7 +731,7 @@ fn contradictions_are_refused_by_name() {
         }
     }
     let cases: [(&str, Spoil); 27] = [
-        ("own", |d| {
+        ("already used by this node", |d| {
             let mut peer = d.peers.remove(&index(3)).unwrap();
             peer.index = index(1);
             remotes(d).retain(|e| e.peer != index(3));
