@@ -19,7 +19,7 @@ use crate::{
     cluster::{Cluster, SETTLE, nodes},
     lab::{
         Counters, eventually,
-        traffic::{Iperf, Stream, StreamResult, UdpEcho, transfer, transfers_while},
+        traffic::{Iperf, Stream, StreamResult, Trickle, UdpEcho, transfer},
         wire::Wire,
     },
 };
@@ -312,7 +312,7 @@ impl Traffic {
     }
 }
 
-/// Numbered datagrams and TCP transfers from a to b while `meanwhile` runs.
+/// Numbered datagrams and a TCP connection from a to b while `meanwhile` runs.
 fn under_traffic<T>(
     cluster: &Cluster,
     meanwhile: impl FnOnce() -> Result<T>,
@@ -325,7 +325,11 @@ fn under_traffic<T>(
     let before = lab.counters()?;
     let capture = lab.capture()?;
     let path = (from, to, address);
-    let (result, bytes) = transfers_while(path, 256 << 10, SECRET, 1, meanwhile)?;
+    // A low rate, because an emulated guest needs most of its CPU for the agents.
+    let connection = Trickle::start(path, 4 << 10, Duration::from_millis(100), SECRET)?;
+    let result = meanwhile();
+    let bytes = connection.stop();
+    let (result, bytes) = (result?, bytes? as u64);
     let datagrams = stream.stop()?;
     let losses = lab.counters()?.into_iter().map(|(name, after)| {
         let before = before.get(&name).cloned().unwrap_or_default();

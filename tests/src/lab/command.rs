@@ -121,11 +121,16 @@ impl Running {
 
     /// Waits for its end; kills it at the limit, which is an error.
     pub fn wait(mut self, limit: Duration) -> Result<Output> {
-        let deadline = Instant::now() + limit;
+        let started = Instant::now();
         let status = loop {
             match self.child.try_wait() {
                 Ok(Some(status)) => break status,
-                Ok(None) if Instant::now() < deadline => thread::sleep(Duration::from_millis(2)),
+                Ok(None) if started.elapsed() < limit => {
+                    // Frequent wake-ups take a large share of an emulated CPU, so slow programs are polled less often.
+                    let (shortest, longest) =
+                        (Duration::from_millis(2), Duration::from_millis(100));
+                    thread::sleep((started.elapsed() / 20).clamp(shortest, longest));
+                }
                 Ok(None) => {
                     let _gone = kill(&mut self.child);
                     let said = join(self.stderr.take());
