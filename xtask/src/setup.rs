@@ -324,7 +324,9 @@ pub fn run(workspace: &Workspace) -> Result<()> {
     bpf_linker::ensure(workspace, &rust)?;
     ensure(workspace, dist::TOOLS)?;
     fetch_for_tests(workspace)?;
-    vm::user_mode_kernel(workspace, vm::Kernel::V6_12)?;
+    for kernel in [vm::Kernel::V6_12, vm::Kernel::Newest] {
+        vm::user_mode_kernel(workspace, kernel)?;
+    }
     if !conda::is_available() {
         say::warn(format_args!(
             "the Kubernetes tests and the web UI's lint test will be skipped. To include them, {}",

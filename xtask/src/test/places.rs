@@ -115,13 +115,13 @@ pub fn counts(name: &str) -> bool {
 
 /// The places for a binary of this name; none if they need root.
 ///
-/// A user-mode kernel takes about seven minutes to build. That pays off only for the kernel that runs most tests, so the
-/// few tests for any other unbuilt kernel run on Debian's build of it in QEMU.
+/// A user-mode kernel takes about seven minutes to build. That pays off for the kernel that runs most tests, and for the
+/// newest one, whose tests start whole clusters. The few tests for an older unbuilt kernel run on Debian's build in QEMU.
 pub fn of(name: &str, machine: &Machine, breadth: Breadth<'_>) -> Vec<Place> {
     let needs_user_mode = |kernel| {
         breadth.all_kernels
             || breadth.kernels.iter().max() == Some(&kernel)
-            || name == "encrypted_kubernetes"
+            || kernel == Kernel::Newest
     };
     let places = preferred(name, machine, breadth)
         .into_iter()
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_run_builds_one_kernel_and_still_tests_every_version() {
+    fn a_first_run_builds_two_kernels_and_still_tests_every_version() {
         let first = Breadth {
             unbuilt: &[V6_1, V6_12, Kernel::Newest],
             ..ONCE
@@ -339,22 +339,22 @@ mod tests {
             let path = entry.unwrap().path();
             let name = path.file_stem().unwrap().to_str().unwrap();
             let places = of(name, &NO_IPSEC, first);
-            // That module has only `--long` tests.
-            if name != "encrypted_kubernetes" {
-                built.extend(
-                    places
-                        .iter()
-                        .copied()
-                        .filter(|it| matches!(it, Guest(UserMode, _))),
-                );
-            }
+            built.extend(
+                places
+                    .iter()
+                    .copied()
+                    .filter(|it| matches!(it, Guest(UserMode, _))),
+            );
             assert_eq!(
                 versions(places),
                 versions(of(name, &NO_IPSEC, ONCE)),
                 "{name}"
             );
         }
-        assert_eq!(built, BTreeSet::from([Guest(UserMode, V6_12)]));
+        assert_eq!(
+            built,
+            BTreeSet::from([Guest(UserMode, V6_12), Guest(UserMode, Kernel::Newest)])
+        );
     }
 
     #[test]
