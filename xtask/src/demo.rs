@@ -12,7 +12,7 @@ use crate::{bpf, build, command, ipsec, say, setup};
 
 /// The example of the crate `tests` that is the demo.
 const DEMO: &str = "overlay-demo";
-/// Unoptimized agents are slow on an emulated CPU.
+/// The agents are slow on an emulated CPU.
 const QEMU_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Arguments of `demo`.
@@ -51,7 +51,7 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     }
     tools?;
     let guest = prepare_guest(workspace, arguments)?;
-    let directory = compile(workspace, arguments.build)?;
+    let directory = compile(workspace, arguments.build, guest.as_ref())?;
     let (overlay, demo) = (
         directory.join("overlay"),
         directory.join("examples").join(DEMO),
@@ -105,8 +105,8 @@ fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<
     }
     vm::fetch(workspace, kernel)?;
     say::note(
-        "the guest runs in QEMU. Without KVM, the demo takes several minutes there; \
-         `cargo xtask kernel --kernel 6.12` builds a kernel that runs it in less than one",
+        "the guest runs in QEMU, which needs a slower, optimized build and takes several minutes without KVM; \
+         a kernel from `cargo xtask kernel --kernel 6.12` or OVERLAY_KERNELS avoids both",
     );
     Ok(Some(vm::Options {
         timeout: QEMU_TIMEOUT,
@@ -115,14 +115,26 @@ fn prepare_guest(workspace: &Workspace, arguments: &Arguments) -> Result<Option<
 }
 
 /// Builds the agent, the CLI and the demo in one cargo run, and returns their directory.
-fn compile(workspace: &Workspace, options: build::Options) -> Result<PathBuf> {
+fn compile(
+    workspace: &Workspace,
+    options: build::Options,
+    guest: Option<&vm::Options>,
+) -> Result<PathBuf> {
     let bpf_object = if options.log {
         bpf::build(workspace, true)?;
         workspace.bpf_object()
     } else {
         bpf::current(workspace)?
     };
-    let profile = if options.release { "release" } else { "quick" };
+    let in_qemu = guest.is_some_and(|guest| guest.flavour == vm::Flavour::Debian);
+    let (profile, directory) = if options.release {
+        ("release", "release")
+    } else if in_qemu {
+        // Three unoptimized agents saturate an emulated CPU, and requests to them time out.
+        ("dev", "debug")
+    } else {
+        ("quick", "quick")
+    };
     let _timed = say::timed("building the agent and the demo");
     let mut cargo = command::cargo();
     cargo
@@ -137,5 +149,5 @@ fn compile(workspace: &Workspace, options: build::Options) -> Result<PathBuf> {
         .args(["--no-default-features", "--features=overlay-agent/aya-log"])
         .env("OVERLAY_BPF_OBJECT", bpf_object);
     command::run(&mut cargo).context("cannot build the demo")?;
-    Ok(workspace.target.join(profile))
+    Ok(workspace.target.join(directory))
 }
