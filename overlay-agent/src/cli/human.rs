@@ -79,7 +79,7 @@ pub fn count(number: usize, one: &str, many: &str) -> String {
     count_u64(number as u64, one, many)
 }
 
-/// The same for a counter.
+/// Like [`count`], for a `u64` counter.
 pub fn count_u64(number: u64, one: &str, many: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { many })
 }
