@@ -32,6 +32,7 @@ pub mod keys;
 pub mod network;
 pub mod network_options;
 pub mod node;
+mod node_state;
 pub mod overview;
 mod refused;
 pub mod secret;

@@ -1,62 +1,18 @@
 use std::net::{IpAddr, SocketAddr};
 
-use overlay_core::{
-    cluster::{
-        id::NodeId,
-        identity::Role,
-        log::names::{Labels, NodeName},
-    },
-    node::member,
+use overlay_core::cluster::{
+    id::NodeId,
+    identity::Role,
+    log::names::{Labels, NodeName},
 };
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};
 
+pub use super::node_state::{Availability, NodeStatus};
 use super::{
     ApiError, Code, Time,
     status::{NetworkKind, Problem},
 };
-
-words! {
-    /// Whether a node takes new endpoints.
-    pub enum Availability {
-        Active = "active",
-        /// The node keeps its endpoints and gets no new ones, which is what Docker calls `pause`.
-        #[serde(alias = "pause")]
-        Drain = "drain",
-    }
-}
-
-impl From<member::Availability> for Availability {
-    fn from(availability: member::Availability) -> Self {
-        match availability {
-            member::Availability::Active => Self::Active,
-            member::Availability::Drain => Self::Drain,
-        }
-    }
-}
-
-impl From<Availability> for member::Availability {
-    fn from(availability: Availability) -> Self {
-        match availability {
-            Availability::Active => Self::Active,
-            Availability::Drain => Self::Drain,
-        }
-    }
-}
-
-words! {
-    /// How a node seems to this one: a hint, by gossip. No peer and no SA goes by it.
-    pub enum NodeStatus {
-        Ready = "ready",
-        /// Not heard of, and not given up.
-        Suspect = "suspect",
-        Down = "down",
-        /// Took its leave.
-        Left = "left",
-        #[serde(other)]
-        Unknown = "unknown",
-    }
-}
 
 words! {
     /// A manager among the managers.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Time,
     keys::Phase,
-    node::{Availability, NodeStatus},
+    node_state::{Availability, NodeStatus},
 };
 
 /// `GET /v1/version`.
