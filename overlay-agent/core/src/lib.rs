@@ -19,6 +19,7 @@ pub mod cluster;
 pub mod dataplane;
 pub mod diagnostic;
 pub mod endpoint;
+pub mod firewall;
 pub mod key;
 pub mod network;
 pub mod node;

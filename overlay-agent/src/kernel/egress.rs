@@ -2,12 +2,14 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use overlay_core::dataplane::{
-    desired::DataPlane,
-    endpoint_name::gateway_name,
-    underlay::{EgressBlock, UnderlayFacts},
+use overlay_core::{
+    dataplane::{
+        desired::DataPlane,
+        endpoint_name::gateway_name,
+        underlay::{EgressBlock, UnderlayFacts},
+    },
+    firewall::egress::EgressPath,
 };
-use overlay_protocols::firewall::egress::EgressPath;
 
 use super::{
     firewall::{FirewallError, FirewallView},

@@ -1,5 +1,5 @@
 //! The firewall: nftables table `inet overlay`, and accept rules for the overlay's packets in the foreign
-//! chains that could drop them. [`overlay_protocols::firewall::placement`] decides where those rules go.
+//! chains that could drop them. [`overlay_core::firewall::placement`] decides where those rules go.
 //!
 //! All of it is changed by one transaction. Where somebody refuses that, each chain of other software gets
 //! one of its own: the table stands whatever others allow.

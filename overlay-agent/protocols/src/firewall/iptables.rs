@@ -1,8 +1,11 @@
 //! Parses the output of `iptables -S`, and writes rules as iptables arguments.
 
-use overlay_core::dataplane::objects::Passing;
+use overlay_core::{
+    dataplane::objects::Passing,
+    firewall::{Chain, Condition, Rule, Table, Verdict, accept},
+};
 
-use super::{Chain, Condition, Rule, Table, Verdict, accept, address_range};
+use super::address_range;
 
 /// Parses the listing of a table or of one chain. Lines that are neither a policy nor a rule are skipped.
 pub fn parse(listing: &str) -> Table {

@@ -2,10 +2,14 @@
 
 use std::{net::IpAddr, ops::RangeInclusive};
 
-use overlay_core::{address::family::Family, dataplane::objects::Passing};
+use overlay_core::{
+    address::family::Family,
+    dataplane::objects::Passing,
+    firewall::{Chain, Condition, Rule, Verdict, accept},
+};
 use serde_json::{Value, json};
 
-use super::{Chain, Condition, Rule, Verdict, accept, address_range};
+use super::address_range;
 
 /// Parses the objects that `nft -j list chain` prints.
 pub fn parse(listing: &[Value]) -> Chain {

@@ -1,13 +1,16 @@
-use overlay_core::dataplane::objects::Passing::{
-    self, Esp, FromGateway, Reentered, ReplyFromGateway, ToGateway,
+//! Tests the parsers together with the decisions that are made on their output.
+
+use overlay_core::{
+    dataplane::objects::Passing::{self, Esp, FromGateway, Reentered, ReplyFromGateway, ToGateway},
+    firewall::{
+        egress::{EgressPath, find_drop},
+        placement::{is_in_place, position},
+        *,
+    },
 };
 use serde_json::{Value, json};
 
-use super::{
-    egress::{EgressPath, find_drop},
-    placement::{is_in_place, position},
-    *,
-};
+use super::{iptables, nftables};
 
 /// A filter table with this policy in `FORWARD`. A rule is `CHAIN ARGUMENTS`, or `FORWARD` and the name of an own rule.
 fn table(policy: &str, rules: &[&str]) -> Table {

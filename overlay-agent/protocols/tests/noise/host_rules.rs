@@ -1,12 +1,15 @@
 //! Fuzz targets for the host's firewall listings and modprobe rules.
 
-use overlay_core::dataplane::objects::Passing;
-use overlay_protocols::{
+use overlay_core::{
+    dataplane::objects::Passing,
     firewall::{
         Rule, Table, Verdict, accept,
         egress::{self, EgressPath},
-        iptables, nftables, placement,
+        placement,
     },
+};
+use overlay_protocols::{
+    firewall::{iptables, nftables},
     modprobe,
 };
 use serde_json::{Value, json};

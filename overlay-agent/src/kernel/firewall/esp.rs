@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use overlay_protocols::firewall::accept::ESP_MARK;
+use overlay_core::firewall::accept::ESP_MARK;
 use serde_json::{Value, json};
 
 use super::table::{ESP, Objects, difference, elements, matches};

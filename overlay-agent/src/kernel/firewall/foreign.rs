@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::dataplane::{
-    endpoint_name::GATEWAY,
-    objects::{ChainFamily, ForeignChain, OwnedTable, Passing, REENTRY},
+use overlay_core::{
+    dataplane::{
+        endpoint_name::GATEWAY,
+        objects::{ChainFamily, ForeignChain, OwnedTable, Passing, REENTRY},
+    },
+    firewall::accept::comment,
 };
-use overlay_protocols::firewall::{accept::comment, nftables};
+use overlay_protocols::firewall::nftables;
 use serde_json::{Value, json};
 
 use super::{Accept, esp, flows, gateway, table};

@@ -5,12 +5,15 @@ use std::{
     sync::{Arc, PoisonError},
 };
 
-use overlay_core::dataplane::objects::{ChainFamily, ChainName, ForeignChain};
-use overlay_protocols::firewall::{
-    Chain, Table, Unlisted,
-    egress::{self, EgressPath},
-    iptables, nftables, placement,
+use overlay_core::{
+    dataplane::objects::{ChainFamily, ChainName, ForeignChain},
+    firewall::{
+        Chain, Table, Unlisted,
+        egress::{self, EgressPath},
+        placement,
+    },
 };
+use overlay_protocols::firewall::{iptables, nftables};
 
 use super::{Accept, FirewallError, Listed, command, legacy, nft};
 

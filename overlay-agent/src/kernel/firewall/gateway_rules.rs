@@ -14,8 +14,8 @@ use overlay_core::{
         objects::GatewayTable,
         routing::{Gateway, Passage},
     },
+    firewall::accept::REPLY_MARK,
 };
-use overlay_protocols::firewall::accept::REPLY_MARK;
 
 const FROM: &str = r#"iifname "ovlg*""#;
 const TO: &str = r#"oifname "ovlg*""#;

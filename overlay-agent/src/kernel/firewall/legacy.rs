@@ -5,8 +5,11 @@ use std::{
     fs, io,
 };
 
-use overlay_core::dataplane::objects::{ChainFamily, ForeignChain, Passing};
-use overlay_protocols::firewall::{Table, iptables, placement};
+use overlay_core::{
+    dataplane::objects::{ChainFamily, ForeignChain, Passing},
+    firewall::{Table, placement},
+};
+use overlay_protocols::firewall::iptables;
 
 use super::{Accept, FirewallError, command, foreign_rules::Tables};
 

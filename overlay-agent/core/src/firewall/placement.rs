@@ -6,9 +6,8 @@
 //! | egress | after all rules, so that it overrides only a default policy of drop |
 //! | published ports | after all rules but a catch-all drop or reject, which it overrides like a default policy |
 
-use overlay_core::dataplane::objects::Passing;
-
 use super::{Rule, Table, Unlisted, Verdict};
+use crate::dataplane::objects::Passing;
 
 /// The chain that Docker reserves for the administrator's rules.
 const DOCKER_USER: &str = "DOCKER-USER";

@@ -6,9 +6,9 @@
 use std::{net::IpAddr, ops::RangeInclusive};
 
 use ipnet::IpNet;
-use overlay_core::{address::family::Family, dataplane::objects::Passing};
 
 use super::{Condition, Rule, Table, Unlisted, Verdict, placement};
+use crate::{address::family::Family, dataplane::objects::Passing};
 
 /// The kernel's limit on nested jumps (`NFT_JUMP_STACK_SIZE`).
 const MAX_DEPTH: usize = 16;

@@ -3,12 +3,11 @@
 //! They match only interface names and marks. `iptables-nft` refuses to list a table that holds a rule it cannot print,
 //! such as a native `ct` expression, and Docker and ufw would then stop working.
 
-use overlay_core::dataplane::{
+use super::{Condition, Rule, Verdict};
+use crate::dataplane::{
     endpoint_name::GATEWAY,
     objects::{Passing, REENTRY},
 };
-
-use super::{Condition, Rule, Verdict};
 
 /// The mark of ESP from peers, set by the table `inet overlay_esp`.
 pub const ESP_MARK: u32 = 0x006f_766c;

@@ -1,0 +1,111 @@
+//! A model of the firewall rules of other software, and the decision where the overlay's accept rules go.
+//!
+//! `overlay_protocols::firewall` parses nftables and iptables listings into a [`Table`] of [`Chain`]s. [`placement`] and
+//! [`egress`] decide on that model and do not know how it was listed.
+
+use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive};
+
+use crate::address::family::Family;
+
+pub mod accept;
+pub mod egress;
+pub mod placement;
+
+/// The chains of one table that have been listed so far.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Table {
+    pub chains: BTreeMap<String, Chain>,
+    /// Whether listing has ended. A chain that is still missing then counts as empty.
+    pub complete: bool,
+}
+
+/// A decision needs the chain of this name. The caller adds it to the [`Table`] and tries again.
+///
+/// Chains are listed on demand because a whole ruleset can hold tens of thousands of them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unlisted(pub String);
+
+impl Table {
+    pub fn chain(&self, name: &str) -> Result<&Chain, Unlisted> {
+        static EMPTY: Chain = Chain {
+            forwards: false,
+            policy_drops: false,
+            rules: Vec::new(),
+        };
+        let chain = self.chains.get(name).or(self.complete.then_some(&EMPTY));
+        chain.ok_or_else(|| Unlisted(name.to_owned()))
+    }
+
+    /// The rules of a chain that another chain jumps to.
+    ///
+    /// kube-proxy's chains count as empty. They grow with the number of services, and drop packets of single services only.
+    fn jump_target(&self, name: &str) -> Result<&[Rule], Unlisted> {
+        if name.starts_with("KUBE-") {
+            return Ok(&[]);
+        }
+        Ok(&self.chain(name)?.rules)
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Chain {
+    /// Whether this is a base chain at the forward hook.
+    pub forwards: bool,
+    /// Whether this is a base chain whose default policy is to drop.
+    pub policy_drops: bool,
+    pub rules: Vec<Rule>,
+}
+
+/// A rule, or one entry of a rule's verdict map.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rule {
+    /// The nftables handle. Legacy iptables has none.
+    pub handle: Option<u64>,
+    pub comment: Option<String>,
+    /// The rule applies if all conditions hold.
+    pub conditions: Vec<Condition>,
+    pub verdict: Verdict,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Condition {
+    /// Interface names. A trailing `*` matches any suffix.
+    InputInterface(Vec<String>),
+    OutputInterface(Vec<String>),
+    Source(Vec<RangeInclusive<IpAddr>>),
+    Destination(Vec<RangeInclusive<IpAddr>>),
+    Family(Family),
+    /// Connection tracking states, in lower case.
+    State(Vec<String>),
+    Mark(u32),
+    Not(Box<Self>),
+    /// A condition that this model does not describe, such as a port or a named set.
+    Unknown,
+}
+
+impl Condition {
+    /// Wraps the condition in [`Self::Not`] if `negated` is set. An unknown condition stays unknown.
+    #[must_use]
+    pub fn negated_if(self, negated: bool) -> Self {
+        if negated && self != Self::Unknown {
+            Self::Not(Box::new(self))
+        } else {
+            self
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Verdict {
+    /// The packet continues with the next rule.
+    #[default]
+    Continue,
+    Accept,
+    /// Drop or reject.
+    Drop,
+    Return,
+    Jump(String),
+    Goto(String),
+    /// A verdict that this model does not describe, such as a queue. It may drop the packet.
+    Unknown,
+}
