@@ -18,6 +18,7 @@ pub mod address;
 pub mod cluster;
 pub mod dataplane;
 pub mod diagnostic;
+pub mod dns_names;
 pub mod endpoint;
 pub mod firewall;
 pub mod key;

@@ -10,10 +10,9 @@ use hickory_proto::{
     rr::{DNSClass, Name, RData, Record, RecordType, rdata},
     serialize::binary::{BinDecodable as _, BinDecoder},
 };
+use overlay_core::dns_names::{Found, Names, Service};
 use overlay_ebpf::abi::Vni;
 use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
-
-use super::names::{Found, Names, Service};
 
 /// Seconds for which an answer may be kept: an endpoint can move, or end, at any time.
 pub const TTL: u32 = 5;

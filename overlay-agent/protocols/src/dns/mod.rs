@@ -1,7 +1,6 @@
-//! DNS: the names of containers, and what is answered to those who ask for them.
+//! DNS messages and `resolv.conf`. Queries are answered from the name table in [`overlay_core::dns_names`].
 
 pub mod answer;
-pub mod names;
 pub mod upstream;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -8,10 +8,10 @@ use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query as Question},
     rr::{Name, RData, Record, RecordType, rdata},
 };
+use overlay_core::dns_names::{Gathered, Names};
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::dns::{
     answer::{MAX_UDP, Others, Query, Transport, Verdict, decide},
-    names::{Gathered, Names},
     upstream::{self, of_resolv_conf, search_domains},
 };
 

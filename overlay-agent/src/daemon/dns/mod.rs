@@ -32,8 +32,9 @@ use std::{
 
 use hickory_proto::rr::Name;
 use overlay_core::dataplane::desired::NetnsRef;
+pub use overlay_core::dns_names as names;
 use overlay_ebpf::abi::Vni;
-pub use overlay_protocols::dns::{answer, names, upstream};
+pub use overlay_protocols::dns::{answer, upstream};
 use tokio::{
     sync::Mutex as AsyncMutex,
     task::JoinHandle,

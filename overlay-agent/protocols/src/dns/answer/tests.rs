@@ -1,9 +1,9 @@
 use std::{collections::BTreeSet, str::FromStr as _, sync::LazyLock};
 
+use overlay_core::dns_names::Gathered;
 use proptest::prelude::*;
 
 use super::*;
-use crate::dns::names::Gathered;
 
 const SEED: u64 = 7;
 

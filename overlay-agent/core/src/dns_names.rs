@@ -4,7 +4,7 @@
 //! same name in two networks is two names, and who is in both finds that of the network that was
 //! attached first, or asks for `NAME.NETWORK`.
 //!
-//! A [service](overlay_core::service) hides the endpoints of its name behind its own addresses; `tasks.NAME` has theirs.
+//! A [service](crate::service) hides the endpoints of its name behind its own addresses; `tasks.NAME` has theirs.
 //!
 //! Endpoints of nodes that this one does not hear, or not on the data path, are answered only where there are no others:
 //! their host may be down or behind a firewall, and their address lead nowhere.
@@ -12,13 +12,14 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{
+use overlay_ebpf::abi::Vni;
+
+use crate::{
     cluster::{id::NodeId, log::view::ClusterView},
     dataplane::{desired::LocalEndpoint, probes::PathKind},
     endpoint::{aliases::Alias, claims::AcceptedEndpoints},
     service::backends::Services,
 };
-use overlay_ebpf::abi::Vni;
 
 /// Bytes of a DNS label (RFC 1035 section 2.3.4).
 const MAX_LABEL: usize = 63;
@@ -367,7 +368,7 @@ fn is_name(name: &str, labels: &[&[u8]]) -> bool {
 mod tests {
     use std::collections::BTreeSet;
 
-    use overlay_core::{
+    use crate::{
         cluster::gossip::record::EndpointRecord,
         dataplane::desired::NetnsRef,
         endpoint::claims,
