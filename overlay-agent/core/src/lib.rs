@@ -8,6 +8,7 @@
 //! - [`node`]: what one node makes of it: the data plane that it wants
 //! - [`dataplane`]: the steps that make the kernel equal to that
 //! - [`diagnostic`]: the codes and subjects of the problems and events that result
+//! - [`dns_names`], [`firewall`], [`kubernetes`]: decisions for the agent's integrations; no other module imports them
 #![forbid(unsafe_code)]
 
 // What fuzz targets and tests share names the crate.
@@ -22,6 +23,7 @@ pub mod dns_names;
 pub mod endpoint;
 pub mod firewall;
 pub mod key;
+pub mod kubernetes;
 pub mod network;
 pub mod node;
 pub mod probe;

@@ -9,7 +9,6 @@ pub mod config;
 pub mod dns;
 pub mod docker;
 pub mod firewall;
-pub mod kubernetes;
 pub mod managers;
 pub mod metrics;
 pub mod modprobe;

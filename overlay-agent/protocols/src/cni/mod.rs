@@ -1,5 +1,6 @@
 //! Calls of container runtimes to the plugin `ovl`: by the [`specification`] of CNI, and by podman's [`netavark`].
 
+pub mod labels;
 mod netavark;
 mod specification;
 
@@ -23,19 +24,8 @@ use overlay_ebpf::abi::MacAddr;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::{
-    api::{ApiError, Code},
-    kubernetes::labels,
-};
-
-/// Labels by which the endpoints of runtimes are found again.
-const CONTAINER: &str = "cni.container";
-const CONFIGURATION: &str = "cni.configuration";
-
-/// Whether a label is one of these.
-pub fn is_label(key: &str) -> bool {
-    [CONTAINER, CONFIGURATION].contains(&key)
-}
+use self::labels::{CONFIGURATION, CONTAINER};
+use crate::api::{ApiError, Code};
 
 /// `POST /v1/cni`: how the plugin was run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 //!
 //! Everything has a default. `docs/overlay-agent.toml` shows each setting with it.
 
+pub mod pod_network;
 mod reload;
 mod values;
 

@@ -1,4 +1,4 @@
-//! Lets only the hosts of Kubernetes Nodes join. [`overlay_protocols::kubernetes::admission`] has the rules.
+//! Lets only the hosts of Kubernetes Nodes join. [`overlay_core::kubernetes::admission`] has the rules.
 
 use std::{
     collections::BTreeMap,
@@ -8,18 +8,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use overlay_core::cluster::{
-    control::join::{Join, JoinRefused},
-    id::NodeId,
-    log::names::NodeName,
-};
-use overlay_protocols::{
-    config::Kubernetes,
+use overlay_core::{
+    cluster::{
+        control::join::{Join, JoinRefused},
+        id::NodeId,
+        log::names::NodeName,
+    },
     kubernetes::{
         admission,
         members::{self, Machine},
     },
 };
+use overlay_protocols::config::Kubernetes;
 
 use super::mirror::Mirror;
 use crate::daemon::control::request_handler::JoinPolicy;

@@ -9,7 +9,7 @@ use overlay_core::{
     cluster::{id::ClusterId, identity::Role},
     diagnostic::ProblemCode,
 };
-use overlay_protocols::kubernetes::network;
+use overlay_protocols::config::pod_network;
 use tokio::time::sleep;
 
 use super::{
@@ -91,7 +91,7 @@ impl Door {
             .await?
             .and_then(objects::pod_subnets);
         let of_proxy = of_proxy.unwrap_or_default();
-        let request = network::request(&self.settings, &of_proxy, &own.families)?;
+        let request = pod_network::request(&self.settings, &of_proxy, &own.families)?;
         let made = self.api.create_network(request).await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
             let remedy = "set different subnets in `kubernetes.subnets` in overlay.yaml";

@@ -8,8 +8,7 @@ use std::{fs, path::Path, time::Duration};
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, api::ListParams};
-use overlay_core::cluster::identity::Role;
-use overlay_protocols::kubernetes::members::ROLE_LABEL;
+use overlay_core::{cluster::identity::Role, kubernetes::members::ROLE_LABEL};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,

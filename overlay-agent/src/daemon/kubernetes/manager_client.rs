@@ -25,8 +25,8 @@ use kube::{
 use overlay_core::{
     cluster::{id::NodeId, identity::Role},
     diagnostic::ProblemCode,
+    kubernetes::members::ROLE_LABEL,
 };
-use overlay_protocols::kubernetes::members::ROLE_LABEL;
 use serde_json::{Value, json};
 
 use super::{

@@ -11,9 +11,9 @@ use overlay_core::{
         log::names::{Labels, NodeName},
     },
     diagnostic::ProblemCode,
+    kubernetes::members,
 };
 use overlay_ebpf::abi::PeerIndex;
-use overlay_protocols::kubernetes::members;
 use tokio::time::sleep;
 
 use super::{

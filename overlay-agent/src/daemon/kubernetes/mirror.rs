@@ -17,7 +17,7 @@ use kube::{
         watcher::{self, Event},
     },
 };
-use overlay_protocols::kubernetes::Name;
+use overlay_core::kubernetes::Name;
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
 

@@ -1,5 +1,5 @@
 //! The pod network of Kubernetes. Each agent asks the API server by itself, and goes on with what it knows while that
-//! is away. [`overlay_protocols::kubernetes`] decides.
+//! is away. [`overlay_core::kubernetes`] decides.
 //!
 //! | part | does |
 //! |---|---|
@@ -33,7 +33,7 @@ use anyhow::Context as _;
 use k8s_openapi::api::{core::v1::Node, networking::v1::NetworkPolicy};
 use kube::{Api, Client, core::PartialObjectMeta};
 use overlay_core::diagnostic::ProblemCode;
-use overlay_protocols::{config::Kubernetes, kubernetes::network};
+use overlay_protocols::config::{Kubernetes, pod_network};
 use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
@@ -154,7 +154,7 @@ impl Door {
     /// `None` until this host is a member that sees it.
     async fn network(&self) -> Option<Network> {
         let mut all = self.api.networks().await.ok()?.into_iter();
-        all.find(|it| it.name.as_str() == network::NAME)
+        all.find(|it| it.name.as_str() == pod_network::NAME)
     }
 
     /// Shows in the status why something was not done, and waits for the next time.

@@ -1,5 +1,5 @@
 //! Keeps the overlay's members and managers consistent with the Kubernetes Nodes.
-//! [`overlay_protocols::kubernetes::members`] decides what changes.
+//! [`overlay_core::kubernetes::members`] decides what changes.
 //!
 //! Only managers and the Nodes that hold the managers' token watch all Nodes.
 
@@ -8,10 +8,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use overlay_core::cluster::{id::NodeId, identity::Role};
-use overlay_protocols::kubernetes::{
-    evictions::EvictionQueue,
-    members::{self, Machine, Member, Plan},
+use overlay_core::{
+    cluster::{id::NodeId, identity::Role},
+    kubernetes::{
+        evictions::EvictionQueue,
+        members::{self, Machine, Member, MemberStatus, Plan},
+    },
 };
 
 use super::{Door, ask, mirror::Mirror, objects};
@@ -126,7 +128,12 @@ impl Door {
         let members = all.iter().map(|it| Member {
             id: it.id,
             node: members::node_of(&it.name, &it.labels).to_owned(),
-            status: it.status,
+            status: match it.status {
+                NodeStatus::Ready => MemberStatus::Ready,
+                NodeStatus::Suspect | NodeStatus::Unknown => MemberStatus::Uncertain,
+                NodeStatus::Down => MemberStatus::Down,
+                NodeStatus::Left => MemberStatus::Left,
+            },
             is_manager: it.role == Role::Manager && it.status != NodeStatus::Left,
             has_vote: voters.contains(&it.id),
         });
@@ -147,7 +154,7 @@ impl Door {
         {
             // The watch may lag behind the API server, and an eviction cannot be undone.
             if is_replaced(member)
-                || member.status == NodeStatus::Left
+                || member.status == MemberStatus::Left
                 || ask(nodes.get_metadata(&member.node)).await?.is_none()
             {
                 tracing::info!(node = %member.node, "evicting a member whose Node was deleted or replaced");

@@ -9,10 +9,13 @@ use k8s_openapi::api::{
     networking::v1::ServiceCIDR,
 };
 use kube::ResourceExt as _;
-use overlay_core::{cluster::identity::Role, endpoint::port::Protocol};
-use overlay_protocols::kubernetes::{
-    members::{Machine, ROLE_LABEL},
-    services::{Backend, Service, Slice},
+use overlay_core::{
+    cluster::identity::Role,
+    endpoint::port::Protocol,
+    kubernetes::{
+        members::{Machine, ROLE_LABEL},
+        services::{Backend, Service, Slice},
+    },
 };
 use serde::Deserialize;
 

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::{Api, core::PartialObjectMeta};
 use overlay_core::diagnostic::ProblemCode;
-use overlay_protocols::kubernetes::{labels, network};
+use overlay_protocols::{cni::labels, config::pod_network};
 use serde_json::json;
 
 use super::{Door, mirror::Mirror, trouble};
@@ -47,7 +47,7 @@ impl Door {
 
     /// With the list kubelet finds its Node ready, so it comes last.
     async fn offer(&self, network: &Network, is_shown: &mut Option<bool>) -> Result<()> {
-        if let Some(difference) = network::difference(&self.settings, network) {
+        if let Some(difference) = pod_network::difference(&self.settings, network) {
             return Err(trouble(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NETWORK_MISMATCH,
@@ -81,7 +81,7 @@ impl Door {
         // With 1.1.0 runtimes would ask for STATUS, and the Node would not be ready while its agent is away.
         let list = json!({
             "cniVersion": "1.0.0",
-            "name": network::NAME,
+            "name": pod_network::NAME,
             "plugins": [{"type": "ovl", "socket": self.socket, "capabilities": {"portMappings": true}}],
         });
         if is_shown {

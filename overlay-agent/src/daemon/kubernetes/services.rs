@@ -13,10 +13,10 @@ use kube::{Api, Resource, api::ListParams};
 use overlay_core::{
     dataplane::routing::{Orchestration, Passage},
     diagnostic::ProblemCode,
-};
-use overlay_protocols::kubernetes::{
-    service_cidr::Evidence,
-    services::{self, Service, Slice},
+    kubernetes::{
+        service_cidr::Evidence,
+        services::{self, Service, Slice},
+    },
 };
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;

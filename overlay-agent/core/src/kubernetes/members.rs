@@ -5,14 +5,13 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay_core::cluster::{
+use sha2::{Digest as _, Sha256};
+
+use crate::cluster::{
     id::NodeId,
     identity::Role,
     log::names::{Labels, NodeName, TextError},
 };
-use sha2::{Digest as _, Sha256};
-
-use crate::api::node::NodeStatus;
 
 /// The member label that holds the name of the member's Node.
 pub const NODE: &str = "kubernetes.node";
@@ -37,12 +36,23 @@ pub struct Machine {
     pub is_unavailable: bool,
 }
 
+/// A member's liveness according to gossip.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberStatus {
+    Ready,
+    /// The member is suspected to be down, or its status is unknown.
+    Uncertain,
+    Down,
+    /// The member has announced that it left the overlay.
+    Left,
+}
+
 /// A member of the overlay that must have a Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub id: NodeId,
     pub node: String,
-    pub status: NodeStatus,
+    pub status: MemberStatus,
     pub is_manager: bool,
     pub has_vote: bool,
 }
@@ -82,7 +92,7 @@ pub fn plan<'a>(members: &'a [Member], nodes: &BTreeMap<&'a str, &'a Machine>) -
     let (mut present, mut orphans) = (BTreeMap::new(), Vec::new());
     for member in members {
         match nodes.get(member.node.as_str()) {
-            Some(_) if member.status != NodeStatus::Left => {
+            Some(_) if member.status != MemberStatus::Left => {
                 present.insert(member.node.as_str(), member);
             }
             _ => orphans.push(member),
@@ -91,7 +101,7 @@ pub fn plan<'a>(members: &'a [Member], nodes: &BTreeMap<&'a str, &'a Machine>) -
     let is_awaiting = nodes
         .iter()
         .any(|(name, it)| it.may_manage() && !it.is_leaving && !present.contains_key(name));
-    let candidates = members.iter().filter(|it| it.status != NodeStatus::Left);
+    let candidates = members.iter().filter(|it| it.status != MemberStatus::Left);
     let candidates = candidates.filter_map(|it| Some((it, *nodes.get(it.node.as_str())?)));
     // No worker gets the CA key to fill the seat of a Node that has yet to join.
     let candidates =
@@ -182,7 +192,7 @@ impl Machine {
 
 impl Member {
     pub fn is_up(&self) -> bool {
-        self.status == NodeStatus::Ready
+        self.status == MemberStatus::Ready
     }
 }
 

@@ -1,11 +1,22 @@
-//! The labels of a pod's endpoint. Kubernetes allows no colon in a key, so no pod passes for one of another namespace.
+//! The labels that identify an endpoint's container and pod.
+//!
+//! Kubernetes allows no colon in a key, so no pod passes for one of another namespace.
 
 use std::collections::BTreeMap;
 
-use overlay_core::cluster::log::names::{Labels, check_label};
+use overlay_core::{
+    cluster::log::names::{Labels, check_label},
+    kubernetes::Name,
+};
 
-use super::Name;
-use crate::cni;
+/// Labels by which the endpoints of runtimes are found again.
+pub(super) const CONTAINER: &str = "cni.container";
+pub(super) const CONFIGURATION: &str = "cni.configuration";
+
+/// Whether a label is one of these.
+fn is_label(key: &str) -> bool {
+    [CONTAINER, CONFIGURATION].contains(&key)
+}
 
 const NAMESPACE: &str = "kubernetes:namespace";
 const POD: &str = "kubernetes:pod";
@@ -32,7 +43,7 @@ pub fn of_endpoint(
     pod: &BTreeMap<String, String>,
     namespace: &BTreeMap<String, String>,
 ) -> Labels {
-    let is_ours = |key: &str| [NAMESPACE, POD].contains(&key) || cni::is_label(key);
+    let is_ours = |key: &str| [NAMESPACE, POD].contains(&key) || is_label(key);
     let owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
     let ours = present.iter().filter(|(key, _)| is_ours(key)).map(owned);
     let of_pod = pod.clone().into_iter().filter(|(key, _)| !is_ours(key));

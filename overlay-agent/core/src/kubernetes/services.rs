@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 
 use ipnet::IpNet;
-use overlay_core::{
-    dataplane::routing::DesiredService, endpoint::port::Protocol, service::port::ServicePort,
-};
 use overlay_ebpf::abi::Vni;
 
 use super::Name;
+use crate::{
+    dataplane::routing::DesiredService, endpoint::port::Protocol, service::port::ServicePort,
+};
 
 /// A Service with a ClusterIP.
 #[derive(Debug, Clone, PartialEq, Eq)]

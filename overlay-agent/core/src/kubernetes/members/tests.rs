@@ -19,9 +19,9 @@ impl World {
                 id: NodeId::from_bytes([number; 16]),
                 node: number.to_string(),
                 status: if has('d') {
-                    NodeStatus::Down
+                    MemberStatus::Down
                 } else {
-                    NodeStatus::Ready
+                    MemberStatus::Ready
                 },
                 is_manager: has('m'),
                 has_vote: has('m'),

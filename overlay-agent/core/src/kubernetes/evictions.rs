@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay_core::cluster::id::NodeId;
-
-use super::members::Member;
-use crate::api::node::NodeStatus;
+use super::members::{Member, MemberStatus};
+use crate::cluster::id::NodeId;
 
 /// Time until a member that may still be running is evicted. If its kubelet registers the Node again within this time,
 /// its pods keep their network.
@@ -35,7 +33,8 @@ impl EvictionQueue {
         let waited = |member: &Member| now.saturating_sub(self.waiting_since[&member.id]);
         let mut batch = candidates.to_vec();
         batch.retain(|it| {
-            matches!(it.status, NodeStatus::Down | NodeStatus::Left) || waited(it) >= GRACE_PERIOD
+            matches!(it.status, MemberStatus::Down | MemberStatus::Left)
+                || waited(it) >= GRACE_PERIOD
         });
         let is_early = self
             .last_batch
@@ -56,7 +55,7 @@ impl EvictionQueue {
 mod tests {
     use super::*;
 
-    fn member(number: u8, status: NodeStatus) -> Member {
+    fn member(number: u8, status: MemberStatus) -> Member {
         Member {
             id: NodeId::from_bytes([number; 16]),
             node: number.to_string(),
@@ -67,7 +66,7 @@ mod tests {
     }
 
     /// Deletes 100 Nodes, one every `gap` milliseconds. Returns the number of batches and the longest wait in seconds.
-    fn scale_down(gap: u64, status: NodeStatus) -> (usize, u64) {
+    fn scale_down(gap: u64, status: MemberStatus) -> (usize, u64) {
         let mut left = Vec::from_iter((0..100).map(|n| (u64::from(n) * gap, member(n, status))));
         let (mut queue, mut batches, mut longest) = (EvictionQueue::default(), 0, 0);
         for now in (0..100 * gap + 200_000).step_by(500) {
@@ -87,7 +86,7 @@ mod tests {
     #[test]
     fn removing_a_hundred_nodes_takes_few_batches_and_bounded_time() {
         for (gap, most) in [(0, 1), (20, 2), (1000, 6), (6000, 14)] {
-            for (status, limit) in [(NodeStatus::Down, 60), (NodeStatus::Ready, 120)] {
+            for (status, limit) in [(MemberStatus::Down, 60), (MemberStatus::Ready, 120)] {
                 let (batches, longest) = scale_down(gap, status);
                 assert!(batches <= most, "{gap} ms, {status:?}: {batches} batches");
                 assert!(longest <= limit, "{gap} ms, {status:?}: {longest} s");
@@ -97,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_node_that_registers_again_restarts_its_grace_period() {
-        let (running, mut queue) = (member(1, NodeStatus::Ready), EvictionQueue::default());
+        let (running, mut queue) = (member(1, MemberStatus::Ready), EvictionQueue::default());
         let mut batch = |seconds, candidates: &[&Member]| {
             let batch = queue.next_batch(Duration::from_secs(seconds), candidates);
             batch.len()

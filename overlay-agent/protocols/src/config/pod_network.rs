@@ -1,4 +1,4 @@
-//! The network of the pods.
+//! Converts the `[kubernetes]` section into the API request that creates the pod network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,10 +8,8 @@ use overlay_core::{
     network::ways::Ways,
 };
 
-use crate::{
-    api::network::{Network, NetworkCreate, SubnetSpec},
-    config::Kubernetes,
-};
+use super::Kubernetes;
+use crate::api::network::{Network, NetworkCreate, SubnetSpec};
 
 pub const NAME: &str = "pods";
 

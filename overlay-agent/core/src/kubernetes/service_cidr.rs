@@ -6,7 +6,8 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::address::family::overlap;
+
+use crate::address::family::overlap;
 
 /// `maxCIDRBits` in `cmd/kube-apiserver/app/options/validation.go`.
 const MAX_HOST_BITS: u8 = 20;
