@@ -1,6 +1,22 @@
-//! What the agent reads from others, and what it answers them: no I/O.
+//! The protocols and file formats that the agent speaks, without I/O.
 //!
-//! Whoever reads bytes of others stands here or in [`overlay_core`], so that `tests/fuzz` has it without the agent.
+//! Each module covers one protocol or format: its types, its parser and encoder, and the functions that compute its
+//! messages. Logic that can be written without these types belongs in [`overlay_core`].
+//!
+//! | Module | Protocol or format |
+//! |---|---|
+//! | [`api`] | The local API |
+//! | [`cni`] | CNI and netavark plugin calls |
+//! | [`config`] | The agent's configuration file |
+//! | [`dns`] | DNS messages and `resolv.conf` |
+//! | [`docker`] | Docker's network and IPAM plugin calls |
+//! | [`firewall`] | nftables and iptables listings |
+//! | [`managers`] | Raft messages between managers |
+//! | [`metrics`] | Content negotiation for metrics |
+//! | [`modprobe`] | `modprobe.d` files and the kernel command line |
+//! | [`overview`] | Cluster-wide queries between nodes |
+//!
+//! Every parser of external input is in this crate or in [`overlay_core`], so `tests/fuzz` builds without the agent.
 #![forbid(unsafe_code)]
 
 pub mod api;
