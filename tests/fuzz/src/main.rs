@@ -7,39 +7,44 @@
 #[macro_use]
 mod targets;
 
-#[path = "../../../overlay-agent/protocols/tests/noise/api.rs"]
+#[path = "../harness/crypto_rng.rs"]
+mod crypto_rng;
+#[path = "../harness/mod.rs"]
+mod harness;
+
+#[path = "../../../overlay-agent/protocols/tests/random_input/api.rs"]
 mod api;
-#[path = "../../../overlay-agent/protocols/tests/noise/cni.rs"]
+#[path = "../../../overlay-agent/protocols/tests/random_input/cni.rs"]
 mod cni;
-#[path = "../../../overlay-agent/protocols/tests/noise/config.rs"]
+#[path = "../../../overlay-agent/protocols/tests/random_input/config.rs"]
 mod config;
-#[path = "../../../overlay-agent/core/tests/control_noise/targets.rs"]
+#[path = "../../../overlay-agent/core/tests/random_input/control/targets.rs"]
 mod control;
-#[path = "../../../overlay-agent/protocols/tests/noise/dns.rs"]
+#[path = "../../../overlay-agent/protocols/tests/random_input/dns.rs"]
 mod dns;
-#[path = "../../../overlay-agent/protocols/tests/noise/docker.rs"]
+#[path = "../../../overlay-agent/protocols/tests/random_input/docker.rs"]
 mod docker;
-#[path = "../../../overlay-ebpf/tests/noise/targets.rs"]
+#[path = "../../../overlay-ebpf/tests/random_input/targets.rs"]
 mod frames;
-#[path = "../../../overlay-agent/core/tests/gossip_noise/targets.rs"]
+#[path = "../../../overlay-agent/core/tests/random_input/gossip/targets.rs"]
 mod gossip;
-#[path = "../../../overlay-agent/core/tests/gossip_noise/engine.rs"]
+#[path = "../../../overlay-agent/core/tests/random_input/gossip/engine.rs"]
 mod gossip_engine;
-#[path = "../../../overlay-agent/protocols/tests/noise/host_rules.rs"]
+#[path = "../../../overlay-agent/protocols/tests/random_input/host_rules.rs"]
 mod host_rules;
-#[path = "../../../overlay-agent/core/tests/identity_noise/targets.rs"]
+#[path = "../../../overlay-agent/core/tests/random_input/identity/targets.rs"]
 mod identity;
-#[path = "../../../overlay-agent/core/tests/log_noise/targets.rs"]
+#[path = "../../../overlay-agent/core/tests/random_input/log/targets.rs"]
 mod log;
-#[path = "../../../overlay-agent/protocols/tests/noise/managers.rs"]
+#[path = "../../../overlay-agent/protocols/tests/random_input/managers.rs"]
 mod managers;
-#[path = "../../../overlay-agent/protocols/tests/noise/metrics.rs"]
+#[path = "../../../overlay-agent/protocols/tests/random_input/metrics.rs"]
 mod metrics;
-#[path = "../../../overlay-agent/protocols/tests/noise/survey.rs"]
-mod survey;
-#[path = "../../../overlay-agent/core/tests/rotation_noise/targets.rs"]
+#[path = "../../../overlay-agent/core/tests/random_input/rotation/targets.rs"]
 mod rotation;
-#[path = "../../../overlay-agent/core/tests/text_noise/targets.rs"]
+#[path = "../../../overlay-agent/protocols/tests/random_input/survey.rs"]
+mod survey;
+#[path = "../../../overlay-agent/core/tests/random_input/text/targets.rs"]
 mod text;
 
 use std::{
@@ -55,7 +60,7 @@ use rustix::time::{ClockId, clock_gettime};
 const MOST_TIME: Duration = Duration::from_millis(200);
 
 macro_rules! bodies {
-    ($($folder:ident($package:literal, $test:literal) {
+    ($($folder:ident($package:literal) {
         $($name:ident = $body:path, $longest:literal;)+
     })+) => {
         const BODIES: &[(&str, fn(&[u8]))] = &[$($((stringify!($name), |bytes| {

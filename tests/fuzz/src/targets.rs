@@ -5,10 +5,10 @@
 macro_rules! each_target {
     ($with:ident) => {
         $with! {
-            control("overlay-core", "control_noise") {
-                control = control::any, 410_000;
+            control("overlay-core") {
+                control = control::any_message, 410_000;
             }
-            frames("overlay-ebpf", "noise") {
+            frames("overlay-ebpf") {
                 arp = frames::arp, 1514;
                 esp = frames::esp, 1514;
                 inner = frames::inner, 1514;
@@ -17,15 +17,15 @@ macro_rules! each_target {
                 tuple = frames::tuple, 1514;
                 vxlan = frames::vxlan, 1514;
             }
-            gossip("overlay-core", "gossip_noise") {
+            gossip("overlay-core") {
                 gossip_answer = gossip::answer, 262_144;
-                gossip_engine = gossip_engine::engine, 65_536;
+                gossip_engine = gossip_engine::malicious_member, 65_536;
                 gossip_envelope = gossip::envelope, 1400;
                 gossip_payload = gossip::payload, 1400;
                 gossip_question = gossip::question, 262_144;
                 gossip_record = gossip::record, 1024;
             }
-            identity("overlay-core", "identity_noise") {
+            identity("overlay-core") {
                 backup = identity::backup, 65_536;
                 backup_key = identity::backup_key, 1024;
                 certificate = identity::certificate, 4096;
@@ -38,12 +38,12 @@ macro_rules! each_target {
                 token = identity::token, 1024;
                 unlock_key = identity::unlock_key, 1024;
             }
-            log("overlay-core", "log_noise") {
+            log("overlay-core") {
                 log_command = log::command, 262_144;
                 log_snapshot = log::snapshot, 1_048_576;
                 log_view = log::view, 1_048_576;
             }
-            protocols("overlay-protocols", "noise") {
+            protocols("overlay-protocols") {
                 api_request = api::any, 262_144;
                 cni_call = cni::call, 262_144;
                 config = config::config, 1_048_576;
@@ -60,13 +60,13 @@ macro_rules! each_target {
                 service_port = cni::service_port, 1024;
                 survey_message = survey::message, 65_536;
             }
-            rotation("overlay-core", "rotation_noise") {
+            rotation("overlay-core") {
                 acknowledgement = rotation::acknowledgement, 400;
                 digest = rotation::digest, 1200;
                 ephemeral_record = rotation::ephemeral_record, 1024;
                 hostile_peer = rotation::hostile_peer, 1600;
             }
-            text("overlay-core", "text_noise") {
+            text("overlay-core") {
                 dataplane_file = text::dataplane_file, 1_048_576;
                 dataplane_keys = text::dataplane_keys, 1_048_576;
                 dropped = text::dropped, 259;

@@ -13,19 +13,19 @@ pub struct Target {
     /// Where its seeds are, and what once broke it, in `tests/fuzz`.
     pub folder: &'static str,
     /// The package and the test that replay both.
-    pub replay: (&'static str, &'static str),
+    pub package: &'static str,
     /// Length of the longest input, in bytes.
     pub longest: usize,
 }
 
 macro_rules! list {
-    ($($folder:ident($package:literal, $test:literal) {
+    ($($folder:ident($package:literal) {
         $($name:ident = $body:path, $longest:literal;)+
     })+) => {
         const ALL: &[Target] = &[$($(Target {
             name: stringify!($name),
             folder: stringify!($folder),
-            replay: ($package, $test),
+            package: $package,
             longest: $longest,
         },)+)+];
     };

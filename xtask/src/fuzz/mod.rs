@@ -231,13 +231,13 @@ fn print(workspace: &Workspace, runs: &[Run]) -> i32 {
         if let (Some(kept), Some(fault)) = (&run.kept, &run.report.fault) {
             status = 1;
             let kept = kept.strip_prefix(&workspace.root).unwrap_or(kept);
-            let (package, test) = run.target.replay;
+            let package = run.target.package;
             println!("{}: {fault}", run.target.name);
             println!(
                 "  input saved as {}; to reproduce the failure, run:",
                 kept.display()
             );
-            println!("  cargo test -p {package} --test {test}");
+            println!("  cargo test -p {package} --test random_input");
         }
     }
     status

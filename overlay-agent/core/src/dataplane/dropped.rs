@@ -107,7 +107,7 @@ impl Flow {
 }
 
 #[cfg(test)]
-mod noise;
+mod fuzz_target;
 
 #[cfg(test)]
 mod tests {
@@ -117,7 +117,7 @@ mod tests {
 
     use super::*;
 
-    const PORT: u16 = noise::PORT;
+    const PORT: u16 = fuzz_target::PORT;
 
     fn frame() -> Vec<u8> {
         let mut frame = Vec::new();
@@ -214,7 +214,7 @@ mod tests {
             whole in prop_oneof![
                 proptest::collection::vec(any::<u8>(), 0..SHOWN),
                 (0..120_usize, any::<u8>()).prop_map(|(at, to)| {
-                    let mut outer = around(&frame(), noise::VNI);
+                    let mut outer = around(&frame(), fuzz_target::VNI);
                     let at = at % outer.len();
                     outer[at] = to;
                     outer.truncate(outer.len() - at / 2);
@@ -222,7 +222,7 @@ mod tests {
                 }),
             ],
         ) {
-            noise::dropped(&[&how[..], &whole].concat());
+            fuzz_target::dropped(&[&how[..], &whole].concat());
         }
     }
 }

@@ -29,9 +29,8 @@ use crate::api::{
 };
 
 /// Bodies that the calls take.
-#[allow(dead_code, reason = "the targets of the fuzzer")]
-#[path = "../../../protocols/tests/noise/api.rs"]
-mod targets;
+#[path = "../../../protocols/tests/random_input/api_seeds.rs"]
+mod api_seeds;
 
 fn alone() -> Access {
     Access {
@@ -190,7 +189,7 @@ async fn every_wrong_request_is_refused_in_the_one_form() {
 /// Each request with each of its fields changed to what no field takes.
 fn wrong_bodies() -> Vec<(&'static str, String, String)> {
     let mut wrong = Vec::new();
-    for (call, body) in targets::SEEDS {
+    for (call, body) in api_seeds::SEEDS {
         let body: serde_json::Value = serde_json::from_str(body).expect("a body");
         for field in body.as_object().expect("fields").keys() {
             for value in [json!({"no": {"such": "thing"}}), json!([[[]]])] {

@@ -1,0 +1,91 @@
+//! Random-input tests of tokens, certificates, sealed data and backups.
+
+mod targets;
+
+use rand::Rng as _;
+
+use self::targets::TARGETS;
+use crate::harness::{Corpus, SplitMix64, bit_flips, mutate, run_all, truncations};
+
+const CORPUS: Corpus = Corpus("identity");
+const MUTATIONS_PER_SEED: usize = 300;
+
+#[test]
+fn encodings_match_checked_in_seeds() {
+    CORPUS.assert_seeds_match(targets::generate_seeds());
+}
+
+#[test]
+#[ignore = "overwrites the seeds; run it after a deliberate format change"]
+fn write_seeds() {
+    CORPUS.write_seeds(targets::generate_seeds());
+}
+
+#[test]
+fn each_target_accepts_only_its_own_seed() {
+    let seeds = CORPUS.seeds();
+    assert_eq!(seeds.len(), TARGETS.len());
+    for (name, target) in TARGETS {
+        for (seed_name, seed) in &seeds {
+            assert_eq!(target(seed), name == seed_name, "{name} on {seed_name}");
+        }
+    }
+}
+
+#[test]
+fn truncated_seeds_are_rejected() {
+    for (name, seed) in CORPUS.seeds() {
+        for input in truncations(&seed) {
+            assert!(!run_all(&TARGETS, input), "{} bytes of {name}", input.len());
+        }
+    }
+}
+
+#[test]
+fn crashers_do_not_panic() {
+    for (_, input) in CORPUS.crashers() {
+        run_all(&TARGETS, &input);
+    }
+}
+
+#[test]
+fn bit_flips_are_rejected() {
+    let seeds = CORPUS.seeds();
+    for (name, target) in TARGETS {
+        // The `_body` targets sign the modified input. The issue time of stored roots has no signature, because the
+        // storage protects it.
+        let may_accept = name.ends_with("_body") || name == "roots";
+        let (_, seed) = seeds
+            .iter()
+            .find(|(seed_name, _)| seed_name == name)
+            .expect("the target has a seed");
+        for (bit, input) in bit_flips(seed, 1).enumerate() {
+            assert!(!target(&input) || may_accept, "{name} bit {bit}");
+        }
+    }
+}
+
+#[test]
+fn mutated_seeds_do_not_panic() {
+    let mut rng = SplitMix64::new(6);
+    for (_, seed) in CORPUS.seeds() {
+        for _ in 0..MUTATIONS_PER_SEED {
+            let input = mutate(&seed, |limit| rng.next_u32() as usize % limit);
+            run_all(&TARGETS, &input);
+        }
+    }
+}
+
+#[test]
+fn random_bytes_are_rejected() {
+    let mut rng = SplitMix64::new(7);
+    for len in 0..300 {
+        for _ in 0..4 {
+            let mut input = vec![0; len];
+            rng.fill_bytes(&mut input);
+            for (name, target) in TARGETS {
+                assert!(!target(&input), "{name} on {len} bytes");
+            }
+        }
+    }
+}

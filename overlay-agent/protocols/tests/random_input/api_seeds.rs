@@ -1,0 +1,59 @@
+//! A valid request body for each call of the local API. The agent's API tests use them too.
+
+/// Pairs of a call's name and its body, in the order of the targets in `api.rs`.
+pub const SEEDS: [(&str, &str); 18] = [
+    (
+        "init",
+        r#"{"advertise":["192.0.2.1","2001:db8::1"],"listen":"0.0.0.0:7790","name":"n1","labels":{"zone":"a"},"autolock":true,"key_rotation_interval_seconds":43200,"subnet_pools":[{"net":"10.0.0.0/8","prefix":24}]}"#,
+    ),
+    (
+        "join",
+        r#"{"token":"OVL1-W-EXAMPLE","managers":["192.0.2.1:7790"],"advertise":["192.0.2.2"],"listen":null,"name":null,"labels":{}}"#,
+    ),
+    ("leave", r#"{"force":true}"#),
+    ("unlock", r#"{"key":"OVLKEY-1-EXAMPLE"}"#),
+    ("set_autolock", r#"{"enabled":true}"#),
+    ("rotate_token", r#"{"expires_in_seconds":3600}"#),
+    (
+        "restore",
+        r#"{"backup":"AAEC/w==","key":"OVLKEY-1-EXAMPLE","advertise":[],"listen":null}"#,
+    ),
+    (
+        "create_network",
+        r#"{"name":"my-net","vni":4097,"encrypted":true,"attachable":false,"replicate":false,"mtu":1400,"subnets":[{"subnet":"10.0.9.0/24","gateway":"10.0.9.1","ip_range":"10.0.9.0/25","block_prefix":28}],"rules":["node.zone==a"],"labels":{"tier":"web"}}"#,
+    ),
+    ("update_network", r#"{"description":"the shop's front"}"#),
+    (
+        "prune_networks",
+        r#"{"older_than_seconds":86400,"labels":{"tier":"web"}}"#,
+    ),
+    (
+        "attach",
+        r#"{"network":"my-net","name":"web-1","netns":{"path":"/proc/7/ns/net"},"interface":"eth0","mac":"02:42:0a:00:09:02","addresses":["10.0.9.2"],"routes":[{"to":"10.1.0.0/16","via":"10.0.9.1"}],"labels":{},"publish":["8080:80"],"owns":["10.20.0.0/24"],"managed":true}"#,
+    ),
+    (
+        "reserve",
+        r#"{"network":"my-net","address":"10.0.9.7","family":"ipv4","owner":"docker"}"#,
+    ),
+    (
+        "update_node",
+        r#"{"name":"n2","role":"manager","availability":"drain","labels_add":{"a":"1"},"labels_remove":["b"]}"#,
+    ),
+    (
+        "set_key_policy",
+        r#"{"interval_seconds":43200,"grace_seconds":30}"#,
+    ),
+    (
+        "cni",
+        r#"{"arguments":[],"environment":{"CNI_COMMAND":"STATUS"},"input":"{}"}"#,
+    ),
+    (
+        "create_service",
+        r#"{"name":"web","network":"my-net","addresses":["10.0.9.200"],"ports":["80:8080","53/udp"],"selector":{"app":"web"},"affinity":"client"}"#,
+    ),
+    ("update_service", r#"{"ports":["443"],"affinity":"none"}"#),
+    (
+        "flows",
+        r#"{"name":["web"],"protocol":["tcp 80"],"port":[80],"verdict":["dropped"],"encryption":["plain"]}"#,
+    ),
+];

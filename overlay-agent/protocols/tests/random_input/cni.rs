@@ -1,0 +1,73 @@
+//! What is done to bytes that claim to be a call of a runtime to the plugin, or a port.
+
+use overlay_core::{endpoint::port::PublishedPort, service::port::ServicePort};
+use overlay_protocols::cni::{Operation, PluginCall};
+
+/// The command in the first line, `CNI_ARGS` in the second, and then the input; whether it is accepted.
+pub fn call(bytes: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(bytes);
+    let mut lines = text.splitn(3, '\n');
+    let [verb, arguments, input] = [(); 3].map(|()| lines.next().unwrap_or_default());
+    let environment = [
+        ("CNI_COMMAND", verb),
+        ("CNI_ARGS", arguments),
+        ("CNI_CONTAINERID", "0a1b"),
+        ("CNI_IFNAME", "eth0"),
+        ("CNI_NETNS", "/run/netns/a"),
+    ];
+    let call = PluginCall {
+        arguments: verb
+            .split_once(' ')
+            .map_or_else(Vec::new, |(verb, netns)| vec![verb.into(), netns.into()]),
+        environment: environment
+            .map(|(name, value)| (name.into(), value.into()))
+            .into(),
+        input: input.into(),
+    };
+    let accepted = call.operation().and_then(|operation| match operation {
+        Operation::Add(add) => add
+            .request(|_| true)
+            .map(|request| assert!(request.name.len() < 64)),
+        _ => Ok(()),
+    });
+    // Runtimes show it to people.
+    accepted
+        .map_err(|error| assert!(!error.to_string().contains(char::is_control), "{error}"))
+        .is_ok()
+}
+
+/// What is accepted is written so that it is read the same.
+pub fn port(bytes: &[u8]) -> bool {
+    let port = String::from_utf8_lossy(bytes).parse::<PublishedPort>();
+    port.map(|port| assert_eq!(port.to_string().parse(), Ok(port)))
+        .is_ok()
+}
+
+/// The same of a service's port.
+pub fn service_port(bytes: &[u8]) -> bool {
+    let port = String::from_utf8_lossy(bytes).parse::<ServicePort>();
+    port.map(|port| assert_eq!(port.to_string().parse(), Ok(port)))
+        .is_ok()
+}
+
+pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
+    let calls = [
+        (
+            "ADD\nK8S_POD_NAME=web;IP=10.0.9.2",
+            r#"{"cniVersion":"1.1.0","name":"ovl","runtimeConfig":{"aliases":["a"],"portMappings":[{"hostPort":8080,"containerPort":80}]}}"#,
+        ),
+        (
+            "GC\n",
+            r#"{"name":"ovl","cni.dev/valid-attachments":[{"containerID":"a","ifname":"eth0"}]}"#,
+        ),
+        (
+            "setup /run/netns/a\n",
+            r#"{"container_id":"0a","container_name":"web","port_mappings":[{"host_ip":"","host_port":8080,"container_port":80,"protocol":"tcp,udp","range":2}],"network":{"name":"ovl"},"network_options":{"interface_name":"eth0"}}"#,
+        ),
+    ];
+    let calls = calls.map(|(head, input)| ("cni_call", format!("{head}\n{input}").into()));
+    let ports =
+        ["8080:80", "[2001:db8::1]:53:5353/udp"].map(|port| ("published_port", port.into()));
+    let of_service = ("service_port", "53:5353/udp".into());
+    calls.into_iter().chain(ports).chain([of_service]).collect()
+}

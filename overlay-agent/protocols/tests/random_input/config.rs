@@ -1,0 +1,40 @@
+//! What is done to bytes that claim to be the configuration of an agent.
+
+use std::path::Path;
+
+use overlay_core::text::encoding;
+use overlay_protocols::config::Config;
+
+/// A file that is taken means the same when it is printed, and any agent can go over to it.
+pub fn config(bytes: &[u8]) -> bool {
+    let parse = |text: &str| Config::parse(Path::new("agent.toml"), text);
+    let Ok(text) = encoding::decode(bytes) else {
+        return false;
+    };
+    let config = match parse(&text) {
+        Ok(config) => config,
+        Err(error) => {
+            assert!(!error.to_string().is_empty());
+            return false;
+        }
+    };
+    let printed = toml::to_string(&config).expect("`check-config` prints it");
+    assert_eq!(parse(&printed).expect("what was printed"), config);
+    config.faults();
+    let reloaded = Config::default().reload(&config);
+    assert_eq!(
+        reloaded.taken.is_empty(),
+        reloaded.config == Config::default()
+    );
+    true
+}
+
+pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
+    const EXAMPLE: &str = include_str!("../../../../docs/overlay-agent.toml");
+    let uncommented: String = EXAMPLE
+        .lines()
+        .filter(|line| !line.starts_with("# "))
+        .map(|line| line.trim_start_matches('#').to_owned() + "\n")
+        .collect();
+    vec![("config", uncommented.into())]
+}

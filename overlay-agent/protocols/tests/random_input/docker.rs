@@ -1,0 +1,41 @@
+//! What is done to bytes that claim to be a call of a container engine.
+
+use overlay_protocols::docker::Call;
+
+/// The name of a call in the first line, and then its content; whether it is accepted. What is accepted is looked at whole.
+pub fn call(bytes: &[u8]) -> bool {
+    let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
+    let name = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
+    match Call::parse(&name, parts.next().unwrap_or_default()) {
+        Ok(Call::CreateNetwork(create) | Call::AllocateNetwork(create)) => {
+            let options = create.options();
+            assert!(!options.contains_key("com.docker.network.internal"));
+            create.pools().count() < bytes.len()
+        }
+        Ok(Call::CreateEndpoint(create)) => {
+            let labels = create.labels();
+            assert!(labels.keys().all(|key| !key.starts_with("com.docker.")));
+            create.interface.addresses().len() <= 2
+        }
+        Ok(Call::Join(join)) => join.published().len() < bytes.len(),
+        Ok(Call::RequestPool(request)) => request.pool.is_none() || !bytes.is_empty(),
+        Ok(_) => true,
+        Err(error) => {
+            // The engine shows it to people.
+            assert!(!error.to_string().chars().any(char::is_control), "{error}");
+            false
+        }
+    }
+}
+
+/// A call that is accepted, and its content.
+pub const SEEDS: [&str; 4] = [
+    "/NetworkDriver.CreateNetwork\n{\"NetworkID\":\"0003\",\"Options\":{\"com.docker.network.generic\":{\"encrypted\":\"\"}},\"IPv4Data\":[{\"AddressSpace\":\"ovl\",\"Pool\":\"10.0.9.0/24\",\"Gateway\":\"10.0.9.1/24\"}]}",
+    "/NetworkDriver.CreateEndpoint\n{\"NetworkID\":\"3\",\"EndpointID\":\"e\",\"Interface\":{\"Address\":\"10.0.9.2/24\"},\"Options\":{\"tier\":\"web\"}}",
+    "/NetworkDriver.Join\n{\"NetworkID\":\"3\",\"EndpointID\":\"e\",\"SandboxKey\":\"/run/docker/netns/1\"}",
+    "/IpamDriver.RequestAddress\n{\"PoolID\":\"10.0.9.0/24 10.0.9.0/25\",\"Address\":\"\",\"Options\":null}",
+];
+
+pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
+    SEEDS.map(|call| ("docker_call", call.into())).into()
+}

@@ -1,0 +1,190 @@
+//! Runs the fuzz targets of `overlay-protocols` on a fixed set of inputs.
+//!
+//! The modules that define the targets are also compiled into the fuzzer in `tests/fuzz`.
+
+#[path = "../../../../tests/fuzz/harness/mod.rs"]
+mod harness;
+
+mod api;
+mod api_seeds;
+mod cni;
+mod config;
+mod dns;
+mod docker;
+mod host_rules;
+mod managers;
+mod metrics;
+mod survey;
+
+use overlay_protocols::api::{cluster::JoinRequest, parse};
+use proptest::prelude::*;
+
+use self::harness::{
+    Corpus, NamedInput, SplitMix64, Target, bit_flips, mutations, number_seeds, run_all,
+    truncations,
+};
+
+const CORPUS: Corpus = Corpus("protocols");
+const MUTATIONS_PER_SEED: usize = 200;
+
+const TARGETS: [Target; 15] = [
+    ("api_request", api::any),
+    ("cni_call", cni::call),
+    ("config", config::config),
+    ("dns_answer", dns::answer),
+    ("dns_query", dns::query),
+    ("docker_call", docker::call),
+    ("iptables_listing", host_rules::iptables_listing),
+    ("manager_message", managers::message),
+    ("metrics_accept", metrics::accept),
+    ("modprobe_rules", host_rules::modprobe_rules),
+    ("nftables_listing", host_rules::nftables_listing),
+    ("published_port", cni::port),
+    ("resolv_conf", dns::resolv_conf),
+    ("service_port", cni::service_port),
+    ("survey_message", survey::message),
+];
+
+fn generate_seeds() -> Vec<NamedInput> {
+    let api_bodies = api_seeds::SEEDS.map(|(_, body)| ("api_request", body.into()));
+    let seeds = [
+        Vec::from(api_bodies),
+        cni::generate_seeds(),
+        config::generate_seeds(),
+        dns::generate_seeds(),
+        docker::generate_seeds(),
+        host_rules::generate_seeds(),
+        managers::generate_seeds(),
+        metrics::generate_seeds(),
+        survey::generate_seeds(),
+    ];
+    number_seeds(seeds.concat())
+}
+
+#[test]
+fn encodings_match_checked_in_seeds() {
+    CORPUS.assert_seeds_match(generate_seeds());
+}
+
+#[test]
+#[ignore = "overwrites the seeds; run it after a deliberate format change"]
+fn write_seeds() {
+    CORPUS.write_seeds(generate_seeds());
+}
+
+#[test]
+fn targets_accept_their_seeds() {
+    CORPUS.assert_seeds_accepted(&TARGETS);
+}
+
+#[test]
+fn crashers_do_not_panic() {
+    for (_, input) in CORPUS.crashers() {
+        run_all(&TARGETS, &input);
+    }
+}
+
+#[test]
+fn truncated_and_mutated_seeds_do_not_panic() {
+    let mut rng = SplitMix64::new(1);
+    for (seed_name, seed) in CORPUS.seeds() {
+        let (_, target) = TARGETS
+            .into_iter()
+            .find(|(name, _)| seed_name.starts_with(name))
+            .expect("the seed has a target");
+        for input in truncations(&seed) {
+            target(input);
+        }
+        for input in bit_flips(&seed, 1).chain(mutations(&seed, MUTATIONS_PER_SEED, &mut rng)) {
+            target(&input);
+        }
+    }
+}
+
+#[test]
+fn random_bytes_do_not_panic() {
+    let mut rng = SplitMix64::new(2);
+    for len in 0..400 {
+        let mut input = rng.bytes(len);
+        run_all(&TARGETS, &input);
+        // A valid DNS header with one question makes the DNS parser read the random bytes after it.
+        if let Some(header) = input.get_mut(2..12) {
+            header.copy_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 1]);
+        }
+        run_all(&TARGETS, &input);
+    }
+}
+
+#[test]
+fn each_call_of_the_api_takes_its_body_and_nothing_shorter() {
+    for ((name, seed), (target, accepts)) in api_seeds::SEEDS.into_iter().zip(api::TARGETS) {
+        assert_eq!(name, target);
+        assert!(accepts(seed.as_bytes()), "{name}: {seed}");
+        for len in 1..seed.len() {
+            assert!(!accepts(&seed.as_bytes()[..len]), "{len} bytes of {name}");
+        }
+        // A field that is not known is not left out in silence.
+        let more = seed.replacen('{', r#"{"more":1,"#, 1);
+        assert!(!accepts(more.as_bytes()), "{name}: {more}");
+    }
+}
+
+#[test]
+fn calls_of_engines_are_not_taken_when_cut() {
+    for seed in docker::SEEDS {
+        let content = seed.find('\n').unwrap() + 1;
+        for len in content..seed.len() {
+            let cut = &seed.as_bytes()[..len];
+            assert!(!docker::call(cut), "{len} bytes of {seed}");
+        }
+    }
+}
+
+#[test]
+fn nesting_has_an_end() {
+    for open in ["[", r#"{"a":"#, r#"{"netns":"#, "a=[", "[a.", "a={a="] {
+        let bytes = open.repeat(100_000);
+        assert!(!api::any(bytes.as_bytes()));
+        assert!(!config::config(bytes.as_bytes()));
+        let call = format!("/NetworkDriver.CreateNetwork\n{bytes}");
+        assert!(!docker::call(call.as_bytes()));
+    }
+}
+
+proptest! {
+    /// Whatever stands in the fields, what is accepted is written the same again, and a refusal quotes
+    /// nothing of a secret.
+    #[test]
+    fn parse_fields(
+        field in prop::sample::select(&["token", "key", "name", "network", "netns", "backup"][..]),
+        value in any::<String>(),
+        number in any::<i64>(),
+    ) {
+        for body in [
+            serde_json::json!({ field: value }),
+            serde_json::json!({ field: number }),
+            serde_json::json!({ field: [&value] }),
+            serde_json::json!({ field: { "name": &value } }),
+            serde_json::json!({ "network": &value, "netns": { "name": &value }, field: &value }),
+        ] {
+            api::any(body.to_string().as_bytes());
+        }
+        let marked = serde_json::json!({ "token": [format!("S3CR3T{value}")], "managers": [] });
+        let refused = parse::<JoinRequest>(marked.to_string().as_bytes());
+        prop_assert!(!refused.unwrap_err().to_string().contains("S3CR3T"));
+    }
+
+    #[test]
+    fn headers_of_any_parts_get_a_format(
+        parts in prop::collection::vec(prop_oneof![
+            Just(b"application/openmetrics-text".to_vec()),
+            Just(b"text/plain;version=0.0.4".to_vec()),
+            Just(b";q=".to_vec()),
+            Just(b",".to_vec()),
+            "[0-9.]{1,4}".prop_map(String::into_bytes),
+            prop::collection::vec(any::<u8>(), 0..8),
+        ], 0..12)
+    ) {
+        metrics::accept(&parts.concat());
+    }
+}

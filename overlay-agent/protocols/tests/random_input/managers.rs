@@ -1,0 +1,112 @@
+//! What is done to bytes that claim to be what managers say to each other of their log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::{
+    CommittedLeaderId, Entry, EntryPayload, LogId, Membership, SnapshotMeta, StoredMembership,
+    raft::{AppendEntriesResponse, InstallSnapshotResponse},
+};
+use overlay_core::{
+    cluster::{control::raft::Body, id::NodeId, log::command::Command},
+    time::Timestamp,
+};
+use overlay_ebpf::abi::PeerIndex;
+use overlay_protocols::managers::{
+    Proposal,
+    address::Address,
+    wire::{Append, Appended, Chunk, Chunked, Received, Vote, Voted, decode, encode},
+};
+use serde::Serialize;
+
+/// A question or an answer of manager 1: what is taken is written the same again.
+pub fn message(bytes: &[u8]) -> bool {
+    let body = Body::new(bytes.to_vec().into());
+    [
+        read::<Append>,
+        read::<Vote>,
+        read::<Chunk>,
+        read::<Appended>,
+        read::<Voted>,
+        read::<Chunked>,
+    ]
+    .into_iter()
+    .fold(false, |taken, read| read(&body) | taken)
+}
+
+fn read<T: Received + Serialize>(body: &Body) -> bool {
+    let from = PeerIndex::new(1).expect("an index");
+    let Ok(message) = decode::<T>(body, from) else {
+        return false;
+    };
+    let written = encode(&message).expect("no longer than it was");
+    let again: T = decode(&written, from).expect("what was written");
+    assert_eq!(encode(&again), Ok(written));
+    true
+}
+
+pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
+    let log_id = |index| LogId::new(CommittedLeaderId::new(3, 1), index);
+    let managers = || {
+        let node = |n: u8| {
+            let address = Address {
+                node: NodeId::from_bytes([n; 16]),
+                control: ([192, 0, 2, n], 7946).into(),
+            };
+            (u64::from(n), address.to_raft())
+        };
+        let voters = vec![BTreeSet::from([1, 2, 3])];
+        Membership::new(voters, (1..=3).map(node).collect::<BTreeMap<_, _>>())
+    };
+    let command = Command::Leave {
+        node: NodeId::from_bytes([4; 16]),
+    };
+    let payloads = [
+        EntryPayload::Normal(Proposal {
+            at: Timestamp::from_secs(5),
+            command,
+        }),
+        EntryPayload::Membership(managers()),
+        EntryPayload::Blank,
+    ];
+    let append = Append {
+        vote: openraft::Vote::new_committed(3, 1),
+        prev_log_id: Some(log_id(7)),
+        entries: (8..)
+            .zip(payloads)
+            .map(|(index, payload)| Entry {
+                log_id: log_id(index),
+                payload,
+            })
+            .collect(),
+        leader_commit: Some(log_id(6)),
+    };
+    let chunk = Chunk {
+        vote: openraft::Vote::new_committed(3, 1),
+        meta: SnapshotMeta {
+            last_log_id: Some(log_id(6)),
+            last_membership: StoredMembership::new(Some(log_id(1)), managers()),
+            snapshot_id: "3-1-6".into(),
+        },
+        offset: 1 << 20,
+        data: vec![5; 40],
+        done: true,
+    };
+    let vote = openraft::Vote::new(4, 1);
+    let appended: Appended = AppendEntriesResponse::PartialSuccess(Some(log_id(9)));
+    let chunked: Chunked = Ok(InstallSnapshotResponse { vote });
+    let bytes = |message: Result<Body, _>| message.expect("short").as_bytes().to_vec();
+    vec![
+        ("manager_message", bytes(encode(&append))),
+        ("manager_message", bytes(encode(&chunk))),
+        (
+            "manager_message",
+            bytes(encode(&Vote::new(vote, Some(log_id(7))))),
+        ),
+        ("manager_message", bytes(encode(&appended))),
+        (
+            "manager_message",
+            bytes(encode(&Voted::new(vote, Some(log_id(7)), true))),
+        ),
+        ("manager_message", bytes(encode(&chunked))),
+    ]
+}

@@ -1,0 +1,64 @@
+//! Runs the fuzz targets of the packet code on a fixed set of Ethernet frames.
+//!
+//! `targets.rs` is also compiled into the fuzzer in `tests/fuzz`.
+
+#[path = "../../../tests/fuzz/harness/mod.rs"]
+mod harness;
+mod targets;
+
+use self::{
+    harness::{Corpus, SplitMix64, bit_flips, mutations, run_all, truncations},
+    targets::TARGETS,
+};
+
+const CORPUS: Corpus = Corpus("frames");
+const MUTATIONS_PER_SEED: usize = 4000;
+
+#[test]
+fn each_target_accepts_some_seeds_but_not_all() {
+    let seeds = CORPUS.seeds();
+    for (name, target) in TARGETS {
+        let accepted = seeds.iter().filter(|(_, frame)| target(frame)).count();
+        assert!(accepted > 0, "{name} accepts no seed");
+        assert!(accepted < seeds.len(), "{name} accepts every seed");
+    }
+}
+
+#[test]
+fn whole_and_truncated_inputs_do_not_panic() {
+    for (_, frame) in CORPUS.seeds().into_iter().chain(CORPUS.crashers()) {
+        for truncated in truncations(&frame) {
+            run_all(&TARGETS, truncated);
+        }
+        run_all(&TARGETS, &frame);
+    }
+}
+
+#[test]
+fn bit_flips_do_not_panic() {
+    for (_, seed) in CORPUS.seeds() {
+        for input in bit_flips(&seed, 1) {
+            run_all(&TARGETS, &input);
+        }
+    }
+}
+
+#[test]
+fn mutated_seeds_do_not_panic() {
+    let mut rng = SplitMix64::new(2);
+    for (_, seed) in CORPUS.seeds() {
+        for input in mutations(&seed, MUTATIONS_PER_SEED, &mut rng) {
+            run_all(&TARGETS, &input);
+        }
+    }
+}
+
+#[test]
+fn random_bytes_do_not_panic() {
+    let mut rng = SplitMix64::new(3);
+    for len in 0..200 {
+        for _ in 0..100 {
+            run_all(&TARGETS, &rng.bytes(len));
+        }
+    }
+}
