@@ -1,8 +1,7 @@
-//! What is done to bytes that anyone may have made up: by the fuzzer in `tests/fuzz`, and by
-//! `cargo test` in `main.rs` beside this file.
+//! Fuzz targets for the packet code.
 //!
-//! Each target walks an Ethernet frame as a program does, and checks of what it accepts that it
-//! means what it says. It returns whether it got to the end of the walk.
+//! Each target parses an Ethernet frame in the same order as a BPF program, and checks invariants of the result. It
+//! returns whether every parsing step succeeded.
 
 use bytemuck::Zeroable as _;
 use etherparse::{Icmpv4Slice, Icmpv6Slice, NetSlice, SlicedPacket, TransportSlice};
@@ -29,7 +28,6 @@ use overlay_ebpf::{
 
 use crate::harness::Target;
 
-/// Every target, by the name of its fuzz binary.
 pub const TARGETS: [Target; 7] = [
     ("outer", outer),
     ("esp", esp),
@@ -40,19 +38,19 @@ pub const TARGETS: [Target; 7] = [
     ("tuple", tuple),
 ];
 
-/// The `N` bytes at `at`, if the frame has them.
-fn field<const N: usize>(frame: &[u8], at: usize) -> Option<[u8; N]> {
-    frame.get(at..at + N)?.try_into().ok()
+/// Returns the `N` bytes at `offset`, or `None` if the frame is too short.
+fn field<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+    frame.get(offset..offset + N)?.try_into().ok()
 }
 
-/// The IP header of a frame, outside or inside, as far as the programs need it.
+/// An outer or inner IP header.
 enum Ip {
     V4(Ipv4),
     V6(Ipv6),
 }
 
-/// The IP header of a frame and the offset of what follows; `None` for options.
-fn ip(frame: &[u8]) -> Option<(Ip, u8, usize)> {
+/// Returns a frame's IP header, its protocol and the offset of its payload. IPv4 options give `None`.
+fn parse_ip(frame: &[u8]) -> Option<(Ip, u8, usize)> {
     match Ethernet::parse(&field(frame, 0)?).ether_type {
         ether_type::IPV4 => {
             let header = field(frame, 14)?;
@@ -63,12 +61,12 @@ fn ip(frame: &[u8]) -> Option<(Ip, u8, usize)> {
                 return None;
             }
             if ipv4::checksum_ok(&header) && header[6] & 0x80 == 0 {
-                // Both zeros of one's complement pass as a checksum; we write the one that fits.
-                let mut back = ip.to_bytes();
+                // One's complement has two zeros, and both are valid checksums. The encoder writes only 0x0000.
+                let mut encoded = ip.to_bytes();
                 if ip.checksum == 0xffff {
-                    back[10..12].fill(0xff);
+                    encoded[10..12].fill(0xff);
                 }
-                assert_eq!(back, header);
+                assert_eq!(encoded, header);
             }
             Some((Ip::V4(ip), ip.protocol, 34))
         }
@@ -82,23 +80,23 @@ fn ip(frame: &[u8]) -> Option<(Ip, u8, usize)> {
     }
 }
 
-/// `underlay_rx` on VXLAN: what it accepts, we could have sent, but for fields that routers change,
-/// the UDP checksum and the reserved bits of VXLAN.
+/// Models `underlay_rx` on VXLAN. The rebuilt outer headers must equal the received ones, except for the fields that
+/// routers change, the UDP checksum and the reserved VXLAN bits.
 pub fn outer(frame: &[u8]) -> bool {
-    walk_outer(frame).is_some()
+    check_outer(frame).is_some()
 }
 
-fn walk_outer(frame: &[u8]) -> Option<()> {
-    check_ordinary(frame);
+fn check_outer(frame: &[u8]) -> Option<()> {
+    check_fast_path(frame);
     let ethernet = Ethernet::parse(&field(frame, 0)?);
-    let (ip, protocol, at) = ip(frame)?;
+    let (ip, protocol, offset) = parse_ip(frame)?;
     if protocol != ip_protocol::UDP {
         return None;
     }
-    let udp = Udp::parse(&field(frame, at)?);
-    let vxlan: [u8; vxlan::HEADER_LEN] = field(frame, at + 8)?;
+    let udp = Udp::parse(&field(frame, offset)?);
+    let vxlan: [u8; vxlan::HEADER_LEN] = field(frame, offset + 8)?;
     let vni = vxlan::parse(&vxlan).ok()?;
-    let inner_ethernet = field(frame, at + 16)?;
+    let inner_ethernet = field(frame, offset + 16)?;
     let inner_len = udp.length.checked_sub(16)?;
     if inner_len < 14 {
         return None;
@@ -138,12 +136,12 @@ fn walk_outer(frame: &[u8]) -> Option<()> {
             bytes::put::<40, _, _>(&mut expected, &udp.checksum.to_be_bytes());
             bytes::put::<42, _, _>(&mut expected, &vxlan);
             let mut received: [u8; outer::V4_LEN] = field(frame, 0)?;
-            // The reserved flag, which no parser keeps, and the checksum that covers it.
+            // The parser drops the reserved IPv4 flag, which also changes the checksum.
             if received[20] & 0x80 != 0 || ip.checksum == 0xffff {
                 bytes::put::<14, _, _>(&mut received, &as_received.to_bytes());
             }
             assert_eq!(expected, received);
-            let _ = ecn::decapsulate(inner_tos(frame, at + 16).unwrap_or(0), ip.tos());
+            let _ = ecn::decapsulate(inner_tos(frame, offset + 16).unwrap_or(0), ip.tos());
         }
         Ip::V6(ip) => {
             if ip.payload_len != udp.length {
@@ -154,50 +152,50 @@ fn walk_outer(frame: &[u8]) -> Option<()> {
             bytes::put::<60, _, _>(&mut expected, &udp.checksum.to_be_bytes());
             bytes::put::<62, _, _>(&mut expected, &vxlan);
             assert_eq!(Some(expected), field(frame, 0));
-            let _ = ecn::decapsulate(inner_tos(frame, at + 16).unwrap_or(0), ip.traffic_class);
+            let _ = ecn::decapsulate(inner_tos(frame, offset + 16).unwrap_or(0), ip.traffic_class);
         }
     }
     Some(())
 }
 
-/// Headers that pass at a glance are those in which a closer look finds nothing.
-fn check_ordinary(frame: &[u8]) {
+/// Checks that the fast path accepts exactly the headers that the full parsers accept.
+fn check_fast_path(frame: &[u8]) {
     const PORT: u16 = 4789;
     let found = field(frame, 0)
         .and_then(|headers| outer::ordinary_v4(&headers, PORT, frame.len() as u32))
         .map(|headers| (headers.dscp_ecn, headers.vni));
-    let judged = || {
-        let (Ip::V4(ip), ip_protocol::UDP, at) = ip(frame)? else {
+    let parse_fully = || {
+        let (Ip::V4(ip), ip_protocol::UDP, offset) = parse_ip(frame)? else {
             return None;
         };
-        let udp = Udp::parse(&field(frame, at)?);
-        let vni = vxlan::parse(&field(frame, at + 8)?).ok()?;
-        let whole = usize::from(ip.total_len) + 14 <= frame.len()
+        let udp = Udp::parse(&field(frame, offset)?);
+        let vni = vxlan::parse(&field(frame, offset + 8)?).ok()?;
+        let is_complete = usize::from(ip.total_len) + 14 <= frame.len()
             && ip.total_len.checked_sub(20) == Some(udp.length);
-        let ours = udp.destination_port == PORT && !ip.is_fragment();
-        (whole && ours).then_some((ip.tos(), vni))
+        let is_overlay = udp.destination_port == PORT && !ip.is_fragment();
+        (is_complete && is_overlay).then_some((ip.tos(), vni))
     };
-    assert_eq!(found, judged());
+    assert_eq!(found, parse_fully());
 }
 
-fn inner_tos(frame: &[u8], at: usize) -> Option<u8> {
-    match ip(frame.get(at..)?)?.0 {
+fn inner_tos(frame: &[u8], offset: usize) -> Option<u8> {
+    match parse_ip(frame.get(offset..)?)?.0 {
         Ip::V4(ip) => Some(ip.tos()),
         Ip::V6(ip) => Some(ip.traffic_class),
     }
 }
 
-/// `underlay_rx` on ESP: an SPI that is not reserved names sender, slot and lane, and nothing else.
+/// Models `underlay_rx` on ESP. An SPI that is not reserved encodes only the sender, the slot and the lane.
 pub fn esp(frame: &[u8]) -> bool {
-    walk_esp(frame).is_some()
+    check_esp(frame).is_some()
 }
 
-fn walk_esp(frame: &[u8]) -> Option<()> {
-    let (_, protocol, at) = ip(frame)?;
+fn check_esp(frame: &[u8]) -> Option<()> {
+    let (_, protocol, offset) = parse_ip(frame)?;
     if protocol != ip_protocol::ESP {
         return None;
     }
-    let header: [u8; esp::HEADER_LEN] = field(frame, at)?;
+    let header: [u8; esp::HEADER_LEN] = field(frame, offset)?;
     let esp = Esp::parse(&header);
     assert_eq!(
         (u64::from(esp.spi) << 32 | u64::from(esp.sequence)).to_be_bytes(),
@@ -209,10 +207,10 @@ fn walk_esp(frame: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// A VXLAN header at the start of the bytes, or where a frame has it.
+/// Parses a VXLAN header at the start of the input, and at its offsets in IPv4 and IPv6 frames.
 pub fn vxlan(frame: &[u8]) -> bool {
-    [0, 42, 62].into_iter().any(|at| {
-        let Some(header) = field(frame, at) else {
+    [0, 42, 62].into_iter().any(|offset| {
+        let Some(header) = field(frame, offset) else {
             return false;
         };
         let Ok(vni) = vxlan::parse(&header) else {
@@ -227,12 +225,12 @@ pub fn vxlan(frame: &[u8]) -> bool {
     })
 }
 
-/// `endpoint_tx` on ARP: a reply names the asked address and goes to the asker.
+/// Models `endpoint_tx` on ARP. The reply contains the requested address and is addressed to the requester.
 pub fn arp(frame: &[u8]) -> bool {
-    walk_arp(frame).is_some()
+    check_arp(frame).is_some()
 }
 
-fn walk_arp(frame: &[u8]) -> Option<()> {
+fn check_arp(frame: &[u8]) -> Option<()> {
     if Ethernet::parse(&field(frame, 0)?).ether_type != ether_type::ARP {
         return None;
     }
@@ -256,17 +254,17 @@ fn walk_arp(frame: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// `endpoint_tx` on neighbour discovery: an answer is one that a host accepts.
+/// Models `endpoint_tx` on neighbour discovery. The advertisement must be valid according to RFC 4861.
 pub fn nd(frame: &[u8]) -> bool {
-    walk_nd(frame).is_some()
+    check_nd(frame).is_some()
 }
 
-fn walk_nd(frame: &[u8]) -> Option<()> {
-    let (Ip::V6(ip), ip_protocol::ICMPV6, at) = ip(frame)? else {
+fn check_nd(frame: &[u8]) -> Option<()> {
+    let (Ip::V6(ip), ip_protocol::ICMPV6, offset) = parse_ip(frame)? else {
         return None;
     };
-    let message = field(frame, at)?;
-    let option = field(frame, at + 24).unwrap_or([0; 8]);
+    let message = field(frame, offset)?;
+    let option = field(frame, offset + 24).unwrap_or([0; 8]);
     let source = ndp::source_link_layer(&option);
     let target = ndp::target_link_layer(&option);
     assert!(source.is_none() || target.is_none());
@@ -278,8 +276,8 @@ fn walk_nd(frame: &[u8]) -> Option<()> {
     }
     let solicitation = NeighbourSolicitation::parse(&message).ok()?;
     let header = field(frame, 14)?;
-    if let Some(icmp) = field::<32>(frame, at).filter(|icmp| icmp[2..4] != [0xff; 2]) {
-        // Both zeros of one's complement pass as a checksum here, one of them there.
+    if let Some(icmp) = field::<32>(frame, offset).filter(|icmp| icmp[2..4] != [0xff; 2]) {
+        // The checksum 0xffff is skipped: our code accepts both zeros of one's complement, and etherparse only one.
         let oracle = Icmpv6Slice::from_slice(&icmp).unwrap();
         assert_eq!(
             ndp::solicitation_checksum_ok(&header, &icmp),
@@ -289,15 +287,15 @@ fn walk_nd(frame: &[u8]) -> Option<()> {
     ndp::solicitation_checksum_ok(&header, &message);
 
     let mac = [2, 0x42, 10, 0, 9, 3];
-    let answer = ndp::advertisement(solicitation.target, mac, ip.source, true);
-    let answer_ip = Ipv6::parse(&bytes::take::<0, 40, _>(&answer)).unwrap();
-    let icmp = bytes::take::<40, 32, _>(&answer);
+    let reply = ndp::advertisement(solicitation.target, mac, ip.source, true);
+    let reply_ip = Ipv6::parse(&bytes::take::<0, 40, _>(&reply)).unwrap();
+    let icmp = bytes::take::<40, 32, _>(&reply);
     let advertisement = NeighbourAdvertisement::parse(&bytes::take::<0, 24, _>(&icmp)).unwrap();
-    // RFC 4861 section 7.1.2: what a host checks before it believes an advertisement.
-    assert!(ndp::valid_hop_limit(answer_ip.hop_limit));
-    assert!(ndp::solicitation_checksum_ok(&answer_ip.to_bytes(), &icmp));
-    assert!(!(advertisement.solicited && ndp::is_multicast(answer_ip.destination)));
-    assert!(!ndp::is_unspecified(answer_ip.destination));
+    // RFC 4861 section 7.1.2: validation of neighbour advertisements.
+    assert!(ndp::valid_hop_limit(reply_ip.hop_limit));
+    assert!(ndp::solicitation_checksum_ok(&reply_ip.to_bytes(), &icmp));
+    assert!(!(advertisement.solicited && ndp::is_multicast(reply_ip.destination)));
+    assert!(!ndp::is_unspecified(reply_ip.destination));
     assert_eq!(advertisement.target, solicitation.target);
     assert_eq!(
         ndp::target_link_layer(&bytes::take::<24, 8, _>(&icmp)),
@@ -306,22 +304,22 @@ fn walk_nd(frame: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// `endpoint_tx` on a frame for another node: its flow, and the answer if it is too large.
+/// Models `endpoint_tx` on a frame for another node. Checks the flow hash and the "packet too big" error.
 pub fn inner(frame: &[u8]) -> bool {
-    walk_inner(frame).is_some()
+    check_inner(frame).is_some()
 }
 
-fn walk_inner(frame: &[u8]) -> Option<()> {
-    check_key(frame);
+fn check_inner(frame: &[u8]) -> Option<()> {
+    check_flow_key(frame);
     let ethernet = field(frame, 0)?;
-    let Some((ip, protocol, at)) = ip(frame) else {
-        choose(flow::hash_ethernet(&ethernet));
+    let Some((ip, protocol, offset)) = parse_ip(frame) else {
+        check_flow_hash(flow::hash_ethernet(&ethernet));
         return None;
     };
-    let ports = u32::from_be_bytes(field(frame, at).unwrap_or([0; 4]));
+    let ports = u32::from_be_bytes(field(frame, offset).unwrap_or([0; 4]));
     match ip {
         Ip::V4(ip) => {
-            choose(flow::hash_v4(ip.source, ip.destination, protocol, ports));
+            check_flow_hash(flow::hash_v4(ip.source, ip.destination, protocol, ports));
             let original = field(frame, 14)?;
             if !icmp::answerable_v4(&original) {
                 return None;
@@ -332,17 +330,17 @@ fn walk_inner(frame: &[u8]) -> Option<()> {
                 quote,
                 1416,
             );
-            let answer = [bytemuck::bytes_of(&headers), &original].concat();
-            assert!(ipv4::checksum_ok(answer.first_chunk().unwrap()));
-            let icmp = Icmpv4Slice::from_slice(&answer[20..]).unwrap();
+            let reply = [bytemuck::bytes_of(&headers), &original].concat();
+            assert!(ipv4::checksum_ok(reply.first_chunk().unwrap()));
+            let icmp = Icmpv4Slice::from_slice(&reply[20..]).unwrap();
             assert_eq!(
                 icmp.icmp_type().calc_checksum(icmp.payload()),
                 icmp.checksum()
             );
-            assert!(!icmp::answerable_v4(answer.first_chunk().unwrap()));
+            assert!(!icmp::answerable_v4(reply.first_chunk().unwrap()));
         }
         Ip::V6(ip) => {
-            choose(flow::hash_v6(ip.source, ip.destination, protocol, ports));
+            check_flow_hash(flow::hash_v6(ip.source, ip.destination, protocol, ports));
             let original = field(frame, 14)?;
             if !icmp::answerable_v6(&original) {
                 return None;
@@ -353,65 +351,65 @@ fn walk_inner(frame: &[u8]) -> Option<()> {
                 quote,
                 1396,
             );
-            let answer = [bytemuck::bytes_of(&headers), &original].concat();
-            let icmp = Icmpv6Slice::from_slice(&answer[40..]).unwrap();
+            let reply = [bytemuck::bytes_of(&headers), &original].concat();
+            let icmp = Icmpv6Slice::from_slice(&reply[40..]).unwrap();
             assert!(icmp.is_checksum_valid(ip.destination, ip.source));
-            assert!(!icmp::answerable_v6(answer.first_chunk().unwrap()));
+            assert!(!icmp::answerable_v6(reply.first_chunk().unwrap()));
         }
     }
     Some(())
 }
 
-/// `endpoint_tx` on a frame for a service, and on one that is counted.
+/// Models `endpoint_tx` on service traffic and monitored flows. The parsed fields must match those of etherparse.
 pub fn tuple(frame: &[u8]) -> bool {
-    walk_segment(frame);
-    walk_tuple(frame).is_some()
+    check_segment(frame);
+    check_tuple(frame).is_some()
 }
 
-fn walk_segment(frame: &[u8]) -> Option<()> {
+fn check_segment(frame: &[u8]) -> Option<()> {
     let mut words = [0; HEADERS / 2];
-    let shown = frame.len().min(HEADERS);
-    bytemuck::bytes_of_mut(&mut words)[..shown].copy_from_slice(&frame[..shown]);
+    let copied = frame.len().min(HEADERS);
+    bytemuck::bytes_of_mut(&mut words)[..copied].copy_from_slice(&frame[..copied]);
     let mut segment = Segment::zeroed();
     (segment.read(&words, frame.len() as u32) && segment.packet.flags != 0).then_some(())?;
     assert!((segment.numbers as usize) < frame.len());
-    let TransportSlice::Tcp(other) = SlicedPacket::from_ethernet(frame).ok()?.transport? else {
+    let TransportSlice::Tcp(oracle) = SlicedPacket::from_ethernet(frame).ok()?.transport? else {
         return None;
     };
-    let control = u32::from(other.syn()) + u32::from(other.fin());
+    let control = u32::from(oracle.syn()) + u32::from(oracle.fin());
     assert_eq!(
         (segment.sequence, segment.acknowledged, segment.numbers),
         (
-            other.sequence_number(),
-            other.acknowledgment_number(),
-            other.payload().len() as u32 + control
+            oracle.sequence_number(),
+            oracle.acknowledgment_number(),
+            oracle.payload().len() as u32 + control
         )
     );
     Some(())
 }
 
-fn walk_tuple(frame: &[u8]) -> Option<()> {
+fn check_tuple(frame: &[u8]) -> Option<()> {
     let mut packet = Packet::zeroed();
-    let mut at = match Ethernet::parse(&field(frame, 0)?).ether_type {
+    let mut offset = match Ethernet::parse(&field(frame, 0)?).ether_type {
         ether_type::IPV4 if packet.read_ipv4(&bytemuck::cast(field::<20>(frame, 14)?)) => 34,
         ether_type::IPV6 if packet.read_ipv6(&bytemuck::cast(field::<40>(frame, 14)?)) => 54,
         _ => return None,
     };
     if packet.has(Packet::IPV6) && packet.has_fragment_header() {
-        packet.read_fragment_header(&bytemuck::cast(field::<8>(frame, at)?));
-        at += 8;
+        packet.read_fragment_header(&bytemuck::cast(field::<8>(frame, offset)?));
+        offset += 8;
     }
-    let transport = packet.read_transport(&bytemuck::cast(field::<8>(frame, at)?));
+    let transport = packet.read_transport(&bytemuck::cast(field::<8>(frame, offset)?));
     let tuple = packet.tuple;
     assert!(tuple.reversed().reversed().is(&tuple));
-    let other = SlicedPacket::from_ethernet(frame).ok()?;
-    let addresses = match other.net? {
+    let oracle = SlicedPacket::from_ethernet(frame).ok()?;
+    let addresses = match oracle.net? {
         NetSlice::Ipv4(ip) => [ip.header().source(), ip.header().destination()].map(mapped),
         NetSlice::Ipv6(ip) => [ip.header().source(), ip.header().destination()],
         NetSlice::Arp(_) => return None,
     };
     assert_eq!([tuple.source.bytes, tuple.destination.bytes], addresses);
-    let (protocol, source, destination) = match other.transport? {
+    let (protocol, source, destination) = match oracle.transport? {
         _ if transport != Transport::Ports => return None,
         TransportSlice::Tcp(it) => (ip_protocol::TCP, it.source_port(), it.destination_port()),
         TransportSlice::Udp(it) => (ip_protocol::UDP, it.source_port(), it.destination_port()),
@@ -424,11 +422,11 @@ fn walk_tuple(frame: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// A frame has a key if nothing but its MACs and its source address can be wrong with it.
-fn check_key(frame: &[u8]) {
+/// Checks that a frame has a flow cache key exactly if only its MACs and its source address remain to be validated.
+fn check_flow_key(frame: &[u8]) {
     let ipv4 = field::<34>(frame, 0).and_then(|it| FlowKey::ipv4(&bytemuck::cast(it), 7));
     let ipv6 = field::<54>(frame, 0).and_then(|it| FlowKey::ipv6(&bytemuck::cast(it), 7));
-    let (is_ipv4, is_ipv6) = match ip(frame) {
+    let (is_ipv4, is_ipv6) = match parse_ip(frame) {
         Some((Ip::V4(ip), ..)) => (ip.total_len != 0, false),
         Some((Ip::V6(ip), protocol, _)) => (
             false,
@@ -446,7 +444,7 @@ fn quote<const N: usize>(original: &[u8; N]) -> icmp::Quote {
     }
 }
 
-fn choose(hash: u32) {
+fn check_flow_hash(hash: u32) {
     assert!(flow::source_port(hash) >= flow::FIRST_SOURCE_PORT);
     assert!(flow::label(hash) < 1 << 20);
     assert!((1..=16).all(|lanes| flow::lane(hash, lanes) < lanes));

@@ -40,10 +40,10 @@ mod log;
 mod managers;
 #[path = "../../../overlay-agent/protocols/tests/random_input/metrics.rs"]
 mod metrics;
+#[path = "../../../overlay-agent/protocols/tests/random_input/overview.rs"]
+mod overview;
 #[path = "../../../overlay-agent/core/tests/random_input/rotation/targets.rs"]
 mod rotation;
-#[path = "../../../overlay-agent/protocols/tests/random_input/survey.rs"]
-mod survey;
 #[path = "../../../overlay-agent/core/tests/random_input/text/targets.rs"]
 mod text;
 

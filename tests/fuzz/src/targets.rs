@@ -18,11 +18,11 @@ macro_rules! each_target {
                 vxlan = frames::vxlan, 1514;
             }
             gossip("overlay-core") {
-                gossip_answer = gossip::answer, 262_144;
+                gossip_sync_response = gossip::sync_response, 262_144;
                 gossip_engine = gossip_engine::malicious_member, 65_536;
                 gossip_envelope = gossip::envelope, 1400;
                 gossip_payload = gossip::payload, 1400;
-                gossip_question = gossip::question, 262_144;
+                gossip_sync_request = gossip::sync_request, 262_144;
                 gossip_record = gossip::record, 1024;
             }
             identity("overlay-core") {
@@ -44,10 +44,10 @@ macro_rules! each_target {
                 log_view = log::view, 1_048_576;
             }
             protocols("overlay-protocols") {
-                api_request = api::any, 262_144;
+                api_request = api::any_request, 262_144;
                 cni_call = cni::call, 262_144;
                 config = config::config, 1_048_576;
-                dns_answer = dns::answer, 65_535;
+                dns_response = dns::response, 65_535;
                 dns_query = dns::query, 65_535;
                 docker_call = docker::call, 1_048_576;
                 iptables_listing = host_rules::iptables_listing, 65_536;
@@ -55,10 +55,10 @@ macro_rules! each_target {
                 metrics_accept = metrics::accept, 16_384;
                 modprobe_rules = host_rules::modprobe_rules, 65_536;
                 nftables_listing = host_rules::nftables_listing, 65_536;
-                published_port = cni::port, 1024;
+                published_port = cni::published_port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;
                 service_port = cni::service_port, 1024;
-                survey_message = survey::message, 65_536;
+                overview_message = overview::message, 65_536;
             }
             rotation("overlay-core") {
                 acknowledgement = rotation::acknowledgement, 400;
@@ -72,7 +72,7 @@ macro_rules! each_target {
                 dropped = text::dropped, 259;
                 text_encoding = text::text_encoding, 1_048_576;
                 text_mac = text::text_mac, 1024;
-                text_refused = text::text_refused, 65_536;
+                text_parse_error = text::text_parse_error, 65_536;
                 text_subnet = text::text_subnet, 1024;
                 text_visible = text::text_visible, 65_536;
             }

@@ -1,7 +1,4 @@
-//! What is done to bytes that claim to be the body of a request of the local API.
-//!
-//! Each target checks of what it accepts that it is written the same again. It returns whether it
-//! accepted.
+//! Fuzz targets for request bodies of the local API. Each target checks that an accepted body round-trips.
 
 use std::fmt::Debug;
 
@@ -25,7 +22,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::harness::{Target, run_all};
 
-/// Every target, by the operation that takes such a body.
+/// One target for each API call that has a body, under the call's name.
 pub const TARGETS: [Target; 18] = [
     ("init", body::<InitRequest>),
     ("join", body::<JoinRequest>),
@@ -47,9 +44,9 @@ pub const TARGETS: [Target; 18] = [
     ("flows", body::<FlowFilters>),
 ];
 
-/// All of them: the kinds overlap, and a fuzzer that has one has the others.
-pub fn any(bytes: &[u8]) -> bool {
-    // What it says of the bytes is of no interest, only that it says it.
+/// Parses the input as every request type. The types overlap, so one fuzz target covers all of them.
+pub fn any_request(bytes: &[u8]) -> bool {
+    // An empty body has nothing to round-trip, so this checks only that the parser does not panic.
     let _ = parse::<Empty>(bytes);
     run_all(&TARGETS, bytes)
 }
@@ -58,8 +55,8 @@ fn body<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> bo
     let Ok(request) = parse::<T>(bytes) else {
         return false;
     };
-    let again = serde_json::to_vec(&request).expect("plain fields encode");
-    assert_eq!(parse::<T>(&again).as_ref(), Ok(&request));
+    let encoded = serde_json::to_vec(&request).expect("plain fields encode");
+    assert_eq!(parse::<T>(&encoded).as_ref(), Ok(&request));
     true
 }
 
@@ -67,8 +64,8 @@ fn attach(bytes: &[u8]) -> bool {
     let request = parse::<EndpointAttach>(bytes);
     if let Ok(Ok(request)) = request.map(EndpointAttach::into_request) {
         for route in &request.routes {
-            let same = |via: std::net::IpAddr| via.is_ipv4() == route.to.0.is_ipv4();
-            assert!(route.via.is_none_or(same));
+            let has_same_family = |via: std::net::IpAddr| via.is_ipv4() == route.to.0.is_ipv4();
+            assert!(route.via.is_none_or(has_same_family));
         }
     }
     body::<EndpointAttach>(bytes)

@@ -1,9 +1,9 @@
-//! What is done to bytes that claim to be a call of a runtime to the plugin, or a port.
+//! Fuzz targets for CNI and netavark plugin calls, and for port specifications.
 
 use overlay_core::{endpoint::port::PublishedPort, service::port::ServicePort};
 use overlay_protocols::cni::{Operation, PluginCall};
 
-/// The command in the first line, `CNI_ARGS` in the second, and then the input; whether it is accepted.
+/// Parses a plugin call. The first line is the command, the second is `CNI_ARGS`, and the rest is standard input.
 pub fn call(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.splitn(3, '\n');
@@ -30,20 +30,20 @@ pub fn call(bytes: &[u8]) -> bool {
             .map(|request| assert!(request.name.len() < 64)),
         _ => Ok(()),
     });
-    // Runtimes show it to people.
+    // Container runtimes print the error on a terminal.
     accepted
         .map_err(|error| assert!(!error.to_string().contains(char::is_control), "{error}"))
         .is_ok()
 }
 
-/// What is accepted is written so that it is read the same.
-pub fn port(bytes: &[u8]) -> bool {
+/// Checks that a published port round-trips.
+pub fn published_port(bytes: &[u8]) -> bool {
     let port = String::from_utf8_lossy(bytes).parse::<PublishedPort>();
     port.map(|port| assert_eq!(port.to_string().parse(), Ok(port)))
         .is_ok()
 }
 
-/// The same of a service's port.
+/// Checks that a service port round-trips.
 pub fn service_port(bytes: &[u8]) -> bool {
     let port = String::from_utf8_lossy(bytes).parse::<ServicePort>();
     port.map(|port| assert_eq!(port.to_string().parse(), Ok(port)))
@@ -68,6 +68,10 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let calls = calls.map(|(head, input)| ("cni_call", format!("{head}\n{input}").into()));
     let ports =
         ["8080:80", "[2001:db8::1]:53:5353/udp"].map(|port| ("published_port", port.into()));
-    let of_service = ("service_port", "53:5353/udp".into());
-    calls.into_iter().chain(ports).chain([of_service]).collect()
+    let service_port = ("service_port", "53:5353/udp".into());
+    calls
+        .into_iter()
+        .chain(ports)
+        .chain([service_port])
+        .collect()
 }

@@ -1,11 +1,11 @@
-//! What is done to bytes that claim to be the configuration of an agent.
+//! The fuzz target for the agent's configuration file.
 
 use std::path::Path;
 
 use overlay_core::text::encoding;
 use overlay_protocols::config::Config;
 
-/// A file that is taken means the same when it is printed, and any agent can go over to it.
+/// Checks that an accepted file round-trips, and that an agent with the default configuration can reload it.
 pub fn config(bytes: &[u8]) -> bool {
     let parse = |text: &str| Config::parse(Path::new("agent.toml"), text);
     let Ok(text) = encoding::decode(bytes) else {
@@ -19,7 +19,7 @@ pub fn config(bytes: &[u8]) -> bool {
         }
     };
     let printed = toml::to_string(&config).expect("`check-config` prints it");
-    assert_eq!(parse(&printed).expect("what was printed"), config);
+    assert_eq!(parse(&printed).expect("the printed file parses"), config);
     config.faults();
     let reloaded = Config::default().reload(&config);
     assert_eq!(

@@ -1,6 +1,4 @@
-//! What is done to bytes that claim to be DNS messages, or a host's resolv.conf.
-//!
-//! Each target returns whether it accepted.
+//! Fuzz targets for DNS messages and the host's `resolv.conf`.
 
 use std::{str::FromStr as _, sync::LazyLock};
 
@@ -19,21 +17,23 @@ fn vni() -> Vni {
     Vni::new(4096).expect("a VNI")
 }
 
-/// More addresses of `web` than a datagram holds.
+/// Returns a name table in which `web` has more addresses than fit in one datagram.
 fn names() -> &'static Names {
-    static NAMES: LazyLock<Names> = LazyLock::new(made_names);
+    static NAMES: LazyLock<Names> = LazyLock::new(build_names);
     &NAMES
 }
 
-/// Of the host.
-static SEARCH: LazyLock<Vec<Name>> =
+/// The host's search domains.
+static SEARCH_DOMAINS: LazyLock<Vec<Name>> =
     LazyLock::new(|| search_domains(b"search corp.example\n", "node-1"));
 
 fn host() -> Others<'static> {
-    Others::Host { search: &SEARCH }
+    Others::Host {
+        search: &SEARCH_DOMAINS,
+    }
 }
 
-fn made_names() -> Names {
+fn build_names() -> Names {
     let mut names = Gathered::default();
     let subnets = ["10.0.0.0/16", "fd00::/64"].map(|net| net.parse().expect("a subnet"));
     names.network(vni(), "blue", subnets);
@@ -47,54 +47,57 @@ fn made_names() -> Names {
     names.done()
 }
 
-/// A query from a container: what comes back is no query, no longer than the client takes, and of the
-/// query's number; what is forwarded can be asked.
+/// Handles a query from a container. A reply must be marked as a response, fit the size limit and have the query's ID.
+/// A forwarded query must be well formed.
 pub fn query(bytes: &[u8]) -> bool {
     let names = names();
-    let ways = [
+    let cases = [
         (Transport::Udp, host()),
         (Transport::Tcp, host()),
         (Transport::Udp, Others::Engine),
     ];
-    let decided = |(transport, others)| {
+    let decide_case = |(transport, others)| {
         let verdict = decide(bytes, transport, names, &[vni()], others, 1);
         (transport, verdict)
     };
-    let accepted = ways.map(decided).map(|(transport, verdict)| match verdict {
-        Verdict::Drop => false,
-        Verdict::Answer(answer) => {
-            assert!(transport == Transport::Tcp || answer.len() <= MAX_UDP);
-            assert_eq!(answer[..2], bytes[..2]);
-            let message = Message::from_vec(&answer).expect("well formed");
-            assert_eq!(message.message_type, MessageType::Response);
-            true
-        }
-        Verdict::Forward(query) => {
-            let asked = query.outgoing(1).expect("can be written");
-            let asked = Message::from_vec(&asked).expect("well formed");
-            assert_eq!(asked.queries, [query.question().clone()]);
-            let answer = asked.into_response().to_vec().expect("can be written");
-            assert!(
-                query.incoming(1, &answer).is_some(),
-                "its answer is not taken"
-            );
-            true
-        }
-    });
+    let accepted = cases
+        .map(decide_case)
+        .map(|(transport, verdict)| match verdict {
+            Verdict::Drop => false,
+            Verdict::Answer(answer) => {
+                assert!(transport == Transport::Tcp || answer.len() <= MAX_UDP);
+                assert_eq!(answer[..2], bytes[..2]);
+                let message = Message::from_vec(&answer).expect("well formed");
+                assert_eq!(message.message_type, MessageType::Response);
+                true
+            }
+            Verdict::Forward(query) => {
+                let outgoing = query.outgoing(1).expect("can be written");
+                let outgoing = Message::from_vec(&outgoing).expect("well formed");
+                assert_eq!(outgoing.queries, [query.question().clone()]);
+                let answer = outgoing.into_response().to_vec().expect("can be written");
+                assert!(
+                    query.incoming(1, &answer).is_some(),
+                    "the matching response was rejected"
+                );
+                true
+            }
+        });
     accepted[0]
 }
 
-/// What another resolver says: it is taken if it answers the question, and is no longer than the client takes.
-pub fn answer(bytes: &[u8]) -> bool {
-    let taken = forwarded().incoming(NUMBER, bytes);
-    if let Some(taken) = &taken {
-        assert!(taken.len() <= 512);
-        assert_eq!(taken[..2], 4711_u16.to_be_bytes());
+/// Handles a response from an upstream resolver. An accepted response must fit the client's size limit and have the
+/// client's query ID.
+pub fn response(bytes: &[u8]) -> bool {
+    let relayed = forwarded_query().incoming(UPSTREAM_ID, bytes);
+    if let Some(relayed) = &relayed {
+        assert!(relayed.len() <= 512);
+        assert_eq!(relayed[..2], 4711_u16.to_be_bytes());
     }
-    taken.is_some()
+    relayed.is_some()
 }
 
-/// The resolvers and search domains of a host.
+/// Checks that the search domains are fully qualified and that the number of resolvers is within the limit.
 pub fn resolv_conf(bytes: &[u8]) -> bool {
     for domain in search_domains(bytes, "node-1") {
         assert!(domain.is_fqdn() && !domain.is_root());
@@ -104,23 +107,23 @@ pub fn resolv_conf(bytes: &[u8]) -> bool {
     !resolvers.is_empty()
 }
 
-/// Of the forwarded query.
-const NUMBER: u16 = 1;
+/// The ID of the query that is forwarded upstream.
+const UPSTREAM_ID: u16 = 1;
 
-fn message(name: &str, asked: RecordType) -> Message {
+fn query_message(name: &str, record_type: RecordType) -> Message {
     let mut message = Message::new(4711, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     let name = Name::from_str(name).expect("a name");
-    message.add_query(Question::query(name, asked));
+    message.add_query(Question::query(name, record_type));
     message
 }
 
-fn bytes(message: &Message) -> Vec<u8> {
-    message.to_vec().expect("short")
+fn encode(message: &Message) -> Vec<u8> {
+    message.to_vec().expect("the message encodes")
 }
 
-fn forwarded() -> Query {
-    let query = bytes(&message("example.com.", RecordType::A));
+fn forwarded_query() -> Query {
+    let query = encode(&query_message("example.com.", RecordType::A));
     match decide(&query, Transport::Udp, names(), &[vni()], host(), 1) {
         Verdict::Forward(query) => query,
         other => panic!("{other:?}"),
@@ -128,33 +131,35 @@ fn forwarded() -> Query {
 }
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let mut extended = message("web.blue.", RecordType::AAAA);
+    let mut with_edns = query_message("web.blue.", RecordType::AAAA);
     let mut edns = Edns::new();
     edns.set_max_payload(4096);
     edns.set_dnssec_ok(true);
-    extended.edns = Some(edns);
-    let asked = forwarded().outgoing(NUMBER).expect("can be written");
-    let mut said = Message::from_vec(&asked)
+    with_edns.edns = Some(edns);
+    let outgoing = forwarded_query()
+        .outgoing(UPSTREAM_ID)
+        .expect("can be written");
+    let mut upstream_response = Message::from_vec(&outgoing)
         .expect("well formed")
         .into_response();
-    let name = said.queries[0].name().clone();
-    said.add_answer(Record::from_rdata(
+    let name = upstream_response.queries[0].name().clone();
+    upstream_response.add_answer(Record::from_rdata(
         name,
         60,
         RData::A(rdata::A::new(203, 0, 113, 1)),
     ));
     vec![
-        ("dns_query", bytes(&message("web.", RecordType::A))),
-        ("dns_query", bytes(&extended)),
+        ("dns_query", encode(&query_message("web.", RecordType::A))),
+        ("dns_query", encode(&with_edns)),
         (
             "dns_query",
-            bytes(&message("1.0.0.10.in-addr.arpa.", RecordType::PTR)),
+            encode(&query_message("1.0.0.10.in-addr.arpa.", RecordType::PTR)),
         ),
         (
             "dns_query",
-            bytes(&message("example.com.", RecordType::HTTPS)),
+            encode(&query_message("example.com.", RecordType::HTTPS)),
         ),
-        ("dns_answer", bytes(&said)),
+        ("dns_response", encode(&upstream_response)),
         (
             "resolv_conf",
             b"nameserver 192.0.2.53\noptions ndots:1\n".to_vec(),

@@ -1,8 +1,8 @@
-//! What is done to bytes that claim to be a call of a container engine.
+//! The fuzz target for Docker plugin calls.
 
 use overlay_protocols::docker::Call;
 
-/// The name of a call in the first line, and then its content; whether it is accepted. What is accepted is looked at whole.
+/// Parses a call, and runs the accessors of the result. The first line is the call's path, and the rest is its body.
 pub fn call(bytes: &[u8]) -> bool {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
     let name = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
@@ -21,14 +21,14 @@ pub fn call(bytes: &[u8]) -> bool {
         Ok(Call::RequestPool(request)) => request.pool.is_none() || !bytes.is_empty(),
         Ok(_) => true,
         Err(error) => {
-            // The engine shows it to people.
+            // Docker prints the error on a terminal.
             assert!(!error.to_string().chars().any(char::is_control), "{error}");
             false
         }
     }
 }
 
-/// A call that is accepted, and its content.
+/// Valid calls: the path, a newline and the body.
 pub const SEEDS: [&str; 4] = [
     "/NetworkDriver.CreateNetwork\n{\"NetworkID\":\"0003\",\"Options\":{\"com.docker.network.generic\":{\"encrypted\":\"\"}},\"IPv4Data\":[{\"AddressSpace\":\"ovl\",\"Pool\":\"10.0.9.0/24\",\"Gateway\":\"10.0.9.1/24\"}]}",
     "/NetworkDriver.CreateEndpoint\n{\"NetworkID\":\"3\",\"EndpointID\":\"e\",\"Interface\":{\"Address\":\"10.0.9.2/24\"},\"Options\":{\"tier\":\"web\"}}",

@@ -14,7 +14,7 @@ mod docker;
 mod host_rules;
 mod managers;
 mod metrics;
-mod survey;
+mod overview;
 
 use overlay_protocols::api::{cluster::JoinRequest, parse};
 use proptest::prelude::*;
@@ -28,10 +28,10 @@ const CORPUS: Corpus = Corpus("protocols");
 const MUTATIONS_PER_SEED: usize = 200;
 
 const TARGETS: [Target; 15] = [
-    ("api_request", api::any),
+    ("api_request", api::any_request),
     ("cni_call", cni::call),
     ("config", config::config),
-    ("dns_answer", dns::answer),
+    ("dns_response", dns::response),
     ("dns_query", dns::query),
     ("docker_call", docker::call),
     ("iptables_listing", host_rules::iptables_listing),
@@ -39,10 +39,10 @@ const TARGETS: [Target; 15] = [
     ("metrics_accept", metrics::accept),
     ("modprobe_rules", host_rules::modprobe_rules),
     ("nftables_listing", host_rules::nftables_listing),
-    ("published_port", cni::port),
+    ("published_port", cni::published_port),
     ("resolv_conf", dns::resolv_conf),
     ("service_port", cni::service_port),
-    ("survey_message", survey::message),
+    ("overview_message", overview::message),
 ];
 
 fn generate_seeds() -> Vec<NamedInput> {
@@ -56,7 +56,7 @@ fn generate_seeds() -> Vec<NamedInput> {
         host_rules::generate_seeds(),
         managers::generate_seeds(),
         metrics::generate_seeds(),
-        survey::generate_seeds(),
+        overview::generate_seeds(),
     ];
     number_seeds(seeds.concat())
 }
@@ -116,35 +116,38 @@ fn random_bytes_do_not_panic() {
 }
 
 #[test]
-fn each_call_of_the_api_takes_its_body_and_nothing_shorter() {
-    for ((name, seed), (target, accepts)) in api_seeds::SEEDS.into_iter().zip(api::TARGETS) {
+fn api_rejects_truncated_bodies_and_unknown_fields() {
+    for ((name, seed), (target, parses)) in api_seeds::SEEDS.into_iter().zip(api::TARGETS) {
         assert_eq!(name, target);
-        assert!(accepts(seed.as_bytes()), "{name}: {seed}");
+        assert!(parses(seed.as_bytes()), "{name}: {seed}");
         for len in 1..seed.len() {
-            assert!(!accepts(&seed.as_bytes()[..len]), "{len} bytes of {name}");
+            assert!(!parses(&seed.as_bytes()[..len]), "{len} bytes of {name}");
         }
-        // A field that is not known is not left out in silence.
-        let more = seed.replacen('{', r#"{"more":1,"#, 1);
-        assert!(!accepts(more.as_bytes()), "{name}: {more}");
+        // An unknown field must be rejected, not ignored.
+        let with_unknown_field = seed.replacen('{', r#"{"more":1,"#, 1);
+        assert!(
+            !parses(with_unknown_field.as_bytes()),
+            "{name}: {with_unknown_field}"
+        );
     }
 }
 
 #[test]
-fn calls_of_engines_are_not_taken_when_cut() {
+fn truncated_docker_calls_are_rejected() {
     for seed in docker::SEEDS {
-        let content = seed.find('\n').unwrap() + 1;
-        for len in content..seed.len() {
-            let cut = &seed.as_bytes()[..len];
-            assert!(!docker::call(cut), "{len} bytes of {seed}");
+        let body_start = seed.find('\n').unwrap() + 1;
+        for len in body_start..seed.len() {
+            let truncated = &seed.as_bytes()[..len];
+            assert!(!docker::call(truncated), "{len} bytes of {seed}");
         }
     }
 }
 
 #[test]
-fn nesting_has_an_end() {
+fn parsers_reject_deeply_nested_input() {
     for open in ["[", r#"{"a":"#, r#"{"netns":"#, "a=[", "[a.", "a={a="] {
         let bytes = open.repeat(100_000);
-        assert!(!api::any(bytes.as_bytes()));
+        assert!(!api::any_request(bytes.as_bytes()));
         assert!(!config::config(bytes.as_bytes()));
         let call = format!("/NetworkDriver.CreateNetwork\n{bytes}");
         assert!(!docker::call(call.as_bytes()));
@@ -152,10 +155,8 @@ fn nesting_has_an_end() {
 }
 
 proptest! {
-    /// Whatever stands in the fields, what is accepted is written the same again, and a refusal quotes
-    /// nothing of a secret.
     #[test]
-    fn parse_fields(
+    fn arbitrary_field_values_round_trip_and_errors_hide_secrets(
         field in prop::sample::select(&["token", "key", "name", "network", "netns", "backup"][..]),
         value in any::<String>(),
         number in any::<i64>(),
@@ -167,15 +168,15 @@ proptest! {
             serde_json::json!({ field: { "name": &value } }),
             serde_json::json!({ "network": &value, "netns": { "name": &value }, field: &value }),
         ] {
-            api::any(body.to_string().as_bytes());
+            api::any_request(body.to_string().as_bytes());
         }
-        let marked = serde_json::json!({ "token": [format!("S3CR3T{value}")], "managers": [] });
-        let refused = parse::<JoinRequest>(marked.to_string().as_bytes());
-        prop_assert!(!refused.unwrap_err().to_string().contains("S3CR3T"));
+        let with_secret = serde_json::json!({ "token": [format!("S3CR3T{value}")], "managers": [] });
+        let result = parse::<JoinRequest>(with_secret.to_string().as_bytes());
+        prop_assert!(!result.unwrap_err().to_string().contains("S3CR3T"));
     }
 
     #[test]
-    fn headers_of_any_parts_get_a_format(
+    fn any_accept_header_selects_a_format(
         parts in prop::collection::vec(prop_oneof![
             Just(b"application/openmetrics-text".to_vec()),
             Just(b"text/plain;version=0.0.4".to_vec()),

@@ -1,4 +1,4 @@
-//! What is done to bytes that claim to be what managers say to each other of their log.
+//! The fuzz target for Raft messages between managers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,29 +18,29 @@ use overlay_protocols::managers::{
 };
 use serde::Serialize;
 
-/// A question or an answer of manager 1: what is taken is written the same again.
+/// Parses the input as every type of request and response from manager 1. An accepted message must round-trip.
 pub fn message(bytes: &[u8]) -> bool {
     let body = Body::new(bytes.to_vec().into());
     [
-        read::<Append>,
-        read::<Vote>,
-        read::<Chunk>,
-        read::<Appended>,
-        read::<Voted>,
-        read::<Chunked>,
+        round_trip::<Append>,
+        round_trip::<Vote>,
+        round_trip::<Chunk>,
+        round_trip::<Appended>,
+        round_trip::<Voted>,
+        round_trip::<Chunked>,
     ]
     .into_iter()
-    .fold(false, |taken, read| read(&body) | taken)
+    .fold(false, |accepted, round_trip| round_trip(&body) | accepted)
 }
 
-fn read<T: Received + Serialize>(body: &Body) -> bool {
+fn round_trip<T: Received + Serialize>(body: &Body) -> bool {
     let from = PeerIndex::new(1).expect("an index");
     let Ok(message) = decode::<T>(body, from) else {
         return false;
     };
-    let written = encode(&message).expect("no longer than it was");
-    let again: T = decode(&written, from).expect("what was written");
-    assert_eq!(encode(&again), Ok(written));
+    let encoded = encode(&message).expect("a decoded message fits the size limit");
+    let decoded: T = decode(&encoded, from).expect("the encoded message parses");
+    assert_eq!(encode(&decoded), Ok(encoded));
     true
 }
 
@@ -94,7 +94,12 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let vote = openraft::Vote::new(4, 1);
     let appended: Appended = AppendEntriesResponse::PartialSuccess(Some(log_id(9)));
     let chunked: Chunked = Ok(InstallSnapshotResponse { vote });
-    let bytes = |message: Result<Body, _>| message.expect("short").as_bytes().to_vec();
+    let bytes = |message: Result<Body, _>| {
+        message
+            .expect("the seed fits the size limit")
+            .as_bytes()
+            .to_vec()
+    };
     vec![
         ("manager_message", bytes(encode(&append))),
         ("manager_message", bytes(encode(&chunk))),

@@ -1,17 +1,17 @@
-//! What is done to bytes that claim to be a header `Accept`.
+//! The fuzz target for the HTTP `Accept` header of a metrics request.
 
 use overlay_protocols::metrics::TextFormat;
 
-/// Whether the header asks for OpenMetrics, which only one can that names it.
+/// Returns whether OpenMetrics is selected, and checks that this happens only if the header lists it.
 pub fn accept(bytes: &[u8]) -> bool {
     let header = String::from_utf8_lossy(bytes);
-    let is_open = TextFormat::accepted(&header) == TextFormat::OpenMetrics;
-    let named = header.to_ascii_lowercase();
+    let is_open_metrics = TextFormat::accepted(&header) == TextFormat::OpenMetrics;
+    let lowercase = header.to_ascii_lowercase();
     assert!(
-        !is_open || named.contains("application/openmetrics-text"),
+        !is_open_metrics || lowercase.contains("application/openmetrics-text"),
         "{header}"
     );
-    is_open
+    is_open_metrics
 }
 
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {

@@ -1,16 +1,19 @@
-//! What is done to bytes that claim to be a dropped packet: by the fuzzer in `tests/fuzz`, and by `cargo test`.
+//! The fuzz target for decoding dropped packets. The unit tests, the random-input tests and the fuzzer share it.
 
 use overlay_core::dataplane::dropped::{self, Flow};
 use overlay_ebpf::abi::{Direction, DropReason, DroppedPacket, SHOWN};
 
-/// Port of VXLAN, and a network.
+/// The UDP port of VXLAN.
 pub const PORT: u16 = 4789;
+/// The VNI of the packet's network, if the input selects one.
 pub const VNI: u32 = 4097;
 
-/// Three bytes say where it was dropped, whether it begins with its IP header, and whether its network is known; the others
-/// are the packet. Returns whether it has a flow.
-pub fn dropped(noise: &[u8]) -> bool {
-    let [direction, bare, known, whole @ ..] = noise else {
+/// Decodes a dropped packet, and returns whether it has a flow.
+///
+/// The first three bytes select the direction, whether the packet starts with its IP header, and whether its VNI is
+/// known. The rest is the packet.
+pub fn dropped(input: &[u8]) -> bool {
+    let [direction, bare, has_vni, whole @ ..] = input else {
         return false;
     };
     let shown = whole.len().min(SHOWN);
@@ -22,7 +25,7 @@ pub fn dropped(noise: &[u8]) -> bool {
         direction: Direction::ALL[usize::from(*direction) % Direction::ALL.len()],
         ifindex: 1,
         length: whole.len() as u32,
-        vni: VNI * u32::from(known & 1),
+        vni: VNI * u32::from(has_vni & 1),
         peer: 0,
         shown: shown as u32,
         bare: u32::from(bare & 1),
@@ -30,14 +33,14 @@ pub fn dropped(noise: &[u8]) -> bool {
     };
     let inner = dropped::inner(&packet, PORT);
     let whole = dropped::bytes(&packet);
-    // It may end before the packet does: short packets are padded.
-    let there = whole.as_ptr_range();
+    // The inner frame may end before the packet does, because short packets are padded.
+    let packet_range = whole.as_ptr_range();
     assert!(inner.is_none_or(|frame| {
         let inner = frame.as_ptr_range();
-        there.start <= inner.start && inner.end <= there.end
+        packet_range.start <= inner.start && inner.end <= packet_range.end
     }));
     let flow = Flow::of(inner.unwrap_or(whole), inner.is_none() && packet.bare != 0);
-    // People read it in a line of text.
+    // The flow is printed on a terminal.
     flow.is_some_and(|flow| {
         let Flow {
             source,

@@ -1,8 +1,4 @@
-//! What is done to bytes that claim to be messages of the control channel: by the fuzzer in
-//! `tests/fuzz`, and by `cargo test` in `main.rs` beside this file.
-//!
-//! Each target checks of what it accepts that it is written the same again. It returns whether it
-//! accepted.
+//! Fuzz targets for control messages. Each target checks that an accepted message round-trips.
 
 use std::fmt::Debug;
 
@@ -27,7 +23,7 @@ use overlay_ebpf::abi::PeerIndex;
 
 use crate::harness::{Target, run_all};
 
-/// Every target, by the beginning of its seeds' names.
+/// One target for each message type.
 pub const TARGETS: [Target; 8] = [
     ("join_request", message::<JoinRequest>),
     ("join_response", message::<JoinResponse>),
@@ -39,7 +35,7 @@ pub const TARGETS: [Target; 8] = [
     ("raft_response", message::<RaftResponse>),
 ];
 
-/// All of them: the kinds overlap, and a fuzzer that has one has the others.
+/// Parses the input as every message type. The encodings overlap, so one fuzz target covers all types.
 pub fn any_message(bytes: &[u8]) -> bool {
     run_all(&TARGETS, bytes)
 }
@@ -48,16 +44,18 @@ fn message<M: Message + PartialEq + Debug>(bytes: &[u8]) -> bool {
     let Ok(message) = decode::<M>(bytes) else {
         return false;
     };
-    let again = encode(&message).expect("no longer than it was");
-    assert_eq!(decode::<M>(&again).as_ref(), Ok(&message));
+    let encoded = encode(&message).expect("a decoded message fits the size limit");
+    assert_eq!(decode::<M>(&encoded).as_ref(), Ok(&message));
     true
 }
 
-fn bytes(message: &impl Message) -> Vec<u8> {
-    encode(message).expect("short").to_vec()
+fn encode_seed(message: &impl Message) -> Vec<u8> {
+    encode(message)
+        .expect("the seed fits the size limit")
+        .to_vec()
 }
 
-/// What each target accepts, as this version makes it: seeds by name.
+/// Returns valid messages in the current encoding, each with the name of its target.
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let node = NodeId::from_bytes([3; 16]);
     let epoch = EpochName {
@@ -69,11 +67,11 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         incarnation: 1,
         revision: 70_000,
     });
-    let request = |request: MemberRequest| ("member_request", bytes(&request));
-    let response = |response: MemberResponse| ("member_response", bytes(&response));
+    let request = |request: MemberRequest| ("member_request", encode_seed(&request));
+    let response = |response: MemberResponse| ("member_response", encode_seed(&response));
     let join_refused = |refused| {
         let refused = JoinResponse::Refused(Box::new(refused));
-        ("join_response", bytes(&refused))
+        ("join_response", encode_seed(&refused))
     };
     let other_key = RenewRefused::OtherKey { node, other: node };
     let index = |index| PeerIndex::new(index).expect("an index");
@@ -87,8 +85,8 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         to: index(2),
     };
     let body = || Body::new(vec![1; 40].into());
-    let raft = |request: RaftRequest| ("raft_request", bytes(&request));
-    let raft_answer = |response: RaftResponse| ("raft_response", bytes(&response));
+    let raft_request = |request: RaftRequest| ("raft_request", encode_seed(&request));
+    let raft_response = |response: RaftResponse| ("raft_response", encode_seed(&response));
     let digest = Digest {
         generation: Generation(3),
         sequence: 300,
@@ -101,34 +99,34 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         exhausted: None,
     };
     vec![
-        raft(RaftRequest::Append { head, body: body() }),
-        raft(RaftRequest::Vote { head, body: body() }),
-        raft(RaftRequest::Snapshot { head, body: body() }),
-        raft(RaftRequest::Digests {
+        raft_request(RaftRequest::Append { head, body: body() }),
+        raft_request(RaftRequest::Vote { head, body: body() }),
+        raft_request(RaftRequest::Snapshot { head, body: body() }),
+        raft_request(RaftRequest::Digests {
             head: Head { log: None, ..head },
             digests: vec![ReportedDigest { node, digest }; 2],
         }),
-        raft(RaftRequest::Clock { head }),
-        raft_answer(RaftResponse::Append(body())),
-        raft_answer(RaftResponse::Heard),
-        raft_answer(RaftResponse::Refused(RaftRefused::OtherLog {
+        raft_request(RaftRequest::Clock { head }),
+        raft_response(RaftResponse::Append(body())),
+        raft_response(RaftResponse::Heard),
+        raft_response(RaftResponse::Refused(RaftRefused::OtherLog {
             here,
             there: here,
         })),
-        raft_answer(RaftResponse::Clock(
+        raft_response(RaftResponse::Clock(
             overlay_core::time::Timestamp::from_secs(1_800_000_000),
         )),
         join_refused(JoinRefused::Busy),
         join_refused(JoinRefused::Request("damaged".into())),
         (
             "renew_request",
-            bytes(&RenewRequest::Renew {
+            encode_seed(&RenewRequest::Renew {
                 request: vec![0x30; 140],
             }),
         ),
         (
             "renew_response",
-            bytes(&RenewResponse::Refused(other_key.clone())),
+            encode_seed(&RenewResponse::Refused(other_key.clone())),
         ),
         request(MemberRequest::PullView { have }),
         request(MemberRequest::PullView { have: None }),

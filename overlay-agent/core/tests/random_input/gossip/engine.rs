@@ -1,7 +1,7 @@
-//! What a member with good keys does to the gossip of another: by the fuzzer in `tests/fuzz`, and by `cargo test` in
-//! `main.rs` beside this file.
+//! A fuzz target in which a malicious member with valid keys attacks a node's gossip engine.
 //!
-//! The bytes are steps: a kind, a length in two bytes, and what is sent, asked, answered or signed.
+//! The input is a sequence of steps. Each step has a kind (1 byte), a big-endian length (2 bytes) and that many bytes
+//! of data.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -32,11 +32,11 @@ const EPOCH: EpochName = EpochName {
     number: 1,
     hash: [0; 8],
 };
-/// The node, the member that says what the bytes say, and one of which both have only heard.
-const US: u8 = 1;
-const THEM: u8 = 2;
-const OTHER: u8 = 3;
-/// Steps beyond these are left out.
+/// The node under test, the member that the input controls, and a third member that sends nothing.
+const LOCAL: u8 = 1;
+const ATTACKER: u8 = 2;
+const BYSTANDER: u8 = 3;
+/// Further steps in the input are ignored.
 const MAX_STEPS: usize = 200;
 
 fn key(n: u8) -> SigningKey {
@@ -51,9 +51,9 @@ fn address(n: u8) -> SocketAddr {
     ([192, 0, 2, n], 7946).into()
 }
 
-fn members(of: &[u8]) -> Members {
+fn members(numbers: &[u8]) -> Members {
     let member = |n: &u8| (id(*n), key(*n).verifying_key());
-    Arc::new(of.iter().map(member).collect())
+    Arc::new(numbers.iter().map(member).collect())
 }
 
 fn node(n: u8) -> Body {
@@ -74,55 +74,55 @@ fn endpoint(n: u8) -> Body {
     })
 }
 
-/// A question of anti-entropy that brings records and lists nothing: version 1, kind 2.
-fn brought(records: &[Vec<u8>]) -> Vec<u8> {
+/// Encodes an anti-entropy request (version 1, kind 2) that pushes `records` and lists no ranges.
+fn push_request(records: &[Vec<u8>]) -> Vec<u8> {
     postcard::to_extend(&(2_u32, records, [(); 0].as_slice()), vec![1]).expect("has an encoding")
 }
 
-struct Stage {
+struct Fixture {
     gossip: Gossip<Members>,
     now: Instant,
-    /// The endpoints that the node has, by their number.
-    own: BTreeMap<u8, Body>,
+    /// The endpoints that the node under test has published, by number.
+    local_endpoints: BTreeMap<u8, Body>,
     sealer: Sealer,
     counter: u64,
     sync: Option<Sync>,
-    taken: bool,
+    accepted_record: bool,
 }
 
-impl Stage {
+impl Fixture {
     fn new() -> Self {
         let now = Instant::default();
         let settings = GossipSettings {
             cluster: CLUSTER,
-            key: key(US),
+            key: key(LOCAL),
             generation: Generation(1),
-            boot: BootNonce::from_bytes([US; 16]),
+            boot: BootNonce::from_bytes([LOCAL; 16]),
             seed: [1; 32],
-            managers: vec![id(US), id(THEM)],
+            managers: vec![id(LOCAL), id(ATTACKER)],
         };
         let secret = Secret::new([1; 32]);
-        let mut gossip = Gossip::new(now, settings, members(&[US, THEM, OTHER]));
+        let mut gossip = Gossip::new(now, settings, members(&[LOCAL, ATTACKER, BYSTANDER]));
         gossip.activate_epoch(EPOCH, &secret);
-        gossip.publish(now, node(US)).expect("valid");
-        let mut sealer = Sealer::new(id(THEM), BootNonce::from_bytes([THEM; 16]));
+        gossip.publish(now, node(LOCAL)).expect("valid");
+        let mut sealer = Sealer::new(id(ATTACKER), BootNonce::from_bytes([ATTACKER; 16]));
         sealer.activate(EPOCH, &secret);
-        let mut stage = Self {
+        let mut fixture = Self {
             gossip,
             now,
-            own: BTreeMap::new(),
+            local_endpoints: BTreeMap::new(),
             sealer,
             counter: 0,
             sync: None,
-            taken: false,
+            accepted_record: false,
         };
-        let record = stage.sign(THEM, Content::Live(node(THEM)));
-        stage.ask(&brought(&[record]));
-        stage.taken = false;
-        stage
+        let record = fixture.sign(ATTACKER, Content::Live(node(ATTACKER)));
+        fixture.send_sync_request(&push_request(&[record]));
+        fixture.accepted_record = false;
+        fixture
     }
 
-    /// A record in the name of a node, which the member signs.
+    /// Returns a record for `owner`, signed with the attacker's key.
     fn sign(&mut self, owner: u8, content: Content) -> Vec<u8> {
         self.counter += 1;
         let record = Record {
@@ -133,12 +133,12 @@ impl Stage {
             },
             content,
         };
-        // What says nothing that can be signed is no record at all.
-        let signed = Signed::new(record, CLUSTER, &key(THEM));
+        // Invalid content cannot be signed, so the attacker sends an empty record.
+        let signed = Signed::new(record, CLUSTER, &key(ATTACKER));
         signed.map_or_else(|_| Vec::new(), |signed| signed.bytes().to_vec())
     }
 
-    /// The record that five bytes say.
+    /// Builds a signed record from five input bytes.
     fn record(&mut self, [kind, owner, n, high, low]: [u8; 5]) -> Vec<u8> {
         let content = match kind % 8 {
             0 => Content::Live(node(n)),
@@ -157,92 +157,94 @@ impl Stage {
             _ => Content::Live(endpoint(n)),
         };
         let owner = match owner {
-            0 => US,
-            1 => OTHER,
-            _ => THEM,
+            0 => LOCAL,
+            1 => BYSTANDER,
+            _ => ATTACKER,
         };
         self.sign(owner, content)
     }
 
-    fn records(&mut self, said: &[u8]) -> Vec<Vec<u8>> {
-        let (said, _) = said.as_chunks();
-        said.iter()
+    fn records(&mut self, data: &[u8]) -> Vec<Vec<u8>> {
+        let (data, _) = data.as_chunks();
+        data.iter()
             .take(50)
-            .map(|said| self.record(*said))
+            .map(|data| self.record(*data))
             .collect()
     }
 
-    /// A datagram of the member: a message from it to the node, with what the bytes say from the kind on.
-    fn datagram(&mut self, rest: &[u8]) {
+    /// Sends a datagram from the attacker. `rest` is the payload from the message kind onwards.
+    fn send_datagram(&mut self, rest: &[u8]) {
         let identity = |n| [id(n).as_bytes(), &1_u64.to_be_bytes()[..], &[0; 4]].concat();
-        let payload = [&identity(THEM)[..], &[0; 2], &identity(US), rest].concat();
-        if let Ok(datagram) = self.sealer.seal(&payload) {
+        let payload = [&identity(ATTACKER)[..], &[0; 2], &identity(LOCAL), rest].concat();
+        if let Ok(sealed) = self.sealer.seal(&payload) {
             let actions = self
                 .gossip
-                .handle_datagram(self.now, address(THEM), &datagram);
-            self.check(actions);
+                .handle_datagram(self.now, address(ATTACKER), &sealed);
+            self.check_actions(actions);
         }
     }
 
-    fn ask(&mut self, question: &[u8]) {
-        if let Ok((reply, actions)) = self.gossip.answer_sync(self.now, id(THEM), question) {
+    fn send_sync_request(&mut self, request: &[u8]) {
+        if let Ok((reply, actions)) = self.gossip.answer_sync(self.now, id(ATTACKER), request) {
             assert!(reply.len() <= anti_entropy::MAX_MESSAGE);
-            self.check(actions);
+            self.check_actions(actions);
         }
     }
 
-    fn answer(&mut self, answer: &[u8]) {
+    fn send_sync_response(&mut self, response: &[u8]) {
         let mut sync = match self.sync.take() {
             Some(sync) => sync,
-            None => self.gossip.start_sync(id(THEM)).0,
+            None => self.gossip.start_sync(id(ATTACKER)).0,
         };
-        let next = self.gossip.continue_sync(self.now, &mut sync, answer);
+        let next = self.gossip.continue_sync(self.now, &mut sync, response);
         let (sync, actions) = match next {
-            Ok((Some(question), actions)) => {
-                assert!(question.len() <= anti_entropy::MAX_MESSAGE);
+            Ok((Some(request), actions)) => {
+                assert!(request.len() <= anti_entropy::MAX_MESSAGE);
                 self.sync = Some(sync);
-                return self.check(actions);
+                return self.check_actions(actions);
             }
             Ok((None, actions)) => (Some(sync), actions),
             Err(_) => (None, Vec::new()),
         };
-        self.check(actions);
-        let actions = self.gossip.end_sync(self.now, id(THEM), sync);
-        self.check(actions);
+        self.check_actions(actions);
+        let actions = self.gossip.end_sync(self.now, id(ATTACKER), sync);
+        self.check_actions(actions);
     }
 
-    fn wait(&mut self, time: Duration) {
+    fn advance_time(&mut self, time: Duration) {
         let until = self.now + time;
         let mut timeouts = 0;
         while self.gossip.next_timeout() <= until {
             timeouts += 1;
-            assert!(timeouts < 10_000, "gossip comes to rest");
+            assert!(timeouts < 10_000, "gossip does not become idle");
             self.now = self.now.max(self.gossip.next_timeout());
             let actions = self.gossip.handle_timeout(self.now);
-            self.check(actions);
+            self.check_actions(actions);
         }
         self.now = until;
     }
 
-    fn publish(&mut self, n: u8) {
-        let published = match self.own.remove(&n) {
+    fn toggle_endpoint(&mut self, n: u8) {
+        let published = match self.local_endpoints.remove(&n) {
             Some(body) => self.gossip.withdraw(self.now, body.key()),
             None => {
-                self.own.insert(n, endpoint(n));
+                self.local_endpoints.insert(n, endpoint(n));
                 self.gossip.publish(self.now, endpoint(n))
             }
         };
-        self.check(published.expect("there is room"));
+        self.check_actions(published.expect("the store has capacity"));
     }
 
-    fn check(&mut self, actions: Vec<GossipAction>) {
+    fn check_actions(&mut self, actions: Vec<GossipAction>) {
         for action in actions {
             match action {
                 GossipAction::RecordChanged { owner, .. } => {
-                    assert!(owner != id(OTHER), "nobody signs for another");
-                    self.taken |= owner == id(THEM);
+                    assert!(owner != id(BYSTANDER), "accepted a forged record");
+                    self.accepted_record |= owner == id(ATTACKER);
                 }
-                GossipAction::GenerationRaised { .. } => panic!("nobody else has this node's key"),
+                GossipAction::GenerationRaised { .. } => {
+                    panic!("the attacker raised the local generation")
+                }
                 GossipAction::Send { .. }
                 | GossipAction::MemberHint { .. }
                 | GossipAction::EpochHint { .. }
@@ -251,65 +253,69 @@ impl Stage {
         }
     }
 
-    fn step(&mut self, kind: u8, said: &[u8]) {
+    fn step(&mut self, kind: u8, data: &[u8]) {
         self.now = self.now + Duration::from_millis(10);
         match kind % 8 {
-            0 => self.datagram(said),
+            0 => self.send_datagram(data),
             1 => {
-                // Gossip without members, and then records.
-                let records = self.records(said);
-                let written = records.iter().flat_map(|record| {
+                // A gossip message with no member updates, followed by the records.
+                let records = self.records(data);
+                let encoded = records.iter().flat_map(|record| {
                     let length = (record.len() as u16).to_be_bytes();
                     length.into_iter().chain(record.iter().copied())
                 });
-                let message: Vec<u8> = [8, 0, 0].into_iter().chain(written).collect();
-                self.datagram(&message);
+                let message: Vec<u8> = [8, 0, 0].into_iter().chain(encoded).collect();
+                self.send_datagram(&message);
             }
-            2 => self.ask(said),
+            2 => self.send_sync_request(data),
             3 => {
-                let records = self.records(said);
-                self.ask(&brought(&records));
+                let records = self.records(data);
+                self.send_sync_request(&push_request(&records));
             }
-            4 => self.answer(said),
+            4 => self.send_sync_response(data),
             5 => {
-                let tenths = said.first().copied().unwrap_or(1);
-                self.wait(Duration::from_millis(u64::from(tenths) * 100));
+                let tenths = data.first().copied().unwrap_or(1);
+                self.advance_time(Duration::from_millis(u64::from(tenths) * 100));
             }
-            6 => self.publish(said.first().copied().unwrap_or(0)),
+            6 => self.toggle_endpoint(data.first().copied().unwrap_or(0)),
             _ => {
                 self.sync = None;
-                for roster in [&[US, OTHER][..], &[US, THEM, OTHER]] {
-                    let actions = self.gossip.set_roster(self.now, members(roster));
-                    self.check(actions);
+                for member_list in [&[LOCAL, BYSTANDER][..], &[LOCAL, ATTACKER, BYSTANDER]] {
+                    let actions = self.gossip.set_roster(self.now, members(member_list));
+                    self.check_actions(actions);
                 }
             }
         }
     }
 }
 
-/// Whatever the member does, the node keeps its own records, believes nothing that others have not signed, and comes to
-/// rest. Returns whether it took something.
+/// Checks that the node keeps its own records, accepts no forged record and reaches a stable state. Returns whether the
+/// node accepted one of the attacker's records.
 pub fn malicious_member(bytes: &[u8]) -> bool {
-    let mut stage = Stage::new();
+    let mut fixture = Fixture::new();
     let mut rest = bytes;
     for _ in 0..MAX_STEPS {
         let Some(([kind, high, low], after)) = rest.split_first_chunk() else {
             break;
         };
         let length = usize::from(u16::from_be_bytes([*high, *low])).min(after.len());
-        let (said, after) = after.split_at(length);
-        stage.step(*kind, said);
+        let (data, after) = after.split_at(length);
+        fixture.step(*kind, data);
         rest = after;
     }
-    let store = stage.gossip.store();
-    assert_eq!(store.of(id(OTHER)).count(), 0);
-    let endpoints = (0..=u8::MAX).map(|n| store.get(id(US), &endpoint(n).key()));
-    assert!(endpoints.flatten().eq(stage.own.into_values()));
-    assert!(stage.gossip.held() < 10_000, "{}", stage.gossip.held());
-    stage.taken
+    let store = fixture.gossip.store();
+    assert_eq!(store.of(id(BYSTANDER)).count(), 0);
+    let endpoints = (0..=u8::MAX).map(|n| store.get(id(LOCAL), &endpoint(n).key()));
+    assert!(
+        endpoints
+            .flatten()
+            .eq(fixture.local_endpoints.into_values())
+    );
+    assert!(fixture.gossip.held() < 10_000, "{}", fixture.gossip.held());
+    fixture.accepted_record
 }
 
-/// A step of each kind: the seed.
+/// Returns the seed, which has a step of each kind.
 pub fn generate_seed() -> Vec<u8> {
     let record = [5, 2, 9, 0, 0];
     let gossip = [8, 0, 0];
@@ -325,9 +331,9 @@ pub fn generate_seed() -> Vec<u8> {
         (7, &[]),
         (6, &[1]),
     ];
-    let step = |(kind, said): (u8, &[u8])| {
-        let length = (said.len() as u16).to_be_bytes();
-        [&[kind], &length[..], said].concat()
+    let step = |(kind, data): (u8, &[u8])| {
+        let length = (data.len() as u16).to_be_bytes();
+        [&[kind], &length[..], data].concat()
     };
     steps.map(step).concat()
 }

@@ -1,7 +1,4 @@
-//! What is done to bytes that claim to be of gossip: by the fuzzer in `tests/fuzz`, and by `cargo test` in
-//! `main.rs` beside this file.
-//!
-//! Each target checks of what it accepts that it means what it says. It returns whether it accepted.
+//! Fuzz targets for gossip datagrams, signed records and anti-entropy messages.
 
 use std::{collections::BTreeMap, iter, sync::LazyLock};
 
@@ -27,13 +24,12 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 
 use crate::harness::Target;
 
-/// Every target, by the name of its fuzz binary and the beginning of its seeds' names.
 pub const TARGETS: [Target; 5] = [
     ("gossip_envelope", envelope),
     ("gossip_payload", payload),
     ("gossip_record", record),
-    ("gossip_question", question),
-    ("gossip_answer", answer),
+    ("gossip_sync_request", sync_request),
+    ("gossip_sync_response", sync_response),
 ];
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -44,23 +40,23 @@ const EPOCH: EpochName = EpochName {
     hash: [0; 8],
 };
 
-fn signing(n: u8) -> SigningKey {
+fn signing_key(n: u8) -> SigningKey {
     SigningKey::from_bytes(&[n; 32])
 }
 
 fn id(n: u8) -> NodeId {
-    NodeId::of(&signing(n).verifying_key())
+    NodeId::of(&signing_key(n).verifying_key())
 }
 
-fn roster() -> BTreeMap<NodeId, VerifyingKey> {
+fn member_keys() -> BTreeMap<NodeId, VerifyingKey> {
     (1..=2)
-        .map(|n| (id(n), signing(n).verifying_key()))
+        .map(|n| (id(n), signing_key(n).verifying_key()))
         .collect()
 }
 
-struct One;
+struct SingleSender;
 
-impl Senders for One {
+impl Senders for SingleSender {
     fn is_member(&self, node: NodeId) -> bool {
         node == id(1)
     }
@@ -70,7 +66,7 @@ impl Senders for One {
     }
 }
 
-/// A whole datagram.
+/// Checks that a datagram's header round-trips and that a replay is rejected.
 pub fn envelope(bytes: &[u8]) -> bool {
     if let Ok((header, aad, sealed)) = Header::split(bytes) {
         assert_eq!(&header.encode(), aad);
@@ -78,30 +74,32 @@ pub fn envelope(bytes: &[u8]) -> bool {
     }
     let mut opener = Opener::default();
     opener.accept(EPOCH, &Secret::new([1; 32]));
-    let Ok(opened) = opener.open(bytes, &One) else {
+    let Ok(opened) = opener.open(bytes, &SingleSender) else {
         return false;
     };
     assert_eq!(opened.sender, id(1));
-    opener.open(bytes, &One).expect_err("opened before");
+    opener
+        .open(bytes, &SingleSender)
+        .expect_err("a replay is rejected");
     true
 }
 
-/// What an opened datagram carries.
+/// Checks that the payload of a decrypted datagram round-trips.
 pub fn payload(bytes: &[u8]) -> bool {
     let Ok(message) = membership::parse(bytes) else {
         return false;
     };
-    let again = message.without_records().expect("fits");
-    assert!(bytes.starts_with(&again) || message.members.is_empty());
-    let read = membership::parse(&again).expect("what was written");
+    let encoded = message.without_records().expect("fits");
+    assert!(bytes.starts_with(&encoded) || message.members.is_empty());
+    let parsed = membership::parse(&encoded).expect("the encoded payload parses");
     assert_eq!(
-        (read.header, read.members),
+        (parsed.header, parsed.members),
         (message.header, message.members)
     );
     true
 }
 
-/// A signed record.
+/// Checks that a record has one encoding, has valid content, and does not verify with another key.
 pub fn record(bytes: &[u8]) -> bool {
     let Ok(signed) = Signed::decode(bytes) else {
         return false;
@@ -109,11 +107,11 @@ pub fn record(bytes: &[u8]) -> bool {
     assert_eq!(signed.bytes(), bytes);
     signed.record().validate().expect("valid");
     assert!(!signed.record().version.is_absurd());
-    assert!(!signed.verify(CLUSTER, &signing(9).verifying_key()));
+    assert!(!signed.verify(CLUSTER, &signing_key(9).verifying_key()));
     true
 }
 
-fn store(of: u8, records: u8) -> Store {
+fn store(owner: u8, records: u8) -> Store {
     let mut store = Store::new(CLUSTER);
     for n in 0..records {
         let content = Content::Live(Body::Endpoint(EndpointRecord {
@@ -122,7 +120,7 @@ fn store(of: u8, records: u8) -> Store {
             ips: [[10, 0, 0, n].into()].into(),
             name: Default::default(),
         }));
-        let applied = store.apply(sign(of, n, content), &roster());
+        let applied = store.apply(sign(owner, n, content), &member_keys());
         assert!(applied.is_ok());
     }
     store
@@ -137,68 +135,68 @@ fn sign(owner: u8, counter: u8, content: Content) -> Signed {
         },
         content,
     };
-    Signed::new(record, CLUSTER, &signing(owner)).expect("valid")
+    Signed::new(record, CLUSTER, &signing_key(owner)).expect("valid")
 }
 
-/// Made once: signatures are slow and the stores are only read.
+/// The stores of the requester and the responder. They are built once, because signing is slow.
 static STORES: LazyLock<[Store; 2]> = LazyLock::new(|| [store(1, 5), store(2, 3)]);
-/// Enough for a question to take long.
-static LARGE: LazyLock<Store> = LazyLock::new(|| store(2, 250));
+/// A store that is large enough to expose requests that are expensive to answer.
+static LARGE_STORE: LazyLock<Store> = LazyLock::new(|| store(2, 250));
 
 type Messages = Vec<Vec<u8>>;
 
-/// The messages of an exchange up to its third question, and the asking side before each answer.
+/// Runs three rounds of anti-entropy, and returns the requests and the responses.
 fn exchange() -> (Messages, Messages) {
-    let [asking, answering] = &*STORES;
-    let (mut ask, first) = Ask::start(id(2), true, asking);
-    let (mut questions, mut answers) = (vec![first], Vec::new());
+    let [requester, responder] = &*STORES;
+    let (mut ask, first) = Ask::start(id(2), true, requester);
+    let (mut requests, mut responses) = (vec![first], Vec::new());
     for round in 0..3 {
-        let read = anti_entropy::answer(&questions[round]).expect("well formed");
-        let reply = read.reply(answering, &roster(), iter::once(id(9)));
-        ask.receive(&reply, asking).expect("well formed");
-        answers.push(reply);
-        if let Some(next) = ask.next(asking).expect("not endless") {
-            questions.push(next);
+        let parsed = anti_entropy::answer(&requests[round]).expect("well formed");
+        let reply = parsed.reply(responder, &member_keys(), iter::once(id(9)));
+        ask.receive(&reply, requester).expect("well formed");
+        responses.push(reply);
+        if let Some(next) = ask.next(requester).expect("the exchange terminates") {
+            requests.push(next);
         }
     }
-    (questions, answers)
+    (requests, responses)
 }
 
 static EXCHANGE: LazyLock<(Messages, Messages)> = LazyLock::new(exchange);
 
-/// A message to the answering side.
-pub fn question(bytes: &[u8]) -> bool {
-    let Ok(read) = anti_entropy::answer(bytes) else {
+/// Checks that the response to an anti-entropy request is within the size limit.
+pub fn sync_request(bytes: &[u8]) -> bool {
+    let Ok(parsed) = anti_entropy::answer(bytes) else {
         return false;
     };
-    for store in [&STORES[1], &*LARGE] {
-        let reply = read.reply(store, &roster(), iter::empty());
+    for store in [&STORES[1], &*LARGE_STORE] {
+        let reply = parsed.reply(store, &member_keys(), iter::empty());
         assert!(reply.len() <= anti_entropy::MAX_MESSAGE);
     }
     true
 }
 
-/// A message to the asking side, wherever it stands.
-pub fn answer(bytes: &[u8]) -> bool {
-    let [asking, _] = &*STORES;
+/// Delivers an anti-entropy response in each round of an exchange, and checks that the next request is well formed.
+pub fn sync_response(bytes: &[u8]) -> bool {
+    let [requester, _] = &*STORES;
     let mut accepted = false;
     for stage in 0..3 {
-        let (mut ask, _) = Ask::start(id(2), true, asking);
+        let (mut ask, _) = Ask::start(id(2), true, requester);
         for genuine in &EXCHANGE.1[..stage] {
-            ask.receive(genuine, asking).expect("genuine");
-            ask.next(asking).expect("not endless");
+            ask.receive(genuine, requester).expect("genuine");
+            ask.next(requester).expect("the exchange terminates");
         }
-        if ask.receive(bytes, asking).is_ok() {
+        if ask.receive(bytes, requester).is_ok() {
             accepted = true;
-            if let Some(next) = ask.next(asking).expect("not endless") {
-                anti_entropy::answer(&next).expect("what an honest node asks");
+            if let Some(next) = ask.next(requester).expect("the exchange terminates") {
+                anti_entropy::answer(&next).expect("the next request is well formed");
             }
         }
     }
     accepted
 }
 
-/// Seeds by name: what this version writes.
+/// Returns valid messages in the current encoding, each with its file name.
 pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     let node = Content::Live(Body::Node(NodeRecord {
         vteps: vec![[192, 0, 2, 1].into()],
@@ -212,9 +210,9 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         public: PublicKey::from_bytes([3; 32]),
         lanes: 4,
     }));
-    let facts = EndpointFacts::new(Default::default(), ["web".to_owned()].into());
+    let attributes = EndpointFacts::new(Default::default(), ["web".to_owned()].into());
     let vni = Vni::new(4096).expect("a VNI");
-    let mut rows = facts.rows(vni, MacAddr([2; 6]), "names");
+    let mut rows = attributes.rows(vni, MacAddr([2; 6]), "names");
     let row = Content::Live(Body::Row(rows.remove(0)));
     let floor = Content::Floor(Version::default());
     let record = |content| sign(1, 7, content).bytes().to_vec();
@@ -229,7 +227,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
 
     let identity = |n| [&id(n).as_bytes()[..], &[0; 12]].concat();
     let incarnation = [0; 2];
-    // A gossip to node 2 with one member, suspected, and one record.
+    // A gossip message to node 2 with one suspected member and one record.
     let payload = [
         &identity(1)[..],
         &incarnation,
@@ -247,7 +245,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     sealer.activate(EPOCH, &Secret::new([1; 32]));
     let datagram = sealer.seal(&payload).expect("fits");
 
-    let mut made = vec![
+    let mut seeds = vec![
         ("gossip_envelope".to_owned(), datagram),
         ("gossip_payload".to_owned(), payload),
         (
@@ -260,16 +258,16 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         ("gossip_record_node".to_owned(), record(node)),
         ("gossip_record_row".to_owned(), record(row)),
     ];
-    // Kind 2 brings no records and asks for one owner many times.
+    // A request of kind 2 that pushes no records and lists the same owner many times.
     let listing = (id(2), 0_u64, u64::MAX, [(); 0].as_slice());
-    let many = (2_u32, [(); 0].as_slice(), vec![listing; 100]);
-    let many = postcard::to_extend(&many, vec![1]).expect("has an encoding");
-    made.push(("gossip_question_many".to_owned(), many));
-    let (questions, answers) = &*EXCHANGE;
-    for (what, messages) in [("question", questions), ("answer", answers)] {
+    let repeated = (2_u32, [(); 0].as_slice(), vec![listing; 100]);
+    let repeated = postcard::to_extend(&repeated, vec![1]).expect("has an encoding");
+    seeds.push(("gossip_sync_request_many".to_owned(), repeated));
+    let (requests, responses) = &*EXCHANGE;
+    for (direction, messages) in [("request", requests), ("response", responses)] {
         for (index, message) in messages.iter().enumerate() {
-            made.push((format!("gossip_{what}_{index}"), message.clone()));
+            seeds.push((format!("gossip_sync_{direction}_{index}"), message.clone()));
         }
     }
-    made
+    seeds
 }

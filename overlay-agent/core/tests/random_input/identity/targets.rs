@@ -1,9 +1,7 @@
-//! What is done to bytes that claim to be someone: by the fuzzer in `tests/fuzz`, and by `cargo
-//! test` in `main.rs` beside this file.
+//! Fuzz targets for tokens, keys, certificates, sealed data and backups.
 //!
-//! Each target checks of what it accepts that it means what it says. It returns whether it
-//! accepted. The two whose names end in `_body` sign what they get before they show it: no fuzzer
-//! finds a signature, so they alone lead behind its verification.
+//! A fuzzer cannot find a valid signature. The two `_body` targets therefore sign their input, which lets the fuzzer
+//! reach the code behind signature verification.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -39,7 +37,7 @@ use overlay_core::{
 
 use crate::harness::{SplitMix64, Target};
 
-/// Every target, by the name of its fuzz binary and of its seed.
+/// Each target has exactly one seed, which has the target's name.
 pub const TARGETS: [Target; 11] = [
     ("token", token),
     ("unlock_key", unlock_key),
@@ -62,7 +60,7 @@ pub const SUBJECT: SealSubject = SealSubject {
     number: 7,
 };
 
-/// The node that sends what is sent.
+/// The key of the node that the certificates and requests belong to.
 pub static NODE: LazyLock<NodeKey> = LazyLock::new(|| NodeKey::generate(&mut SplitMix64::new(1)));
 
 pub static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| {
@@ -79,9 +77,9 @@ pub static UNLOCK_KEY: LazyLock<UnlockKey> =
 pub static BACKUP_KEY: LazyLock<BackupKey> =
     LazyLock::new(|| BackupKey::generate(&mut SplitMix64::new(6)));
 
-/// The state of a cluster that has just begun.
+/// Returns the state of a newly created cluster.
 fn state() -> LogState {
-    let founder = FirstManager {
+    let first_manager = FirstManager {
         key: &NODE,
         name: NodeName::new("node-1").expect("a name"),
         contact: Contact {
@@ -95,10 +93,13 @@ fn state() -> LogState {
         validity: Validity::default(),
         token_lifetime: None,
     };
-    let founded = new_cluster(founder, NOW, &mut SplitMix64::new(7)).expect("founds");
+    let created =
+        new_cluster(first_manager, NOW, &mut SplitMix64::new(7)).expect("the cluster is created");
     let mut state = LogState::default();
-    let begin = Command::Initialise(Box::new(founded.genesis));
-    state.apply(NOW, begin).expect("begins");
+    let initialise = Command::Initialise(Box::new(created.genesis));
+    state
+        .apply(NOW, initialise)
+        .expect("the first command applies");
     state
 }
 
@@ -116,7 +117,7 @@ pub fn token(bytes: &[u8]) -> bool {
             true
         }
         Err(error) => {
-            tells_nothing_of(&error.to_string(), text);
+            assert_no_secret_in(&error.to_string(), text);
             false
         }
     }
@@ -132,42 +133,42 @@ pub fn unlock_key(bytes: &[u8]) -> bool {
             true
         }
         Err(error) => {
-            tells_nothing_of(&error.to_string(), text);
+            assert_no_secret_in(&error.to_string(), text);
             false
         }
     }
 }
 
-/// No eight characters of a group of what was typed, which may be a secret, are in an error.
-fn tells_nothing_of(error: &str, text: &str) {
+/// Asserts that `error` quotes no eight consecutive characters from a part of `text` that could be a secret.
+fn assert_no_secret_in(error: &str, text: &str) {
     for group in text.split('-').filter(|group| {
         group.len() >= 20
             && group
                 .bytes()
                 .all(|it| it.is_ascii_uppercase() || it.is_ascii_digit())
     }) {
-        for at in 0..=group.len() - 8 {
-            assert!(!error.contains(&group[at..at + 8]), "{error}");
+        for offset in 0..=group.len() - 8 {
+            assert!(!error.contains(&group[offset..offset + 8]), "{error}");
         }
     }
 }
 
 pub fn certificate(der: &[u8]) -> bool {
     let expired = NOW.saturating_add(Duration::from_secs(100 * 24 * 60 * 60));
-    let good = verified(der);
-    // One that has expired is good for renewal if it was good before, and for nothing else.
+    let accepted = verify_certificate(der);
+    // An expired certificate is valid only for renewal.
     let renewal = certificate::verify_for_renewal(der, &TRUST, expired);
-    let over = certificate::verify(der, &TRUST, expired);
-    assert!(!(renewal.is_ok() && over.is_ok()));
+    let ordinary = certificate::verify(der, &TRUST, expired);
+    assert!(!(renewal.is_ok() && ordinary.is_ok()));
     if let Ok(identity) = renewal {
         assert_eq!(identity.node, NodeId::of(&identity.key));
-        assert!(matches!(over, Err(CertificateError::Expired { .. })));
+        assert!(matches!(ordinary, Err(CertificateError::Expired { .. })));
     }
     _ = Root::from_der(der);
-    good
+    accepted
 }
 
-fn verified(der: &[u8]) -> bool {
+fn verify_certificate(der: &[u8]) -> bool {
     let Ok(identity) = certificate::verify(der, &TRUST, NOW) else {
         return false;
     };
@@ -181,7 +182,7 @@ fn verified(der: &[u8]) -> bool {
 }
 
 pub fn certificate_body(body: &[u8]) -> bool {
-    verified(&signed(body, AUTHORITY.key()))
+    verify_certificate(&sign_der(body, AUTHORITY.key()))
 }
 
 pub fn request(der: &[u8]) -> bool {
@@ -195,16 +196,16 @@ pub fn request(der: &[u8]) -> bool {
 pub fn request_body(body: &[u8]) -> bool {
     let pkcs8 = NODE.to_pkcs8();
     let (_, key) = pkcs8.split_last_chunk().expect("longer than a key");
-    let der = signed(body, Secret::new(*key));
+    let der = sign_der(body, Secret::new(*key));
     let accepted = request(&der);
-    // There is one request of a key.
-    let ours = CertificateRequest::sign(&NODE).expect("signs");
-    assert_eq!(accepted, der == ours);
+    // A key has exactly one valid request.
+    let expected = CertificateRequest::sign(&NODE).expect("signs");
+    assert_eq!(accepted, der == expected);
     accepted
 }
 
-/// `body` in the frame of a certificate or request, signed.
-fn signed(body: &[u8], key: Secret) -> Vec<u8> {
+/// Wraps `body` and its Ed25519 signature in the outer DER sequence of a certificate or a request.
+fn sign_der(body: &[u8], key: Secret) -> Vec<u8> {
     let signature = SigningKey::from_bytes(key.expose()).sign(body);
     let len = body.len() + 74;
     let mut der = vec![0x30];
@@ -230,8 +231,8 @@ pub fn roots(bytes: &[u8]) -> bool {
             .iter()
             .all(|it| it.cluster() == trust.cluster())
     );
-    let written = postcard::to_stdvec(&trust).expect("encodes");
-    assert_eq!(postcard::from_bytes(&written), Ok(trust));
+    let encoded = postcard::to_stdvec(&trust).expect("encodes");
+    assert_eq!(postcard::from_bytes(&encoded), Ok(trust));
     true
 }
 
@@ -251,7 +252,7 @@ pub fn locked_key(bytes: &[u8]) -> bool {
     locked.unlock(LockKey::Unlock(&UNLOCK_KEY), CLUSTER).is_ok()
 }
 
-/// A backup says of which cluster it is and when it was made, and the key proves it.
+/// Checks that a backup that decrypts has a consistent state and belongs to the cluster in its header.
 pub fn backup(bytes: &[u8]) -> bool {
     let Ok(backup) = Backup::parse(bytes) else {
         return false;
@@ -276,26 +277,29 @@ pub fn backup_key(bytes: &[u8]) -> bool {
             true
         }
         Err(error) => {
-            tells_nothing_of(&error.to_string(), text);
+            assert_no_secret_in(&error.to_string(), text);
             false
         }
     }
 }
 
-/// What each target accepts, as this version makes it.
+/// Returns a valid input for each target in the current encoding.
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let rng = &mut SplitMix64::new(5);
     let certificate = AUTHORITY
         .issue(&NODE.public(), Role::Worker, &Validity::default(), NOW, rng)
         .expect("issues");
     let request = CertificateRequest::sign(&NODE).expect("signs");
-    // Between the header of the frame, 4 bytes from 256 on and 2 below 128, and the signature.
+    // The body lies between the DER header and the 74 signature bytes. The header has 4 bytes for lengths from 256, and
+    // 2 bytes for lengths below 128.
     let certificate_body = certificate[4..certificate.len() - 74].to_vec();
     let request_body = request[2..request.len() - 74].to_vec();
     let token = JoinToken::generate(Role::Worker, TRUST.issuer().digest(), rng);
     let mut trust = TRUST.clone();
     let next = Authority::generate(CLUSTER, &Validity::default(), NOW, rng).expect("generates");
-    trust.introduce(next.root().clone()).expect("room");
+    trust
+        .introduce(next.root().clone())
+        .expect("the bundle has capacity");
     let data = overlay_core::cluster::identity::unlock::DataKey::generate(rng);
     let locked = LockedKey::new(&data, LockKey::Unlock(&UNLOCK_KEY), CLUSTER, rng);
     let blob = seal::Sealer::new(&state_key(), rng)

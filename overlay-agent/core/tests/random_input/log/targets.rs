@@ -1,7 +1,4 @@
-//! What is done to bytes that claim to be of the managers' log: by the fuzzer in `tests/fuzz`, and by
-//! `cargo test` in `main.rs` beside this file.
-//!
-//! Each target checks of what it accepts that it means what it says. It returns whether it accepted.
+//! Fuzz targets for Raft commands, snapshots and cluster views.
 
 use std::{net::IpAddr, sync::LazyLock};
 
@@ -37,7 +34,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::harness::{SplitMix64, Target};
 
-/// Every target, by the name of its fuzz binary and the beginning of its seeds' names.
 pub const TARGETS: [Target; 3] = [
     ("log_command", command),
     ("log_snapshot", snapshot),
@@ -47,10 +43,10 @@ pub const TARGETS: [Target; 3] = [
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 
-/// A cluster with a manager, a worker, a network, blocks and a rotation under way.
+/// A cluster with a manager, a worker, a network, address blocks and a key rotation in progress.
 static STATE: LazyLock<LogState> = LazyLock::new(|| {
     let mut state = LogState::default();
-    for command in history() {
+    for command in setup_commands() {
         state.apply(NOW, command).expect("fits");
     }
     state
@@ -60,7 +56,7 @@ fn cluster(state: &LogState) -> &Cluster {
     state.cluster().expect("a cluster")
 }
 
-/// A command that decodes is applied or refused in words, and leaves a sound state.
+/// Checks that a command round-trips, and either leaves the state consistent or is rejected without changing it.
 pub fn command(bytes: &[u8]) -> bool {
     let Ok(command) = Command::decode(bytes) else {
         return false;
@@ -70,8 +66,8 @@ pub fn command(bytes: &[u8]) -> bool {
         let mut state = start.clone();
         match state.apply(NOW, command.clone()) {
             Ok(_) => assert_eq!(state.fault(), None),
-            Err(refusal) => {
-                assert!(!refusal.to_string().is_empty());
+            Err(error) => {
+                assert!(!error.to_string().is_empty());
                 assert_eq!(state, *start);
             }
         }
@@ -79,7 +75,7 @@ pub fn command(bytes: &[u8]) -> bool {
     true
 }
 
-/// A snapshot that decodes is sound, and every command leaves it so.
+/// Checks that a snapshot round-trips and stays consistent when commands are applied.
 pub fn snapshot(bytes: &[u8]) -> bool {
     let Ok(mut state) = LogState::decode(bytes) else {
         return false;
@@ -91,7 +87,7 @@ pub fn snapshot(bytes: &[u8]) -> bool {
             let _ = cluster.update(node, None);
         }
     }
-    for command in history() {
+    for command in setup_commands() {
         if state.apply(NOW, command).is_ok() {
             assert_eq!(state.fault(), None);
         }
@@ -99,22 +95,22 @@ pub fn snapshot(bytes: &[u8]) -> bool {
     true
 }
 
-/// A view that decodes is taken by the node, or refused and changes nothing.
+/// Checks that a view update round-trips, and that a node's view is unchanged if the node rejects the update.
 pub fn view(bytes: &[u8]) -> bool {
     let Ok(update) = Update::decode(bytes) else {
         return false;
     };
     assert_eq!(Update::decode(&update.encode()).as_ref(), Ok(&update));
-    let known = whole(&STATE);
-    let mut taken = known.clone();
-    if let Err(error) = taken.take(update) {
+    let original = full_view(&STATE);
+    let mut updated = original.clone();
+    if let Err(error) = updated.take(update) {
         assert!(!error.to_string().is_empty());
-        assert_eq!(taken, known);
+        assert_eq!(updated, original);
     }
     true
 }
 
-fn whole(state: &LogState) -> ClusterView {
+fn full_view(state: &LogState) -> ClusterView {
     match cluster(state).update(&node(2), None) {
         Ok(Update::Whole(view)) => *view,
         other => panic!("{other:?}"),
@@ -159,7 +155,7 @@ fn tokens(n: u8) -> Tokens {
     }
 }
 
-fn worker(n: u8) -> TokenHash {
+fn worker_token(n: u8) -> TokenHash {
     tokens(n).worker.hash(CLUSTER)
 }
 
@@ -169,7 +165,7 @@ fn authority(seed: u64) -> Authority {
 }
 
 fn epoch(number: u32) -> NewEpoch {
-    let byte = u8::try_from(number * 2).expect("few");
+    let byte = u8::try_from(number * 2).expect("a small epoch number");
     NewEpoch {
         name: EpochName {
             incarnation: 0,
@@ -192,7 +188,7 @@ fn subnet(net: &str) -> SubnetRequest {
     }
 }
 
-fn history() -> Vec<Command> {
+fn setup_commands() -> Vec<Command> {
     let settings = ClusterSettings::default();
     let network = settings.vnis.0;
     vec![
@@ -206,7 +202,7 @@ fn history() -> Vec<Command> {
             settings,
         })),
         Command::Join {
-            token: worker(1),
+            token: worker_token(1),
             applicant: applicant(2),
         },
         Command::CreateNetwork(NetworkRequest {
@@ -249,9 +245,9 @@ fn history() -> Vec<Command> {
     ]
 }
 
-/// What each target accepts, as this version makes it: seeds by name.
+/// Returns valid inputs in the current encoding, each with its file name.
 pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
-    let mut made = Vec::new();
+    let mut seeds = Vec::new();
     let names = [
         "initialise",
         "join",
@@ -262,32 +258,32 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         "introduce",
         "promote",
     ];
-    for (name, command) in names.into_iter().zip(history()) {
-        made.push((format!("log_command_{name}"), command.encode().to_vec()));
+    for (name, command) in names.into_iter().zip(setup_commands()) {
+        seeds.push((format!("log_command_{name}"), command.encode().to_vec()));
     }
     let retire = Command::RetireRoot {
         expected: authority(2).root().digest(),
         root: authority(1).root().digest(),
         force: true,
     };
-    made.push(("log_command_retire".into(), retire.encode().to_vec()));
+    seeds.push(("log_command_retire".into(), retire.encode().to_vec()));
     let evict = Command::Evict {
         node: node(2),
         tokens: tokens(5),
     };
-    made.push(("log_command_evict".into(), evict.encode().to_vec()));
-    made.push(("log_snapshot".into(), STATE.encode().to_vec()));
-    let whole = Update::Whole(Box::new(whole(&STATE)));
-    made.push(("log_view_whole".into(), whole.encode()));
+    seeds.push(("log_command_evict".into(), evict.encode().to_vec()));
+    seeds.push(("log_snapshot".into(), STATE.encode().to_vec()));
+    let whole = Update::Whole(Box::new(full_view(&STATE)));
+    seeds.push(("log_view_whole".into(), whole.encode()));
     let version = cluster(&STATE).version();
     let mut later = STATE.clone();
     let join = Command::Join {
-        token: worker(9),
+        token: worker_token(9),
         applicant: applicant(3),
     };
     later.apply(NOW, join).expect("joins");
     let delta = cluster(&later).update(&node(2), Some(version));
-    made.push(("log_view_delta".into(), delta.expect("a member").encode()));
+    seeds.push(("log_view_delta".into(), delta.expect("a member").encode()));
 
     let mut contact = applicant(2).contact;
     contact.software = SoftwareVersion::new("0.4.0").expect("a version");
@@ -296,32 +292,32 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         .apply(NOW, Command::Renew { node, contact })
         .expect("a member");
     let version = cluster(&later).version();
-    let write = Command::WriteRows(row(&later));
-    made.push(("log_command_rows".into(), write.encode().to_vec()));
+    let write = Command::WriteRows(row_write(&later));
+    seeds.push(("log_command_rows".into(), write.encode().to_vec()));
     later.apply(NOW, write).expect("fits");
-    made.push(("log_snapshot_rows".into(), later.encode().to_vec()));
+    seeds.push(("log_snapshot_rows".into(), later.encode().to_vec()));
     let update = |have| cluster(&later).update(&node, have).expect("a member");
-    made.push(("log_view_rows".into(), update(None).encode()));
-    made.push(("log_view_rows_delta".into(), update(Some(version)).encode()));
-    made
+    seeds.push(("log_view_rows".into(), update(None).encode()));
+    seeds.push(("log_view_rows_delta".into(), update(Some(version)).encode()));
+    seeds
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Text {
+struct TextRow {
     text: String,
 }
 
-impl Facts for Text {
+impl Facts for TextRow {
     const KIND: &'static str = "text";
 }
 
-impl ManagersFacts for Text {
+impl ManagersFacts for TextRow {
     const READERS: Readers = Readers::Nodes;
 }
 
-fn row(state: &LogState) -> RowWrite {
+fn row_write(state: &LogState) -> RowWrite {
     let network = ClusterSettings::default().vnis.0;
     let text = "for all to read".to_owned();
-    let of = Subject::Network(network);
-    RowWrite::set(cluster(state).rows(), of, "", &Text { text })
+    let subject = Subject::Network(network);
+    RowWrite::set(cluster(state).rows(), subject, "", &TextRow { text })
 }

@@ -1,5 +1,4 @@
-//! What is done to bytes that a peer or a node may have made up: by the fuzzer in `tests/fuzz`, and by
-//! `cargo test` in `main.rs` beside this file. Each target says whether the bytes were accepted.
+//! Fuzz targets for the key rotation messages and the key rotation state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,14 +20,14 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use crate::harness::Target;
 
-/// Every target, by the name of its fuzz binary.
+/// The message parsers. [`hostile_peer`] is not listed, because it accepts any input and has no seed.
 pub const TARGETS: [Target; 3] = [
     ("ephemeral_record", ephemeral_record),
     ("acknowledgement", acknowledgement),
     ("digest", digest),
 ];
 
-/// A gossip record's body: what is read is what its bytes say.
+/// Checks that the body of an ephemeral key record is within its bounds and round-trips.
 pub fn ephemeral_record(bytes: &[u8]) -> bool {
     let Ok(record) = EphemeralRecord::from_bytes(bytes) else {
         return false;
@@ -38,70 +37,72 @@ pub fn ephemeral_record(bytes: &[u8]) -> bool {
     true
 }
 
-/// A peer's message.
+/// Checks that an acknowledgement is within its bounds and round-trips.
 pub fn acknowledgement(bytes: &[u8]) -> bool {
     let Ok(message) = Acknowledgement::from_bytes(bytes) else {
         return false;
     };
     assert!(message.epochs.len() <= Acknowledgement::EPOCHS);
     assert!(message.held.len() <= Acknowledgement::SLOTS);
-    let written = message.to_bytes();
-    assert!(written.len() <= Acknowledgement::MAX_LEN);
-    assert_eq!(Acknowledgement::from_bytes(&written), Ok(message));
+    let encoded = message.to_bytes();
+    assert!(encoded.len() <= Acknowledgement::MAX_LEN);
+    assert_eq!(Acknowledgement::from_bytes(&encoded), Ok(message));
     true
 }
 
-/// A node's digest.
+/// Checks that a digest is within its bounds and round-trips.
 pub fn digest(bytes: &[u8]) -> bool {
     let Ok(digest) = Digest::from_bytes(bytes) else {
         return false;
     };
     assert!(digest.laggards.len() <= Digest::LAGGARDS);
     assert!(digest.ready <= digest.peers);
-    let written = digest.to_bytes();
-    assert!(written.len() <= Digest::MAX_LEN);
-    assert_eq!(Digest::from_bytes(&written), Ok(digest));
+    let encoded = digest.to_bytes();
+    assert!(encoded.len() <= Digest::MAX_LEN);
+    assert_eq!(Digest::from_bytes(&encoded), Ok(digest));
     true
 }
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
-const US: NodeId = NodeId::from_bytes([2; 16]);
-const THEM: NodeId = NodeId::from_bytes([3; 16]);
+const LOCAL: NodeId = NodeId::from_bytes([2; 16]);
+const PEER: NodeId = NodeId::from_bytes([3; 16]);
 
 fn index(index: u32) -> PeerIndex {
     PeerIndex::new(index).expect("an index")
 }
 
-/// A peer whose signatures are good and whose words are made up: eight bytes are one thing that it, or
-/// the kernel, or time does. The machine must keep its promises.
+/// Runs the state machine against a malicious peer that has valid signatures.
+///
+/// Every eight input bytes encode one step: a message from the peer, a change of the cluster view, a kernel event or a
+/// timer.
 pub fn hostile_peer(bytes: &[u8]) -> bool {
-    let mut stage = Stage::new();
+    let mut fixture = Fixture::new();
     for step in bytes.chunks_exact(8).take(200) {
-        stage.step(step.try_into().expect("eight bytes"));
+        fixture.step(step.try_into().expect("eight bytes"));
     }
     bytes.len() >= 8
 }
 
-/// The machine, and a kernel that does what it says.
-struct Stage {
+/// The state machine, and a model of the kernel that checks and applies its actions.
+struct Fixture {
     rotation: Rotation,
     rng: StdRng,
     now: Instant,
     revision: u64,
-    names: [EpochName; 2],
-    ours: BTreeMap<EpochName, PublicKey>,
+    epoch_names: [EpochName; 2],
+    local_keys: BTreeMap<EpochName, PublicKey>,
     kernel: BTreeSet<SlotKey>,
-    handed_out: BTreeSet<[u8; 36]>,
-    offered: BTreeSet<Slot>,
+    issued_keys: BTreeSet<[u8; 36]>,
+    offered_slots: BTreeSet<Slot>,
 }
 
-impl Stage {
+impl Fixture {
     fn new() -> Self {
         let mut rng = StdRng::seed_from_u64(1);
         let now = Instant::default();
         let identity = RotationIdentity {
             cluster: CLUSTER,
-            node: US,
+            node: LOCAL,
             index: index(1),
             generation: Generation(5),
         };
@@ -109,44 +110,44 @@ impl Stage {
             gossip: Secret::new([byte; 32]),
             data: Secret::new([byte + 10; 32]),
         });
-        let names = [secrets[0].name(0, 1), secrets[1].name(0, 2)];
-        let mut stage = Self {
+        let epoch_names = [secrets[0].name(0, 1), secrets[1].name(0, 2)];
+        let mut fixture = Self {
             rotation: Rotation::new(RotationSettings::default(), identity, now),
             rng: StdRng::seed_from_u64(2),
             now,
             revision: 0,
-            names,
-            ours: BTreeMap::new(),
+            epoch_names,
+            local_keys: BTreeMap::new(),
             kernel: BTreeSet::new(),
-            handed_out: BTreeSet::new(),
-            offered: BTreeSet::new(),
+            issued_keys: BTreeSet::new(),
+            offered_slots: BTreeSet::new(),
         };
-        stage.view(0);
-        for (name, secrets) in names.into_iter().zip(secrets) {
-            stage
+        fixture.apply_view(0);
+        for (name, secrets) in epoch_names.into_iter().zip(secrets) {
+            fixture
                 .rotation
                 .secrets(name, secrets, now, &mut rng)
                 .expect("the secrets of the epoch");
         }
-        stage.ours = stage
+        fixture.local_keys = fixture
             .rotation
             .records()
             .map(|record| (record.epoch, record.public))
             .collect();
-        stage.drain(0);
-        stage
+        fixture.drain(0);
+        fixture
     }
 
-    /// What the log says: one, the other or both epochs, with the peer or without.
-    fn view(&mut self, bits: u8) {
+    /// Applies a new cluster view. `bits` selects the epochs and whether the peer is a member.
+    fn apply_view(&mut self, bits: u8) {
         self.revision += 1;
-        let [first, second] = self.names;
+        let [first, second] = self.epoch_names;
         let epochs = match bits & 3 {
             0 | 1 => vec![(first, Role::Active), (second, Role::Staged)],
             2 => vec![(first, Role::Retiring), (second, Role::Active)],
             _ => vec![(second, Role::Active)],
         };
-        let peer = (index(2), RotationMember { node: THEM });
+        let peer = (index(2), RotationMember { node: PEER });
         let view = LogView {
             revision: self.revision,
             epochs: epochs.into_iter().collect(),
@@ -160,12 +161,12 @@ impl Stage {
         self.now = self.now + std::time::Duration::from_millis(u64::from(g) * 20);
         match kind % 8 {
             0..=4 => {
-                let name = self.names[usize::from(a & 1)];
+                let name = self.epoch_names[usize::from(a & 1)];
                 let public = PublicKey::from_bytes([b % 4; 32]);
                 let offer = a & 2 != 0;
                 let slot = Slot::new(c);
                 if offer {
-                    self.offered.insert(slot);
+                    self.offered_slots.insert(slot);
                 }
                 let state = EpochState {
                     epoch: name,
@@ -173,7 +174,7 @@ impl Stage {
                     lanes: 1 + d % 16,
                     staged: offer.then(|| Staged {
                         sender_generation: Generation(5 - u64::from(a & 4) / 4),
-                        sender_public: self.ours[&name],
+                        sender_public: self.local_keys[&name],
                         slot,
                         lanes: 1 + e % 16,
                         session: u64::from(f),
@@ -184,12 +185,12 @@ impl Stage {
                     }),
                 };
                 let held: Vec<_> = (0..a >> 6)
-                    .map(|at| Slot::new(d.wrapping_add(at)))
+                    .map(|offset| Slot::new(d.wrapping_add(offset)))
                     .collect();
                 let message = Acknowledgement {
                     cluster: CLUSTER,
-                    from: THEM,
-                    to: US,
+                    from: PEER,
+                    to: LOCAL,
                     index: index(2),
                     generation: Generation(u64::from(b % 4)),
                     sequence: u64::from(g) * 256 + u64::from(f),
@@ -205,10 +206,10 @@ impl Stage {
                     held,
                 };
                 assert!(Acknowledgement::from_bytes(&message.to_bytes()).is_ok());
-                // The log may have parted the two.
-                let _ = self.rotation.acknowledgement(THEM, &message, self.now);
+                // The message is rejected if the current view lacks the peer.
+                let _ = self.rotation.acknowledgement(PEER, &message, self.now);
             }
-            5 => self.view(a),
+            5 => self.apply_view(a),
             6 => {
                 let slots: Vec<_> = self.kernel.iter().copied().collect();
                 if let Some(key) = slots.get(usize::from(a) % slots.len().max(1)) {
@@ -218,19 +219,19 @@ impl Stage {
             }
             _ => self.rotation.advance(self.now),
         }
-        // Else several things happen before the agent comes to do what follows.
+        // With the top bit set, further events arrive before the pending actions are performed.
         if kind & 0x80 == 0 {
             self.drain(a);
         }
     }
 
-    fn drain(&mut self, mood: u8) {
+    fn drain(&mut self, fault_bits: u8) {
         let mut actions = 0;
         while let Some(action) = self.rotation.next_action() {
             actions += 1;
-            assert!(actions < 100, "the machine comes to rest");
+            assert!(actions < 100, "the state machine does not become idle");
             match action {
-                RotationAction::Apply { sas, .. } => self.apply(sas, mood),
+                RotationAction::Apply { sas, .. } => self.apply(sas, fault_bits),
                 RotationAction::Send { message, .. } => {
                     assert!(Acknowledgement::from_bytes(&message.to_bytes()).is_ok());
                 }
@@ -243,21 +244,24 @@ impl Stage {
         }
     }
 
-    fn apply(&mut self, sas: overlay_core::key::rotation::PeerSas, mood: u8) {
-        let mut wanted = BTreeSet::new();
+    fn apply(&mut self, sas: overlay_core::key::rotation::PeerSas, fault_bits: u8) {
+        let mut desired = BTreeSet::new();
         let mut new = BTreeSet::new();
         for sa in &sas.sas {
             let key = SlotKey {
                 direction: sa.direction,
                 slot: sa.slot,
             };
-            wanted.insert(key);
+            desired.insert(key);
             if let Keying::Keyed(material) = &sa.keying {
                 new.insert(key);
                 assert!(!self.kernel.contains(&key), "a slot is filled twice");
                 if sa.direction == Direction::Out {
-                    assert!(self.handed_out.insert(*material.expose()), "a key repeats");
-                    assert!(self.offered.contains(&sa.slot), "sent unasked");
+                    assert!(self.issued_keys.insert(*material.expose()), "a key repeats");
+                    assert!(
+                        self.offered_slots.contains(&sa.slot),
+                        "the peer did not offer this slot"
+                    );
                 }
             }
         }
@@ -266,21 +270,21 @@ impl Stage {
             let direction = Direction::Out;
             assert!(self.kernel.contains(&SlotKey { direction, slot }));
         }
-        let gone: Vec<_> = self.kernel.difference(&wanted).copied().collect();
+        let removed: Vec<_> = self.kernel.difference(&desired).copied().collect();
         self.kernel.extend(&new);
         for direction in [Direction::In, Direction::Out] {
             let held = self.kernel.iter().filter(|key| key.direction == direction);
-            assert!(held.count() <= Acknowledgement::SLOTS, "SAs are bounded");
+            assert!(held.count() <= Acknowledgement::SLOTS, "too many SAs");
         }
         for key in new {
-            let event = if mood & 0x81 == 0x81 {
+            let event = if fault_bits & 0x81 == 0x81 {
                 KernelEvent::Failed
             } else {
                 KernelEvent::Installed
             };
             self.rotation.kernel(index(2), key, event, self.now);
         }
-        for key in gone {
+        for key in removed {
             self.kernel.remove(&key);
             self.rotation
                 .kernel(index(2), key, KernelEvent::Removed, self.now);
@@ -288,7 +292,7 @@ impl Stage {
     }
 }
 
-/// One of each message, as this version writes it.
+/// Returns one message of each type in the current encoding.
 pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let epoch = EpochName {
         incarnation: 1,
@@ -303,8 +307,8 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     };
     let message = Acknowledgement {
         cluster: CLUSTER,
-        from: THEM,
-        to: US,
+        from: PEER,
+        to: LOCAL,
         index: index(70_000),
         generation: Generation(1_800_000_000),
         sequence: 12,

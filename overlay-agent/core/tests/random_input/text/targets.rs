@@ -1,6 +1,4 @@
-//! What is done to text that people write: by the fuzzer in `tests/fuzz`, and by `cargo test` in `main.rs` beside this file.
-//!
-//! Each target checks of what it accepts that it means what it says. It returns whether it accepted.
+//! Fuzz targets for text that users write, and for the decoder of dropped packets.
 
 #[path = "../../../src/dataplane/dropped/fuzz_target.rs"]
 mod dropped_packet;
@@ -25,7 +23,7 @@ pub const TARGETS: [Target; 8] = [
     ("text_visible", text_visible),
     ("text_subnet", text_subnet),
     ("text_mac", text_mac),
-    ("text_refused", text_refused),
+    ("text_parse_error", text_parse_error),
     ("dataplane_file", dataplane_file),
     ("dataplane_keys", dataplane_keys),
     ("dropped", dropped),
@@ -37,24 +35,24 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("text_visible", "a\u{1b}[2J\u{202e}b\n".as_bytes()),
         ("text_subnet", b"2001:db8::/32"),
         ("text_mac", b"0242.0a00.09Fe"),
-        ("text_refused", br#"{"ip": ["10.0.0.01"]}"#),
+        ("text_parse_error", br#"{"ip": ["10.0.0.01"]}"#),
         (
             "dataplane_file",
             include_bytes!("../../../../../docs/examples/node-1.toml"),
         ),
-        ("dataplane_keys", KEYS.as_bytes()),
-        ("dropped", DROPPED),
+        ("dataplane_keys", KEY_FILE.as_bytes()),
+        ("dropped", DROPPED_PACKET),
     ];
     seeds.map(|(name, seed)| (name, seed.to_vec())).into()
 }
 
-/// Of an endpoint: an IPv4 packet to port 443.
-const DROPPED: &[u8] = b"\0\0\x01\x02\0\0\0\0\x02\x02\0\0\0\0\x01\x08\0\
+/// Three bytes of drop metadata, followed by an endpoint's IPv4 packet to port 443.
+const DROPPED_PACKET: &[u8] = b"\0\0\x01\x02\0\0\0\0\x02\x02\0\0\0\0\x01\x08\0\
     E\0\0\x28\0\x01\0\0\x40\x06\x54\xcc\x0a\0\x09\x01\x0a\0\x09\x02\
     \x9c\x40\x01\xbb\0\0\0\x01\0\0\0\0\x50\x02\x04\0\0\0\0\0";
 
-/// Of both lanes and directions between nodes 1 and 2 of the example.
-const KEYS: &str = "[[key]]
+/// Keys for both lanes and both directions between nodes 1 and 2 of the example data-plane file.
+const KEY_FILE: &str = "[[key]]
 sender = 1
 receiver = 2
 epoch = 1
@@ -87,7 +85,7 @@ lane = 1
 key = \"6c6d6e6f707172737475767778797a7b7c7d7e7f808182838485868788898a8b8c8d8e8f\"
 ";
 
-/// A file as an editor saved it.
+/// Checks that a decoded file has no carriage returns or NULs, and that decoding it again changes nothing.
 pub fn text_encoding(bytes: &[u8]) -> bool {
     let Ok(text) = encoding::decode(bytes) else {
         return false;
@@ -99,7 +97,7 @@ pub fn text_encoding(bytes: &[u8]) -> bool {
     true
 }
 
-/// A name of somebody else, on a terminal.
+/// Checks that escaped text contains no terminal control characters.
 pub fn text_visible(bytes: &[u8]) -> bool {
     let Ok(text) = str::from_utf8(bytes) else {
         return false;
@@ -117,7 +115,7 @@ pub fn text_subnet(bytes: &[u8]) -> bool {
         return false;
     };
     assert_eq!(subnet::parse(&net.to_string()), Ok(net));
-    // The library reads more, and nothing else.
+    // If `ipnet` accepts the text too, it must return the same subnet.
     assert_eq!(text.trim().parse::<IpNet>().unwrap_or(net), net);
     true
 }
@@ -132,15 +130,15 @@ pub fn text_mac(bytes: &[u8]) -> bool {
     true
 }
 
-/// A value that a parser of JSON or TOML refused.
-pub fn text_refused(bytes: &[u8]) -> bool {
+/// Checks that invalid JSON or TOML produces an error message. Returns whether the input is invalid JSON.
+pub fn text_parse_error(bytes: &[u8]) -> bool {
     #[derive(serde::Deserialize)]
     struct Request {
         #[expect(dead_code, reason = "only read")]
         ip: Vec<IpAddr>,
     }
-    if let Some(found) = str::from_utf8(bytes).ok().and_then(mistake) {
-        assert!(!found.to_string().is_empty());
+    if let Some(parsed) = str::from_utf8(bytes).ok().and_then(mistake) {
+        assert!(!parsed.to_string().is_empty());
     }
     if let Ok(text) = str::from_utf8(bytes)
         && let Err(error) = toml::from_str::<Request>(text)
@@ -153,25 +151,25 @@ pub fn text_refused(bytes: &[u8]) -> bool {
     }
 }
 
-/// The desired data plane of a node: what is read is written again, and means the same.
+/// Checks that a valid data-plane file round-trips.
 pub fn dataplane_file(bytes: &[u8]) -> bool {
     let Ok(text) = encoding::decode(bytes) else {
         return false;
     };
     let format = Format::of(Path::new("node"), &text);
     let desired = |text: &str, format| {
-        let keys = keys::parse(KEYS).expect("a keys file");
+        let keys = keys::parse(KEY_FILE).expect("a keys file");
         File::parse(text, format).and_then(|file| file.desired(&keys))
     };
     match desired(&text, format) {
-        Ok(found) => {
-            // Nothing is done with one that contradicts itself.
-            if validate(&found).is_err() {
+        Ok(parsed) => {
+            // The agent never applies or writes an inconsistent data plane.
+            if validate(&parsed).is_err() {
                 return false;
             }
-            let written = serde_json::to_string(&FileOf(&found)).expect("plain fields encode");
-            let again = desired(&written, Format::Json).expect("what was written");
-            assert_eq!(again, found);
+            let encoded = serde_json::to_string(&FileOf(&parsed)).expect("plain fields encode");
+            let reparsed = desired(&encoded, Format::Json).expect("the encoded file parses");
+            assert_eq!(reparsed, parsed);
             true
         }
         Err(error) => {
@@ -181,7 +179,7 @@ pub fn dataplane_file(bytes: &[u8]) -> bool {
     }
 }
 
-/// A keys file: it is written the same again.
+/// Checks that a key file round-trips.
 pub fn dataplane_keys(bytes: &[u8]) -> bool {
     let Ok(text) = encoding::decode(bytes) else {
         return false;
@@ -189,7 +187,7 @@ pub fn dataplane_keys(bytes: &[u8]) -> bool {
     let Ok(entries) = keys::parse(&text) else {
         return false;
     };
-    let written = keys::write(&entries);
-    assert_eq!(keys::parse(&written).as_ref(), Ok(&entries));
+    let encoded = keys::write(&entries);
+    assert_eq!(keys::parse(&encoded).as_ref(), Ok(&entries));
     true
 }

@@ -1,38 +1,42 @@
-//! What is done to bytes that claim to be a member's question about this node, or its answer.
+//! The fuzz target for the requests and responses of cluster-wide queries.
 
 use overlay_protocols::{
     api::{flow::FlowFilters, overview::HostReport},
     overview::{FlowList, Question, flows},
 };
 
-/// Whether it is one of them. Flows of any figures can be chosen and merged, and become no more by that.
+/// Parses a request, a flow list or a host report. Selecting and merging flows must work with any counter values, and
+/// must not increase the number of flows.
 pub fn message(bytes: &[u8]) -> bool {
-    let (mut filters, mut told) = (
+    let (mut filters, mut reported) = (
         FlowFilters::default(),
-        list(FLOWS.as_bytes()).unwrap_or_default(),
+        parse_flow_list(FLOW_LIST.as_bytes()).unwrap_or_default(),
     );
-    if let Ok(question) = serde_json::from_slice(bytes) {
-        if let Question::Flows { filters: asked, .. } = question {
-            filters = *asked;
+    if let Ok(request) = serde_json::from_slice(bytes) {
+        if let Question::Flows {
+            filters: requested, ..
+        } = request
+        {
+            filters = *requested;
         }
-    } else if let Some(list) = list(bytes) {
-        told = list;
+    } else if let Some(list) = parse_flow_list(bytes) {
+        reported = list;
     } else {
         return serde_json::from_slice::<HostReport>(bytes).is_ok();
     }
-    let (chosen, _) = filters.choose(told.flows.iter(), "a", 10);
-    let of_both = ["a", "b"]
+    let (selected, _) = filters.choose(reported.flows.iter(), "a", 10);
+    let from_both_hosts = ["a", "b"]
         .into_iter()
-        .flat_map(|host| chosen.iter().map(move |flow| (host, flow.clone())));
-    assert!(flows::merge(of_both).len() <= chosen.len());
+        .flat_map(|host| selected.iter().map(move |flow| (host, flow.clone())));
+    assert!(flows::merge(from_both_hosts).len() <= selected.len());
     true
 }
 
-fn list(bytes: &[u8]) -> Option<FlowList> {
+fn parse_flow_list(bytes: &[u8]) -> Option<FlowList> {
     serde_json::from_slice(bytes).ok()
 }
 
-const FLOWS: &str = r#"{"left_out":0,"missed_per_second":0,"flows":[{"network":"n","protocol":"tcp","guessed":false,
+const FLOW_LIST: &str = r#"{"left_out":0,"missed_per_second":0,"flows":[{"network":"n","protocol":"tcp","guessed":false,
 "client":{"node":"a","address":"10.0.0.2","port":9,"packets":18446744073709551615,"bytes":18446744073709551615,
 "dropped":18446744073709551615,"bytes_per_second":18446744073709551615,"dropped_per_second":18446744073709551615},
 "server":{"name":"db","node":"b","address":"10.0.0.3","port":80,"packets":1,"bytes":1,"dropped":1,"bytes_per_second":1,
@@ -44,7 +48,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         r#"{"flows":{"filters":{"name":["db"],"protocol":["tcp 80"]},"most":8}}"#,
         r#"{"state":"member","epoch":1,"endpoints":0,"peers":0,"open":0,"plain_networks":0,"problems":[],
 "events":[],"load":{"soft_interrupts_percent":3}}"#,
-        FLOWS,
+        FLOW_LIST,
     ];
-    seeds.map(|seed| ("survey_message", seed.into())).into()
+    seeds.map(|seed| ("overview_message", seed.into())).into()
 }
