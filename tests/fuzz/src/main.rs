@@ -1,6 +1,6 @@
-//! One program for all fuzz targets: `OVERLAY_FUZZ_TARGET` names the one that libFuzzer's `main` feeds.
+//! The fuzzer binary. It contains every target, and `OVERLAY_FUZZ_TARGET` selects the one that libFuzzer runs.
 //!
-//! The bodies are files that `cargo test` runs, too.
+//! The targets are defined in the `random_input` tests of each crate, so `cargo test` runs them too.
 #![no_main]
 #![allow(dead_code, reason = "the tests that share these files use the rest")]
 
@@ -56,43 +56,43 @@ use std::{
 use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use rustix::time::{ClockId, clock_gettime};
 
-/// The most that one input may take of a processor. The agent has a lock around most of what is here.
-const MOST_TIME: Duration = Duration::from_millis(200);
+/// The CPU time limit for one input. The agent holds a lock while it runs most of the fuzzed code.
+const MAX_CPU_TIME: Duration = Duration::from_millis(200);
 
-macro_rules! bodies {
+macro_rules! define_targets {
     ($($folder:ident($package:literal) {
-        $($name:ident = $body:path, $longest:literal;)+
+        $($name:ident = $function:path, $max_len:literal;)+
     })+) => {
-        const BODIES: &[(&str, fn(&[u8]))] = &[$($((stringify!($name), |bytes| {
-            $body(bytes);
+        const TARGETS: &[(&str, fn(&[u8]))] = &[$($((stringify!($name), |bytes| {
+            $function(bytes);
         }),)+)+];
     };
 }
-each_target!(bodies);
+each_target!(define_targets);
 
 static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
     let name = env::var("OVERLAY_FUZZ_TARGET").unwrap_or_default();
-    let found = BODIES.iter().find(|(known, _)| *known == name);
+    let found = TARGETS.iter().find(|(known, _)| *known == name);
     match found {
-        Some((_, body)) => *body,
-        None => panic!("OVERLAY_FUZZ_TARGET names no target: `{name}`"),
+        Some((_, function)) => *function,
+        None => panic!("OVERLAY_FUZZ_TARGET is not a known target: `{name}`"),
     }
 });
 
-fuzz_target!(init: signal_stack(), |bytes: &[u8]| {
+fuzz_target!(init: install_signal_stack(), |bytes: &[u8]| {
     let start = Instant::now();
     TARGET(bytes);
-    if start.elapsed() > MOST_TIME {
-        // It may have been the machine's other work, or what is made once.
-        let start = processor_time();
+    if start.elapsed() > MAX_CPU_TIME {
+        // Machine load or one-time initialization may have caused the delay, so measure a second run in CPU time.
+        let start = thread_cpu_time();
         TARGET(bytes);
-        let took = processor_time() - start;
-        assert!(took < MOST_TIME, "{} bytes take {took:?}", bytes.len());
+        let elapsed = thread_cpu_time() - start;
+        assert!(elapsed < MAX_CPU_TIME, "{} bytes take {elapsed:?}", bytes.len());
     }
 });
 
-/// A stack for libFuzzer's signal handlers: they write the input down, also where it has used up the other one.
-fn signal_stack() {
+/// Gives libFuzzer's signal handlers their own stack, so that they can save the input after a stack overflow.
+fn install_signal_stack() {
     let stack = Box::leak(vec![0_u8; 1 << 16].into_boxed_slice());
     let stack = libc::stack_t {
         ss_sp: stack.as_mut_ptr().cast(),
@@ -100,36 +100,38 @@ fn signal_stack() {
         ss_size: stack.len(),
     };
     // SAFETY: the memory is never freed, and nothing else uses it.
-    let set = unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) };
-    assert_eq!(set, 0, "a signal stack of 64 KiB");
+    let result = unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) };
+    assert_eq!(result, 0, "failed to install the signal stack");
 }
 
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-// Now and then a part is repeated, up to the longest input, which finds work and depth that grow with it. All other changes
-// let an input grow slowly.
-fuzz_mutator!(|bytes: &mut [u8], size: usize, most: usize, seed: u32| {
-    if size == 0 || size >= most || !seed.is_multiple_of(64) {
-        return fuzzer_mutate(bytes, size, most.min(2 * size + 64));
+// One mutation in 64 repeats a chunk of the input, at most up to the maximum length. This finds code whose run time or
+// recursion depth grows with the input. All other mutations grow the input slowly.
+fuzz_mutator!(
+    |bytes: &mut [u8], size: usize, max_size: usize, seed: u32| {
+        if size == 0 || size >= max_size || !seed.is_multiple_of(64) {
+            return fuzzer_mutate(bytes, size, max_size.min(2 * size + 64));
+        }
+        let mut random = seed as usize / 64;
+        let mut below = |limit: usize| {
+            let chosen = random % limit;
+            random /= limit;
+            chosen
+        };
+        let length = 1 + below(size.min(64));
+        let offset = below(size - length + 1);
+        let chunk = bytes[offset..offset + length].to_vec();
+        let rest = bytes[offset + length..size].to_vec();
+        let repeats = ((max_size - size) >> below(8)) / length;
+        let end = offset + length * (repeats + 1);
+        for (byte, repeated) in bytes[offset..end].iter_mut().zip(chunk.iter().cycle()) {
+            *byte = *repeated;
+        }
+        bytes[end..end + rest.len()].copy_from_slice(&rest);
+        end + rest.len()
     }
-    let mut random = seed as usize / 64;
-    let mut below = |limit: usize| {
-        let chosen = random % limit;
-        random /= limit;
-        chosen
-    };
-    let length = 1 + below(size.min(64));
-    let at = below(size - length + 1);
-    let part = bytes[at..at + length].to_vec();
-    let rest = bytes[at + length..size].to_vec();
-    let times = ((most - size) >> below(8)) / length;
-    let end = at + length * (times + 1);
-    for (byte, repeated) in bytes[at..end].iter_mut().zip(part.iter().cycle()) {
-        *byte = *repeated;
-    }
-    bytes[end..end + rest.len()].copy_from_slice(&rest);
-    end + rest.len()
-});
+);

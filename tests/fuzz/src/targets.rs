@@ -1,10 +1,13 @@
-/// Every fuzz target. `cargo xtask fuzz` and the program of this crate are made of this one list.
+//! The list of fuzz targets.
+
+/// Passes the list of all fuzz targets to the macro `$callback`. Both `cargo xtask fuzz` and the fuzzer binary use it.
 ///
-/// Each block is a folder beside `src` with the seeds of its targets and what once broke them, and the test that replays
-/// both. A line is a name, a body, and the longest input that the product takes, in bytes.
+/// Each block starts with the directory in `tests/fuzz` that has the seeds and crashers, and the crate whose
+/// `random_input` tests replay them. Each line has a target's name, its function, and the maximum input length that the
+/// product accepts, in bytes.
 macro_rules! each_target {
-    ($with:ident) => {
-        $with! {
+    ($callback:ident) => {
+        $callback! {
             control("overlay-core") {
                 control = control::any_message, 410_000;
             }
@@ -18,12 +21,12 @@ macro_rules! each_target {
                 vxlan = frames::vxlan, 1514;
             }
             gossip("overlay-core") {
-                gossip_sync_response = gossip::sync_response, 262_144;
                 gossip_engine = gossip_engine::malicious_member, 65_536;
                 gossip_envelope = gossip::envelope, 1400;
                 gossip_payload = gossip::payload, 1400;
-                gossip_sync_request = gossip::sync_request, 262_144;
                 gossip_record = gossip::record, 1024;
+                gossip_sync_request = gossip::sync_request, 262_144;
+                gossip_sync_response = gossip::sync_response, 262_144;
             }
             identity("overlay-core") {
                 backup = identity::backup, 65_536;
@@ -47,18 +50,18 @@ macro_rules! each_target {
                 api_request = api::any_request, 262_144;
                 cni_call = cni::call, 262_144;
                 config = config::config, 1_048_576;
-                dns_response = dns::response, 65_535;
                 dns_query = dns::query, 65_535;
+                dns_response = dns::response, 65_535;
                 docker_call = docker::call, 1_048_576;
                 iptables_listing = host_rules::iptables_listing, 65_536;
                 manager_message = managers::message, 409_600;
                 metrics_accept = metrics::accept, 16_384;
                 modprobe_rules = host_rules::modprobe_rules, 65_536;
                 nftables_listing = host_rules::nftables_listing, 65_536;
+                overview_message = overview::message, 65_536;
                 published_port = cni::published_port, 1024;
                 resolv_conf = dns::resolv_conf, 65_536;
                 service_port = cni::service_port, 1024;
-                overview_message = overview::message, 65_536;
             }
             rotation("overlay-core") {
                 acknowledgement = rotation::acknowledgement, 400;

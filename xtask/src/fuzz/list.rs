@@ -1,4 +1,4 @@
-//! The list of targets, which the fuzz program has, too.
+//! The list of fuzz targets, which is shared with the fuzzer binary.
 
 #[macro_use]
 #[path = "../../../tests/fuzz/src/targets.rs"]
@@ -6,33 +6,32 @@ mod targets;
 
 use anyhow::{Result, bail};
 
-/// One fuzz target.
 #[derive(Debug)]
 pub struct Target {
     pub name: &'static str,
-    /// Where its seeds are, and what once broke it, in `tests/fuzz`.
+    /// The directory in `tests/fuzz` that has the target's seeds and crashers.
     pub folder: &'static str,
-    /// The package and the test that replay both.
+    /// The package whose `random_input` tests replay the seeds and crashers.
     pub package: &'static str,
-    /// Length of the longest input, in bytes.
-    pub longest: usize,
+    /// The maximum input length, in bytes.
+    pub max_len: usize,
 }
 
-macro_rules! list {
+macro_rules! define_targets {
     ($($folder:ident($package:literal) {
-        $($name:ident = $body:path, $longest:literal;)+
+        $($name:ident = $function:path, $max_len:literal;)+
     })+) => {
         const ALL: &[Target] = &[$($(Target {
             name: stringify!($name),
             folder: stringify!($folder),
             package: $package,
-            longest: $longest,
+            max_len: $max_len,
         },)+)+];
     };
 }
-each_target!(list);
+each_target!(define_targets);
 
-/// The target of this name, else those that have it in theirs; all without one.
+/// Returns the target called `name`, or else all targets whose names contain it. `None` selects every target.
 pub fn select(name: Option<&str>) -> Result<Vec<&'static Target>> {
     let Some(name) = name else {
         return Ok(ALL.iter().collect());
@@ -63,12 +62,12 @@ mod tests {
     use super::*;
 
     fn names(name: Option<&str>) -> Vec<&'static str> {
-        let selected = select(name).expect("there are some");
+        let selected = select(name).expect("the name matches a target");
         selected.iter().map(|target| target.name).collect()
     }
 
     #[test]
-    fn a_whole_name_is_one_target_and_a_part_is_all_that_have_it() {
+    fn exact_name_selects_one_target_and_substring_selects_all_matches() {
         assert_eq!(names(None).len(), ALL.len());
         assert_eq!(names(Some("certificate")), ["certificate"]);
         assert_eq!(names(Some("certif")), ["certificate", "certificate_body"]);
@@ -77,15 +76,15 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_names_every_target_and_no_other() {
+    fn readme_lists_exactly_the_existing_targets() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz");
         let readme = fs::read_to_string(root.join("README.md")).expect("UTF-8");
         let first_cells = readme
             .lines()
             .filter_map(|line| line.strip_prefix("| ")?.split(" | ").next())
             .filter(|cell| cell.starts_with('`'));
-        let named = first_cells.flat_map(|cell| cell.split(", "));
-        let named: BTreeSet<_> = named.map(|name| name.trim_matches('`')).collect();
-        assert_eq!(named, names(None).into_iter().collect());
+        let documented = first_cells.flat_map(|cell| cell.split(", "));
+        let documented: BTreeSet<_> = documented.map(|name| name.trim_matches('`')).collect();
+        assert_eq!(documented, names(None).into_iter().collect());
     }
 }

@@ -1,58 +1,58 @@
-//! What libFuzzer says of a run.
+//! Parses libFuzzer's output.
 
-/// The figures of a run, and what it found.
+/// The statistics and the outcome of a run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Report {
     pub executions: u64,
-    /// Places in the code that were reached, and that the inputs of earlier runs and the seeds had not.
+    /// The number of coverage points that the run reached and the initial corpus did not.
     pub new_coverage: u64,
-    /// Why the program ended early.
-    pub fault: Option<String>,
+    /// The panic or libFuzzer error that stopped the run.
+    pub failure: Option<String>,
 }
 
 impl Report {
-    pub fn read(log: &str) -> Self {
+    pub fn parse(log: &str) -> Self {
         let mut report = Self::default();
         let (mut first, mut last) = (None, 0);
         for line in log.lines() {
             if let Some(executed) = line.strip_prefix("stat::number_of_executed_units:") {
                 report.executions = executed.trim().parse().unwrap_or(0);
             }
-            if let Some(covered) = line.strip_prefix('#').and_then(covered) {
+            if let Some(coverage) = line.strip_prefix('#').and_then(parse_coverage) {
                 if line.contains("\tINITED") {
-                    first = Some(covered);
+                    first = Some(coverage);
                 }
-                last = covered;
+                last = coverage;
             }
-            if report.fault.is_none() {
-                report.fault = fault(line);
+            if report.failure.is_none() {
+                report.failure = parse_failure(line);
             }
         }
-        // Rust says where it panicked in one line, and why in the next.
-        if let Some(place) = &mut report.fault
-            && place.ends_with(':')
+        // A panic prints its location on one line and its message on the next.
+        if let Some(location) = &mut report.failure
+            && location.ends_with(':')
         {
             let mut after = log
                 .lines()
-                .skip_while(|line| !line.ends_with(place.as_str()));
+                .skip_while(|line| !line.ends_with(location.as_str()));
             let reason = after.nth(1).unwrap_or("?").to_owned();
-            *place += " ";
-            *place += &reason;
+            *location += " ";
+            *location += &reason;
         }
         report.new_coverage = last.saturating_sub(first.unwrap_or(last));
         report
     }
 }
 
-/// `cov: 123` of a line of progress.
-fn covered(line: &str) -> Option<u64> {
+/// Extracts the number after `cov:` from a progress line.
+fn parse_coverage(line: &str) -> Option<u64> {
     let (_, rest) = line.split_once(" cov: ")?;
     rest.split(' ').next()?.parse().ok()
 }
 
-fn fault(line: &str) -> Option<String> {
-    if let Some((_, place)) = line.split_once(" panicked at ") {
-        return Some(format!("panicked at {place}"));
+fn parse_failure(line: &str) -> Option<String> {
+    if let Some((_, location)) = line.split_once(" panicked at ") {
+        return Some(format!("panicked at {location}"));
     }
     let (_, error) = line.split_once("ERROR: libFuzzer: ")?;
     Some(error.trim().to_owned())
@@ -69,7 +69,7 @@ mod tests {
 ";
 
     #[test]
-    fn a_run_to_its_end_has_figures_and_no_fault() {
+    fn completed_run_has_statistics_and_no_failure() {
         let log = format!(
             "{START}#90210\tDONE   cov: 260 ft: 300 corp: 9/400b lim: 90 exec/s: 3007 rss: 60Mb
 Done 90210 runs in 30 second(s)
@@ -80,13 +80,13 @@ stat::average_exec_per_sec:     3007
         let expected = Report {
             executions: 90_210,
             new_coverage: 50,
-            fault: None,
+            failure: None,
         };
-        assert_eq!(Report::read(&log), expected);
+        assert_eq!(Report::parse(&log), expected);
     }
 
     #[test]
-    fn a_panic_is_told_with_place_and_reason_before_the_signal_that_follows() {
+    fn panic_is_reported_with_location_and_message_instead_of_its_signal() {
         let log = format!(
             "{START}
 thread '<unnamed>' (7) panicked at src/a.rs:7:5:
@@ -96,17 +96,17 @@ note: run with `RUST_BACKTRACE=1`
 stat::number_of_executed_units: 17
 "
         );
-        let report = Report::read(&log);
+        let report = Report::parse(&log);
         assert_eq!((report.executions, report.new_coverage), (17, 4));
-        let fault = report.fault.expect("one");
-        assert_eq!(fault, "panicked at src/a.rs:7:5: it broke");
+        let failure = report.failure.expect("the run failed");
+        assert_eq!(failure, "panicked at src/a.rs:7:5: it broke");
     }
 
     #[test]
-    fn limits_are_told_in_the_fuzzers_words() {
+    fn exceeded_limit_is_reported_with_the_libfuzzer_message() {
         let log = format!("{START}==7== ERROR: libFuzzer: timeout after 10 seconds\n");
-        let fault = Report::read(&log).fault;
-        assert_eq!(fault.as_deref(), Some("timeout after 10 seconds"));
-        assert_eq!(Report::read(""), Report::default());
+        let failure = Report::parse(&log).failure;
+        assert_eq!(failure.as_deref(), Some("timeout after 10 seconds"));
+        assert_eq!(Report::parse(""), Report::default());
     }
 }

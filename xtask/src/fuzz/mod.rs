@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: runs the targets of `tests/fuzz`, and keeps what breaks one.
+//! `cargo xtask fuzz`: runs the targets of `tests/fuzz`, and saves the inputs that make them fail.
 
 mod list;
 mod log;
@@ -20,7 +20,7 @@ use crate::setup::{self, Tool};
 use crate::workspace::Workspace;
 use crate::{command, say, table};
 
-/// What building and running the targets takes besides Rust.
+/// The tools, other than Rust, that are needed to build and run the fuzzer.
 pub const TOOLS: &[Tool] = &[
     Tool {
         probe: &["c++"],
@@ -34,36 +34,36 @@ pub const TOOLS: &[Tool] = &[
     },
 ];
 
-/// How long an input that broke a target is made shorter.
-const SHORTEN: &str = "-max_total_time=10";
-/// How libFuzzer ends when it is interrupted.
-const INTERRUPTED: i32 = 72;
+/// The libFuzzer option that limits the time spent minimizing a failing input.
+const MINIMIZE_TIME_LIMIT: &str = "-max_total_time=10";
+/// libFuzzer's exit status after an interrupt.
+const INTERRUPTED_EXIT_CODE: i32 = 72;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
     /// Fuzz target to run, or a substring that matches several targets [default: all]
     target: Option<String>,
     /// Time to run each target, in minutes
-    #[arg(long, default_value_t = 1.0, value_parser = minutes)]
+    #[arg(long, default_value_t = 1.0, value_parser = parse_minutes)]
     minutes: f64,
 }
 
-fn minutes(text: &str) -> Result<f64, String> {
+fn parse_minutes(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(minutes) if (0.01..=100_000.0).contains(&minutes) => Ok(minutes),
         _ => Err("expected a number of minutes from 0.01 to 100000, such as 1 or 0.5".to_owned()),
     }
 }
 
-/// A run of one target.
+/// The result of fuzzing one target.
 struct Run {
     target: &'static Target,
     report: Report,
-    /// Where the input is kept that broke it.
-    kept: Option<PathBuf>,
+    /// The saved failing input, if the target failed.
+    crasher: Option<PathBuf>,
 }
 
-/// Returns 1 if a target broke.
+/// Returns the exit status, which is 1 if a target failed.
 pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
     let targets = list::select(arguments.target.as_deref())?;
     setup::ensure(workspace, TOOLS)?;
@@ -80,32 +80,39 @@ pub fn run(workspace: &Workspace, arguments: &Arguments) -> Result<i32> {
         time.as_secs(),
         targets.len().div_ceil(workers) as f64 * arguments.minutes,
     ));
-    let runs = all(workspace, &program, &targets, time, workers)?;
-    Ok(print(workspace, &runs))
+    let runs = run_targets(workspace, &program, &targets, time, workers)?;
+    Ok(print_summary(workspace, &runs))
 }
 
-/// Runs the targets side by side, in the order of the list.
-fn all(
+/// Runs `workers` targets at a time, and returns the results sorted by target name.
+fn run_targets(
     workspace: &Workspace,
     program: &Path,
     targets: &[&'static Target],
     time: Duration,
     workers: usize,
 ) -> Result<Vec<Run>> {
-    let left = Mutex::new(targets.iter().copied());
-    let next = || left.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let pending = Mutex::new(targets.iter().copied());
+    let next = || {
+        pending
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .next()
+    };
     let work = || -> Result<Vec<Run>> {
         let mut runs = Vec::new();
         while let Some(target) = next() {
-            // The others have no more to do, either.
+            // After an error, drain the queue so that the other workers stop too.
             let stop = |_: &anyhow::Error| while next().is_some() {};
-            let run = one(workspace, program, target, time).inspect_err(stop)?;
+            let run = run_target(workspace, program, target, time).inspect_err(stop)?;
             let Report {
-                executions, fault, ..
+                executions,
+                failure,
+                ..
             } = &run.report;
-            match fault {
+            match failure {
                 None => say::note(format_args!("{}: {executions} executions", target.name)),
-                Some(fault) => say::warn(format_args!("{}: {fault}", target.name)),
+                Some(failure) => say::warn(format_args!("{}: {failure}", target.name)),
             }
             runs.push(run);
         }
@@ -113,11 +120,11 @@ fn all(
     };
     let mut runs = thread::scope(|scope| {
         let workers: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
-        let ended = workers.into_iter().map(|worker| match worker.join() {
+        let results = workers.into_iter().map(|worker| match worker.join() {
             Ok(runs) => runs,
             Err(panic) => std::panic::resume_unwind(panic),
         });
-        ended.collect::<Result<Vec<_>>>()
+        results.collect::<Result<Vec<_>>>()
     })?
     .into_iter()
     .flatten()
@@ -126,44 +133,44 @@ fn all(
     Ok(runs)
 }
 
-/// What is learned stays in cargo's target directory, and the next run begins with it.
-fn one(
+/// Fuzzes one target. The corpus stays in cargo's target directory, and the next run starts from it.
+fn run_target(
     workspace: &Workspace,
     program: &Path,
     target: &'static Target,
     time: Duration,
 ) -> Result<Run> {
-    let home = workspace.target.join("fuzz/runs").join(target.name);
-    let corpus = home.join("corpus");
+    let run_directory = workspace.target.join("fuzz/runs").join(target.name);
+    let corpus = run_directory.join("corpus");
     fs::create_dir_all(&corpus)
         .with_context(|| format!("failed to create {}", corpus.display()))?;
-    let input = home.join("input");
-    remove(&input)?;
-    let log = home.join("log");
+    let input = run_directory.join("input");
+    remove_if_exists(&input)?;
+    let log = run_directory.join("log");
     let file = File::create(&log).with_context(|| format!("failed to create {}", log.display()))?;
     let folder = workspace.root.join("tests/fuzz").join(target.folder);
-    let known = ["seeds", "crashers"].map(|name| folder.join(name));
-    let status = program::start(program, target)
-        .args(program::run_for(time))
+    let checked_in = ["seeds", "crashers"].map(|name| folder.join(name));
+    let status = program::command(program, target)
+        .args(program::duration_options(time))
         .arg(format!("-exact_artifact_path={}", input.display()))
         .arg(&corpus)
-        .args(known.iter().filter(|directory| directory.is_dir()))
+        .args(checked_in.iter().filter(|directory| directory.is_dir()))
         .stdin(std::process::Stdio::null())
         .stdout(std::process::Stdio::null())
         .stderr(file)
         .status()
         .with_context(|| format!("failed to start {}", program.display()))?;
     let text = fs::read(&log).with_context(|| format!("failed to read {}", log.display()))?;
-    let mut report = Report::read(&String::from_utf8_lossy(&text));
+    let mut report = Report::parse(&String::from_utf8_lossy(&text));
     if status.success() {
-        report.fault = None;
+        report.failure = None;
         return Ok(Run {
             target,
             report,
-            kept: None,
+            crasher: None,
         });
     }
-    if status.code() == Some(INTERRUPTED) {
+    if status.code() == Some(INTERRUPTED_EXIT_CODE) {
         bail!("fuzzing was interrupted; the corpus is saved for the next run");
     }
     if !input.exists() {
@@ -173,38 +180,39 @@ fn one(
             log.display()
         );
     }
-    report.fault.get_or_insert_with(|| status.to_string());
-    let kept = keep(program, target, &input, &folder.join("crashers"))?;
+    report.failure.get_or_insert_with(|| status.to_string());
+    let crasher = save_crasher(program, target, &input, &folder.join("crashers"))?;
     Ok(Run {
         target,
         report,
-        kept: Some(kept),
+        crasher: Some(crasher),
     })
 }
 
-/// Makes the input shorter, if that is quick, and puts it where the tests find it.
-fn keep(program: &Path, target: &Target, input: &Path, crashers: &Path) -> Result<PathBuf> {
-    let shorter = input.with_extension("shorter");
-    remove(&shorter)?;
+/// Minimizes a failing input within the time limit, and saves it in `crashers` for the tests to replay.
+fn save_crasher(program: &Path, target: &Target, input: &Path, crashers: &Path) -> Result<PathBuf> {
+    let minimized = input.with_extension("shorter");
+    remove_if_exists(&minimized)?;
     let succeeds = |options: &[&str], input: &Path| {
-        let mut fuzzer = program::start(program, target);
+        let mut fuzzer = program::command(program, target);
         command::succeeds(fuzzer.args(options).arg(input))
     };
-    let path = format!("-exact_artifact_path={}", shorter.display());
-    succeeds(&["-minimize_crash=1", SHORTEN, &path], input);
-    // libFuzzer may leave one that breaks nothing, such as an empty one.
-    let is_found = shorter.exists() && !succeeds(&[], &shorter);
-    let found = if is_found { &shorter } else { input };
-    let bytes = fs::read(found).with_context(|| format!("failed to read {}", found.display()))?;
+    let path = format!("-exact_artifact_path={}", minimized.display());
+    succeeds(&["-minimize_crash=1", MINIMIZE_TIME_LIMIT, &path], input);
+    // libFuzzer may write a minimized input that does not fail, such as an empty one.
+    let still_fails = minimized.exists() && !succeeds(&[], &minimized);
+    let failing_input = if still_fails { &minimized } else { input };
+    let bytes = fs::read(failing_input)
+        .with_context(|| format!("failed to read {}", failing_input.display()))?;
     let hash = data_encoding::HEXLOWER.encode(&Sha256::digest(&bytes)[..4]);
-    let kept = crashers.join(format!("{}_{hash}", target.name));
+    let crasher = crashers.join(format!("{}_{hash}", target.name));
     fs::create_dir_all(crashers)
         .with_context(|| format!("failed to create {}", crashers.display()))?;
-    fs::write(&kept, bytes).with_context(|| format!("failed to write {}", kept.display()))?;
-    Ok(kept)
+    fs::write(&crasher, bytes).with_context(|| format!("failed to write {}", crasher.display()))?;
+    Ok(crasher)
 }
 
-fn remove(file: &Path) -> Result<()> {
+fn remove_if_exists(file: &Path) -> Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("failed to remove {}", file.display()))
@@ -213,29 +221,29 @@ fn remove(file: &Path) -> Result<()> {
     }
 }
 
-/// Prints the table and what was found, and returns the exit status.
-fn print(workspace: &Workspace, runs: &[Run]) -> i32 {
-    let head = ["target", "executions", "new coverage", "failures"].map(str::to_owned);
+/// Prints the statistics and the failures, and returns the exit status.
+fn print_summary(workspace: &Workspace, runs: &[Run]) -> i32 {
+    let header = ["target", "executions", "new coverage", "failures"].map(str::to_owned);
     let rows = runs.iter().map(|run| {
         vec![
             run.target.name.to_owned(),
             run.report.executions.to_string(),
             run.report.new_coverage.to_string(),
-            if run.kept.is_some() { "1" } else { "–" }.to_owned(),
+            if run.crasher.is_some() { "1" } else { "–" }.to_owned(),
         ]
     });
-    let rows: Vec<_> = std::iter::once(head.to_vec()).chain(rows).collect();
+    let rows: Vec<_> = std::iter::once(header.to_vec()).chain(rows).collect();
     println!("\n{}", table::render(&rows));
     let mut status = 0;
     for run in runs {
-        if let (Some(kept), Some(fault)) = (&run.kept, &run.report.fault) {
+        if let (Some(crasher), Some(failure)) = (&run.crasher, &run.report.failure) {
             status = 1;
-            let kept = kept.strip_prefix(&workspace.root).unwrap_or(kept);
+            let crasher = crasher.strip_prefix(&workspace.root).unwrap_or(crasher);
             let package = run.target.package;
-            println!("{}: {fault}", run.target.name);
+            println!("{}: {failure}", run.target.name);
             println!(
                 "  input saved as {}; to reproduce the failure, run:",
-                kept.display()
+                crasher.display()
             );
             println!("  cargo test -p {package} --test random_input");
         }
@@ -249,8 +257,8 @@ mod tests {
 
     use super::*;
 
-    /// Breaks on what is not empty, and finds an empty input when it is to find a shorter one.
-    const FUZZER: &str = r#"#!/bin/sh
+    /// Fails on every non-empty input, and minimizes every input to an empty file.
+    const FAKE_FUZZER: &str = r#"#!/bin/sh
 for word; do
     case $word in -exact_artifact_path=*) : > "${word#*=}"; exit 0 ;; esac
 done
@@ -258,18 +266,19 @@ done
 "#;
 
     #[test]
-    fn a_shorter_input_is_kept_only_if_it_breaks_the_target_too() {
+    fn minimized_input_is_saved_only_if_it_still_fails() {
         let name = format!("overlay-fuzz-{}", std::process::id());
         let directory = std::env::temp_dir().join(name);
         fs::create_dir_all(&directory).expect("a directory");
         let (program, input) = (directory.join("fuzzer"), directory.join("input"));
-        fs::write(&program, FUZZER).expect("a program");
+        fs::write(&program, FAKE_FUZZER).expect("a program");
         let executable = fs::Permissions::from_mode(0o700);
         fs::set_permissions(&program, executable).expect("our own file");
         fs::write(&input, "breaks it").expect("an input");
         let target = list::select(Some("arp")).expect("a target")[0];
-        let kept = keep(&program, target, &input, &directory.join("crashers")).expect("kept");
-        assert_eq!(fs::read(kept).expect("a file"), b"breaks it");
+        let crasher = save_crasher(&program, target, &input, &directory.join("crashers"))
+            .expect("the input is saved");
+        assert_eq!(fs::read(crasher).expect("a file"), b"breaks it");
         fs::remove_dir_all(&directory).expect("a directory to remove");
     }
 }

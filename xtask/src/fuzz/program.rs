@@ -1,4 +1,4 @@
-//! The program that has all targets: how it is built and started.
+//! Builds the fuzzer binary, and creates the commands that run it.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,10 +10,11 @@ use super::list::Target;
 use crate::workspace::Workspace;
 use crate::{command, say};
 
-/// What libFuzzer needs to see which code an input reaches, as `-fsanitize=fuzzer` of clang asks for it. There is no
-/// sanitizer: what is fuzzed is safe Rust, and one would make its stack frames several times as large, so that no limit of
-/// the stack could be that of an agent.
-const FLAGS: &[&str] = &[
+/// The coverage instrumentation that libFuzzer needs, equivalent to clang's `-fsanitize=fuzzer`.
+///
+/// No sanitizer is enabled. The fuzzed code is safe Rust, and a sanitizer would enlarge stack frames so much that the
+/// agent's stack limit could not be tested.
+const COVERAGE_FLAGS: &[&str] = &[
     "--cfg=fuzzing",
     "-Cpasses=sancov-module",
     "-Cllvm-args=-sanitizer-coverage-level=4",
@@ -22,12 +23,12 @@ const FLAGS: &[&str] = &[
     "-Cllvm-args=-sanitizer-coverage-trace-compares",
 ];
 
-/// The stack that tokio gives the agent's threads.
-const STACK_KIB: u32 = 2048;
-/// Far above what any input needs: an allocation beyond it fails at once.
-const MEMORY_KIB: u32 = 2 << 20;
+/// The stack size of the agent's tokio threads.
+const STACK_LIMIT_KIB: u32 = 2048;
+/// The address space limit. It is far above what any input needs, and makes a huge allocation fail immediately.
+const MEMORY_LIMIT_KIB: u32 = 2 << 20;
 
-/// Builds it with the compiler that is there: a stable one takes the flags of the fuzzer if it is told so.
+/// Builds the fuzzer with the installed compiler. `RUSTC_BOOTSTRAP` lets a stable compiler accept the flags.
 pub fn build(workspace: &Workspace) -> Result<PathBuf> {
     let _timed = say::timed("building the fuzz targets (the first build takes a few minutes)");
     let version = command::capture(Command::new("rustc").arg("-vV"))?;
@@ -44,29 +45,29 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf> {
         .arg("--target-dir")
         .arg(&target)
         .env("RUSTC_BOOTSTRAP", "1")
-        .env("CARGO_ENCODED_RUSTFLAGS", FLAGS.join("\u{1f}"));
+        .env("CARGO_ENCODED_RUSTFLAGS", COVERAGE_FLAGS.join("\u{1f}"));
     command::run(&mut cargo).context("failed to build the fuzz targets")?;
     Ok(target.join(host).join("release/overlay-fuzz"))
 }
 
-/// The program with one target, in the limits of an agent.
-pub fn start(program: &Path, target: &Target) -> Command {
+/// Returns a command that runs one target under the resource limits.
+pub fn command(program: &Path, target: &Target) -> Command {
     let mut command = Command::new("setpriv");
     command
         .args(["--pdeathsig", "KILL", "sh", "-c"])
         .arg(format!(
-            "ulimit -c 0 && ulimit -s {STACK_KIB} && ulimit -v {MEMORY_KIB} && exec \"$0\" \"$@\""
+            "ulimit -c 0 && ulimit -s {STACK_LIMIT_KIB} && ulimit -v {MEMORY_LIMIT_KIB} && exec \"$0\" \"$@\""
         ))
         .arg(program)
-        .arg(format!("-max_len={}", target.longest))
-        // The program itself sees to it that inputs grow slowly.
+        .arg(format!("-max_len={}", target.max_len))
+        // The fuzzer's custom mutator already limits how fast inputs grow.
         .args(["-len_control=0", "-timeout=10", "-rss_limit_mb=1024"])
         .env("OVERLAY_FUZZ_TARGET", target.name);
     command
 }
 
-/// Options for a run of this length.
-pub fn run_for(time: Duration) -> [String; 2] {
+/// Returns the libFuzzer options for a run of the given duration.
+pub fn duration_options(time: Duration) -> [String; 2] {
     let seconds = time.as_secs().max(1);
     [
         format!("-max_total_time={seconds}"),
