@@ -1,6 +1,6 @@
 //! The calls of the API. Each is written here and nowhere else: the server's route, the client's method, the table in
 //! `docs/reference/api.md` and the tests of who is refused are made of this list. What a call does is a method of the
-//! same name of [`Agent`](crate::daemon::agent::Agent).
+//! same name of the handler that `daemon/agent/handlers.rs` assigns to it.
 //!
 //! ```text
 //! /// What it does.

@@ -43,6 +43,7 @@ use self::{
     control::request_handler::JoinPolicy,
     dns::Dns,
     docker::Docker,
+    metrics::MetricsCollector,
     service::{Service, ServiceSignal},
 };
 
@@ -59,7 +60,7 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
     let controller = configured.kubernetes.and_then(|it| (it.controller)(config));
     let join_policy = controller.as_ref().map(|it| it.join_policy.clone());
     let agent = Agent::start(options(config, join_policy)?, dns).await;
-    let docker = Docker::start(&agent, &config.docker);
+    let docker = Docker::start(&Arc::new(agent.docker_handle()), &config.docker);
     let kubernetes = controller.map(|controller| (controller.start)(&agent, config));
     let server = api::ApiServer::new(
         Arc::new(AgentBackend(agent.clone())),
@@ -68,7 +69,10 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
     );
     let server = tokio::spawn(server.serve(socket, service.stop()));
     let metrics = config.metrics.listen.map(|listen| {
-        let metrics = metrics::serve(agent.clone(), listen.get(), service.stop());
+        let pins = config.directories.pins.to_path_buf();
+        let collector = MetricsCollector::new(agent.current.clone(), agent.status.clone(), pins);
+        let problems = agent.problems.clone();
+        let metrics = metrics::serve(collector, problems, listen.get(), service.stop());
         tokio::spawn(metrics)
     });
     service.ready("running");

@@ -1,21 +1,26 @@
 //! The API's calls about addresses that this node keeps.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use overlay_core::{address::family::Family, endpoint::attach::reservation, text::refused};
 
-use super::{Agent, Node, endpoints, errors};
+use super::{current_node::CurrentNode, docker_range::check_addresses, errors, lookup};
 use crate::{
     api::{
         ApiError, Code,
         address::{Reservation, ReserveRequest},
     },
-    daemon::node::ReleaseError,
+    daemon::node::{Node, ReleaseError},
 };
 
-impl Agent {
+/// Handles the API's calls about reserved addresses.
+pub struct AddressApi {
+    pub(super) current: Arc<CurrentNode>,
+}
+
+impl AddressApi {
     pub(in crate::daemon) fn reservations(&self) -> Result<Vec<Reservation>, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let kept = running.reservations().into_iter();
         Ok(kept.map(|kept| describe(&running, kept)).collect())
     }
@@ -24,7 +29,7 @@ impl Agent {
         &self,
         request: ReserveRequest,
     ) -> Result<Reservation, ApiError> {
-        endpoints::check_addresses(&*self.running()?, &request.network, request.address)?;
+        check_addresses(&*self.current.running()?, &request.network, request.address)?;
         self.keep_address(request).await
     }
 
@@ -33,9 +38,9 @@ impl Agent {
         &self,
         request: ReserveRequest,
     ) -> Result<Reservation, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let kept = running.reserve(request.into_request()?).await;
-        let kept = kept.map_err(|error| endpoints::attach_error(&error))?;
+        let kept = kept.map_err(|error| errors::attach_error(&error))?;
         Ok(describe(&running, kept))
     }
 
@@ -44,7 +49,7 @@ impl Agent {
         network: String,
         address: String,
     ) -> Result<(), ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let address: IpAddr = address.parse().map_err(|_| {
             let remedy = refused::explain(
                 "specify an address such as 192.0.2.1 or 2001:db8::1",
@@ -74,7 +79,7 @@ fn describe(running: &Node, kept: reservation::Reservation) -> Reservation {
         endpoint.vni == vni && endpoint.addresses.iter().any(|(ip, _)| *ip == address)
     });
     Reservation {
-        network: endpoints::network_name(running, vni),
+        network: lookup::network_name(running, vni),
         vni,
         address,
         prefix_length: subnet.map_or(0, |subnet| subnet.net().prefix_len()),

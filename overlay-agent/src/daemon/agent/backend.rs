@@ -1,11 +1,11 @@
-//! Connects the local API to the agent: each call is the agent's method of the same name.
+//! Connects the local API to the agent: each call runs the method of the same name on its [handler](handlers).
 
 use std::{future::Future, sync::Arc};
 
 use futures_util::StreamExt as _;
 use overlay_core::cluster::identity::Role;
 
-use super::{Agent, errors, networks::manager, status};
+use super::{Agent, errors, handlers, manager_access::manager};
 use crate::{
     api::{
         ApiError, Empty,
@@ -44,14 +44,18 @@ fn detached<T: Send + 'static>(
 
 macro_rules! answer {
     (sync $self:ident $name:ident $answer:ty, $($argument:ident)*) => {
-        $self.blocking(move |agent| agent.$name($($argument),*).map(<$answer>::from))
+        $self.blocking(move |agent| {
+            handlers::$name(agent)?.$name($($argument),*).map(<$answer>::from)
+        })
     };
     (async $self:ident $name:ident $answer:ty, $($argument:ident)*) => {{
         let agent = $self.0.clone();
-        detached(async move { agent.$name($($argument),*).await.map(<$answer>::from) })
+        detached(async move {
+            handlers::$name(&agent)?.$name($($argument),*).await.map(<$answer>::from)
+        })
     }};
     (stream $self:ident $name:ident $answer:ty, $query:ident) => {
-        $self.blocking(move |agent| Ok(status::$name(agent, $query)?.boxed()))
+        $self.blocking(move |agent| Ok(handlers::$name(agent)?.$name($query)?.boxed()))
     };
 }
 
@@ -68,8 +72,8 @@ macro_rules! answers {
             fn admits(&self, taker: Taker) -> Result<(), ApiError> {
                 match taker {
                     Taker::Host => Ok(()),
-                    Taker::Node => self.0.running().map(drop),
-                    Taker::Manager => manager(&*self.0.running()?).map(drop),
+                    Taker::Node => self.0.current.running().map(drop),
+                    Taker::Manager => manager(&*self.0.current.running()?).map(drop),
                 }
             }
 

@@ -1,4 +1,4 @@
-//! The managers' state in a backup, and a cluster from one.
+//! Restores a cluster from a backup of the managers' state.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -29,20 +29,22 @@ use overlay_core::{
 use rustls::time_provider::DefaultTimeProvider;
 
 use super::{
-    Agent, HostState, Node, errors, host_addresses,
-    membership::{keep, new_key, now, own, rng, view_of},
-    networks::manager,
-    nodes::introduce_root,
+    cluster::introduce_root,
+    current_node::HostState,
+    errors, host_addresses,
+    lifecycle::NodeLifecycle,
+    manager_access::manager,
+    membership::{keep, new_key, own, view_of},
+    system::{now, rng},
 };
 use crate::{
     api::{
         ApiError, Code,
-        cluster::{Backup, RestoreRequest, Restored},
-        secret::Blob,
+        cluster::{RestoreRequest, Restored},
     },
     daemon::{
         control::{client, limits::ClientLimits},
-        node::ManagerStart,
+        node::{ManagerStart, Node},
     },
     state::{StateError, manager::ManagerFiles, membership::StoredMembership},
 };
@@ -50,28 +52,10 @@ use crate::{
 /// How long a manager of the backup may take to answer.
 const ANSWER: Duration = Duration::from_secs(3);
 
-impl Agent {
-    /// The managers' state, sealed under a key that is shown once.
-    pub(super) fn backup(&self) -> Result<Backup, ApiError> {
-        let running = self.running()?;
-        let managers = manager(&running)?;
-        let state = managers.state();
-        let (now, mut rng) = (now()?, rng()?);
-        let key = BackupKey::generate(&mut rng);
-        let sealed = SealedBackup::seal(&state, now, &key, &mut rng)
-            .map_err(|error| errors::host(&error))?;
-        Ok(Backup {
-            backup: Blob(sealed),
-            key: key.to_text().into(),
-        })
-    }
-
+impl NodeLifecycle {
     /// Makes this host the only manager of the cluster in a backup. If that fails, it goes on as
     /// before.
-    pub(super) async fn restore(
-        self: &Arc<Self>,
-        request: RestoreRequest,
-    ) -> Result<Restored, ApiError> {
+    pub(super) async fn restore(&self, request: RestoreRequest) -> Result<Restored, ApiError> {
         let _turn = self.changing.lock().await;
         let files = self.files();
         let before = files.load().map_err(|error| errors::host(&error))?;
@@ -102,10 +86,11 @@ impl Agent {
             _ => self.successor(state, before.as_ref(), &request).await?,
         };
         let listened = files.listen().map_err(|error| errors::host(&error))?;
-        if let HostState::Node(running) = self.state() {
-            self.drop_names().await;
+        if let HostState::Node(running) = self.current.state() {
+            self.resolvers.drop_names().await;
             running.stop().await;
-            self.set(HostState::Restarting("a backup is being restored"));
+            self.current
+                .set(HostState::Restarting("a backup is being restored"));
         }
         let is_new = successor.is_new;
         let incarnation = before.as_ref().map_or(0, |it| it.view.version.incarnation);
@@ -186,7 +171,7 @@ impl Agent {
 
     /// Runs this host as the only manager. The state of before is set aside.
     async fn succeed(
-        self: &Arc<Self>,
+        &self,
         successor: Successor,
         manager: &ManagerFiles,
         incarnation: u32,
@@ -219,7 +204,7 @@ impl Agent {
     }
 
     async fn as_before(
-        self: &Arc<Self>,
+        &self,
         manager: &ManagerFiles,
         before: Option<&StoredMembership>,
         listened: Option<SocketAddr>,
@@ -250,7 +235,7 @@ impl Agent {
         };
         if let Err(error) = gone_on {
             tracing::error!(%error, "failed to start this host as a node of its cluster");
-            self.set(HostState::Broken(error));
+            self.current.set(HostState::Broken(error));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What the agent does for podman and containerd, whose calls the plugin `ovl` passes on.
 
-use std::{fs, sync::Arc};
+use std::{fs, path::PathBuf, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_core::{
@@ -11,25 +11,52 @@ use overlay_core::{
 use overlay_protocols::cni::{Add, Added, Attachment, Operation, PluginAnswer, PluginCall};
 
 use super::{
-    Agent, HostState, Node,
-    endpoints::{self, network_name},
+    current_node::{CurrentNode, HostState},
+    endpoints::EndpointApi,
     errors, exposed,
     gateways::RETRY,
+    lookup::{self, network_name},
+    resolvers::Resolvers,
 };
 use crate::{
     api::{ApiError, Code, endpoint::Endpoint},
-    daemon::dns,
+    daemon::{dns, node::Node},
     kernel::{endpoint_link, links, rtnl},
 };
 
 /// In the run directory: the calls to detach that no agent has answered.
 const LEFT_CALLS: &str = "gone";
 
-impl Agent {
+/// Handles the calls of the CNI plugin.
+pub struct CniHandler {
+    current: Arc<CurrentNode>,
+    endpoints: Arc<EndpointApi>,
+    resolvers: Arc<Resolvers>,
+    run_directory: PathBuf,
+    /// Held while calls are done that the plugin has left.
+    catching_up: tokio::sync::Mutex<()>,
+}
+
+impl CniHandler {
+    pub(super) fn new(
+        current: Arc<CurrentNode>,
+        endpoints: Arc<EndpointApi>,
+        resolvers: Arc<Resolvers>,
+        run_directory: PathBuf,
+    ) -> Self {
+        Self {
+            current,
+            endpoints,
+            resolvers,
+            run_directory,
+            catching_up: tokio::sync::Mutex::default(),
+        }
+    }
+
     pub(super) async fn cni(&self, call: PluginCall) -> Result<PluginAnswer, ApiError> {
         let operation = call.operation()?;
         if matches!(
-            (&operation, self.state()),
+            (&operation, self.current.state()),
             (
                 Operation::Delete(_) | Operation::Collect { .. },
                 HostState::None
@@ -37,7 +64,7 @@ impl Agent {
         ) {
             return Ok(PluginAnswer::default());
         }
-        let running = self.running_in_place().await?;
+        let running = self.current.running_in_place().await?;
         // Later, one of them could remove what this call makes.
         self.catch_up(&running).await;
         let mut output = None;
@@ -55,8 +82,8 @@ impl Agent {
                 .await?;
             }
             Operation::Status { network } => {
-                endpoints::vni(&running, &network)?;
-                if !self.takes_endpoints() {
+                lookup::vni(&running, &network)?;
+                if !self.current.takes_endpoints() {
                     return Err(ApiError::new(
                         Code::Conflict,
                         "this node is drained",
@@ -69,7 +96,7 @@ impl Agent {
     }
 
     async fn add(&self, running: &Arc<Node>, add: &Add) -> Result<Added, ApiError> {
-        let vni = endpoints::vni(running, &add.network)?;
+        let vni = lookup::vni(running, &add.network)?;
         self.remove(running, |it| *it == add.attachment).await?;
         let is_taken = |name: &str| {
             running.look(|member| {
@@ -82,10 +109,11 @@ impl Agent {
         let request = add.request(is_taken)?;
         exposed::check_ports(running, &request.exposed.ports, add.holds_ports)?;
         let name = request.name.clone();
-        let endpoint = match self.attach_container(running, request).await {
+        let endpoint = match self.endpoints.attach_container(running, request).await {
             // Two of one name start together.
             Err(_) if is_taken(&name) => {
-                self.attach_container(running, add.request(is_taken)?)
+                self.endpoints
+                    .attach_container(running, add.request(is_taken)?)
                     .await?
             }
             attached => attached?,
@@ -124,6 +152,7 @@ impl Agent {
             addresses: addresses.collect(),
             has_default_route: ways.gateway_leads_out() || !endpoint.published.is_empty(),
             resolver: self
+                .resolvers
                 .resolves_in(endpoint.vni)
                 .then(|| (*dns::ADDRESS.ip()).into()),
         })
@@ -135,7 +164,9 @@ impl Agent {
         is_meant: impl Fn(&Attachment) -> bool,
     ) -> Result<(), ApiError> {
         for endpoint in find(running, is_meant) {
-            self.detach_for_engine(endpoint.vni, &endpoint.name).await?;
+            self.endpoints
+                .detach_for_engine(endpoint.vni, &endpoint.name)
+                .await?;
         }
         Ok(())
     }
@@ -143,7 +174,7 @@ impl Agent {
     /// Does the calls that the plugin has left.
     async fn catch_up(&self, running: &Node) {
         let _one = self.catching_up.lock().await;
-        let left = fs::read_dir(self.options.directories.run.join(LEFT_CALLS));
+        let left = fs::read_dir(self.run_directory.join(LEFT_CALLS));
         let left = left
             .into_iter()
             .flatten()
@@ -163,10 +194,10 @@ impl Agent {
     }
 
     pub(super) fn follow_left_calls(self: &Arc<Self>, running: &Arc<Node>) {
-        let (agent, node) = (self.clone(), running.clone());
+        let (handler, node) = (self.clone(), running.clone());
         running.spawn(async move {
             loop {
-                agent.catch_up(&node).await;
+                handler.catch_up(&node).await;
                 tokio::time::sleep(RETRY).await;
             }
         });

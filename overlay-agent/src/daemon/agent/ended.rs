@@ -8,17 +8,23 @@ use overlay_core::dataplane::{
     endpoint_name::host_device_name,
 };
 
-use super::{Agent, Node};
-use crate::kernel::netns::Netns;
+use super::{endpoints::EndpointApi, lookup::network_name, resolvers::Resolvers};
+use crate::{daemon::node::Node, kernel::netns::Netns};
 
 /// How long a namespace may be gone before its endpoint is detached: some containers are made anew at once under the same
 /// name.
 const BACK: Duration = Duration::from_secs(2);
 
-impl Agent {
+/// Watches the network namespaces of this node's endpoints.
+pub struct NamespaceWatcher {
+    pub(super) endpoints: Arc<EndpointApi>,
+    pub(super) resolvers: Arc<Resolvers>,
+}
+
+impl NamespaceWatcher {
     /// Detaches what has ended, as long as the node runs.
     pub(super) fn follow_ended(self: &Arc<Self>, running: &Arc<Node>) {
-        let (agent, node) = (self.clone(), running.clone());
+        let (watcher, node) = (self.clone(), running.clone());
         running.spawn(async move {
             let mut outcomes = node.outcomes();
             loop {
@@ -33,11 +39,14 @@ impl Agent {
                     if let Some(process) = moved.get(&device(&endpoint)) {
                         let netns = NetnsRef::Pid(*process);
                         node.known_by(&endpoint, netns.clone()).await;
-                        agent.adopt_name(&LocalEndpoint { netns, ..endpoint }).await;
+                        watcher
+                            .resolvers
+                            .adopt_name(&LocalEndpoint { netns, ..endpoint })
+                            .await;
                     }
                 }
                 if !gone.is_empty() {
-                    agent.detach_ended(&node, &gone).await;
+                    watcher.detach_ended(&node, &gone).await;
                 }
             }
         });
@@ -62,15 +71,12 @@ impl Agent {
             let is_back = named && Netns::open(&endpoint.netns).is_ok();
             if is_back || !still.contains(&device) {
                 // The new namespace has no resolver yet.
-                self.adopt_name(&endpoint).await;
+                self.resolvers.adopt_name(&endpoint).await;
                 continue;
             }
-            let (name, network) = (
-                &endpoint.name,
-                super::endpoints::network_name(running, endpoint.vni),
-            );
+            let (name, network) = (&endpoint.name, network_name(running, endpoint.vni));
             tracing::info!(endpoint = %name, %network, "detaching an endpoint whose network namespace was deleted");
-            if let Err(error) = self.detach(network, name.clone()).await {
+            if let Err(error) = self.endpoints.detach(network, name.clone()).await {
                 tracing::warn!(endpoint = %name, %error, "failed to detach an endpoint whose network namespace was deleted");
             }
         }

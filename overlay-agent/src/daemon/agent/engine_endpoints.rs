@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     path::Path,
-    sync::{Arc, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -22,15 +22,25 @@ use overlay_core::{
     },
     endpoint::attach,
     network::{networks::ClusterNetwork, ways::Ways},
-    node::member::Availability,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
-
 use tokio::{sync::watch, time::timeout};
 
-use super::{Agent, HostState, Node, endpoints, errors, gateways, networks};
+use super::{
+    addresses::AddressApi,
+    current_node::{CurrentNode, HostState},
+    endpoints::EndpointApi,
+    errors,
+    gateways::{self, Gateways},
+    lookup,
+    networks::{self, NetworkApi},
+    problems::ReportedProblems,
+    resolvers::Resolvers,
+    services::ServiceApi,
+};
 use crate::{
-    api::{ApiError, Code, status::Problem},
+    api::{ApiError, Code},
+    daemon::node::Node,
     kernel::{endpoint_link, host::Directories},
 };
 
@@ -62,54 +72,56 @@ pub struct EngineRequest {
     pub managed: bool,
 }
 
-/// What drivers of container engines ask.
-impl Agent {
+/// The Docker driver's access to the agent.
+pub struct DockerHandle {
+    pub(super) directories: Directories,
+    pub(super) gateways: Arc<Gateways>,
+    pub(super) resolvers: Arc<Resolvers>,
+    pub(in crate::daemon) current: Arc<CurrentNode>,
+    pub(in crate::daemon) endpoints: Arc<EndpointApi>,
+    pub(in crate::daemon) networks: Arc<NetworkApi>,
+    pub(in crate::daemon) services: Arc<ServiceApi>,
+    pub(in crate::daemon) addresses: Arc<AddressApi>,
+    pub(in crate::daemon) problems: Arc<ReportedProblems>,
+}
+
+impl DockerHandle {
     pub(in crate::daemon) const fn directories(&self) -> &Directories {
-        &self.options.directories
+        &self.directories
     }
 
     /// All networks on a manager; on other nodes those that the node may host.
     pub(in crate::daemon) fn cluster_networks(&self) -> Result<Networks, ApiError> {
-        Ok(networks::known(&*self.running()?))
+        Ok(lookup::known(&*self.current.running()?))
     }
 
     /// The cluster that this host is a node of.
     pub(in crate::daemon) fn cluster(&self) -> Option<String> {
-        let running = self.running().ok()?;
+        let running = self.current.running().ok()?;
         Some(running.view().cluster.to_string())
     }
 
     /// This host as a node.
     pub(in crate::daemon) fn node_id(&self) -> Result<NodeId, ApiError> {
-        Ok(self.running()?.view().node)
+        Ok(self.current.running()?.view().node)
     }
 
     /// `None` on a host that is no node.
     pub(in crate::daemon) fn membership(&self) -> Option<Membership> {
-        match self.state() {
+        match self.current.state() {
             HostState::Node(running) => Some(Arc::downgrade(&running)),
             _ => None,
         }
     }
 
-    /// Whether this host is a node that new endpoints may have.
-    pub(in crate::daemon) fn takes_endpoints(&self) -> bool {
-        let HostState::Node(running) = self.state() else {
-            return false;
-        };
-        let view = running.view();
-        let own = view.peers.get(&view.node);
-        own.is_none_or(|own| own.availability != Availability::Drain)
-    }
-
     /// Whether it is certain of which cluster this host is a node, if of any. A node that can't run has left none.
     pub(in crate::daemon) fn is_settled(&self) -> bool {
-        matches!(self.state(), HostState::None | HostState::Node(_))
+        matches!(self.current.state(), HostState::None | HostState::Node(_))
     }
 
     /// `None` on a host that is no node.
     pub(in crate::daemon) fn views(&self) -> Option<Views> {
-        match self.state() {
+        match self.current.state() {
             HostState::Node(running) => Some(running.views()),
             _ => None,
         }
@@ -117,7 +129,7 @@ impl Agent {
 
     /// Names and addresses of managers, if this node is none.
     pub(in crate::daemon) fn managers_elsewhere(&self) -> Result<Option<String>, ApiError> {
-        let view = self.running()?.view();
+        let view = self.current.running()?.view();
         let managers = view.peers.iter();
         let managers = managers.filter(|(_, peer)| peer.role == Role::Manager);
         if managers.clone().any(|(id, _)| *id == view.node) {
@@ -137,12 +149,12 @@ impl Agent {
                 "specify an IPv6 subnet with `--subnet`",
             ));
         }
-        networks::free_pool(&*self.running()?).await
+        networks::free_pool(&*self.current.running()?).await
     }
 
     /// The addresses that endpoints of this node have in a network.
     pub(in crate::daemon) fn addresses_of(&self, vni: Vni) -> Result<BTreeSet<IpAddr>, ApiError> {
-        let endpoints = self.running()?.endpoints().into_iter();
+        let endpoints = self.current.running()?.endpoints().into_iter();
         let addresses = endpoints
             .filter(|endpoint| endpoint.vni == vni)
             .flat_map(|endpoint| endpoint.addresses);
@@ -155,17 +167,9 @@ impl Agent {
         vni: Vni,
         owner: &str,
     ) -> Result<BTreeSet<IpAddr>, ApiError> {
-        let kept = self.running()?.reservations().into_iter();
+        let kept = self.current.running()?.reservations().into_iter();
         let others = kept.filter(|kept| kept.vni == vni && kept.owner != owner);
         Ok(others.map(|kept| kept.address).collect())
-    }
-
-    /// Shows these problems with a container engine in the status, instead of those before.
-    pub(in crate::daemon) fn report_containers(&self, problems: Vec<Problem>) {
-        *self
-            .of_containers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = problems;
     }
 
     /// Makes an endpoint whose interface waits on the host. Whatever can fail has failed when this returns: an engine starts
@@ -174,8 +178,8 @@ impl Agent {
         &self,
         request: EngineRequest,
     ) -> Result<LocalEndpoint, ApiError> {
-        let running = self.running_in_place().await?;
-        if let Err(error) = self.open_gateway(&running, &request.network).await {
+        let running = self.current.running_in_place().await?;
+        if let Err(error) = self.gateways.open_gateway(&running, &request.network).await {
             tracing::warn!(%error, "failed to create this host's gateway; the container uses Docker's own bridge \
                  for egress");
         }
@@ -196,10 +200,12 @@ impl Agent {
             exposed: Default::default(),
         };
         let attached = running.attach(request).await;
-        let endpoint = attached.map_err(|error| endpoints::attach_error(&error))?;
+        let endpoint = attached.map_err(|error| errors::attach_error(&error))?;
         let device = host_device_name(endpoint.vni, endpoint.mac);
         if let Some(problem) = running.problem_of(endpoint.vni, &device) {
-            self.detach_for_engine(endpoint.vni, &endpoint.name).await?;
+            self.endpoints
+                .detach_for_engine(endpoint.vni, &endpoint.name)
+                .await?;
             return Err(ApiError::from_error(Code::Conflict, &problem));
         }
         Ok(endpoint)
@@ -210,7 +216,7 @@ impl Agent {
         &self,
         endpoint: &LocalEndpoint,
     ) -> Result<Vec<IpAddr>, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let view = running.view();
         let network =
             gateways::present(&running, endpoint.vni).and_then(|it| view.networks.get(&it.vni));
@@ -233,7 +239,7 @@ impl Agent {
         endpoint: &LocalEndpoint,
         sandbox: &Path,
     ) -> Result<bool, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let netns = NetnsRef::Path(sandbox.to_owned());
         let device = host_device_name(endpoint.vni, endpoint.mac);
         let subnets = endpoint.subnets().collect();
@@ -244,19 +250,20 @@ impl Agent {
         running
             .moved(endpoint, netns.clone(), interface.clone())
             .await;
-        self.adopt_name(&LocalEndpoint {
-            netns,
-            interface,
-            ..endpoint.clone()
-        })
-        .await;
+        self.resolvers
+            .adopt_name(&LocalEndpoint {
+                netns,
+                interface,
+                ..endpoint.clone()
+            })
+            .await;
         Ok(true)
     }
 
     /// Lets go of an interface that the engine is about to take back to the host. Returns when the reconciler has
     /// stopped configuring and checking the interface, because it would report the engine's changes as failures or drift.
     pub(in crate::daemon) async fn let_go(&self, vni: Vni, name: &str) -> Result<(), ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let Some(endpoint) = self.endpoint_of_engine(vni, name)? else {
             return Ok(());
         };
@@ -265,9 +272,7 @@ impl Agent {
             waiting_name(endpoint.vni, endpoint.mac),
         );
         running.moved(&endpoint, netns, interface).await;
-        if let Some(dns) = &self.dns {
-            dns.detach(vni, name).await;
-        }
+        self.resolvers.close(vni, name).await;
         if timeout(RELEASE_TIMEOUT, running.applied()).await.is_err() {
             tracing::debug!(
                 endpoint = name,
@@ -277,25 +282,13 @@ impl Agent {
         Ok(())
     }
 
-    pub(in crate::daemon) async fn detach_for_engine(
-        &self,
-        vni: Vni,
-        name: &str,
-    ) -> Result<(), ApiError> {
-        let network = endpoints::network_name(&*self.running()?, vni);
-        match self.detach(network, name.to_owned()).await {
-            Err(error) if error.code == Code::NotFound => Ok(()),
-            done => done,
-        }
-    }
-
     /// An endpoint of this node.
     pub(in crate::daemon) fn endpoint_of_engine(
         &self,
         vni: Vni,
         name: &str,
     ) -> Result<Option<LocalEndpoint>, ApiError> {
-        let endpoints = self.running()?.endpoints().into_iter();
+        let endpoints = self.current.running()?.endpoints().into_iter();
         let mut found = endpoints.filter(|known| (known.vni, known.name.as_str()) == (vni, name));
         Ok(found.next())
     }
@@ -307,10 +300,10 @@ impl Agent {
         from: &str,
         to: &str,
     ) -> Result<String, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let renamed = running.rename(vni, from, to).await;
-        if renamed && let Some(dns) = &self.dns {
-            dns.rename(vni, from, to).await;
+        if renamed {
+            self.resolvers.rename(vni, from, to).await;
         }
         Ok(if renamed { to } else { from }.to_owned())
     }
@@ -322,9 +315,9 @@ impl Agent {
         endpoint: &str,
         names: &BTreeSet<String>,
     ) -> Result<(), ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         running.set_aliases(vni, endpoint, names);
-        self.update_names(&running);
+        self.resolvers.update_names(&running);
         Ok(())
     }
 }

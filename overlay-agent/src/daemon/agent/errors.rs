@@ -1,15 +1,18 @@
 //! Translates errors of the agent's parts into errors of the API.
 
-use overlay_core::cluster::{
-    control::member::{MemberRefused, ProposeRefused},
-    log::refusal::CommandRefusal,
+use overlay_core::{
+    cluster::{
+        control::member::{MemberRefused, ProposeRefused},
+        log::refusal::CommandRefusal,
+    },
+    node,
 };
 
 use crate::{
     api::{ApiError, Code},
     daemon::{
         listening::ListenError,
-        node::{StartError, UpstreamError},
+        node::{AttachError, StartError, UpstreamError},
     },
 };
 
@@ -96,6 +99,26 @@ impl From<UpstreamError> for ApiError {
 /// The error of a failure on this host.
 pub fn host(error: &impl std::fmt::Display) -> ApiError {
     ApiError::from_error(Code::Internal, error)
+}
+
+pub fn attach_error(error: &AttachError) -> ApiError {
+    let code = match error {
+        AttachError::Member(node::MemberAttachError::Endpoint(error)) => return error.into(),
+        AttachError::Lease { error, reason } => {
+            let mut answer = upstream(error);
+            answer.message = format!(
+                "{reason}; failed to lease an address block from the managers: {}",
+                answer.message
+            );
+            return answer;
+        }
+        AttachError::Stopped => Code::Unavailable,
+        AttachError::Slow { .. } => Code::Timeout,
+        // An interface or a route of the container is in the way.
+        AttachError::Kernel { .. } => Code::Conflict,
+        _ => Code::Internal,
+    };
+    ApiError::from_error(code, error)
 }
 
 #[cfg(test)]

@@ -15,12 +15,16 @@ use overlay_core::{
     },
 };
 use socket2::{Domain, Socket, Type};
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::{
-    Agent, Node,
     gateways::{LOOK, RETRY},
+    lookup::check_rows_are_read,
 };
-use crate::api::{ApiError, Code};
+use crate::{
+    api::{ApiError, Code},
+    daemon::node::Node,
+};
 
 /// Refuses ports that programs of the host have, unless the caller `holds` them, and addresses that it lacks.
 pub(super) fn check_ports(
@@ -82,13 +86,13 @@ fn bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
     socket.bind(&at.into())
 }
 
-/// Has the managers grant the subnets of this node's endpoints, and take back others. The caller holds [`Agent::granting`].
+/// Has the managers grant the subnets of this node's endpoints, and take back others. The caller holds [`SubnetGrants::lock`].
 pub(super) async fn ask_for_grants(running: &Node) -> Result<(), ApiError> {
     let Some(write) = running.look(|member| owned::due(member.view(), member.endpoints().iter()))
     else {
         return Ok(());
     };
-    super::networks::check_rows_are_read(running)?;
+    check_rows_are_read(running)?;
     let before = write.decided_on.clone();
     running.upstream.propose(Command::WriteRows(write)).await?;
     running
@@ -102,13 +106,25 @@ pub(super) async fn ask_for_grants(running: &Node) -> Result<(), ApiError> {
     Ok(())
 }
 
-impl Agent {
+/// Serializes the requests for subnets that are routed to this node's endpoints.
+#[derive(Default)]
+pub struct SubnetGrants {
+    /// Held while the managers are asked for subnets behind endpoints.
+    granting: Mutex<()>,
+}
+
+impl SubnetGrants {
+    /// Keeps other tasks from requesting or releasing grants until the guard is dropped.
+    pub(super) async fn lock(&self) -> MutexGuard<'_, ()> {
+        self.granting.lock().await
+    }
+
     /// Gives grants back that were left by a reboot, or while the managers were away.
     pub(super) fn follow_grants(self: &Arc<Self>, running: &Arc<Node>) {
-        let (agent, node) = (self.clone(), running.clone());
+        let (grants, node) = (self.clone(), running.clone());
         running.spawn(async move {
             loop {
-                let one = agent.granting.lock().await;
+                let one = grants.lock().await;
                 let failed = ask_for_grants(&node).await.err();
                 drop(one);
                 let pause = if failed.is_none() { LOOK } else { RETRY };

@@ -23,13 +23,15 @@ use overlay_core::{
 use overlay_ebpf::abi::Vni;
 
 use super::{
-    Agent, Node,
-    endpoints::{self, attach_error, network_name},
-    errors, networks,
+    current_node::CurrentNode,
+    endpoint_listing::local,
+    errors::{self, attach_error},
+    lookup::{self, network_name},
+    route_conflicts::{check_routes, host_routes},
 };
 use crate::{
     api::{ApiError, Code, endpoint::Endpoint},
-    daemon::node::AttachError,
+    daemon::node::{AttachError, Node},
     kernel::{addresses, links, rtnl},
 };
 
@@ -40,9 +42,23 @@ pub(super) const LOOK: Duration = Duration::from_secs(1);
 pub(super) const RETRY: Duration = Duration::from_secs(10);
 
 /// When each gateway was last needed.
-pub(super) type Needed = BTreeMap<Vni, Instant>;
+type Needed = BTreeMap<Vni, Instant>;
 
-impl Agent {
+/// Creates and removes this host's gateways.
+pub struct Gateways {
+    current: Arc<CurrentNode>,
+    /// Held while a gateway is made or removed.
+    gateways: tokio::sync::Mutex<Needed>,
+}
+
+impl Gateways {
+    pub(super) fn new(current: Arc<CurrentNode>) -> Self {
+        Self {
+            current,
+            gateways: tokio::sync::Mutex::default(),
+        }
+    }
+
     /// Makes the gateway of a network that has them. Returns it, and when it was asked for, if it is new.
     pub(super) async fn open_gateway(
         &self,
@@ -105,8 +121,8 @@ impl Agent {
     }
 
     pub(super) async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
-        let running = self.running_in_place().await?;
-        let vni = endpoints::vni(&running, &network)?;
+        let running = self.current.running_in_place().await?;
+        let vni = lookup::vni(&running, &network)?;
         self.open_gateway(&running, &network).await?;
         let gateway = present(&running, vni)
             .ok_or_else(|| ApiError::conflict(&ExposedError::NoGateway(network.clone())))?;
@@ -121,7 +137,7 @@ impl Agent {
                 .await
                 .map_err(|error| attach_error(&error))?;
         }
-        Ok(endpoints::local(&running, &gateway))
+        Ok(local(&running, &gateway))
     }
 
     /// Undoes [`Self::attach_host`].
@@ -160,15 +176,14 @@ impl Agent {
 
     /// Makes and removes what is due, as long as the node runs.
     pub(super) fn follow_gateways(self: &Arc<Self>, running: &Arc<Node>) {
-        let (agent, node) = (self.clone(), running.clone());
+        let (this, node) = (self.clone(), running.clone());
         running.spawn(async move {
             loop {
-                let mut done = close_unneeded(&node, &mut *agent.gateways.lock().await).await;
+                let mut done = close_unneeded(&node, &mut *this.gateways.lock().await).await;
                 for vni in node.look(|member| member.endpoints().wanted_gateways(member.view())) {
                     if present(&node, vni).is_none() {
                         done = done.and(
-                            agent
-                                .open_gateway(&node, &network_name(&node, vni))
+                            this.open_gateway(&node, &network_name(&node, vni))
                                 .await
                                 .map(drop),
                         );
@@ -245,14 +260,14 @@ async fn check_host(running: &Node, network: &ClusterNetwork) -> Result<(), ApiE
             holder.device
         ));
     }
-    let routes = networks::host_routes().await?;
+    let routes = host_routes().await?;
     for subnet in network.subnets.values() {
         if let Some(vtep) = gateway::hidden_vtep(&running.view(), subnet) {
             return refuse(format!(
                 "the subnet contains {vtep}, the underlay address of a node"
             ));
         }
-        if let Err(clash) = networks::check_routes(subnet.net(), &routes) {
+        if let Err(clash) = check_routes(subnet.net(), &routes) {
             return refuse(clash.message);
         }
     }

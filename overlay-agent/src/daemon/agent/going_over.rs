@@ -6,20 +6,25 @@ use std::sync::Arc;
 use overlay_core::cluster::control::join::Joiner;
 
 use super::{
-    Agent, HostState, Node, errors,
+    current_node::HostState,
+    errors,
+    lifecycle::NodeLifecycle,
     membership::{ask_manager, keep, no_manager, own},
 };
-use crate::api::{
-    ApiError, Code,
-    cluster::{JoinRequest, Membership},
+use crate::{
+    api::{
+        ApiError, Code,
+        cluster::{JoinRequest, Membership},
+    },
+    daemon::node::Node,
 };
 
-impl Agent {
+impl NodeLifecycle {
     /// Joins the restored cluster of this node with the node's own key. Endpoints, keys and traffic go
     /// on. The token proves that the manager is the one whom the operator means: a certificate of the
     /// cluster is not enough, because evicted managers could have issued it.
     pub(super) async fn go_over(
-        self: &Arc<Self>,
+        &self,
         running: Arc<Node>,
         request: &JoinRequest,
     ) -> Result<Membership, ApiError> {
@@ -59,7 +64,7 @@ impl Agent {
                  --force`",
             ));
         }
-        self.drop_names().await;
+        self.resolvers.drop_names().await;
         // In the same state the node only lacks what changed while it was away, as the cluster's root.
         if incarnation > view.version.incarnation {
             running
@@ -71,7 +76,7 @@ impl Agent {
         running.stop().await;
         // Its sockets are open as long as anything has it.
         drop(running);
-        self.set(HostState::Restarting(
+        self.current.set(HostState::Restarting(
             "it is rejoining the cluster through another manager",
         ));
         let files = self.files();
@@ -82,10 +87,10 @@ impl Agent {
         match kept {
             Ok(()) => self.go_on().await?,
             Err(error) => {
-                self.set(HostState::Broken(error.to_string()));
+                self.current.set(HostState::Broken(error.to_string()));
                 return Err(error);
             }
         }
-        own(&*self.running()?)
+        own(&*self.current.running()?)
     }
 }

@@ -4,43 +4,46 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::log::{command::Command, view::ClusterView},
+    cluster::log::command::Command,
     diagnostic::Message,
     node::{member::Contact, relocation::Relocation},
     time::Instant,
 };
 use tokio::time::sleep;
 
-use super::{Agent, HostState, Node, drop_history::STEP, host_addresses};
-use crate::api::ApiError;
+use super::{
+    current_node::HostState, drop_history::STEP, host_addresses, lifecycle::NodeLifecycle,
+    status::StatusReporter,
+};
+use crate::daemon::node::Node;
 
 /// The time between two looks.
 const LOOK: Duration = Duration::from_secs(1);
-/// For a node to follow its host to another address.
-const MOVING: Duration = Duration::from_secs(15);
 
-impl Agent {
+impl NodeLifecycle {
     /// Looks after the node until the agent stops.
-    pub(super) fn keep_running(self: &Arc<Self>) {
-        let agent = Arc::downgrade(self);
+    pub(super) fn keep_running(self: &Arc<Self>, status: Arc<StatusReporter>) {
+        let lifecycle = Arc::downgrade(self);
         tokio::spawn(async move {
             let started = std::time::Instant::now();
             let mut relocation = Relocation::default();
             let mut sampled = None;
             loop {
                 sleep(LOOK).await;
-                let Some(agent) = agent.upgrade() else { return };
-                match agent.state() {
+                let Some(lifecycle) = lifecycle.upgrade() else {
+                    return;
+                };
+                match lifecycle.current.state() {
                     HostState::Stopped => return,
                     HostState::None | HostState::Restarting(_) => {}
-                    HostState::Broken(_) => agent.take_up().await,
+                    HostState::Broken(_) => lifecycle.take_up().await,
                     HostState::Node(running) => {
                         let now = Instant::from_start(started.elapsed());
-                        agent.follow_host(running, &mut relocation, now).await;
+                        lifecycle.follow_host(running, &mut relocation, now).await;
                         if sampled.is_none_or(|at| now.since(at) >= STEP) {
                             sampled = Some(now);
                             // Each look samples what was dropped.
-                            let _status = agent.status().await;
+                            let _status = status.status().await;
                         }
                     }
                 }
@@ -49,14 +52,14 @@ impl Agent {
     }
 
     /// Starts a node that could not start before.
-    async fn take_up(self: &Arc<Self>) {
+    async fn take_up(&self) {
         let _turn = self.changing.lock().await;
-        if let HostState::Broken(why) = self.state() {
+        if let HostState::Broken(why) = self.current.state() {
             self.start_again(&why).await;
         }
     }
 
-    async fn start_again(self: &Arc<Self>, why: &str) {
+    async fn start_again(&self, why: &str) {
         match self.go_on().await {
             Ok(()) => tracing::info!("node started"),
             Err(error) => {
@@ -64,19 +67,14 @@ impl Agent {
                 if error != why {
                     tracing::error!(%error, "failed to start this host as a node of its cluster");
                 }
-                self.set(HostState::Broken(error));
+                self.current.set(HostState::Broken(error));
             }
         }
     }
 
     /// Tells the managers when this host has another address, and starts the node anew at the
     /// address that they have of it. A new start has new keys, which the new addresses need.
-    async fn follow_host(
-        self: &Arc<Self>,
-        running: Arc<Node>,
-        relocation: &mut Relocation,
-        now: Instant,
-    ) {
+    async fn follow_host(&self, running: Arc<Node>, relocation: &mut Relocation, now: Instant) {
         let view = running.view();
         let Some(own) = view.peers.get(&view.node) else {
             return;
@@ -124,47 +122,22 @@ impl Agent {
         }
     }
 
-    async fn start_anew(self: &Arc<Self>, running: Arc<Node>, contact: &Contact) {
+    async fn start_anew(&self, running: Arc<Node>, contact: &Contact) {
         let _turn = self.changing.lock().await;
         // It may have left its cluster meanwhile.
-        if !matches!(self.state(), HostState::Node(now) if Arc::ptr_eq(&now, &running)) {
+        if !matches!(self.current.state(), HostState::Node(now) if Arc::ptr_eq(&now, &running)) {
             return;
         }
         let at = contact.control;
         tracing::info!("restarting this node on address {at}");
-        self.drop_names().await;
+        self.resolvers.drop_names().await;
         running.stop().await;
         // Its sockets are open as long as anything has it.
         drop(running);
-        self.set(HostState::Restarting("the host's address changed"));
+        self.current
+            .set(HostState::Restarting("the host's address changed"));
         self.start_again("").await;
     }
-
-    /// The node of this host where its host is now. One whose address has changed, as after a boot, starts anew within
-    /// seconds; until then no traffic passes.
-    pub(super) async fn running_in_place(&self) -> Result<Arc<Node>, ApiError> {
-        let begun = std::time::Instant::now();
-        loop {
-            let running = self.running();
-            let is_in_place = match &running {
-                Ok(running) => is_in_place(&running.view()).await,
-                Err(_) => !matches!(self.state(), HostState::Restarting(_)),
-            };
-            if is_in_place || begun.elapsed() > MOVING {
-                return running;
-            }
-            sleep(LOOK / 5).await;
-        }
-    }
-}
-
-/// Whether this host has the addresses of its node, as far as is known.
-async fn is_in_place(view: &ClusterView) -> bool {
-    let Some(own) = view.peers.get(&view.node) else {
-        return true;
-    };
-    let vteps: Vec<_> = own.contact.vteps.iter().collect();
-    host_addresses::check(&vteps).await.is_ok()
 }
 
 /// Whether the addresses differ.

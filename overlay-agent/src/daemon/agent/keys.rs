@@ -1,22 +1,30 @@
 //! The API's calls about key epochs.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use overlay_core::{cluster::log::command::Command, key::epochs::Reason};
 use overlay_ebpf::abi::PeerIndex;
 
-use super::{Agent, Node, errors, networks::manager};
-use crate::api::{
-    ApiError,
-    keys::{ClusterKeys, KeysStatus, PeerKeys, Policy, PolicyRequest, RotationBegun},
+use super::{errors, manager_access::manager};
+use crate::{
+    api::{
+        ApiError,
+        keys::{ClusterKeys, KeysStatus, PeerKeys, Policy, PolicyRequest, RotationBegun},
+    },
+    daemon::node::Node,
 };
 
-impl Agent {
+/// Handles one API call about key epochs.
+pub struct KeyApi {
+    pub(super) running: Arc<Node>,
+}
+
+impl KeyApi {
     pub(super) fn keys(&self) -> Result<KeysStatus, ApiError> {
-        let running = self.running()?;
+        let running = &self.running;
         let status = running.status();
         let interval = status.epochs.policy.interval.as_secs();
-        let name = |index| name(&running, index);
+        let name = |index| name(running, index);
         let cluster = running
             .manager
             .managers()
@@ -33,8 +41,8 @@ impl Agent {
     }
 
     pub(super) async fn rotate_keys(&self) -> Result<RotationBegun, ApiError> {
-        let running = self.running()?;
-        let managers = manager(&running)?;
+        let running = &self.running;
+        let managers = manager(running)?;
         let command = managers
             .next_epoch(Reason::Operator)
             .map_err(|refused| errors::propose(&refused))?;
@@ -47,8 +55,8 @@ impl Agent {
     }
 
     pub(super) async fn set_key_policy(&self, request: PolicyRequest) -> Result<Policy, ApiError> {
-        let running = self.running()?;
-        let managers = manager(&running)?;
+        let running = &self.running;
+        let managers = manager(running)?;
         let policy = managers.with_log(|log| log.map(|log| *log.epochs().policy()));
         let mut policy = policy.ok_or_else(|| {
             ApiError::unavailable("this manager has not received the cluster state yet")

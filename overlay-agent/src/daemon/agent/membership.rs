@@ -2,7 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -14,11 +14,7 @@ use overlay_core::{
         },
         id::ClusterId,
         identity::{
-            Role,
-            authority::Validity,
-            node_key::NodeKey,
-            trust::TrustBundle,
-            unlock::{Lock, UnlockError, UnlockKey as Key},
+            Role, authority::Validity, node_key::NodeKey, trust::TrustBundle, unlock::Lock,
         },
         log::{
             command::Command,
@@ -35,14 +31,17 @@ use overlay_core::{
 use overlay_ebpf::abi::Vni;
 use rustls::time_provider::DefaultTimeProvider;
 
-use super::{Agent, HostState, Node, errors, host_addresses, networks::manager};
+use super::{
+    current_node::HostState,
+    errors, host_addresses,
+    lifecycle::NodeLifecycle,
+    manager_access::{managers, token_text},
+    system::{now, rng},
+};
 use crate::{
     api::{
         ApiError, Code, SecretText,
-        cluster::{
-            AutolockRequest, InitRequest, Initialised, JoinRequest, LeaveRequest,
-            Membership as Own, UnlockKey, UnlockRequest,
-        },
+        cluster::{InitRequest, Initialised, JoinRequest, LeaveRequest, Membership as Own},
     },
     daemon::{
         control::{
@@ -50,13 +49,12 @@ use crate::{
             limits::ClientLimits,
         },
         listening::Listening,
-        managers::{Clock as _, HostClock, HostRandom, Random as _},
-        node::{ManagerStart, ManagerState, NodeSetup, StartError},
+        node::{ManagerStart, ManagerState, Node},
     },
     kernel::removal,
     state::{
         endpoints,
-        manager::{ManagerError, ManagerFiles},
+        manager::ManagerFiles,
         membership::{MembershipFiles, StoredMembership},
     },
 };
@@ -73,97 +71,10 @@ const FIRST_VNI: Vni = match Vni::new(1 << 20) {
 const ATTEMPTS: u32 = 4;
 const AGAIN: Duration = Duration::from_secs(2);
 
-impl Agent {
-    /// Resumes the node that this host was before the agent started.
-    pub(super) async fn go_on(self: &Arc<Self>) -> Result<(), ApiError> {
-        let files = self.files();
-        let Some(stored) = files.load().map_err(|error| errors::host(&error))? else {
-            return Ok(());
-        };
-        let manager = ManagerFiles::new(&self.options.directories.state, stored.view.cluster);
-        let incarnation = stored.view.version.incarnation;
-        let back = manager.take_back(incarnation);
-        back.map_err(|error| errors::host(&error))?;
-        self.run(stored, ManagerStart::AsStored).await?;
-        Ok(())
-    }
-
-    pub(super) async fn run(
-        self: &Arc<Self>,
-        stored: StoredMembership,
-        beginning: ManagerStart,
-    ) -> Result<Arc<Node>, ApiError> {
-        let listening = self.open_sockets(&stored.view).await?;
-        self.run_at(listening, stored, beginning).await
-    }
-
-    /// The sockets of a member. A host that has moved listens at its present address, until the
-    /// managers have it.
-    async fn open_sockets(&self, view: &ClusterView) -> Result<Listening, ApiError> {
-        let own = view.peers.get(&view.node);
-        let control = own.map(|own| own.contact.control).ok_or_else(|| {
-            ApiError::new(
-                Code::Internal,
-                "this node is missing from its own stored copy of the cluster state",
-                "leave the cluster with `overlay leave --force`, then join again",
-            )
-        })?;
-        let kept = self
-            .files()
-            .listen()
-            .map_err(|error| errors::host(&error))?;
-        let address = kept.unwrap_or_else(|| self.listen(control));
-        let error = match Listening::at(address).await {
-            Err(error) if error.is_elsewhere() => error,
-            opened => return opened.map_err(|error| errors::listen(&error)),
-        };
-        let host = host_addresses::look(view).await;
-        let host = host.map_err(|error| errors::host(&error))?;
-        let present = host.sends_from.of_family(address.ip());
-        match present.or_else(|| host.sends_from.iter().next()) {
-            Some(present) => Listening::at(SocketAddr::new(present, address.port()))
-                .await
-                .map_err(|error| errors::listen(&error)),
-            None => Err(errors::listen(&error)),
-        }
-    }
-
-    async fn run_at(
-        self: &Arc<Self>,
-        listening: Listening,
-        stored: StoredMembership,
-        beginning: ManagerStart,
-    ) -> Result<Arc<Node>, ApiError> {
-        let Listening { control, gossip } = listening;
-        let kept = self
-            .files()
-            .listen()
-            .map_err(|error| errors::host(&error))?;
-        let host = self.host.read();
-        let setup = NodeSetup {
-            stored,
-            directories: self.options.directories.clone(),
-            host: host.unwrap_or_else(PoisonError::into_inner).clone(),
-            rotation: self.options.rotation,
-            socket: gossip,
-            listens: (control.local_addr().ok(), kept),
-        };
-        let started =
-            Node::start(setup, control, beginning, self.options.join_policy.clone()).await;
-        let running = started.map_err(|error| errors::run(&error))?;
-        self.set(HostState::Node(running.clone()));
-        self.follow_names(&running);
-        self.follow_ended(&running);
-        self.follow_gateways(&running);
-        self.follow_grants(&running);
-        self.follow_left_calls(&running);
-        self.follow_questions(&running);
-        Ok(running)
-    }
-
+impl NodeLifecycle {
     /// Returns an error if this host is a node already.
     fn check_free(&self) -> Result<(), ApiError> {
-        let cluster = match self.state() {
+        let cluster = match self.current.state() {
             HostState::None | HostState::Stopped => return Ok(()),
             HostState::Broken(why) => return Err(errors::broken(&why)),
             HostState::Restarting(why) => return Err(errors::restarting(why)),
@@ -177,10 +88,7 @@ impl Agent {
     }
 
     /// Creates a cluster whose only node is this host.
-    pub(super) async fn init(
-        self: &Arc<Self>,
-        request: InitRequest,
-    ) -> Result<Initialised, ApiError> {
+    pub(super) async fn init(&self, request: InitRequest) -> Result<Initialised, ApiError> {
         let _turn = self.changing.lock().await;
         self.check_free()?;
         let contact = self.contact(&request.advertise, request.listen)?;
@@ -284,9 +192,9 @@ impl Agent {
     }
 
     /// Joins a cluster by a token, at the first manager that answers.
-    pub(super) async fn join(self: &Arc<Self>, request: JoinRequest) -> Result<Own, ApiError> {
+    pub(super) async fn join(&self, request: JoinRequest) -> Result<Own, ApiError> {
         let _turn = self.changing.lock().await;
-        if let HostState::Node(running) = self.state()
+        if let HostState::Node(running) = self.current.state()
             && running.is_abandoned()
         {
             return self.go_over(running, &request).await;
@@ -335,7 +243,7 @@ impl Agent {
             Ok(running) => own(&running),
             Err(error) => {
                 // The cluster contains this node now, so it resumes at the next start or leaves.
-                self.set(HostState::Broken(error.to_string()));
+                self.current.set(HostState::Broken(error.to_string()));
                 Err(error)
             }
         }
@@ -411,7 +319,7 @@ impl Agent {
     /// answer.
     pub(super) async fn leave(&self, request: LeaveRequest) -> Result<(), ApiError> {
         let _turn = self.changing.lock().await;
-        match self.state() {
+        match self.current.state() {
             HostState::None | HostState::Stopped => return Err(ApiError::not_member()),
             HostState::Broken(why) if !request.force => return Err(errors::broken(&why)),
             HostState::Restarting(why) => return Err(errors::restarting(why)),
@@ -435,12 +343,12 @@ impl Agent {
         self.files()
             .forget()
             .map_err(|error| errors::host(&error))?;
-        self.set(HostState::None);
+        self.current.set(HostState::None);
         Ok(())
     }
 
     async fn say_goodbye(&self, running: &Arc<Node>, force: bool) -> Result<(), ApiError> {
-        self.drop_names().await;
+        self.resolvers.drop_names().await;
         let left = running.leave().await;
         if let Err(error) = left {
             if !force {
@@ -459,7 +367,7 @@ impl Agent {
             .await
             .map_err(|error| errors::run(&error))?;
         running.stop().await;
-        self.set(HostState::None);
+        self.current.set(HostState::None);
         Ok(())
     }
 
@@ -486,86 +394,6 @@ impl Agent {
             format!("failed to remove the data plane completely: {left}"),
             "run `overlay dataplane clear`",
         ))
-    }
-
-    /// Unlocks the managers' state of this node.
-    pub(super) async fn unlock(&self, request: UnlockRequest) -> Result<(), ApiError> {
-        let running = self.running()?;
-        let key: Key = request
-            .key
-            .expose()
-            .trim()
-            .parse()
-            .map_err(|error| ApiError::bad_request(&error))?;
-        match running.manager.state() {
-            ManagerState::Worker => return Err(ApiError::not_manager()),
-            ManagerState::Running => {
-                return Err(ApiError::new(
-                    Code::Conflict,
-                    "the manager state on this node is not locked",
-                    "",
-                ));
-            }
-            ManagerState::Locked => {}
-        }
-        running.unlock(&key).await.map_err(|error| match error {
-            StartError::Manager(ManagerError::Unlock(UnlockError::WrongKey { .. })) => {
-                ApiError::from_error(Code::Forbidden, &error)
-            }
-            error => errors::run(&error),
-        })
-    }
-
-    /// Makes a new unlock key, which is shown once. The old one opens nothing afterwards.
-    pub(super) fn rotate_unlock_key(&self) -> Result<UnlockKey, ApiError> {
-        let running = self.running()?;
-        let mut rng = rng()?;
-        let rotated = running
-            .manager
-            .with_key(|key| running.manager.files.rotate_unlock_key(key, &mut rng));
-        let key = rotated
-            .ok_or_else(|| not_open(&running))?
-            .map_err(|error| ApiError::conflict(&error))?;
-        Ok(UnlockKey {
-            autolock: true,
-            key: Some(key.to_text().into()),
-        })
-    }
-
-    /// Whether an operator must unlock this manager after each start.
-    pub(super) fn set_autolock(
-        &self,
-        AutolockRequest { enabled }: AutolockRequest,
-    ) -> Result<UnlockKey, ApiError> {
-        let running = self.running()?;
-        let mut rng = rng()?;
-        let set = running
-            .manager
-            .with_key(|key| running.manager.files.set_autolock(enabled, key, &mut rng));
-        let key = set
-            .ok_or_else(|| not_open(&running))?
-            .map_err(|error| errors::host(&error))?;
-        Ok(UnlockKey {
-            autolock: enabled,
-            key: key.map(|key| key.to_text().into()),
-        })
-    }
-
-    /// Says whether autolock is on. No file contains the unlock key, so it cannot be shown.
-    pub(super) fn unlock_key(&self) -> Result<UnlockKey, ApiError> {
-        let running = self.running()?;
-        if running.manager.state() == ManagerState::Worker {
-            return Err(ApiError::not_manager());
-        }
-        let lock = running
-            .manager
-            .files
-            .lock()
-            .map_err(|error| errors::host(&error))?;
-        Ok(UnlockKey {
-            autolock: lock == Lock::Unlock,
-            key: None,
-        })
     }
 }
 
@@ -672,23 +500,6 @@ fn check_leave(running: &Node) -> Result<(), ApiError> {
     Ok(())
 }
 
-pub(super) fn not_open(running: &Node) -> ApiError {
-    match running.manager.state() {
-        ManagerState::Locked => ApiError::locked(),
-        ManagerState::Worker | ManagerState::Running => ApiError::not_manager(),
-    }
-}
-
-pub(super) fn now() -> Result<overlay_core::time::Timestamp, ApiError> {
-    HostClock
-        .now()
-        .ok_or_else(|| ApiError::new(Code::Internal, "cannot read this host's clock", ""))
-}
-
-pub(super) fn rng() -> Result<rand::rngs::StdRng, ApiError> {
-    HostRandom.rng().map_err(|error| errors::host(&error))
-}
-
 /// The key that an earlier attempt left, or a new one.
 pub(super) fn new_key(files: &MembershipFiles) -> Result<NodeKey, ApiError> {
     if let Some(key) = files.key().map_err(|error| errors::host(&error))? {
@@ -741,23 +552,6 @@ pub(super) fn own(running: &Node) -> Result<Own, ApiError> {
         index: peer.index,
         role: peer.role,
     })
-}
-
-/// The control addresses of the managers, at which a node can join.
-pub(super) fn managers(view: &ClusterView) -> Vec<SocketAddr> {
-    let managers = view
-        .peers
-        .values()
-        .filter(|peer| peer.role == Role::Manager);
-    managers.map(|peer| peer.contact.control).collect()
-}
-
-/// The text of a role's token.
-pub(super) fn token_text(running: &Node, role: Role) -> Result<SecretText, ApiError> {
-    manager(running)?
-        .with_log(|log| Some(log?.token(role).to_text()))
-        .map(SecretText::from)
-        .ok_or_else(|| ApiError::unavailable("this manager has not received the cluster state yet"))
 }
 
 /// Whether one host can listen there.

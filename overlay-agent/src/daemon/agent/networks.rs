@@ -1,30 +1,35 @@
 //! The API's calls about networks.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_core::{
     cluster::{
-        control::member::ProposeRefused,
         id::NodeId,
         log::{
             command::{Command, CommandOutcome},
             refusal::CommandRefusal,
             state::Cluster,
         },
-        rows::log::{self, Rows},
     },
     endpoint::gateway,
     network::{
         networks::{ClusterNetwork, NetworkRefusal, NetworkRequest},
         row::NetworkFacts,
-        subnet::{self, RouteClash},
+        subnet,
     },
     service::row::MADE_WITH,
 };
 use overlay_ebpf::abi::Vni;
 
-use super::{Agent, Node, errors, membership::not_open};
+use super::{
+    current_node::CurrentNode,
+    endpoint_listing::endpoints_of,
+    lookup::{self, check_rows_are_read, find, known, rows, seen},
+    manager_access::manager,
+    route_conflicts::{check_routes, host_routes},
+    services::ServiceApi,
+};
 use crate::{
     api::{
         ApiError, Code, Time,
@@ -33,13 +38,28 @@ use crate::{
             SubnetSpec,
         },
     },
-    daemon::managers::Managers,
-    kernel::{links, routes, rtnl},
+    daemon::node::Node,
 };
 
-impl Agent {
+/// Handles the API's calls about networks.
+pub struct NetworkApi {
+    current: Arc<CurrentNode>,
+    services: Arc<ServiceApi>,
+    /// Held while a subnet is chosen, so that the next request chooses another.
+    choosing_subnet: tokio::sync::Mutex<()>,
+}
+
+impl NetworkApi {
+    pub(super) fn new(current: Arc<CurrentNode>, services: Arc<ServiceApi>) -> Self {
+        Self {
+            current,
+            services,
+            choosing_subnet: tokio::sync::Mutex::default(),
+        }
+    }
+
     pub(super) fn networks(&self) -> Result<Vec<Network>, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         Ok(known(&running).values().map(Network::from).collect())
     }
 
@@ -47,7 +67,7 @@ impl Agent {
         &self,
         request: NetworkCreate,
     ) -> Result<Network, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let name = request.name.clone();
         if request.labels.get(MADE_WITH).is_some() {
             check_rows_are_read(&running)?;
@@ -76,7 +96,7 @@ impl Agent {
                 "network {name} was created, but this manager has not received the update yet"
             ))
         })?;
-        self.create_services_of(&made).await?;
+        self.services.create_services_of(&made).await?;
         Ok(Network::from(&made))
     }
 
@@ -108,7 +128,7 @@ impl Agent {
     }
 
     pub(super) fn network(&self, wanted: String) -> Result<NetworkDetail, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let network = find(&running, &wanted)?;
         let view = running.view();
         let names = |node: &NodeId| {
@@ -128,7 +148,7 @@ impl Agent {
         Ok(NetworkDetail {
             network: Network::from(&network),
             description: NetworkFacts::of(&rows(&running), network.vni).description,
-            endpoints: self.endpoints_of(&running, Some(network.vni), true),
+            endpoints: endpoints_of(&running, Some(network.vni), true),
             blocks: blocks
                 .into_iter()
                 .map(|(node, blocks)| Blocks {
@@ -144,7 +164,7 @@ impl Agent {
         wanted: String,
         update: NetworkUpdate,
     ) -> Result<NetworkDetail, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let vni = find(&running, &wanted)?.vni;
         let rows = rows(&running);
         let mut facts = NetworkFacts::of(&rows, vni);
@@ -157,13 +177,13 @@ impl Agent {
         check_rows_are_read(&running)?;
         let write = Command::WriteRows(facts.write(&rows, vni));
         running.upstream.propose(write).await?;
-        let written = || (NetworkFacts::of(&self::rows(&running), vni) == facts).then_some(());
+        let written = || (NetworkFacts::of(&lookup::rows(&running), vni) == facts).then_some(());
         let _seen = seen(&running, written).await;
         self.network(wanted)
     }
 
     pub(in crate::daemon) async fn remove_network(&self, wanted: String) -> Result<(), ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let managers = manager(&running)?;
         let network = find(&running, &wanted)?;
         let endpoints = count(&running, network.vni);
@@ -195,7 +215,7 @@ impl Agent {
     }
 
     pub(super) async fn prune_networks(&self, request: PruneRequest) -> Result<Pruned, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let now = crate::clock::now();
         let known = known(&running);
         let is_meant = |network: &&ClusterNetwork| {
@@ -233,76 +253,6 @@ impl Agent {
 
 /// How often the managers are asked to remove a network of which nodes return addresses meanwhile.
 const TRIES: u32 = 5;
-/// How long a manager that does not lead may take to get a change.
-const SEEN: std::time::Duration = std::time::Duration::from_secs(5);
-
-/// Waits until this node sees a change that it has made, because the next request builds on it. A manager that does not lead
-/// may get the change a moment later; `None` if it does not.
-pub(super) async fn seen<T>(running: &Node, look: impl Fn() -> Option<T>) -> Option<T> {
-    let begun = std::time::Instant::now();
-    loop {
-        let _later = running.pull_view().await;
-        let found = look();
-        if found.is_some() || begun.elapsed() > SEEN {
-            return found;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
-}
-
-/// The managers' part of this node, or why it has none.
-pub(super) fn manager(running: &Node) -> Result<Managers, ApiError> {
-    running.manager.managers().ok_or_else(|| not_open(running))
-}
-
-/// All networks on a manager; on other nodes those that the node may host.
-pub(super) fn known(running: &Node) -> BTreeMap<Vni, ClusterNetwork> {
-    let all = running.manager.managers().and_then(|managers| {
-        managers.with_log(|log| {
-            let networks = log?.networks().iter();
-            Some(
-                networks
-                    .map(|network| (network.vni, network.clone()))
-                    .collect(),
-            )
-        })
-    });
-    all.unwrap_or_else(|| running.view().networks.clone())
-}
-
-/// The rows that this node may read: as a manager all.
-pub(super) fn rows(running: &Node) -> Rows {
-    let all = running.manager.managers();
-    let all = all.and_then(|managers| managers.with_log(|log| Some(log?.rows().clone())));
-    all.unwrap_or_else(|| running.view().rows.clone())
-}
-
-/// A leader of the release before could not read a command that writes rows.
-pub(super) fn check_rows_are_read(running: &Node) -> Result<(), ApiError> {
-    let view = running.view();
-    let peers = view.peers.values();
-    log::check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
-        .map_err(|refusal| errors::propose(&ProposeRefused::Log(refusal.into())))
-}
-
-/// A network by name, or else by VNI.
-pub(super) fn find(running: &Node, wanted: &str) -> Result<ClusterNetwork, ApiError> {
-    let mut known = known(running);
-    let by_name = known
-        .values()
-        .find(|network| network.name.as_str() == wanted);
-    let vni = by_name.map(|network| network.vni).or_else(|| {
-        let vni = Vni::new(wanted.parse().ok()?).ok()?;
-        known.contains_key(&vni).then_some(vni)
-    });
-    vni.and_then(|vni| known.remove(&vni)).ok_or_else(|| {
-        ApiError::new(
-            Code::NotFound,
-            format!("network {wanted} does not exist"),
-            "run `overlay network ls` to list the networks",
-        )
-    })
-}
 
 /// Endpoints of a network on all nodes, as far as this one knows. Gateways go with their network.
 fn count(running: &Node, vni: Vni) -> u32 {
@@ -322,16 +272,6 @@ fn blocks(log: &Cluster, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
         }
     }
     blocks
-}
-
-/// The networks that this host reaches, and by what.
-pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
-    let host = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
-    let devices = links::all(&host)
-        .await
-        .map_err(|error| errors::host(&error))?;
-    let routes = routes::main_table(&host, &devices, |_| true).await;
-    routes.map_err(|error| errors::host(&error))
 }
 
 /// A subnet for a network that is to be made.
@@ -369,16 +309,5 @@ fn free_subnet(running: &Node, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> 
         gateway: None,
         ip_range: None,
         block_prefix: None,
-    })
-}
-
-/// A subnet that this host reaches elsewhere would be cut off from it.
-pub(super) fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<(), ApiError> {
-    subnet::clashes(&subnet, routes).map_err(|RouteClash { route, what, .. }| {
-        ApiError::new(
-            Code::Conflict,
-            format!("subnet {subnet} overlaps this host's route to {route} ({what})"),
-            "choose another subnet",
-        )
     })
 }

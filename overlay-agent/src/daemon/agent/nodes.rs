@@ -1,20 +1,15 @@
-//! The API's calls about nodes, tokens and the cluster's root.
+//! The API's calls about nodes.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use overlay_core::{
     cluster::{
         id::NodeId,
-        identity::{
-            Role,
-            authority::{Authority, Validity},
-            trust::MAX_ROOTS,
-        },
+        identity::Role,
         log::{
             command::Command,
             names::{Labels, SoftwareVersion},
             state::Cluster,
-            tokens::Token,
             view::ClusterView,
         },
     },
@@ -22,15 +17,15 @@ use overlay_core::{
 };
 
 use super::{
-    Agent, errors, host_addresses,
-    membership::{managers as addresses, now, rng, token_text},
-    networks::manager,
+    cluster::introduce_root,
+    errors, host_addresses,
+    manager_access::manager,
+    system::{now, rng},
     unheard,
 };
 use crate::{
     api::{
         ApiError, Code, Time,
-        cluster::{CaRotation, ConfirmedTime, JoinToken, RotateToken},
         node::{ManagerStatus, Node, NodeStatus, NodeUpdate, RemoveQuery, Removed},
     },
     daemon::{
@@ -39,20 +34,21 @@ use crate::{
     },
 };
 
-/// Lifetime of a token that expires.
-const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// Handles one API call about nodes.
+pub struct NodeApi {
+    pub(super) running: Arc<node::Node>,
+    /// In Kubernetes, nodes cannot be renamed.
+    pub(super) is_kubernetes: bool,
+}
 
-impl Agent {
+impl NodeApi {
     pub(super) fn nodes(&self) -> Result<Vec<Node>, ApiError> {
-        let running = self.running()?;
-        let mut nodes: Vec<Node> = Listing::new(&running).nodes().collect();
-        nodes.sort_by_key(|node| node.index);
-        Ok(nodes)
+        Ok(list(&self.running))
     }
 
     pub(super) fn node(&self, wanted: String) -> Result<Node, ApiError> {
-        let running = self.running()?;
-        find(&running, &wanted)
+        let running = &self.running;
+        find(running, &wanted)
     }
 
     pub(super) async fn update_node(
@@ -60,8 +56,8 @@ impl Agent {
         wanted: String,
         update: NodeUpdate,
     ) -> Result<Node, ApiError> {
-        let running = self.running()?;
-        let node = find(&running, &wanted)?;
+        let running = &self.running;
+        let node = find(running, &wanted)?;
         let id = node.id;
         let NodeUpdate {
             name,
@@ -73,7 +69,7 @@ impl Agent {
         } = update;
         let mut commands = Vec::new();
         if let Some(name) = name {
-            if self.options.join_policy.is_some() && name != node.name {
+            if self.is_kubernetes && name != node.name {
                 return Err(ApiError::new(
                     Code::Conflict,
                     format!(
@@ -116,7 +112,7 @@ impl Agent {
             running.upstream.propose(command).await?;
         }
         let _later = running.pull_view().await;
-        find(&running, &id.to_string())
+        find(running, &id.to_string())
     }
 
     pub(super) async fn remove_node(
@@ -124,13 +120,13 @@ impl Agent {
         wanted: String,
         RemoveQuery { force }: RemoveQuery,
     ) -> Result<Removed, ApiError> {
-        let running = self.running()?;
-        let node = find(&running, &wanted)?;
+        let running = &self.running;
+        let node = find(running, &wanted)?;
         let (now, mut rng) = (now()?, rng()?);
         let knows_ca_key = force
-            && manager(&running)?.with_log(|log| log.is_some_and(|log| log.knows_ca_key(&node.id)));
+            && manager(running)?.with_log(|log| log.is_some_and(|log| log.knows_ca_key(&node.id)));
         let command = if force {
-            let tokens = manager(&running)?
+            let tokens = manager(running)?
                 .with_log(|log| Some(log?.tokens().renewed(log?.now(now), &mut rng)));
             Command::Evict {
                 node: node.id,
@@ -146,7 +142,7 @@ impl Agent {
         };
         running.upstream.propose(command).await?;
         let no_joins_until = if knows_ca_key {
-            let changed = introduce_root(&running).await;
+            let changed = introduce_root(running).await;
             changed.map_err(|error| {
                 let message = format!(
                     "node {} was evicted, but it knows the root CA key and rotating the root CA \
@@ -166,136 +162,19 @@ impl Agent {
             no_joins_until,
         })
     }
-
-    pub(super) fn token(&self, role: Role) -> Result<JoinToken, ApiError> {
-        let running = self.running()?;
-        let managers = manager(&running)?;
-        let expires = managers.with_log(|log| log?.tokens().of(role).expires);
-        Ok(JoinToken {
-            role,
-            token: token_text(&running, role)?,
-            expires: expires.map(Time),
-            managers: addresses(&running.view()),
-        })
-    }
-
-    pub(super) async fn rotate_token(
-        &self,
-        role: Role,
-        request: RotateToken,
-    ) -> Result<JoinToken, ApiError> {
-        let running = self.running()?;
-        let (now, mut rng) = (now()?, rng()?);
-        let lifetime = request.expires_in_seconds.map(Duration::from_secs);
-        if lifetime.is_some_and(|lifetime| lifetime > LONGEST) {
-            return Err(ApiError::new(
-                Code::BadRequest,
-                "the lifetime of a join token cannot exceed 100 years",
-                "omit the lifetime to create a token that never expires",
-            ));
-        }
-        let token = Token::random(now, lifetime, &mut rng);
-        let hash = token.secret.clone();
-        running
-            .upstream
-            .propose(Command::RotateToken { role, token })
-            .await?;
-        // The leader has the token; this manager may get it a moment later.
-        let managers = manager(&running)?;
-        let mut changes = managers.changes();
-        let seen = async {
-            while managers.with_log(|log| Some(log?.tokens().of(role).secret != hash))
-                != Some(false)
-            {
-                if changes.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
-        let _late = tokio::time::timeout(Duration::from_secs(5), seen).await;
-        self.token(role)
-    }
-
-    /// Moves the log to the time of this host's clock, which the operator has looked at.
-    pub(super) async fn confirm_time(&self) -> Result<ConfirmedTime, ApiError> {
-        let running = self.running()?;
-        let managers = manager(&running)?;
-        if let Some((leader, at)) = managers.leader().filter(|_| !managers.is_leader()) {
-            let view = running.view();
-            let name = view.peers.get(&leader).map(|peer| peer.name.to_string());
-            return Err(ApiError::new(
-                Code::Conflict,
-                "only the leader can confirm the cluster time, and this manager is not the leader",
-                format!(
-                    "run the command on {} at {}",
-                    name.unwrap_or_default(),
-                    at.ip()
-                ),
-            ));
-        }
-        let time = |log: Option<&Cluster>| log.map(Cluster::time);
-        let none = || ApiError::unavailable("this manager has not received the cluster state yet");
-        let before = managers.with_log(time).ok_or_else(none)?;
-        running.upstream.propose(Command::ConfirmTime).await?;
-        let now = managers.with_log(time).ok_or_else(none)?;
-        Ok(ConfirmedTime {
-            time: Time(now),
-            before: Time(before),
-        })
-    }
-
-    /// Begins a change of the cluster's root. The leader promotes the new root once every node
-    /// trusts it, and retires the old one once every certificate is issued by the new one.
-    pub(super) async fn rotate_ca(&self) -> Result<CaRotation, ApiError> {
-        let root = introduce_root(&*self.running()?).await?;
-        Ok(CaRotation {
-            root,
-            old_until: None,
-        })
-    }
 }
 
-/// Makes a root that all nodes are to trust, and returns its digest.
-pub(super) async fn introduce_root(running: &node::Node) -> Result<String, ApiError> {
-    let managers = manager(running)?;
-    let (clock, mut rng) = (now()?, rng()?);
-    // Only so many are trusted at a time.
-    let oldest = managers.with_log(|log| {
-        let log = log.filter(|log| log.trust().roots().len() >= MAX_ROOTS)?;
-        Some((log.trust().issuer().digest(), log.oldest_spare_root()?))
-    });
-    if let Some((expected, root)) = oldest {
-        let force = false;
-        let retire = Command::RetireRoot {
-            expected,
-            root,
-            force,
-        };
-        running.upstream.propose(retire).await?;
-    }
-    let made = managers.with_log(|log| {
-        let log = log?;
-        let now = log.now(clock);
-        let authority = Authority::generate(log.id(), &Validity::default(), now, &mut rng);
-        Some((log.trust().issuer().digest(), authority))
-    });
-    let (expected, authority) = made.ok_or_else(|| {
-        ApiError::unavailable("this manager has not received the cluster state yet")
-    })?;
-    let authority = authority.map_err(|error| errors::host(&error))?;
-    let root = authority.root().digest().to_string();
-    let command = Command::IntroduceRoot {
-        expected,
-        authority: Box::new(authority),
-    };
-    running.upstream.propose(command).await?;
-    Ok(root)
+/// All nodes, ordered by index.
+pub(super) fn list(running: &node::Node) -> Vec<Node> {
+    let mut nodes: Vec<Node> = Listing::new(running).nodes().collect();
+    nodes.sort_by_key(|node| node.index);
+    nodes
 }
 
 /// The sources of a listing of nodes.
 struct Listing<'a> {
     running: &'a node::Node,
-    view: std::sync::Arc<ClusterView>,
+    view: Arc<ClusterView>,
     gossip: GossipStatus,
     managers: Option<RaftStatus>,
 }

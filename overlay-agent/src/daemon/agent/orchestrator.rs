@@ -1,6 +1,10 @@
 //! What Kubernetes needs of the agent beside the calls of the API.
 
-use std::time::{Duration, Instant};
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use overlay_core::{
     cluster::{
@@ -11,7 +15,15 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 
-use super::{Agent, HostState, endpoints::network_name, errors, networks::manager};
+use super::{
+    current_node::{CurrentNode, HostState},
+    errors,
+    gateways::Gateways,
+    lookup::network_name,
+    manager_access::manager,
+    nodes::NodeApi,
+    problems::ReportedProblems,
+};
 use crate::{
     api::{ApiError, node::RemoveQuery},
     daemon::managers::status::ManagerPlace,
@@ -38,9 +50,17 @@ pub enum Standing {
     Stopped,
 }
 
-impl Agent {
+/// The Kubernetes controller's access to the agent, in addition to the API.
+pub struct KubernetesHandle {
+    pub(super) current: Arc<CurrentNode>,
+    pub(super) gateways: Arc<Gateways>,
+    pub(super) state_directory: PathBuf,
+    pub(in crate::daemon) problems: Arc<ReportedProblems>,
+}
+
+impl KubernetesHandle {
     pub(in crate::daemon) fn standing(&self) -> Standing {
-        let running = match self.state() {
+        let running = match self.current.state() {
             HostState::None => return Standing::Outside,
             HostState::Node(running) if running.is_put_out() => return Standing::PutOut,
             HostState::Node(running) => running,
@@ -64,30 +84,43 @@ impl Agent {
     /// Evicts all `nodes` and rotates the keys once afterwards. Returns the first error; the other nodes are still
     /// evicted.
     pub(in crate::daemon) async fn evict_all(&self, nodes: &[NodeId]) -> Result<(), ApiError> {
-        let managers = manager(&*self.running()?)?;
+        let managers = manager(&*self.current.running()?)?;
         let mut deferred = Some(managers.defer_rotation().await);
         let started = Instant::now();
         let mut result = Ok(());
         for node in nodes {
-            let evicted = self.remove_node(node.to_string(), RemoveQuery { force: true });
-            result = result.and(evicted.await.map(drop));
+            result = result.and(self.evict(node).await);
             deferred.take_if(|_| started.elapsed() > MAX_ROTATION_DELAY);
         }
         result
     }
 
+    async fn evict(&self, node: &NodeId) -> Result<(), ApiError> {
+        let nodes = NodeApi {
+            running: self.current.running()?,
+            is_kubernetes: true,
+        };
+        let evicted = nodes.remove_node(node.to_string(), RemoveQuery { force: true });
+        evicted.await.map(drop)
+    }
+
     /// The index of this node, if its managers do not answer.
     pub(in crate::daemon) fn abandoned(&self) -> Option<PeerIndex> {
-        let view = self.running().ok().filter(|it| it.is_abandoned())?.view();
+        let view = self
+            .current
+            .running()
+            .ok()
+            .filter(|it| it.is_abandoned())?
+            .view();
         Some(view.peers.get(&view.node)?.index)
     }
 
     pub(in crate::daemon) fn orchestrate(&self, wanted: &Orchestration) {
-        if let Ok(running) = self.running()
+        if let Ok(running) = self.current.running()
             && running.look(|member| member.orchestration() != Some(wanted))
         {
             running.with(|member, now, rng| member.orchestrate(wanted.clone(), now, rng));
-            let state = &self.options.directories.state;
+            let state = &self.state_directory;
             if let Err(error) = service_subnets::write(state, &wanted.passage) {
                 tracing::warn!(%error, "cannot store the Service CIDRs for the next boot");
             }
@@ -96,15 +129,17 @@ impl Agent {
 
     /// The gateway rules for Kubernetes that are in force, if any.
     pub(in crate::daemon) fn passage(&self) -> Option<Passage> {
-        let running = self.running().ok()?;
+        let running = self.current.running().ok()?;
         running.look(|member| Some(member.orchestration()?.passage.clone()))
     }
 
     /// Makes this host a part of a network for good, with addresses in reserve, unless it is.
     pub(in crate::daemon) async fn keep_gateway(&self, vni: Vni) -> Result<(), ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         if running.look(|member| member.endpoints().kept_for_gateway(vni).next().is_none()) {
-            self.attach_host(network_name(&running, vni)).await?;
+            self.gateways
+                .attach_host(network_name(&running, vni))
+                .await?;
             let _later = running.lease_ahead().await;
         }
         Ok(())
@@ -112,7 +147,11 @@ impl Agent {
 
     /// The names of this host's endpoints in a network, each with its labels.
     pub(in crate::daemon) fn labels_in(&self, vni: Vni) -> Vec<(String, Labels)> {
-        let all = self.running().map(|it| it.endpoints()).unwrap_or_default();
+        let all = self
+            .current
+            .running()
+            .map(|it| it.endpoints())
+            .unwrap_or_default();
         let within = all.into_iter().filter(|it| it.vni == vni);
         within.map(|it| (it.name, it.labels)).collect()
     }
@@ -123,7 +162,7 @@ impl Agent {
         endpoint: &str,
         labels: Labels,
     ) -> Result<(), ApiError> {
-        let relabelled = self.running()?.relabel(vni, endpoint, labels).await;
+        let relabelled = self.current.running()?.relabel(vni, endpoint, labels).await;
         relabelled.map_err(|error| errors::host(&error))
     }
 }

@@ -1,6 +1,6 @@
 //! The API's calls about the data path to other nodes.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use overlay_core::{
     cluster::id::NodeId,
@@ -9,7 +9,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use super::{Agent, nodes::find};
+use super::nodes::find;
 use crate::{
     api::{
         ApiError, Code,
@@ -44,10 +44,15 @@ pub(super) fn micros(latency: std::time::Duration) -> Option<u64> {
     u64::try_from(latency.as_micros()).ok()
 }
 
-impl Agent {
+/// Handles one API call about the data path to another node.
+pub struct PathApi {
+    pub(super) running: Arc<node::Node>,
+}
+
+impl PathApi {
     pub(super) async fn ping(&self, wanted: String) -> Result<Ping, ApiError> {
-        let running = self.running()?;
-        let node = find(&running, &wanted)?;
+        let running = &self.running;
+        let node = find(running, &wanted)?;
         let kinds = running.look(|member| member.shares(&node.id));
         let refused = |message, remedy| {
             Err(ApiError::new(
@@ -71,7 +76,7 @@ impl Agent {
         let pinged = running.ping(node.index, &kinds).await;
         let paths = kinds.into_iter().map(|kind| {
             let found = pinged.iter().find(|pinged| pinged.kind == kind);
-            pinged_path(&running, &node, kind, found)
+            pinged_path(running, &node, kind, found)
         });
         Ok(Ping {
             node: node.name.clone(),

@@ -1,5 +1,7 @@
 //! The API's calls about services.
 
+use std::sync::Arc;
+
 use overlay_core::{
     cluster::{
         control::member::ProposeRefused,
@@ -17,8 +19,11 @@ use overlay_ebpf::abi::DropReason;
 use overlay_protocols::docker::is_unnamed;
 
 use super::{
-    Agent, Node, errors,
-    networks::{check_rows_are_read, find, known, manager, rows, seen},
+    current_node::CurrentNode,
+    docker_range::check_beside_engine,
+    errors,
+    lookup::{check_rows_are_read, find, known, rows, seen},
+    manager_access::manager,
 };
 use crate::{
     api::{
@@ -26,15 +31,29 @@ use crate::{
         service::{Service, ServiceCreate, ServiceUpdate},
         status::{Drop, Problem, Severity},
     },
-    daemon::{docker::check_beside_engine, node::Counted},
+    daemon::node::{Counted, Node},
 };
 
 /// How often an address is chosen, while nodes lease and other managers choose at the same time.
 const TRIES: u32 = 8;
 
-impl Agent {
+/// Handles the API's calls about services.
+pub struct ServiceApi {
+    current: Arc<CurrentNode>,
+    /// Held while the address of a service is chosen, so that the next request chooses another.
+    choosing_address: tokio::sync::Mutex<()>,
+}
+
+impl ServiceApi {
+    pub(super) fn new(current: Arc<CurrentNode>) -> Self {
+        Self {
+            current,
+            choosing_address: tokio::sync::Mutex::default(),
+        }
+    }
+
     pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let counted = running.count_connections();
         let mut all = running.services(&counted.map_err(|error| errors::host(&error))?, |_| true);
         // A manager also knows those of networks that it may not host.
@@ -49,13 +68,13 @@ impl Agent {
     }
 
     pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let (network, service) = named(&running, &rows(&running), &network, &name)?;
         describe(&running, &network, &service)
     }
 
     pub(super) async fn create_service(&self, request: ServiceCreate) -> Result<Service, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let managers = manager(&running)?;
         let network = find(&running, &request.network)?;
         for address in &request.addresses {
@@ -122,7 +141,8 @@ impl Agent {
             .get(MADE_WITH)
             .filter(|_| !is_unnamed(network));
         for name in names.into_iter().flat_map(|names| names.split(',')) {
-            if ClusterService::named(&rows(&*self.running()?), network.vni, name).is_some() {
+            if ClusterService::named(&rows(&*self.current.running()?), network.vni, name).is_some()
+            {
                 continue;
             }
             let request = ServiceCreate {
@@ -147,7 +167,7 @@ impl Agent {
         name: String,
         update: ServiceUpdate,
     ) -> Result<Service, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         manager(&running)?;
         let rows = rows(&running);
         let (network, mut service) = named(&running, &rows, &network, &name)?;
@@ -169,7 +189,7 @@ impl Agent {
         network: String,
         name: String,
     ) -> Result<(), ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         manager(&running)?;
         let rows = rows(&running);
         let (_, service) = named(&running, &rows, &network, &name)?;

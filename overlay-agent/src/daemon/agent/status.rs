@@ -2,7 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::PoisonError,
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
     time::Instant,
 };
 
@@ -18,7 +19,17 @@ use overlay_core::{
 use overlay_ebpf::abi::{DropReason, Vni};
 use tokio::sync::broadcast;
 
-use super::{Agent, HostState, errors, keys::name, nodes::by_gossip, paths, services, unheard};
+use super::{
+    current_node::{CurrentNode, HostState},
+    drop_history::DropHistory,
+    endpoint_listing::endpoints_of,
+    errors,
+    keys::name,
+    nodes::by_gossip,
+    paths,
+    problems::ReportedProblems,
+    services, unheard,
+};
 use crate::{
     api::{
         ApiError, Time,
@@ -44,12 +55,34 @@ use crate::{
 /// Packets that were dropped, by reason, and the problems in reading the counters.
 pub(super) type Counted = (Vec<Drop>, Vec<Problem>);
 
-impl Agent {
+/// Assembles the status of this host.
+pub struct StatusReporter {
+    current: Arc<CurrentNode>,
+    problems: Arc<ReportedProblems>,
+    /// The directory of the pinned BPF maps.
+    pins: PathBuf,
+    drop_history: Mutex<DropHistory>,
+}
+
+impl StatusReporter {
+    pub(super) fn new(
+        current: Arc<CurrentNode>,
+        problems: Arc<ReportedProblems>,
+        pins: PathBuf,
+    ) -> Self {
+        Self {
+            current,
+            problems,
+            pins,
+            drop_history: Mutex::default(),
+        }
+    }
+
     pub(super) fn version(&self) -> Result<Version, ApiError> {
         Ok(Version::of_this_process())
     }
 
-    pub(super) async fn status(&self) -> Result<Status, ApiError> {
+    pub(in crate::daemon) async fn status(&self) -> Result<Status, ApiError> {
         let mut status = self.status_beside(kernel_drops().await).await;
         if let Some(vxlan) = &mut status.vxlan {
             vxlan.shared_with = shared_port::others(vxlan.port).await.unwrap_or_default();
@@ -68,7 +101,7 @@ impl Agent {
         drops.extend(kernel.0);
         drops.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
         problems.extend(kernel.1);
-        problems.extend(self.reported());
+        problems.extend(self.problems.reported());
         let mut status = Status {
             version: env!("CARGO_PKG_VERSION").into(),
             state: State::NoCluster,
@@ -84,7 +117,7 @@ impl Agent {
             drops,
             problems: Vec::new(),
         };
-        let running = match self.state() {
+        let running = match self.current.state() {
             HostState::None | HostState::Stopped => {
                 status.problems = problems;
                 return status;
@@ -139,7 +172,7 @@ impl Agent {
             local: running.endpoints().len(),
             remote: running.look(|member| member.accepted_endpoints().len()),
         };
-        status.published = self.endpoints_of(&running, None, false);
+        status.published = endpoints_of(&running, None, false);
         status
             .published
             .retain(|endpoint| !endpoint.published.is_empty());
@@ -149,8 +182,7 @@ impl Agent {
             shared_with: Vec::new(),
         });
         self.troubles(&running, &node, &mut problems);
-        let of_containers = self.of_containers.lock();
-        problems.extend_from_slice(&of_containers.unwrap_or_else(PoisonError::into_inner));
+        problems.extend(self.problems.container_problems());
         status.problems = problems;
         status
     }
@@ -176,7 +208,7 @@ impl Agent {
 
     async fn program_drops(&self) -> Counted {
         let mut problems = Vec::new();
-        let pins = self.options.directories.pins.clone();
+        let pins = self.pins.clone();
         let read = tokio::task::spawn_blocking(move || match Pinned::open(&pins)? {
             Some(pinned) => pinned.drops(),
             None => Ok(BTreeMap::new()),
@@ -202,12 +234,10 @@ impl Agent {
     }
 
     pub(super) fn peers(&self) -> Result<Vec<Peer>, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let status = running.status();
         let view = running.view();
-        let Some(pinned) =
-            Pinned::open(&self.options.directories.pins).map_err(|error| errors::host(&error))?
-        else {
+        let Some(pinned) = Pinned::open(&self.pins).map_err(|error| errors::host(&error))? else {
             return Ok(Vec::new());
         };
         let maps = pinned
@@ -245,6 +275,36 @@ impl Agent {
             })
         });
         Ok(peers.flatten().collect())
+    }
+
+    /// The events that the agent has kept, and with `follow` also those that come.
+    pub(super) fn events(
+        &self,
+        query: EventQuery,
+    ) -> Result<impl Stream<Item = Event> + Send + 'static, ApiError> {
+        let running = self.current.running()?;
+        let (kept, receiver) = running.events.follow();
+        let after = query.after.unwrap_or(0);
+        let last = kept.last().map_or(0, |event| event.number);
+        let before =
+            stream::iter(kept).filter(move |event| std::future::ready(event.number > after));
+        let coming = stream::unfold(receiver, |mut receiver| async move {
+            loop {
+                match receiver.recv().await {
+                    Ok(event) => return Some((event, receiver)),
+                    // The number of the next event shows how many are missing.
+                    Err(broadcast::error::RecvError::Lagged(_)) => {}
+                    Err(broadcast::error::RecvError::Closed) => return None,
+                }
+            }
+        })
+        .filter(move |event| std::future::ready(event.number > after.max(last)));
+        let coming = if query.follow {
+            coming.left_stream()
+        } else {
+            stream::empty().right_stream()
+        };
+        Ok(before.chain(coming).map(super::event::to_api))
     }
 }
 
@@ -301,9 +361,7 @@ fn closed(peer: &PeerStatus) -> Option<String> {
 }
 
 /// The messages of gossip that were refused since the agent's start: how many, the reason, and what it means.
-pub(super) fn refusals(
-    gossip: &node::status::GossipStatus,
-) -> [(u64, &'static str, &'static str); 8] {
+pub fn refusals(gossip: &node::status::GossipStatus) -> [(u64, &'static str, &'static str); 8] {
     // A datagram that was not sent was not refused.
     let Counters {
         sent: _,
@@ -497,35 +555,6 @@ fn device_name(index: u32) -> Option<String> {
 
     let any = socket(AddressFamily::UNIX, SocketType::DGRAM, None).ok()?;
     index_to_name(any, index).ok()
-}
-
-/// The events that the agent has kept, and with `follow` also those that come.
-pub(super) fn events(
-    agent: &Agent,
-    query: EventQuery,
-) -> Result<impl Stream<Item = Event> + Send + 'static, ApiError> {
-    let running = agent.running()?;
-    let (kept, receiver) = running.events.follow();
-    let after = query.after.unwrap_or(0);
-    let last = kept.last().map_or(0, |event| event.number);
-    let before = stream::iter(kept).filter(move |event| std::future::ready(event.number > after));
-    let coming = stream::unfold(receiver, |mut receiver| async move {
-        loop {
-            match receiver.recv().await {
-                Ok(event) => return Some((event, receiver)),
-                // The number of the next event shows how many are missing.
-                Err(broadcast::error::RecvError::Lagged(_)) => {}
-                Err(broadcast::error::RecvError::Closed) => return None,
-            }
-        }
-    })
-    .filter(move |event| std::future::ready(event.number > after.max(last)));
-    let coming = if query.follow {
-        coming.left_stream()
-    } else {
-        stream::empty().right_stream()
-    };
-    Ok(before.chain(coming).map(super::event::to_api))
 }
 
 #[cfg(test)]

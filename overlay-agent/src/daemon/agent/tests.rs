@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use overlay_core::cluster::DEFAULT_PORT;
+use overlay_core::{cluster::DEFAULT_PORT, key::rotation, node::plan::HostSettings};
 
 use super::*;
 use crate::{
@@ -11,6 +11,7 @@ use crate::{
         ApiLimits,
         testing::{calls_for, calls_refused_with, serve},
     },
+    kernel::host::Directories,
 };
 
 #[tokio::test(flavor = "multi_thread")]

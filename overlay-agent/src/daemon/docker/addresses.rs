@@ -18,11 +18,13 @@ use super::{
     Driver,
     networks::{NAMED, SOON},
     protocol::{PoolId, ReleaseAddress, RequestAddress, RequestPool, answer, is_unnamed},
-    translate::check_beside_engine,
 };
-use crate::api::{
-    ApiError, Code,
-    address::{IpFamily, ReserveRequest},
+use crate::{
+    api::{
+        ApiError, Code,
+        address::{IpFamily, ReserveRequest},
+    },
+    daemon::agent::check_beside_engine,
 };
 
 /// For whom the addresses are kept.
@@ -201,7 +203,7 @@ impl Driver {
             }
         }
         let reserve = |address| {
-            self.agent.keep_address(ReserveRequest {
+            self.agent.addresses.keep_address(ReserveRequest {
                 network: network.name.to_string(),
                 address,
                 family: Some(match pool {
@@ -245,7 +247,12 @@ impl Driver {
             }
             let name = network.name.to_string();
             self.released.unname(vni, address);
-            match self.agent.end_reservation(name, address.to_string()).await {
+            match self
+                .agent
+                .addresses
+                .end_reservation(name, address.to_string())
+                .await
+            {
                 // A gateway, or an address that was never given.
                 Err(error) if error.code == Code::NotFound => {}
                 done => {

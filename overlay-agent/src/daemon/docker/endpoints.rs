@@ -28,7 +28,7 @@ use super::{
 use crate::{
     api::{ApiError, Code},
     daemon::{
-        agent::{Agent, EngineRequest},
+        agent::{DockerHandle, EngineRequest},
         node::provisional_name,
     },
     state::engine::KeptEndpoint,
@@ -206,7 +206,7 @@ impl Driver {
                 // The container exited before the agent found its interface.
                 return;
             }
-            while !Agent::is_taken(&endpoint) && begun.elapsed() < START {
+            while !DockerHandle::is_taken(&endpoint) && begun.elapsed() < START {
                 sleep(pause).await;
                 // Containers that start together take long, and each look takes time from them.
                 pause = (pause * 5 / 4).min(LONGEST_LOOK);
@@ -403,7 +403,12 @@ impl Driver {
                 // After a reboot another container may have the name.
                 return Ok(());
             }
-            match self.agent.detach_for_engine(known.vni, &known.name).await {
+            match self
+                .agent
+                .endpoints
+                .detach_for_engine(known.vni, &known.name)
+                .await
+            {
                 Ok(()) => break,
                 Err(error) if tries == TRIES => return Err(error),
                 Err(error) => {

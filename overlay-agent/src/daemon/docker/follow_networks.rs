@@ -42,7 +42,7 @@ impl Driver {
             Ok(engine) => engine,
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
-                self.agent.report_containers(Vec::new());
+                self.agent.problems.report_containers(Vec::new());
                 return LOOK;
             }
         };
@@ -53,7 +53,11 @@ impl Driver {
                 problems.extend(self.follow_network(network, &networks, &engine).await);
             } else if Time(network.created).age(crate::clock::now()) > UNNAMED {
                 // Workers can't, and managers do it once.
-                let _removed = self.agent.remove_network(network.name.to_string()).await;
+                let _removed = self
+                    .agent
+                    .networks
+                    .remove_network(network.name.to_string())
+                    .await;
             } else {
                 match self.name_network(network, &networks, &engine).await {
                     Ok(true) => {}
@@ -83,7 +87,7 @@ impl Driver {
         self.remove_gone().await;
         problems.extend_from_slice(&self.down());
         problems.extend_from_slice(&self.cut_off());
-        self.agent.report_containers(problems);
+        self.agent.problems.report_containers(problems);
         next
     }
 
@@ -158,7 +162,11 @@ impl Driver {
         if networks.values().any(|other| other.name.as_str() == name) {
             // Docker's network stays, and is none of the cluster: its containers don't start. In the cluster's network they might
             // send in clear what somebody wants encrypted.
-            let _absent = self.agent.remove_network(unnamed.name.to_string()).await;
+            let _absent = self
+                .agent
+                .networks
+                .remove_network(unnamed.name.to_string())
+                .await;
             let _forgotten = self.known.forget_network(id).await;
             return Err(taken(name, "created by `docker network create`"));
         }
@@ -171,7 +179,11 @@ impl Driver {
             Err(error) => {
                 // Docker's network stays here, too, and the status names it.
                 tracing::warn!(network = %name, %error, "failed to add a Docker network to the cluster");
-                let _absent = self.agent.remove_network(unnamed.name.to_string()).await;
+                let _absent = self
+                    .agent
+                    .networks
+                    .remove_network(unnamed.name.to_string())
+                    .await;
                 let _forgotten = self.known.forget_network(id).await;
                 Ok(true)
             }
@@ -187,12 +199,17 @@ impl Driver {
         let mut request = named(unnamed, known, &self.agent.node_id()?)?;
         let mut tries = 0;
         loop {
-            let removed = match self.agent.remove_network(unnamed.name.to_string()).await {
+            let removed = match self
+                .agent
+                .networks
+                .remove_network(unnamed.name.to_string())
+                .await
+            {
                 Err(error) if error.code != Code::NotFound => Err(error),
                 _ => Ok(()),
             };
             let made = match removed {
-                Ok(()) => self.agent.create_network(request.clone()).await,
+                Ok(()) => self.agent.networks.create_network(request.clone()).await,
                 Err(error) => Err(error),
             };
             match made {
@@ -205,7 +222,7 @@ impl Driver {
                         is_same(known, network) && network.encrypted == unnamed.encrypted
                     });
                     if let Some(made) = same.next() {
-                        self.agent.create_services_of(made).await?;
+                        self.agent.services.create_services_of(made).await?;
                         return Ok(made.vni);
                     }
                     request.vni = None;
@@ -223,7 +240,7 @@ impl Driver {
     async fn keep_from_containers(&self, known: &EngineNetwork) {
         let others = known.ipam.config.iter().flat_map(|config| &config.others);
         for (name, address) in others {
-            let kept = self.agent.keep_address(ReserveRequest {
+            let kept = self.agent.addresses.keep_address(ReserveRequest {
                 network: known.name.clone(),
                 address: Some(*address),
                 family: None,

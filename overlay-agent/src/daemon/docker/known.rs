@@ -11,7 +11,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::protocol::EngineId;
 use crate::{
-    daemon::agent::Agent,
+    daemon::agent::DockerHandle,
     state::{
         StateError,
         engine::{self, KeptEndpoint, KeptNetwork},
@@ -20,7 +20,7 @@ use crate::{
 
 /// Networks and endpoints of the engine, by its identifiers. Those of a cluster that this host has left mean nothing.
 pub struct Known {
-    agent: Arc<Agent>,
+    agent: Arc<DockerHandle>,
     networks: Kept<KeptNetwork>,
     endpoints: Kept<KeptEndpoint>,
     naming: [tokio::sync::Mutex<()>; 64],
@@ -111,7 +111,7 @@ where
 }
 
 impl Known {
-    pub fn read(agent: &Arc<Agent>) -> Self {
+    pub fn read(agent: &Arc<DockerHandle>) -> Self {
         let state = &agent.directories().state;
         Self {
             networks: Kept::read(state.join(engine::NETWORKS)),

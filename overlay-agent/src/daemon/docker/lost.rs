@@ -60,7 +60,7 @@ pub async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
                 (membership, all_run) = (now, false);
                 pauses = FIRST.into_iter();
             }
-            match driver.agent.takes_endpoints() {
+            match driver.agent.current.takes_endpoints() {
                 false => all_run = false,
                 true if !all_run => all_run = driver.start_containers().await,
                 true => {}
@@ -198,7 +198,7 @@ impl Driver {
                 tracing::warn!(%endpoint, %error, "failed to remove the endpoint of a deleted container");
             }
         }
-        for kept in self.agent.reservations().unwrap_or_default() {
+        for kept in self.agent.addresses.reservations().unwrap_or_default() {
             let address = (kept.vni, kept.address);
             if kept.owner != OWNER || known_addresses.contains(&address) {
                 continue;
@@ -208,6 +208,7 @@ impl Driver {
                 tracing::info!(address = %kept.address, network = %kept.network, "releasing an address that no Docker container uses");
                 let ended = self
                     .agent
+                    .addresses
                     .end_reservation(kept.network, kept.address.to_string());
                 if let Err(error) = ended.await {
                     tracing::warn!(%error, "failed to release the address");

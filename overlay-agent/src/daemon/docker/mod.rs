@@ -42,7 +42,6 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub use self::translate::check_beside_engine;
 use self::{
     addresses::Released,
     engine::Engine,
@@ -50,7 +49,7 @@ use self::{
     protocol::{Call, ReleaseAddress, answer},
 };
 use super::{
-    agent::{Agent, Networks, Views},
+    agent::{DockerHandle, Networks, Views},
     config,
 };
 use crate::api::{ApiError, Code, status::Problem};
@@ -74,7 +73,7 @@ pub enum Scope {
 
 /// The driver behind a socket.
 pub struct Driver {
-    agent: Arc<Agent>,
+    agent: Arc<DockerHandle>,
     engine: Engine,
     known: Arc<Known>,
     scope: Scope,
@@ -187,7 +186,7 @@ pub struct Docker {
 
 impl Docker {
     /// Waits for an engine on this host, and then serves it. Without the driver an engine that asks hears why.
-    pub fn start(agent: &Arc<Agent>, config: &config::Docker) -> Self {
+    pub fn start(agent: &Arc<DockerHandle>, config: &config::Docker) -> Self {
         let (stop, stopped) = watch::channel(false);
         let known = Arc::new(Known::read(agent));
         let (wake, released) = (Arc::<Notify>::default(), Arc::<Released>::default());

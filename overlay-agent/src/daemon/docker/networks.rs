@@ -52,6 +52,7 @@ impl Driver {
                     ));
                 }
                 self.agent
+                    .networks
                     .create_network(wanted.unnamed(self.scope)?)
                     .await?
                     .vni
@@ -71,13 +72,22 @@ impl Driver {
         if let Some(network) = vni.and_then(|vni| networks.get(&vni)) {
             self.removed().insert(network.vni, Instant::now());
             if is_unnamed(network) {
-                match self.agent.remove_network(network.name.to_string()).await {
+                match self
+                    .agent
+                    .networks
+                    .remove_network(network.name.to_string())
+                    .await
+                {
                     // It gets its name at this moment, and stays.
                     Err(error) if matches!(error.code, Code::NotFound | Code::Conflict) => {}
                     removed => removed?,
                 }
             } else if is_of_project(network, &self.agent.node_id()?)
-                && let Err(error) = self.agent.remove_network(network.name.to_string()).await
+                && let Err(error) = self
+                    .agent
+                    .networks
+                    .remove_network(network.name.to_string())
+                    .await
             {
                 tracing::debug!(network = %network.name, %error, "did not remove the cluster network of a Docker Compose project");
             }
@@ -94,7 +104,12 @@ impl Driver {
             let Some(network) = networks.get(&vni) else {
                 break;
             };
-            match self.agent.remove_network(network.name.to_string()).await {
+            match self
+                .agent
+                .networks
+                .remove_network(network.name.to_string())
+                .await
+            {
                 Ok(()) => break,
                 Err(_) if begun.elapsed() < ENDING => tokio::time::sleep(SOON * 50).await,
                 Err(error) => {

@@ -1,9 +1,6 @@
 //! From networks of an engine to networks of the cluster, and back, without I/O.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use overlay_core::{
@@ -22,17 +19,17 @@ use super::{
     engine::EngineNetwork,
     protocol::{ADDRESS_SPACE, CreateNetwork, EngineId, PoolData, UNNAMED},
 };
-use crate::api::{
-    ApiError, Code,
-    network::{NetworkCreate, SubnetSpec},
-    network_options::NetworkOptions,
+use crate::{
+    api::{
+        ApiError, Code,
+        network::{NetworkCreate, SubnetSpec},
+        network_options::NetworkOptions,
+    },
+    daemon::agent::SHARED,
 };
 
 /// Label of a network that a swarm made: engines make it by themselves where they need it.
 const SWARM: &str = "overlay.swarm";
-/// Label of a network whose first addresses the engine that made it gives by itself: the node of that engine, or of release
-/// 0.3 `true`.
-const SHARED: &str = "overlay.engine-addresses";
 /// Label that Docker compose gives to the networks of a project.
 const PROJECT: &str = "com.docker.compose.project";
 /// Option of networks that the driver has the engine create: the network of the cluster that it stands for.
@@ -284,27 +281,6 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
         "Options": options,
         "Labels": labels,
     })
-}
-
-/// Refuses an address that the engine which made the network gives by itself: it asks nobody whether somebody has it.
-pub fn check_beside_engine(network: &ClusterNetwork, address: IpAddr) -> Result<(), ApiError> {
-    let mut subnets = network.subnets.values();
-    let subnet = subnets.find(|subnet| subnet.net().contains(&address));
-    match subnet {
-        Some(subnet)
-            if network.labels.get(SHARED).is_some() && !subnet.range().contains(&address) =>
-        {
-            Err(ApiError::new(
-                Code::Conflict,
-                format!(
-                    "address {address} is reserved for the Docker daemon on the host where \
-                     `docker network create` ran"
-                ),
-                format!("choose an address in {}", subnet.range()),
-            ))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Labels that people gave.

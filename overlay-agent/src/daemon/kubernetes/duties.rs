@@ -36,7 +36,7 @@ impl Door {
             } = self.agent.standing()
             else {
                 invited = None;
-                self.agent.report("duties", None);
+                self.agent.problems.report("duties", None);
                 sleep(LOOK).await;
                 continue;
             };

@@ -41,7 +41,7 @@ use tokio::{
 
 use self::{admission::Admission, manager_client::ManagerToken, mirror::Mirror, objects::OwnNode};
 use super::{
-    agent::{Agent, AgentBackend},
+    agent::{Agent, AgentBackend, KubernetesHandle},
     api::Backend as _,
     config::Config,
     integration::{Controller, HelperPod, Integration},
@@ -62,7 +62,7 @@ const ANSWER: Duration = Duration::from_secs(30);
 
 /// What all parts share.
 struct Door {
-    agent: Arc<Agent>,
+    agent: KubernetesHandle,
     api: AgentBackend,
     /// Uses the agents' token, which is read-only.
     client: Client,
@@ -101,7 +101,7 @@ fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> Join
                     &format!("{error:#}"),
                     "check the settings in overlay.yaml",
                 );
-                agent.report("kubernetes", Some(problem));
+                agent.problems.report("kubernetes", Some(problem));
             }
         }
     };
@@ -129,7 +129,7 @@ impl Door {
             admission,
             settings: config.kubernetes,
             socket: config.api.socket.to_path_buf(),
-            agent,
+            agent: agent.kubernetes_handle(),
             client,
             node,
         })
@@ -173,7 +173,7 @@ impl Door {
                 &format_args!("{error:#}"),
             ),
         });
-        self.agent.report(what, problem);
+        self.agent.problems.report(what, problem);
     }
 
     async fn name_policies(&self) {

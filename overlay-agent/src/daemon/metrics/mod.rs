@@ -3,13 +3,15 @@
 //! | part | does |
 //! |---|---|
 //! | [`families`] | names every metric |
-//! | [`readings`] | plain values of one moment; the agent reads them |
+//! | [`readings`] | plain values of one moment |
+//! | [`collector`] | reads those values from the agent and the kernel |
 //! | [`totals`] | keeps totals from going down |
 //! | [`merge`] | makes one row of too many peers |
 //! | [`samples`] | says which value belongs to which metric |
 //! | [`exposition`], [`TextFormat`] | write them as the scraper wants |
 //! | [`server`] | answers over HTTP |
 
+mod collector;
 pub mod exposition;
 pub mod families;
 pub mod merge;
@@ -28,46 +30,32 @@ use overlay_core::diagnostic::ProblemCode;
 pub use overlay_protocols::metrics::TextFormat;
 use tokio::{net::TcpListener, sync::watch, time::sleep};
 
-use self::{
-    readings::Readings,
-    server::{MetricsServer, Source},
-};
-use super::agent::{Agent, Meters};
+pub use self::collector::MetricsCollector;
+use self::server::MetricsServer;
+use super::agent::ReportedProblems;
 use crate::api::status::{Problem, Severity};
 
 /// Between two attempts to listen.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// The agent as the source of metrics.
-struct AgentSource {
-    agent: Arc<Agent>,
-    meters: Meters,
-}
-
-impl Source for AgentSource {
-    async fn read(&self) -> Readings {
-        self.agent.readings(&self.meters).await
-    }
-}
-
 /// Serves the metrics of an agent until `stop` is true. While the address can't be had, the agent's status says so.
-pub async fn serve(agent: Arc<Agent>, address: SocketAddr, mut stop: watch::Receiver<bool>) {
-    let source = AgentSource {
-        agent,
-        meters: Meters::default(),
-    };
-    let agent = &source.agent;
+pub async fn serve(
+    source: MetricsCollector,
+    problems: Arc<ReportedProblems>,
+    address: SocketAddr,
+    mut stop: watch::Receiver<bool>,
+) {
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
-            Err(error) => agent.report("metrics", Some(unserved(address, &error))),
+            Err(error) => problems.report("metrics", Some(unserved(address, &error))),
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
             () = sleep(AGAIN) => {}
         }
     };
-    agent.report("metrics", None);
+    problems.report("metrics", None);
     tracing::info!(%address, "serving metrics");
     MetricsServer::new(source).serve(listener, stop).await;
 }

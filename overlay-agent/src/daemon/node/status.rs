@@ -117,10 +117,7 @@ impl Node {
         let membership = member.gossip().membership();
         RunningStatus {
             node: view.node,
-            name: view
-                .peers
-                .get(&view.node)
-                .map_or_else(String::new, |own| own.name.to_string()),
+            name: view.own_name(),
             version: view.version,
             time: view.time,
             epochs: view.epochs.clone(),

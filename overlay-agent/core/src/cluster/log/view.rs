@@ -400,6 +400,12 @@ impl ClusterView {
         self.leases.get(&self.node).cloned().unwrap_or_default()
     }
 
+    /// The name of this node, or an empty string if the view does not list it.
+    pub fn own_name(&self) -> String {
+        let own = self.peers.get(&self.node);
+        own.map_or_else(String::new, |own| own.name.to_string())
+    }
+
     /// Whether the log leased `address` of a network to `holder`.
     pub fn leased(&self, holder: &NodeId, network: Vni, address: IpAddr) -> bool {
         self.leases

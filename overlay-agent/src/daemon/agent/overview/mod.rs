@@ -8,11 +8,7 @@ mod sampler;
 use std::{collections::BTreeSet, sync::Arc};
 
 use overlay_core::{
-    cluster::{
-        control::{handler::Caller, member::MAX_QUESTION},
-        id::NodeId,
-        log::view::ClusterView,
-    },
+    cluster::{control::handler::Caller, id::NodeId},
     diagnostic::{ProblemCode, Subject},
     network::ways::Ways,
     text::visible,
@@ -22,11 +18,12 @@ use overlay_protocols::overview::{
 };
 use serde::de::DeserializeOwned;
 
-pub(super) use self::sampler::Sampler;
-use super::{Agent, errors, event, networks, paths, status};
+use self::report::check;
+pub(super) use self::{report::OverviewResponder, sampler::Sampler};
+use super::{current_node::CurrentNode, lookup, nodes, status};
 use crate::{
     api::{
-        ApiError, Code,
+        ApiError,
         flow::{FlowFilters, Flows},
         node::{Node as ListedNode, NodeStatus},
         overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
@@ -35,23 +32,15 @@ use crate::{
     daemon::node::{Node, Silence},
 };
 
-impl Agent {
-    /// Measures for who asks, and answers other nodes, as long as the node runs.
-    pub(super) fn follow_questions(self: &Arc<Self>, running: &Arc<Node>) {
-        running.spawn(self.clone().sample(running.clone()));
-        let agent = Arc::downgrade(self);
-        running.survey.answer_by(Box::new(move |caller, question| {
-            let agent = agent.upgrade();
-            Box::pin(async move {
-                let agent = agent.ok_or("its agent is shutting down")?;
-                let answer = agent.answer(Some(caller), &question).await;
-                answer.map_err(|error| error.message)
-            })
-        }));
-    }
+/// Sends an overview request to every node, and merges the responses.
+pub struct OverviewClient {
+    pub(super) current: Arc<CurrentNode>,
+    pub(super) responder: Arc<OverviewResponder>,
+}
 
+impl OverviewClient {
     pub(super) async fn overview(&self, query: OverviewQuery) -> Result<Overview, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let view = running.view();
         let most = rules::listed(view.peers.len());
         let mut peers = view.peers.iter();
@@ -96,7 +85,7 @@ impl Agent {
         let hosts: Vec<Host> = hosts.collect();
         let view = running.view();
         Ok(Overview {
-            node: own_name(&view),
+            node: view.own_name(),
             time: now,
             epoch: status::epoch(&view),
             networks: network_names(&running),
@@ -106,7 +95,7 @@ impl Agent {
     }
 
     pub(super) async fn flows(&self, filters: FlowFilters) -> Result<Flows, ApiError> {
-        let running = self.running()?;
+        let running = self.current.running()?;
         let most = rules::listed_flows(running.view().peers.len());
         let question = Question::Flows {
             filters: Box::new(filters.clone()),
@@ -149,9 +138,9 @@ impl Agent {
         let own = running.view().node;
         let of_own = encode(&question(&own));
         let others = running.survey(live, |node| encode(&question(node)));
-        let (of_own, mut answers) = tokio::join!(self.answer(None, &of_own), others);
+        let (of_own, mut answers) = tokio::join!(self.responder.answer(None, &of_own), others);
         answers.insert(own, of_own.map_err(|error| Silence::Failed(error.message)));
-        let nodes = self.nodes()?.into_iter();
+        let nodes = nodes::list(&*self.current.running()?).into_iter();
         let answered = nodes
             .filter(|node| node.status != NodeStatus::Left)
             .filter_map(|node| {
@@ -170,20 +159,6 @@ impl Agent {
             });
         Ok(answered.collect())
     }
-}
-
-fn check(filters: &FlowFilters) -> Result<(), ApiError> {
-    let length = serde_json::to_vec(filters).map_or(0, |json| json.len());
-    if filters.values() <= FlowFilters::MOST && length <= MAX_QUESTION / 2 {
-        return Ok(());
-    }
-    let (most, bytes) = (FlowFilters::MOST, MAX_QUESTION / 2);
-    let message = format!("the filters exceed the limit of {most} values or {bytes} bytes");
-    Err(ApiError::new(
-        Code::BadRequest,
-        message,
-        "specify fewer filters",
-    ))
 }
 
 /// Probes are answered only while an agent runs, and containers need none.
@@ -211,7 +186,7 @@ fn network_names(running: &Node) -> NetworkNames {
         hidden: Visibility::new(own, &view).hidden().cloned().collect(),
         ..NetworkNames::default()
     };
-    for network in networks::known(running).values() {
+    for network in lookup::known(running).values() {
         if !network.encrypted {
             names.plain.push(network.name.to_string());
         } else if Ways::of(&network.labels).is_open(true) {
@@ -223,11 +198,6 @@ fn network_names(running: &Node) -> NetworkNames {
 
 fn encode(question: &Question) -> Vec<u8> {
     serde_json::to_vec(question).unwrap_or_default()
-}
-
-fn own_name(view: &ClusterView) -> String {
-    let own = view.peers.get(&view.node);
-    own.map_or_else(String::new, |own| own.name.to_string())
 }
 
 fn explain(node: &ListedNode, silence: &Silence) -> Problem {

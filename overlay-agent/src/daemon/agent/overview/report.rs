@@ -1,7 +1,9 @@
 //! What this host answers when it is asked about itself.
 
+use std::sync::Arc;
+
 use overlay_core::{
-    cluster::control::handler::Caller,
+    cluster::control::{handler::Caller, member::MAX_QUESTION},
     diagnostic::{ProblemCode, Subject},
     probe::{PathKind, cause::Protocol},
 };
@@ -9,25 +11,49 @@ use overlay_protocols::overview::{
     FlowList, MOST_FLOWS, MOST_LISTED, Question, visibility::Visibility,
 };
 
-use super::{
-    Agent, check, errors, event, own_name, paths,
-    sampler::{Sample, TrafficSample},
-};
+use super::sampler::{Sample, Sampler, TrafficSample};
 use crate::{
     api::{
-        ApiError,
+        ApiError, Code,
         event::Event,
-        flow::{Flow, Verdict},
+        flow::{Flow, FlowFilters, Verdict},
         overview::{HostReport, Link, Traffic},
         status::{Problem, Severity, Status},
     },
-    daemon::node::{Node, NodeEvent, What},
+    daemon::{
+        agent::{current_node::CurrentNode, errors, event, paths},
+        node::{Node, NodeEvent, What},
+    },
 };
 
 /// Events, problems and flows with drops that a report has at most.
 const FEW: usize = 20;
 
-impl Agent {
+/// Answers the overview requests of all nodes, including this one.
+pub struct OverviewResponder {
+    current: Arc<CurrentNode>,
+    sampler: Arc<Sampler>,
+}
+
+impl OverviewResponder {
+    pub fn new(current: Arc<CurrentNode>, sampler: Arc<Sampler>) -> Self {
+        Self { current, sampler }
+    }
+
+    /// Measures for who asks, and answers other nodes, as long as the node runs.
+    pub fn follow_questions(self: &Arc<Self>, running: &Arc<Node>) {
+        running.spawn(self.sampler.clone().sample(running.clone()));
+        let responder = Arc::downgrade(self);
+        running.survey.answer_by(Box::new(move |caller, question| {
+            let responder = responder.upgrade();
+            Box::pin(async move {
+                let responder = responder.ok_or("its agent is shutting down")?;
+                let answer = responder.answer(Some(caller), &question).await;
+                answer.map_err(|error| error.message)
+            })
+        }));
+    }
+
     /// The answer to another node, or with `None` to this one, both as JSON.
     pub(super) async fn answer(
         &self,
@@ -35,7 +61,7 @@ impl Agent {
         question: &[u8],
     ) -> Result<Vec<u8>, ApiError> {
         let question = serde_json::from_slice(question).map_err(|it| ApiError::bad_request(&it))?;
-        let running = self.running()?;
+        let running = self.current.running()?;
         // Called after the sample is taken, so that it knows every network in the sample.
         let visibility = || Visibility::new(caller, &running.view());
         let answer = match question {
@@ -56,7 +82,7 @@ impl Agent {
                 let visibility = visibility();
                 let all = sample.traffic.iter().flat_map(|counted| &counted.flows);
                 let shown = all.filter(|flow| visibility.shows_network(&flow.network));
-                let own = own_name(&running.view());
+                let own = running.view().own_name();
                 let (flows, left_out) = filters.choose(shown, &own, most.min(MOST_FLOWS));
                 serde_json::to_vec(&FlowList {
                     flows,
@@ -67,6 +93,20 @@ impl Agent {
         };
         answer.map_err(|error| errors::host(&error))
     }
+}
+
+pub(super) fn check(filters: &FlowFilters) -> Result<(), ApiError> {
+    let length = serde_json::to_vec(filters).map_or(0, |json| json.len());
+    if filters.values() <= FlowFilters::MOST && length <= MAX_QUESTION / 2 {
+        return Ok(());
+    }
+    let (most, bytes) = (FlowFilters::MOST, MAX_QUESTION / 2);
+    let message = format!("the filters exceed the limit of {most} values or {bytes} bytes");
+    Err(ApiError::new(
+        Code::BadRequest,
+        message,
+        "specify fewer filters",
+    ))
 }
 
 fn report(running: &Node, sample: &Sample, visibility: &Visibility, most: usize) -> HostReport {
@@ -142,7 +182,7 @@ fn traffic_of(
 /// With what the probes know at this moment.
 fn links(running: &Node, status: &Status, counted: &TrafficSample) -> Vec<Link> {
     let (view, known) = (running.view(), running.paths_now());
-    let own = own_name(&view);
+    let own = view.own_name();
     let link = |(path, peer, rates): &(overlay_core::probe::PathId, String, _)| {
         let report = known.get(path);
         let mut closed = status.encryption.closed.iter();

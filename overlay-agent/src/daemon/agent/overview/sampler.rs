@@ -2,7 +2,7 @@
 
 use std::{
     convert::Infallible,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -18,7 +18,6 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Agent, errors, own_name, status};
 use crate::{
     api::{
         ApiError,
@@ -26,7 +25,13 @@ use crate::{
         overview::{ContainerTraffic, Load, Rates},
         status::Status,
     },
-    daemon::node::{Node, survey},
+    daemon::{
+        agent::{
+            errors,
+            status::{self, StatusReporter},
+        },
+        node::{Node, survey},
+    },
     kernel::{
         bpf::{self, CountedFlows},
         load,
@@ -61,8 +66,11 @@ pub struct TrafficSample {
 
 type Outcome = Option<Result<Arc<Sample>, ApiError>>;
 
-#[derive(Default)]
+/// Measures this host while overview requests keep arriving.
 pub struct Sampler {
+    status: Arc<StatusReporter>,
+    /// The directory of the pinned BPF maps.
+    pins: PathBuf,
     asked: Mutex<Asked>,
     /// Notified when more is wanted than is measured.
     more: Notify,
@@ -86,6 +94,17 @@ impl Asked {
 }
 
 impl Sampler {
+    pub fn new(status: Arc<StatusReporter>, pins: PathBuf) -> Self {
+        Self {
+            status,
+            pins,
+            asked: Mutex::default(),
+            more: Notify::new(),
+            latest: watch::Sender::default(),
+            kernel_drops: Mutex::default(),
+        }
+    }
+
     /// The latest sample, or the first when it is there.
     pub async fn get(&self, traffic: bool) -> Result<Arc<Sample>, ApiError> {
         {
@@ -158,32 +177,29 @@ impl Sampler {
         });
         old.map(|(path, ..)| *path).collect()
     }
-}
 
-impl Agent {
     pub(super) async fn sample(self: Arc<Self>, running: Arc<Node>) {
-        let sampler = &self.sampler;
         // An earlier agent may have.
         let mut has_counted = true;
         loop {
-            sampler.latest.send_replace(None);
-            *sampler.kernel_drops() = status::Counted::default();
-            if has_counted && let Err(error) = stop_counting(&self.options.directories.pins).await {
+            self.latest.send_replace(None);
+            *self.kernel_drops() = status::Counted::default();
+            if has_counted && let Err(error) = stop_counting(&self.pins).await {
                 tracing::debug!(%error, "failed to remove the flow counters");
             }
-            let wanted = sampler.asked().wanted();
+            let wanted = self.asked().wanted();
             has_counted = wanted == Some(true);
             let Some(traffic) = wanted else {
-                sampler.changed(None).await;
+                self.changed(None).await;
                 continue;
             };
-            let paths = || sampler.paths(&running);
+            let paths = || self.paths(&running);
             tokio::select! {
-                () = sampler.changed(wanted) => {}
+                () = self.changed(wanted) => {}
                 never = running.probe_quickly(paths), if traffic => match never {},
-                never = sampler.follow_kernel_drops(), if traffic => match never {},
+                never = self.follow_kernel_drops(), if traffic => match never {},
                 Err(error) = self.measure(&running, traffic) => {
-                    sampler.latest.send_replace(Some(Err(errors::host(&error))));
+                    self.latest.send_replace(Some(Err(errors::host(&error))));
                     sleep(PERIOD).await;
                 }
             }
@@ -191,7 +207,7 @@ impl Agent {
     }
 
     async fn measure(&self, running: &Arc<Node>, traffic: bool) -> anyhow::Result<Infallible> {
-        let pins = &self.options.directories.pins;
+        let pins = &self.pins;
         let mut counter = FlowCounter::default();
         if traffic {
             counter = counter.read(pins, running).await?.0;
@@ -200,8 +216,8 @@ impl Agent {
         let mut pause = FIRST;
         loop {
             sleep(pause).await;
-            let kernel = self.sampler.kernel_drops().clone();
-            let status = self.status_beside(kernel).await;
+            let kernel = self.kernel_drops().clone();
+            let status = self.status.status_beside(kernel).await;
             let now = load::read(pins).await?;
             let mut sample = Sample {
                 status,
@@ -212,7 +228,7 @@ impl Agent {
                 let (next, counted) = counter.read(pins, running).await?;
                 (counter, sample.traffic) = (next, Some(counted));
             }
-            self.sampler.latest.send_replace(Some(Ok(Arc::new(sample))));
+            self.latest.send_replace(Some(Ok(Arc::new(sample))));
             (before, pause) = (now, PERIOD);
         }
     }
@@ -306,7 +322,7 @@ impl FlowCounter {
 fn summary(running: &Node, mut flows: Vec<Flow>, missed_per_second: u64) -> TrafficSample {
     flows.sort_by_cached_key(flows::rank);
     let view = running.view();
-    let own = own_name(&view);
+    let own = view.own_name();
     let rates = traffic::links(&flows, &own);
     let mut links = Vec::new();
     running.look(|member| {

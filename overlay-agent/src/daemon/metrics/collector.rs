@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime},
 };
@@ -16,7 +17,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerIndex, PeerKey, PeerStats, Vni};
 
-use super::{Agent, HostState, Node, status::refusals};
+use super::{merge, readings::*, server::Source, totals::Totals};
 use crate::{
     api::{
         Time,
@@ -24,9 +25,9 @@ use crate::{
         status::{Drop, Layer, Severity, State, Status},
     },
     daemon::{
+        agent::{CurrentNode, StatusReporter, refusals},
         managers::status::{ManagerPlace, RaftStatus},
-        metrics::{merge, readings::*, totals::Totals},
-        node::RunningStatus,
+        node::{Node, RunningStatus},
     },
     kernel::{
         bpf::{BpfError, Pinned},
@@ -38,7 +39,7 @@ use crate::{
 
 /// What must be kept from one scrape to the next.
 #[derive(Debug)]
-pub struct Meters {
+struct Meters {
     started: SystemTime,
     /// Devices of endpoints by name and index.
     networks: Mutex<Totals<(String, u32), Vni>>,
@@ -55,9 +56,28 @@ impl Default for Meters {
     }
 }
 
-impl Agent {
+/// Reads the metrics from the agent and the kernel at each scrape.
+pub struct MetricsCollector {
+    current: Arc<CurrentNode>,
+    status: Arc<StatusReporter>,
+    /// The directory of the pinned BPF maps.
+    pins: PathBuf,
+    meters: Meters,
+}
+
+impl MetricsCollector {
+    pub fn new(current: Arc<CurrentNode>, status: Arc<StatusReporter>, pins: PathBuf) -> Self {
+        Self {
+            current,
+            status,
+            pins,
+            meters: Meters::default(),
+        }
+    }
+
     /// The values of all metrics.
-    pub(in crate::daemon) async fn readings(&self, meters: &Meters) -> Readings {
+    async fn readings(&self) -> Readings {
+        let meters = &self.meters;
         let mut readings = Readings {
             version: env!("CARGO_PKG_VERSION"),
             started: since_epoch(meters.started),
@@ -66,7 +86,7 @@ impl Agent {
         };
         // The status waits for other programs most of the time.
         let (status, counted, endpoints) = tokio::join!(
-            self.status(),
+            self.status.status(),
             self.program_counters(),
             endpoint_counters::read()
         );
@@ -97,7 +117,7 @@ impl Agent {
             .into();
         readings.drops = drops(&status.drops);
         readings.decrypted = decrypted_readings(&decrypted);
-        if let HostState::Node(running) = self.state() {
+        if let Ok(running) = self.current.running() {
             let counted = Counted { peers, endpoints };
             readings.node = Some(NodeReadings {
                 services: service_readings(running.clone()).await,
@@ -109,7 +129,7 @@ impl Agent {
 
     /// What the programs have counted for each peer, and for each processor; none before they are loaded.
     async fn program_counters(&self) -> (BTreeMap<PeerKey, PeerStats>, Vec<PacketCount>) {
-        let pins = self.options.directories.pins.clone();
+        let pins = self.pins.clone();
         let read = tokio::task::spawn_blocking(move || -> Result<_, BpfError> {
             let Some(pinned) = Pinned::open(&pins)? else {
                 return Ok(Default::default());
@@ -124,6 +144,12 @@ impl Agent {
             }
             Err(_) => Default::default(),
         }
+    }
+}
+
+impl Source for MetricsCollector {
+    async fn read(&self) -> Readings {
+        self.readings().await
     }
 }
 

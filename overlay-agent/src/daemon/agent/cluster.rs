@@ -1,0 +1,159 @@
+//! The API's calls about join tokens, the cluster time and the root CA.
+
+use std::{sync::Arc, time::Duration};
+
+use overlay_core::cluster::{
+    identity::{
+        Role,
+        authority::{Authority, Validity},
+        trust::MAX_ROOTS,
+    },
+    log::{command::Command, state::Cluster, tokens::Token},
+};
+
+use super::{
+    errors,
+    manager_access::{manager, managers as addresses, token_text},
+    system::{now, rng},
+};
+use crate::{
+    api::{
+        ApiError, Code, Time,
+        cluster::{CaRotation, ConfirmedTime, JoinToken, RotateToken},
+    },
+    daemon::node::Node,
+};
+
+/// Lifetime of a token that expires.
+const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// Handles one API call about join tokens, the cluster time or the root CA.
+pub struct ClusterApi {
+    pub(super) running: Arc<Node>,
+}
+
+impl ClusterApi {
+    pub(super) fn token(&self, role: Role) -> Result<JoinToken, ApiError> {
+        let running = &self.running;
+        let managers = manager(running)?;
+        let expires = managers.with_log(|log| log?.tokens().of(role).expires);
+        Ok(JoinToken {
+            role,
+            token: token_text(running, role)?,
+            expires: expires.map(Time),
+            managers: addresses(&running.view()),
+        })
+    }
+
+    pub(super) async fn rotate_token(
+        &self,
+        role: Role,
+        request: RotateToken,
+    ) -> Result<JoinToken, ApiError> {
+        let running = &self.running;
+        let (now, mut rng) = (now()?, rng()?);
+        let lifetime = request.expires_in_seconds.map(Duration::from_secs);
+        if lifetime.is_some_and(|lifetime| lifetime > LONGEST) {
+            return Err(ApiError::new(
+                Code::BadRequest,
+                "the lifetime of a join token cannot exceed 100 years",
+                "omit the lifetime to create a token that never expires",
+            ));
+        }
+        let token = Token::random(now, lifetime, &mut rng);
+        let hash = token.secret.clone();
+        running
+            .upstream
+            .propose(Command::RotateToken { role, token })
+            .await?;
+        // The leader has the token; this manager may get it a moment later.
+        let managers = manager(running)?;
+        let mut changes = managers.changes();
+        let seen = async {
+            while managers.with_log(|log| Some(log?.tokens().of(role).secret != hash))
+                != Some(false)
+            {
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _late = tokio::time::timeout(Duration::from_secs(5), seen).await;
+        self.token(role)
+    }
+
+    /// Moves the log to the time of this host's clock, which the operator has looked at.
+    pub(super) async fn confirm_time(&self) -> Result<ConfirmedTime, ApiError> {
+        let running = &self.running;
+        let managers = manager(running)?;
+        if let Some((leader, at)) = managers.leader().filter(|_| !managers.is_leader()) {
+            let view = running.view();
+            let name = view.peers.get(&leader).map(|peer| peer.name.to_string());
+            return Err(ApiError::new(
+                Code::Conflict,
+                "only the leader can confirm the cluster time, and this manager is not the leader",
+                format!(
+                    "run the command on {} at {}",
+                    name.unwrap_or_default(),
+                    at.ip()
+                ),
+            ));
+        }
+        let time = |log: Option<&Cluster>| log.map(Cluster::time);
+        let none = || ApiError::unavailable("this manager has not received the cluster state yet");
+        let before = managers.with_log(time).ok_or_else(none)?;
+        running.upstream.propose(Command::ConfirmTime).await?;
+        let now = managers.with_log(time).ok_or_else(none)?;
+        Ok(ConfirmedTime {
+            time: Time(now),
+            before: Time(before),
+        })
+    }
+
+    /// Begins a change of the cluster's root. The leader promotes the new root once every node
+    /// trusts it, and retires the old one once every certificate is issued by the new one.
+    pub(super) async fn rotate_ca(&self) -> Result<CaRotation, ApiError> {
+        let root = introduce_root(&self.running).await?;
+        Ok(CaRotation {
+            root,
+            old_until: None,
+        })
+    }
+}
+
+/// Makes a root that all nodes are to trust, and returns its digest.
+pub(super) async fn introduce_root(running: &Node) -> Result<String, ApiError> {
+    let managers = manager(running)?;
+    let (clock, mut rng) = (now()?, rng()?);
+    // Only so many are trusted at a time.
+    let oldest = managers.with_log(|log| {
+        let log = log.filter(|log| log.trust().roots().len() >= MAX_ROOTS)?;
+        Some((log.trust().issuer().digest(), log.oldest_spare_root()?))
+    });
+    if let Some((expected, root)) = oldest {
+        let force = false;
+        let retire = Command::RetireRoot {
+            expected,
+            root,
+            force,
+        };
+        running.upstream.propose(retire).await?;
+    }
+    let made = managers.with_log(|log| {
+        let log = log?;
+        let now = log.now(clock);
+        let authority = Authority::generate(log.id(), &Validity::default(), now, &mut rng);
+        Some((log.trust().issuer().digest(), authority))
+    });
+    let (expected, authority) = made.ok_or_else(|| {
+        ApiError::unavailable("this manager has not received the cluster state yet")
+    })?;
+    let authority = authority.map_err(|error| errors::host(&error))?;
+    let root = authority.root().digest().to_string();
+    let command = Command::IntroduceRoot {
+        expected,
+        authority: Box::new(authority),
+    };
+    running.upstream.propose(command).await?;
+    Ok(root)
+}

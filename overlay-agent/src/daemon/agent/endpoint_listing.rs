@@ -1,0 +1,87 @@
+//! Describes endpoints in the form that the API returns.
+
+use std::collections::BTreeMap;
+
+use overlay_core::{
+    dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name},
+    endpoint::{gateway, owned, row::EndpointFacts},
+};
+use overlay_ebpf::abi::Vni;
+
+use super::lookup::network_name;
+use crate::{
+    api::endpoint::{Endpoint, Netns},
+    daemon::node::Node,
+};
+
+/// The endpoints of this node, or with `all` those of every node, as far as this one knows
+/// them.
+pub(super) fn endpoints_of(running: &Node, network: Option<Vni>, all: bool) -> Vec<Endpoint> {
+    let is_meant = |vni: Vni| network.is_none_or(|network| network == vni);
+    let locals = running.endpoints();
+    let mut endpoints: Vec<_> = locals
+        .iter()
+        .filter(|endpoint| is_meant(endpoint.vni))
+        .map(|endpoint| local(running, endpoint))
+        .collect();
+    if all {
+        let view = running.view();
+        let facts = running.look(|member| member.endpoint_facts(network));
+        let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (node, grant) in owned::grants(&view.rows) {
+            owned
+                .entry((node, grant.network, grant.mac))
+                .or_default()
+                .push(grant.subnet);
+        }
+        for (node, endpoint) in running.everybody() {
+            if node == view.node || !is_meant(endpoint.vni) {
+                continue;
+            }
+            let peer = view.peers.get(&node);
+            let facts = facts.get(&(node, endpoint.vni, endpoint.mac));
+            endpoints.push(Endpoint {
+                network: network_name(running, endpoint.vni),
+                vni: endpoint.vni,
+                name: endpoint.name.into(),
+                node: peer.map_or_else(|| node.to_string(), |peer| peer.name.to_string()),
+                local: false,
+                mac: endpoint.mac,
+                addresses: endpoint.ips.into_vec(),
+                netns: None,
+                interface: None,
+                labels: facts.map(EndpointFacts::labels).unwrap_or_default(),
+                gateway: gateway::is_of(&view, &node, endpoint.mac),
+                published: Vec::new(),
+                owns: owned
+                    .remove(&(node, endpoint.vni, endpoint.mac))
+                    .unwrap_or_default(),
+                problem: None,
+            });
+        }
+    }
+    endpoints
+}
+
+pub(super) fn local(running: &Node, endpoint: &LocalEndpoint) -> Endpoint {
+    let view = running.view();
+    let device = host_device_name(endpoint.vni, endpoint.mac);
+    Endpoint {
+        network: network_name(running, endpoint.vni),
+        vni: endpoint.vni,
+        name: endpoint.name.clone(),
+        node: view.own_name(),
+        local: true,
+        mac: endpoint.mac,
+        addresses: endpoint.addresses.iter().map(|(ip, _)| *ip).collect(),
+        netns: Netns::of(endpoint.netns.clone()),
+        interface: Some(endpoint.interface.clone()),
+        labels: endpoint.labels.clone(),
+        gateway: endpoint.is_gateway(),
+        published: endpoint.exposed.ports.clone(),
+        owns: endpoint.exposed.owns.clone(),
+        problem: running
+            .problem_of(endpoint.vni, &device)
+            .map(|why| why.to_string()),
+    }
+}

@@ -1,0 +1,48 @@
+//! Maps each call of the API to the type that handles it.
+//!
+//! A handler has a method with the name of the call. A call that is missing from the table does not compile.
+
+use super::{
+    Agent, addresses::AddressApi, cluster::ClusterApi, cni::CniHandler, endpoints::EndpointApi,
+    gateways::Gateways, keys::KeyApi, lifecycle::NodeLifecycle, manager_state::ManagerStateApi,
+    networks::NetworkApi, nodes::NodeApi, overview::OverviewClient, paths::PathApi,
+    services::ServiceApi, status::StatusReporter,
+};
+use crate::api::ApiError;
+
+/// For each call, defines a function of the same name that returns the call's handler.
+macro_rules! handlers {
+    (|$agent:ident| $($($call:ident),+ => $handler:ty = $value:expr;)*) => {
+        $($(
+            pub(super) fn $call($agent: &Agent) -> Result<$handler, ApiError> {
+                Ok($value)
+            }
+        )+)*
+    };
+}
+
+handlers! { |agent|
+    version, status, peers, events => &StatusReporter = &agent.status;
+    overview, flows => &OverviewClient = &agent.overview;
+    init, join, leave, restore => &NodeLifecycle = &agent.lifecycle;
+    networks, create_network, network, update_network, remove_network, prune_networks
+        => &NetworkApi = &agent.networks;
+    services, create_service, service, update_service, remove_service
+        => &ServiceApi = &agent.services;
+    endpoints, attach, endpoint, detach => &EndpointApi = &agent.endpoints;
+    attach_host => &Gateways = &agent.gateways;
+    cni => &CniHandler = &agent.cni;
+    reservations, reserve, end_reservation => &AddressApi = &agent.addresses;
+
+    // These handlers have no state, and are created from the running node for each call.
+    unlock, unlock_key, rotate_unlock_key, set_autolock, backup
+        => ManagerStateApi = ManagerStateApi { running: agent.current.running()? };
+    token, rotate_token, rotate_ca, confirm_time
+        => ClusterApi = ClusterApi { running: agent.current.running()? };
+    keys, rotate_keys, set_key_policy => KeyApi = KeyApi { running: agent.current.running()? };
+    ping => PathApi = PathApi { running: agent.current.running()? };
+    nodes, node, update_node, remove_node => NodeApi = NodeApi {
+        running: agent.current.running()?,
+        is_kubernetes: agent.lifecycle.options.join_policy.is_some(),
+    };
+}

@@ -1,0 +1,125 @@
+//! The API's calls that lock, unlock and back up the cluster state stored on this manager.
+
+use std::sync::Arc;
+
+use overlay_core::cluster::identity::{
+    backup::{Backup as SealedBackup, BackupKey},
+    unlock::{Lock, UnlockError, UnlockKey as Key},
+};
+
+use super::{
+    errors,
+    manager_access::{manager, not_open},
+    system::{now, rng},
+};
+use crate::{
+    api::{
+        ApiError, Code,
+        cluster::{AutolockRequest, Backup, UnlockKey, UnlockRequest},
+        secret::Blob,
+    },
+    daemon::node::{ManagerState, Node, StartError},
+    state::manager::ManagerError,
+};
+
+/// Handles one API call about the state that this manager stores.
+pub struct ManagerStateApi {
+    pub(super) running: Arc<Node>,
+}
+
+impl ManagerStateApi {
+    /// Unlocks the managers' state of this node.
+    pub(super) async fn unlock(&self, request: UnlockRequest) -> Result<(), ApiError> {
+        let running = &self.running;
+        let key: Key = request
+            .key
+            .expose()
+            .trim()
+            .parse()
+            .map_err(|error| ApiError::bad_request(&error))?;
+        match running.manager.state() {
+            ManagerState::Worker => return Err(ApiError::not_manager()),
+            ManagerState::Running => {
+                return Err(ApiError::new(
+                    Code::Conflict,
+                    "the manager state on this node is not locked",
+                    "",
+                ));
+            }
+            ManagerState::Locked => {}
+        }
+        running.unlock(&key).await.map_err(|error| match error {
+            StartError::Manager(ManagerError::Unlock(UnlockError::WrongKey { .. })) => {
+                ApiError::from_error(Code::Forbidden, &error)
+            }
+            error => errors::run(&error),
+        })
+    }
+
+    /// Makes a new unlock key, which is shown once. The old one opens nothing afterwards.
+    pub(super) fn rotate_unlock_key(&self) -> Result<UnlockKey, ApiError> {
+        let running = &self.running;
+        let mut rng = rng()?;
+        let rotated = running
+            .manager
+            .with_key(|key| running.manager.files.rotate_unlock_key(key, &mut rng));
+        let key = rotated
+            .ok_or_else(|| not_open(running))?
+            .map_err(|error| ApiError::conflict(&error))?;
+        Ok(UnlockKey {
+            autolock: true,
+            key: Some(key.to_text().into()),
+        })
+    }
+
+    /// Whether an operator must unlock this manager after each start.
+    pub(super) fn set_autolock(
+        &self,
+        AutolockRequest { enabled }: AutolockRequest,
+    ) -> Result<UnlockKey, ApiError> {
+        let running = &self.running;
+        let mut rng = rng()?;
+        let set = running
+            .manager
+            .with_key(|key| running.manager.files.set_autolock(enabled, key, &mut rng));
+        let key = set
+            .ok_or_else(|| not_open(running))?
+            .map_err(|error| errors::host(&error))?;
+        Ok(UnlockKey {
+            autolock: enabled,
+            key: key.map(|key| key.to_text().into()),
+        })
+    }
+
+    /// Says whether autolock is on. No file contains the unlock key, so it cannot be shown.
+    pub(super) fn unlock_key(&self) -> Result<UnlockKey, ApiError> {
+        let running = &self.running;
+        if running.manager.state() == ManagerState::Worker {
+            return Err(ApiError::not_manager());
+        }
+        let lock = running
+            .manager
+            .files
+            .lock()
+            .map_err(|error| errors::host(&error))?;
+        Ok(UnlockKey {
+            autolock: lock == Lock::Unlock,
+            key: None,
+        })
+    }
+
+    /// The managers' state, sealed under a key that is shown once.
+    pub(super) fn backup(&self) -> Result<Backup, ApiError> {
+        let running = &self.running;
+        let managers = manager(running)?;
+        let state = managers.state();
+        let (now, mut rng) = (now()?, rng()?);
+        let key = BackupKey::generate(&mut rng);
+        let sealed = SealedBackup::seal(&state, now, &key, &mut rng)
+            .map_err(|error| errors::host(&error))?;
+        Ok(Backup {
+            backup: Blob(sealed),
+            key: key.to_text().into(),
+        })
+    }
+}

@@ -1,0 +1,55 @@
+//! Holds the problems that the daemon's integrations report for `overlay status`.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+};
+
+use crate::api::status::Problem;
+
+/// Problems outside the node, such as those of Docker, Kubernetes and the metrics server.
+#[derive(Default)]
+pub struct ReportedProblems {
+    /// Problems with the container engine of this host.
+    of_containers: Mutex<Vec<Problem>>,
+    /// What is wrong beside the node, by who says so.
+    reported: Mutex<BTreeMap<&'static str, Problem>>,
+}
+
+impl ReportedProblems {
+    /// Shows a problem in the status, or with `None` that it is solved.
+    pub(in crate::daemon) fn report(&self, of: &'static str, problem: Option<Problem>) {
+        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(problem) = problem else {
+            reported.remove(of);
+            return;
+        };
+        if !reported.values().any(|known| *known == problem) {
+            tracing::warn!("{}: {}", problem.message, problem.remedy);
+        }
+        reported.insert(of, problem);
+    }
+
+    /// Each once.
+    pub(super) fn reported(&self) -> Vec<Problem> {
+        let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all: Vec<_> = reported.values().cloned().collect();
+        all.sort_by(|a, b| a.message.cmp(&b.message));
+        all.dedup();
+        all
+    }
+
+    /// Shows these problems with a container engine in the status, instead of those before.
+    pub(in crate::daemon) fn report_containers(&self, problems: Vec<Problem>) {
+        *self
+            .of_containers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = problems;
+    }
+
+    /// The problems from the latest [`Self::report_containers`]. Unlike the others, they are not logged.
+    pub(super) fn container_problems(&self) -> Vec<Problem> {
+        let problems = self.of_containers.lock();
+        problems.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}

@@ -1,0 +1,31 @@
+//! Detects subnets that overlap the routes of this host.
+
+use ipnet::IpNet;
+use overlay_core::network::subnet::{self, RouteClash};
+
+use super::errors;
+use crate::{
+    api::{ApiError, Code},
+    kernel::{links, routes, rtnl},
+};
+
+/// The networks that this host reaches, and by what.
+pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
+    let host = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
+    let devices = links::all(&host)
+        .await
+        .map_err(|error| errors::host(&error))?;
+    let routes = routes::main_table(&host, &devices, |_| true).await;
+    routes.map_err(|error| errors::host(&error))
+}
+
+/// A subnet that this host reaches elsewhere would be cut off from it.
+pub(super) fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<(), ApiError> {
+    subnet::clashes(&subnet, routes).map_err(|RouteClash { route, what, .. }| {
+        ApiError::new(
+            Code::Conflict,
+            format!("subnet {subnet} overlaps this host's route to {route} ({what})"),
+            "choose another subnet",
+        )
+    })
+}

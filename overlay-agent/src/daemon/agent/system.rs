@@ -1,0 +1,17 @@
+//! The host's clock and random number generator, with API errors.
+
+use super::errors;
+use crate::{
+    api::{ApiError, Code},
+    daemon::managers::{Clock as _, HostClock, HostRandom, Random as _},
+};
+
+pub(super) fn now() -> Result<overlay_core::time::Timestamp, ApiError> {
+    HostClock
+        .now()
+        .ok_or_else(|| ApiError::new(Code::Internal, "cannot read this host's clock", ""))
+}
+
+pub(super) fn rng() -> Result<rand::rngs::StdRng, ApiError> {
+    HostRandom.rng().map_err(|error| errors::host(&error))
+}
