@@ -16,7 +16,7 @@ use tokio::net::{TcpSocket, UdpSocket};
 
 use super::{
     answer::{Query, Transport},
-    forward::{QuerySocket, ask},
+    exchange::{QuerySocket, ask},
     sockets::{self, OpenSockets, SocketsError},
 };
 use crate::kernel::{

@@ -7,8 +7,7 @@
 
 use std::{
     collections::HashMap,
-    io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::SocketAddr,
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
@@ -18,15 +17,14 @@ use std::{
 
 use hickory_proto::op::{Query as Question, ResponseCode};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpSocket, TcpStream, UdpSocket},
     sync::Semaphore,
     time::{Instant, timeout, timeout_at},
 };
 
 use super::{
-    answer::{MAX_UDP, Query, Transport},
+    answer::Query,
     beside_engine::EngineServer,
+    exchange::{QuerySocket, ask},
     lock,
 };
 
@@ -53,9 +51,6 @@ impl Default for ForwardLimits {
         }
     }
 }
-
-/// Datagrams that are no answer, before a resolver is given up: somebody guesses.
-const MAX_WRONG: usize = 16;
 
 #[derive(Debug)]
 pub struct Forwarder {
@@ -202,91 +197,6 @@ impl Drop for Asked<'_> {
             }
         }
     }
-}
-
-/// A socket for one query, not connected yet.
-///
-/// It is of the client's own transport: an answer that is too long for UDP says so, and the client comes again
-/// over TCP.
-#[derive(Debug)]
-pub enum QuerySocket {
-    Udp(UdpSocket),
-    Tcp(TcpSocket),
-}
-
-impl QuerySocket {
-    async fn of_host(transport: Transport, resolver: SocketAddr) -> io::Result<Self> {
-        let any: IpAddr = match resolver {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        Ok(match transport {
-            Transport::Udp => Self::Udp(UdpSocket::bind((any, 0)).await?),
-            Transport::Tcp if any.is_ipv4() => Self::Tcp(TcpSocket::new_v4()?),
-            Transport::Tcp => Self::Tcp(TcpSocket::new_v6()?),
-        })
-    }
-}
-
-/// The answer of a resolver, as one to the client.
-pub async fn ask(query: &Query, socket: QuerySocket, resolver: SocketAddr) -> io::Result<Vec<u8>> {
-    let id = rand::random();
-    let bytes = query
-        .outgoing(id)
-        .ok_or_else(|| io::Error::other("failed to encode the DNS query"))?;
-    match socket {
-        QuerySocket::Udp(socket) => {
-            socket.connect(resolver).await?;
-            ask_udp(query, id, &bytes, &socket).await
-        }
-        QuerySocket::Tcp(socket) => {
-            ask_tcp(query, id, &bytes, &mut socket.connect(resolver).await?).await
-        }
-    }
-}
-
-async fn ask_udp(query: &Query, id: u16, bytes: &[u8], socket: &UdpSocket) -> io::Result<Vec<u8>> {
-    socket.send(bytes).await?;
-    // One more than may come: a datagram that is cut is known.
-    let mut buffer = [0; MAX_UDP + 1];
-    for _ in 0..MAX_WRONG {
-        let len = socket.recv(&mut buffer).await?;
-        if let Some(answer) = query.incoming(id, &buffer[..len]) {
-            return Ok(answer);
-        }
-    }
-    Err(io::Error::other(format!(
-        "received {MAX_WRONG} datagrams that were not a valid response to the query"
-    )))
-}
-
-async fn ask_tcp(
-    query: &Query,
-    id: u16,
-    bytes: &[u8],
-    stream: &mut TcpStream,
-) -> io::Result<Vec<u8>> {
-    write_message(stream, bytes).await?;
-    let mut len = [0; 2];
-    stream.read_exact(&mut len).await?;
-    let mut answer = vec![0; u16::from_be_bytes(len).into()];
-    stream.read_exact(&mut answer).await?;
-    query.incoming(id, &answer).ok_or_else(|| {
-        io::Error::other("the received message is not a valid response to the query")
-    })
-}
-
-/// A message over TCP has its length before it (RFC 1035 section 4.2.2).
-pub async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
-    let len = u16::try_from(message.len())
-        .map_err(|_| io::Error::other("a DNS message cannot exceed 65,535 bytes"))?;
-    // In one segment: some implementations read no further than the first.
-    let mut bytes = Vec::with_capacity(2 + message.len());
-    bytes.extend(len.to_be_bytes());
-    bytes.extend(message);
-    timeout(Duration::from_secs(5), stream.write_all(&bytes))
-        .await
-        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
 #[cfg(test)]

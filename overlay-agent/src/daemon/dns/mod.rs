@@ -17,6 +17,7 @@
 //! the sockets if it is not; the kernel then ends the namespace as it would have without us.
 
 pub mod beside_engine;
+mod exchange;
 pub mod forward;
 pub mod pace;
 pub mod serve;

@@ -23,10 +23,12 @@ use tokio::{
 use super::{
     answer::{MAX_QUERY, Others, Query, Transport, Verdict, decide},
     beside_engine::EngineServer,
-    forward::{Forwarder, write_message},
+    exchange::write_message,
+    forward::Forwarder,
     lock,
     names::Names,
     pace::QueryPace,
+    sockets::Sockets,
 };
 use crate::kernel::query_redirect::QueryRedirect;
 
@@ -64,13 +66,6 @@ pub struct Shared {
     pub search: Mutex<Arc<[Name]>>,
     pub forwarder: Forwarder,
     pub limits: DnsLimits,
-}
-
-/// The sockets of one container, not served yet.
-#[derive(Debug)]
-pub struct Sockets {
-    pub udp: UdpSocket,
-    pub tcp: TcpListener,
 }
 
 /// What the resolver of a container needs if a Docker engine has a server there as well.

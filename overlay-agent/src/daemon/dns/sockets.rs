@@ -11,8 +11,6 @@ use rustix::net::{
     sockopt::{set_ip_freebind, set_socket_reuseaddr},
 };
 
-use super::serve::Sockets;
-
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 64;
 
@@ -36,6 +34,13 @@ pub enum SocketsError {
 pub struct OpenSockets {
     udp: UdpSocket,
     tcp: TcpListener,
+}
+
+/// The sockets of one container, not served yet.
+#[derive(Debug)]
+pub struct Sockets {
+    pub udp: tokio::net::UdpSocket,
+    pub tcp: tokio::net::TcpListener,
 }
 
 /// Opens the sockets in the network namespace of the calling thread.

@@ -4,11 +4,15 @@ use hickory_proto::{
     op::{Message, MessageType, OpCode},
     rr::{Name, RData, Record, RecordType, rdata},
 };
-use tokio::net::TcpListener;
+use tokio::{
+    io::AsyncReadExt as _,
+    net::{TcpListener, UdpSocket},
+};
 
 use super::*;
 use crate::daemon::dns::{
-    answer::{Others, Verdict, decide},
+    answer::{Others, Transport, Verdict, decide},
+    exchange::write_message,
     names::Names,
 };
 
