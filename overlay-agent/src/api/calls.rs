@@ -9,6 +9,7 @@
 //!
 //! - `WHO`: which hosts take the call, see [`Taker`]. Root, the agent's user and the group `overlay` may make each.
 //! - `KIND`: `sync` if the agent answers by itself, `async` if it waits for others, `stream` if there are many answers.
+//!   `query` is like `async`, for a call that changes nothing although its method is not `GET`.
 //! - `CODES`: of errors, beside those that every call may have ([`EVERYWHERE`]) and those of [`Taker`].
 
 use super::Code;
@@ -27,7 +28,7 @@ macro_rules! each_call {
             /// Collect a status report from every host within 2 s, and list the hosts that do not respond
             Node GET "/v1/overview": async overview(?query: OverviewQuery) -> Overview;
             /// List the flows on all hosts; hosts count flows from the first call until 5 s after the last call
-            Node POST "/v1/flows": async flows(filters: FlowFilters) -> Flows;
+            Node POST "/v1/flows": query flows(filters: FlowFilters) -> Flows;
 
             /// Create a cluster with this host as its first manager
             Host POST "/v1/cluster/init": async init(request: InitRequest) -> Initialised, Conflict;
@@ -185,6 +186,11 @@ impl Call {
             .iter()
             .any(|codes| codes.contains(&code))
     }
+
+    /// Whether the list marks this call as a `query`, which changes nothing although its method is not `GET`.
+    pub(crate) fn is_query(&self) -> bool {
+        KINDS.contains(&(self.name, "query"))
+    }
 }
 
 macro_rules! list {
@@ -206,6 +212,9 @@ macro_rules! list {
             codes: &[$($(Code::$code),+)?],
             about: $about,
         }),*];
+
+        /// The name and the kind of each call.
+        const KINDS: &[(&str, &str)] = &[$((stringify!($name), stringify!($kind))),*];
     };
 }
 each_call!(list);
@@ -296,6 +305,13 @@ mod tests {
         let mut text = fs::read_to_string(page()).expect("the page");
         text.truncate(text.find(HEADING).unwrap_or(text.len()));
         fs::write(page(), text + &reference()).expect("writes");
+    }
+
+    #[test]
+    fn listing_flows_is_the_only_query() {
+        let queries = CALLS.iter().filter(|call| call.is_query());
+        let queries: Vec<_> = queries.map(|call| (call.method, call.path)).collect();
+        assert_eq!(queries, [("POST", "/v1/flows")]);
     }
 
     #[test]

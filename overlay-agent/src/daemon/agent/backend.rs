@@ -54,6 +54,9 @@ macro_rules! answer {
             handlers::$name(&agent)?.$name($($argument),*).await.map(<$answer>::from)
         })
     }};
+    (query $($rest:tt)*) => {
+        answer!(async $($rest)*)
+    };
     (stream $self:ident $name:ident $answer:ty, $query:ident) => {
         $self.blocking(move |agent| Ok(handlers::$name(agent)?.$name($query)?.boxed()))
     };

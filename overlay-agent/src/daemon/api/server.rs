@@ -23,7 +23,7 @@ use super::{
     connection::{Connection, stopped},
     routes::{self, Handler},
 };
-use crate::api::{ApiError, Code};
+use crate::api::{ApiError, Code, calls::CALLS};
 
 /// Callers that are told at the same time why they are refused; more are cut without a word.
 const REFUSED: usize = 32;
@@ -212,12 +212,19 @@ async fn route(mut router: Router, request: Request, caller: &Caller) -> Respons
     };
     let status = response.status().as_u16();
     let (uid, pid) = (caller.uid, caller.pid);
-    if method == Method::GET || path.starts_with("/v1/endpoints") || path == "/v1/flows" {
+    if method == Method::GET || path.starts_with("/v1/endpoints") || is_query(&method, &path) {
         tracing::debug!(%method, path, status, uid, pid, "asked");
     } else {
         tracing::info!(%method, path, status, uid, pid, "asked");
     }
     response
+}
+
+/// Whether a request is for a call that the list of calls marks as a query. Such a call has no variable in its path.
+fn is_query(method: &Method, path: &str) -> bool {
+    CALLS
+        .iter()
+        .any(|call| call.path == path && call.method == method.as_str() && call.is_query())
 }
 
 fn busy() -> ApiError {
