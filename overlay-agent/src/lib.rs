@@ -22,6 +22,7 @@ mod http_server;
 pub mod kernel;
 mod log_layer;
 pub mod memory;
+mod name_list;
 pub mod pages;
 mod plugin;
 pub mod reconciler;

@@ -5,10 +5,13 @@ use std::time::Duration;
 use overlay_core::text::visible;
 
 use super::{Context, Failure, Format, Outcome, human, listing::json, status, table};
-use crate::api::{
-    node::Availability,
-    overview::{Host, NetworkNames, Overview, OverviewQuery},
-    status::{Problem, State},
+use crate::{
+    api::{
+        node::Availability,
+        overview::{Host, NetworkNames, Overview, OverviewQuery},
+        status::{Problem, State},
+    },
+    name_list,
 };
 
 /// Hosts that are named before a problem that they all have.
@@ -97,17 +100,10 @@ fn encryption(overview: &Overview) -> String {
     };
     let mut text = match plain[..] {
         [] if reports().all(|it| it.plain_networks == 0) => "all networks are encrypted".to_owned(),
-        [] => {
-            "configured as NOT ENCRYPTED: networks that are not visible to this worker".to_owned()
-        }
-        _ => format!("configured as NOT ENCRYPTED: {}", plain.join(", ")),
+        [] => status::plain_note("networks that are not visible to this worker"),
+        _ => status::plain_note(&plain.join(", ")),
     };
-    if !egress.is_empty() {
-        text += &format!(
-            "; configured with unencrypted egress: {}",
-            egress.join(", ")
-        );
-    }
+    text += &status::egress_suffix(egress);
     let closed = reports()
         .filter(|report| report.open < report.peers)
         .count();
@@ -196,10 +192,7 @@ fn problems(hosts: &[Host]) -> Vec<Problem> {
         }
     }
     let told = found.into_iter().map(|(problem, names)| {
-        let mut who = names[..names.len().min(NAMED)].join(", ");
-        if names.len() > NAMED {
-            who += &format!(" and {} more", names.len() - NAMED);
-        }
+        let who = name_list::abbreviate(&names, NAMED);
         Problem {
             severity: problem.severity,
             code: problem.code.clone(),

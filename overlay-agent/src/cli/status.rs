@@ -244,17 +244,9 @@ fn encryption(encryption: &Encryption) -> String {
         ),
     };
     if !plain_networks.is_empty() {
-        text += &format!(
-            "; configured as NOT ENCRYPTED: {}",
-            plain_networks.join(", ")
-        );
+        text += &format!("; {}", plain_note(&plain_networks.join(", ")));
     }
-    if !egress.is_empty() {
-        text += &format!(
-            "; configured with unencrypted egress: {}",
-            egress.join(", ")
-        );
-    }
+    text += &egress_suffix(egress);
     if *cleartext_stopped > 0 {
         text += &format!(
             "; {} blocked",
@@ -266,4 +258,20 @@ fn encryption(encryption: &Encryption) -> String {
         );
     }
     text
+}
+
+/// The part of the encryption summary that lists plain networks.
+pub(super) fn plain_note(networks: &str) -> String {
+    format!("configured as NOT ENCRYPTED: {networks}")
+}
+
+/// The part of the encryption summary that lists encrypted networks with egress, with its separator. Empty if there are none.
+pub(super) fn egress_suffix(networks: &[String]) -> String {
+    match networks {
+        [] => String::new(),
+        _ => format!(
+            "; configured with unencrypted egress: {}",
+            networks.join(", ")
+        ),
+    }
 }

@@ -7,7 +7,9 @@ use overlay_core::{
     diagnostic::{Message, ProblemCode, Subject},
 };
 
-use crate::{api::status::Problem, daemon::node::status::GossipStatus, finding::Finding};
+use crate::{
+    api::status::Problem, daemon::node::status::GossipStatus, finding::Finding, name_list,
+};
 
 /// Names that a problem lists; of more it says how many.
 const LISTED: usize = 5;
@@ -35,12 +37,7 @@ pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
         } else {
             "respond"
         };
-        let more = names.len().saturating_sub(LISTED);
-        names.truncate(LISTED);
-        let mut names = names.join(", ");
-        if more > 0 {
-            names += &format!(" and {more} more");
-        }
+        let names = name_list::abbreviate(&names, LISTED);
         let ports = firewall(port);
         let text = format_args!("{names} {verb} {ports}");
         Finding::error(ProblemCode::GOSSIP_BLOCKED, text)

@@ -1,0 +1,23 @@
+//! Shortens long lists of names in messages.
+
+/// Joins the first `limit` names with commas and counts the others, as in `a, b and 3 more`.
+pub fn abbreviate(names: &[&str], limit: usize) -> String {
+    let (listed, omitted) = names.split_at(limit.min(names.len()));
+    let listed = listed.join(", ");
+    match omitted.len() {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_beyond_the_limit_are_counted() {
+        assert_eq!(abbreviate(&[], 2), "");
+        assert_eq!(abbreviate(&["a", "b"], 2), "a, b");
+        assert_eq!(abbreviate(&["a", "b", "c", "d"], 2), "a, b and 2 more");
+    }
+}
