@@ -17,6 +17,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::DropReason;
 use overlay_protocols::docker::is_unnamed;
+use tokio::task::spawn_blocking;
 
 use super::{
     current_node::CurrentNode,
@@ -181,7 +182,9 @@ impl ServiceApi {
         facts.affinity = update.affinity.unwrap_or(facts.affinity);
         write(&running, service.write(&rows)).await?;
         in_force(&running, &service, true).await;
-        describe(&running, &network, &service)
+        // Counting reads the whole connection table.
+        let described = spawn_blocking(move || describe(&running, &network, &service)).await;
+        described.unwrap_or_else(|error| Err(errors::host(&error)))
     }
 
     pub(super) async fn remove_service(

@@ -55,6 +55,15 @@ use crate::{
 /// Packets that were dropped, by reason, and the problems in reading the counters.
 pub(super) type Counted = (Vec<Drop>, Vec<Problem>);
 
+/// Where the kernel's drop counters in a status come from.
+#[derive(Clone, Copy)]
+enum KernelDrops {
+    /// Read for this status. The counts are complete, so they may enter the drop history.
+    Current,
+    /// From the sampler, which may not have read them yet.
+    Cached,
+}
+
 /// Assembles the status of this host.
 pub struct StatusReporter {
     current: Arc<CurrentNode>,
@@ -83,20 +92,33 @@ impl StatusReporter {
     }
 
     pub(in crate::daemon) async fn status(&self) -> Result<Status, ApiError> {
-        let mut status = self.status_beside(kernel_drops().await).await;
+        let mut status = self
+            .assemble(kernel_drops().await, KernelDrops::Current)
+            .await;
         if let Some(vxlan) = &mut status.vxlan {
             vxlan.shared_with = shared_port::others(vxlan.port).await.unwrap_or_default();
-            let mut history = self
-                .drop_history
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            history.mark(&mut status.drops, Instant::now());
         }
         Ok(status)
     }
 
     /// What the agent knows without running a program: all but the kernel's drops, which are given, and who shares the port.
     pub(super) async fn status_beside(&self, kernel: Counted) -> Status {
+        self.assemble(kernel, KernelDrops::Cached).await
+    }
+
+    /// Sets how many of each reason's drops are recent.
+    fn count_recent(&self, drops: &mut [Drop], source: KernelDrops) {
+        let mut history = self
+            .drop_history
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        match source {
+            KernelDrops::Current => history.mark(drops, Instant::now()),
+            KernelDrops::Cached => history.compare(drops),
+        }
+    }
+
+    async fn assemble(&self, kernel: Counted, source: KernelDrops) -> Status {
         let (mut drops, mut problems) = self.program_drops().await;
         drops.extend(kernel.0);
         drops.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
@@ -156,10 +178,7 @@ impl StatusReporter {
         status
             .drops
             .sort_by_key(|drop| std::cmp::Reverse(drop.packets));
-        self.drop_history
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .compare(&mut status.drops);
+        self.count_recent(&mut status.drops, source);
         problems.extend(services::full_table(&status.drops));
         status.encryption = encryption(&running, &view, &node, &status.drops);
         status.epoch = Some(epoch(&view));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use overlay_core::{
     cluster::control::{handler::Caller, member::MAX_QUESTION},
     diagnostic::{ProblemCode, Subject},
-    probe::{PathKind, cause::Protocol},
+    probe::{PathId, PathKind, cause::Protocol},
 };
 use overlay_protocols::overview::{
     FlowList, MOST_FLOWS, MOST_LISTED, Question, visibility::Visibility,
@@ -157,10 +157,8 @@ fn traffic_of(
     let has_drops = |flow: &&Flow| flow.verdict != Verdict::Forwarded;
     let dropped = counted.flows.iter().take_while(has_drops);
     let dropped = dropped.filter(|flow| visibility.shows_network(&flow.network));
-    let mut links = links(running, status, counted);
-    links.sort_by_key(|link| link.blocked.is_none());
-    let other_links = links.len().saturating_sub(most);
-    links.truncate(most);
+    let links = links(running, status, counted, most);
+    let other_links = counted.links.len() - links.len();
     let sent = |kind| {
         let links = counted.links.iter().filter(|(path, ..)| path.kind == kind);
         links.map(|(.., rates)| rates.sent_bytes).sum()
@@ -180,13 +178,17 @@ fn traffic_of(
 }
 
 /// With what the probes know at this moment.
-fn links(running: &Node, status: &Status, counted: &TrafficSample) -> Vec<Link> {
+fn links(running: &Node, status: &Status, counted: &TrafficSample, limit: usize) -> Vec<Link> {
     let (view, known) = (running.view(), running.paths_now());
     let own = view.own_name();
-    let link = |(path, peer, rates): &(overlay_core::probe::PathId, String, _)| {
-        let report = known.get(path);
+    let closed_peer = |path: &PathId, peer: &str| {
         let mut closed = status.encryption.closed.iter();
-        let closed = closed.find(|it| path.kind == PathKind::Encrypted && it.name == *peer);
+        closed.find(|it| path.kind == PathKind::Encrypted && it.name == peer)
+    };
+    let is_silent = |path: &PathId| known.get(path).is_some_and(|it| it.answers == Some(false));
+    let link = |(path, peer, rates): &(PathId, String, _)| {
+        let report = known.get(path);
+        let closed = closed_peer(path, peer);
         let protocol = Protocol::of(path.kind, &view.settings);
         let blocked = match closed {
             Some(closed) => Some((
@@ -197,7 +199,7 @@ fn links(running: &Node, status: &Status, counted: &TrafficSample) -> Vec<Link> 
                 ),
                 "run `overlay keys status` and `overlay status` on both nodes".to_owned(),
             )),
-            None => report.filter(|it| it.answers == Some(false)).map(|_| {
+            None => is_silent(path).then(|| {
                 (
                     ProblemCode::PATH_BLOCKED,
                     format!("{peer} does not respond to probes from {own} over {protocol}"),
@@ -225,7 +227,17 @@ fn links(running: &Node, status: &Status, counted: &TrafficSample) -> Vec<Link> 
             }),
         }
     };
-    counted.links.iter().map(link).collect()
+    // Blocked paths come first, so that the limit omits them last.
+    let (blocked, working): (Vec<_>, Vec<_>) = counted
+        .links
+        .iter()
+        .partition(|(path, peer, _)| is_silent(path) || closed_peer(path, peer).is_some());
+    blocked
+        .into_iter()
+        .chain(working)
+        .take(limit)
+        .map(link)
+        .collect()
 }
 
 #[cfg(test)]

@@ -210,7 +210,7 @@ impl Sampler {
         let pins = &self.pins;
         let mut counter = FlowCounter::default();
         if traffic {
-            counter = counter.read(pins, running).await?.0;
+            counter = counter.read(pins, running, Reading::Baseline).await?.0;
         }
         let mut before = load::read(pins).await?;
         let mut pause = FIRST;
@@ -225,8 +225,7 @@ impl Sampler {
                 traffic: None,
             };
             if traffic {
-                let (next, counted) = counter.read(pins, running).await?;
-                (counter, sample.traffic) = (next, Some(counted));
+                (counter, sample.traffic) = counter.read(pins, running, Reading::Rates).await?;
             }
             self.latest.send_replace(Some(Ok(Arc::new(sample))));
             (before, pause) = (now, PERIOD);
@@ -238,6 +237,15 @@ async fn stop_counting(pins: &Path) -> anyhow::Result<()> {
     let pins = pins.to_owned();
     let stop = move || CountedFlows::open(&pins)?.map_or(Ok(()), |mut maps| maps.stop());
     Ok(spawn_blocking(stop).await??)
+}
+
+/// The purpose of a reading of the flow maps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reading {
+    /// Only records the counts that the next reading compares with.
+    Baseline,
+    /// Also computes the traffic since the previous reading.
+    Rates,
 }
 
 /// What one reading of the maps leaves for the next.
@@ -254,7 +262,8 @@ impl FlowCounter {
         mut self,
         pins: &Path,
         running: &Arc<Node>,
-    ) -> anyhow::Result<(Self, TrafficSample)> {
+        reading: Reading,
+    ) -> anyhow::Result<(Self, Option<TrafficSample>)> {
         let (pins, running) = (pins.to_owned(), running.clone());
         let read = spawn_blocking(move || {
             let (mut counts, mut missed, mut expired) = (Counts::default(), 0, Vec::new());
@@ -267,14 +276,17 @@ impl FlowCounter {
                 maps.forget(&expired)?;
             }
             self.find_owners(&running, &counts);
-            let flows = counts.describe(&self.counts, &self.owners, &running.view());
-            let missed = per_second(missed, counts.time.saturating_sub(self.counts.time));
+            let sample = (reading == Reading::Rates).then(|| {
+                let flows = counts.describe(&self.counts, &self.owners, &running.view());
+                let missed = per_second(missed, counts.time.saturating_sub(self.counts.time));
+                summary(&running, flows, missed)
+            });
             // A flow that comes back begins at zero.
             for key in &expired {
                 counts.flows.remove(key);
             }
             self.counts = counts;
-            Ok((self, summary(&running, flows, missed)))
+            Ok((self, sample))
         });
         read.await?
     }
