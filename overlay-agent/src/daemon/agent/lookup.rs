@@ -49,6 +49,15 @@ pub(super) fn known(running: &Node) -> BTreeMap<Vni, ClusterNetwork> {
     all.unwrap_or_else(|| running.view().networks.clone())
 }
 
+/// One network of [`known`] by name, without copying the others.
+pub(super) fn by_name(running: &Node, name: &str) -> Option<ClusterNetwork> {
+    let is_named = |network: &&ClusterNetwork| network.name.as_str() == name;
+    let in_log = running.manager.managers().and_then(|managers| {
+        managers.with_log(|log| Some(log?.networks().iter().find(is_named).cloned()))
+    });
+    in_log.unwrap_or_else(|| running.view().networks.values().find(is_named).cloned())
+}
+
 /// The rows that this node may read: as a manager all.
 pub(super) fn rows(running: &Node) -> Rows {
     let all = running.manager.managers();

@@ -19,13 +19,13 @@ use super::{
     current_node::{CurrentNode, HostState},
     errors,
     gateways::Gateways,
-    lookup::network_name,
+    lookup::{by_name, network_name},
     manager_access::manager,
     nodes::NodeApi,
     problems::ReportedProblems,
 };
 use crate::{
-    api::{ApiError, node::RemoveQuery},
+    api::{ApiError, network::Network, node::RemoveQuery},
     daemon::managers::status::ManagerPlace,
     state::service_subnets,
 };
@@ -102,6 +102,12 @@ impl KubernetesHandle {
         };
         let evicted = nodes.remove_node(node.to_string(), RemoveQuery { force: true });
         evicted.await.map(drop)
+    }
+
+    /// The network with this name, if the node runs and knows the network.
+    pub(in crate::daemon) fn network(&self, name: &str) -> Option<Network> {
+        let running = self.current.running().ok()?;
+        by_name(&running, name).as_ref().map(Network::from)
     }
 
     /// The index of this node, if its managers do not answer.

@@ -83,7 +83,7 @@ impl Door {
     }
 
     async fn make_network(&self) -> Result<()> {
-        let (None, Some(own)) = (self.network().await, self.own()) else {
+        let (None, Some(own)) = (self.network(), self.own()) else {
             return Ok(());
         };
         let maps = Api::<ConfigMap>::namespaced(self.client.clone(), "kube-system");

@@ -6,6 +6,7 @@ use std::{
     fmt::Debug,
     iter,
     pin::pin,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -38,11 +39,11 @@ pub struct Mirror<T> {
 
 struct Known<T> {
     /// `None` until all are listed.
-    all: Option<BTreeMap<Name, T>>,
+    all: Option<Arc<BTreeMap<Name, T>>>,
     failed: Option<(Instant, String)>,
 }
 
-impl<T: PartialEq + Send + Sync + 'static> Mirror<T> {
+impl<T: Clone + PartialEq + Send + Sync + 'static> Mirror<T> {
     /// Of the objects that have these `fields`, and of which something `matters`.
     pub fn start<K>(
         api: Api<K>,
@@ -70,7 +71,13 @@ impl<T: PartialEq + Send + Sync + 'static> Mirror<T> {
 
     /// `None` until all are listed.
     pub fn look<R>(&self, look: impl FnOnce(&BTreeMap<Name, T>) -> R) -> Option<R> {
-        self.known.borrow().all.as_ref().map(look)
+        self.known.borrow().all.as_deref().map(look)
+    }
+
+    /// All objects as they are now, or `None` until they are listed. The map is copied only if it changes while a
+    /// snapshot is held.
+    pub fn snapshot(&self) -> Option<Arc<BTreeMap<Name, T>>> {
+        self.known.borrow().all.clone()
     }
 
     /// Whether something has changed since the last call.
@@ -98,7 +105,7 @@ impl<T> Drop for Mirror<T> {
     }
 }
 
-impl<T: PartialEq> Known<T> {
+impl<T: Clone + PartialEq> Known<T> {
     /// Returns whether something has changed.
     fn take<K: Resource>(
         &mut self,
@@ -123,7 +130,7 @@ impl<T: PartialEq> Known<T> {
                 return false;
             }
             Ok(Event::InitDone) => {
-                (self.all, self.failed) = (Some(std::mem::take(listed)), None);
+                (self.all, self.failed) = (Some(Arc::new(std::mem::take(listed))), None);
                 return true;
             }
             Ok(Event::Apply(object)) => (name(&object), matters(object)),
@@ -133,6 +140,7 @@ impl<T: PartialEq> Known<T> {
         let Some(all) = self.all.as_mut().filter(|it| it.get(&name) != new.as_ref()) else {
             return false;
         };
+        let all = Arc::make_mut(all);
         match new {
             Some(new) => all.insert(name, new),
             None => all.remove(&name),

@@ -42,7 +42,6 @@ use tokio::{
 use self::{admission::Admission, manager_client::ManagerToken, mirror::Mirror, objects::OwnNode};
 use super::{
     agent::{Agent, AgentBackend, KubernetesHandle},
-    api::Backend as _,
     config::Config,
     integration::{Controller, HelperPod, Integration},
 };
@@ -152,9 +151,8 @@ impl Door {
     }
 
     /// `None` until this host is a member that sees it.
-    async fn network(&self) -> Option<Network> {
-        let mut all = self.api.networks().await.ok()?.into_iter();
-        all.find(|it| it.name.as_str() == pod_network::NAME)
+    fn network(&self) -> Option<Network> {
+        self.agent.network(pod_network::NAME)
     }
 
     /// Shows in the status why something was not done, and waits for the next time.

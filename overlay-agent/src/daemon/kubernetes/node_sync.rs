@@ -84,7 +84,7 @@ impl Door {
         token_holder: Option<NodeId>,
         voters: Option<&[NodeId]>,
     ) -> Result<()> {
-        let Some(listed) = sync.nodes.look(Clone::clone) else {
+        let Some(listed) = sync.nodes.snapshot() else {
             return sync.nodes.check();
         };
         let nodes: Nodes<'_> = listed

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::{Api, core::PartialObjectMeta};
-use overlay_core::diagnostic::ProblemCode;
+use overlay_core::{cluster::log::names::Labels, diagnostic::ProblemCode};
 use overlay_protocols::{cni::labels, config::pod_network};
 use serde_json::json;
 
@@ -26,18 +26,27 @@ impl Door {
     pub(super) async fn follow_pods(&self) {
         let here = format!("spec.nodeName={}", self.node);
         let pods = Api::<PartialObjectMeta<Pod>>::all(self.client.clone());
-        let pods = Mirror::start(pods, &here, |it| {
+        let mut pods = Mirror::start(pods, &here, |it| {
             Some(it.metadata.labels.unwrap_or_default())
         });
         let namespaces = Api::<PartialObjectMeta<Namespace>>::all(self.client.clone());
-        let namespaces = Mirror::start(namespaces, "", |it| it.metadata.labels);
+        let mut namespaces = Mirror::start(namespaces, "", |it| it.metadata.labels);
         let mut is_shown = None;
+        // The endpoints whose labels were correct at the last check, unless a pod or namespace has changed since.
+        let mut verified = None;
         loop {
             let done = async {
-                let Some(network) = self.network().await else {
+                let Some(network) = self.network() else {
                     return Ok(());
                 };
-                self.label(&network, &pods, &namespaces).await?;
+                if pods.take_news() | namespaces.take_news() {
+                    verified = None;
+                }
+                let endpoints = self.agent.labels_in(network.vni);
+                if verified.as_ref() != Some(&endpoints) {
+                    let changed = self.label(&network, &endpoints, &pods, &namespaces).await?;
+                    verified = (!changed).then_some(endpoints);
+                }
                 self.offer(&network, &mut is_shown).await?;
                 pods.check().and(namespaces.check())
             };
@@ -62,16 +71,19 @@ impl Door {
         if self.agent.passage().is_none() {
             return Ok(());
         }
-        let has_moved = match self.settings.former_subnets.is_empty() {
-            true => Some(true),
-            false => self.own().map(|own| own.is_moved),
+        let has_moved = if self.settings.former_subnets.is_empty() {
+            true
+        } else if let Some(own) = self.own() {
+            own.is_moved
+        } else {
+            return Ok(());
         };
         // Other pod networks clear these directories.
         let is_gone = [PLUGIN, LIST].iter().any(|it| !Path::new(it).exists());
-        if has_moved.is_some() && (has_moved != *is_shown || (is_gone && has_moved == Some(true))) {
-            let shown = self.show(has_moved == Some(true));
+        if *is_shown != Some(has_moved) || (has_moved && is_gone) {
+            let shown = self.show(has_moved);
             shown.with_context(|| format!("failed to write {PLUGIN} and {LIST}"))?;
-            *is_shown = has_moved;
+            *is_shown = Some(has_moved);
         }
         Ok(())
     }
@@ -92,22 +104,31 @@ impl Door {
         Ok(())
     }
 
-    async fn label(&self, network: &Network, pods: &Labelled, namespaces: &Labelled) -> Result<()> {
-        for (endpoint, present) in self.agent.labels_in(network.vni) {
-            let wanted = labels::pod_of(&present).and_then(|name| {
+    /// Gives each endpoint the labels of its pod and namespace. Returns whether any endpoint changed.
+    async fn label(
+        &self,
+        network: &Network,
+        endpoints: &[(String, Labels)],
+        pods: &Labelled,
+        namespaces: &Labelled,
+    ) -> Result<bool> {
+        let mut changed = false;
+        for (endpoint, present) in endpoints {
+            let wanted = labels::pod_of(present).and_then(|name| {
                 let of_namespace = (String::new(), name.0.clone());
                 let namespace = namespaces.look(|all| all.get(&of_namespace).cloned())?;
                 pods.look(|all| {
                     let ((of, pod), found) = all.range(name.clone()..).next()?;
                     let is_it = (of, labels::shortened(pod)) == (&name.0, &name.1);
                     let namespace = namespace.unwrap_or_default();
-                    is_it.then(|| labels::of_endpoint(&present, found, &namespace))
+                    is_it.then(|| labels::of_endpoint(present, found, &namespace))
                 })?
             });
-            if let Some(wanted) = wanted.filter(|wanted| *wanted != present) {
-                self.agent.relabel(network.vni, &endpoint, wanted).await?;
+            if let Some(wanted) = wanted.filter(|wanted| wanted != present) {
+                self.agent.relabel(network.vni, endpoint, wanted).await?;
+                changed = true;
             }
         }
-        Ok(())
+        Ok(changed)
     }
 }

@@ -56,7 +56,7 @@ impl Door {
             let has_news = mirrors.services.take_news()
                 | mirrors.slices.take_news()
                 | mirrors.subnets.as_mut().is_some_and(Mirror::take_news);
-            let network = self.network().await;
+            let network = self.network();
             if has_news || wanted.as_ref().map(|(known, _)| known) != network.as_ref() {
                 wanted = network.and_then(|it| Some((it.clone(), self.wanted(&it, &mirrors)?)));
             }
