@@ -1,90 +1,36 @@
 //! Attaches and detaches endpoints. An endpoint gets a lease of addresses if the node needs one,
 //! and is announced once the kernel has it.
 
-use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
 use overlay_core::{
-    address::pool::PoolError,
     cluster::log::names::Labels,
     dataplane::{
         desired::{LocalEndpoint, NetnsRef},
         endpoint_name::host_device_name,
     },
-    diagnostic::{Message, REMEDY},
     endpoint::attach::{
         self,
-        reservation::{NoReservation, Reservation, ReservationRequest},
+        reservation::{Reservation, ReservationRequest},
     },
-    node::{self},
 };
 use overlay_ebpf::abi::Vni;
 use tokio::time::timeout;
 
-use super::{Node, UpstreamError, events::What};
+use super::{
+    error::{AttachError, DetachError, KERNEL, ReleaseError},
+    events::What,
+    leasing::AddressLeaser,
+    machine::SharedMachine,
+    node_files::StateWriter,
+    reporter::Reporter,
+    stop_signal::StopSignal,
+};
 use crate::{
     kernel::{links, rtnl::Handle},
     reconciler::ApplyOutcome,
     state::{StateError, endpoints},
 };
-
-/// How long the kernel may take to apply the change.
-const KERNEL: Duration = Duration::from_secs(90);
-
-/// Why an endpoint is not attached. Nothing of it remains.
-#[derive(Debug, thiserror::Error)]
-pub enum AttachError {
-    #[error(transparent)]
-    Member(#[from] node::MemberAttachError),
-    /// The node needs a block of addresses and could not get one.
-    #[error("{reason}; failed to lease an address block from the managers: {error}")]
-    Lease {
-        reason: PoolError,
-        error: UpstreamError,
-    },
-    /// The managers granted a lease, but this node did not get a view that contains it.
-    #[error(
-        "{0}; the managers leased an address block to this node, but the update has not \
-         arrived{REMEDY}try again"
-    )]
-    Unseen(PoolError),
-    /// The kernel refused the endpoint.
-    #[error("the kernel rejected endpoint {name}: {why}")]
-    Kernel { name: String, why: Message },
-    /// The data path does not answer.
-    #[error(
-        "endpoint {name} was not created in the kernel within {KERNEL:?}{REMEDY}check `overlay \
-         status`"
-    )]
-    Slow { name: String },
-    #[error(transparent)]
-    State(#[from] StateError),
-    #[error("the agent is shutting down{REMEDY}try again after the agent has restarted")]
-    Stopped,
-}
-
-/// Why an endpoint is not detached.
-#[derive(Debug, thiserror::Error)]
-pub enum DetachError {
-    #[error(transparent)]
-    Member(#[from] node::MemberDetachError),
-    #[error(transparent)]
-    State(#[from] StateError),
-    /// The other nodes have removed the endpoint, but its device is still there.
-    #[error(
-        "endpoint {name} was not removed from the kernel within {KERNEL:?}{REMEDY}check `overlay \
-         status`"
-    )]
-    Slow { name: String },
-}
-
-/// Why an address is still kept.
-#[derive(Debug, thiserror::Error)]
-pub enum ReleaseError {
-    #[error(transparent)]
-    None(#[from] NoReservation),
-    #[error(transparent)]
-    State(#[from] StateError),
-}
 
 /// The name of an engine's endpoint until that of its container is known, which is when it is told of. `id` is the engine's
 /// short one.
@@ -107,52 +53,74 @@ fn attached(network: String, endpoint: &LocalEndpoint) -> What {
     }
 }
 
-impl Node {
+/// Changes this node's endpoints and address reservations, persists them, and waits for the kernel.
+pub(super) struct EndpointAttacher {
+    machine: Arc<SharedMachine>,
+    leaser: Arc<AddressLeaser>,
+    writer: Arc<StateWriter>,
+    reporter: Arc<Reporter>,
+    stop: StopSignal,
+}
+
+impl EndpointAttacher {
+    pub fn new(
+        machine: Arc<SharedMachine>,
+        leaser: Arc<AddressLeaser>,
+        writer: Arc<StateWriter>,
+        reporter: Arc<Reporter>,
+        stop: StopSignal,
+    ) -> Self {
+        Self {
+            machine,
+            leaser,
+            writer,
+            reporter,
+            stop,
+        }
+    }
+
     /// Attaches an endpoint, and returns when the kernel has it.
-    pub async fn attach(
-        self: &Arc<Self>,
-        request: attach::Request,
-    ) -> Result<LocalEndpoint, AttachError> {
-        if self.is_stopped() {
+    pub async fn attach(&self, request: attach::Request) -> Result<LocalEndpoint, AttachError> {
+        if self.stop.is_stopped() {
             return Err(AttachError::Stopped);
         }
         let network = request.network.clone();
         let (endpoint, attempt) = self
+            .leaser
             .find_address(|member, rested, now, rng| {
                 member.attach(request.clone(), rested, now, rng)
             })
             .await?;
-        let done = match self.keep_endpoints().await {
+        let done = match self.writer.keep_endpoints().await {
             Ok(()) => self.wait_for_kernel(&endpoint, attempt).await,
             Err(error) => Err(error.into()),
         };
         if let Err(error) = done {
-            let _taken_back =
-                self.with(|member, now, rng| member.detach(&network, &endpoint.name, now, rng));
-            let _unwritten = self.keep_endpoints().await;
+            let _taken_back = self
+                .machine
+                .with(|member, now, rng| member.detach(&network, &endpoint.name, now, rng));
+            let _unwritten = self.writer.keep_endpoints().await;
             return Err(error);
         }
         if !is_provisional(&endpoint.name) {
-            self.tell(attached(network, &endpoint));
+            self.reporter.tell(attached(network, &endpoint));
         }
         Ok(endpoint)
     }
 
     /// Detaches an endpoint, and returns when the kernel has removed it.
-    pub async fn detach(
-        self: &Arc<Self>,
-        network: &str,
-        name: &str,
-    ) -> Result<LocalEndpoint, DetachError> {
-        let endpoint = self.with(|member, now, rng| member.detach(network, name, now, rng))?;
-        let attempt = self.wanted();
+    pub async fn detach(&self, network: &str, name: &str) -> Result<LocalEndpoint, DetachError> {
+        let endpoint = self
+            .machine
+            .with(|member, now, rng| member.detach(network, name, now, rng))?;
+        let attempt = self.machine.wanted();
         if !is_provisional(name) {
-            self.tell(What::EndpointDetached {
+            self.reporter.tell(What::EndpointDetached {
                 network: network.to_owned(),
                 name: name.to_owned(),
             });
         }
-        self.keep_endpoints().await?;
+        self.writer.keep_endpoints().await?;
         self.wait_for(attempt)
             .await
             .ok_or_else(|| DetachError::Slow {
@@ -160,27 +128,25 @@ impl Node {
             })?;
         Ok(endpoint)
     }
-}
 
-impl Node {
     /// Keeps an address for who names it, and returns when that is on disk.
-    pub async fn reserve(
-        self: &Arc<Self>,
-        request: ReservationRequest,
-    ) -> Result<Reservation, AttachError> {
-        let before = self.reservations();
+    pub async fn reserve(&self, request: ReservationRequest) -> Result<Reservation, AttachError> {
+        let before = self.machine.reservations();
         let (kept, _) = self
+            .leaser
             .find_address(|member, rested, now, _| {
                 Ok(member.reserve(request.clone(), rested, now)?)
             })
             .await?;
-        if let Err(error) = self.keep_reservations().await {
+        if let Err(error) = self.writer.keep_reservations().await {
             if !before
                 .iter()
                 .any(|known| (known.vni, known.address) == (kept.vni, kept.address))
             {
                 let network = &request.network;
-                let _taken_back = self.with(|member, _, _| member.unreserve(network, kept.address));
+                let _taken_back = self
+                    .machine
+                    .with(|member, _, _| member.unreserve(network, kept.address));
             }
             return Err(error.into());
         }
@@ -188,45 +154,79 @@ impl Node {
     }
 
     /// Keeps an address no longer.
-    pub async fn unreserve(
-        self: &Arc<Self>,
-        network: &str,
-        address: IpAddr,
-    ) -> Result<(), ReleaseError> {
-        self.with(|member, _, _| member.unreserve(network, address))?;
-        Ok(self.keep_reservations().await?)
+    pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
+        self.machine
+            .with(|member, _, _| member.unreserve(network, address))?;
+        Ok(self.writer.keep_reservations().await?)
     }
 
     /// Reaches an endpoint by another name of its network namespace from now on.
-    pub async fn known_by(self: &Arc<Self>, endpoint: &LocalEndpoint, netns: NetnsRef) {
+    pub async fn known_by(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
         tracing::info!(endpoint = %endpoint.name, ?netns, "the endpoint's network namespace is now tracked under another name");
         self.moved(endpoint, netns, endpoint.interface.clone())
             .await;
     }
+
+    /// Waits until the kernel has what is wanted now.
+    pub async fn applied(&self) {
+        self.wait_for(self.machine.wanted()).await;
+    }
+
+    /// Waits for the outcome of an attempt. A node that stops has none.
+    async fn wait_for(&self, attempt: u64) -> Option<Arc<ApplyOutcome>> {
+        let mut outcomes = self.machine.outcomes();
+        let wait = timeout(
+            KERNEL,
+            outcomes.wait_for(|outcome| outcome.attempt >= attempt),
+        );
+        tokio::select! {
+            biased;
+            outcome = wait => Some(outcome.ok()?.ok()?.clone()),
+            () = self.stop.stopped() => None,
+        }
+    }
+
+    async fn wait_for_kernel(
+        &self,
+        endpoint: &LocalEndpoint,
+        attempt: u64,
+    ) -> Result<(), AttachError> {
+        let name = || endpoint.name.clone();
+        let outcome = self.wait_for(attempt).await;
+        let outcome = outcome.ok_or_else(|| match self.stop.is_stopped() {
+            true => AttachError::Stopped,
+            false => AttachError::Slow { name: name() },
+        })?;
+        let device = host_device_name(endpoint.vni, endpoint.mac);
+        match outcome.refused.get(&device) {
+            None => Ok(()),
+            Some(why) => Err(AttachError::Kernel {
+                name: name(),
+                why: why.clone(),
+            }),
+        }
+    }
 }
 
 /// What container engines change of an endpoint.
-impl Node {
+impl EndpointAttacher {
     /// The engine has moved the endpoint's interface to another namespace, or is about to take it back from one.
-    pub async fn moved(
-        self: &Arc<Self>,
-        endpoint: &LocalEndpoint,
-        netns: NetnsRef,
-        interface: String,
-    ) {
-        self.with(|member, now, rng| {
+    pub async fn moved(&self, endpoint: &LocalEndpoint, netns: NetnsRef, interface: String) {
+        self.machine.with(|member, now, rng| {
             member.known_by(endpoint.vni, &endpoint.name, netns, interface, now, rng);
         });
-        if let Err(error) = self.keep_endpoints().await {
+        if let Err(error) = self.writer.keep_endpoints().await {
             tracing::warn!(%error, "failed to store an endpoint's new location; the agent will not find the \
                  endpoint after a restart");
         }
     }
 
     /// Gives an endpoint another name; whether it has it now.
-    pub async fn rename(self: &Arc<Self>, vni: Vni, from: &str, to: &str) -> bool {
-        let renamed = self.with(|member, now, rng| member.rename(vni, from, to, now, rng));
-        if let Err(error) = self.keep_endpoints().await {
+    pub async fn rename(&self, vni: Vni, from: &str, to: &str) -> bool {
+        let renamed = self
+            .machine
+            .with(|member, now, rng| member.rename(vni, from, to, now, rng));
+        if let Err(error) = self.writer.keep_endpoints().await {
             tracing::warn!(%error, "failed to store an endpoint's new name; the agent will use the old name after a \
                  restart");
         }
@@ -237,31 +237,36 @@ impl Node {
         let is_named = |known: &LocalEndpoint| (known.vni, known.name.as_str()) == (vni, to);
         if renamed
             && is_provisional(from)
-            && let Some(endpoint) = self.endpoints().into_iter().find(is_named)
-            && let Some(network) = self.view().networks.get(&vni)
+            && let Some(endpoint) = self.machine.endpoints().into_iter().find(is_named)
+            && let Some(network) = self.machine.view().networks.get(&vni)
         {
-            self.tell(attached(network.name.to_string(), &endpoint));
+            self.reporter
+                .tell(attached(network.name.to_string(), &endpoint));
         }
         renamed
     }
 
     /// Gives an endpoint these labels instead of those that it had.
     pub async fn relabel(
-        self: &Arc<Self>,
+        &self,
         vni: Vni,
         endpoint: &str,
         labels: Labels,
     ) -> Result<(), StateError> {
-        let set = self.with(|member, now, rng| member.relabel(vni, endpoint, labels, now, rng));
+        let set = self
+            .machine
+            .with(|member, now, rng| member.relabel(vni, endpoint, labels, now, rng));
         if let Err(error) = set {
             tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
         }
-        self.keep_endpoints().await
+        self.writer.keep_endpoints().await
     }
 
     /// Gives an endpoint these further names instead of those that it had.
     pub fn set_aliases(&self, vni: Vni, endpoint: &str, names: &BTreeSet<String>) {
-        let set = self.with(|member, now, rng| member.set_aliases(vni, endpoint, names, now, rng));
+        let set = self
+            .machine
+            .with(|member, now, rng| member.set_aliases(vni, endpoint, names, now, rng));
         if let Err(error) = set {
             tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's aliases to the other nodes");
         }
@@ -294,74 +299,4 @@ pub async fn forget_ended(run: &Path) -> Result<(), StateError> {
         return Ok(());
     }
     endpoints::write(run, known.iter())
-}
-
-impl Node {
-    async fn keep_reservations(self: &Arc<Self>) -> Result<(), StateError> {
-        let node = self.clone();
-        let kept = tokio::task::spawn_blocking(move || node.write_reservations()).await;
-        kept.unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to store the address reservations");
-            Ok(())
-        })
-    }
-
-    /// Writes the endpoints to disk for the next agent.
-    async fn keep_endpoints(self: &Arc<Self>) -> Result<(), StateError> {
-        let number = {
-            let mut state = self.state();
-            state.endpoints += 1;
-            state.endpoints
-        };
-        let list = self.endpoints();
-        let node = self.clone();
-        let kept = tokio::task::spawn_blocking(move || {
-            node.files.networks_of(&list, &node.view())?;
-            node.files.endpoints(number, &list)
-        });
-        kept.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to store the endpoints");
-            Ok(())
-        })
-    }
-
-    /// Waits until the kernel has what is wanted now.
-    pub async fn applied(&self) {
-        self.wait_for(self.wanted()).await;
-    }
-
-    /// Waits for the outcome of an attempt. A node that stops has none.
-    async fn wait_for(&self, attempt: u64) -> Option<Arc<ApplyOutcome>> {
-        let mut outcomes = self.outcomes();
-        let wait = timeout(
-            KERNEL,
-            outcomes.wait_for(|outcome| outcome.attempt >= attempt),
-        );
-        tokio::select! {
-            biased;
-            outcome = wait => Some(outcome.ok()?.ok()?.clone()),
-            () = self.stopped() => None,
-        }
-    }
-
-    async fn wait_for_kernel(
-        &self,
-        endpoint: &LocalEndpoint,
-        attempt: u64,
-    ) -> Result<(), AttachError> {
-        let name = || endpoint.name.clone();
-        let outcome = self.wait_for(attempt).await;
-        let outcome = outcome.ok_or_else(|| match self.is_stopped() {
-            true => AttachError::Stopped,
-            false => AttachError::Slow { name: name() },
-        })?;
-        let device = host_device_name(endpoint.vni, endpoint.mac);
-        match outcome.refused.get(&device) {
-            None => Ok(()),
-            Some(why) => Err(AttachError::Kernel {
-                name: name(),
-                why: why.clone(),
-            }),
-        }
-    }
 }

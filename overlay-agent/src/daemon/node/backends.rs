@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::ErrorKind,
     net::{IpAddr, SocketAddr},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -27,12 +28,14 @@ use tokio::{
 };
 
 use super::{
-    Node, What,
-    probing::{receive, send},
+    events::{BackendChange, What},
+    machine::SharedMachine,
+    probing::{Probing, receive, send},
+    reporter::Reporter,
 };
 use crate::{
     api::service::{Connections, Service, ServiceBackend},
-    daemon::control::client::ClientError,
+    daemon::control::client::{ClientError, ControlClient},
     kernel::bpf::{BpfError, Pinned},
 };
 
@@ -76,13 +79,38 @@ fn keys(vni: Vni, service: &[IpAddr], backend: &[IpAddr]) -> impl Iterator<Item 
     })
 }
 
-impl Node {
+/// Checks the health of service backends, counts their connections, and reports their changes.
+pub(super) struct BackendMonitor {
+    machine: Arc<SharedMachine>,
+    probing: Arc<Probing>,
+    client: ControlClient,
+    reporter: Arc<Reporter>,
+    pins: PathBuf,
+}
+
+impl BackendMonitor {
+    pub fn new(
+        machine: Arc<SharedMachine>,
+        probing: Arc<Probing>,
+        client: ControlClient,
+        reporter: Arc<Reporter>,
+        pins: PathBuf,
+    ) -> Self {
+        Self {
+            machine,
+            probing,
+            client,
+            reporter,
+            pins,
+        }
+    }
+
     /// Reads the whole table of connections, unless no service is known.
     pub fn count_connections(&self) -> Result<Counted, BpfError> {
-        if self.look(|member| member.services().is_empty()) {
+        if self.machine.look(|member| member.services().is_empty()) {
             return Ok(Counted::default());
         }
-        let Some(pinned) = Pinned::open(self.probing.pins())? else {
+        let Some(pinned) = Pinned::open(&self.pins)? else {
             return Ok(Counted::default());
         };
         let maps = pinned.maps();
@@ -99,7 +127,7 @@ impl Node {
         counted: &Counted,
         wanted: impl Fn(&ClusterService) -> bool,
     ) -> Vec<Service> {
-        self.look(|member| {
+        self.machine.look(|member| {
             let (view, services) = (member.view(), member.services());
             let all = services.iter().filter(|(service, _)| wanted(service));
             let all = all.filter_map(|(service, backends)| {
@@ -125,9 +153,9 @@ impl Node {
 
     /// Probes the paths to backends for as long as the node runs.
     pub(super) async fn probe_backends(self: Arc<Self>) {
-        let mut outcomes = self.outcomes();
+        let mut outcomes = self.machine.outcomes();
         loop {
-            if self.look(|member| member.services().is_empty()) {
+            if self.machine.look(|member| member.services().is_empty()) {
                 if outcomes.changed().await.is_err() {
                     return;
                 }
@@ -157,8 +185,8 @@ impl Node {
                 }
                 Some(Ok((peer, called))) = calls.join_next() => health.called(peer, called),
                 _ = ticks.tick() => {
-                    let outcome = self.outcome.borrow().clone();
-                    let paths = self.look(|member| member.backend_paths()).into_iter().filter_map(|path| {
+                    let outcome = self.machine.outcome();
+                    let paths = self.machine.look(|member| member.backend_paths()).into_iter().filter_map(|path| {
                         let is_closed = path.kind == PathKind::Encrypted && outcome.keyless.contains(&path.peer);
                         (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
                     });
@@ -170,16 +198,16 @@ impl Node {
                             health.answered(path);
                         }
                     }
-                    let view = self.view();
+                    let view = self.machine.view();
                     for (id, peer) in view.peers.iter().filter(|(_, it)| round.calls.contains(&it.index)) {
                         calls.spawn(self.clone().call(*id, peer.index, peer.contact.control));
                     }
                     let now = health.silent();
                     if now != silent {
                         silent.clone_from(&now);
-                        self.with(|member, time, rng| member.set_silent(now, time, rng));
+                        self.machine.with(|member, time, rng| member.set_silent(now, time, rng));
                     }
-                    if self.look(|member| member.services().is_empty()) {
+                    if self.machine.look(|member| member.services().is_empty()) {
                         return;
                     }
                 }
@@ -194,7 +222,7 @@ impl Node {
         at: SocketAddr,
     ) -> (PeerIndex, Called) {
         let refuses = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
-        let is_up = match timeout(AGENT, self.upstream.client().connect(at, id)).await {
+        let is_up = match timeout(AGENT, self.client.connect(at, id)).await {
             Ok(Ok(_)) => return (peer, Called::Agent),
             Ok(Err(ClientError::Connect { error, .. })) => refuses(error),
             // An agent that starts listens before it answers, and one that ends breaks off.
@@ -212,16 +240,16 @@ impl Node {
 
     /// Tells of backends that come, go or change their state, and removes the counts of those that are gone.
     pub(super) async fn tell_backends(self: Arc<Self>) {
-        let mut outcomes = self.outcomes();
+        let mut outcomes = self.machine.outcomes();
         let mut known: Option<Vec<Service>> = None;
         while outcomes.changed().await.is_ok() {
-            if !self.look(|member| member.is_informed()) {
+            if !self.machine.look(|member| member.is_informed()) {
                 continue;
             }
             let now = self.services(&Counted::default(), |_| true);
             if known.as_ref().unwrap_or(&Vec::new()) != &now {
-                let (node, before, after) = (self.clone(), known.take(), now.clone());
-                let told = spawn_blocking(move || node.tell_changes(before.as_deref(), &after));
+                let (monitor, before, after) = (self.clone(), known.take(), now.clone());
+                let told = spawn_blocking(move || monitor.tell_changes(before.as_deref(), &after));
                 if let Ok(Err(error)) = told.await {
                     tracing::warn!(%error, "failed to emit events for service backend changes");
                 }
@@ -251,7 +279,7 @@ impl Node {
             false => Counted::default(),
         };
         for (service, backend, state) in changes {
-            self.tell(What::Backend(Box::new(BackendChange {
+            self.reporter.tell(What::Backend(Box::new(BackendChange {
                 service: service.name.clone(),
                 network: service.network.clone(),
                 endpoint: backend.endpoint.clone(),
@@ -267,21 +295,9 @@ impl Node {
         let kept: BTreeSet<_> = backends
             .flat_map(|(service, it)| keys(service.vni, &service.addresses, &it.addresses))
             .collect();
-        let pinned = Pinned::open(self.probing.pins())?;
+        let pinned = Pinned::open(&self.pins)?;
         pinned.map_or(Ok(()), |mut pinned| pinned.keep_backend_stats(&kept))
     }
-}
-
-/// A backend that has come or gone, or has another state.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackendChange {
-    pub service: String,
-    pub network: String,
-    pub endpoint: String,
-    pub node: String,
-    /// The name of its state, or `gone`.
-    pub state: &'static str,
-    pub connections: Connections,
 }
 
 type BackendId<'a> = (Vni, &'a str, &'a [IpAddr]);

@@ -1,6 +1,6 @@
 //! Tells of packets that the programs drop: a sample, which the agent fetches from time to time.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_core::{
     cluster::log::view::ClusterView,
@@ -11,8 +11,9 @@ use overlay_ebpf::abi::DroppedPacket;
 use tokio::time::sleep;
 
 use super::{
-    Node,
     events::{Dropped, What},
+    machine::SharedMachine,
+    reporter::Reporter,
 };
 use crate::kernel::bpf::{self, Records};
 
@@ -21,20 +22,37 @@ const LOOK: Duration = Duration::from_millis(500);
 /// So many looks until the buffer is opened again.
 const LOOKS: u32 = 120;
 
-impl Node {
-    pub(super) async fn tell_drops(self: Arc<Self>) {
+/// Turns the samples of dropped packets in the BPF ring buffer into events.
+pub(super) struct DropSampler {
+    machine: Arc<SharedMachine>,
+    reporter: Arc<Reporter>,
+    pins: PathBuf,
+}
+
+impl DropSampler {
+    pub fn new(machine: Arc<SharedMachine>, reporter: Arc<Reporter>, pins: PathBuf) -> Self {
+        Self {
+            machine,
+            reporter,
+            pins,
+        }
+    }
+
+    pub(super) async fn tell_drops(self) {
         loop {
             sleep(LOOK).await;
             // The data path stands a moment after the node, and may be made anew.
-            let Ok(mut samples) = Records::samples(self.probing.pins()) else {
+            let Ok(mut samples) = Records::samples(&self.pins) else {
                 continue;
             };
             for _ in 0..LOOKS {
                 sleep(LOOK).await;
-                let now = (self.time(), bpf::since_boot());
+                let now = (self.reporter.time(), bpf::since_boot());
                 let packets = std::iter::from_fn(|| samples.take()).filter_map(Result::ok);
-                for (dropped, time) in summary(packets, &self.view(), now) {
-                    self.events.add(time, What::Dropped(Box::new(dropped)));
+                for (dropped, time) in summary(packets, &self.machine.view(), now) {
+                    self.reporter
+                        .events
+                        .add(time, What::Dropped(Box::new(dropped)));
                 }
             }
         }

@@ -24,8 +24,7 @@ use overlay_ebpf::abi::{Direction, DropReason};
 use overlay_protocols::docker::is_unnamed;
 use tokio::sync::broadcast;
 
-use super::backends::BackendChange;
-use crate::finding::Finding;
+use crate::{api::service::Connections, finding::Finding};
 
 /// How many events are kept for readers that start late or are slow, and beside them how many drops: a flood of these
 /// shall not take the others away.
@@ -128,6 +127,18 @@ impl ServiceAction {
             Self::Remove => "remove",
         }
     }
+}
+
+/// A backend that has come or gone, or has another state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackendChange {
+    pub service: String,
+    pub network: String,
+    pub endpoint: String,
+    pub node: String,
+    /// The name of its state, or `gone`.
+    pub state: &'static str,
+    pub connections: Connections,
 }
 
 /// Dropped packets that have all this in common.

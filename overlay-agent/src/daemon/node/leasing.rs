@@ -14,7 +14,7 @@ use overlay_core::{
         log::{
             command::{Command, CommandOutcome},
             refusal::CommandRefusal,
-            view::{ClusterView, Version},
+            view::Version,
         },
     },
     endpoint::attach::{
@@ -25,9 +25,20 @@ use overlay_core::{
     node::{Member, MemberAttachError},
 };
 use rand::rngs::ThreadRng;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::Mutex as AsyncMutex,
+    time::{sleep, timeout},
+};
 
-use super::{AttachError, Node, UpstreamError, clock::Backoff};
+use super::{
+    clock::Backoff,
+    error::AttachError,
+    machine::SharedMachine,
+    role::RoleController,
+    stop_signal::StopSignal,
+    upstream::{Upstream, UpstreamError},
+    views::ViewSync,
+};
 
 /// How long the search for one address may go on.
 const SEARCH: Duration = Duration::from_secs(25);
@@ -40,7 +51,35 @@ const LOOK: Duration = Duration::from_secs(5);
 /// The pauses after the managers have refused a change of the leases, or did not answer.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-impl Node {
+/// Acquires and releases this node's address blocks.
+pub(super) struct AddressLeaser {
+    machine: Arc<SharedMachine>,
+    upstream: Arc<Upstream>,
+    views: Arc<ViewSync>,
+    role: Arc<RoleController>,
+    stop: StopSignal,
+    /// Held while a task asks for a lease, so that only one does at a time.
+    leasing: AsyncMutex<()>,
+}
+
+impl AddressLeaser {
+    pub fn new(
+        machine: Arc<SharedMachine>,
+        upstream: Arc<Upstream>,
+        views: Arc<ViewSync>,
+        role: Arc<RoleController>,
+        stop: StopSignal,
+    ) -> Self {
+        Self {
+            machine,
+            upstream,
+            views,
+            role,
+            stop,
+            leasing: AsyncMutex::default(),
+        }
+    }
+
     /// Runs `attempt` until it has the addresses that it needs. Its second argument is whether it may take addresses that were
     /// released a moment ago. Also returns the number of the data plane that has its result.
     pub(super) async fn find_address<T>(
@@ -54,8 +93,10 @@ impl Node {
     ) -> Result<(T, u64), AttachError> {
         let try_it = |rested| {
             // A later data plane, which another task caused meanwhile, includes this one.
-            let done = self.with(|member, now, rng| attempt(member, rested, now, rng));
-            (done, self.wanted())
+            let done = self
+                .machine
+                .with(|member, now, rng| attempt(member, rested, now, rng));
+            (done, self.machine.wanted())
         };
         match try_it(false) {
             (Ok(found), wanted) => return Ok((found, wanted)),
@@ -63,7 +104,7 @@ impl Node {
             (Err(error), _) => return Err(error.into()),
         }
         // Nobody waits for managers that are known to be away.
-        if self.is_abandoned()
+        if self.role.is_abandoned()
             && let (Ok(found), wanted) = try_it(true)
         {
             return Ok((found, wanted));
@@ -74,7 +115,7 @@ impl Node {
         let mut search = AddressSearch::default();
         let mut refused = None;
         loop {
-            let version = self.view.borrow().version;
+            let version = self.machine.view().version;
             let (reason, command) = match try_it(search.rested) {
                 (Ok(found), wanted) => return Ok((found, wanted)),
                 (Err(MemberAttachError::Endpoint(EndpointError::Lease { reason, command })), _) => {
@@ -94,9 +135,9 @@ impl Node {
                 Err(error) => error,
             };
             let step = match error.refusal() {
-                Some(CommandRefusal::Block(refusal)) => {
-                    self.look(|member| search.refused(member, &command, refusal))
-                }
+                Some(CommandRefusal::Block(refusal)) => self
+                    .machine
+                    .look(|member| search.refused(member, &command, refusal)),
                 // The view shows whether there is a lease. A command that is proposed twice is in the log once.
                 _ => SearchStep::Later,
             };
@@ -137,38 +178,20 @@ impl Node {
 
     /// Whether a view newer than `version` comes soon.
     async fn newer_view(&self, version: Version) -> bool {
-        self.comes(|view| view.version > version).await
-    }
-
-    /// Whether a view that `is_wanted` comes soon.
-    pub async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
-        // The manager that answers may lag behind the one that decided.
-        for wait in [0, 50, 200, 1000, 2000] {
-            let mut views = self.view.subscribe();
-            let wait = Duration::from_millis(wait);
-            // The result holds a read lock, which must not be held while waiting.
-            let comes = timeout(wait, views.wait_for(|view| is_wanted(view)))
-                .await
-                .is_ok_and(|seen| seen.is_ok());
-            if comes {
-                return true;
-            }
-            if self.pull_view().await.is_err() {
-                return false;
-            }
-        }
-        is_wanted(&self.view.borrow())
+        self.views.comes(|view| view.version > version).await
     }
 
     /// Whether the kernel has let go of every endpoint that was detached.
     fn has_let_go(&self) -> bool {
-        self.outcome.borrow().attempt >= self.wanted()
+        self.machine.outcome().attempt >= self.machine.wanted()
     }
 
     /// Proposes a change of this node's leases, and returns when the node has seen it.
     async fn change(&self, command: &Command) -> Result<CommandOutcome, UpstreamError> {
         let outcome = self.upstream.propose(command.clone()).await?;
-        self.comes(|view| shows(view, command, &outcome)).await;
+        self.views
+            .comes(|view| shows(view, command, &outcome))
+            .await;
         Ok(outcome)
     }
 
@@ -190,7 +213,7 @@ impl Node {
         let _one = self.leasing.lock().await;
         for _family in 0..2 {
             if let Some(command @ Command::LeaseBlock { .. }) =
-                self.with(|member, now, _| member.due_lease(now))
+                self.machine.with(|member, now, _| member.due_lease(now))
             {
                 self.change(&command).await?;
             }
@@ -202,7 +225,7 @@ impl Node {
     async fn change_leases(&self) -> bool {
         let _one = self.leasing.lock().await;
         while self.has_let_go()
-            && let Some(command) = self.with(|member, now, _| member.due_lease(now))
+            && let Some(command) = self.machine.with(|member, now, _| member.due_lease(now))
         {
             if let Err(error) = self.change(&command).await {
                 tracing::debug!(%error, ?command, "failed to update the address block leases");
@@ -216,15 +239,20 @@ impl Node {
     pub async fn give_up(&self, request: AddressRequest) -> bool {
         let begun = Instant::now();
         let mut split = true;
-        while begun.elapsed() < ASK && !self.is_stopped() {
+        while begun.elapsed() < ASK && !self.stop.is_stopped() {
             let command = match self.has_let_go() {
-                true => self.with(|member, now, _| member.give_up(&request, split, now)),
+                true => self
+                    .machine
+                    .with(|member, now, _| member.give_up(&request, split, now)),
                 false => None,
             };
             let Some(command) = command else {
                 // An address that was released a moment ago is free when all have heard of it.
-                let soon = self.clock.now() + HEARD;
-                if !self.look(|member| member.can_give_up(&request, split, soon)) {
+                let soon = self.machine.clock.now() + HEARD;
+                if !self
+                    .machine
+                    .look(|member| member.can_give_up(&request, split, soon))
+                {
                     return false;
                 }
                 sleep(AGAIN).await;

@@ -38,7 +38,7 @@ use overlay_core::{
 use overlay_ebpf::abi::Vni;
 use tokio::sync::watch;
 
-use super::{Node, StartError};
+use super::{error::StartError, machine::SharedMachine};
 use crate::{
     daemon::{
         control::{client::ControlClient, request_handler::ControlBackend},
@@ -88,13 +88,28 @@ enum State {
     },
 }
 
+/// The parts of the running node that serve requests from other nodes.
+pub(super) trait RunningNode: Send + Sync {
+    fn machine(&self) -> &SharedMachine;
+
+    /// Releases an address that another node requests. Returns whether one was released.
+    fn give_up(&self, request: AddressRequest) -> BoxFuture<'_, bool>;
+
+    /// Responds to a cluster-wide query from another node.
+    fn answer_query(
+        &self,
+        caller: Caller,
+        query: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, String>>;
+}
+
 /// Whether this node is a manager, and its log if it runs as one.
 pub struct ManagerPart {
     pub files: ManagerFiles,
     client: ControlClient,
     state: RwLock<State>,
     /// The running node, and when it started.
-    node: OnceLock<(Weak<Node>, Instant)>,
+    node: OnceLock<(Weak<dyn RunningNode>, Instant)>,
     /// Held while this node becomes a manager or stops being one.
     pub(super) turning: tokio::sync::Mutex<()>,
     /// Why this node does not do what its role says; `None` if it does.
@@ -118,9 +133,10 @@ impl ManagerPart {
     }
 
     /// Names the running node, whose requests can be answered from now on.
-    pub(super) fn serve(&self, node: &Arc<Node>) {
+    pub(super) fn serve(&self, node: &Arc<impl RunningNode + 'static>) {
+        let node = Arc::downgrade(node);
         // The node is set only once.
-        let _already = self.node.set((Arc::downgrade(node), Instant::now()));
+        let _already = self.node.set((node, Instant::now()));
     }
 
     pub fn state(&self) -> ManagerState {
@@ -282,7 +298,7 @@ impl ManagerPart {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn node(&self) -> Option<Arc<Node>> {
+    fn node(&self) -> Option<Arc<dyn RunningNode>> {
         self.node.get()?.0.upgrade()
     }
 }
@@ -298,12 +314,12 @@ impl Liveness for ManagerPart {
     fn alive(&self) -> Option<BTreeSet<NodeId>> {
         let (_, since) = self.node.get()?;
         let node = self.node().filter(|_| since.elapsed() >= UNHEARD)?;
-        Some(node.alive())
+        Some(node.machine().alive())
     }
 
     fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
         let node = self.node();
-        node.map(|node| node.look(|member| member.used_addresses(network)))
+        node.map(|node| node.machine().look(|member| member.used_addresses(network)))
             .unwrap_or_default()
     }
 }
@@ -349,8 +365,9 @@ impl ControlBackend for ManagerPart {
 
     fn acknowledged(&self, message: Acknowledgement) {
         if let Some(node) = self.node()
-            && let Err(error) =
-                node.with(|member, now, rng| member.acknowledged(message.from, &message, now, rng))
+            && let Err(error) = node
+                .machine()
+                .with(|member, now, rng| member.acknowledged(message.from, &message, now, rng))
         {
             tracing::debug!(target: OTHERS, from = %message.from, %error, "ignored an acknowledgement from another node");
         }
@@ -364,7 +381,8 @@ impl ControlBackend for ManagerPart {
 
     fn sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.node().ok_or(SyncError::Unexpected)?;
-        node.with(|member, now, rng| member.answer_sync(peer, message, now, rng))
+        node.machine()
+            .with(|member, now, rng| member.answer_sync(peer, message, now, rng))
     }
 
     fn give_up(&self, request: AddressRequest) -> BoxFuture<'_, bool> {
@@ -379,7 +397,7 @@ impl ControlBackend for ManagerPart {
     fn survey(&self, caller: Caller, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         Box::pin(async move {
             let node = self.node().ok_or("its agent is shutting down")?;
-            node.survey.answer(caller, question).await
+            node.answer_query(caller, question).await
         })
     }
 

@@ -1,41 +1,59 @@
 //! A running node of a cluster: [`overlay_core::node`] with sockets, clocks, disks, and the kernel.
 //!
-//! | part | does |
+//! [`Node`] creates the parts below in [`start`], runs their tasks, and offers their [`operations`] and [`status`] to the
+//! agent. No part holds a strong reference to the node. These parts are shared:
+//!
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`start`], [`remembered`] | starts a node, and finds what the agent before left |
-//! | [`tasks`] | runs until the node stops: requests to the managers, calls to peers, writes to disk |
-//! | [`datagrams`] | sends and receives those of gossip |
-//! | [`views`] | follows the managers' log, and shows what is known of the cluster |
-//! | [`manager`], [`role`] | the managers' part: its log, and whether the node has one |
-//! | [`upstream`] | asks the managers: the one on this host, or any that answers |
-//! | [`attaching`], [`leasing`] | attaches endpoints, and gets and returns their addresses |
-//! | [`calls`] | queues acknowledgements and anti-entropy messages to peers |
-//! | [`node_files`] | keeps on disk what the next start needs |
-//! | [`probing`], [`quick_probing`] | probe the data path to each peer |
-//! | [`survey`] | asks all nodes about themselves |
-//! | [`backends`] | probes and counts the backends of services |
-//! | [`events`], [`drops`], [`status`] | report to the operator |
+//! | [`machine`] | Locks the state machine, dispatches its actions, and publishes the cluster view |
+//! | [`action_queues`], [`outbox`], [`calls`] | Queue those actions for the tasks that carry them out |
+//! | [`reporter`], [`events`] | Report events and problems to the operator |
+//! | [`upstream`] | Sends requests to the local manager or to any other that responds |
+//! | [`stop_signal`] | Tells the tasks to stop |
+//!
+//! Each feature has a type that owns its state and its tasks:
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`datagrams`] | Receives gossip and runs the state machine's timers |
+//! | [`peer_sync`] | Sends acknowledgements and anti-entropy messages to peers |
+//! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets from the managers |
+//! | [`manager`], [`role`] | Run the manager component while the node is a manager |
+//! | [`attaching`], [`leasing`] | Attach endpoints, and acquire and release their addresses |
+//! | [`node_files`], [`remembered`] | Persist state for the next start, and restore it |
+//! | [`probing`], [`quick_probing`] | Probe the data path to each peer |
+//! | [`survey`] | Queries all nodes about themselves |
+//! | [`backends`] | Probes service backends and counts their connections |
+//! | [`drops`] | Reports samples of dropped packets |
 //!
 //! [`crate::reconciler`] applies the node's data plane to the kernel.
 
+mod action_queues;
 mod attaching;
 mod backends;
 mod calls;
 pub mod clock;
 mod datagrams;
 mod drops;
+mod error;
 pub mod events;
+mod key_sync;
 mod leasing;
+mod machine;
 mod manager;
 mod node_files;
+mod operations;
+mod outbox;
+mod peer_sync;
 pub mod probing;
 mod quick_probing;
 mod remembered;
+mod reporter;
 mod role;
 mod start;
 pub mod status;
+mod stop_signal;
 pub mod survey;
-mod tasks;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -44,88 +62,50 @@ pub mod upstream;
 mod views;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::{
-        id::{EpochName, Generation, NodeId},
+        control::{handler::Caller, member::AddressRequest},
         identity::node_key::NodeKey,
-        log::{command::Command, view::ClusterView},
+        log::command::Command,
     },
-    diagnostic::{Message, ProblemCode},
-    key::rotation::{Digest, SlotKey, Usage},
-    node::{Member, MemberAction, member::Contact, unheard::Unheard},
-    time::{Instant, Timestamp},
+    diagnostic::Message,
+    node::member::Contact,
 };
-use overlay_ebpf::abi::PeerIndex;
-use rand::rngs::ThreadRng;
-use tokio::{
-    net::UdpSocket,
-    sync::{Mutex as AsyncMutex, Notify, watch},
-    task::JoinSet,
-    time::timeout,
-};
+use tokio::{task::JoinSet, time::timeout};
 
+use self::{
+    attaching::EndpointAttacher, backends::BackendMonitor, datagrams::GossipLoop,
+    events::NodeEvents, leasing::AddressLeaser, machine::SharedMachine, manager::RunningNode,
+    node_files::StateWriter, peer_sync::PeerSync, probing::Probing, quick_probing::QuickProbing,
+    reporter::Reporter, role::RoleController, stop_signal::StopSignal, survey::Survey,
+    views::ViewSync,
+};
 pub use self::{
-    attaching::{AttachError, DetachError, ReleaseError, provisional_name},
+    attaching::provisional_name,
     backends::Counted,
+    error::{AttachError, DetachError, LeaveError, ReleaseError, StartError},
     events::{Dropped, NodeEvent, ServiceAction, What},
     manager::{ManagerPart, ManagerStart, ManagerState},
     probing::Pinged,
-    start::{NodeSetup, StartError},
+    start::NodeSetup,
     status::RunningStatus,
     survey::Silence,
     upstream::{Upstream, UpstreamError},
 };
-use self::{
-    calls::{Call, Calls},
-    clock::Clock,
-    events::NodeEvents,
-    node_files::NodeFiles,
-    probing::Probing,
-    quick_probing::QuickProbing,
-    survey::Survey,
-};
-use crate::{
-    daemon::members::LiveMembers,
-    finding::Finding,
-    reconciler::{
-        ApplyOutcome, PendingChanges, ReconcilerEvent, ReconcilerThread, checks::DriftEvent,
-    },
-    state::StateError,
-};
-
-/// The name of some events in the log and in the setting `log.level`.
-const LOG: &str = "overlay_agent::daemon::node::shared";
+use crate::reconciler::{PendingChanges, ReconcilerThread};
 
 /// How long tasks may take to end before they are cancelled.
 const END: Duration = Duration::from_secs(10);
-/// How many epochs' secrets may be requested at a time: no more epochs are live.
-const SECRETS: usize = 8;
-/// How many alarms are kept for the operator.
-const ALARMS: usize = 64;
-
-/// Why a node could not leave its cluster.
-#[derive(Debug, thiserror::Error)]
-pub enum LeaveError {
-    #[error("the managers did not confirm this node's request to leave: {0}")]
-    Upstream(#[from] UpstreamError),
-    #[error(
-        "this node left the cluster, but its data plane was not completely removed: {0}; run \
-         `overlay dataplane clear`"
-    )]
-    DataPath(String),
-    #[error("this node left the cluster, but some of its state files were not removed: {0}")]
-    State(#[from] StateError),
-}
 
 /// A running node. It runs until [`Self::stop`].
 ///
-/// The member decides behind a lock that is held briefly; what it wants goes to the other fields, each of which has a limit.
+/// It is the composition root: it owns the node's features, their tasks, and the reconciler's thread.
 pub struct Node {
     pub key: NodeKey,
     /// The addresses with which the node started.
@@ -135,254 +115,27 @@ pub struct Node {
     /// Why the managers do not have the address of this host; `None` if they do.
     misplaced: Mutex<Option<Message>>,
     pub manager: Arc<ManagerPart>,
-    member: Mutex<Member>,
-    state: Mutex<NodeState>,
-    clock: Clock,
-    socket: UdpSocket,
-    files: NodeFiles,
-    pub probing: Probing,
+    pub upstream: Arc<Upstream>,
+    pub events: Arc<NodeEvents>,
+    pub probing: Arc<Probing>,
+    pub survey: Arc<Survey>,
+    machine: Arc<SharedMachine>,
+    reporter: Arc<Reporter>,
+    gossip: Arc<GossipLoop>,
+    peers: Arc<PeerSync>,
+    views: Arc<ViewSync>,
+    role: Arc<RoleController>,
+    leaser: Arc<AddressLeaser>,
+    attacher: EndpointAttacher,
+    writer: Arc<StateWriter>,
     quick: QuickProbing,
-    pub survey: Survey,
-    pub upstream: Upstream,
-    /// The members that TLS admits.
-    members: Arc<LiveMembers>,
-    calls: Calls,
-    pub events: NodeEvents,
-    view: watch::Sender<Arc<ClusterView>>,
-    outcome: watch::Sender<Arc<ApplyOutcome>>,
-    /// Notified when the deadline may have changed.
-    changed: Notify,
-    /// Held while a task asks for a lease or pulls the view, so that only one does at a time.
-    leasing: AsyncMutex<()>,
-    pulling: AsyncMutex<()>,
-    pull_wanted: Notify,
-    secrets_wanted: Notify,
-    report_wanted: Notify,
-    generation_wanted: Notify,
-    send_wanted: Notify,
-    /// The number of datagrams that were not sent.
-    unsent: AtomicU64,
+    backends: Arc<BackendMonitor>,
     /// The data planes for the reconciler's thread.
     changes: Arc<PendingChanges>,
     /// `None` once the node has stopped.
     reconciler: Mutex<Option<ReconcilerThread>>,
     tasks: Mutex<JoinSet<()>>,
-    stop: watch::Sender<bool>,
-}
-
-#[derive(Default)]
-struct NodeState {
-    /// Whether the node is leaving the cluster: then nobody wonders that it is no member.
-    leaves: bool,
-    secrets: BTreeSet<EpochName>,
-    report: Option<Digest>,
-    generation: Option<Generation>,
-    outbox: VecDeque<(SocketAddr, Vec<u8>)>,
-    /// The peers whose anti-entropy exchange could not begin.
-    unsynced: BTreeSet<NodeId>,
-    /// The newest attempt that the member asked for.
-    wanted: u64,
-    unheard: Unheard,
-    /// Counts the lists of endpoints.
-    endpoints: u64,
-    usage: BTreeMap<(PeerIndex, SlotKey), Usage>,
-    alarms: VecDeque<Finding>,
-    /// When a manager last answered.
-    managers_heard: Option<Timestamp>,
-    put_out: Option<Message>,
-    problems: BTreeMap<ProblemCode, Message>,
-}
-
-/// What goes into the member, and what comes out.
-impl Node {
-    /// Reads from the member.
-    pub fn look<T>(&self, look: impl FnOnce(&Member) -> T) -> T {
-        look(&self.member())
-    }
-
-    /// Passes the member to `work` and carries out the actions that follow. The lock is held to the
-    /// end, so that later actions come later; nothing waits while it is held.
-    pub fn with<T>(&self, work: impl FnOnce(&mut Member, Instant, &mut ThreadRng) -> T) -> T {
-        let mut member = self.member();
-        let done = work(&mut member, self.clock.now(), &mut rand::rng());
-        let known = self.view.borrow().version;
-        if member.view().version != known {
-            self.follow(member.view());
-        }
-        for action in member.take_actions() {
-            self.act(action);
-        }
-        drop(member);
-        self.changed.notify_one();
-        done
-    }
-
-    fn act(&self, action: MemberAction) {
-        match action {
-            MemberAction::Send { to, bytes } => self.send(to, bytes),
-            MemberAction::Sync { peer, address } => {
-                let dropped = self.calls.push(peer, address, Call::Sync);
-                if dropped.is_some() {
-                    self.unsynced(peer);
-                }
-            }
-            MemberAction::Acknowledge {
-                peer,
-                address,
-                message,
-            } => {
-                let dropped = self.calls.push(peer, address, Call::Acknowledge(message));
-                if dropped == Some(Call::Sync) {
-                    self.unsynced(peer);
-                }
-            }
-            MemberAction::PullView => self.pull_wanted.notify_one(),
-            MemberAction::PullSecrets(name) => {
-                let mut state = self.state();
-                state.secrets.insert(name);
-                while state.secrets.len() > SECRETS {
-                    state.secrets.pop_first();
-                }
-                self.secrets_wanted.notify_one();
-            }
-            MemberAction::Report(digest) => {
-                self.state().report = Some(digest);
-                self.report_wanted.notify_one();
-            }
-            MemberAction::KeepGeneration(generation) => {
-                self.state().generation = Some(generation);
-                self.generation_wanted.notify_one();
-            }
-            MemberAction::Apply {
-                attempt,
-                data_plane,
-            } => {
-                self.state().wanted = attempt;
-                self.changes.apply(attempt, data_plane);
-            }
-            MemberAction::Alarm(_) if self.state().leaves => {}
-            MemberAction::Alarm(alarm) => {
-                let alarm = Finding::of_alarm(&alarm, &self.view());
-                let mut state = self.state();
-                if state.alarms.len() == ALARMS {
-                    state.alarms.pop_front();
-                }
-                state.alarms.push_back(alarm.clone());
-                drop(state);
-                self.tell(What::Alarm(alarm));
-            }
-            MemberAction::Rejected(rejected) => {
-                self.tell(What::Rejected(Finding::of_rejected(
-                    &rejected,
-                    &self.view(),
-                )));
-            }
-        }
-    }
-
-    /// Notes that an exchange could not begin. The caller has locked the member, so
-    /// [`Self::end_unsynced`] reports it later.
-    fn unsynced(&self, peer: NodeId) {
-        self.state().unsynced.insert(peer);
-        self.changed.notify_one();
-    }
-
-    /// Ends the exchanges that could not begin, so that the member can ask for others.
-    fn end_unsynced(&self) {
-        let peers = std::mem::take(&mut self.state().unsynced);
-        for peer in peers {
-            self.end_sync(peer);
-        }
-    }
-
-    fn end_sync(&self, peer: NodeId) {
-        self.with(|member, now, rng| member.end_sync(peer, None, now, rng));
-    }
-
-    /// Takes an event of the reconciler.
-    fn reconciled(&self, event: ReconcilerEvent) {
-        match event {
-            ReconcilerEvent::Outcome(outcome) => {
-                self.with(|member, now, rng| {
-                    member.applied(outcome.attempt, &outcome.held, now, rng);
-                });
-                let before = self.outcome.send_replace(Arc::new(outcome));
-                let now = self.outcome.borrow().clone();
-                for problem in now.problems.difference(&before.problems) {
-                    self.tell(What::Problem(problem.clone()));
-                }
-                for problem in before.problems.difference(&now.problems) {
-                    self.tell(What::Solved(problem.clone()));
-                }
-            }
-            // The outcome contains the problems.
-            ReconcilerEvent::Drift(DriftEvent::Problem(_) | DriftEvent::Gone(_)) => {}
-            ReconcilerEvent::Drift(DriftEvent::Routine(text)) => {
-                tracing::debug!(target: LOG, "{text}");
-            }
-            ReconcilerEvent::Drift(DriftEvent::Alarm(text)) => self.tell(What::Tampered { text }),
-            ReconcilerEvent::Drift(drift @ DriftEvent::Underlay(_)) => self.tell(What::Underlay {
-                text: drift.to_string(),
-            }),
-            ReconcilerEvent::Drift(drift @ DriftEvent::Repaired(_)) => self.tell(What::Repaired {
-                text: drift.to_string(),
-            }),
-            ReconcilerEvent::Usage(usage) => {
-                self.with(|member, _, _| {
-                    for ((peer, slot), usage) in &usage {
-                        member.usage(*peer, *slot, *usage);
-                    }
-                });
-                self.state().usage = usage;
-            }
-        }
-    }
-
-    /// The attempt that includes everything that the member wants at this moment.
-    fn wanted(&self) -> u64 {
-        self.state().wanted
-    }
-
-    /// The outcome of each attempt to apply the data plane. Every change of endpoints, of this node
-    /// or of others, ends in one.
-    pub fn outcomes(&self) -> watch::Receiver<Arc<ApplyOutcome>> {
-        self.outcome.subscribe()
-    }
-
-    fn state(&self) -> MutexGuard<'_, NodeState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn member(&self) -> MutexGuard<'_, Member> {
-        self.member.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// What the operator hears.
-impl Node {
-    /// The time on this host's clock.
-    fn time(&self) -> Timestamp {
-        let clock = self.upstream.client().tls().now();
-        clock.unwrap_or(Timestamp::from_millis(0))
-    }
-
-    fn tell(&self, what: What) {
-        what.log();
-        self.events.add(self.time(), what);
-    }
-
-    /// Reports a problem of the agent, or with `None` that it is solved.
-    pub fn problem(&self, code: ProblemCode, error: Option<Message>) {
-        let before = match &error {
-            Some(error) => self.state().problems.insert(code.clone(), error.clone()),
-            None => self.state().problems.remove(&code),
-        };
-        match (before, error) {
-            (None, Some(text)) => self.tell(What::Problem(Finding::error(code, text))),
-            (Some(text), None) => self.tell(What::Solved(Finding::error(code, text))),
-            _ => {}
-        }
-    }
+    stop: StopSignal,
 }
 
 /// How the node ends.
@@ -399,26 +152,16 @@ impl Node {
         });
     }
 
-    async fn stopped(&self) {
-        let mut stopped = self.stop.subscribe();
-        // The sender is there as long as the node.
-        let _stopped = stopped.wait_for(|stop| *stop).await;
-    }
-
-    fn is_stopped(&self) -> bool {
-        *self.stop.borrow()
-    }
-
     /// Leaves the cluster: informs managers and peers, removes every object from the kernel,
     /// removes the membership's files, and stops all but the managers' part.
-    pub async fn leave(self: &Arc<Self>) -> Result<(), LeaveError> {
+    pub async fn leave(&self) -> Result<(), LeaveError> {
         let node = self.view().node;
-        self.state().leaves = true;
+        self.machine.set_leaving(true);
         match self.upstream.propose(Command::Leave { node }).await {
             // An earlier attempt has left the cluster already.
             Ok(_) | Err(UpstreamError::Removed(_)) => {}
             Err(error) => {
-                self.state().leaves = false;
+                self.machine.set_leaving(false);
                 return Err(error.into());
             }
         }
@@ -428,26 +171,26 @@ impl Node {
         });
         let cleared = self.changes.clear().await;
         self.end().await;
-        self.files.forget()?;
+        self.writer.remove_files()?;
         cleared
             .unwrap_or_else(|_| Err("the data plane reconciler has stopped".to_owned()))
             .map_err(LeaveError::DataPath)
     }
 
     /// Stops the node. The kernel keeps its objects, and traffic goes on.
-    pub async fn stop(self: &Arc<Self>) {
+    pub async fn stop(&self) {
         self.end().await;
         self.manager.stop().await;
     }
 
-    async fn end(self: &Arc<Self>) {
+    async fn end(&self) {
         let reconciler = self.reconciler.lock();
         let reconciler = reconciler.unwrap_or_else(PoisonError::into_inner).take();
         let Some(reconciler) = reconciler else {
             return;
         };
         self.with(|member, now, _| member.leave(now));
-        self.stop.send_replace(true);
+        self.stop.trigger();
         let mut tasks = std::mem::take(&mut *self.tasks());
         let all_ended = async { while tasks.join_next().await.is_some() {} };
         if timeout(END, all_ended).await.is_err() {
@@ -455,10 +198,28 @@ impl Node {
         }
         tasks.shutdown().await;
         reconciler.stop().await;
-        self.keep_now().await;
+        self.writer.keep_now().await;
     }
 
     fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl RunningNode for Node {
+    fn machine(&self) -> &SharedMachine {
+        &self.machine
+    }
+
+    fn give_up(&self, request: AddressRequest) -> BoxFuture<'_, bool> {
+        Box::pin(self.leaser.give_up(request))
+    }
+
+    fn answer_query(
+        &self,
+        caller: Caller,
+        query: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, String>> {
+        Box::pin(self.survey.answer(caller, query))
     }
 }

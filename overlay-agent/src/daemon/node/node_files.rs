@@ -4,7 +4,11 @@
 use std::{
     collections::BTreeSet,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use overlay_core::{
@@ -14,9 +18,13 @@ use overlay_core::{
     endpoint::attach::reservation::Reservation,
 };
 use overlay_ebpf::abi::Vni;
+use tokio::time::sleep;
 
-use super::Node;
+use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Reporter};
 use crate::state::{StateError, endpoints, membership::MembershipFiles};
+
+/// How long after a change the view may be written to disk.
+const KEEP_VIEW: Duration = Duration::from_secs(1);
 
 /// The files of a running node. Each write replaces a whole file, so two writes at a time would
 /// undo each other.
@@ -116,20 +124,45 @@ impl NodeFiles {
     }
 }
 
-impl Node {
+/// Writes the state machine's persistent state to the [`NodeFiles`], on blocking threads.
+pub(super) struct StateWriter {
+    files: NodeFiles,
+    machine: Arc<SharedMachine>,
+    queues: Arc<ActionQueues>,
+    reporter: Arc<Reporter>,
+    /// Counts the lists of endpoints.
+    endpoints: AtomicU64,
+}
+
+impl StateWriter {
+    pub fn new(
+        files: NodeFiles,
+        machine: Arc<SharedMachine>,
+        queues: Arc<ActionQueues>,
+        reporter: Arc<Reporter>,
+    ) -> Self {
+        Self {
+            files,
+            machine,
+            queues,
+            reporter,
+            endpoints: AtomicU64::default(),
+        }
+    }
+
     /// Writes everything to disk that is not there yet.
     pub(super) async fn keep_now(self: &Arc<Self>) {
-        let node = self.clone();
+        let writer = self.clone();
         let kept = tokio::task::spawn_blocking(move || {
-            let generation = node.state().generation.take();
+            let generation = writer.queues.pending().generation.take();
             if let Some(generation) = generation {
-                node.files.generation(generation)?;
+                writer.files.generation(generation)?;
             }
-            let view = node.view();
+            let view = writer.machine.view();
             if view.peers.contains_key(&view.node) {
-                node.files.view(&view)?;
+                writer.files.view(&view)?;
                 // Those of networks that are gone have ended.
-                node.write_reservations()?;
+                writer.write_reservations()?;
             }
             Ok::<_, StateError>(())
         });
@@ -138,14 +171,58 @@ impl Node {
             Ok(Err(error)) => Some(Message::of(&error)),
             Err(error) => Some(Message::of(&error)),
         };
-        self.problem(ProblemCode::STATE_WRITE_FAILED, error);
+        self.reporter
+            .problem(ProblemCode::STATE_WRITE_FAILED, error);
     }
 
-    pub fn reservations(&self) -> Vec<Reservation> {
-        self.look(|member| member.endpoints().reservations().cloned().collect())
+    fn write_reservations(&self) -> Result<(), StateError> {
+        self.files.reservations(|| self.machine.reservations())
     }
 
-    pub(super) fn write_reservations(&self) -> Result<(), StateError> {
-        self.files.reservations(|| self.reservations())
+    /// Writes changes to disk.
+    pub(super) async fn keep(self: Arc<Self>) {
+        let mut views = self.machine.views();
+        loop {
+            tokio::select! {
+                changed = views.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    sleep(KEEP_VIEW).await;
+                }
+                () = self.queues.generation_wanted.notified() => {}
+            }
+            views.mark_unchanged();
+            self.keep_now().await;
+        }
+    }
+
+    pub(super) async fn keep_reservations(self: &Arc<Self>) -> Result<(), StateError> {
+        let writer = self.clone();
+        let kept = tokio::task::spawn_blocking(move || writer.write_reservations()).await;
+        kept.unwrap_or_else(|error| {
+            tracing::error!(%error, "failed to store the address reservations");
+            Ok(())
+        })
+    }
+
+    /// Writes the endpoints to disk for the next agent.
+    pub(super) async fn keep_endpoints(self: &Arc<Self>) -> Result<(), StateError> {
+        let number = self.endpoints.fetch_add(1, Ordering::SeqCst) + 1;
+        let list = self.machine.endpoints();
+        let writer = self.clone();
+        let kept = tokio::task::spawn_blocking(move || {
+            writer.files.networks_of(&list, &writer.machine.view())?;
+            writer.files.endpoints(number, &list)
+        });
+        kept.await.unwrap_or_else(|error| {
+            tracing::error!(%error, "failed to store the endpoints");
+            Ok(())
+        })
+    }
+
+    /// Removes the files of the cluster, after the node has left it.
+    pub fn remove_files(&self) -> Result<(), StateError> {
+        self.files.forget()
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, SocketAddr},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -23,7 +23,7 @@ use tokio::{
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
-use super::{Node, events::What};
+use super::{events::What, machine::SharedMachine, reporter::Reporter};
 use crate::{
     finding::Finding,
     kernel::{bpf::Pinned, probe_space::ProbeSpace},
@@ -42,8 +42,9 @@ const ATTEMPTS: u32 = 3;
 const HEADER: usize = 8;
 
 /// The probes of a running node.
-#[derive(Default)]
 pub struct Probing {
+    machine: Arc<SharedMachine>,
+    reporter: Arc<Reporter>,
     space: ProbeSpace,
     pins: PathBuf,
     prober: Mutex<Prober>,
@@ -62,17 +63,20 @@ pub struct Pinged {
 
 impl Probing {
     /// Counts the frames of the programs that are pinned at `pins`.
-    pub fn new(space: ProbeSpace, pins: PathBuf) -> Self {
+    pub(super) fn new(
+        machine: Arc<SharedMachine>,
+        reporter: Arc<Reporter>,
+        space: ProbeSpace,
+        pins: PathBuf,
+    ) -> Self {
         Self {
+            machine,
+            reporter,
             space,
             pins,
-            ..Self::default()
+            prober: Mutex::default(),
+            problems: Mutex::default(),
         }
-    }
-
-    /// Where the programs and maps are pinned.
-    pub fn pins(&self) -> &Path {
-        &self.pins
     }
 
     /// What is known of a path; `None` if it is not probed.
@@ -96,7 +100,7 @@ impl Probing {
     }
 
     /// Probes these paths at once, with the largest packets too. `None` if this host cannot probe.
-    pub async fn ping(&self, paths: &BTreeMap<PathId, u32>) -> Option<Vec<Pinged>> {
+    async fn ping(&self, paths: &BTreeMap<PathId, u32>) -> Option<Vec<Pinged>> {
         let socket = self.socket().await?;
         let is_new = |path: &PathId| {
             let known = self.report(*path);
@@ -122,6 +126,190 @@ impl Probing {
         opened
             .inspect_err(|error| tracing::warn!(%error, "failed to open the probe socket; paths to other nodes are not probed"))
             .ok()
+    }
+
+    /// Probes the paths to a peer at once, over these kinds of networks; those that can't be probed are missing.
+    pub async fn ping_peer(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<Pinged> {
+        let ready = |outcome: &ApplyOutcome| -> BTreeMap<PathId, u32> {
+            let paths = kinds.iter().map(|kind| PathId { peer, kind: *kind });
+            paths
+                .filter_map(|path| Some((path, *outcome.paths.get(&path)?)))
+                .collect()
+        };
+        let mut outcomes = self.machine.outcomes();
+        // The endpoints of probes are made after those of containers.
+        let all = async {
+            let all = outcomes.wait_for(|outcome| ready(outcome).len() == kinds.len());
+            all.await.is_ok()
+        };
+        let _late = timeout(PROBE_ENDPOINTS, all).await;
+        let paths = ready(&outcomes.borrow().clone());
+        self.ping(&paths).await.unwrap_or_default()
+    }
+
+    /// Probes all paths for as long as the node runs.
+    pub(super) async fn probe(self: Arc<Self>) {
+        let mut outcomes = self.machine.outcomes();
+        loop {
+            self.follow_paths(&mut outcomes);
+            if self.prober().is_idle() {
+                self.tell_paths();
+                if outcomes.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            match self.socket().await {
+                Some(socket) => self.exchange_probes(&socket, &mut outcomes).await,
+                None => sleep(RETRY).await,
+            }
+        }
+    }
+
+    fn follow_paths(&self, outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>) {
+        let outcome = outcomes.borrow_and_update().clone();
+        let now = self.machine.clock.now();
+        self.prober().follow(now, &outcome.paths);
+    }
+
+    /// Sends and receives until there is no path to probe.
+    async fn exchange_probes(
+        &self,
+        socket: &UdpSocket,
+        outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>,
+    ) {
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut counted = Instant::default();
+        loop {
+            tokio::select! {
+                changed = outcomes.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    self.follow_paths(outcomes);
+                    if self.prober().is_idle() {
+                        return;
+                    }
+                }
+                _ = ticks.tick() => {
+                    if self.machine.clock.now().since(counted) >= COUNTED {
+                        counted = self.machine.clock.now();
+                        self.count_frames().await;
+                    }
+                    let now = self.machine.clock.now();
+                    let probes = self.prober().advance(now);
+                    for probe in probes {
+                        send(socket, probe.path, probe.sequence, probe.size).await;
+                    }
+                    self.tell_paths();
+                }
+                answer = receive(socket) => {
+                    if let Some((path, sequence)) = answer {
+                        let now = self.machine.clock.now();
+                        self.prober().answered(now, path, sequence);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reads the frames that the programs have counted with each peer.
+    async fn count_frames(&self) {
+        let pins = self.pins.clone();
+        let read = tokio::task::spawn_blocking(move || match Pinned::open(&pins) {
+            Ok(Some(pinned)) => pinned.peer_stats().unwrap_or_default(),
+            // Whoever needs the programs says why they cannot be read.
+            Ok(None) | Err(_) => BTreeMap::new(),
+        });
+        let stats = read.await.unwrap_or_default();
+        let traffic = stats.into_iter().filter_map(|(key, stats)| {
+            let traffic = Traffic {
+                sent: stats.tx_packets,
+                received: stats.rx_packets,
+            };
+            Some((PeerIndex::new(key.peer).ok()?, traffic))
+        });
+        let now = self.machine.clock.now();
+        self.prober().counted(now, traffic);
+    }
+
+    /// Tells of problems that are new, and of those that are solved.
+    fn tell_paths(&self) {
+        let reports = self.reports().into_iter();
+        let narrow = reports.filter_map(|(path, report)| Some((path, report.narrow()?)));
+        self.space.found_narrow(narrow.collect());
+        let now = self.path_problems();
+        let mut known = self.problems.lock();
+        let known = known.as_deref_mut();
+        let before = match known {
+            Ok(known) if *known == now => return,
+            Ok(known) => std::mem::replace(known, now.clone()),
+            Err(_) => return,
+        };
+        for problem in now.difference(&before) {
+            self.reporter.tell(What::Problem(problem.into()));
+        }
+        for problem in before.difference(&now) {
+            let solved = Finding::error(problem.code.clone(), &problem.message);
+            self.reporter
+                .tell(What::Solved(solved.about(problem.subjects.clone())));
+        }
+    }
+
+    /// A node that gossip does not hear is down, and its paths are no matter of their own.
+    fn path_problems(&self) -> BTreeSet<PathProblem> {
+        let now = self.machine.clock.now();
+        let prober = self.prober();
+        let faulty = prober
+            .reports()
+            .filter(|(_, report)| report.answers == Some(false) || report.narrow().is_some());
+        let faulty: BTreeMap<_, _> = faulty
+            .map(|(path, report)| (path, (report, prober.hears(now, path))))
+            .collect();
+        drop(prober);
+        self.explain(&faulty)
+    }
+
+    /// What is wrong with a path on which the peer did not answer a moment ago.
+    pub fn cause(&self, path: PathId) -> Option<PathProblem> {
+        let prober = self.prober();
+        let report = PathReport {
+            answers: Some(false),
+            ..prober.report(path)?
+        };
+        let hears = prober.hears(self.machine.clock.now(), path);
+        drop(prober);
+        self.explain(&[(path, (report, hears))].into()).pop_first()
+    }
+
+    fn explain(&self, faulty: &BTreeMap<PathId, (PathReport, bool)>) -> BTreeSet<PathProblem> {
+        if faulty.is_empty() {
+            return BTreeSet::new();
+        }
+        self.machine.look(|member| {
+            let view = member.view();
+            let up = member.gossip().membership().up();
+            let peers = view.peers.iter().filter(|(node, _)| up.contains(node));
+            let observed = peers.flat_map(|(_, peer)| {
+                PathKind::ALL.into_iter().filter_map(move |kind| {
+                    let path = PathId {
+                        peer: peer.index,
+                        kind,
+                    };
+                    let (report, hears) = *faulty.get(&path)?;
+                    Some(Observed {
+                        name: peer.name.as_str(),
+                        kind,
+                        report,
+                        protocol: Protocol::of(kind, &view.settings),
+                        control: peer.contact.control.port(),
+                        hears,
+                    })
+                })
+            });
+            cause::problems(observed).into_iter().collect()
+        })
     }
 }
 
@@ -184,189 +372,4 @@ pub(super) async fn receive(socket: &UdpSocket) -> Option<(PathId, u16)> {
     };
     let path = PathId::to(Ipv4Addr::from(from.ip().octets()))?;
     Some((path, echo::reply(header.get(..length)?)?))
-}
-
-impl Node {
-    /// Probes the paths to a peer at once, over these kinds of networks; those that can't be probed are missing.
-    pub async fn ping(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<Pinged> {
-        let ready = |outcome: &ApplyOutcome| -> BTreeMap<PathId, u32> {
-            let paths = kinds.iter().map(|kind| PathId { peer, kind: *kind });
-            paths
-                .filter_map(|path| Some((path, *outcome.paths.get(&path)?)))
-                .collect()
-        };
-        let mut outcomes = self.outcomes();
-        // The endpoints of probes are made after those of containers.
-        let all = async {
-            let all = outcomes.wait_for(|outcome| ready(outcome).len() == kinds.len());
-            all.await.is_ok()
-        };
-        let _late = timeout(PROBE_ENDPOINTS, all).await;
-        let paths = ready(&outcomes.borrow().clone());
-        self.probing.ping(&paths).await.unwrap_or_default()
-    }
-
-    /// Probes all paths for as long as the node runs.
-    pub(super) async fn probe(self: Arc<Self>) {
-        let mut outcomes = self.outcomes();
-        loop {
-            self.follow_paths(&mut outcomes);
-            if self.probing.prober().is_idle() {
-                self.tell_paths();
-                if outcomes.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            }
-            match self.probing.socket().await {
-                Some(socket) => self.exchange_probes(&socket, &mut outcomes).await,
-                None => sleep(RETRY).await,
-            }
-        }
-    }
-
-    fn follow_paths(&self, outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>) {
-        let outcome = outcomes.borrow_and_update().clone();
-        let now = self.clock.now();
-        self.probing.prober().follow(now, &outcome.paths);
-    }
-
-    /// Sends and receives until there is no path to probe.
-    async fn exchange_probes(
-        &self,
-        socket: &UdpSocket,
-        outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>,
-    ) {
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut counted = Instant::default();
-        loop {
-            tokio::select! {
-                changed = outcomes.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    self.follow_paths(outcomes);
-                    if self.probing.prober().is_idle() {
-                        return;
-                    }
-                }
-                _ = ticks.tick() => {
-                    if self.clock.now().since(counted) >= COUNTED {
-                        counted = self.clock.now();
-                        self.count_frames().await;
-                    }
-                    let now = self.clock.now();
-                    let probes = self.probing.prober().advance(now);
-                    for probe in probes {
-                        send(socket, probe.path, probe.sequence, probe.size).await;
-                    }
-                    self.tell_paths();
-                }
-                answer = receive(socket) => {
-                    if let Some((path, sequence)) = answer {
-                        let now = self.clock.now();
-                        self.probing.prober().answered(now, path, sequence);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Reads the frames that the programs have counted with each peer.
-    async fn count_frames(&self) {
-        let pins = self.probing.pins.clone();
-        let read = tokio::task::spawn_blocking(move || match Pinned::open(&pins) {
-            Ok(Some(pinned)) => pinned.peer_stats().unwrap_or_default(),
-            // Whoever needs the programs says why they cannot be read.
-            Ok(None) | Err(_) => BTreeMap::new(),
-        });
-        let stats = read.await.unwrap_or_default();
-        let traffic = stats.into_iter().filter_map(|(key, stats)| {
-            let traffic = Traffic {
-                sent: stats.tx_packets,
-                received: stats.rx_packets,
-            };
-            Some((PeerIndex::new(key.peer).ok()?, traffic))
-        });
-        let now = self.clock.now();
-        self.probing.prober().counted(now, traffic);
-    }
-
-    /// Tells of problems that are new, and of those that are solved.
-    fn tell_paths(&self) {
-        let reports = self.probing.reports().into_iter();
-        let narrow = reports.filter_map(|(path, report)| Some((path, report.narrow()?)));
-        self.probing.space.found_narrow(narrow.collect());
-        let now = self.path_problems();
-        let mut known = self.probing.problems.lock();
-        let known = known.as_deref_mut();
-        let before = match known {
-            Ok(known) if *known == now => return,
-            Ok(known) => std::mem::replace(known, now.clone()),
-            Err(_) => return,
-        };
-        for problem in now.difference(&before) {
-            self.tell(What::Problem(problem.into()));
-        }
-        for problem in before.difference(&now) {
-            let solved = Finding::error(problem.code.clone(), &problem.message);
-            self.tell(What::Solved(solved.about(problem.subjects.clone())));
-        }
-    }
-
-    /// A node that gossip does not hear is down, and its paths are no matter of their own.
-    fn path_problems(&self) -> BTreeSet<PathProblem> {
-        let now = self.clock.now();
-        let prober = self.probing.prober();
-        let faulty = prober
-            .reports()
-            .filter(|(_, report)| report.answers == Some(false) || report.narrow().is_some());
-        let faulty: BTreeMap<_, _> = faulty
-            .map(|(path, report)| (path, (report, prober.hears(now, path))))
-            .collect();
-        drop(prober);
-        self.explain(&faulty)
-    }
-
-    /// What is wrong with a path on which the peer did not answer a moment ago.
-    pub fn cause(&self, path: PathId) -> Option<PathProblem> {
-        let prober = self.probing.prober();
-        let report = PathReport {
-            answers: Some(false),
-            ..prober.report(path)?
-        };
-        let hears = prober.hears(self.clock.now(), path);
-        drop(prober);
-        self.explain(&[(path, (report, hears))].into()).pop_first()
-    }
-
-    fn explain(&self, faulty: &BTreeMap<PathId, (PathReport, bool)>) -> BTreeSet<PathProblem> {
-        if faulty.is_empty() {
-            return BTreeSet::new();
-        }
-        self.look(|member| {
-            let view = member.view();
-            let up = member.gossip().membership().up();
-            let peers = view.peers.iter().filter(|(node, _)| up.contains(node));
-            let observed = peers.flat_map(|(_, peer)| {
-                PathKind::ALL.into_iter().filter_map(move |kind| {
-                    let path = PathId {
-                        peer: peer.index,
-                        kind,
-                    };
-                    let (report, hears) = *faulty.get(&path)?;
-                    Some(Observed {
-                        name: peer.name.as_str(),
-                        kind,
-                        report,
-                        protocol: Protocol::of(kind, &view.settings),
-                        control: peer.contact.control.port(),
-                        hears,
-                    })
-                })
-            });
-            cause::problems(observed).into_iter().collect()
-        })
-    }
 }

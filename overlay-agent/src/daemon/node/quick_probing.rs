@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     future::pending,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use overlay_core::probe::{
@@ -14,23 +14,29 @@ use overlay_core::probe::{
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{
-    Node,
-    probing::{receive, send},
+    clock::Clock,
+    probing::{Probing, receive, send},
 };
 
-#[derive(Default)]
-pub struct QuickProbing(Mutex<QuickProbes>);
-
-impl QuickProbing {
-    fn probes(&self) -> MutexGuard<'_, QuickProbes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+/// Probes selected paths at a high rate while an operator watches them.
+pub(super) struct QuickProbing {
+    probing: Arc<Probing>,
+    clock: Clock,
+    probes: Mutex<QuickProbes>,
 }
 
-impl Node {
+impl QuickProbing {
+    pub fn new(probing: Arc<Probing>, clock: Clock) -> Self {
+        Self {
+            probing,
+            clock,
+            probes: Mutex::default(),
+        }
+    }
+
     /// Probes the first of the `wanted` paths until the future is dropped.
     pub async fn probe_quickly(&self, wanted: impl Fn() -> Vec<PathId>) -> Infallible {
-        *self.quick.probes() = QuickProbes::default();
+        *self.probes() = QuickProbes::default();
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The namespace of probes is made with the first path.
@@ -46,11 +52,11 @@ impl Node {
                 biased;
                 answer = receive(&socket) => {
                     if let Some((path, sequence)) = answer {
-                        self.quick.probes().answered(self.clock.now(), path, sequence);
+                        self.probes().answered(self.clock.now(), path, sequence);
                     }
                 }
                 _ = ticks.tick() => {
-                    let due = self.quick.probes().advance(self.clock.now(), &wanted());
+                    let due = self.probes().advance(self.clock.now(), &wanted());
                     for (path, sequence) in due {
                         send(&socket, path, sequence, SMALL).await;
                     }
@@ -62,7 +68,7 @@ impl Node {
     /// What is known of each path, by quick probes where there are any.
     pub fn paths_now(&self) -> BTreeMap<PathId, PathReport> {
         let mut reports = self.probing.reports();
-        let probes = self.quick.probes();
+        let probes = self.probes();
         for (path, report) in &mut reports {
             if let Some(quick) = probes.report(*path) {
                 report.answers = Some(!quick.is_silent);
@@ -71,5 +77,9 @@ impl Node {
             }
         }
         reports
+    }
+
+    fn probes(&self) -> MutexGuard<'_, QuickProbes> {
+        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

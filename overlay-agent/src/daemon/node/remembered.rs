@@ -16,7 +16,6 @@ use overlay_ebpf::{
     packet::ip_protocol::ICMP,
 };
 
-use super::start::LOG;
 use crate::{
     kernel::{
         bpf::{BpfError, Pinned},
@@ -24,6 +23,9 @@ use crate::{
     },
     state::last_desired::LastDesired,
 };
+
+/// The name of these events in the log and in the setting `log.level`.
+pub(super) const LOG: &str = "overlay_agent::daemon::node";
 
 /// Takes them from the pinned maps, or if this agent can read no maps, from the record on disk, which may be older.
 pub fn remembered(directories: &Directories, view: &ClusterView) -> Vec<(NodeId, EndpointRecord)> {

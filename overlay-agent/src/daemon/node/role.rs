@@ -1,10 +1,6 @@
 //! Does what the node's role says: becomes a manager or stops being one, and keeps the managers' part running.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_core::{
     cluster::{
@@ -18,16 +14,18 @@ use overlay_core::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Node, StartError,
-    manager::{LOG, ManagerState},
+    error::StartError,
+    machine::SharedMachine,
+    manager::{LOG, ManagerPart, ManagerState},
+    reporter::Reporter,
 };
 use crate::{
     daemon::{
         control::request_handler::ControlBackend as _,
         managers::{Clock as _, HostClock, HostRandom, Managers, Random as _},
+        members::LiveMembers,
         renewal::Roster,
     },
-    finding::Finding,
     state::log_mark::Mark,
 };
 
@@ -41,7 +39,29 @@ const ROOTS: Duration = Duration::from_secs(10);
 /// The time between two looks at the log, after which an entry that was in force is on the disk for sure.
 const LOOK: Duration = Duration::from_secs(2);
 
-impl Node {
+/// Starts, stops and supervises the manager component as the node's role requires.
+pub(super) struct RoleController {
+    machine: Arc<SharedMachine>,
+    manager: Arc<ManagerPart>,
+    members: Arc<LiveMembers>,
+    reporter: Arc<Reporter>,
+}
+
+impl RoleController {
+    pub fn new(
+        machine: Arc<SharedMachine>,
+        manager: Arc<ManagerPart>,
+        members: Arc<LiveMembers>,
+        reporter: Arc<Reporter>,
+    ) -> Self {
+        Self {
+            machine,
+            manager,
+            members,
+            reporter,
+        }
+    }
+
     /// Unlocks the managers' state with an operator's key, and starts the managers' part.
     pub async fn unlock(&self, key: &UnlockKey) -> Result<(), StartError> {
         let _turn = self.manager.turning.lock().await;
@@ -49,36 +69,18 @@ impl Node {
             return Ok(());
         }
         let key = self.manager.files.unlock(key)?;
-        self.manager.run(&self.view(), key).await
-    }
-
-    /// Why this node does not do what its role says, or is not where the managers think.
-    pub fn troubles(&self) -> impl Iterator<Item = Finding> {
-        let misplaced = self.misplaced.lock();
-        let misplaced = misplaced.unwrap_or_else(PoisonError::into_inner).clone();
-        let misplaced = misplaced.map(|why| Finding::error(ProblemCode::NODE_ADDRESS_STALE, why));
-        let role = self.manager.trouble();
-        let role = role.map(|why| Finding::error(ProblemCode::MANAGER_ROLE_FAILED, why));
-        [role, misplaced].into_iter().flatten()
-    }
-
-    pub fn set_misplaced(&self, why: Option<Message>) {
-        let misplaced = self.misplaced.lock();
-        *misplaced.unwrap_or_else(PoisonError::into_inner) = why;
-    }
-
-    /// Whether the managers have said that this node is no member any more.
-    pub fn is_put_out(&self) -> bool {
-        self.state().put_out.is_some()
+        self.manager.run(&self.machine.view(), key).await
     }
 
     /// Whether the managers of this node do not answer or cannot decide. They have not evicted it.
     pub fn is_abandoned(&self) -> bool {
-        let status = self.status();
-        status.put_out.is_none()
+        !self.machine.is_put_out()
             && match self.manager.managers() {
                 Some(managers) => !managers.has_quorum(),
-                None => status.managers.error.is_some(),
+                None => self
+                    .reporter
+                    .problem_message(&ProblemCode::MANAGERS_UNREACHABLE)
+                    .is_some(),
             }
     }
 
@@ -86,7 +88,7 @@ impl Node {
     pub(super) async fn follow_role(&self) {
         let part = &self.manager;
         let _turn = part.turning.lock().await;
-        let view = self.view();
+        let view = self.machine.view();
         let Some(role) = view.peers.get(&view.node).map(|own| own.role) else {
             return;
         };
@@ -110,7 +112,7 @@ impl Node {
     }
 
     pub(super) async fn watch_role(self: Arc<Self>) {
-        let mut views = self.views();
+        let mut views = self.machine.views();
         loop {
             views.mark_unchanged();
             self.manager.changed.send_modify(|count| *count += 1);
@@ -212,14 +214,14 @@ impl Node {
 }
 
 /// What the renewal of this node's certificate needs to know of the cluster.
-impl Roster for Node {
+impl Roster for RoleController {
     fn role(&self) -> Option<Role> {
-        let view = self.view();
+        let view = self.machine.view();
         view.peers.get(&view.node).map(|own| own.role)
     }
 
     fn managers(&self) -> Vec<(NodeId, SocketAddr)> {
-        let view = self.view();
+        let view = self.machine.view();
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         others
             .filter(|(_, peer)| peer.role == Role::Manager)

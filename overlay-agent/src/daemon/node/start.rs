@@ -2,43 +2,54 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex, atomic::AtomicU64},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use overlay_core::{
-    cluster::{
-        gossip::{engine::PublishError, envelope::BootNonce},
-        identity::Role,
-        log::view::ClusterView,
-    },
+    cluster::{gossip::envelope::BootNonce, identity::Role, log::view::ClusterView},
     dataplane::desired::DataPlane,
-    diagnostic::{Message, REMEDY},
     key::rotation::RotationSettings,
     node::{
         Member, MemberError, MemberSettings,
         plan::{self, HostSettings},
-        roster::RosterRefusal,
     },
 };
 use rand::Rng as _;
 use rustls::time_provider::DefaultTimeProvider;
 use tokio::{
     net::{TcpListener, UdpSocket},
-    sync::{Mutex as AsyncMutex, Notify, watch},
     task::JoinSet,
     time::{sleep, timeout},
 };
 
 use super::{
-    Node, Upstream, UpstreamError, attaching,
+    Node,
+    action_queues::ActionQueues,
+    attaching::{self, EndpointAttacher},
+    backends::BackendMonitor,
     calls::Calls,
     clock::Clock,
+    datagrams::GossipLoop,
+    drops::DropSampler,
+    error::StartError,
     events::NodeEvents,
+    key_sync::KeySync,
+    leasing::AddressLeaser,
+    machine::SharedMachine,
     manager::{self, ManagerPart, ManagerStart},
-    node_files::NodeFiles,
+    node_files::{NodeFiles, StateWriter},
+    outbox::Outbox,
+    peer_sync::PeerSync,
     probing::Probing,
-    remembered::{remembered, remembered_backends, remembered_orchestration},
+    quick_probing::QuickProbing,
+    remembered::{LOG, remembered, remembered_backends, remembered_orchestration},
+    reporter::Reporter,
+    role::RoleController,
+    stop_signal::StopSignal,
+    survey::Survey,
+    upstream::{Upstream, UpstreamError},
+    views::ViewSync,
 };
 use crate::{
     daemon::{
@@ -48,25 +59,25 @@ use crate::{
             request_handler::{JoinPolicy, RequestHandler},
             server::ControlServer,
         },
-        managers::ManagersError,
         members::LiveMembers,
         renewal::CertificateRenewer,
-        tls::{Own, OwnError, Tls},
+        tls::{Own, Tls},
     },
     kernel::{host::Directories, probe_space::ProbeSpace},
     reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath},
     state::{
-        StateError, endpoints,
-        manager::{ManagerError, ManagerFiles},
+        endpoints,
+        manager::ManagerFiles,
         membership::{MembershipFiles, StoredMembership},
     },
 };
 
-/// The name of these events in the log and in the setting `log.level`.
-pub(super) const LOG: &str = "overlay_agent::daemon::node";
-
 /// How long a node that starts waits for an answer of the managers.
 const FRESHEN: Duration = Duration::from_secs(5);
+/// How many peers are called at a time.
+const WORKERS: usize = 16;
+/// The time between two searches for unused connections.
+const TIDY: Duration = Duration::from_secs(5);
 
 /// What a node needs to start.
 pub struct NodeSetup {
@@ -78,34 +89,6 @@ pub struct NodeSetup {
     pub socket: UdpSocket,
     /// Where the node listens, and where an operator wants it to.
     pub listens: (Option<SocketAddr>, Option<SocketAddr>),
-}
-
-/// Why a node or its managers' part cannot start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error(transparent)]
-    Member(#[from] MemberError),
-    #[error(transparent)]
-    State(#[from] StateError),
-    #[error("failed to take over the data plane: {0}")]
-    DataPath(Message),
-    #[error("failed to publish the existing endpoints to the other nodes: {0}")]
-    Publish(#[from] PublishError),
-    #[error(transparent)]
-    Manager(#[from] ManagerError),
-    #[error(transparent)]
-    Managers(#[from] ManagersError),
-    #[error(transparent)]
-    Own(#[from] OwnError),
-    #[error("failed to set up TLS: {0}")]
-    Tls(#[from] rustls::Error),
-    #[error("failed to get random numbers from the operating system: {0}")]
-    Random(getrandom::Error),
-    /// The new log does not contain the manager that created it.
-    #[error("the Raft log does not list this node: {0}")]
-    Roster(#[from] RosterRefusal),
-    #[error("the Raft log is still empty after its first command{REMEDY}try again")]
-    EmptyLog,
 }
 
 impl Node {
@@ -146,22 +129,22 @@ impl Node {
         };
         // The managers' part starts before the server, so that other nodes' requests find the log.
         manager.serve(&node);
-        node.follow_role().await;
+        node.role.follow_role().await;
         node.tasks()
             .spawn(server.serve(listener, node.stop.subscribe()));
         let renewer = CertificateRenewer::new(
             node.key.clone(),
             own,
             client,
-            node.clone(),
+            node.role.clone(),
             Arc::new(membership),
             rng,
         );
         node.spawn(renewer.run(manager.changed.subscribe()));
-        node.spawn(node.clone().watch_role());
-        node.spawn(node.clone().watch_log());
-        node.spawn(node.clone().keep_roots());
-        node.spawn(node.clone().keep_manager());
+        node.spawn(node.role.clone().watch_role());
+        node.spawn(node.role.clone().watch_log());
+        node.spawn(node.role.clone().keep_roots());
+        node.spawn(node.role.clone().keep_manager());
         Ok(node)
     }
 
@@ -262,50 +245,152 @@ impl Node {
         drop(rng);
 
         upstream.follow(&view);
+        let upstream = Arc::new(upstream);
+        let client = upstream.client().clone();
+        let (socket, stop) = (Arc::new(socket), StopSignal::new());
+        let events = Arc::new(NodeEvents::default());
+        let reporter = Arc::new(Reporter::new(client.clone(), events.clone()));
+        let outbox = Arc::new(Outbox::new(socket.clone(), stop.clone()));
+        let calls = Arc::new(Calls::default());
+        let changes = reconciler.changes.clone();
+        let queues = Arc::new(ActionQueues::new(
+            outbox.clone(),
+            calls.clone(),
+            changes.clone(),
+        ));
+        let machine = Arc::new(SharedMachine::new(
+            member,
+            view,
+            clock,
+            queues.clone(),
+            reporter.clone(),
+            upstream.clone(),
+            members.clone(),
+        ));
+
+        let pins = directories.pins;
+        let files = NodeFiles::new(membership, directories.run);
+        let writer = Arc::new(StateWriter::new(
+            files,
+            machine.clone(),
+            queues.clone(),
+            reporter.clone(),
+        ));
+        let views = Arc::new(ViewSync::new(
+            machine.clone(),
+            upstream.clone(),
+            queues.clone(),
+            reporter.clone(),
+        ));
+        let keys = KeySync::new(machine.clone(), upstream.clone(), queues, reporter.clone());
+        let role = Arc::new(RoleController::new(
+            machine.clone(),
+            manager.clone(),
+            members,
+            reporter.clone(),
+        ));
+        let leaser = Arc::new(AddressLeaser::new(
+            machine.clone(),
+            upstream.clone(),
+            views.clone(),
+            role.clone(),
+            stop.clone(),
+        ));
+        let probing = Arc::new(Probing::new(
+            machine.clone(),
+            reporter.clone(),
+            probes,
+            pins.clone(),
+        ));
+        let drops = DropSampler::new(machine.clone(), reporter.clone(), pins.clone());
         let node = Arc::new(Self {
             key: stored.key,
             contact,
             listens,
             misplaced: Mutex::default(),
+            gossip: Arc::new(GossipLoop::new(
+                machine.clone(),
+                socket,
+                outbox,
+                stop.clone(),
+            )),
+            peers: Arc::new(PeerSync::new(
+                machine.clone(),
+                calls.clone(),
+                client.clone(),
+            )),
+            attacher: EndpointAttacher::new(
+                machine.clone(),
+                leaser.clone(),
+                writer.clone(),
+                reporter.clone(),
+                stop.clone(),
+            ),
+            quick: QuickProbing::new(probing.clone(), clock),
+            backends: Arc::new(BackendMonitor::new(
+                machine.clone(),
+                probing.clone(),
+                client.clone(),
+                reporter.clone(),
+                pins,
+            )),
+            survey: Arc::new(Survey::new(machine.clone(), client, reporter.clone())),
             manager,
-            member: Mutex::new(member),
-            state: Mutex::default(),
-            clock,
-            socket,
-            files: NodeFiles::new(membership, directories.run),
-            probing: Probing::new(probes, directories.pins),
-            quick: Default::default(),
-            survey: Default::default(),
             upstream,
-            members,
-            calls: Calls::default(),
-            events: NodeEvents::default(),
-            view: watch::Sender::new(view),
-            outcome: watch::Sender::new(Arc::default()),
-            changed: Notify::new(),
-            leasing: AsyncMutex::new(()),
-            pulling: AsyncMutex::new(()),
-            pull_wanted: Notify::new(),
-            secrets_wanted: Notify::new(),
-            report_wanted: Notify::new(),
-            generation_wanted: Notify::new(),
-            send_wanted: Notify::new(),
-            unsent: AtomicU64::new(0),
-            changes: reconciler.changes.clone(),
+            events,
+            machine,
+            reporter,
+            views,
+            role,
+            leaser,
+            writer,
+            probing,
+            changes,
             reconciler: Mutex::new(Some(reconciler)),
             tasks: Mutex::new(JoinSet::new()),
-            stop: watch::Sender::new(false),
+            stop,
         });
-        let of_kernel = Arc::downgrade(&node);
+        let of_kernel = Arc::downgrade(&node.machine);
         begin.tell(move |event| {
-            if let Some(node) = of_kernel.upgrade() {
-                node.reconciled(event);
+            if let Some(machine) = of_kernel.upgrade() {
+                machine.reconciled(event);
             }
         });
         // This carries out the actions that the start has caused.
         node.with(|_, _, _| ());
-        node.start_tasks();
+        node.start_tasks(Arc::new(keys), drops, calls);
         Ok(node)
+    }
+
+    fn start_tasks(&self, keys: Arc<KeySync>, drops: DropSampler, calls: Arc<Calls>) {
+        self.peers.ask_around();
+        self.tasks().spawn(self.gossip.clone().gossip());
+        self.spawn(self.views.clone().follow_view());
+        self.spawn(self.views.clone().follow_hints());
+        self.spawn(keys.clone().pull_secrets());
+        self.spawn(keys.report());
+        self.spawn(self.views.clone().tell_release());
+        self.spawn(self.writer.clone().keep());
+        self.spawn(tidy(self.machine.clone(), calls, self.survey.clone()));
+        self.spawn(self.leaser.clone().keep_leases());
+        self.spawn(self.probing.clone().probe());
+        self.spawn(self.backends.clone().probe_backends());
+        self.spawn(self.backends.clone().tell_backends());
+        self.spawn(self.peers.clone().call_unheard());
+        self.spawn(drops.tell_drops());
+        for _ in 0..WORKERS {
+            self.spawn(self.peers.clone().call_peers());
+        }
+    }
+}
+
+/// Periodically closes idle connections to peers, and drops the state of nodes that have left the cluster.
+async fn tidy(machine: Arc<SharedMachine>, calls: Arc<Calls>, survey: Arc<Survey>) {
+    loop {
+        sleep(TIDY).await;
+        let view = machine.view();
+        calls.tidy(|node| view.peers.contains_key(node));
+        survey.tidy_survey();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::Ordering,
+    sync::PoisonError,
 };
 
 use overlay_core::{
@@ -16,13 +16,14 @@ use overlay_core::{
         Direction, SlotKey,
         status::{PeerStatus, peers},
     },
+    node::Member,
     probe::cause::PathProblem,
     time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use super::Node;
-use crate::{finding::Finding, kernel::socket_drops};
+use super::{Node, machine::NodeState};
+use crate::{finding::Finding, reconciler::ApplyOutcome};
 
 /// The status of a node at one moment.
 #[derive(Debug, Clone)]
@@ -92,11 +93,20 @@ pub struct ManagersStatus {
 
 impl Node {
     pub fn status(&self) -> RunningStatus {
-        let outcome = self.outcome.borrow().clone();
-        let member = self.member();
-        let now = self.clock.now();
+        let outcome = self.machine.outcome();
+        self.machine
+            .inspect(|member, state| self.build_status(member, state, &outcome))
+    }
+
+    fn build_status(
+        &self,
+        member: &Member,
+        state: &NodeState,
+        outcome: &ApplyOutcome,
+    ) -> RunningStatus {
+        let now = self.machine.clock.now();
         let view = member.view();
-        let state = self.state();
+        let mut problems = self.reporter.unresolved();
         let sends = |peer: PeerIndex| {
             let slot = member.rotation().transmit(peer)?.slot;
             let slot = SlotKey {
@@ -125,12 +135,11 @@ impl Node {
             gossip: GossipStatus {
                 up: membership.up().clone(),
                 down: membership.down().collect(),
-                answering: state.unheard.answering().collect(),
+                answering: self.peers.answering(),
                 records: member.gossip().held(),
                 counters: member.gossip().counters(),
-                unsent: self.unsent.load(Ordering::Relaxed),
-                // Every supported kernel has the counter.
-                overflowed: socket_drops::read(&self.socket).map_or(0, u64::from),
+                unsent: self.gossip.unsent(),
+                overflowed: self.gossip.overflowed(),
             },
             kernel: KernelStatus {
                 wanted: state.wanted,
@@ -141,11 +150,8 @@ impl Node {
                 problems: outcome.problems.clone(),
             },
             managers: ManagersStatus {
-                heard: state.managers_heard,
-                error: state
-                    .problems
-                    .get(&ProblemCode::MANAGERS_UNREACHABLE)
-                    .cloned(),
+                heard: self.views.last_response(),
+                error: problems.remove(&ProblemCode::MANAGERS_UNREACHABLE),
             },
             put_out: state.put_out.clone(),
             alarms: state.alarms.iter().cloned().collect(),
@@ -153,11 +159,26 @@ impl Node {
                 .rejected()
                 .map(|it| Finding::of_rejected(it, view))
                 .collect(),
-            problems: (state.problems.iter())
-                .filter(|(code, _)| **code != ProblemCode::MANAGERS_UNREACHABLE)
-                .map(|(code, text)| Finding::error(code.clone(), text))
+            problems: problems
+                .into_iter()
+                .map(|(code, text)| Finding::error(code, text))
                 .collect(),
             paths: self.probing.problems(),
         }
+    }
+
+    /// Why this node does not do what its role says, or is not where the managers think.
+    pub fn troubles(&self) -> impl Iterator<Item = Finding> {
+        let misplaced = self.misplaced.lock();
+        let misplaced = misplaced.unwrap_or_else(PoisonError::into_inner).clone();
+        let misplaced = misplaced.map(|why| Finding::error(ProblemCode::NODE_ADDRESS_STALE, why));
+        let role = self.manager.trouble();
+        let role = role.map(|why| Finding::error(ProblemCode::MANAGER_ROLE_FAILED, why));
+        [role, misplaced].into_iter().flatten()
+    }
+
+    pub fn set_misplaced(&self, why: Option<Message>) {
+        let misplaced = self.misplaced.lock();
+        *misplaced.unwrap_or_else(PoisonError::into_inner) = why;
     }
 }

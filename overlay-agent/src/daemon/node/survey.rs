@@ -15,8 +15,8 @@ use overlay_core::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::Node;
-use crate::daemon::control::client::{ClientError, Connection};
+use super::{machine::SharedMachine, reporter::Reporter};
+use crate::daemon::control::client::{ClientError, Connection, ControlClient};
 
 /// How long a node may take. Its first answer has rates, for which it measures a moment.
 pub const PATIENCE: Duration = Duration::from_millis(1500);
@@ -46,8 +46,11 @@ pub enum Silence {
     Failed(String),
 }
 
-#[derive(Default)]
+/// Sends a query to every other node, and passes their queries to the agent.
 pub struct Survey {
+    machine: Arc<SharedMachine>,
+    client: ControlClient,
+    reporter: Arc<Reporter>,
     nodes: Mutex<BTreeMap<NodeId, Asked>>,
     /// When gossip last had each node for up.
     up: Mutex<BTreeMap<NodeId, Timestamp>>,
@@ -66,6 +69,21 @@ struct Asked {
 }
 
 impl Survey {
+    pub(super) fn new(
+        machine: Arc<SharedMachine>,
+        client: ControlClient,
+        reporter: Arc<Reporter>,
+    ) -> Self {
+        Self {
+            machine,
+            client,
+            reporter,
+            nodes: Mutex::default(),
+            up: Mutex::default(),
+            answerer: OnceLock::new(),
+        }
+    }
+
     /// Names who answers, once.
     pub fn answer_by(&self, answerer: Answerer) {
         let _already = self.answerer.set(answerer);
@@ -87,30 +105,29 @@ impl Survey {
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Asked>> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-impl Node {
     /// The answer of each other node to its question. With `live`, a node that was silent is asked without waiting for it.
     pub async fn survey(
         self: &Arc<Self>,
         live: bool,
         question: impl Fn(&NodeId) -> Vec<u8>,
     ) -> BTreeMap<NodeId, Result<Vec<u8>, Silence>> {
-        let (view, begun) = (self.view(), Instant::now());
+        let (view, begun) = (self.machine.view(), Instant::now());
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         let asked = others.map(|(id, peer)| {
-            let (node, id, address) = (self.clone(), *id, peer.contact.control);
+            let (survey, id, address) = (self.clone(), *id, peer.contact.control);
             let is_outdated = rows::held_back_by([peer]).next().is_some();
             let question = question(&id);
             async move {
                 if is_outdated {
                     return (id, Err(Silence::Outdated));
                 }
-                if live && let Some(silence) = node.retry(id, address, &question) {
+                if live && let Some(silence) = survey.retry(id, address, &question) {
                     return (id, Err(silence));
                 }
                 // A task of its own, so that handshakes use all processors.
-                let answer = tokio::spawn(node.question(id, address, question, live, begun)).await;
+                let answer =
+                    tokio::spawn(survey.question(id, address, question, live, begun)).await;
                 (id, answer.unwrap_or(Err(Silence::Unreachable)))
             }
         });
@@ -124,7 +141,7 @@ impl Node {
         address: SocketAddr,
         question: &[u8],
     ) -> Option<Silence> {
-        let mut nodes = self.survey.nodes();
+        let mut nodes = self.nodes();
         let asked = nodes.get_mut(&id)?;
         let silence = asked.silence.clone()?;
         if !std::mem::replace(&mut asked.is_retried, true) {
@@ -147,7 +164,7 @@ impl Node {
         live: bool,
         begun: Instant,
     ) -> Result<Vec<u8>, Silence> {
-        let kept = self.survey.nodes().entry(id).or_default().connection.take();
+        let kept = self.nodes().entry(id).or_default().connection.take();
         let patience = match kept {
             Some(_) if live => SHORT_PATIENCE,
             _ => PATIENCE,
@@ -160,7 +177,7 @@ impl Node {
             {
                 return Ok((kept, answer));
             }
-            let mut connection = Box::new(self.upstream.client().connect(address, id).await?);
+            let mut connection = Box::new(self.client.connect(address, id).await?);
             late = Silence::Slow;
             let answer = connection.survey(question).await?;
             Ok((connection, answer))
@@ -169,8 +186,8 @@ impl Node {
             Ok(ended) => ended.map_err(Silence::of),
             Err(_) => Err(late),
         };
-        let time = self.time();
-        let mut nodes = self.survey.nodes();
+        let time = self.reporter.time();
+        let mut nodes = self.nodes();
         let asked = nodes.entry(id).or_default();
         (asked.ended, asked.is_retried) = (Some(Instant::now()), false);
         asked.silence = ended.as_ref().err().cloned();
@@ -181,8 +198,8 @@ impl Node {
 
     /// When a node last answered or was up by gossip; `None` if neither has happened since the agent's start.
     pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {
-        let answered = self.survey.nodes().get(node).and_then(|it| it.answered);
-        let up = self.survey.up().get(node).copied();
+        let answered = self.nodes().get(node).and_then(|it| it.answered);
+        let up = self.up().get(node).copied();
         // Gossip takes so long that an answer a little before its verdict is the better time.
         let is_later = |up: &Timestamp| answered.is_none_or(|at| up.since(at) > GIVING_UP);
         up.filter(is_later).or(answered)
@@ -190,13 +207,15 @@ impl Node {
 
     /// Notes who is up, closes the connections that nobody uses any more, and forgets who has left the cluster.
     pub(super) fn tidy_survey(&self) {
-        let (view, time) = (self.view(), self.time());
-        let now_up = self.look(|member| member.gossip().membership().up().clone());
-        let mut up = self.survey.up();
+        let (view, time) = (self.machine.view(), self.reporter.time());
+        let now_up = self
+            .machine
+            .look(|member| member.gossip().membership().up().clone());
+        let mut up = self.up();
         up.extend(now_up.into_iter().map(|node| (node, time)));
         up.retain(|node, _| view.peers.contains_key(node));
         drop(up);
-        self.survey.nodes().retain(|node, asked| {
+        self.nodes().retain(|node, asked| {
             if asked.ended.is_some_and(|at| at.elapsed() > KEPT_FOR) {
                 (asked.connection, asked.silence) = (None, None);
             }

@@ -14,7 +14,7 @@ use overlay_core::{
     cluster::{
         control::member::ProposeRefused,
         gossip::anti_entropy::SyncError,
-        id::ClusterId,
+        id::{ClusterId, NodeId},
         identity::{
             Role,
             authority::{Authority, Validity},
@@ -27,7 +27,7 @@ use overlay_core::{
             settings::ClusterSettings,
             state::{Cluster, LogState},
             tokens::{Token, TokenSecret, Tokens},
-            view::Update,
+            view::{ClusterView, Update},
         },
     },
     dataplane::{
@@ -44,7 +44,7 @@ use overlay_core::{
     },
     network::{networks::NetworkRequest, subnet::SubnetRequest},
     node::{
-        HeldSa,
+        HeldSa, Member,
         member::{Contact, RosterKey},
         plan::HostSettings,
         roster::Applicant,
@@ -56,7 +56,7 @@ use overlay_ebpf::abi::PeerIndex;
 use rand::{SeedableRng as _, rngs::StdRng};
 use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tempfile::TempDir;
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::{sync::watch, task::JoinHandle, time::sleep};
 
 use super::{testing::in_namespace, *};
 use crate::{
@@ -68,6 +68,7 @@ use crate::{
             server::ControlServer,
         },
         listening::Listening,
+        members::LiveMembers,
         tls::{Own, Tls},
     },
     kernel::{host::Directories, probe_space::ProbeSpace},
@@ -749,7 +750,7 @@ fn a_backlog_of_datagrams_is_counted_in_full_and_does_not_delay_the_timers() {
                 sender.send_to(b"invalid", address(1)).unwrap();
             }
             let due = member.deadline();
-            std::thread::sleep(due.since(node.clock.now()) + Duration::from_millis(10));
+            std::thread::sleep(due.since(node.machine.clock.now()) + Duration::from_millis(10));
             (refused(member), due)
         });
         let began = Instant::now();

@@ -31,6 +31,7 @@ use overlay_core::{
 use rustls::AlertDescription;
 use tokio::{sync::Semaphore, time::timeout};
 
+use super::clock::Backoff;
 use crate::daemon::control::{
     client::{ClientError, Connection, ControlClient},
     request_handler::{HOLD, RequestHandler},
@@ -48,6 +49,12 @@ const NEWS: Duration = Duration::from_secs(4);
 const LOCAL: Duration = Duration::from_secs(30);
 /// The address that stands for the manager on this host in an error.
 const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+/// The pauses between attempts to reach the managers.
+pub(super) const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+/// The pause after the managers have removed this node. A node that left may join again with the
+/// same key.
+pub(super) const PUT_OUT: Duration = Duration::from_secs(60);
 
 /// Why the managers did not carry out a request.
 #[derive(Debug, thiserror::Error)]

@@ -1,58 +1,69 @@
-//! What the node knows of the cluster: its view of the managers' log, and what gossip says.
+//! Keeps the node's cluster view, and its own entry in the member list, in sync with the managers.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use overlay_core::{
-    cluster::{
-        gossip::record::{Body, EndpointRecord},
-        id::NodeId,
-        log::view::{ClusterView, Update, UpdateError},
+    cluster::log::{
+        command::Command,
+        names::SoftwareVersion,
+        view::{ClusterView, Update, UpdateError},
     },
-    dataplane::desired::LocalEndpoint,
-    diagnostic::Message,
-    endpoint::aliases::ALIASES,
-    node::Member,
-    probe::{PathId, PathKind},
+    diagnostic::{Message, ProblemCode},
+    time::Timestamp,
 };
-use overlay_ebpf::abi::Vni;
-use tokio::sync::watch;
+use tokio::{
+    sync::Mutex as AsyncMutex,
+    time::{sleep, timeout},
+};
 
 use super::{
-    Node, UpstreamError,
-    events::{self, What},
+    action_queues::ActionQueues,
+    machine::SharedMachine,
+    reporter::Reporter,
+    upstream::{PUT_OUT, RETRY, Upstream, UpstreamError},
 };
-use crate::daemon::dns::names::Names;
 
-/// The managers' log.
-impl Node {
-    /// The view of the managers' log that the node has.
-    pub fn view(&self) -> Arc<ClusterView> {
-        self.view.borrow().clone()
-    }
+/// The shortest time between two pulls that hints in gossip cause, because a hint may be false.
+const HINTS: Duration = Duration::from_millis(500);
 
-    /// The node's view, and every later one.
-    pub fn views(&self) -> watch::Receiver<Arc<ClusterView>> {
-        self.view.subscribe()
-    }
+/// Fetches view updates from the managers and applies them to the state machine.
+pub(super) struct ViewSync {
+    machine: Arc<SharedMachine>,
+    upstream: Arc<Upstream>,
+    queues: Arc<ActionQueues>,
+    reporter: Arc<Reporter>,
+    /// Held while a task pulls the view, so that only one does at a time.
+    pulling: AsyncMutex<()>,
+    /// When a manager last answered.
+    managers_heard: Mutex<Option<Timestamp>>,
+}
 
-    /// Passes a new view to every part that uses it.
-    pub(super) fn follow(&self, view: &ClusterView) {
-        let before = self.view();
-        let view = Arc::new(view.clone());
-        self.members.take_view(&view);
-        self.upstream.follow(&view);
-        for what in events::changes(&before, &view) {
-            self.tell(what);
+impl ViewSync {
+    pub fn new(
+        machine: Arc<SharedMachine>,
+        upstream: Arc<Upstream>,
+        queues: Arc<ActionQueues>,
+        reporter: Arc<Reporter>,
+    ) -> Self {
+        Self {
+            machine,
+            upstream,
+            queues,
+            reporter,
+            pulling: AsyncMutex::default(),
+            managers_heard: Mutex::default(),
         }
-        self.view.send_replace(view);
     }
 
     /// Pulls the changes of the view, and returns when this node has them. Tasks that ask for them at the same time share
     /// one answer.
     pub async fn pull_view(&self) -> Result<(), UpstreamError> {
-        let before = self.view.borrow().version;
+        let before = self.machine.view().version;
         let _one = self.pulling.lock().await;
-        let have = self.view.borrow().version;
+        let have = self.machine.view().version;
         if have != before {
             return Ok(());
         }
@@ -62,21 +73,18 @@ impl Node {
     }
 
     /// Takes an update from the managers, and pulls the whole view if a delta does not fit.
-    pub(super) async fn updated(
-        &self,
-        update: Result<Update, UpstreamError>,
-    ) -> Result<(), UpstreamError> {
+    async fn updated(&self, update: Result<Update, UpstreamError>) -> Result<(), UpstreamError> {
         let update = match update {
             Ok(update) => update,
             Err(error) => {
                 if let UpstreamError::Removed(reason) = &error {
-                    self.removed_from_cluster(reason.clone());
+                    self.machine.removed_from_cluster(reason.clone());
                 }
                 return Err(error);
             }
         };
-        let time = self.time();
-        self.state().managers_heard = Some(time);
+        let time = self.reporter.time();
+        *self.managers_heard() = Some(time);
         let taken = match self.take(update) {
             Err(UpdateError::Gap { .. }) => self.take(self.upstream.pull_view(None).await?),
             taken => taken,
@@ -89,7 +97,7 @@ impl Node {
     }
 
     fn take(&self, update: Update) -> Result<(), UpdateError> {
-        let have = self.view.borrow().version;
+        let have = self.machine.view().version;
         let offered = match &update {
             Update::Whole(view) => view.version,
             Update::Delta(delta) => delta.to,
@@ -98,98 +106,117 @@ impl Node {
         if offered == have {
             return Ok(());
         }
-        self.with(|member, now, rng| member.update(update, now, rng))
+        self.machine
+            .with(|member, now, rng| member.update(update, now, rng))
     }
 
     /// Looks in gossip for managers that are not where the view says.
-    pub(super) fn seek_managers(&self) {
-        let moved = self.look(|member| member.managers_elsewhere().collect());
+    fn seek_managers(&self) {
+        let moved = self
+            .machine
+            .look(|member| member.managers_elsewhere().collect());
         self.upstream.try_also(moved);
     }
 
-    /// Notes that the managers have removed this node from the cluster.
-    pub(super) fn removed_from_cluster(&self, reason: Message) {
-        let mut state = self.state();
-        let before = state.put_out.replace(reason.clone());
-        let is_news = before.is_none() && !state.leaves;
-        drop(state);
-        if is_news {
-            self.tell(What::Evicted { reason });
-            self.with(|member, now, rng| member.removed(now, rng));
+    /// Whether a view that `is_wanted` comes soon.
+    pub async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
+        // The manager that answers may lag behind the one that decided.
+        for wait in [0, 50, 200, 1000, 2000] {
+            let mut views = self.machine.views();
+            let wait = Duration::from_millis(wait);
+            // The result holds a read lock, which must not be held while waiting.
+            let comes = timeout(wait, views.wait_for(|view| is_wanted(view)))
+                .await
+                .is_ok_and(|seen| seen.is_ok());
+            if comes {
+                return true;
+            }
+            if self.pull_view().await.is_err() {
+                return false;
+            }
+        }
+        is_wanted(&self.machine.view())
+    }
+
+    /// Requests each change of the view as soon as there is one.
+    pub(super) async fn follow_view(self: Arc<Self>) {
+        let mut retry = RETRY;
+        loop {
+            let have = self.machine.view().version;
+            let update = self.upstream.watch_view(have).await;
+            match self.updated(update).await {
+                Ok(()) => {
+                    retry.succeeded();
+                    self.reporter
+                        .problem(ProblemCode::MANAGERS_UNREACHABLE, None);
+                }
+                Err(UpstreamError::Removed(_)) => sleep(PUT_OUT).await,
+                Err(error) => {
+                    // A few failures are no problem yet, because managers restart and others
+                    // answer.
+                    if retry.failures() > 2 {
+                        self.reporter
+                            .problem(ProblemCode::MANAGERS_UNREACHABLE, Some(Message::of(&error)));
+                    }
+                    tracing::debug!(%error, "failed to watch for cluster state updates");
+                    self.seek_managers();
+                    sleep(retry.failed()).await;
+                }
+            }
         }
     }
-}
 
-/// Endpoints, and who is up.
-impl Node {
-    /// The endpoints of this node.
-    pub fn endpoints(&self) -> Vec<LocalEndpoint> {
-        self.look(|member| member.endpoints().to_vec())
+    /// Pulls the view when gossip hints at a newer one.
+    pub(super) async fn follow_hints(self: Arc<Self>) {
+        loop {
+            self.queues.pull_wanted.notified().await;
+            if let Err(error) = self.pull_view().await {
+                tracing::debug!(%error, "failed to fetch the cluster state");
+            }
+            sleep(HINTS).await;
+        }
     }
 
-    /// The accepted endpoints of all nodes, this one included, for the name server. An endpoint
-    /// that gossip has not announced yet has no name.
-    pub fn everybody(&self) -> Vec<(NodeId, EndpointRecord)> {
-        self.look(|member| {
-            let own = member.view().node;
-            let others = member.accepted_endpoints().endpoints();
-            let mine = member.gossip().store().of(own);
-            let mine = mine.filter_map(|signed| match signed.record().content.into_body() {
-                Some(Body::Endpoint(endpoint)) if endpoint.vni != ALIASES => Some((own, endpoint)),
-                _ => None,
-            });
-            mine.chain(others.map(|(node, endpoint)| (*node, endpoint.clone())))
-                .collect()
-        })
+    /// Writes to the log which release this node runs, if it changed.
+    pub(super) async fn tell_release(self: Arc<Self>) {
+        let mut views = self.machine.views();
+        let mut retry = RETRY;
+        loop {
+            let own = {
+                let view = views.borrow_and_update();
+                let own = view.peers.get(&view.node);
+                own.map(|peer| (view.node, peer.contact.clone()))
+            };
+            if let Some((node, mut contact)) = own
+                && let Ok(software) = SoftwareVersion::new(env!("CARGO_PKG_VERSION"))
+                && contact.software != software
+            {
+                contact.software = software;
+                if let Err(error) = self
+                    .upstream
+                    .propose(Command::Renew { node, contact })
+                    .await
+                {
+                    tracing::debug!(%error, "failed to report this node's release to the managers; retrying");
+                    sleep(retry.failed()).await;
+                    continue;
+                }
+                retry.succeeded();
+            }
+            if views.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
-    /// Why the endpoint of this network and host-side device carries nothing; `None` if it does.
-    pub fn problem_of(&self, vni: Vni, device: &str) -> Option<Message> {
-        let outcome = self.outcome.borrow();
-        let refused = outcome.refused.get(device);
-        refused.or_else(|| outcome.closed.get(&vni)).cloned()
+    /// Returns the time of the last response from a manager.
+    pub fn last_response(&self) -> Option<Timestamp> {
+        *self.managers_heard()
     }
 
-    /// The names in the networks of this node's endpoints.
-    pub fn names(&self) -> Names {
-        self.look(|member| {
-            let mut names = Names::of(
-                member.view(),
-                member.endpoints().iter(),
-                member.accepted_endpoints(),
-                member.aliases(),
-                member.services(),
-                |node, kind| self.reaches(member, node, kind),
-            );
-            names.partial = !member.is_informed();
-            names
-        })
-    }
-
-    /// Whether containers on the other node can be reached, as far as this one knows.
-    fn reaches(&self, member: &Member, node: &NodeId, kind: PathKind) -> bool {
-        let silent = |path| {
-            let report = self.probing.report(path);
-            report.is_some_and(|report| report.answers == Some(false))
-        };
-        let peer = member.view().peers.get(node).map(|peer| peer.index);
-        member.gossip().membership().up().contains(node)
-            && peer.is_none_or(|peer| !silent(PathId { peer, kind }))
-    }
-
-    /// The nodes that are up, this one included, as far as gossip knows.
-    pub fn alive(&self) -> BTreeSet<NodeId> {
-        self.look(|member| {
-            let mut up = member.gossip().membership().up().clone();
-            up.insert(member.view().node);
-            up
-        })
-    }
-
-    /// The nodes that are up, and the data paths on which a peer does not answer.
-    pub fn reached(&self) -> (BTreeSet<NodeId>, BTreeSet<PathId>) {
-        let silent = self.probing.reports().into_iter();
-        let silent = silent.filter(|(_, report)| report.answers == Some(false));
-        (self.alive(), silent.map(|(path, _)| path).collect())
+    fn managers_heard(&self) -> MutexGuard<'_, Option<Timestamp>> {
+        self.managers_heard
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,0 +1,57 @@
+//! The bounded queues between the state machine and the tasks that carry out its actions.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use overlay_core::{
+    cluster::id::{EpochName, Generation},
+    key::rotation::Digest,
+};
+use tokio::sync::Notify;
+
+use super::{calls::Calls, outbox::Outbox};
+use crate::reconciler::PendingChanges;
+
+/// The state machine fills these queues while it is locked, so adding to them never waits.
+pub(super) struct ActionQueues {
+    pub outbox: Arc<Outbox>,
+    pub calls: Arc<Calls>,
+    pub changes: Arc<PendingChanges>,
+    pending: Mutex<PendingActions>,
+    pub pull_wanted: Notify,
+    pub secrets_wanted: Notify,
+    pub report_wanted: Notify,
+    pub generation_wanted: Notify,
+}
+
+impl ActionQueues {
+    pub fn new(outbox: Arc<Outbox>, calls: Arc<Calls>, changes: Arc<PendingChanges>) -> Self {
+        Self {
+            outbox,
+            calls,
+            changes,
+            pending: Mutex::default(),
+            pull_wanted: Notify::default(),
+            secrets_wanted: Notify::default(),
+            report_wanted: Notify::default(),
+            generation_wanted: Notify::default(),
+        }
+    }
+
+    pub fn pending(&self) -> MutexGuard<'_, PendingActions> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The arguments of requested actions that no task has completed yet.
+#[derive(Default)]
+pub(super) struct PendingActions {
+    /// The epochs whose secrets must be fetched.
+    pub secrets: BTreeSet<EpochName>,
+    /// The newest key digest to send to the managers.
+    pub report: Option<Digest>,
+    /// The newest generation to write to disk.
+    pub generation: Option<Generation>,
+}

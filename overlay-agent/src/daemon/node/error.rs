@@ -1,0 +1,118 @@
+//! The errors of the operations on a node.
+
+use std::time::Duration;
+
+use overlay_core::{
+    address::pool::PoolError,
+    cluster::gossip::engine::PublishError,
+    diagnostic::{Message, REMEDY},
+    endpoint::attach::reservation::NoReservation,
+    node::{self, MemberError, roster::RosterRefusal},
+};
+
+use super::upstream::UpstreamError;
+use crate::{
+    daemon::{managers::ManagersError, tls::OwnError},
+    state::{StateError, manager::ManagerError},
+};
+
+/// How long the kernel may take to apply the change.
+pub(super) const KERNEL: Duration = Duration::from_secs(90);
+
+/// Why a node or its managers' part cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error("failed to take over the data plane: {0}")]
+    DataPath(Message),
+    #[error("failed to publish the existing endpoints to the other nodes: {0}")]
+    Publish(#[from] PublishError),
+    #[error(transparent)]
+    Manager(#[from] ManagerError),
+    #[error(transparent)]
+    Managers(#[from] ManagersError),
+    #[error(transparent)]
+    Own(#[from] OwnError),
+    #[error("failed to set up TLS: {0}")]
+    Tls(#[from] rustls::Error),
+    #[error("failed to get random numbers from the operating system: {0}")]
+    Random(getrandom::Error),
+    /// The new log does not contain the manager that created it.
+    #[error("the Raft log does not list this node: {0}")]
+    Roster(#[from] RosterRefusal),
+    #[error("the Raft log is still empty after its first command{REMEDY}try again")]
+    EmptyLog,
+}
+
+/// Why a node could not leave its cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaveError {
+    #[error("the managers did not confirm this node's request to leave: {0}")]
+    Upstream(#[from] UpstreamError),
+    #[error(
+        "this node left the cluster, but its data plane was not completely removed: {0}; run \
+         `overlay dataplane clear`"
+    )]
+    DataPath(String),
+    #[error("this node left the cluster, but some of its state files were not removed: {0}")]
+    State(#[from] StateError),
+}
+
+/// Why an endpoint is not attached. Nothing of it remains.
+#[derive(Debug, thiserror::Error)]
+pub enum AttachError {
+    #[error(transparent)]
+    Member(#[from] node::MemberAttachError),
+    /// The node needs a block of addresses and could not get one.
+    #[error("{reason}; failed to lease an address block from the managers: {error}")]
+    Lease {
+        reason: PoolError,
+        error: UpstreamError,
+    },
+    /// The managers granted a lease, but this node did not get a view that contains it.
+    #[error(
+        "{0}; the managers leased an address block to this node, but the update has not \
+         arrived{REMEDY}try again"
+    )]
+    Unseen(PoolError),
+    /// The kernel refused the endpoint.
+    #[error("the kernel rejected endpoint {name}: {why}")]
+    Kernel { name: String, why: Message },
+    /// The data path does not answer.
+    #[error(
+        "endpoint {name} was not created in the kernel within {KERNEL:?}{REMEDY}check `overlay \
+         status`"
+    )]
+    Slow { name: String },
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error("the agent is shutting down{REMEDY}try again after the agent has restarted")]
+    Stopped,
+}
+
+/// Why an endpoint is not detached.
+#[derive(Debug, thiserror::Error)]
+pub enum DetachError {
+    #[error(transparent)]
+    Member(#[from] node::MemberDetachError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The other nodes have removed the endpoint, but its device is still there.
+    #[error(
+        "endpoint {name} was not removed from the kernel within {KERNEL:?}{REMEDY}check `overlay \
+         status`"
+    )]
+    Slow { name: String },
+}
+
+/// Why an address is still kept.
+#[derive(Debug, thiserror::Error)]
+pub enum ReleaseError {
+    #[error(transparent)]
+    None(#[from] NoReservation),
+    #[error(transparent)]
+    State(#[from] StateError),
+}

@@ -1,0 +1,373 @@
+//! The node's state machine behind its lock, shared by all features of a running node.
+//!
+//! The lock of the state machine is taken first. The locks of [`NodeState`], the [`ActionQueues`] and the [`Reporter`] may be
+//! taken while it is held, never the other way around.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use overlay_core::{
+    cluster::{
+        gossip::record::{Body, EndpointRecord},
+        id::NodeId,
+        log::view::ClusterView,
+    },
+    dataplane::desired::LocalEndpoint,
+    diagnostic::Message,
+    endpoint::{aliases::ALIASES, attach::reservation::Reservation},
+    key::rotation::{SlotKey, Usage},
+    node::{Member, MemberAction},
+    time::Instant,
+};
+use overlay_ebpf::abi::{PeerIndex, Vni};
+use rand::rngs::ThreadRng;
+use tokio::sync::{Notify, watch};
+
+use super::{
+    action_queues::ActionQueues,
+    calls::Call,
+    clock::Clock,
+    events::{self, What},
+    reporter::{LOG, Reporter},
+    upstream::Upstream,
+};
+use crate::{
+    daemon::members::LiveMembers,
+    finding::Finding,
+    reconciler::{ApplyOutcome, ReconcilerEvent, checks::DriftEvent},
+};
+
+/// How many epochs' secrets may be requested at a time: no more epochs are live.
+const SECRETS: usize = 8;
+/// How many alarms are kept for the operator.
+const ALARMS: usize = 64;
+
+/// Serializes access to the state machine, dispatches its actions, and publishes its cluster view.
+pub(super) struct SharedMachine {
+    member: Mutex<Member>,
+    state: Mutex<NodeState>,
+    pub clock: Clock,
+    queues: Arc<ActionQueues>,
+    reporter: Arc<Reporter>,
+    upstream: Arc<Upstream>,
+    /// The members that TLS admits.
+    members: Arc<LiveMembers>,
+    view: watch::Sender<Arc<ClusterView>>,
+    outcome: watch::Sender<Arc<ApplyOutcome>>,
+    /// Notified when the deadline may have changed.
+    changed: Notify,
+}
+
+/// What the runtime records about the state machine's actions and their results.
+#[derive(Default)]
+pub(super) struct NodeState {
+    /// Whether the node is leaving the cluster: then nobody wonders that it is no member.
+    leaves: bool,
+    /// The peers whose anti-entropy exchange could not begin.
+    unsynced: BTreeSet<NodeId>,
+    /// The newest attempt that the member asked for.
+    pub wanted: u64,
+    pub usage: BTreeMap<(PeerIndex, SlotKey), Usage>,
+    pub alarms: VecDeque<Finding>,
+    pub put_out: Option<Message>,
+}
+
+impl SharedMachine {
+    /// `view` is the view with which `member` was created.
+    pub fn new(
+        member: Member,
+        view: Arc<ClusterView>,
+        clock: Clock,
+        queues: Arc<ActionQueues>,
+        reporter: Arc<Reporter>,
+        upstream: Arc<Upstream>,
+        members: Arc<LiveMembers>,
+    ) -> Self {
+        Self {
+            member: Mutex::new(member),
+            state: Mutex::default(),
+            clock,
+            queues,
+            reporter,
+            upstream,
+            members,
+            view: watch::Sender::new(view),
+            outcome: watch::Sender::new(Arc::default()),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Reads from the member.
+    pub fn look<T>(&self, look: impl FnOnce(&Member) -> T) -> T {
+        look(&self.member())
+    }
+
+    /// Passes the member to `work` and carries out the actions that follow. The lock is held to the
+    /// end, so that later actions come later; nothing waits while it is held.
+    pub fn with<T>(&self, work: impl FnOnce(&mut Member, Instant, &mut ThreadRng) -> T) -> T {
+        let mut member = self.member();
+        let done = work(&mut member, self.clock.now(), &mut rand::rng());
+        let known = self.view.borrow().version;
+        if member.view().version != known {
+            self.follow(member.view());
+        }
+        for action in member.take_actions() {
+            self.act(action);
+        }
+        drop(member);
+        self.changed.notify_one();
+        done
+    }
+
+    fn act(&self, action: MemberAction) {
+        match action {
+            MemberAction::Send { to, bytes } => self.queues.outbox.send(to, bytes),
+            MemberAction::Sync { peer, address } => {
+                let dropped = self.queues.calls.push(peer, address, Call::Sync);
+                if dropped.is_some() {
+                    self.unsynced(peer);
+                }
+            }
+            MemberAction::Acknowledge {
+                peer,
+                address,
+                message,
+            } => {
+                let dropped = self
+                    .queues
+                    .calls
+                    .push(peer, address, Call::Acknowledge(message));
+                if dropped == Some(Call::Sync) {
+                    self.unsynced(peer);
+                }
+            }
+            MemberAction::PullView => self.queues.pull_wanted.notify_one(),
+            MemberAction::PullSecrets(name) => {
+                let mut pending = self.queues.pending();
+                pending.secrets.insert(name);
+                while pending.secrets.len() > SECRETS {
+                    pending.secrets.pop_first();
+                }
+                self.queues.secrets_wanted.notify_one();
+            }
+            MemberAction::Report(digest) => {
+                self.queues.pending().report = Some(digest);
+                self.queues.report_wanted.notify_one();
+            }
+            MemberAction::KeepGeneration(generation) => {
+                self.queues.pending().generation = Some(generation);
+                self.queues.generation_wanted.notify_one();
+            }
+            MemberAction::Apply {
+                attempt,
+                data_plane,
+            } => {
+                self.state().wanted = attempt;
+                self.queues.changes.apply(attempt, data_plane);
+            }
+            MemberAction::Alarm(_) if self.state().leaves => {}
+            MemberAction::Alarm(alarm) => {
+                let alarm = Finding::of_alarm(&alarm, &self.view());
+                let mut state = self.state();
+                if state.alarms.len() == ALARMS {
+                    state.alarms.pop_front();
+                }
+                state.alarms.push_back(alarm.clone());
+                drop(state);
+                self.reporter.tell(What::Alarm(alarm));
+            }
+            MemberAction::Rejected(rejected) => {
+                self.reporter.tell(What::Rejected(Finding::of_rejected(
+                    &rejected,
+                    &self.view(),
+                )));
+            }
+        }
+    }
+
+    /// Notes that an exchange could not begin. The caller has locked the member, so
+    /// [`Self::end_unsynced`] reports it later.
+    fn unsynced(&self, peer: NodeId) {
+        self.state().unsynced.insert(peer);
+        self.changed.notify_one();
+    }
+
+    /// Ends the exchanges that could not begin, so that the member can ask for others.
+    pub(super) fn end_unsynced(&self) {
+        let peers = std::mem::take(&mut self.state().unsynced);
+        for peer in peers {
+            self.end_sync(peer);
+        }
+    }
+
+    pub(super) fn end_sync(&self, peer: NodeId) {
+        self.with(|member, now, rng| member.end_sync(peer, None, now, rng));
+    }
+
+    /// Takes an event of the reconciler.
+    pub(super) fn reconciled(&self, event: ReconcilerEvent) {
+        match event {
+            ReconcilerEvent::Outcome(outcome) => {
+                self.with(|member, now, rng| {
+                    member.applied(outcome.attempt, &outcome.held, now, rng);
+                });
+                let before = self.outcome.send_replace(Arc::new(outcome));
+                let now = self.outcome.borrow().clone();
+                for problem in now.problems.difference(&before.problems) {
+                    self.reporter.tell(What::Problem(problem.clone()));
+                }
+                for problem in before.problems.difference(&now.problems) {
+                    self.reporter.tell(What::Solved(problem.clone()));
+                }
+            }
+            // The outcome contains the problems.
+            ReconcilerEvent::Drift(DriftEvent::Problem(_) | DriftEvent::Gone(_)) => {}
+            ReconcilerEvent::Drift(DriftEvent::Routine(text)) => {
+                tracing::debug!(target: LOG, "{text}");
+            }
+            ReconcilerEvent::Drift(DriftEvent::Alarm(text)) => {
+                self.reporter.tell(What::Tampered { text })
+            }
+            ReconcilerEvent::Drift(drift @ DriftEvent::Underlay(_)) => {
+                self.reporter.tell(What::Underlay {
+                    text: drift.to_string(),
+                })
+            }
+            ReconcilerEvent::Drift(drift @ DriftEvent::Repaired(_)) => {
+                self.reporter.tell(What::Repaired {
+                    text: drift.to_string(),
+                })
+            }
+            ReconcilerEvent::Usage(usage) => {
+                self.with(|member, _, _| {
+                    for ((peer, slot), usage) in &usage {
+                        member.usage(*peer, *slot, *usage);
+                    }
+                });
+                self.state().usage = usage;
+            }
+        }
+    }
+
+    /// The attempt that includes everything that the member wants at this moment.
+    pub(super) fn wanted(&self) -> u64 {
+        self.state().wanted
+    }
+
+    /// The outcome of each attempt to apply the data plane. Every change of endpoints, of this node
+    /// or of others, ends in one.
+    pub fn outcomes(&self) -> watch::Receiver<Arc<ApplyOutcome>> {
+        self.outcome.subscribe()
+    }
+
+    /// Returns the outcome of the latest attempt to apply the data plane.
+    pub fn outcome(&self) -> Arc<ApplyOutcome> {
+        self.outcome.borrow().clone()
+    }
+
+    /// Completes when the next timer deadline may have changed. Only one task may wait for this.
+    pub async fn deadline_changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Reads the state machine and the state that is kept next to it, with both locks held.
+    pub fn inspect<T>(&self, read: impl FnOnce(&Member, &NodeState) -> T) -> T {
+        let member = self.member();
+        read(&member, &self.state())
+    }
+
+    /// Records whether the node is leaving the cluster, which suppresses alarms and the eviction event.
+    pub fn set_leaving(&self, leaving: bool) {
+        self.state().leaves = leaving;
+    }
+
+    /// Whether the managers have said that this node is no member any more.
+    pub fn is_put_out(&self) -> bool {
+        self.state().put_out.is_some()
+    }
+
+    /// Notes that the managers have removed this node from the cluster.
+    pub(super) fn removed_from_cluster(&self, reason: Message) {
+        let mut state = self.state();
+        let before = state.put_out.replace(reason.clone());
+        let is_news = before.is_none() && !state.leaves;
+        drop(state);
+        if is_news {
+            self.reporter.tell(What::Evicted { reason });
+            self.with(|member, now, rng| member.removed(now, rng));
+        }
+    }
+
+    /// The view of the managers' log that the node has.
+    pub fn view(&self) -> Arc<ClusterView> {
+        self.view.borrow().clone()
+    }
+
+    /// The node's view, and every later one.
+    pub fn views(&self) -> watch::Receiver<Arc<ClusterView>> {
+        self.view.subscribe()
+    }
+
+    /// Passes a new view to every part that uses it.
+    fn follow(&self, view: &ClusterView) {
+        let before = self.view();
+        let view = Arc::new(view.clone());
+        self.members.take_view(&view);
+        self.upstream.follow(&view);
+        for what in events::changes(&before, &view) {
+            self.reporter.tell(what);
+        }
+        self.view.send_replace(view);
+    }
+
+    /// The endpoints of this node.
+    pub fn endpoints(&self) -> Vec<LocalEndpoint> {
+        self.look(|member| member.endpoints().to_vec())
+    }
+
+    pub fn reservations(&self) -> Vec<Reservation> {
+        self.look(|member| member.endpoints().reservations().cloned().collect())
+    }
+
+    /// The accepted endpoints of all nodes, this one included, for the name server. An endpoint
+    /// that gossip has not announced yet has no name.
+    pub fn everybody(&self) -> Vec<(NodeId, EndpointRecord)> {
+        self.look(|member| {
+            let own = member.view().node;
+            let others = member.accepted_endpoints().endpoints();
+            let mine = member.gossip().store().of(own);
+            let mine = mine.filter_map(|signed| match signed.record().content.into_body() {
+                Some(Body::Endpoint(endpoint)) if endpoint.vni != ALIASES => Some((own, endpoint)),
+                _ => None,
+            });
+            mine.chain(others.map(|(node, endpoint)| (*node, endpoint.clone())))
+                .collect()
+        })
+    }
+
+    /// Why the endpoint of this network and host-side device carries nothing; `None` if it does.
+    pub fn problem_of(&self, vni: Vni, device: &str) -> Option<Message> {
+        let outcome = self.outcome.borrow();
+        let refused = outcome.refused.get(device);
+        refused.or_else(|| outcome.closed.get(&vni)).cloned()
+    }
+
+    /// The nodes that are up, this one included, as far as gossip knows.
+    pub fn alive(&self) -> BTreeSet<NodeId> {
+        self.look(|member| {
+            let mut up = member.gossip().membership().up().clone();
+            up.insert(member.view().node);
+            up
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, NodeState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn member(&self) -> MutexGuard<'_, Member> {
+        self.member.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,241 @@
+//! The operations that a running node offers to the agent.
+//!
+//! Most of them forward to the feature that owns the state, where they are documented.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    net::IpAddr,
+    sync::Arc,
+};
+
+use overlay_core::{
+    cluster::{
+        gossip::record::EndpointRecord,
+        id::NodeId,
+        identity::unlock::UnlockKey,
+        log::{names::Labels, view::ClusterView},
+    },
+    dataplane::desired::{LocalEndpoint, NetnsRef},
+    diagnostic::{Message, ProblemCode},
+    endpoint::attach::{
+        self,
+        reservation::{Reservation, ReservationRequest},
+    },
+    node::Member,
+    probe::{PathId, PathKind, PathReport, cause::PathProblem},
+    service::row::ClusterService,
+    time::{Instant, Timestamp},
+};
+use overlay_ebpf::abi::{PeerIndex, Vni};
+use rand::rngs::ThreadRng;
+use tokio::sync::watch;
+
+use super::{
+    Node,
+    backends::Counted,
+    error::{AttachError, DetachError, ReleaseError, StartError},
+    probing::Pinged,
+    survey::Silence,
+    upstream::UpstreamError,
+};
+use crate::{
+    api::service::Service, daemon::dns::names::Names, kernel::bpf::BpfError,
+    reconciler::ApplyOutcome, state::StateError,
+};
+
+/// The state machine and the cluster view.
+impl Node {
+    pub fn look<T>(&self, look: impl FnOnce(&Member) -> T) -> T {
+        self.machine.look(look)
+    }
+
+    pub fn with<T>(&self, work: impl FnOnce(&mut Member, Instant, &mut ThreadRng) -> T) -> T {
+        self.machine.with(work)
+    }
+
+    pub fn outcomes(&self) -> watch::Receiver<Arc<ApplyOutcome>> {
+        self.machine.outcomes()
+    }
+
+    pub fn view(&self) -> Arc<ClusterView> {
+        self.machine.view()
+    }
+
+    pub fn views(&self) -> watch::Receiver<Arc<ClusterView>> {
+        self.machine.views()
+    }
+
+    pub fn endpoints(&self) -> Vec<LocalEndpoint> {
+        self.machine.endpoints()
+    }
+
+    pub fn everybody(&self) -> Vec<(NodeId, EndpointRecord)> {
+        self.machine.everybody()
+    }
+
+    pub fn problem_of(&self, vni: Vni, device: &str) -> Option<Message> {
+        self.machine.problem_of(vni, device)
+    }
+
+    pub fn alive(&self) -> BTreeSet<NodeId> {
+        self.machine.alive()
+    }
+
+    pub fn reservations(&self) -> Vec<Reservation> {
+        self.machine.reservations()
+    }
+
+    pub fn is_put_out(&self) -> bool {
+        self.machine.is_put_out()
+    }
+
+    pub async fn pull_view(&self) -> Result<(), UpstreamError> {
+        self.views.pull_view().await
+    }
+
+    pub async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
+        self.views.comes(is_wanted).await
+    }
+
+    pub fn problem(&self, code: ProblemCode, error: Option<Message>) {
+        self.reporter.problem(code, error);
+    }
+
+    pub async fn unlock(&self, key: &UnlockKey) -> Result<(), StartError> {
+        self.role.unlock(key).await
+    }
+
+    pub fn is_abandoned(&self) -> bool {
+        self.role.is_abandoned()
+    }
+}
+
+/// Endpoints and their addresses.
+impl Node {
+    pub async fn attach(&self, request: attach::Request) -> Result<LocalEndpoint, AttachError> {
+        self.attacher.attach(request).await
+    }
+
+    pub async fn detach(&self, network: &str, name: &str) -> Result<LocalEndpoint, DetachError> {
+        self.attacher.detach(network, name).await
+    }
+
+    pub async fn reserve(&self, request: ReservationRequest) -> Result<Reservation, AttachError> {
+        self.attacher.reserve(request).await
+    }
+
+    pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
+        self.attacher.unreserve(network, address).await
+    }
+
+    pub async fn known_by(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
+        self.attacher.known_by(endpoint, netns).await;
+    }
+
+    pub async fn moved(&self, endpoint: &LocalEndpoint, netns: NetnsRef, interface: String) {
+        self.attacher.moved(endpoint, netns, interface).await;
+    }
+
+    pub async fn rename(&self, vni: Vni, from: &str, to: &str) -> bool {
+        self.attacher.rename(vni, from, to).await
+    }
+
+    pub async fn relabel(
+        &self,
+        vni: Vni,
+        endpoint: &str,
+        labels: Labels,
+    ) -> Result<(), StateError> {
+        self.attacher.relabel(vni, endpoint, labels).await
+    }
+
+    pub fn set_aliases(&self, vni: Vni, endpoint: &str, names: &BTreeSet<String>) {
+        self.attacher.set_aliases(vni, endpoint, names);
+    }
+
+    pub async fn applied(&self) {
+        self.attacher.applied().await;
+    }
+
+    pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
+        self.leaser.lease_ahead().await
+    }
+}
+
+/// Paths, services and cluster-wide queries.
+impl Node {
+    pub async fn ping(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<Pinged> {
+        self.probing.ping_peer(peer, kinds).await
+    }
+
+    pub fn cause(&self, path: PathId) -> Option<PathProblem> {
+        self.probing.cause(path)
+    }
+
+    pub async fn probe_quickly(&self, wanted: impl Fn() -> Vec<PathId>) -> Infallible {
+        self.quick.probe_quickly(wanted).await
+    }
+
+    pub fn paths_now(&self) -> BTreeMap<PathId, PathReport> {
+        self.quick.paths_now()
+    }
+
+    pub fn count_connections(&self) -> Result<Counted, BpfError> {
+        self.backends.count_connections()
+    }
+
+    pub fn services(
+        &self,
+        counted: &Counted,
+        wanted: impl Fn(&ClusterService) -> bool,
+    ) -> Vec<Service> {
+        self.backends.services(counted, wanted)
+    }
+
+    pub async fn survey(
+        &self,
+        live: bool,
+        question: impl Fn(&NodeId) -> Vec<u8>,
+    ) -> BTreeMap<NodeId, Result<Vec<u8>, Silence>> {
+        self.survey.survey(live, question).await
+    }
+
+    pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {
+        self.survey.last_seen(node)
+    }
+
+    /// The names in the networks of this node's endpoints.
+    pub fn names(&self) -> Names {
+        self.look(|member| {
+            let mut names = Names::of(
+                member.view(),
+                member.endpoints().iter(),
+                member.accepted_endpoints(),
+                member.aliases(),
+                member.services(),
+                |node, kind| self.reaches(member, node, kind),
+            );
+            names.partial = !member.is_informed();
+            names
+        })
+    }
+
+    /// Whether containers on the other node can be reached, as far as this one knows.
+    fn reaches(&self, member: &Member, node: &NodeId, kind: PathKind) -> bool {
+        let silent = |path| {
+            let report = self.probing.report(path);
+            report.is_some_and(|report| report.answers == Some(false))
+        };
+        let peer = member.view().peers.get(node).map(|peer| peer.index);
+        member.gossip().membership().up().contains(node)
+            && peer.is_none_or(|peer| !silent(PathId { peer, kind }))
+    }
+
+    /// The nodes that are up, and the data paths on which a peer does not answer.
+    pub fn reached(&self) -> (BTreeSet<NodeId>, BTreeSet<PathId>) {
+        let silent = self.probing.reports().into_iter();
+        let silent = silent.filter(|(_, report)| report.answers == Some(false));
+        (self.alive(), silent.map(|(path, _)| path).collect())
+    }
+}

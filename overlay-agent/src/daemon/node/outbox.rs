@@ -1,0 +1,103 @@
+//! The queue of outgoing gossip datagrams.
+
+use std::{
+    collections::VecDeque,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use tokio::{net::UdpSocket, sync::Notify};
+
+use super::{reporter::LOG, stop_signal::StopSignal};
+
+/// How many datagrams may wait for room in the socket.
+const UNSENT: usize = 1024;
+
+/// Sends datagrams without blocking, and queues them while the socket's send buffer is full.
+pub(super) struct Outbox {
+    socket: Arc<UdpSocket>,
+    stop: StopSignal,
+    queue: Mutex<VecDeque<(SocketAddr, Vec<u8>)>>,
+    send_wanted: Notify,
+    /// The number of datagrams that were not sent.
+    unsent: AtomicU64,
+}
+
+impl Outbox {
+    pub fn new(socket: Arc<UdpSocket>, stop: StopSignal) -> Self {
+        Self {
+            socket,
+            stop,
+            queue: Mutex::default(),
+            send_wanted: Notify::default(),
+            unsent: AtomicU64::default(),
+        }
+    }
+
+    /// Sends a datagram at once, or queues it until the socket has room.
+    pub(super) fn send(&self, to: SocketAddr, bytes: Vec<u8>) {
+        let to = self.destination(to);
+        let mut queue = self.queue();
+        if queue.is_empty() {
+            match self.socket.try_send_to(&bytes, to) {
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+                Err(error) => {
+                    tracing::debug!(target: LOG, %to, %error, "failed to send a gossip datagram");
+                    self.unsent.fetch_add(1, Ordering::Relaxed);
+                    return;
+                }
+                Ok(_) => return,
+            }
+        }
+        if queue.len() == UNSENT {
+            queue.pop_front();
+            self.unsent.fetch_add(1, Ordering::Relaxed);
+        }
+        queue.push_back((to, bytes));
+        self.send_wanted.notify_one();
+    }
+
+    /// The address as the socket needs it: one for both families takes IPv4 addresses mapped to
+    /// IPv6.
+    fn destination(&self, to: SocketAddr) -> SocketAddr {
+        match (to, self.socket.local_addr()) {
+            (SocketAddr::V4(v4), Ok(SocketAddr::V6(_))) => {
+                SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port())
+            }
+            _ => to,
+        }
+    }
+
+    /// Sends the queued datagrams for as long as the node runs. Returns once they are sent if it has stopped, or if the
+    /// socket fails.
+    pub(super) async fn send_queued(&self) {
+        loop {
+            let Some((to, bytes)) = self.queue().front().cloned() else {
+                if self.stop.is_stopped() {
+                    return;
+                }
+                self.send_wanted.notified().await;
+                continue;
+            };
+            if self.socket.writable().await.is_err() {
+                return;
+            }
+            let sent = self.socket.try_send_to(&bytes, to);
+            if !matches!(&sent, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock) {
+                self.queue().pop_front();
+            }
+        }
+    }
+
+    /// Returns the number of datagrams that were not sent.
+    pub fn unsent(&self) -> u64 {
+        self.unsent.load(Ordering::Relaxed)
+    }
+
+    fn queue(&self) -> MutexGuard<'_, VecDeque<(SocketAddr, Vec<u8>)>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

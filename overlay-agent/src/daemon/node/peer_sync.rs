@@ -1,0 +1,225 @@
+//! Calls peers over control connections: acknowledgements, anti-entropy, and reachability checks.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use overlay_core::{
+    cluster::id::NodeId,
+    node::unheard::{AT_ONCE, Unheard},
+};
+use rand::RngExt as _;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use super::{
+    calls::{Call, Calls, Turn},
+    machine::SharedMachine,
+};
+use crate::daemon::control::client::{ClientError, Connection, ControlClient};
+
+/// How many peers to ask for missed records at the start.
+const ASKED: usize = 3;
+/// The most messages in one anti-entropy exchange.
+const EXCHANGE: usize = 64;
+/// How long one anti-entropy exchange may take.
+const EXCHANGE_TIME: Duration = Duration::from_secs(60);
+/// The time between two looks at the nodes that gossip calls down.
+const UNHEARD: Duration = Duration::from_secs(1);
+
+/// Makes the queued calls to peers, and checks over TCP the peers that gossip cannot reach.
+pub(super) struct PeerSync {
+    machine: Arc<SharedMachine>,
+    calls: Arc<Calls>,
+    client: ControlClient,
+    unheard: Mutex<Unheard>,
+}
+
+impl PeerSync {
+    pub fn new(machine: Arc<SharedMachine>, calls: Arc<Calls>, client: ControlClient) -> Self {
+        Self {
+            machine,
+            calls,
+            client,
+            unheard: Mutex::default(),
+        }
+    }
+
+    /// Asks a few peers for the records since the last start. It uses their own connections, which need
+    /// no secret of an epoch.
+    pub(super) fn ask_around(&self) {
+        let view = self.machine.view();
+        let others = view.peers.iter().filter(|(id, _)| **id != view.node);
+        let mut others: Vec<_> = others
+            .map(|(id, peer)| (*id, peer.contact.control))
+            .collect();
+        if others.is_empty() {
+            return;
+        }
+        let first = rand::rng().random_range(0..others.len());
+        others.rotate_left(first);
+        for (peer, address) in others.into_iter().take(ASKED) {
+            // These are the first calls, so the queue has room.
+            let _dropped = self.calls.push(peer, address, Call::Sync);
+        }
+    }
+
+    /// Calls nodes over TCP that gossip calls down, to tell a firewall from a lost host.
+    pub(super) async fn call_unheard(self: Arc<Self>) {
+        let mut calls = JoinSet::new();
+        loop {
+            sleep(UNHEARD).await;
+            while let Some(ended) = calls.try_join_next() {
+                if let Ok((node, answers)) = ended {
+                    self.unheard().called(node, answers);
+                }
+            }
+            let view = self.machine.view();
+            let down: Vec<_> = self
+                .machine
+                .look(|member| member.gossip().membership().down().collect());
+            let due = self.unheard().due(
+                self.machine.clock.now(),
+                down,
+                view.peers.len(),
+                AT_ONCE - calls.len(),
+                &mut rand::rng(),
+            );
+            for node in due {
+                let Some(peer) = view.peers.get(&node) else {
+                    continue;
+                };
+                let (client, address) = (self.client.clone(), peer.contact.control);
+                calls.spawn(async move { (node, client.connect(address, node).await.is_ok()) });
+            }
+        }
+    }
+
+    /// Calls one peer after the other.
+    pub(super) async fn call_peers(self: Arc<Self>) {
+        loop {
+            let turn = self.calls.next().await;
+            let peer = turn.peer;
+            let (connection, reached) = self.converse(turn).await;
+            for call in self.calls.done(peer, connection, reached) {
+                if call == Call::Sync {
+                    self.machine.end_sync(peer);
+                }
+            }
+        }
+    }
+
+    /// Makes the calls to one peer. Returns the connection, and whether the peer answered.
+    async fn converse(&self, turn: Turn) -> (Option<Connection>, bool) {
+        let Turn {
+            peer,
+            address,
+            calls,
+            mut connection,
+        } = turn;
+        let mut reached = true;
+        for call in calls {
+            if !reached {
+                if call == Call::Sync {
+                    self.machine.end_sync(peer);
+                }
+                continue;
+            }
+            let mut result = Err(None);
+            // The peer may have closed this connection meanwhile.
+            if let Some(kept) = connection.take().filter(Connection::is_usable) {
+                let mut kept = kept;
+                result = self.say(&mut kept, peer, &call).await.map_err(Some);
+                if kept.is_usable() {
+                    connection = Some(kept);
+                }
+            }
+            if matches!(
+                &result,
+                Err(None | Some(ClientError::Closed { .. } | ClientError::Frame { .. }))
+            ) {
+                result = match self.client.connect(address, peer).await {
+                    Ok(mut fresh) => {
+                        let said = self.say(&mut fresh, peer, &call).await;
+                        connection = Some(fresh);
+                        said.map_err(Some)
+                    }
+                    Err(error) => Err(Some(error)),
+                };
+            }
+            if let Err(error) = result {
+                if call == Call::Sync {
+                    self.machine.end_sync(peer);
+                }
+                // A peer that refuses a call was still reached.
+                reached = matches!(&error, Some(ClientError::Refused(_)));
+                if let Some(error) = error {
+                    tracing::debug!(%peer, %error, "a request to a peer failed");
+                }
+            }
+        }
+        (connection, reached)
+    }
+
+    async fn say(
+        &self,
+        connection: &mut Connection,
+        peer: NodeId,
+        call: &Call,
+    ) -> Result<(), ClientError> {
+        match call {
+            Call::Acknowledge(message) => connection.acknowledge(message.clone()).await,
+            Call::Sync => match timeout(EXCHANGE_TIME, self.sync_with(connection, peer)).await {
+                Ok(exchanged) => exchanged,
+                Err(_) => {
+                    self.machine.end_sync(peer);
+                    Ok(())
+                }
+            },
+        }
+    }
+
+    /// Runs one exchange of anti-entropy. After an error the connection is unusable and the exchange
+    /// has not ended.
+    async fn sync_with(
+        &self,
+        connection: &mut Connection,
+        peer: NodeId,
+    ) -> Result<(), ClientError> {
+        let (mut sync, mut message) = self.machine.with(|member, _, _| member.start_sync(peer));
+        for _ in 0..EXCHANGE {
+            let answer = connection.sync(message).await?;
+            let next = self
+                .machine
+                .with(|member, now, rng| member.continue_sync(&mut sync, &answer, now, rng));
+            match next {
+                Ok(Some(next)) => message = next,
+                Ok(None) => {
+                    self.machine
+                        .with(|member, now, rng| member.end_sync(peer, Some(sync), now, rng));
+                    return Ok(());
+                }
+                Err(error) => {
+                    tracing::debug!(%peer, %error, "gossip state sync with a peer failed");
+                    self.machine.end_sync(peer);
+                    return Ok(());
+                }
+            }
+        }
+        self.machine.end_sync(peer);
+        Ok(())
+    }
+
+    /// Returns the nodes that gossip reports as down but that accept control connections.
+    pub fn answering(&self) -> BTreeSet<NodeId> {
+        self.unheard().answering().collect()
+    }
+
+    fn unheard(&self) -> MutexGuard<'_, Unheard> {
+        self.unheard.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,72 @@
+//! Reports events and problems to the operator.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use overlay_core::{
+    diagnostic::{Message, ProblemCode},
+    time::Timestamp,
+};
+
+use super::events::{NodeEvents, What};
+use crate::{daemon::control::client::ControlClient, finding::Finding};
+
+/// The name of some events in the log and in the setting `log.level`.
+pub(super) const LOG: &str = "overlay_agent::daemon::node::shared";
+
+/// Logs and records events, and tracks the agent's unresolved problems.
+pub(super) struct Reporter {
+    client: ControlClient,
+    pub events: Arc<NodeEvents>,
+    problems: Mutex<BTreeMap<ProblemCode, Message>>,
+}
+
+impl Reporter {
+    pub fn new(client: ControlClient, events: Arc<NodeEvents>) -> Self {
+        Self {
+            client,
+            events,
+            problems: Mutex::default(),
+        }
+    }
+
+    /// The time on this host's clock.
+    pub(super) fn time(&self) -> Timestamp {
+        let clock = self.client.tls().now();
+        clock.unwrap_or(Timestamp::from_millis(0))
+    }
+
+    pub(super) fn tell(&self, what: What) {
+        what.log();
+        self.events.add(self.time(), what);
+    }
+
+    /// Reports a problem of the agent, or with `None` that it is solved.
+    pub fn problem(&self, code: ProblemCode, error: Option<Message>) {
+        let before = match &error {
+            Some(error) => self.problems().insert(code.clone(), error.clone()),
+            None => self.problems().remove(&code),
+        };
+        match (before, error) {
+            (None, Some(text)) => self.tell(What::Problem(Finding::error(code, text))),
+            (Some(text), None) => self.tell(What::Solved(Finding::error(code, text))),
+            _ => {}
+        }
+    }
+
+    /// Returns the message of the problem with this code, if it is unresolved.
+    pub fn problem_message(&self, code: &ProblemCode) -> Option<Message> {
+        self.problems().get(code).cloned()
+    }
+
+    /// Returns all unresolved problems.
+    pub fn unresolved(&self) -> BTreeMap<ProblemCode, Message> {
+        self.problems().clone()
+    }
+
+    fn problems(&self) -> MutexGuard<'_, BTreeMap<ProblemCode, Message>> {
+        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
