@@ -1,16 +1,34 @@
 //! The few rtnetlink requests of attaching: TC filters at fixed handles, and which XDP program a
 //! device runs. Synchronous, in the network namespace of the calling thread.
 //!
-//! Layouts: `struct nlmsghdr` (netlink.h), `tcmsg` and `ifinfomsg` (rtnetlink.h), `TCA_BPF_*`
-//! (pkt_cls.h), `IFLA_XDP_*` (if_link.h), all of include/uapi/linux.
+//! Requests are built with `rtnetlink`'s message types. Of a reply, only the header and the attributes in use are
+//! decoded. `rtnetlink`'s parser rejects a whole message for one attribute that it cannot decode, such as an option of a
+//! foreign filter, a structure that a newer kernel has extended, or a device name that is not UTF-8.
 
 use std::{
     fmt, io,
     os::fd::{AsRawFd as _, BorrowedFd},
 };
 
-use bytemuck::{Pod, Zeroable, bytes_of, pod_read_unaligned};
+use libc::{
+    IFLA_IFNAME, IFLA_XDP, RTM_NEWLINK, RTM_NEWQDISC, RTM_NEWTFILTER, TCA_KIND, TCA_OPTIONS,
+};
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use rtnetlink::{
+    packet_core::{
+        DoneBuffer, Emitable as _, ErrorBuffer, NLM_F_ACK, NLM_F_ACK_TLVS, NLM_F_CREATE,
+        NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR,
+        NetlinkBuffer, NetlinkHeader, NetlinkMessage, NlaBuffer, NlasIterator, Parseable as _,
+    },
+    packet_route::{
+        RouteNetlinkMessage,
+        link::{LinkAttribute, LinkExtentMask, LinkHeader, LinkMessage, LinkXdp},
+        tc::{
+            TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcHeader, TcMessage,
+            TcOption,
+        },
+    },
+};
 
 use super::hook::{Hook, XdpMode};
 
@@ -28,8 +46,11 @@ impl NetlinkError {
         self.source.raw_os_error()
     }
 
-    fn malformed(what: &'static str) -> Self {
-        Self::from(io::Error::new(io::ErrorKind::InvalidData, what))
+    fn truncated() -> Self {
+        Self::from(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "truncated netlink message",
+        ))
     }
 }
 
@@ -63,82 +84,15 @@ impl fmt::Display for NetlinkError {
 
 impl std::error::Error for NetlinkError {}
 
-const RTM_NEWLINK: u16 = 16;
-const RTM_GETLINK: u16 = 18;
-const RTM_NEWQDISC: u16 = 36;
-const RTM_GETQDISC: u16 = 38;
-const RTM_NEWTFILTER: u16 = 44;
-const RTM_DELTFILTER: u16 = 45;
-const RTM_GETTFILTER: u16 = 46;
-
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const NLM_F_REQUEST: u16 = 0x1;
-const NLM_F_ACK: u16 = 0x4;
-const NLM_F_DUMP_INTR: u16 = 0x10;
-const NLM_F_ACK_TLVS: u16 = 0x200;
-const NLM_F_DUMP: u16 = 0x300;
-const NLM_F_EXCL: u16 = 0x200;
-const NLM_F_CREATE: u16 = 0x400;
 const NLMSGERR_ATTR_MSG: u16 = 1;
-/// Nested, and byte-order bits of an attribute's type.
-const NLA_TYPE_MASK: u16 = 0x3fff;
+const ETH_P_ALL: u16 = libc::ETH_P_ALL as u16;
 
-const TCA_KIND: u16 = 1;
-const TCA_OPTIONS: u16 = 2;
-const TCA_BPF_FD: u16 = 6;
-const TCA_BPF_NAME: u16 = 7;
-const TCA_BPF_FLAGS: u16 = 8;
-const TCA_BPF_ID: u16 = 11;
-const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
-const NLA_F_NESTED: u16 = 0x8000;
-
-const IFLA_IFNAME: u16 = 3;
-const IFLA_EXT_MASK: u16 = 29;
-const IFLA_XDP: u16 = 43;
-const RTEXT_FILTER_SKIP_STATS: u32 = 8;
-const IFLA_XDP_DRV_PROG_ID: u16 = 5;
-const IFLA_XDP_SKB_PROG_ID: u16 = 6;
-
+const CLSACT_KIND: &str = "clsact";
 /// Major number of both the clsact and the ingress qdisc.
-const CLSACT_HANDLE: u32 = 0xffff_0000;
-/// `TC_H_CLSACT`, and the only parent either qdisc can have.
-const CLSACT_PARENT: u32 = 0xffff_fff1;
-const INGRESS: u32 = 0xffff_fff2;
-const EGRESS: u32 = 0xffff_fff3;
-const ETH_P_ALL: u16 = 3;
-
-#[repr(C)]
-#[derive(Debug, Clone, Copy, Pod, Zeroable)]
-struct Header {
-    length: u32,
-    kind: u16,
-    flags: u16,
-    sequence: u32,
-    port: u32,
-}
-
-#[repr(C)]
-#[derive(Debug, Clone, Copy, Pod, Zeroable)]
-struct TcMessage {
-    family: u8,
-    padding: [u8; 3],
-    ifindex: i32,
-    handle: u32,
-    parent: u32,
-    info: u32,
-}
-
-#[repr(C)]
-#[derive(Debug, Clone, Copy, Pod, Zeroable)]
-struct LinkMessage {
-    family: u8,
-    padding: u8,
-    kind: u16,
-    ifindex: i32,
-    flags: u32,
-    change: u32,
-}
+const CLSACT_HANDLE: TcHandle = TcHandle {
+    major: u16::MAX,
+    minor: 0,
+};
 
 /// A device of the namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -179,13 +133,7 @@ impl Netlink {
 
     /// Every device, with its XDP programs.
     pub(super) fn devices(&mut self) -> Result<Vec<Device>, NetlinkError> {
-        let mut request = bytes_of(&LinkMessage::zeroed()).to_vec();
-        attribute(
-            &mut request,
-            IFLA_EXT_MASK,
-            &RTEXT_FILTER_SKIP_STATS.to_ne_bytes(),
-        );
-        self.dump(RTM_GETLINK, &request)?
+        self.dump(&link_request(0))?
             .iter()
             .filter(|(kind, _)| *kind == RTM_NEWLINK)
             .map(|(_, payload)| device(payload))
@@ -194,17 +142,7 @@ impl Netlink {
 
     /// One device; `None` if it does not exist.
     pub(super) fn device(&mut self, ifindex: u32) -> Result<Option<Device>, NetlinkError> {
-        let mut request = bytes_of(&LinkMessage {
-            ifindex: ifindex as i32,
-            ..LinkMessage::zeroed()
-        })
-        .to_vec();
-        attribute(
-            &mut request,
-            IFLA_EXT_MASK,
-            &RTEXT_FILTER_SKIP_STATS.to_ne_bytes(),
-        );
-        let replies = match self.request(RTM_GETLINK, NLM_F_ACK, &request) {
+        let replies = match self.request(link_request(ifindex), NLM_F_ACK) {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => return Ok(None),
             replies => replies?,
         };
@@ -217,19 +155,15 @@ impl Netlink {
 
     /// Adds the clsact qdisc; it may be there already.
     pub(super) fn add_clsact(&mut self, ifindex: u32) -> Result<(), NetlinkError> {
-        let mut request = bytes_of(&TcMessage {
-            ifindex: ifindex as i32,
+        let header = TcHeader {
+            index: ifindex as i32,
             handle: CLSACT_HANDLE,
-            parent: CLSACT_PARENT,
-            ..TcMessage::zeroed()
-        })
-        .to_vec();
-        attribute(&mut request, TCA_KIND, b"clsact\0");
-        match self.request(
-            RTM_NEWQDISC,
-            NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL,
-            &request,
-        ) {
+            parent: TcHandle::CLSACT,
+            ..TcHeader::default()
+        };
+        let qdisc = TcMessage::from_parts(header, vec![TcAttribute::Kind(CLSACT_KIND.to_owned())]);
+        let request = RouteNetlinkMessage::NewQueueDiscipline(qdisc);
+        match self.request(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL) {
             // The older `ingress` qdisc takes the same place but has no egress side.
             Err(error)
                 if error.raw_os_error() == Some(libc::EEXIST)
@@ -243,14 +177,14 @@ impl Netlink {
 
     /// Devices with a clsact qdisc.
     pub(super) fn clsact_devices(&mut self) -> Result<Vec<u32>, NetlinkError> {
-        let replies = self.dump(RTM_GETQDISC, bytes_of(&TcMessage::zeroed()))?;
+        let replies = self.dump(&RouteNetlinkMessage::GetQueueDiscipline(
+            TcMessage::default(),
+        ))?;
         let mut devices = Vec::new();
         for (_, payload) in replies.iter().filter(|(kind, _)| *kind == RTM_NEWQDISC) {
-            let (message, attributes) = split::<TcMessage>(payload)?;
-            let kind = Attributes(attributes).find(|(kind, _)| *kind == TCA_KIND);
-            if message.handle == CLSACT_HANDLE && kind.is_some_and(|(_, name)| name == b"clsact\0")
-            {
-                devices.push(message.ifindex.unsigned_abs());
+            let (header, attributes) = split_tc(payload)?;
+            if header.handle == CLSACT_HANDLE && has_kind(attributes, CLSACT_KIND) {
+                devices.push(header.index.unsigned_abs());
             }
         }
         Ok(devices)
@@ -266,23 +200,21 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), NetlinkError> {
-        let mut request = bytes_of(&filter_message(ifindex, hook, priority, handle)).to_vec();
-        attribute(&mut request, TCA_KIND, b"bpf\0");
-        let mut options = Vec::new();
-        attribute(&mut options, TCA_BPF_FD, &program.as_raw_fd().to_ne_bytes());
-        attribute(
-            &mut options,
-            TCA_BPF_NAME,
-            &[name.as_bytes(), b"\0"].concat(),
-        );
-        attribute(
-            &mut options,
-            TCA_BPF_FLAGS,
-            &TCA_BPF_FLAG_ACT_DIRECT.to_ne_bytes(),
-        );
-        attribute(&mut request, TCA_OPTIONS | NLA_F_NESTED, &options);
-        self.request(RTM_NEWTFILTER, NLM_F_ACK | NLM_F_CREATE, &request)
-            .map(drop)
+        let options = [
+            TcFilterBpfOption::ProgFd(program.as_raw_fd().unsigned_abs()),
+            TcFilterBpfOption::ProgName(name.to_owned()),
+            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+        ];
+        let mut filter = filter_message(ifindex, hook, priority, handle);
+        filter.attributes = vec![
+            TcAttribute::Kind(TcFilterBpf::KIND.to_owned()),
+            TcAttribute::Options(options.map(TcOption::Bpf).into()),
+        ];
+        self.request(
+            RouteNetlinkMessage::NewTrafficFilter(filter),
+            NLM_F_ACK | NLM_F_CREATE,
+        )
+        .map(drop)
     }
 
     /// Removes a filter; it may be gone already.
@@ -294,7 +226,7 @@ impl Netlink {
         handle: u32,
     ) -> Result<(), NetlinkError> {
         let request = filter_message(ifindex, hook, priority, handle);
-        match self.request(RTM_DELTFILTER, NLM_F_ACK, bytes_of(&request)) {
+        match self.request(RouteNetlinkMessage::DelTrafficFilter(request), NLM_F_ACK) {
             // No such filter, priority, qdisc or device. The kernel says EINVAL, too, for a device
             // without the qdisc.
             Err(error)
@@ -315,127 +247,126 @@ impl Netlink {
         ifindex: u32,
         hook: Hook,
     ) -> Result<Vec<Filter>, NetlinkError> {
-        let request = TcMessage {
-            ifindex: ifindex as i32,
-            parent: parent(hook),
-            ..TcMessage::zeroed()
-        };
+        let mut request = TcMessage::with_index(ifindex as i32);
+        request.header.parent = parent(hook);
         let mut filters = Vec::new();
-        for (kind, payload) in self.dump(RTM_GETTFILTER, bytes_of(&request))? {
-            if kind != RTM_NEWTFILTER {
-                continue;
-            }
-            let (message, attributes) = split::<TcMessage>(&payload)?;
-            let program = Attributes(attributes)
-                .filter(|(kind, _)| *kind == TCA_OPTIONS)
-                .flat_map(|(_, options)| Attributes(options))
-                .find(|(kind, _)| *kind == TCA_BPF_ID)
-                .and_then(|(_, id)| number(id));
-            if let Some(program) = program {
-                filters.push(Filter {
-                    priority: (message.info >> 16) as u16,
-                    handle: message.handle,
-                    program,
-                });
+        for (kind, payload) in self.dump(&RouteNetlinkMessage::GetTrafficFilter(request))? {
+            if kind == RTM_NEWTFILTER {
+                filters.extend(bpf_filter(&payload)?);
             }
         }
         Ok(filters)
     }
 
     /// Dumps, again if the kernel says that the list changed meanwhile.
-    fn dump(&mut self, kind: u16, payload: &[u8]) -> Result<Vec<(u16, Vec<u8>)>, NetlinkError> {
+    fn dump(&mut self, request: &RouteNetlinkMessage) -> Result<Vec<(u16, Vec<u8>)>, NetlinkError> {
         const ATTEMPTS: usize = 10;
         for _ in 1..ATTEMPTS {
-            match self.request(kind, NLM_F_DUMP, payload) {
+            match self.request(request.clone(), NLM_F_DUMP) {
                 Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
                 result => return result,
             }
         }
-        self.request(kind, NLM_F_DUMP, payload)
+        self.request(request.clone(), NLM_F_DUMP)
     }
 
     /// Sends a request and collects the answers until its end.
     fn request(
         &mut self,
-        kind: u16,
+        request: RouteNetlinkMessage,
         flags: u16,
-        payload: &[u8],
     ) -> Result<Vec<(u16, Vec<u8>)>, NetlinkError> {
         self.sequence += 1;
-        let header = Header {
-            length: (size_of::<Header>() + payload.len()) as u32,
-            kind,
-            flags: NLM_F_REQUEST | flags,
-            sequence: self.sequence,
-            port: 0,
-        };
-        self.socket
-            .send(&[bytes_of(&header), payload].concat(), 0)?;
+        let mut request = NetlinkMessage::from(request);
+        request.header.flags = NLM_F_REQUEST | flags;
+        request.header.sequence_number = self.sequence;
+        request.finalize();
+        let mut bytes = vec![0; request.buffer_len()];
+        request.serialize(&mut bytes);
+        self.socket.send(&bytes, 0)?;
         let mut replies = Vec::new();
         let mut interrupted = false;
         loop {
             let (datagram, _) = self.socket.recv_from_full()?;
             let mut rest = datagram.as_slice();
-            while rest.len() >= size_of::<Header>() {
-                let (header, _) = split::<Header>(rest)?;
-                let length = header.length as usize;
-                let body = rest
-                    .get(size_of::<Header>()..length)
-                    .ok_or(NetlinkError::malformed("truncated netlink message"))?;
+            while !rest.is_empty() {
+                let reply =
+                    NetlinkBuffer::new_checked(rest).map_err(|_| NetlinkError::truncated())?;
+                let length = reply.length() as usize;
                 rest = &rest[length.next_multiple_of(4).min(rest.len())..];
-                if header.sequence != self.sequence {
+                if reply.sequence_number() != self.sequence {
                     continue;
                 }
-                interrupted |= header.flags & NLM_F_DUMP_INTR != 0;
-                match header.kind {
+                interrupted |= reply.flags() & NLM_F_DUMP_INTR != 0;
+                match reply.message_type() {
                     NLMSG_ERROR | NLMSG_DONE => {
-                        result(&header, body)?;
+                        result(&reply)?;
                         if interrupted {
                             return Err(io::Error::from_raw_os_error(libc::EINTR).into());
                         }
                         return Ok(replies);
                     }
-                    kind => replies.push((kind, body.to_vec())),
+                    kind => replies.push((kind, reply.payload().to_vec())),
                 }
             }
         }
     }
 }
 
-const fn parent(hook: Hook) -> u32 {
-    match hook {
-        Hook::TcEgress => EGRESS,
-        Hook::TcIngress | Hook::Netkit | Hook::Xdp(_) => INGRESS,
+const fn parent(hook: Hook) -> TcHandle {
+    let minor = match hook {
+        Hook::TcEgress => TcHandle::MIN_EGRESS,
+        Hook::TcIngress | Hook::Netkit | Hook::Xdp(_) => TcHandle::MIN_INGRESS,
+    };
+    TcHandle {
+        minor,
+        ..CLSACT_HANDLE
     }
 }
 
 fn filter_message(ifindex: u32, hook: Hook, priority: u16, handle: u32) -> TcMessage {
-    TcMessage {
-        ifindex: ifindex as i32,
-        handle,
+    let header = TcHeader {
+        index: ifindex as i32,
+        handle: handle.into(),
         parent: parent(hook),
         info: u32::from(priority) << 16 | u32::from(ETH_P_ALL.to_be()),
-        ..TcMessage::zeroed()
-    }
+        ..TcHeader::default()
+    };
+    TcMessage::from_parts(header, Vec::new())
+}
+
+/// Builds a request for a device without its statistics. A dump passes 0 as `ifindex`.
+fn link_request(ifindex: u32) -> RouteNetlinkMessage {
+    let mut link = LinkMessage::default();
+    link.header.index = ifindex;
+    link.attributes = vec![LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])];
+    RouteNetlinkMessage::GetLink(link)
 }
 
 /// The outcome in an NLMSG_ERROR or NLMSG_DONE.
-fn result(header: &Header, body: &[u8]) -> Result<(), NetlinkError> {
-    let code = number(body.get(..4).unwrap_or_default())
-        .map(|code| code as i32)
-        .unwrap_or(0);
+fn result(reply: &NetlinkBuffer<&[u8]>) -> Result<(), NetlinkError> {
+    let (code, extended_ack) = if reply.message_type() == NLMSG_ERROR {
+        let error =
+            ErrorBuffer::new_checked(reply.payload()).map_err(|_| NetlinkError::truncated())?;
+        // NLMSG_ERROR repeats the request's header before its attributes.
+        let attributes = error.payload().get(NetlinkHeader::default().buffer_len()..);
+        (
+            error.code().map_or(0, i32::from),
+            attributes.unwrap_or_default(),
+        )
+    } else {
+        match DoneBuffer::new_checked(reply.payload()) {
+            Ok(done) => (done.code(), done.extended_ack()),
+            // The status code of NLMSG_DONE is optional.
+            Err(_) => return Ok(()),
+        }
+    };
     if code == 0 {
         return Ok(());
     }
-    // NLMSG_ERROR repeats the request's header before its attributes.
-    let attributes = match header.kind {
-        NLMSG_ERROR => body.get(4 + size_of::<Header>()..),
-        _ => body.get(4..),
-    };
-    let message = (header.flags & NLM_F_ACK_TLVS != 0)
-        .then(|| Attributes(attributes.unwrap_or_default()))
-        .and_then(|mut attributes| attributes.find(|(kind, _)| *kind == NLMSGERR_ATTR_MSG))
-        .map(|(_, text)| text_of(text));
+    let message = find_attribute(extended_ack, NLMSGERR_ATTR_MSG)
+        .filter(|_| reply.flags() & NLM_F_ACK_TLVS != 0)
+        .map(|text| text_of(text.value()));
     Err(NetlinkError {
         source: io::Error::from_raw_os_error(-code),
         message,
@@ -443,40 +374,62 @@ fn result(header: &Header, body: &[u8]) -> Result<(), NetlinkError> {
 }
 
 fn device(payload: &[u8]) -> Result<Device, NetlinkError> {
-    let (message, attributes) = split::<LinkMessage>(payload)?;
-    let mut device = Device {
-        ifindex: message.ifindex.unsigned_abs(),
-        name: String::new(),
-        xdp: Vec::new(),
-    };
-    for (kind, value) in Attributes(attributes) {
-        match kind {
-            IFLA_IFNAME => device.name = text_of(value),
-            IFLA_XDP => {
-                for (kind, value) in Attributes(value) {
-                    let mode = match kind {
-                        IFLA_XDP_DRV_PROG_ID => XdpMode::Native,
-                        IFLA_XDP_SKB_PROG_ID => XdpMode::Generic,
-                        _ => continue,
-                    };
-                    device.xdp.extend(number(value).map(|id| (mode, id)));
-                }
-            }
-            _ => {}
-        }
-    }
-    Ok(device)
+    let header = LinkHeader::parse(payload).map_err(|_| NetlinkError::truncated())?;
+    let attributes = &payload[header.buffer_len()..];
+    let name = find_attribute(attributes, IFLA_IFNAME).map(|name| text_of(name.value()));
+    let xdp = find_attribute(attributes, IFLA_XDP).map(|xdp| {
+        let programs = iter_attributes(xdp.value()).filter_map(|nla| match LinkXdp::parse(&nla) {
+            Ok(LinkXdp::DrvProgId(id)) => Some((XdpMode::Native, id)),
+            Ok(LinkXdp::SkbProgId(id)) => Some((XdpMode::Generic, id)),
+            _ => None,
+        });
+        programs.collect()
+    });
+    Ok(Device {
+        ifindex: header.index,
+        name: name.unwrap_or_default(),
+        xdp: xdp.unwrap_or_default(),
+    })
 }
 
-fn split<T: Pod>(bytes: &[u8]) -> Result<(T, &[u8]), NetlinkError> {
-    bytes
-        .split_at_checked(size_of::<T>())
-        .map(|(head, rest)| (pod_read_unaligned(head), rest))
-        .ok_or(NetlinkError::malformed("truncated netlink message"))
+/// Decodes an RTM_NEWTFILTER message. Returns `None` unless the filter runs an eBPF program.
+fn bpf_filter(payload: &[u8]) -> Result<Option<Filter>, NetlinkError> {
+    let (header, attributes) = split_tc(payload)?;
+    // Each kind of filter numbers its options differently.
+    let options =
+        find_attribute(attributes, TCA_OPTIONS).filter(|_| has_kind(attributes, TcFilterBpf::KIND));
+    let program = options.and_then(|options| {
+        iter_attributes(options.value()).find_map(|nla| match TcFilterBpfOption::parse(&nla) {
+            Ok(TcFilterBpfOption::ProgId(id)) => Some(id),
+            _ => None,
+        })
+    });
+    Ok(program.map(|program| Filter {
+        priority: (header.info >> 16) as u16,
+        handle: header.handle.into(),
+        program,
+    }))
 }
 
-fn number(bytes: &[u8]) -> Option<u32> {
-    bytes.try_into().ok().map(u32::from_ne_bytes)
+/// Splits a qdisc or filter message into its header and its encoded attributes.
+fn split_tc(payload: &[u8]) -> Result<(TcHeader, &[u8]), NetlinkError> {
+    let header = TcHeader::parse(payload).map_err(|_| NetlinkError::truncated())?;
+    let attributes = &payload[header.buffer_len()..];
+    Ok((header, attributes))
+}
+
+/// Returns whether the attributes belong to a qdisc or filter of this kind.
+fn has_kind(attributes: &[u8], kind: &str) -> bool {
+    find_attribute(attributes, TCA_KIND).is_some_and(|name| text_of(name.value()) == kind)
+}
+
+/// Iterates over encoded attributes, up to the first malformed one.
+fn iter_attributes(bytes: &[u8]) -> impl Iterator<Item = NlaBuffer<&[u8]>> {
+    NlasIterator::new(bytes).map_while(Result::ok)
+}
+
+fn find_attribute(bytes: &[u8], kind: u16) -> Option<NlaBuffer<&[u8]>> {
+    iter_attributes(bytes).find(|nla| nla.kind() == kind)
 }
 
 fn text_of(bytes: &[u8]) -> String {
@@ -484,71 +437,83 @@ fn text_of(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..end.unwrap_or(bytes.len())]).into_owned()
 }
 
-fn attribute(message: &mut Vec<u8>, kind: u16, value: &[u8]) {
-    let length = 4 + value.len();
-    message.extend((length as u16).to_ne_bytes());
-    message.extend(kind.to_ne_bytes());
-    message.extend(value);
-    message.resize(message.len().next_multiple_of(4), 0);
-}
-
-/// The (type, value) pairs of a message; ends at the first malformed one.
-struct Attributes<'a>(&'a [u8]);
-
-impl<'a> Iterator for Attributes<'a> {
-    type Item = (u16, &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let length = u16::from_ne_bytes(*self.0.first_chunk()?);
-        let kind = u16::from_ne_bytes(self.0.get(2..4)?.try_into().ok()?);
-        let value = self.0.get(4..length.into())?;
-        self.0 = self
-            .0
-            .get(usize::from(length).next_multiple_of(4)..)
-            .unwrap_or_default();
-        Some((kind & NLA_TYPE_MASK, value))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use rtnetlink::packet_core::{DefaultNla, DoneMessage, Emitable, ErrorMessage, NetlinkPayload};
+
     use super::*;
 
-    #[test]
-    fn attributes_are_padded_and_read_back() {
-        let mut message = Vec::new();
-        attribute(&mut message, TCA_KIND, b"bpf\0");
-        attribute(&mut message, TCA_BPF_NAME | NLA_F_NESTED, b"abcde");
-        assert_eq!(message.len(), 8 + 12);
-        let read: Vec<_> = Attributes(&message).collect();
-        assert_eq!(
-            read,
-            [(TCA_KIND, b"bpf\0".as_slice()), (TCA_BPF_NAME, b"abcde")]
-        );
+    fn encode(value: &impl Emitable) -> Vec<u8> {
+        let mut bytes = vec![0; value.buffer_len()];
+        value.emit(&mut bytes);
+        bytes
     }
 
-    #[test]
-    fn a_truncated_attribute_ends_the_list() {
-        let mut message = Vec::new();
-        attribute(&mut message, 1, b"abcd");
-        message.extend([200, 0, 2, 0, 1]);
-        assert_eq!(Attributes(&message).count(), 1);
-        assert_eq!(Attributes(&[3, 0, 1, 0]).count(), 0);
+    /// Passes a final reply with extended ACK attributes to [`result`].
+    fn error_of(payload: NetlinkPayload<RouteNetlinkMessage>) -> NetlinkError {
+        let mut reply = NetlinkMessage::new(NetlinkHeader::default(), payload);
+        reply.header.flags = NLM_F_ACK_TLVS;
+        reply.finalize();
+        result(&NetlinkBuffer::new(encode(&reply).as_slice())).unwrap_err()
     }
 
     #[test]
     fn an_error_carries_the_words_of_the_kernel() {
-        let header = Header {
-            kind: NLMSG_ERROR,
-            flags: NLM_F_ACK_TLVS,
-            ..Header::zeroed()
+        let text = encode(&DefaultNla::new(
+            NLMSGERR_ATTR_MSG,
+            b"no such kind\0".to_vec(),
+        ));
+        let mut rejected = ErrorMessage::default();
+        rejected.code = (-libc::EINVAL).try_into().ok();
+        rejected.header = [encode(&NetlinkHeader::default()), text.clone()].concat();
+        let mut failed_dump = DoneMessage::default();
+        failed_dump.code = -libc::EINVAL;
+        failed_dump.extended_ack = text;
+        for payload in [
+            NetlinkPayload::Error(rejected),
+            NetlinkPayload::Done(failed_dump),
+        ] {
+            let error = error_of(payload);
+            assert_eq!(error.raw_os_error(), Some(libc::EINVAL));
+            assert!(error.to_string().ends_with("(no such kind)"), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_filters_of_kind_bpf_are_listed() {
+        let decode = |kind: &str| {
+            let mut filter = filter_message(1, Hook::TcIngress, 2, 3);
+            filter.attributes = vec![
+                TcAttribute::Kind(kind.to_owned()),
+                TcAttribute::Options(vec![TcOption::Bpf(TcFilterBpfOption::ProgId(4))]),
+            ];
+            bpf_filter(&encode(&filter)).unwrap()
         };
-        let mut body = (-libc::EINVAL).to_ne_bytes().to_vec();
-        body.extend(bytes_of(&Header::zeroed()));
-        attribute(&mut body, NLMSGERR_ATTR_MSG, b"no such kind\0");
-        let error = result(&header, &body).unwrap_err();
-        assert_eq!(error.raw_os_error(), Some(libc::EINVAL));
-        assert!(error.to_string().ends_with("(no such kind)"), "{error}");
+        let expected = Filter {
+            priority: 2,
+            handle: 3,
+            program: 4,
+        };
+        assert_eq!(decode("bpf"), Some(expected));
+        // For flower, the number of TCA_BPF_ID means an IPv4 source mask.
+        assert_eq!(decode("flower"), None);
+    }
+
+    #[test]
+    fn undecodable_attributes_do_not_hide_a_device() {
+        let mut link = LinkMessage::default();
+        link.header.index = 7;
+        link.attributes = vec![
+            LinkAttribute::Other(DefaultNla::new(libc::IFLA_MTU, vec![0])),
+            LinkAttribute::Other(DefaultNla::new(IFLA_IFNAME, b"eth\xff\0".to_vec())),
+            LinkAttribute::Xdp(vec![LinkXdp::ProgId(5), LinkXdp::DrvProgId(5)]),
+        ];
+        let expected = Device {
+            ifindex: 7,
+            name: "eth\u{fffd}".to_owned(),
+            xdp: vec![(XdpMode::Native, 5)],
+        };
+        assert_eq!(device(&encode(&link)).unwrap(), expected);
     }
 
     #[test]
