@@ -8,8 +8,8 @@ use super::{
     error::BpfError,
     events::since_boot,
     generation::Generation,
-    maps::{open_table, table},
     pin_root::PinRoot,
+    pinned_table::{open_table, table},
     single::Single,
     table::Table,
 };

@@ -5,45 +5,29 @@ use std::{
     path::Path,
 };
 
-use overlay_core::dataplane::{copy_on_write::CopyOnWrite, desired::MapSizes};
-use overlay_ebpf::abi::{
-    self, ABI_VERSION, Address, AddressKey, Config, Endpoint, EndpointKey, FloodKey, FloodTarget,
-    LocalPort, LocalPortKey, Membership, MembershipKey, Network, NetworkKey, Peer, PeerKey,
-    PeerStats, SecurityAssociation, SecurityAssociationKey, Vtep, VtepKey, map,
+use overlay_core::dataplane::copy_on_write::CopyOnWrite;
+use overlay_ebpf::{
+    abi::{
+        self, ABI_VERSION, Address, AddressKey, BackendStatsKey, Config, Endpoint, EndpointKey,
+        FloodKey, FloodTarget, LocalPort, LocalPortKey, Membership, MembershipKey, Network,
+        NetworkKey, Peer, PeerKey, PeerStats, SecurityAssociation, SecurityAssociationKey, Vtep,
+        VtepKey, map,
+    },
+    packet::ip_protocol::{TCP, UDP},
 };
 
 use super::{
     counters::PeerCounters,
     error::BpfError,
     flow_lease::FlowLeaseMap,
-    map_spec,
     pin_root::PinRoot,
+    pinned_table::{open_table, table},
     prefixes::Prefixes,
     processors::Processors,
     services::ServiceMaps,
     single::Single,
     table::{Table, TableDigest, from_array, to_array},
 };
-
-macro_rules! table {
-    ($key:ty => $value:ty) => {
-        Table<$key, $value, { size_of::<$key>() }, { size_of::<$value>() }>
-    };
-}
-
-pub(super) use table;
-
-pub(super) fn open_table<K, V, const KS: usize, const VS: usize>(
-    pins: &PinRoot,
-    name: &'static str,
-) -> Result<Table<K, V, KS, VS>, BpfError>
-where
-    K: bytemuck::NoUninit + bytemuck::CheckedBitPattern + Ord,
-    V: bytemuck::NoUninit + bytemuck::CheckedBitPattern,
-{
-    let setting = map_spec::size(name, &MapSizes::default()).map_or("", |(setting, _)| setting);
-    Table::new(name, setting, pins.open_map(name)?)
-}
 
 /// The maps by name.
 #[derive(Debug)]
@@ -167,6 +151,38 @@ impl Maps {
                 Some(maps) => Some([maps.services.digest()?, maps.backends.digest()?]),
                 None => None,
             },
+        })
+    }
+
+    /// The connections of this node's endpoints that TCP has not ended, or by which UDP has sent lately.
+    pub fn open_connections(&self) -> Result<BTreeMap<BackendStatsKey, u64>, BpfError> {
+        let mut open = BTreeMap::new();
+        let Some(maps) = &self.of_services else {
+            return Ok(open);
+        };
+        let ports = self.local_ports.read()?;
+        maps.for_each_live(|connection| {
+            let ifindex = connection.device;
+            if let Some(port) = ports.get(&LocalPortKey { ifindex })
+                && matches!(connection.protocol, TCP | UDP)
+                && !connection.is_closed()
+            {
+                let key = BackendStatsKey {
+                    service: connection.service,
+                    backend: connection.backend,
+                    vni: port.vni.into(),
+                };
+                *open.entry(key).or_default() += 1;
+            }
+        })?;
+        Ok(open)
+    }
+
+    /// For who changes them: the data plane is this release's then.
+    pub fn service_maps(&mut self) -> Result<&mut ServiceMaps, BpfError> {
+        self.of_services.as_mut().ok_or(BpfError::Missing {
+            kind: "map",
+            name: map::SERVICES,
         })
     }
 }

@@ -29,6 +29,7 @@ mod maps;
 mod netlink;
 mod pin_root;
 mod pinned;
+mod pinned_table;
 mod prefixes;
 mod probe;
 mod processors;

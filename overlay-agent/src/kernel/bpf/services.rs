@@ -1,18 +1,15 @@
 //! The maps of services: those that the agent fills, and what the programs keep of connections.
 
-use std::{collections::BTreeMap, os::fd::AsFd as _};
+use std::os::fd::AsFd as _;
 
 use aya::maps::MapData;
-use overlay_ebpf::{
-    abi::{BackendKey, BackendStatsKey, Connection, Ip, Service, ServiceKey, map},
-    packet::ip_protocol::{TCP, UDP},
-};
+use overlay_ebpf::abi::{BackendKey, BackendStatsKey, Connection, Ip, Service, ServiceKey, map};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{
     error::BpfError,
-    maps::{Maps, open_table, table},
     pin_root::PinRoot,
+    pinned_table::{open_table, table},
     single::failed,
     sys,
     table::Table,
@@ -64,7 +61,7 @@ impl ServiceMaps {
     }
 
     /// Passes on each entry of `connections` that is not another's to take.
-    fn for_each_live(&self, mut take: impl FnMut(&Connection)) -> Result<(), BpfError> {
+    pub(super) fn for_each_live(&self, mut take: impl FnMut(&Connection)) -> Result<(), BpfError> {
         let time = clock_gettime(ClockId::Monotonic);
         let now = Connection::tick(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64);
         let (mut keys, mut values) = (vec![[0; 4]; AT_A_TIME], vec![[0; CONNECTION]; AT_A_TIME]);
@@ -84,39 +81,5 @@ impl ServiceMaps {
                 return Ok(());
             }
         }
-    }
-}
-
-impl Maps {
-    /// The connections of this node's endpoints that TCP has not ended, or by which UDP has sent lately.
-    pub fn open_connections(&self) -> Result<BTreeMap<BackendStatsKey, u64>, BpfError> {
-        let mut open = BTreeMap::new();
-        let Some(maps) = &self.of_services else {
-            return Ok(open);
-        };
-        let ports = self.local_ports.read()?;
-        maps.for_each_live(|connection| {
-            let ifindex = connection.device;
-            if let Some(port) = ports.get(&overlay_ebpf::abi::LocalPortKey { ifindex })
-                && matches!(connection.protocol, TCP | UDP)
-                && !connection.is_closed()
-            {
-                let key = BackendStatsKey {
-                    service: connection.service,
-                    backend: connection.backend,
-                    vni: port.vni.into(),
-                };
-                *open.entry(key).or_default() += 1;
-            }
-        })?;
-        Ok(open)
-    }
-
-    /// For who changes them: the data plane is this release's then.
-    pub fn service_maps(&mut self) -> Result<&mut ServiceMaps, BpfError> {
-        self.of_services.as_mut().ok_or(BpfError::Missing {
-            kind: "map",
-            name: map::SERVICES,
-        })
     }
 }
