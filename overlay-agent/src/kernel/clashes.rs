@@ -11,7 +11,7 @@ use overlay_core::{
     network::subnet::{self, RouteClash},
 };
 
-use super::{host::Host, links::LinkDevice, routes};
+use super::{links::LinkDevice, routes, rtnl::Handle};
 
 /// Reading the routes takes at most one part in this many of the time: a host may have a million.
 const SHARE: u32 = 20;
@@ -33,7 +33,8 @@ impl Look {
 
 /// One route for each subnet that clashes.
 pub(super) async fn find(
-    host: &mut Host,
+    handle: &Handle,
+    cached: &mut Option<Look>,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
 ) -> Vec<RouteClash> {
@@ -46,7 +47,7 @@ pub(super) async fn find(
     if subnets.is_empty() {
         return Vec::new();
     }
-    if let Some(look) = &host.clashes
+    if let Some(look) = cached
         && look.still_holds(&subnets, began)
     {
         return look.clashes.clone();
@@ -55,7 +56,7 @@ pub(super) async fn find(
         let mut subnets = subnets.iter();
         subnets.any(|subnet| subnet.contains(route) || route.contains(subnet))
     };
-    let routes = match routes::main_table(&host.rtnl, devices, overlaps).await {
+    let routes = match routes::main_table(handle, devices, overlaps).await {
         Ok(routes) => routes,
         Err(error) => {
             tracing::warn!(%error, "failed to read the routing table; cannot check whether host routes overlap the \
@@ -67,7 +68,7 @@ pub(super) async fn find(
         .iter()
         .filter_map(|subnet| subnet::clashes(subnet, &routes).err())
         .collect();
-    host.clashes = Some(Look {
+    *cached = Some(Look {
         subnets,
         began,
         took: began.elapsed(),

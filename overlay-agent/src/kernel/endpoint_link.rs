@@ -18,7 +18,6 @@ use rtnetlink::{LinkUnspec, packet_route::link::LinkAttribute};
 use self::{alias::Alias, inside::Inside};
 use super::{
     addresses,
-    host::Host,
     links::{self, LinkDevice},
     netns::{self, Netns},
     rtnl::{self, Handle},
@@ -356,13 +355,14 @@ fn host_side_settings(device: &str) -> impl Iterator<Item = (String, &'static st
 }
 
 pub(super) async fn change(
-    host: &mut Host,
+    handle: &Handle,
+    seen: &mut Seen,
     change: &Change<String, EndpointLink>,
 ) -> Result<(), EndpointLinkError> {
-    host.seen.forget(change.key());
+    seen.forget(change.key());
     match change {
-        Change::Set(name, link) => create(&host.rtnl, name, link).await,
-        Change::Remove(name) => detach(&host.rtnl, name).await,
+        Change::Set(name, link) => create(handle, name, link).await,
+        Change::Remove(name) => detach(handle, name).await,
     }
 }
 

@@ -1,11 +1,16 @@
 //! One step at a time, and batches of them.
 
-use overlay_core::dataplane::{objects::Change, step::Step};
+use overlay_core::dataplane::{
+    desired::Keying,
+    key_id::KeyId,
+    objects::{Change, StateKey, XfrmState},
+    step::Step,
+};
 
 use super::{
-    addresses, attachments, endpoint_link, firewall,
+    addresses, attachments, endpoint_link, firewall, gateway_table,
     host::{Host, HostError},
-    links, map_entries, neighbours, sysctl, unreachable, xfrm,
+    links, map_entries, neighbours, sysctl_overrides, unreachable, xfrm,
 };
 
 pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
@@ -18,21 +23,25 @@ pub async fn execute(host: &mut Host, step: &Step) -> Result<(), HostError> {
         },
         Step::FlowTable(Change::Set(..)) => host.set_flow_table().await?,
         Step::FlowTable(Change::Remove(())) => firewall::remove_flow_table().await?,
-        Step::GatewayTable(change) => firewall::gateway::change(host, change.value()).await?,
+        Step::GatewayTable(change) => gateway_table::change(host, change.value()).await?,
         Step::Unreachable(change) => one(unreachable::change(host, &[change]).await)?,
         Step::Link(Change::Set(name, link)) => links::create(&host.rtnl, name, link).await?,
         Step::Link(Change::Remove(name)) => links::delete(&host.rtnl, name).await?,
         Step::DeviceAddress(Change::Set(it, ())) => addresses::add(&host.rtnl, it).await?,
         Step::DeviceAddress(Change::Remove(it)) => addresses::remove(&host.rtnl, it).await?,
-        Step::Sysctl(Change::Set(path, value)) => sysctl::set(&host.originals, path, value)?,
-        Step::Sysctl(Change::Remove(path)) => sysctl::restore(&host.originals, path)?,
+        Step::Sysctl(Change::Set(path, value)) => {
+            sysctl_overrides::set(&host.originals, path, value)?
+        }
+        Step::Sysctl(Change::Remove(path)) => sysctl_overrides::restore(&host.originals, path)?,
         Step::Policy(Change::Set(key, policy)) => host.xfrm.add_policy(*key, *policy).await?,
         Step::Policy(Change::Remove(key)) => host.xfrm.delete_policy(*key).await?,
-        Step::State(Change::Set(key, state)) => one(xfrm::install(host, &[(*key, state)]).await)?,
+        Step::State(Change::Set(key, state)) => one(install(host, &[(*key, state)]).await)?,
         Step::State(Change::Remove(key)) => host.xfrm.delete_state(*key).await?,
         Step::Neighbour(Change::Set(it, ())) => neighbours::add(&host.rtnl, it).await?,
         Step::Neighbour(Change::Remove(it)) => neighbours::remove(&host.rtnl, it).await?,
-        Step::EndpointLink(change) => endpoint_link::change(host, change).await?,
+        Step::EndpointLink(change) => {
+            endpoint_link::change(&host.rtnl, &mut host.seen, change).await?
+        }
         Step::Attachment(change) => attachments::change(host, change).await?,
         Step::Config(change) => map_entries::config(host, change).await?,
         Step::LocalPort(change) => map_entries::local_port(host, change).await?,
@@ -88,7 +97,7 @@ pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), Ho
             return of_xfrm(host.xfrm.delete_policies(&keys).await);
         }
         if let Some(all) = all!(steps, Step::State(Change::Set(key, state)) => (*key, state)) {
-            return xfrm::install(host, &all).await;
+            return install(host, &all).await;
         }
         if let Some(keys) = all!(steps, Step::State(Change::Remove(key)) => *key) {
             return of_xfrm(host.xfrm.delete_states(&keys).await);
@@ -108,5 +117,20 @@ pub async fn execute_batch(host: &mut Host, steps: &[Step]) -> Vec<Result<(), Ho
 }
 
 fn of_xfrm(results: Vec<Result<(), xfrm::XfrmError>>) -> Vec<Result<(), HostError>> {
+    results.into_iter().map(|result| Ok(result?)).collect()
+}
+
+/// Installs SAs. Their keys are in the ledger, durably, before the kernel has the first of them.
+async fn install(host: &Host, states: &[(StateKey, &XfrmState)]) -> Vec<Result<(), HostError>> {
+    let keys = states.iter().filter_map(|(_, state)| match &state.keying {
+        Keying::Keyed(material) => Some(KeyId::of(material)),
+        Keying::Adopted => None,
+    });
+    if let Err(error) = host.ledger.append(keys) {
+        let mut results = vec![Err(error.into())];
+        results.resize_with(states.len(), || Err(HostError::Unrecorded));
+        return results;
+    }
+    let results = host.xfrm.add_states(states).await;
     results.into_iter().map(|result| Ok(result?)).collect()
 }

@@ -64,7 +64,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
             .map(|device| device.name.clone())
             .collect(),
         refused_xdp: host.refused_xdp.among(&all),
-        clashes: clashes::find(host, &all, desired).await,
+        clashes: clashes::find(&host.rtnl, &mut host.clashes, &all, desired).await,
         fallbacks: unreachable::fallbacks(host, &all, desired).await?,
         devices,
         layer3,

@@ -14,14 +14,16 @@ use std::{
 
 use futures_util::future::{join5, try_join_all};
 use overlay_core::{
-    dataplane::objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY},
+    dataplane::{
+        objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY},
+        underlay::Features,
+    },
     diagnostic::REMEDY,
 };
 use serde_json::Value;
 
 use self::foreign_rules::{ForeignRules, Tables};
 pub use self::legacy_size::{TableSize, table_sizes as legacy_table_sizes};
-use super::host::{Host, HostError};
 
 mod command;
 mod esp;
@@ -357,22 +359,23 @@ fn observed(listed: &Listed, accepts: &BTreeMap<ForeignChain, Accept>) -> Option
 
 /// Our nftables tables. A host without `nft` has none.
 pub(super) async fn observe(
-    host: &Host,
-) -> Result<(Option<Firewall>, Option<FlowTable>), HostError> {
-    if !has_nft(host).await {
+    view: &FirewallView,
+    features: Option<Features>,
+) -> Result<(Option<Firewall>, Option<FlowTable>), FirewallError> {
+    if !has_nft(view, features).await {
         return Ok((None, None));
     }
-    match host.firewall.observe().await {
+    match view.observe().await {
         // `nft` was removed a moment ago.
         Err(FirewallError::NftMissing) => Ok((None, None)),
-        observed => Ok((observed?, host.firewall.flow_table().await?)),
+        observed => Ok((observed?, view.flow_table().await?)),
     }
 }
 
-async fn has_nft(host: &Host) -> bool {
-    match host.features {
+async fn has_nft(view: &FirewallView, features: Option<Features>) -> bool {
+    match features {
         Some(features) => features.nft,
-        None => host.firewall.works().await,
+        None => view.works().await,
     }
 }
 

@@ -24,33 +24,6 @@ use super::{
 /// Shorter than the time for which an entry stays when its traffic ends (`flow_offload_fixup_ct`,
 /// net/netfilter/nf_flow_table_core.c: 90 s with the kernel's settings).
 const LEASE: Duration = Duration::from_secs(60);
-/// How long a kernel that refused the table is not asked again.
-const REFUSED: Duration = Duration::from_secs(600);
-
-/// What the host remembers of the table and the lease.
-#[derive(Debug)]
-pub(super) struct Flows {
-    /// When the table was refused last.
-    refused: Option<Instant>,
-    /// Whether the lease may still last.
-    leased: bool,
-}
-
-impl Default for Flows {
-    fn default() -> Self {
-        Self {
-            refused: None,
-            // Of the agent before this one.
-            leased: true,
-        }
-    }
-}
-
-impl Flows {
-    pub(super) fn are_refused(&self) -> bool {
-        self.refused.is_some_and(|since| since.elapsed() < REFUSED)
-    }
-}
 
 /// The flows in which a node sends to a peer.
 fn flows(peer: &PeerEntry, port: u16) -> impl Iterator<Item = Flow> {

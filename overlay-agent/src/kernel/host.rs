@@ -10,13 +10,14 @@ use overlay_core::dataplane::{
 
 use super::{
     addresses,
-    attachments::RefusedXdp,
     bpf::{self, Bpf, BpfError, Maps, Pinned},
     clashes, endpoint_link, firewall,
-    flow_lease::Flows,
+    flow_state::Flows,
     links,
     modules::support::SupportCache,
-    neighbours, routes, rtnl, sysctl, xfrm,
+    neighbours,
+    refused_xdp::RefusedXdp,
+    routes, rtnl, sysctl, xfrm,
 };
 use crate::state::{StateError, original_sysctls::OriginalSysctls, used_keys::UsedKeys};
 

@@ -20,15 +20,20 @@ pub async fn observe(host: &mut Host, known: &Objects) -> Result<Objects, HostEr
         .values()
         .map(|device| (device.index, device.name.clone()))
         .collect();
-    let (policies, states) = xfrm::observe(host, known).await?;
-    let (firewall, flow_table) = firewall::observe(host).await?;
+    let (policies, states) = xfrm::observe(&host.xfrm, &host.xfrm_before, known).await?;
+    let (firewall, flow_table) = firewall::observe(&host.firewall, host.features).await?;
     let seen = std::mem::take(&mut host.seen);
     Ok(Objects {
         policies,
         states,
         firewall,
         flow_table,
-        gateway_table: firewall::gateway::observe(host).await?,
+        gateway_table: firewall::gateway::observe(
+            &host.firewall,
+            host.features,
+            &host.directories.run,
+        )
+        .await?,
         unreachable: unreachable::observe(host).await?,
         sysctls: sysctl::observe(host.originals.read()?.keys().map(String::as_str))?,
         links: links::ours(&devices)?,

@@ -11,13 +11,14 @@ use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
     route::{
         RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
-        RouteNextHop, RouteNextHopFlags, RouteProtocol, RouteType, RouteVia,
+        RouteNextHop, RouteNextHopFlags, RouteType, RouteVia,
     },
     rule::{RuleAttribute, RuleMessage},
 };
 
 use super::{
     links::{self, LinkDevice},
+    route_ownership,
     rtnl::{self, Handle},
 };
 
@@ -236,7 +237,7 @@ pub async fn main_table(
             let device = device.copied().unwrap_or("no device");
             let is_ours = links::OURS.contains(&device)
                 || device.starts_with(GATEWAY)
-                || super::unreachable::is_ours(&route);
+                || route_ownership::is_ours(&route);
             (!is_ours).then(|| (net, device.to_owned()))
         };
         let question = RouteNetlinkMessage::GetRoute(question);
@@ -253,7 +254,7 @@ pub(super) async fn through_gateways(
 ) -> Result<Vec<(IpNet, String)>, RouteError> {
     let gateways = devices.values().filter(|it| it.name.starts_with(GATEWAY));
     let names: BTreeMap<u32, &String> = gateways.map(|it| (it.index, &it.name)).collect();
-    let is_overridden = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Priority(metric) if *metric >= super::unreachable::METRIC);
+    let is_overridden = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Priority(metric) if *metric >= route_ownership::METRIC);
     let mut found = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut request = RouteMessage::default();
@@ -271,10 +272,6 @@ pub(super) async fn through_gateways(
     }
     Ok(found)
 }
-
-/// Of the routes that we set: the kernel keeps it and says it back, so that those of other software are told apart. No name
-/// stands for it in `/etc/iproute2/rt_protos`.
-pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x6f);
 
 pub(super) const fn family(address: IpAddr) -> AddressFamily {
     match address {

@@ -19,23 +19,11 @@ use rtnetlink::{
 use super::{
     host::{Host, HostError},
     links::LinkDevice,
-    routes::{self, PROTOCOL, destination, family},
+    route_ownership::{KEPT_PROTOCOL, METRIC, is_ours},
+    routes::{self, destination, family},
     rtnl::{Handle, RtnlError, Tolerate as _},
 };
 use crate::state::{self, gateways};
-
-/// Any other route to the same subnet takes precedence.
-pub const METRIC: u32 = 1 << 30;
-
-/// systemd-networkd deletes the routes of every other protocol whenever it configures a link (`ManageForeignRoutes=`), and so
-/// at every boot. Release 0.4 used [`PROTOCOL`].
-const KEPT_PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
-
-pub(super) fn is_ours(route: &RouteMessage) -> bool {
-    route.header.kind == RouteType::Unreachable
-        && [KEPT_PROTOCOL, PROTOCOL].contains(&route.header.protocol)
-        && route.attributes.contains(&RouteAttribute::Priority(METRIC))
-}
 
 /// Lists our routes in the kernel, each with its protocol.
 async fn installed(handle: &Handle) -> Result<BTreeMap<IpNet, RouteProtocol>, RtnlError> {

@@ -13,7 +13,6 @@ use overlay_core::{
     dataplane::{
         copy_on_write::CopyOnWrite,
         desired::{DataPlaneSettings, Keying},
-        key_id::KeyId,
         objects::{Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState},
     },
     diagnostic::REMEDY,
@@ -28,7 +27,6 @@ use self::{
     socket::{Refusal, Socket},
     wire::Request,
 };
-use super::host::{Host, HostError};
 
 mod foreign;
 mod policies;
@@ -357,10 +355,14 @@ impl Handle {
 }
 
 /// Our policies and SAs, also under the settings of earlier data planes; those of `known`, where they are equal.
-pub(super) async fn observe(host: &Host, known: &Objects) -> Result<(Policies, States), XfrmError> {
-    let mut policies = host.xfrm.policies_beside(&known.policies).await?;
-    let mut states = host.xfrm.states_beside(&known.states).await?;
-    for before in &host.xfrm_before {
+pub(super) async fn observe(
+    handle: &Handle,
+    earlier: &[Handle],
+    known: &Objects,
+) -> Result<(Policies, States), XfrmError> {
+    let mut policies = handle.policies_beside(&known.policies).await?;
+    let mut states = handle.states_beside(&known.states).await?;
+    for before in earlier {
         // Objects that both settings find are taken as the present settings see them.
         for (key, policy) in before.observe_policies().await? {
             policies.entry(key).or_insert(policy);
@@ -370,24 +372,6 @@ pub(super) async fn observe(host: &Host, known: &Objects) -> Result<(Policies, S
         }
     }
     Ok((policies, states))
-}
-
-/// Installs SAs. Their keys are in the ledger, durably, before the kernel has the first of them.
-pub(super) async fn install(
-    host: &Host,
-    states: &[(StateKey, &XfrmState)],
-) -> Vec<Result<(), HostError>> {
-    let keys = states.iter().filter_map(|(_, state)| match &state.keying {
-        Keying::Keyed(material) => Some(KeyId::of(material)),
-        Keying::Adopted => None,
-    });
-    if let Err(error) = host.ledger.append(keys) {
-        let mut results = vec![Err(error.into())];
-        results.resize_with(states.len(), || Err(HostError::Unrecorded));
-        return results;
-    }
-    let results = host.xfrm.add_states(states).await;
-    results.into_iter().map(|result| Ok(result?)).collect()
 }
 
 /// The kernel's error counters of the calling thread's namespace, by their names in

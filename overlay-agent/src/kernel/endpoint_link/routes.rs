@@ -14,7 +14,8 @@ use rtnetlink::packet_route::{
 };
 
 use crate::kernel::{
-    routes::{PROTOCOL, family},
+    route_ownership::PROTOCOL,
+    routes::family,
     rtnl::{self, Handle, Tolerate as _},
 };
 

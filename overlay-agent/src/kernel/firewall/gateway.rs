@@ -2,33 +2,31 @@
 //!
 //! Releases of nft list such rules each in their own way. So the table is compared with how it was listed when it was set.
 
-use std::collections::BTreeSet;
+use std::path::Path;
 
-use overlay_core::{dataplane::objects::GatewayTable, endpoint::port::Protocol};
+use overlay_core::dataplane::{objects::GatewayTable, underlay::Features};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::{gateway_rules, has_nft, nft, table};
-use crate::{
-    kernel::{
-        conntrack,
-        host::{Host, HostError},
-    },
-    state::gateways::{self, SetTable},
-};
+use super::{FirewallError, FirewallView, gateway_rules, has_nft, nft, table};
+use crate::state::gateways::{self, SetTable};
 
 pub(super) const NAME: &str = "overlay_gateway";
 
-pub(in crate::kernel) async fn observe(host: &Host) -> Result<Option<GatewayTable>, HostError> {
-    if !has_nft(host).await {
+pub(in crate::kernel) async fn observe(
+    view: &FirewallView,
+    features: Option<Features>,
+    run: &Path,
+) -> Result<Option<GatewayTable>, FirewallError> {
+    if !has_nft(view, features).await {
         return Ok(None);
     }
-    let listed = match host.firewall.listed().await {
-        Err(super::FirewallError::NftMissing) => return Ok(None),
+    let listed = match view.listed().await {
+        Err(FirewallError::NftMissing) => return Ok(None),
         listed => listed?,
     };
     Ok(listed.gateway.map(|digest| {
-        let set = gateways::table(&host.directories.run).filter(|set| set.digest == digest);
+        let set = gateways::table(run).filter(|set| set.digest == digest);
         set.map(|set| set.table).unwrap_or_default()
     }))
 }
@@ -37,12 +35,10 @@ pub(super) fn digest(listing: &[Value]) -> [u8; 32] {
     Sha256::digest(table::normal(listing).concat()).into()
 }
 
-/// Replaces the table in one transaction. Connections go on: the kernel remembers their translation.
-pub(in crate::kernel) async fn change(
-    host: &Host,
+/// Installs `wanted`, or deletes the table if it is `None`. Returns the installed table with the digest of its listing.
+pub(in crate::kernel) async fn replace(
     wanted: Option<&GatewayTable>,
-) -> Result<(), HostError> {
-    let before = gateways::table(&host.directories.run).map(|set| set.table);
+) -> Result<Option<SetTable>, FirewallError> {
     let mut script = format!("add table inet {NAME}\ndelete table inet {NAME}\n");
     if let Some(wanted) = wanted {
         script += &format!(
@@ -52,35 +48,8 @@ pub(in crate::kernel) async fn change(
     }
     nft::run_script("install the gateway firewall rules", &script).await?;
     let set = wanted.cloned().zip(nft::list_table(NAME).await?);
-    let set = set.map(|(table, listing)| SetTable {
+    Ok(set.map(|(table, listing)| SetTable {
         table,
         digest: digest(&listing),
-    });
-    gateways::keep_table(&host.directories.run, set.as_ref())?;
-    // The same table is set again after others have removed it.
-    let ports = moved_udp_ports(
-        before.as_ref().filter(|before| Some(*before) != wanted),
-        wanted,
-    );
-    if !ports.is_empty()
-        && let Err(error) = conntrack::forget_ports(&ports).await
-    {
-        tracing::warn!(%error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
-             the new destination only after their entries expire");
-    }
-    Ok(())
-}
-
-fn moved_udp_ports(before: Option<&GatewayTable>, now: Option<&GatewayTable>) -> BTreeSet<u16> {
-    let [before, now] = [before, now].map(|table| {
-        let gateways = table.into_iter().flat_map(|table| &table.gateways);
-        let ports = gateways.flat_map(|gateway| &gateway.ports);
-        ports
-            .filter(|(port, _)| port.protocol == Protocol::Udp)
-            .collect::<BTreeSet<_>>()
-    });
-    before
-        .symmetric_difference(&now)
-        .map(|(port, _)| port.host.get())
-        .collect()
+    }))
 }

@@ -1,0 +1,44 @@
+//! Replaces the gateways' firewall table, records it, and clears the conntrack entries that it makes stale.
+
+use std::collections::BTreeSet;
+
+use overlay_core::{dataplane::objects::GatewayTable, endpoint::port::Protocol};
+
+use super::{
+    conntrack, firewall,
+    host::{Host, HostError},
+};
+use crate::state::gateways;
+
+/// Replaces the table in one transaction. Connections go on: the kernel remembers their translation.
+pub(super) async fn change(host: &Host, wanted: Option<&GatewayTable>) -> Result<(), HostError> {
+    let before = gateways::table(&host.directories.run).map(|set| set.table);
+    let set = firewall::gateway::replace(wanted).await?;
+    gateways::keep_table(&host.directories.run, set.as_ref())?;
+    // The same table is set again after others have removed it.
+    let ports = moved_udp_ports(
+        before.as_ref().filter(|before| Some(*before) != wanted),
+        wanted,
+    );
+    if !ports.is_empty()
+        && let Err(error) = conntrack::forget_ports(&ports).await
+    {
+        tracing::warn!(%error, "failed to delete conntrack entries; existing clients of published UDP ports reach \
+             the new destination only after their entries expire");
+    }
+    Ok(())
+}
+
+fn moved_udp_ports(before: Option<&GatewayTable>, now: Option<&GatewayTable>) -> BTreeSet<u16> {
+    let [before, now] = [before, now].map(|table| {
+        let gateways = table.into_iter().flat_map(|table| &table.gateways);
+        let ports = gateways.flat_map(|gateway| &gateway.ports);
+        ports
+            .filter(|(port, _)| port.protocol == Protocol::Udp)
+            .collect::<BTreeSet<_>>()
+    });
+    before
+        .symmetric_difference(&now)
+        .map(|(port, _)| port.host.get())
+        .collect()
+}
