@@ -6,8 +6,10 @@ use super::{Context, Failure, Format, FormatArguments, Outcome, table};
 use crate::{
     daemon::config,
     doctor::{
-        Check, Verdict, docker,
-        evaluate::{evaluate, ok},
+        Check, Verdict,
+        check::ok,
+        docker,
+        evaluate::evaluate,
         gather::gather,
         paths::data_path,
         ports::{self, Ports},

@@ -15,6 +15,7 @@ mod doctor;
 mod endpoint;
 mod events;
 mod examples;
+mod failure;
 mod filter_keys;
 mod flows;
 mod human;
@@ -54,12 +55,9 @@ use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::CompleteEnv;
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-use self::terminal::Terminal;
+use self::{failure::Failure, terminal::Terminal};
 use crate::{
-    api::{
-        SOCKET_NAME,
-        client::{ApiClient, ClientError},
-    },
+    api::{SOCKET_NAME, client::ApiClient},
     arguments, daemon,
     kernel::{
         bpf::{DEFAULT_PIN_ROOT, Pinned},
@@ -280,31 +278,6 @@ impl Outcome {
     }
 }
 
-/// A command that did not run.
-#[derive(Debug)]
-enum Failure {
-    /// 2: what was asked for makes no sense.
-    Input(anyhow::Error),
-    /// 1: it makes sense, and this host could not.
-    Host(anyhow::Error),
-}
-
-impl<E: Into<anyhow::Error>> From<E> for Failure {
-    fn from(error: E) -> Self {
-        let error = error.into();
-        match error.downcast_ref::<ClientError>() {
-            Some(refused) if refused.is_input() => Self::Input(error),
-            _ => Self::Host(error),
-        }
-    }
-}
-
-impl Failure {
-    fn input(error: impl Into<anyhow::Error>) -> Self {
-        Self::Input(error.into())
-    }
-}
-
 /// The error and its causes, each said once: many errors carry their cause in their own text.
 fn sentence(error: &anyhow::Error) -> String {
     let mut text = String::new();
@@ -416,6 +389,9 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, Failure>
         Command::Address(command) => address::run(context, command).await,
         Command::Node(command) => node::run(context, command).await,
         Command::Token(command) => token::run(context, &command).await,
+        Command::Status(arguments) if arguments.cluster => {
+            cluster_status::run(context, arguments.format).await
+        }
         Command::Status(arguments) => status::run(context, &arguments).await,
         Command::Web(arguments) => web::run(context, &arguments).await,
         Command::Top(arguments) => top::run(context, &arguments).await,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use overlay_core::cluster::identity::Role;
 
 use super::{
-    Context, Failure, Format, Outcome, cluster_status, human,
+    Context, Failure, Format, Outcome, human,
     listing::{joined, json},
     table,
 };
@@ -21,16 +21,13 @@ pub const PATIENCE: Duration = Duration::from_secs(5);
 pub struct Arguments {
     /// Query all hosts, list any that do not respond, and show which host is the bottleneck
     #[arg(long)]
-    cluster: bool,
+    pub cluster: bool,
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
-    format: Format,
+    pub format: Format,
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
-    if arguments.cluster {
-        return cluster_status::run(context, arguments.format).await;
-    }
     let status = context.client.within(PATIENCE).status().await?;
     let text = match arguments.format {
         Format::Json => json(&status)?,

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use zeroize::Zeroizing;
 
-use super::Failure;
+use super::failure::Failure;
 use crate::{output, text_file};
 
 /// Longest secret that is read: of a backup key, with room to spare.

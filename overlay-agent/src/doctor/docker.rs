@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     Check, Verdict,
-    evaluate::{bad, ok},
+    check::{bad, ok},
 };
 use crate::daemon::{config, docker::DRIVER};
 

@@ -4,6 +4,7 @@ use overlay_ebpf::packet::mtu::{Carrier, Family, MIN_INNER_IPV6, inner_mtu};
 
 use super::{
     Check, Findings, Jit, Verdict,
+    check::{bad, ok},
     modules::{ipsec, modules},
 };
 
@@ -60,37 +61,6 @@ const PRIVILEGED: [&str; 8] = [
     "FORWARD",
     "processors",
 ];
-
-pub fn ok(check: &'static str, detail: impl Into<String>) -> Check {
-    Check {
-        check,
-        verdict: Verdict::Ok,
-        detail: in_one_line(&detail.into()),
-        remedy: None,
-    }
-}
-
-pub fn bad(
-    verdict: Verdict,
-    check: &'static str,
-    detail: impl Into<String>,
-    remedy: impl Into<String>,
-) -> Check {
-    Check {
-        check,
-        verdict,
-        detail: in_one_line(&detail.into()),
-        remedy: Some(remedy.into()),
-    }
-}
-
-/// Other programs say things in several.
-fn in_one_line(text: &str) -> String {
-    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let mut lines: Vec<_> = lines.collect();
-    lines.dedup();
-    lines.join("; ")
-}
 
 fn missing_capabilities(found: &Findings) -> Vec<&'static str> {
     // include/uapi/linux/capability.h

@@ -2,6 +2,7 @@
 //!
 //! [`gather`] looks, [`evaluate`] judges; only the first needs a kernel.
 
+pub mod check;
 pub mod docker;
 pub mod evaluate;
 pub mod gather;
@@ -11,8 +12,7 @@ pub mod ports;
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
-
+pub use self::check::{Check, Verdict};
 use crate::kernel::modules::ModuleStatus;
 
 /// What was found on the host.
@@ -92,26 +92,4 @@ pub struct DoctorDevice {
     pub gro: Option<bool>,
     /// Segmentation by the kernel and by the NIC, and of UDP tunnels (`ethtool -k`).
     pub offloads: BTreeMap<String, bool>,
-}
-
-/// How a check ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Verdict {
-    Ok,
-    /// It works, slower or with care.
-    Warn,
-    /// Something stays closed.
-    Fail,
-}
-
-/// One check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Check {
-    pub check: &'static str,
-    pub verdict: Verdict,
-    /// What was found.
-    pub detail: String,
-    /// What helps; `None` if nothing is to be done.
-    pub remedy: Option<String>,
 }

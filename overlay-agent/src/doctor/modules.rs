@@ -4,7 +4,7 @@ use overlay_core::dataplane::underlay::ForbiddenModule;
 
 use super::{
     Check, Findings, Verdict,
-    evaluate::{bad, ok},
+    check::{bad, ok},
 };
 use crate::kernel::modules::{ModuleStatus, Presence, offload::is_slow_with_offload};
 

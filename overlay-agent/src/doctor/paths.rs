@@ -2,7 +2,7 @@
 
 use super::{
     Check, Verdict,
-    evaluate::{bad, ok},
+    check::{bad, ok},
 };
 use crate::api::status::{NetworkKind, Peer};
 

@@ -1,0 +1,28 @@
+//! The error type of all commands, which determines the exit status.
+
+use crate::api::client::ClientError;
+
+/// A command that did not run.
+#[derive(Debug)]
+pub(super) enum Failure {
+    /// 2: what was asked for makes no sense.
+    Input(anyhow::Error),
+    /// 1: it makes sense, and this host could not.
+    Host(anyhow::Error),
+}
+
+impl<E: Into<anyhow::Error>> From<E> for Failure {
+    fn from(error: E) -> Self {
+        let error = error.into();
+        match error.downcast_ref::<ClientError>() {
+            Some(refused) if refused.is_input() => Self::Input(error),
+            _ => Self::Host(error),
+        }
+    }
+}
+
+impl Failure {
+    pub(super) fn input(error: impl Into<anyhow::Error>) -> Self {
+        Self::Input(error.into())
+    }
+}
