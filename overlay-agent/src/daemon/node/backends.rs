@@ -264,16 +264,16 @@ impl BackendMonitor {
         let (old, new) = (by_address(before.unwrap_or(now)), by_address(now));
         let gone = old.iter().filter(|(key, _)| !new.contains_key(key));
         let gone = gone.map(|(_, (service, backend))| (*service, *backend, "gone"));
-        let changed = new.iter().filter(|(key, (_, backend))| {
-            old.get(key)
-                .is_none_or(|(_, old)| old.state != backend.state)
-        });
-        let changed = changed.map(|(_, (service, it))| (*service, *it, it.state.name()));
-        let changes: Vec<_> = gone.chain(changed).collect();
+        let mut changes: Vec<_> = gone.collect();
         // One that comes has no connections.
-        let had_any = old
-            .iter()
-            .any(|(key, (_, it))| new.get(key).is_none_or(|(_, new)| new.state != it.state));
+        let mut had_any = !changes.is_empty();
+        for (key, &(service, backend)) in &new {
+            let previous = old.get(key).map(|(_, old)| &old.state);
+            if previous != Some(&backend.state) {
+                had_any |= previous.is_some();
+                changes.push((service, backend, backend.state.name()));
+            }
+        }
         let counted = match had_any {
             true => self.count_connections()?,
             false => Counted::default(),
