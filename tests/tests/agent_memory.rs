@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use ipnet::IpNet;
 use overlay_agent::daemon::dns::names::Names;
 use overlay_core::{
-    address::family::Family,
+    address::{family::Family, subnet::SubnetRequest},
     cluster::{
         control::new_cluster::{FirstManager, new_cluster},
         gossip::{
@@ -44,7 +44,7 @@ use overlay_core::{
         rotation::{self, KernelEvent, Keying, LogView, Rotation, RotationIdentity, Sa, SlotKey},
         schedule::{EphemeralRecord, EpochSecrets},
     },
-    network::{networks::NetworkRequest, subnet::SubnetRequest},
+    network::networks::NetworkRequest,
     node::{
         Member, MemberAction, MemberSettings,
         member::{Contact, Role, RosterKey},

@@ -3,7 +3,8 @@ use std::{net::IpAddr, path::PathBuf};
 use anyhow::anyhow;
 use clap::Subcommand;
 use overlay_core::{
-    endpoint::{attach::is_label, port::PublishedPort},
+    address::port::PublishedPort,
+    endpoint::attach::is_label,
     text::subnet::{self, NoSubnet},
 };
 use overlay_ebpf::abi::MacAddr;

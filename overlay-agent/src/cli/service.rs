@@ -4,11 +4,13 @@ use std::net::IpAddr;
 
 use anyhow::anyhow;
 use clap::{ArgGroup, Subcommand, ValueEnum};
-use overlay_core::service::{
-    backends::BackendState,
-    decide,
-    port::ServicePort,
-    row::{Affinity, ServiceFacts},
+use overlay_core::{
+    address::service_port::ServicePort,
+    service::{
+        backends::BackendState,
+        decide,
+        row::{Affinity, ServiceFacts},
+    },
 };
 
 use super::{

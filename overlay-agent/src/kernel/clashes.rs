@@ -7,8 +7,8 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_core::{
+    address::subnet::{self, RouteClash},
     dataplane::desired::{DataPlane, LocalEndpoint},
-    network::subnet::{self, RouteClash},
 };
 
 use super::{links::LinkDevice, routes, rtnl::Handle};

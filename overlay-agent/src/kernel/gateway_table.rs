@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::{dataplane::objects::GatewayTable, endpoint::port::Protocol};
+use overlay_core::{address::port::Protocol, dataplane::objects::GatewayTable};
 
 use super::{
     conntrack, firewall,

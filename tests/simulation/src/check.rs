@@ -3,12 +3,13 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay_core::{
-    address::{blocks::size, family::Family},
+    address::family::Family,
     cluster::{
         gossip::record::{Body, RecordKey},
         id::NodeId,
     },
     dataplane::desired::DataPlane,
+    network::blocks::size,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 

@@ -9,6 +9,7 @@ use std::{
 
 use ed25519_dalek::SigningKey;
 use overlay_core::{
+    address::subnet::SubnetRequest,
     cluster::{
         control::member::AddressRequest,
         gossip::{engine::Sync, envelope::BootNonce},
@@ -28,7 +29,7 @@ use overlay_core::{
         rotation::{Acknowledgement, Alarm, Digest, RotationSettings, SlotKey, schedule},
         schedule::EpochSecrets,
     },
-    network::{networks::NetworkRequest, subnet::SubnetRequest},
+    network::networks::NetworkRequest,
     node::{Member, MemberAction, MemberSettings, plan::HostSettings},
     time::{Instant, Timestamp},
 };

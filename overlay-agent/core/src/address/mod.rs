@@ -1,5 +1,7 @@
-//! Addresses: the blocks that nodes lease, and what a node gives of them.
+//! IP addresses, subnets and ports, and the pool from which a node assigns addresses.
 
-pub mod blocks;
 pub mod family;
 pub mod pool;
+pub mod port;
+pub mod service_port;
+pub mod subnet;

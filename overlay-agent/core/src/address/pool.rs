@@ -8,11 +8,13 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 
-use super::{
-    blocks::{has_usable, size},
-    family::{Family, address, bounds, number},
+use super::family::{Family, address, bounds, number};
+use crate::{
+    address::subnet::Subnet,
+    diagnostic::REMEDY,
+    network::blocks::{has_usable, size},
+    time::Instant,
 };
-use crate::{diagnostic::REMEDY, network::subnet::Subnet, time::Instant};
 
 /// Why a pool assigns no address, or not the requested one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -426,7 +428,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::network::subnet::SubnetRequest;
+    use crate::address::subnet::SubnetRequest;
 
     const REST: Duration = Duration::from_secs(30);
 

@@ -15,7 +15,7 @@ use overlay_ebpf::abi::{Epoch, Lane, MacAddr, MarkLayout, PeerIndex, Slot, Spi, 
 use serde::{Deserialize, Serialize};
 
 use super::{copy_on_write::CopyOnWrite, probes::PathKind, routing::Routing};
-use crate::endpoint::port::PublishedPort;
+use crate::address::port::PublishedPort;
 pub use crate::{
     cluster::{gossip::record::Addresses, log::names::Labels},
     key::rotation::{Direction, Keying, Transmit},

@@ -7,7 +7,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 use super::copy_on_write::CopyOnWrite;
-use crate::{address::family::Family, endpoint::port::PublishedPort, service::port::ServicePort};
+use crate::address::{family::Family, port::PublishedPort, service_port::ServicePort};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Routing {

@@ -10,7 +10,10 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
 use super::objects::{ChainName, ForeignChain, Neighbour, OwnedTable};
-use crate::{address::family::Family, network::subnet::RouteClash, text::visible};
+use crate::{
+    address::{family::Family, subnet::RouteClash},
+    text::visible,
+};
 
 /// The observed state of the underlay, from which the wanted objects are derived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -20,6 +20,7 @@ use crate::{
     address::{
         family::Family,
         pool::{Pool, PoolError},
+        subnet::Subnet,
     },
     cluster::{
         gossip::record::{MAX_ADDRESSES, MAX_NAME},
@@ -30,10 +31,7 @@ use crate::{
         validate::{self, Invalid},
     },
     diagnostic::REMEDY,
-    network::{
-        networks::{AttachRefusal, ClusterNetwork},
-        subnet::Subnet,
-    },
+    network::networks::{AttachRefusal, ClusterNetwork},
     node::member::Availability,
     service,
     time::Instant,
@@ -533,7 +531,7 @@ pub fn default_mac(first: Option<IpAddr>) -> MacAddr {
 mod tests {
     use super::*;
     use crate::{
-        network::subnet::SubnetRequest,
+        address::subnet::SubnetRequest,
         node::plan::testing::{BLUE, ip, view, vni},
     };
 

@@ -6,7 +6,10 @@ use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr, PeerIndex, Vni};
 
 use super::attach::{Endpoints, Request, leases::is_leased};
 use crate::{
-    address::family::{self, bounds},
+    address::{
+        family::{self, bounds},
+        subnet::Subnet,
+    },
     cluster::{
         gossip::record::MAX_NAME,
         id::NodeId,
@@ -16,7 +19,7 @@ use crate::{
         desired::{Exposed, LocalEndpoint, NetnsRef},
         endpoint_name::gateway_name,
     },
-    network::{networks::ClusterNetwork, subnet::Subnet, ways::Ways},
+    network::{networks::ClusterNetwork, ways::Ways},
     service::row::holder,
 };
 

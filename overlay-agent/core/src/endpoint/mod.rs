@@ -7,5 +7,4 @@ pub mod claims;
 pub mod doubts;
 pub mod gateway;
 pub mod owned;
-pub mod port;
 pub mod row;

@@ -7,7 +7,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    address::family::overlap,
+    address::{family::overlap, subnet::special_use},
     cluster::{
         id::NodeId,
         log::{state::Cluster, view::ClusterView},
@@ -19,7 +19,7 @@ use crate::{
     dataplane::desired::LocalEndpoint,
     diagnostic::REMEDY,
     endpoint::attach::is_label,
-    network::{networks::ClusterNetwork, subnet::special_use},
+    network::networks::ClusterNetwork,
 };
 
 /// Most subnets behind the endpoints of one node.

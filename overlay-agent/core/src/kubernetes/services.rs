@@ -3,11 +3,16 @@
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 
 use ipnet::IpNet;
+use overlay_core::{
+    address::{port::Protocol, service_port::ServicePort},
+    dataplane::routing::DesiredService,
+};
 use overlay_ebpf::abi::Vni;
 
 use super::Name;
 use crate::{
-    dataplane::routing::DesiredService, endpoint::port::Protocol, service::port::ServicePort,
+    address::{port::Protocol, service_port::ServicePort},
+    dataplane::routing::DesiredService,
 };
 
 /// A Service with a ClusterIP.

@@ -1,8 +1,8 @@
-//! Networks: what the managers store of them, and who may attach.
+//! Networks: their replicated state, their attachment rules, and the address blocks that nodes lease in them.
 
+pub mod blocks;
 pub mod networks;
 pub mod row;
 pub mod rules;
-pub mod subnet;
 pub mod vnis;
 pub mod ways;

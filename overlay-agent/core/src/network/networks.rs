@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     rules::{Rule, RuleSubject},
-    subnet::{Subnet, SubnetError, SubnetRequest},
     vnis::{VniRefusal, Vnis},
 };
 use crate::{
-    address::family::{Family, overlap},
+    address::{
+        family::{Family, overlap},
+        subnet::{Subnet, SubnetError, SubnetRequest},
+    },
     cluster::log::{
         names::{Labels, NetworkName, NodeName},
         settings::{SettingsError, check_mtu},

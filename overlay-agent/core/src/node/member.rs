@@ -12,13 +12,15 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::cluster::identity::Role;
 use crate::{
-    address::family::single,
+    address::{
+        family::single,
+        subnet::{SpecialUse, special_use},
+    },
     cluster::{
         id::NodeId,
         log::names::{Labels, NodeName, SoftwareVersion},
     },
     diagnostic::REMEDY,
-    network::subnet::{SpecialUse, special_use},
     time::Timestamp,
 };
 

@@ -2,7 +2,7 @@
 //!
 //! | part | says |
 //! |---|---|
-//! | [`row`], [`port`] | what the managers store of one |
+//! | [`row`] | what the managers store of one |
 //! | [`decide`] | which address it gets, and what is refused |
 //! | [`backends`] | which endpoints stand behind it, and which of them get new connections |
 //! | [`health`] | which nodes of these answer |
@@ -10,5 +10,4 @@
 pub mod backends;
 pub mod decide;
 pub mod health;
-pub mod port;
 pub mod row;

@@ -5,12 +5,14 @@ use std::{collections::BTreeSet, net::IpAddr};
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use super::port::ServicePort;
-use crate::cluster::{
-    log::names::Labels,
-    rows::{
-        Facts, ManagersFacts, Readers, RowKey, Subject,
-        log::{self, RowWrite, Rows},
+use crate::{
+    address::service_port::ServicePort,
+    cluster::{
+        log::names::Labels,
+        rows::{
+            Facts, ManagersFacts, Readers, RowKey, Subject,
+            log::{self, RowWrite, Rows},
+        },
     },
 };
 

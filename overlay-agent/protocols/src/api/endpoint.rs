@@ -2,9 +2,10 @@ use std::{fmt, net::IpAddr, path::PathBuf};
 
 use ipnet::IpNet;
 use overlay_core::{
+    address::port::PublishedPort,
     cluster::log::names::Labels,
     dataplane::desired::{Exposed, NetnsRef, Route},
-    endpoint::{attach, port::PublishedPort},
+    endpoint::attach,
     text::{subnet, visible},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};

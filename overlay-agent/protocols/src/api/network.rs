@@ -2,11 +2,11 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use overlay_core::{
+    address::subnet::{self as cluster_subnet, SubnetRequest},
     cluster::log::names::{Labels, NetworkName},
     network::{
         networks::{ClusterNetwork, NetworkRequest},
         rules::Rule,
-        subnet::{self as cluster_subnet, SubnetRequest},
     },
     text::subnet,
 };

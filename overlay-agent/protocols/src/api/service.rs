@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use overlay_core::{
+    address::service_port::ServicePort,
     cluster::log::names::Labels,
     network::networks::ClusterNetwork,
     service::{
         backends::BackendState,
-        port::ServicePort,
         row::{Affinity, ClusterService},
     },
 };

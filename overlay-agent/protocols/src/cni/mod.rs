@@ -11,12 +11,12 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_core::{
+    address::port::PublishedPort,
     cluster::{gossip::record::MAX_NAME, log::names::Labels},
     dataplane::desired::{Exposed, LocalEndpoint, NetnsRef},
     endpoint::{
         aliases::is_name,
         attach::{self, label},
-        port::PublishedPort,
     },
     text::visible::is_control,
 };

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay_core::endpoint::{
-    attach::exposed::ExposedError,
-    port::{MAX_PORTS, PublishedPort},
+use overlay_core::{
+    address::port::{MAX_PORTS, PublishedPort},
+    endpoint::attach::exposed::ExposedError,
 };
 use overlay_ebpf::abi::MacAddr;
 use serde::Deserialize;

@@ -1,6 +1,6 @@
 //! Fuzz targets for CNI and netavark plugin calls, and for port specifications.
 
-use overlay_core::{endpoint::port::PublishedPort, service::port::ServicePort};
+use overlay_core::address::{port::PublishedPort, service_port::ServicePort};
 use overlay_protocols::cni::{Operation, PluginCall};
 
 /// Parses a plugin call. The first line is the command, the second is `CNI_ARGS`, and the rest is standard input.

@@ -3,12 +3,9 @@ use std::net::IpAddr;
 use anyhow::anyhow;
 use ipnet::IpNet;
 use overlay_core::{
+    address::subnet::{Subnet, SubnetRequest},
     cluster::log::{names::NetworkName, settings::check_mtu},
-    network::{
-        networks::ClusterNetwork,
-        rules::Rule,
-        subnet::{Subnet, SubnetRequest},
-    },
+    network::{networks::ClusterNetwork, rules::Rule},
 };
 
 use super::{Context, Failure, Outcome, values};

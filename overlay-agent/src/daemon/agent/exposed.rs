@@ -7,12 +7,10 @@ use std::{
 };
 
 use overlay_core::{
+    address::port::{Protocol, PublishedPort},
     cluster::log::command::Command,
     diagnostic::{Message, ProblemCode},
-    endpoint::{
-        owned,
-        port::{Protocol, PublishedPort},
-    },
+    endpoint::owned,
 };
 use socket2::{Domain, Socket, Type};
 use tokio::sync::{Mutex, MutexGuard};

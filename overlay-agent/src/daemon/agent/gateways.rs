@@ -7,6 +7,7 @@ use std::{
 };
 
 use overlay_core::{
+    address::subnet::Subnet,
     dataplane::desired::LocalEndpoint,
     diagnostic::{Message, ProblemCode},
     endpoint::{
@@ -17,7 +18,7 @@ use overlay_core::{
         },
         gateway::{self, OWNER},
     },
-    network::{networks::ClusterNetwork, subnet::Subnet, ways::Ways},
+    network::{networks::ClusterNetwork, ways::Ways},
     node::MemberAttachError,
 };
 use overlay_ebpf::abi::Vni;

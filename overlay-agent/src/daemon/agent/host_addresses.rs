@@ -6,8 +6,8 @@ use std::{
 };
 
 use overlay_core::{
+    address::subnet::special_use,
     cluster::log::view::ClusterView,
-    network::subnet::special_use,
     node::{member::Vteps, relocation::HostAddresses},
 };
 

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_core::{
+    address::subnet::{self, RouteClash},
     cluster::{
         id::NodeId,
         log::{
@@ -16,7 +17,6 @@ use overlay_core::{
     network::{
         networks::{ClusterNetwork, NetworkRefusal, NetworkRequest},
         row::NetworkFacts,
-        subnet,
     },
     service::row::MADE_WITH,
 };

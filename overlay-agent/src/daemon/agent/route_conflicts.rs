@@ -1,7 +1,7 @@
 //! Detects subnets that overlap the routes of this host.
 
 use ipnet::IpNet;
-use overlay_core::network::subnet::{self, RouteClash};
+use overlay_core::address::subnet::{self, RouteClash};
 
 use super::errors;
 use crate::{

@@ -10,8 +10,8 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt as _;
 use overlay_core::{
+    address::port::Protocol,
     cluster::identity::Role,
-    endpoint::port::Protocol,
     kubernetes::{
         members::{Machine, ROLE_LABEL},
         services::{Backend, Service, Slice},

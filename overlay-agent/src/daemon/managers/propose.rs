@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use openraft::error::{ClientWriteError, RaftError};
 use overlay_core::{
-    address::blocks::BlockRefusal,
     cluster::{
         control::member::ProposeRefused,
         log::{
@@ -17,6 +16,7 @@ use overlay_core::{
     },
     diagnostic::{Message, REMEDY},
     key::epochs::{Phase, Reason},
+    network::blocks::BlockRefusal,
 };
 use tokio::{
     sync::MutexGuard,

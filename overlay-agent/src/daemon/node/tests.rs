@@ -11,6 +11,7 @@ use std::{
 use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
 use overlay_core::{
+    address::subnet::SubnetRequest,
     cluster::{
         control::member::ProposeRefused,
         gossip::anti_entropy::SyncError,
@@ -42,7 +43,7 @@ use overlay_core::{
         },
         schedule::EpochSecrets,
     },
-    network::{networks::NetworkRequest, subnet::SubnetRequest},
+    network::networks::NetworkRequest,
     node::{
         HeldSa, Member,
         member::{Contact, RosterKey},

@@ -11,7 +11,7 @@
 //! | [`authorities`] | the trusted roots with their keys: what issues certificates |
 //! | [`tokens`] | the join tokens |
 //! | [`network`](crate::network) | networks, and who may attach |
-//! | [`address::blocks`](crate::address::blocks) | which node gives which addresses |
+//! | [`address::blocks`](crate::network::blocks) | which node gives which addresses |
 //! | [`key::epochs`](crate::key::epochs) | key epochs, their secrets, and how far a rotation is |
 //! | [`settings`] | what all nodes must have alike |
 //! | [`rows`](super::rows::log) | all that release 0.4 and later ones store |

@@ -14,18 +14,15 @@ use super::{
     state::Cluster,
 };
 use crate::{
-    address::{
-        blocks::{BlockRefusal, Blocks, has_usable},
-        family::Family,
-    },
+    address::{family::Family, subnet::Subnet},
     cluster::{
         id::NodeId,
         rows::log::{self as rows, RowRefusal},
     },
     endpoint::owned,
     network::{
+        blocks::{BlockRefusal, Blocks, has_usable},
         networks::{NetworkRefusal, NetworkRequest},
-        subnet::Subnet,
     },
     node::member::{Availability, Contact, Role},
     service,

@@ -9,14 +9,16 @@ use super::{
     tokens::TokenRefusal,
 };
 use crate::{
-    address::blocks::BlockRefusal,
     cluster::{
         id::{ClusterId, EpochName},
         rows::log::RowRefusal,
     },
     diagnostic::REMEDY,
     key::epochs::EpochRefusal,
-    network::networks::{AttachRefusal, NetworkRefusal},
+    network::{
+        blocks::BlockRefusal,
+        networks::{AttachRefusal, NetworkRefusal},
+    },
     node::roster::RosterRefusal,
     time::Timestamp,
 };

@@ -13,6 +13,7 @@ use super::{
     tokens::{Token, TokenHash, TokenSecret, Tokens},
 };
 use crate::{
+    address::subnet::SubnetRequest,
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::authority::{Authority, Validity},
@@ -21,7 +22,7 @@ use crate::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
     },
-    network::{networks::NetworkRequest, subnet::SubnetRequest},
+    network::networks::NetworkRequest,
     node::{
         member::{Contact, RosterKey, Vteps},
         roster::Applicant,

@@ -10,9 +10,11 @@ use overlay_ebpf::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    address::family::Family,
+    address::{
+        family::Family,
+        subnet::{SpecialUse, special_use},
+    },
     diagnostic::REMEDY,
-    network::subnet::{SpecialUse, special_use},
 };
 
 /// The position of slot and lane in a packet's mark: see [`MarkLayout`].

@@ -16,7 +16,7 @@ use super::{
     tokens::{TokenHash, Tokens},
 };
 use crate::{
-    address::{blocks::Blocks, family::Family},
+    address::family::Family,
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         rows::{
@@ -28,7 +28,10 @@ use crate::{
         epochs::{Epochs, NewEpoch},
         schedule::EpochSecrets,
     },
-    network::networks::{ClusterNetwork, NetworkRequest, Networks},
+    network::{
+        blocks::Blocks,
+        networks::{ClusterNetwork, NetworkRequest, Networks},
+    },
     node::{
         member::{Availability, Contact, Role},
         roster::{Applicant, Roster},

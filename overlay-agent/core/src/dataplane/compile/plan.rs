@@ -11,6 +11,7 @@ use overlay_ebpf::{
 };
 
 use crate::{
+    address::subnet::RouteClash,
     dataplane::{
         desired::{DataPlane, DesiredNetwork, LocalEndpoint, NetnsRef, Peer, RemoteEndpoint},
         mtu::{self, MtuError, Path},
@@ -20,7 +21,6 @@ use crate::{
         underlay::{UnderlayFacts, UnderlayRoute},
     },
     diagnostic::ProblemCode,
-    network::subnet::RouteClash,
 };
 
 /// The reading of a desired data plane that the objects follow from.

@@ -12,6 +12,7 @@ use overlay_ebpf::{
 use sha2::{Digest as _, Sha256};
 
 use crate::{
+    address::port::Protocol,
     dataplane::{
         objects::MapEntries,
         problem::{Problem, ProblemSubject},
@@ -19,7 +20,6 @@ use crate::{
         step::mapped_bytes,
     },
     diagnostic::ProblemCode,
-    endpoint::port::Protocol,
 };
 
 /// Most entries of `backends`: until the old lists go, the new ones need room beside them.

@@ -4,6 +4,7 @@ use overlay_ebpf::abi::{self, ConfigFlags, NetworkFlags, VtepRole, network::FLOO
 
 use super::*;
 use crate::{
+    address::subnet::RouteClash,
     dataplane::{
         desired::{Direction, Route, XdpMode},
         endpoint_name::host_device_name,
@@ -17,7 +18,6 @@ use crate::{
         underlay::Conflict,
         validate::Invalid,
     },
-    network::subnet::RouteClash,
 };
 
 fn compiled(desired: &DataPlane) -> Compiled {

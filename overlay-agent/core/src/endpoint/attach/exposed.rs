@@ -4,12 +4,12 @@ use ipnet::IpNet;
 
 use super::{Endpoints, Request};
 use crate::{
-    address::family::{Family, overlap},
-    diagnostic::REMEDY,
-    endpoint::{
-        owned::{self, MAX_OWNED, OwnedRefusal},
+    address::{
+        family::{Family, overlap},
         port::{MAX_PORTS, PublishedPort},
     },
+    diagnostic::REMEDY,
+    endpoint::owned::{self, MAX_OWNED, OwnedRefusal},
     network::{networks::ClusterNetwork, ways::Ways},
 };
 

@@ -7,10 +7,7 @@ use overlay_ebpf::abi::Vni;
 
 use super::Endpoints;
 use crate::{
-    address::{
-        blocks::size,
-        family::{Family, bounds},
-    },
+    address::family::{Family, bounds},
     cluster::{
         control::member::AddressRequest,
         log::{
@@ -18,6 +15,7 @@ use crate::{
             view::ClusterView,
         },
     },
+    network::blocks::size,
     node::member::Availability,
     time::Instant,
 };

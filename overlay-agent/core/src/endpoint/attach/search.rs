@@ -9,11 +9,9 @@ use std::{
 use overlay_ebpf::abi::Vni;
 
 use crate::{
-    address::{
-        blocks::{BlockRefusal, size},
-        family::Family,
-    },
+    address::family::Family,
     cluster::{control::member::AddressRequest, id::NodeId, log::command::Command},
+    network::blocks::{BlockRefusal, size},
     node::Member,
 };
 

@@ -8,6 +8,7 @@ use std::{
 use ipnet::IpNet;
 
 use crate::{
+    address::subnet::Subnet,
     cluster::{id::NodeId, log::view::ClusterView},
     dataplane::{
         desired::{LocalEndpoint, RemoteEndpoint},
@@ -17,7 +18,7 @@ use crate::{
         gateway::hidden_vtep,
         owned::{self, Grant},
     },
-    network::{subnet::Subnet, ways::Ways},
+    network::ways::Ways,
 };
 
 /// `local` are in networks of the view.

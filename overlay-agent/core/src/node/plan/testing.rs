@@ -8,7 +8,10 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use crate::{
-    address::family::Family,
+    address::{
+        family::Family,
+        subnet::{Subnet, SubnetRequest},
+    },
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::{
@@ -22,10 +25,7 @@ use crate::{
         },
     },
     key::epochs::{Phase, RotationPolicy},
-    network::{
-        networks::ClusterNetwork,
-        subnet::{Subnet, SubnetRequest},
-    },
+    network::networks::ClusterNetwork,
     node::member::{Availability, Contact, Role, RosterKey, Vteps},
     time::Timestamp,
 };

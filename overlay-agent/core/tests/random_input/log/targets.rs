@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::LazyLock};
 
 use ed25519_dalek::SigningKey;
 use overlay_core::{
-    address::family::Family,
+    address::{family::Family, subnet::SubnetRequest},
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::authority::{Authority, Validity},
@@ -22,7 +22,7 @@ use overlay_core::{
         epochs::{NewEpoch, Reason, RotationPolicy},
         schedule::EpochSecrets,
     },
-    network::{networks::NetworkRequest, subnet::SubnetRequest},
+    network::networks::NetworkRequest,
     node::{
         member::{Contact, RosterKey},
         roster::Applicant,

@@ -8,9 +8,11 @@ use overlay_ebpf::abi::Vni;
 
 use super::{Blocks, ClusterNetwork, SubnetBlocks, has_usable};
 use crate::{
-    address::family::{self, Family, bounds, number},
+    address::{
+        family::{self, Family, bounds, number},
+        subnet::Subnet,
+    },
     cluster::id::NodeId,
-    network::subnet::Subnet,
 };
 
 /// A block has at most one in so many of the free addresses that there are for each member, so that all can have some.
@@ -133,7 +135,7 @@ impl SubnetBlocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::address::blocks::tests::made;
+    use crate::network::blocks::tests::made;
 
     fn node(n: u32) -> NodeId {
         let mut bytes = [0; 16];

@@ -4,7 +4,7 @@ use std::{fmt, num::NonZeroU16, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{diagnostic::REMEDY, endpoint::port::Protocol};
+use crate::{address::port::Protocol, diagnostic::REMEDY};
 
 /// Written `PORT[:TARGET][/udp]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -12,11 +12,14 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use super::family::{self, Family, bounds, number};
 use crate::{
+    address::{
+        family::{self, Family, bounds, number},
+        subnet::Subnet,
+    },
     cluster::{id::NodeId, log::names::NetworkName},
     diagnostic::REMEDY,
-    network::{networks::ClusterNetwork, subnet::Subnet},
+    network::networks::ClusterNetwork,
 };
 pub use choose::size;
 
