@@ -26,11 +26,13 @@ use overlay_core::{
         identity::{authority::Validity, node_key::NodeKey},
         log::{
             command::{Command, CommandOutcome},
-            names::{Labels, NetworkName, NodeName, SoftwareVersion},
             settings,
             state::LogState,
             view::{ClusterView, Update},
         },
+        member::{Contact, Role, RosterKey},
+        names::{Labels, NetworkName, NodeName, SoftwareVersion},
+        roster::Applicant,
     },
     dataplane::{
         compile::compile,
@@ -47,9 +49,7 @@ use overlay_core::{
     network::networks::NetworkRequest,
     node::{
         Member, MemberAction, MemberSettings,
-        member::{Contact, Role, RosterKey},
         plan::{HostSettings, Reached, epochs},
-        roster::Applicant,
     },
     time::{Instant, Timestamp},
 };

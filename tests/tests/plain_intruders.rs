@@ -27,7 +27,8 @@ use overlay_core::cluster::{
     },
     id::{Generation, NodeId},
     identity::{csr::CertificateRequest, node_key::NodeKey},
-    log::{command::Command, names::NodeName},
+    log::command::Command,
+    names::NodeName,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::{

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
-use overlay_core::cluster::{identity::Role, log::names::NodeName};
+use overlay_core::cluster::{identity::Role, names::NodeName};
 
 use super::{
     Context, Failure, Outcome,

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::anyhow;
 use clap::Subcommand;
-use overlay_core::cluster::log::names::NetworkName;
+use overlay_core::cluster::names::NetworkName;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 

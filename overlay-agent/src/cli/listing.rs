@@ -63,7 +63,7 @@ impl Filters {
     }
 
     /// Whether all filters by label hold: `label=KEY` or `label=KEY=VALUE`.
-    pub fn take_labels(&self, labels: &overlay_core::cluster::log::names::Labels) -> bool {
+    pub fn take_labels(&self, labels: &overlay_core::cluster::names::Labels) -> bool {
         self.values("label")
             .all(|wanted| match wanted.split_once('=') {
                 Some((key, value)) => labels.get(key) == Some(value),
@@ -101,7 +101,7 @@ pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<String, Failure> {
 }
 
 /// Labels as `docker network ls` shows them.
-pub fn labels(labels: &overlay_core::cluster::log::names::Labels) -> String {
+pub fn labels(labels: &overlay_core::cluster::names::Labels) -> String {
     let labels: Vec<String> = labels
         .iter()
         .map(|(key, value)| format!("{key}={value}"))

@@ -8,7 +8,8 @@ use std::{
 
 use overlay_core::cluster::{
     identity::{Role, token},
-    log::{names::NodeName, settings::ClusterSettings},
+    log::settings::ClusterSettings,
+    names::NodeName,
 };
 
 use super::{Context, Failure, Outcome, secret_file, values};

@@ -1,7 +1,7 @@
 use std::net::IpAddr;
 
 use clap::Subcommand;
-use overlay_core::cluster::{identity::Role, log::names::NodeName};
+use overlay_core::cluster::{identity::Role, names::NodeName};
 
 use super::{
     Context, Failure, Format, Outcome, filter_keys,

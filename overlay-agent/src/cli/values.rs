@@ -10,9 +10,11 @@ use anyhow::anyhow;
 use ipnet::IpNet;
 use overlay_core::{
     address::family::Family,
-    cluster::log::names::{Labels, SoftwareVersion, check_label},
+    cluster::{
+        member::{Contact, Vteps},
+        names::{Labels, SoftwareVersion, check_label},
+    },
     key::epochs::RotationPolicy,
-    node::member::{Contact, Vteps},
     text::{
         refused,
         subnet::{self, NoSubnet},

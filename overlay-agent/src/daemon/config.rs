@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use overlay_core::cluster::log::names::NodeName;
+use overlay_core::cluster::names::NodeName;
 pub use overlay_protocols::config::*;
 
 use crate::{

@@ -9,18 +9,16 @@ use overlay_core::{
         identity::{authority::Validity, node_key::NodeKey},
         log::{
             command::{Command, CommandOutcome},
-            names::{Labels, NodeName, SoftwareVersion},
             settings::ClusterSettings,
             state::LogState,
             tokens::{Token, TokenSecret, Tokens},
             view::{ClusterView, Update},
         },
-    },
-    key::epochs::RotationPolicy,
-    node::{
         member::{Contact, Role, RosterKey},
+        names::{Labels, NodeName, SoftwareVersion},
         roster::Applicant,
     },
+    key::epochs::RotationPolicy,
     time::Timestamp,
 };
 use rand::{SeedableRng as _, rngs::StdRng};

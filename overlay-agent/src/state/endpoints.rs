@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use overlay_core::{
-    cluster::log::names::Labels,
+    cluster::names::Labels,
     dataplane::{
         desired::{self, Exposed, LocalEndpoint},
         file::schema::{Destination, Mac, Netns, Prefix, Route},

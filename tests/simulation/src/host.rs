@@ -10,18 +10,14 @@ use overlay_core::{
     cluster::{
         gossip::record::EndpointRecord,
         id::{EpochName, Generation, NodeId},
-        log::{
-            names::{Labels, NodeName, SoftwareVersion},
-            view::ClusterView,
-        },
+        log::view::ClusterView,
+        member::{Contact, RosterKey},
+        names::{Labels, NodeName, SoftwareVersion},
+        roster::Applicant,
     },
     dataplane::desired::{DataPlane, LocalEndpoint},
     endpoint::attach::reservation::Reservation,
-    node::{
-        Member,
-        member::{Contact, RosterKey},
-        roster::Applicant,
-    },
+    node::Member,
     time::Instant,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};

@@ -9,19 +9,21 @@ use overlay_core::{
         id::NodeId,
         log::{
             command::{Command, CommandOutcome},
-            names::Labels,
             prepare::{Prepared, prepare},
             refusal::CommandRefusal,
         },
+        names::Labels,
     },
     dataplane::desired::NetnsRef,
     endpoint::attach::{
         EndpointError, Request,
         leases::HEARD,
         reservation::{ReservationRequest, Wanted},
-        search::{AddressSearch, SearchStep},
     },
-    node::MemberAttachError,
+    node::{
+        MemberAttachError,
+        address_search::{AddressSearch, SearchStep},
+    },
     time::Instant,
 };
 use overlay_ebpf::abi::Vni;

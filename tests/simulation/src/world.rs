@@ -17,12 +17,12 @@ use overlay_core::{
         identity::authority::{Authority, Validity},
         log::{
             command::{Command, CommandOutcome, Genesis},
-            names::{Labels, NetworkName},
             settings::ClusterSettings,
             state::Cluster,
             tokens::{Token, TokenSecret, Tokens},
             view::Update,
         },
+        names::{Labels, NetworkName},
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},

@@ -16,9 +16,9 @@ use overlay_core::{
     cluster::{
         control::join::{Join, Joiner},
         identity::{node_key::NodeKey, token::JoinToken},
-        log::names::{Labels, NodeName, SoftwareVersion},
+        member::Contact,
+        names::{Labels, NodeName, SoftwareVersion},
     },
-    node::member::Contact,
     time::Timestamp,
 };
 use overlay_tests::{

@@ -5,6 +5,9 @@ pub mod gossip;
 pub mod id;
 pub mod identity;
 pub mod log;
+pub mod member;
+pub mod names;
+pub mod roster;
 pub mod rows;
 
 /// Where a node takes connections of others if nobody says otherwise: TCP for control connections, UDP for gossip.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{copy_on_write::CopyOnWrite, probes::PathKind, routing::Routing};
 use crate::address::port::PublishedPort;
 pub use crate::{
-    cluster::{gossip::record::Addresses, log::names::Labels},
+    cluster::{gossip::record::Addresses, names::Labels},
     key::rotation::{Direction, Keying, Transmit},
 };
 

@@ -4,7 +4,6 @@
 pub mod exposed;
 pub mod leases;
 pub mod reservation;
-pub mod search;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +23,9 @@ use crate::{
     },
     cluster::{
         gossip::record::{MAX_ADDRESSES, MAX_NAME},
-        log::{command::Command, names::Labels, view::ClusterView},
+        log::{command::Command, view::ClusterView},
+        member::Availability,
+        names::Labels,
     },
     dataplane::{
         desired::{Exposed, LocalEndpoint, NetnsRef, Route},
@@ -32,7 +33,6 @@ use crate::{
     },
     diagnostic::REMEDY,
     network::networks::{AttachRefusal, ClusterNetwork},
-    node::member::Availability,
     service,
     time::Instant,
 };

@@ -10,11 +10,7 @@ use crate::{
         family::{self, bounds},
         subnet::Subnet,
     },
-    cluster::{
-        gossip::record::MAX_NAME,
-        id::NodeId,
-        log::{names::Labels, view::ClusterView},
-    },
+    cluster::{gossip::record::MAX_NAME, id::NodeId, log::view::ClusterView, names::Labels},
     dataplane::{
         desired::{Exposed, LocalEndpoint, NetnsRef},
         endpoint_name::gateway_name,

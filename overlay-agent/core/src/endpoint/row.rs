@@ -6,7 +6,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{
-    log::names::Labels,
+    names::Labels,
     rows::{Facts, Fields, NodeFacts, NodeRow, RowKey, Subject},
 };
 

@@ -5,8 +5,10 @@
 
 use std::net::IpAddr;
 
+use overlay_core::cluster::{identity::Role, names::NodeName};
+
 use super::members::Machine;
-use crate::cluster::{identity::Role, log::names::NodeName};
+use crate::cluster::{identity::Role, names::NodeName};
 
 /// Why a host with a valid token may not join.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use crate::cluster::{
     id::NodeId,
     identity::Role,
-    log::names::{Labels, NodeName, TextError},
+    names::{Labels, NodeName, TextError},
 };
 
 /// The member label that holds the name of the member's Node.

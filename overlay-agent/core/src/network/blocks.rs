@@ -17,7 +17,7 @@ use crate::{
         family::{self, Family, bounds, number},
         subnet::Subnet,
     },
-    cluster::{id::NodeId, log::names::NetworkName},
+    cluster::{id::NodeId, names::NetworkName},
     diagnostic::REMEDY,
     network::networks::ClusterNetwork,
 };

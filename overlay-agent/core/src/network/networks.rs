@@ -15,9 +15,9 @@ use crate::{
         family::{Family, overlap},
         subnet::{Subnet, SubnetError, SubnetRequest},
     },
-    cluster::log::{
+    cluster::{
+        log::settings::{SettingsError, check_mtu},
         names::{Labels, NetworkName, NodeName},
-        settings::{SettingsError, check_mtu},
     },
     diagnostic::REMEDY,
     time::Timestamp,

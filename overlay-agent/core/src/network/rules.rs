@@ -7,7 +7,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::log::names::{Labels, check_label, quoted},
+    cluster::names::{Labels, check_label, quoted},
     diagnostic::REMEDY,
 };
 
@@ -56,7 +56,7 @@ pub enum RuleError {
     Form(String),
     /// The label in the rule is not valid.
     #[error(transparent)]
-    Label(#[from] crate::cluster::log::names::TextError),
+    Label(#[from] crate::cluster::names::TextError),
 }
 
 impl Rule {

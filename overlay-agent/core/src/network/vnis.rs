@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use crate::{cluster::log::names::NetworkName, diagnostic::REMEDY};
+use crate::{cluster::names::NetworkName, diagnostic::REMEDY};
 
 /// Why a network gets no VNI, or not the requested one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]

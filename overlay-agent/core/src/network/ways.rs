@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::log::names::{Labels, TextError};
+use crate::cluster::names::{Labels, TextError};
 
 const EGRESS: &str = "overlay.egress";
 const INTERNAL: &str = "overlay.internal";

@@ -13,7 +13,7 @@ use crate::{
             record::{Addresses, Body, EndpointRecord, RecordKey},
         },
         id::NodeId,
-        log::names::Labels,
+        names::Labels,
         rows::{self, NodeRow, Subject},
     },
     dataplane::desired::LocalEndpoint,
@@ -247,9 +247,8 @@ mod tests {
     use super::*;
     use crate::{
         cluster::{
-            gossip::envelope::BootNonce,
-            id::Generation,
-            log::{names::SoftwareVersion, view::ClusterView},
+            gossip::envelope::BootNonce, id::Generation, log::view::ClusterView,
+            names::SoftwareVersion,
         },
         dataplane::desired::NetnsRef,
         key::rotation::RotationSettings,

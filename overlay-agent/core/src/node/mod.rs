@@ -4,11 +4,10 @@
 //! The caller passes in every input with the time, executes the actions of [`Member::take_actions`]
 //! after each input, and calls [`Member::advance`] at [`Member::deadline`].
 
+pub mod address_search;
 mod facts;
-pub mod member;
 pub mod plan;
 pub mod relocation;
-pub mod roster;
 mod services;
 pub mod unheard;
 
@@ -333,7 +332,7 @@ impl Member {
 
     /// Attaches an endpoint and publishes it. If the error is [`attach::EndpointError::Lease`], the
     /// caller proposes the command in it, pulls the view and tries again; if that is refused, an
-    /// [`attach::search::AddressSearch`] says what else there is, and whether `rested` addresses are given.
+    /// [`address_search::AddressSearch`] says what else there is, and whether `rested` addresses are given.
     pub fn attach(
         &mut self,
         request: attach::Request,

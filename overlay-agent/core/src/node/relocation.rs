@@ -8,8 +8,13 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::member::{Contact, Vteps};
-use crate::{cluster::id::NodeId, time::Instant};
+use crate::{
+    cluster::{
+        id::NodeId,
+        member::{Contact, Vteps},
+    },
+    time::Instant,
+};
 
 /// A new address on the device of the old one must stay for this long before the node takes it.
 const SETTLED: Duration = Duration::from_secs(4);
@@ -126,7 +131,7 @@ fn moved(node: &NodeId, contact: &Contact, host: &HostAddresses) -> Option<Conta
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::log::names::SoftwareVersion;
+    use crate::cluster::names::SoftwareVersion;
 
     const NODE: NodeId = NodeId::from_bytes([7; 16]);
 

@@ -12,12 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::row::{self, Affinity, ClusterService};
 use crate::{
     cluster::{
-        gossip::record::Addresses,
-        id::NodeId,
-        log::{names::Labels, view::ClusterView},
+        gossip::record::Addresses, id::NodeId, log::view::ClusterView, member::Availability,
+        names::Labels,
     },
     dataplane::routing::DesiredService,
-    node::member::Availability,
     probe::{PathId, PathKind},
 };
 

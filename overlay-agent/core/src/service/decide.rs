@@ -11,10 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::row::{self, ClusterService, ServiceFacts};
 use crate::{
     address::family::Family,
-    cluster::{
-        log::{names::quoted, state::Cluster},
-        rows::log::RowWrite,
-    },
+    cluster::{log::state::Cluster, names::quoted, rows::log::RowWrite},
     diagnostic::REMEDY,
     endpoint::attach::is_label,
     network::networks::ClusterNetwork,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     address::service_port::ServicePort,
     cluster::{
-        log::names::Labels,
+        names::Labels,
         rows::{
             Facts, ManagersFacts, Readers, RowKey, Subject,
             log::{self, RowWrite, Rows},

@@ -7,7 +7,7 @@ use overlay_core::{
     cluster::{
         id::{ClusterId, NodeId},
         identity::Role,
-        log::names::{Labels, NodeName},
+        names::{Labels, NodeName},
     },
     text::subnet,
 };

@@ -3,7 +3,7 @@ use std::{fmt, net::IpAddr, path::PathBuf};
 use ipnet::IpNet;
 use overlay_core::{
     address::port::PublishedPort,
-    cluster::log::names::Labels,
+    cluster::names::Labels,
     dataplane::desired::{Exposed, NetnsRef, Route},
     endpoint::attach,
     text::{subnet, visible},

@@ -3,7 +3,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use overlay_core::{
     address::subnet::{self as cluster_subnet, SubnetRequest},
-    cluster::log::names::{Labels, NetworkName},
+    cluster::names::{Labels, NetworkName},
     network::{
         networks::{ClusterNetwork, NetworkRequest},
         rules::Rule,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::{
-    cluster::log::names::{Labels, TextError},
+    cluster::names::{Labels, TextError},
     network::ways::Ways,
     service::{decide, row::MADE_WITH},
 };

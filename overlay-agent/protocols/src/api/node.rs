@@ -3,7 +3,7 @@ use std::net::{IpAddr, SocketAddr};
 use overlay_core::cluster::{
     id::NodeId,
     identity::Role,
-    log::names::{Labels, NodeName},
+    names::{Labels, NodeName},
 };
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};

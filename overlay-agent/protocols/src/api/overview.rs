@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_core::cluster::{identity::Role, log::names::Labels};
+use overlay_core::cluster::{identity::Role, names::Labels};
 use serde::{Deserialize, Serialize};
 
 use super::{

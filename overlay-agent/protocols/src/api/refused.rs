@@ -4,6 +4,7 @@ use overlay_core::{
     address::pool::PoolError,
     cluster::{
         log::{refusal::CommandRefusal, tokens::TokenRefusal},
+        roster::RosterRefusal,
         rows::log::RowRefusal,
     },
     endpoint::{
@@ -12,7 +13,6 @@ use overlay_core::{
     },
     key::epochs::EpochRefusal,
     network::networks::NetworkRefusal,
-    node::roster::RosterRefusal,
     service::decide::ServiceRefusal,
 };
 

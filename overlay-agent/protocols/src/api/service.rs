@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_core::{
     address::service_port::ServicePort,
-    cluster::log::names::Labels,
+    cluster::names::Labels,
     network::networks::ClusterNetwork,
     service::{
         backends::BackendState,

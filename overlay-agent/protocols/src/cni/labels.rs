@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use overlay_core::{
-    cluster::log::names::{Labels, check_label},
+    cluster::names::{Labels, check_label},
     kubernetes::Name,
 };
 

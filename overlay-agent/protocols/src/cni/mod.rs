@@ -12,7 +12,7 @@ use std::{
 use ipnet::IpNet;
 use overlay_core::{
     address::port::PublishedPort,
-    cluster::{gossip::record::MAX_NAME, log::names::Labels},
+    cluster::{gossip::record::MAX_NAME, names::Labels},
     dataplane::desired::{Exposed, LocalEndpoint, NetnsRef},
     endpoint::{
         aliases::is_name,

@@ -15,7 +15,7 @@ use std::{
 use ipnet::IpNet;
 use overlay_core::{
     address::family::overlap,
-    cluster::log::names::NodeName,
+    cluster::names::NodeName,
     dataplane::{
         desired,
         file::{self, MapSizes, XdpMode},

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use overlay_core::{
-    cluster::log::names::{Labels, NetworkName, TextError},
+    cluster::names::{Labels, NetworkName, TextError},
     network::ways::Ways,
 };
 

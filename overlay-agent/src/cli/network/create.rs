@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use ipnet::IpNet;
 use overlay_core::{
     address::subnet::{Subnet, SubnetRequest},
-    cluster::log::{names::NetworkName, settings::check_mtu},
+    cluster::{log::settings::check_mtu, names::NetworkName},
     network::{networks::ClusterNetwork, rules::Rule},
 };
 

@@ -14,17 +14,15 @@ use overlay_core::{
         },
         log::{
             command::Command,
-            names::Labels,
             recovery::admit_manager,
             state::LogState,
             tokens::{Token, Tokens},
         },
-    },
-    key::epochs::NewEpoch,
-    node::{
         member::{Contact, RosterKey},
+        names::Labels,
         roster::Applicant,
     },
+    key::epochs::NewEpoch,
 };
 use rustls::time_provider::DefaultTimeProvider;
 

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::{cluster::log::view::ClusterView, node::member::Availability};
+use overlay_core::cluster::{log::view::ClusterView, member::Availability};
 use tokio::time::sleep;
 
 use super::{errors, host_addresses};

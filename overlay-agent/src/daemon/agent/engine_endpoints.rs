@@ -12,9 +12,7 @@ use std::{
 use ipnet::IpNet;
 use overlay_core::{
     cluster::{
-        id::NodeId,
-        identity::Role,
-        log::{names::Labels, view::ClusterView},
+        id::NodeId, identity::Role, log::view::ClusterView, member::Availability, names::Labels,
     },
     dataplane::{
         desired::{LocalEndpoint, NetnsRef},

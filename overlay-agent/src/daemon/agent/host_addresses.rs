@@ -7,8 +7,8 @@ use std::{
 
 use overlay_core::{
     address::subnet::special_use,
-    cluster::log::view::ClusterView,
-    node::{member::Vteps, relocation::HostAddresses},
+    cluster::{log::view::ClusterView, member::Vteps},
+    node::relocation::HostAddresses,
 };
 
 use super::errors;

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use overlay_core::{
     cluster::log::command::Command,
     diagnostic::Message,
-    node::{member::Contact, relocation::Relocation},
+    node::relocation::Relocation,
     time::Instant,
 };
 use tokio::time::sleep;

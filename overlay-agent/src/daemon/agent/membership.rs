@@ -18,15 +18,15 @@ use overlay_core::{
         },
         log::{
             command::Command,
-            names::SoftwareVersion,
             settings::ClusterSettings,
             state::LogState,
             view::{ClusterView, Update},
         },
+        member::Contact,
+        names::SoftwareVersion,
     },
     diagnostic::Message,
     key::epochs::RotationPolicy,
-    node::member::Contact,
 };
 use overlay_ebpf::abi::Vni;
 use rustls::time_provider::DefaultTimeProvider;

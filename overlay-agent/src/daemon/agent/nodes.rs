@@ -6,14 +6,12 @@ use overlay_core::{
     cluster::{
         id::NodeId,
         identity::Role,
-        log::{
-            command::Command,
-            names::{Labels, SoftwareVersion},
-            state::Cluster,
-            view::ClusterView,
-        },
+        log::{command::Command, state::Cluster, view::ClusterView},
+        names::{Labels, SoftwareVersion},
     },
-    node::member::{Contact, Presence, RosterMember},
+    log::{command::Command, state::Cluster, tokens::Token, view::ClusterView},
+    member::{Contact, Presence, RosterMember},
+    names::{Labels, SoftwareVersion},
 };
 
 use super::{

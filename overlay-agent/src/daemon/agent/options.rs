@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use overlay_core::{cluster::log::names::NodeName, key::rotation, node::plan::HostSettings};
+use overlay_core::{cluster::names::NodeName, key::rotation, node::plan::HostSettings};
 
 use crate::{daemon::control::request_handler::JoinPolicy, kernel::host::Directories};
 

@@ -9,7 +9,7 @@ use std::{
 use overlay_core::{
     cluster::{
         id::{ClusterId, NodeId},
-        log::names::Labels,
+        names::Labels,
     },
     dataplane::routing::{Orchestration, Passage},
 };

@@ -9,12 +9,13 @@ use std::{
 
 use futures_util::{Stream, StreamExt as _, stream};
 use overlay_core::{
-    cluster::{gossip::engine::Counters, id::NodeId, log::view::ClusterView, rows},
+    cluster::{
+        gossip::engine::Counters, id::NodeId, log::view::ClusterView, member::Availability, rows,
+    },
     dataplane::step::address_of,
     diagnostic::ProblemCode,
     key::{epochs::Phase as LogPhase, rotation::status::PeerStatus},
     network::{networks::ClusterNetwork, ways::Ways},
-    node::member::Availability,
 };
 use overlay_ebpf::abi::{DropReason, Vni};
 use tokio::sync::broadcast;

@@ -10,7 +10,7 @@ use overlay_core::{
     cluster::{
         id::{ClusterId, NodeId},
         identity::Role,
-        log::names::{Labels, NodeName},
+        names::{Labels, NodeName},
     },
     diagnostic::{EventCode, ProblemCode, Subject},
 };

@@ -29,9 +29,9 @@ use overlay_core::{
             state::Cluster,
             view::Version,
         },
+        roster::RosterRefusal,
     },
     key::rotation::{Acknowledgement, Digest},
-    node::roster::RosterRefusal,
     time::Timestamp,
 };
 use tokio::{

@@ -29,21 +29,19 @@ use overlay_core::{
         },
         log::{
             command::{Command, CommandOutcome, Genesis},
-            names::{NodeName, SoftwareVersion},
             settings::ClusterSettings,
             state::{Cluster, LogState},
             tokens::{Token, Tokens},
             view::Update,
         },
+        member::{Contact, RosterKey},
+        names::{NodeName, SoftwareVersion},
+        roster::Applicant,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
         rotation::{Acknowledgement, Digest},
         schedule::EpochSecrets,
-    },
-    node::{
-        member::{Contact, RosterKey},
-        roster::Applicant,
     },
     time::Timestamp,
 };

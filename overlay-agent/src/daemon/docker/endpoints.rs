@@ -10,7 +10,7 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::log::names::Labels,
+    cluster::names::Labels,
     dataplane::{desired::LocalEndpoint, endpoint_name::waiting_name},
     endpoint::attach::label,
     network::{networks::ClusterNetwork, ways::Ways},

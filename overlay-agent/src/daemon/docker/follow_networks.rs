@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use overlay_core::{
-    cluster::log::names::NetworkName,
+    cluster::names::NetworkName,
     diagnostic::{ProblemCode, Subject},
     network::networks::ClusterNetwork,
 };

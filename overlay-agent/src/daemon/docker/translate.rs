@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use overlay_core::{
     cluster::{
         id::NodeId,
-        log::names::{Labels, NetworkName},
+        names::{Labels, NetworkName},
     },
     network::{networks::ClusterNetwork, ways::Ways},
     service::row::MADE_WITH,

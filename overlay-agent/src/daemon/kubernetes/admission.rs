@@ -12,7 +12,7 @@ use overlay_core::{
     cluster::{
         control::join::{Join, JoinRefused},
         id::NodeId,
-        log::names::NodeName,
+        names::NodeName,
     },
     kubernetes::{
         admission,

@@ -8,7 +8,7 @@ use kube::{Api, api::ListParams};
 use overlay_core::{
     cluster::{
         id::ClusterId,
-        log::names::{Labels, NodeName},
+        names::{Labels, NodeName},
     },
     diagnostic::ProblemCode,
     kubernetes::members,

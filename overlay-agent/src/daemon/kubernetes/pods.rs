@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::{Api, core::PartialObjectMeta};
-use overlay_core::{cluster::log::names::Labels, diagnostic::ProblemCode};
+use overlay_core::{cluster::names::Labels, diagnostic::ProblemCode};
 use overlay_protocols::{cni::labels, config::pod_network};
 use serde_json::json;
 

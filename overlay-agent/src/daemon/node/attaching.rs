@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc};
 
 use overlay_core::{
-    cluster::log::names::Labels,
+    cluster::names::Labels,
     dataplane::{
         desired::{LocalEndpoint, NetnsRef},
         endpoint_name::host_device_name,

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use overlay_core::{
     address::pool::PoolError,
-    cluster::gossip::engine::PublishError,
+    cluster::{gossip::engine::PublishError, roster::RosterRefusal},
     diagnostic::{Message, REMEDY},
     endpoint::attach::reservation::NoReservation,
-    node::{self, MemberError, roster::RosterRefusal},
+    node::{self, MemberError},
 };
 
 use super::upstream::UpstreamError;

@@ -20,9 +20,11 @@ use overlay_core::{
     endpoint::attach::{
         EndpointError,
         leases::{HEARD, shows},
-        search::{AddressSearch, SearchStep},
     },
-    node::{Member, MemberAttachError},
+    node::{
+        Member, MemberAttachError,
+        address_search::{AddressSearch, SearchStep},
+    },
 };
 use rand::rngs::ThreadRng;
 use tokio::{

@@ -30,10 +30,10 @@ use overlay_core::{
             tokens::Tokens,
             view::{ClusterView, Update},
         },
+        roster::RosterRefusal,
     },
     diagnostic::Message,
     key::rotation::{Acknowledgement, Digest},
-    node::roster::RosterRefusal,
 };
 use overlay_ebpf::abi::Vni;
 use tokio::sync::watch;

@@ -73,9 +73,9 @@ use overlay_core::{
         control::{handler::Caller, member::AddressRequest},
         identity::node_key::NodeKey,
         log::command::Command,
+        member::Contact,
     },
     diagnostic::Message,
-    node::member::Contact,
 };
 use tokio::{task::JoinSet, time::timeout};
 

@@ -11,10 +11,8 @@ use std::{
 
 use overlay_core::{
     cluster::{
-        gossip::record::EndpointRecord,
-        id::NodeId,
-        identity::unlock::UnlockKey,
-        log::{names::Labels, view::ClusterView},
+        gossip::record::EndpointRecord, id::NodeId, identity::unlock::UnlockKey,
+        log::view::ClusterView, names::Labels,
     },
     dataplane::desired::{LocalEndpoint, NetnsRef},
     diagnostic::{Message, ProblemCode},

@@ -24,12 +24,14 @@ use overlay_core::{
         },
         log::{
             command::{CommandOutcome, Genesis},
-            names::{Labels, NetworkName, NodeName, SoftwareVersion},
             settings::ClusterSettings,
             state::{Cluster, LogState},
             tokens::{Token, TokenSecret, Tokens},
             view::{ClusterView, Update},
         },
+        member::{Contact, RosterKey},
+        names::{Labels, NetworkName, NodeName, SoftwareVersion},
+        roster::Applicant,
     },
     dataplane::{
         desired::{DataPlane, Keying, LocalEndpoint, NetnsRef, SecurityAssociation},
@@ -44,12 +46,7 @@ use overlay_core::{
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
-    node::{
-        HeldSa, Member,
-        member::{Contact, RosterKey},
-        plan::HostSettings,
-        roster::Applicant,
-    },
+    node::{HeldSa, Member, plan::HostSettings},
     secret::KeyMaterial,
     time::Timestamp,
 };

@@ -23,10 +23,10 @@ use overlay_core::{
             refusal::CommandRefusal,
             view::{ClusterView, Update, UpdateError, Version},
         },
+        roster::RosterRefusal,
     },
     diagnostic::{LABELLED_REMEDY, Message, REMEDY},
     key::{rotation::Digest, schedule::EpochSecrets},
-    node::roster::RosterRefusal,
 };
 use rustls::AlertDescription;
 use tokio::{sync::Semaphore, time::timeout};

@@ -6,10 +6,12 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::log::{
-        command::Command,
+    cluster::{
+        log::{
+            command::Command,
+            view::{ClusterView, Update, UpdateError},
+        },
         names::SoftwareVersion,
-        view::{ClusterView, Update, UpdateError},
     },
     diagnostic::{Message, ProblemCode},
     time::Timestamp,

@@ -24,20 +24,18 @@ use overlay_core::{
         identity::authority::{Authority, Validity},
         log::{
             command::{Command, CommandOutcome, Genesis},
-            names::{Labels, NodeName, SoftwareVersion},
             refusal::CommandRefusal,
             settings::ClusterSettings,
             state::LogState,
             tokens::{Token, TokenSecret, Tokens},
         },
+        member::{Contact, RosterKey},
+        names::{Labels, NodeName, SoftwareVersion},
+        roster::Applicant,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
-    },
-    node::{
-        member::{Contact, RosterKey},
-        roster::Applicant,
     },
     secret::Secret,
     time::Timestamp,

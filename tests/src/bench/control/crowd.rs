@@ -31,17 +31,15 @@ use overlay_core::{
         },
         id::{EpochName, Generation, NodeId},
         identity::node_key::NodeKey,
-        log::{
-            command::{Command, CommandOutcome},
-            names::{Labels, NodeName, SoftwareVersion},
-        },
+        log::command::{Command, CommandOutcome},
+        member::Contact,
+        names::{Labels, NodeName, SoftwareVersion},
     },
     endpoint::row::EndpointFacts,
     key::{
         rotation::{Acknowledgement, EpochState, Seen, Staged},
         schedule::{EphemeralRecord, PublicKey},
     },
-    node::member::Contact,
     time::Timestamp,
 };
 use overlay_ebpf::abi::{MacAddr, Slot, Vni};

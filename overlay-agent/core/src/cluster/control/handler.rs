@@ -26,14 +26,12 @@ use crate::{
             state::Cluster,
             view::{Update, Version},
         },
+        member::{RosterKey, RosterMember},
+        roster::{Applicant, RosterRefusal},
     },
     key::{
         epochs::EpochRefusal,
         rotation::{Acknowledgement, Digest},
-    },
-    node::{
-        member::{RosterKey, RosterMember},
-        roster::{Applicant, RosterRefusal},
     },
     time::Timestamp,
 };

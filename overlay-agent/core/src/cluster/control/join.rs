@@ -17,14 +17,14 @@ use crate::{
             trust::{RootDigest, TrustBundle},
         },
         log::{
-            names::{Labels, NodeName},
             refusal::CommandRefusal,
             tokens::TokenRefusal,
             view::{ClusterView, Update},
         },
+        member::{Contact, ContactError},
+        names::{Labels, NodeName},
     },
     diagnostic::REMEDY,
-    node::member::{Contact, ContactError},
     time::Timestamp,
 };
 

@@ -23,13 +23,13 @@ use crate::{
             refusal::CommandRefusal,
             view::{Update, Version},
         },
+        roster::RosterRefusal,
     },
     diagnostic::{self, REMEDY},
     key::{
         epochs::EpochRefusal,
         rotation::{Acknowledgement, Digest},
     },
-    node::roster::RosterRefusal,
 };
 
 /// A request or a message of a member.

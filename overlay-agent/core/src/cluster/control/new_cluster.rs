@@ -12,18 +12,12 @@ use crate::{
             authority::{Authority, AuthorityError, Validity},
             node_key::NodeKey,
         },
-        log::{
-            command::Genesis,
-            names::{Labels, NodeName},
-            settings::ClusterSettings,
-            tokens::Tokens,
-        },
-    },
-    key::epochs::{NewEpoch, RotationPolicy},
-    node::{
+        log::{command::Genesis, settings::ClusterSettings, tokens::Tokens},
         member::{Contact, KeyError, RosterKey},
+        names::{Labels, NodeName},
         roster::Applicant,
     },
+    key::epochs::{NewEpoch, RotationPolicy},
     time::Timestamp,
 };
 

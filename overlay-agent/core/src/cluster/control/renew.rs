@@ -8,9 +8,9 @@ use crate::{
     cluster::{
         id::NodeId,
         identity::{Role, trust::TrustBundle},
+        roster::RosterRefusal,
     },
     diagnostic::REMEDY,
-    node::roster::RosterRefusal,
 };
 
 /// The request of a member whose certificate has expired.

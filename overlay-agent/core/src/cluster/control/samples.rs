@@ -19,18 +19,19 @@ use crate::{
         },
         log::{
             command::{Command, CommandOutcome, Genesis},
-            names::NodeName,
             samples::{contact, now},
             settings::ClusterSettings,
             state::{Cluster, LogState},
             tokens::{Token, Tokens},
         },
+        member::RosterKey,
+        names::NodeName,
+        roster::Applicant,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
     },
-    node::{member::RosterKey, roster::Applicant},
     time::Timestamp,
 };
 

@@ -20,18 +20,18 @@ use crate::{
         identity::{Role, certificate, token::JoinToken, trust::RootDigest},
         log::{
             command::{Command, CommandOutcome},
-            names::NodeName,
             refusal::CommandRefusal,
             samples::{contact, now},
             tokens::TokenRefusal,
             view::Update,
         },
+        names::NodeName,
+        roster::RosterRefusal,
     },
     key::{
         epochs::Reason,
         rotation::{Acknowledgement, Digest},
     },
-    node::roster::RosterRefusal,
 };
 
 fn refusal(world: &World, join: &Join) -> JoinRefused {

@@ -348,19 +348,18 @@ fn check_settled(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        cluster::{
-            identity::{authority::Validity, certificate, revocation},
-            log::{
-                command::Command,
-                issue::IssueError,
-                refusal::CommandRefusal,
-                samples::{CLUSTER, apply, authority, founded, join, key, node, now, tokens},
-                state::{Cluster, LogState},
-                view::{ClusterView, Update, UpdateError},
-            },
+    use crate::cluster::{
+        identity::{authority::Validity, certificate, revocation},
+        log::{
+            command::Command,
+            issue::IssueError,
+            refusal::CommandRefusal,
+            samples::{CLUSTER, apply, authority, founded, join, key, node, now, tokens},
+            state::{Cluster, LogState},
+            view::{ClusterView, Update, UpdateError},
         },
-        node::{member::Role, roster::RosterRefusal},
+        member::Role,
+        roster::RosterRefusal,
     };
 
     const SETTLED: u64 = Authorities::SETTLE.as_secs();

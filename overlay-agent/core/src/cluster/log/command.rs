@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{
-    names::{Labels, NodeName},
     settings::ClusterSettings,
     tokens::{Token, TokenHash, Tokens},
     wire::{self, DecodeError},
@@ -18,14 +17,13 @@ use crate::{
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::{authority::Authority, trust::RootDigest},
+        member::{Availability, Contact, Role},
+        names::{Labels, NodeName},
+        roster::{Admission, Applicant},
         rows::log::RowWrite,
     },
     key::epochs::{NewEpoch, Readiness, Reason, RotationPolicy},
     network::networks::NetworkRequest,
-    node::{
-        member::{Availability, Contact, Role},
-        roster::{Admission, Applicant},
-    },
 };
 
 /// A new cluster, with its first manager.

@@ -16,12 +16,12 @@ use crate::{
     cluster::{
         id::NodeId,
         identity::trust::{MAX_ROOTS, RootDigest},
+        member::Role,
         rows::{
             self, Facts, ManagersFacts, RowKey, Subject,
             log::{Row, RowWrite},
         },
     },
-    node::member::Role,
     time::Timestamp,
 };
 
@@ -150,14 +150,15 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::{
-        cluster::log::{
-            names::SoftwareVersion,
+    use crate::cluster::{
+        log::{
             prepare::{Heard, Prepared, prepare},
             samples::{applicant, apply, contact, founded, join, node, now, worker},
             state::LogState,
         },
-        node::{member::Contact, roster::Applicant},
+        member::Contact,
+        names::SoftwareVersion,
+        roster::Applicant,
     };
 
     /// A leader with a clock in seconds.

@@ -15,9 +15,10 @@ use crate::{
             token::JoinToken,
             trust::{RootDigest, TrustBundle},
         },
+        member::Role,
+        roster::RosterRefusal,
     },
     diagnostic::REMEDY,
-    node::{member::Role, roster::RosterRefusal},
     time::Timestamp,
 };
 

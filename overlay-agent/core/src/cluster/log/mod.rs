@@ -7,7 +7,7 @@
 //!
 //! | part | holds |
 //! |---|---|
-//! | [`node::roster`](crate::node::roster), [`node::member`](crate::node::member) | who belongs to the cluster, with indices that are never given twice |
+//! | [`node::roster`](crate::cluster::roster), [`node::member`](crate::cluster::member) | who belongs to the cluster, with indices that are never given twice |
 //! | [`authorities`] | the trusted roots with their keys: what issues certificates |
 //! | [`tokens`] | the join tokens |
 //! | [`network`](crate::network) | networks, and who may attach |
@@ -31,7 +31,6 @@ pub mod clocks;
 pub mod command;
 mod former_managers;
 pub mod issue;
-pub mod names;
 pub mod prepare;
 pub mod recovery;
 pub mod refusal;

@@ -17,6 +17,7 @@ use crate::{
     address::{family::Family, subnet::Subnet},
     cluster::{
         id::NodeId,
+        member::{Availability, Contact, Role},
         rows::log::{self as rows, RowRefusal},
     },
     endpoint::owned,
@@ -24,7 +25,6 @@ use crate::{
         blocks::{BlockRefusal, Blocks, has_usable},
         networks::{NetworkRefusal, NetworkRequest},
     },
-    node::member::{Availability, Contact, Role},
     service,
 };
 

@@ -2,17 +2,15 @@
 
 use super::{
     command::Command,
-    names::NodeName,
     refusal::CommandRefusal,
     state::{Cluster, LogState},
     tokens::Token,
 };
-use crate::{
-    cluster::id::NodeId,
-    node::{
-        member::{Contact, Role},
-        roster::{Applicant, RosterRefusal},
-    },
+use crate::cluster::{
+    id::NodeId,
+    member::{Contact, Role},
+    names::NodeName,
+    roster::{Applicant, RosterRefusal},
 };
 
 /// Makes a host a manager in the state of a backup. One that was a worker keeps its index; any other is

@@ -2,15 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    authorities::AuthorityRefusal,
-    names::{NetworkName, NodeName},
-    settings::SettingsError,
-    tokens::TokenRefusal,
-};
+use super::{authorities::AuthorityRefusal, settings::SettingsError, tokens::TokenRefusal};
 use crate::{
     cluster::{
         id::{ClusterId, EpochName},
+        names::{NetworkName, NodeName},
+        roster::RosterRefusal,
         rows::log::RowRefusal,
     },
     diagnostic::REMEDY,
@@ -19,7 +16,6 @@ use crate::{
         blocks::BlockRefusal,
         networks::{AttachRefusal, NetworkRefusal},
     },
-    node::roster::RosterRefusal,
     time::Timestamp,
 };
 

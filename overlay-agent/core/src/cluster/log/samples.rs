@@ -7,7 +7,6 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
     command::{Command, CommandOutcome, Genesis},
-    names::{Labels, NetworkName, NodeName, SoftwareVersion},
     settings::ClusterSettings,
     state::LogState,
     tokens::{Token, TokenHash, TokenSecret, Tokens},
@@ -17,16 +16,15 @@ use crate::{
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::authority::{Authority, Validity},
+        member::{Contact, RosterKey, Vteps},
+        names::{Labels, NetworkName, NodeName, SoftwareVersion},
+        roster::Applicant,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
-    node::{
-        member::{Contact, RosterKey, Vteps},
-        roster::Applicant,
-    },
     secret::Secret,
     time::Timestamp,
 };

@@ -10,7 +10,6 @@ use super::{
     authorities::Authorities,
     changes::{Changes, LogChange},
     command::{Command, CommandOutcome, Genesis},
-    names::{Labels, NodeName},
     refusal::CommandRefusal,
     settings::ClusterSettings,
     tokens::{TokenHash, Tokens},
@@ -19,6 +18,9 @@ use crate::{
     address::family::Family,
     cluster::{
         id::{ClusterId, EpochName, NodeId},
+        member::{Availability, Contact, Role},
+        names::{Labels, NodeName},
+        roster::{Applicant, Roster},
         rows::{
             Subject,
             log::{self as rows, Rows},
@@ -31,10 +33,6 @@ use crate::{
     network::{
         blocks::Blocks,
         networks::{ClusterNetwork, NetworkRequest, Networks},
-    },
-    node::{
-        member::{Availability, Contact, Role},
-        roster::{Applicant, Roster},
     },
     time::Timestamp,
 };

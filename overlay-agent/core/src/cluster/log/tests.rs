@@ -11,7 +11,6 @@ use proptest::prelude::*;
 
 use super::{
     command::{Command, CommandOutcome},
-    names::{NodeName, SoftwareVersion},
     samples::{
         applicant, authority, contact, epoch, founded, labels, network, node, now, tokens, worker,
     },
@@ -23,6 +22,8 @@ use crate::{
     address::family::Family,
     cluster::{
         id::{EpochName, NodeId},
+        member::{Availability, Contact, Role},
+        names::{NodeName, SoftwareVersion},
         rows::{Facts, Fields, Readers, RowKey, Subject, log::RowWrite},
     },
     key::{
@@ -30,7 +31,6 @@ use crate::{
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
-    node::member::{Availability, Contact, Role},
     time::Timestamp,
 };
 
@@ -720,7 +720,7 @@ fn a_thousand_nodes_fit_a_small_snapshot_and_view_and_a_change_a_small_differenc
         let key = ed25519_dalek::SigningKey::from_bytes(&seed).verifying_key();
         let [high, low] = n.to_be_bytes();
         let mut applicant = applicant(1);
-        applicant.key = crate::node::member::RosterKey::new(key.to_bytes()).expect("a key");
+        applicant.key = crate::cluster::member::RosterKey::new(key.to_bytes()).expect("a key");
         applicant.name = NodeName::new(format!("node-{n}")).expect("a name");
         applicant.contact.vteps.v4 = Some([172, 16, high, low].into());
         applicant.contact.control = ([172, 16, high, low], 7946).into();

@@ -8,7 +8,11 @@ use rand::CryptoRng;
 use serde::{Deserialize, Serialize};
 
 pub use crate::cluster::identity::token::{TokenHash, TokenSecret};
-use crate::{cluster::id::ClusterId, diagnostic::REMEDY, node::member::Role, time::Timestamp};
+use crate::{
+    cluster::{id::ClusterId, member::Role},
+    diagnostic::REMEDY,
+    time::Timestamp,
+};
 
 /// The token of a role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

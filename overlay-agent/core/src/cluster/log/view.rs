@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::{
     changes::LogChange,
-    names::{Labels, NodeName},
     settings::ClusterSettings,
     state::Cluster,
     wire::{self, DecodeError},
@@ -20,6 +19,9 @@ use crate::{
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::trust::TrustBundle,
+        member::{Availability, Contact, Role, RosterKey, RosterMember},
+        names::{Labels, NodeName},
+        roster::RosterRefusal,
         rows::{
             self, Readers, RowKey, Subject,
             log::{Row, Rows},
@@ -28,10 +30,6 @@ use crate::{
     diagnostic::REMEDY,
     key::epochs::{Phase, RotationPolicy},
     network::networks::ClusterNetwork,
-    node::{
-        member::{Availability, Contact, Role, RosterKey, RosterMember},
-        roster::RosterRefusal,
-    },
     time::Timestamp,
 };
 

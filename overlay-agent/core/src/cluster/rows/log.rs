@@ -12,7 +12,7 @@ use super::{Fields, ManagersFacts, Readers, RowKey, Subject};
 use crate::{
     cluster::{
         id::NodeId,
-        log::names::{NodeName, SoftwareVersion},
+        names::{NodeName, SoftwareVersion},
     },
     diagnostic::REMEDY,
     endpoint::owned::OwnedRefusal,

@@ -19,10 +19,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
-use super::{
-    id::NodeId,
-    log::{names::SoftwareVersion, view::ViewPeer},
-};
+use super::{id::NodeId, log::view::ViewPeer, names::SoftwareVersion};
 
 /// The first release that reads rows, major and minor.
 pub const FIRST_RELEASE: (u32, u32) = (0, 4);

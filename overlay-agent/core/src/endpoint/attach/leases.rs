@@ -14,9 +14,9 @@ use crate::{
             command::{Command, CommandOutcome},
             view::ClusterView,
         },
+        member::Availability,
     },
     network::blocks::size,
-    node::member::Availability,
     time::Instant,
 };
 

@@ -18,7 +18,6 @@ use std::{
 
 use overlay_ebpf::abi::{PeerIndex, Vni};
 
-use super::member::Vteps;
 use crate::{
     cluster::{
         id::NodeId,
@@ -26,6 +25,7 @@ use crate::{
             settings::{ClusterSettings, MtuPolicy},
             view::{ClusterView, ViewPeer},
         },
+        member::Vteps,
     },
     dataplane::{
         copy_on_write::CopyOnWrite,

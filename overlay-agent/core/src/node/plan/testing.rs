@@ -19,14 +19,14 @@ use crate::{
             trust::TrustBundle,
         },
         log::{
-            names::{Labels, NetworkName, NodeName, SoftwareVersion},
             settings::ClusterSettings,
             view::{ClusterView, EpochsView, Version, ViewPeer},
         },
+        member::{Availability, Contact, Role, RosterKey, Vteps},
+        names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
     key::epochs::{Phase, RotationPolicy},
     network::networks::ClusterNetwork,
-    node::member::{Availability, Contact, Role, RosterKey, Vteps},
     time::Timestamp,
 };
 

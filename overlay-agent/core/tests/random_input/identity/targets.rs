@@ -22,15 +22,11 @@ use overlay_core::{
             trust::{Root, TrustBundle},
             unlock::{LockKey, LockedKey, UnlockKey},
         },
-        log::{
-            command::Command,
-            names::{Labels, NodeName, SoftwareVersion},
-            settings::ClusterSettings,
-            state::LogState,
-        },
+        log::{command::Command, settings::ClusterSettings, state::LogState},
+        member::Contact,
+        names::{Labels, NodeName, SoftwareVersion},
     },
     key::epochs::RotationPolicy,
-    node::member::Contact,
     secret::Secret,
     time::Timestamp,
 };

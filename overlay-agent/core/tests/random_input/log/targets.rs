@@ -10,12 +10,14 @@ use overlay_core::{
         identity::authority::{Authority, Validity},
         log::{
             command::{Command, Genesis},
-            names::{Labels, NetworkName, NodeName, SoftwareVersion},
             settings::ClusterSettings,
             state::{Cluster, LogState},
             tokens::{Token, TokenHash, TokenSecret, Tokens},
             view::{ClusterView, Update},
         },
+        member::{Contact, RosterKey},
+        names::{Labels, NetworkName, NodeName, SoftwareVersion},
+        roster::Applicant,
         rows::{Facts, ManagersFacts, Readers, Subject, log::RowWrite},
     },
     key::{
@@ -23,10 +25,6 @@ use overlay_core::{
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
-    node::{
-        member::{Contact, RosterKey},
-        roster::Applicant,
-    },
     secret::Secret,
     time::Timestamp,
 };

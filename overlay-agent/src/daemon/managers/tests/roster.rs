@@ -10,9 +10,9 @@ use overlay_core::{
         },
         identity::Role,
         log::{command::Command, refusal::CommandRefusal, state::LogState},
+        roster::RosterRefusal,
     },
     key::epochs::Phase,
-    node::roster::RosterRefusal,
 };
 use overlay_ebpf::abi::PeerIndex;
 use tokio::time::sleep;

@@ -1,10 +1,10 @@
 use super::*;
-use crate::{
-    cluster::log::{
+use crate::cluster::{
+    log::{
         samples::{applicant, apply, contact, founded, network, node, now},
         state::LogState,
     },
-    node::member::Role,
+    member::Role,
 };
 
 const VNI: u32 = 4096;

@@ -13,7 +13,7 @@ pub use crate::cluster::identity::revocation::Standing;
 use crate::{
     cluster::{
         id::NodeId,
-        log::names::{Labels, NodeName},
+        names::{Labels, NodeName},
     },
     diagnostic::REMEDY,
     time::Timestamp,

@@ -18,7 +18,7 @@ use crate::{
     },
     cluster::{
         id::NodeId,
-        log::names::{Labels, NodeName, SoftwareVersion},
+        names::{Labels, NodeName, SoftwareVersion},
     },
     diagnostic::REMEDY,
     time::Timestamp,
