@@ -3,12 +3,12 @@
 use std::fmt;
 
 use overlay_core::{
-    cluster::log::view::ClusterView,
     dataplane,
     diagnostic::{LABELLED_REMEDY, Message, ProblemCode, Subject},
     endpoint::claims::RejectedEndpoint,
     key::rotation::Alarm,
     probe::cause::PathProblem,
+    replicated::view::ClusterView,
 };
 
 use crate::api::status::{Problem, Severity};

@@ -24,12 +24,7 @@ use overlay_core::{
         },
         id::{ClusterId, EpochName, Generation},
         identity::{authority::Validity, node_key::NodeKey},
-        log::{
-            command::{Command, CommandOutcome},
-            settings,
-            state::LogState,
-            view::{ClusterView, Update},
-        },
+        log::settings,
         member::{Contact, Role, RosterKey},
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
         roster::Applicant,
@@ -50,6 +45,11 @@ use overlay_core::{
     node::{
         Member, MemberAction, MemberSettings,
         plan::{HostSettings, Reached, epochs},
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        state::LogState,
+        view::{ClusterView, Update},
     },
     time::{Instant, Timestamp},
 };

@@ -15,20 +15,22 @@ use overlay_agent::{
     daemon::tls::{Own, Service},
     state::membership::MembershipFiles,
 };
-use overlay_core::cluster::{
-    control::{
-        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
-        renew::RenewRequest,
+use overlay_core::{
+    cluster::{
+        control::{
+            member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+            renew::RenewRequest,
+        },
+        gossip::{
+            anti_entropy::MAX_MESSAGE,
+            record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Version},
+            store::MAX_OF_OWNER,
+        },
+        id::{Generation, NodeId},
+        identity::{csr::CertificateRequest, node_key::NodeKey},
+        names::NodeName,
     },
-    gossip::{
-        anti_entropy::MAX_MESSAGE,
-        record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Version},
-        store::MAX_OF_OWNER,
-    },
-    id::{Generation, NodeId},
-    identity::{csr::CertificateRequest, node_key::NodeKey},
-    log::command::Command,
-    names::NodeName,
+    replicated::command::Command,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::{

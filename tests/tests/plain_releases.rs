@@ -6,14 +6,16 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay_core::cluster::{
-    control::member::{MemberRequest, MemberResponse},
-    gossip::record::{Body, Content},
-    log::{command::Command, view::Update},
-    rows::{
-        Facts, Fields, ManagersFacts, NodeFacts, NodeRow, Readers, RowKey, Subject,
-        log::{RowWrite, Rows, read},
+use overlay_core::{
+    cluster::{
+        control::member::{MemberRequest, MemberResponse},
+        gossip::record::{Body, Content},
+        rows::{
+            Facts, Fields, ManagersFacts, NodeFacts, NodeRow, Readers, RowKey, Subject,
+            log::{RowWrite, Rows, read},
+        },
     },
+    replicated::{command::Command, view::Update},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::{

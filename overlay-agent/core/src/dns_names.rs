@@ -12,12 +12,11 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_ebpf::abi::Vni;
-
-use crate::{
-    cluster::{id::NodeId, log::view::ClusterView},
+use overlay_core::{
+    cluster::id::NodeId,
     dataplane::{desired::LocalEndpoint, probes::PathKind},
     endpoint::{aliases::Alias, claims::AcceptedEndpoints},
+    replicated::view::ClusterView,
     service::backends::Services,
 };
 

@@ -27,6 +27,7 @@ pub mod kubernetes;
 pub mod network;
 pub mod node;
 pub mod probe;
+pub mod replicated;
 pub mod secret;
 pub mod service;
 pub mod text;

@@ -8,10 +8,12 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-use overlay_core::cluster::{
-    id::{ClusterId, NodeId},
-    identity::{Role, revocation::Standing, trust::TrustBundle},
-    log::{
+use overlay_core::{
+    cluster::{
+        id::{ClusterId, NodeId},
+        identity::{Role, revocation::Standing, trust::TrustBundle},
+    },
+    replicated::{
         state::Cluster,
         view::{ClusterView, Version},
     },
@@ -100,7 +102,7 @@ impl Members for LiveMembers {
 }
 
 fn of_view(view: &ClusterView) -> Known {
-    let standing = |(node, peer): (&NodeId, &overlay_core::cluster::log::view::ViewPeer)| {
+    let standing = |(node, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| {
         let (role, joined) = (peer.role, peer.joined);
         (*node, Standing::Member { role, joined })
     };
@@ -128,7 +130,7 @@ fn of_log(log: &Cluster) -> Known {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{cluster::log::command::Command, node::plan::testing};
+    use overlay_core::{node::plan::testing, replicated::command::Command};
 
     use super::*;
     use crate::daemon::testing::{apply, founded, join, node, tokens, view};

@@ -246,13 +246,11 @@ mod tests {
     };
 
     use overlay_core::{
-        cluster::{
-            identity::{
-                authority::{Authority, Validity},
-                certificate::{CertificateIdentity, verify},
-            },
-            log::{command::Command, state::LogState},
+        cluster::identity::{
+            authority::{Authority, Validity},
+            certificate::{CertificateIdentity, verify},
         },
+        replicated::{command::Command, state::LogState},
         time::Timestamp,
     };
     use rustls::{pki_types::UnixTime, time_provider::TimeProvider};

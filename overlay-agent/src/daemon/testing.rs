@@ -8,17 +8,19 @@ use overlay_core::{
         id::NodeId,
         identity::{authority::Validity, node_key::NodeKey},
         log::{
-            command::{Command, CommandOutcome},
             settings::ClusterSettings,
-            state::LogState,
             tokens::{Token, TokenSecret, Tokens},
-            view::{ClusterView, Update},
         },
         member::{Contact, Role, RosterKey},
         names::{Labels, NodeName, SoftwareVersion},
         roster::Applicant,
     },
     key::epochs::RotationPolicy,
+    replicated::{
+        command::{Command, CommandOutcome},
+        state::LogState,
+        view::{ClusterView, Update},
+    },
     time::Timestamp,
 };
 use rand::{SeedableRng as _, rngs::StdRng};

@@ -1,11 +1,9 @@
 //! What firewalls between the nodes have to let through, in both directions.
 
 use overlay_core::{
-    cluster::{
-        DEFAULT_PORT,
-        log::{settings::ClusterSettings, view::ClusterView},
-    },
+    cluster::{DEFAULT_PORT, log::settings::ClusterSettings},
     dataplane::desired::DataPlaneSettings,
+    replicated::view::ClusterView,
 };
 
 /// The ports of a node.

@@ -1,4 +1,4 @@
-//! Reads and writes backup files. [`overlay_core::cluster::identity::backup`] describes the format.
+//! Reads and writes backup files. [`overlay_core::replicated::backup`] describes the format.
 
 use std::{
     fs::{self, File},
@@ -7,12 +7,12 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{
-        id::ClusterId,
-        identity::backup::{Backup, BackupError, BackupKey, MAX_LEN},
-        log::state::LogState,
-    },
+    cluster::id::ClusterId,
     diagnostic::REMEDY,
+    replicated::{
+        backup::{Backup, BackupError, BackupKey, MAX_LEN},
+        state::LogState,
+    },
     time::Timestamp,
 };
 use rand::CryptoRng;

@@ -18,9 +18,9 @@ use overlay_core::{
             pem::{self, CERTIFICATE},
             trust::TrustBundle,
         },
-        log::view::{ClusterView, Update},
     },
     endpoint::attach::reservation::Reservation,
+    replicated::view::{ClusterView, Update},
 };
 
 use super::{StateError, atomic_file, copies::Copies, private_file, reservations};

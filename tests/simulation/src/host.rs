@@ -10,7 +10,6 @@ use overlay_core::{
     cluster::{
         gossip::record::EndpointRecord,
         id::{EpochName, Generation, NodeId},
-        log::view::ClusterView,
         member::{Contact, RosterKey},
         names::{Labels, NodeName, SoftwareVersion},
         roster::Applicant,
@@ -18,6 +17,7 @@ use overlay_core::{
     dataplane::desired::{DataPlane, LocalEndpoint},
     endpoint::attach::reservation::Reservation,
     node::Member,
+    replicated::view::ClusterView,
     time::Instant,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};

@@ -7,11 +7,7 @@ use overlay_core::{
     cluster::{
         control::member::AddressRequest,
         id::NodeId,
-        log::{
-            command::{Command, CommandOutcome},
-            prepare::{Prepared, prepare},
-            refusal::CommandRefusal,
-        },
+        log::prepare::{Prepared, prepare},
         names::Labels,
     },
     dataplane::desired::NetnsRef,
@@ -23,6 +19,10 @@ use overlay_core::{
     node::{
         MemberAttachError,
         address_search::{AddressSearch, SearchStep},
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
     },
     time::Instant,
 };

@@ -5,17 +5,17 @@ use std::{collections::BTreeSet, time::Duration};
 use overlay_core::{
     cluster::{
         id::{EpochName, NodeId},
-        log::{
-            command::{Command, CommandOutcome},
-            prepare::{Heard, Prepared, prepare},
-            refusal::CommandRefusal,
-            view::UpdateError,
-        },
+        log::prepare::{Heard, Prepared, prepare},
     },
     key::{
         epochs::{NewEpoch, Phase, Reason},
         rotation::schedule,
         schedule::EpochSecrets,
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        view::UpdateError,
     },
 };
 use rand::RngExt as _;

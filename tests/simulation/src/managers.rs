@@ -5,15 +5,13 @@
 use std::collections::BTreeMap;
 
 use overlay_core::{
-    cluster::{
-        id::NodeId,
-        log::{
-            command::{Command, CommandOutcome},
-            refusal::CommandRefusal,
-            state::{Cluster, LogState},
-        },
-    },
+    cluster::id::NodeId,
     key::rotation::Digest,
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        state::{Cluster, LogState},
+    },
     time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;

@@ -16,11 +16,8 @@ use overlay_core::{
         id::{ClusterId, EpochName, NodeId},
         identity::authority::{Authority, Validity},
         log::{
-            command::{Command, CommandOutcome, Genesis},
             settings::ClusterSettings,
-            state::Cluster,
             tokens::{Token, TokenSecret, Tokens},
-            view::Update,
         },
         names::{Labels, NetworkName},
     },
@@ -31,6 +28,11 @@ use overlay_core::{
     },
     network::networks::NetworkRequest,
     node::{Member, MemberAction, MemberSettings, plan::HostSettings},
+    replicated::{
+        command::{Command, CommandOutcome, Genesis},
+        state::Cluster,
+        view::Update,
+    },
     time::{Instant, Timestamp},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_core::{cluster::log::command::Command, endpoint::attach::Request};
+use overlay_core::{endpoint::attach::Request, replicated::command::Command};
 use overlay_ebpf::abi::Vni;
 use overlay_simulation::{Weather, World, container, ms, seconds};
 use rand::RngExt as _;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay_core::cluster::log::command::Command;
+use overlay_core::replicated::command::Command;
 use overlay_ebpf::abi::Vni;
 use overlay_simulation::{Fate, Weather, World, container, ms, seconds};
 use rand::RngExt as _;

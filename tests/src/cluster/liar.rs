@@ -25,9 +25,9 @@ use overlay_core::{
         },
         id::{ClusterId, Generation, NodeId},
         identity::node_key::NodeKey,
-        log::view::ClusterView,
     },
     key::schedule::{EphemeralRecord, EpochSecrets},
+    replicated::view::ClusterView,
     time::Instant,
 };
 use rustls::time_provider::DefaultTimeProvider;

@@ -518,7 +518,7 @@ impl Roster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::log::samples::{applicant, now};
+    use crate::replicated::samples::{applicant, now};
 
     fn roster(nodes: u8) -> (Roster, Vec<NodeId>) {
         let mut roster = Roster::default();

@@ -23,7 +23,6 @@ use crate::{
     },
     cluster::{
         gossip::record::{MAX_ADDRESSES, MAX_NAME},
-        log::{command::Command, view::ClusterView},
         member::Availability,
         names::Labels,
     },
@@ -33,6 +32,7 @@ use crate::{
     },
     diagnostic::REMEDY,
     network::networks::{AttachRefusal, ClusterNetwork},
+    replicated::{command::Command, view::ClusterView},
     service,
     time::Instant,
 };

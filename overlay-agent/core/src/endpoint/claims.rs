@@ -19,8 +19,9 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 
 use super::attach::leases::is_leased;
 use crate::{
-    cluster::{gossip::record::EndpointRecord, id::NodeId, log::view::ClusterView},
+    cluster::{gossip::record::EndpointRecord, id::NodeId},
     dataplane::copy_on_write::CopyOnWrite,
+    replicated::view::ClusterView,
 };
 
 /// The accepted endpoints of other nodes. An owner whose endpoints have not changed shares its list

@@ -10,12 +10,13 @@ use crate::{
         family::{self, bounds},
         subnet::Subnet,
     },
-    cluster::{gossip::record::MAX_NAME, id::NodeId, log::view::ClusterView, names::Labels},
+    cluster::{gossip::record::MAX_NAME, id::NodeId, names::Labels},
     dataplane::{
         desired::{Exposed, LocalEndpoint, NetnsRef},
         endpoint_name::gateway_name,
     },
     network::{networks::ClusterNetwork, ways::Ways},
+    replicated::view::ClusterView,
     service::row::holder,
 };
 

@@ -10,7 +10,6 @@ use crate::{
     address::{family::overlap, subnet::special_use},
     cluster::{
         id::NodeId,
-        log::{state::Cluster, view::ClusterView},
         rows::{
             Facts, Fields, Readers, RowKey, Subject,
             log::{self, RowRefusal, RowWrite, Rows},
@@ -20,6 +19,7 @@ use crate::{
     diagnostic::REMEDY,
     endpoint::attach::is_label,
     network::networks::ClusterNetwork,
+    replicated::{state::Cluster, view::ClusterView},
 };
 
 /// Most subnets behind the endpoints of one node.
@@ -199,8 +199,9 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
 mod tests {
     use super::*;
     use crate::{
-        cluster::{control::permission::may_propose, identity::Role, log::command::Command},
+        cluster::{control::permission::may_propose, identity::Role},
         network::row::NetworkFacts,
+        replicated::command::Command,
     };
 
     #[test]

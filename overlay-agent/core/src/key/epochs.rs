@@ -686,7 +686,7 @@ fn check_secrets(epoch: &NewEpoch) -> Result<(), EpochRefusal> {
 mod tests {
     use super::*;
     use crate::{
-        cluster::log::samples::{epoch, now},
+        replicated::samples::{epoch, now},
         secret::Secret,
     };
 

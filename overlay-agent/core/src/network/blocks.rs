@@ -575,11 +575,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::log::{
-            samples::{network, node, now},
-            settings::ClusterSettings,
-        },
+        cluster::log::settings::ClusterSettings,
         network::networks::Networks,
+        replicated::samples::{network, node, now},
     };
 
     pub(crate) fn made(subnet: &str) -> ClusterNetwork {

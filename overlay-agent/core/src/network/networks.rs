@@ -455,9 +455,9 @@ impl Networks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::log::{
-        samples::{labels, network, now},
-        settings::ClusterSettings,
+    use crate::{
+        cluster::log::settings::ClusterSettings,
+        replicated::samples::{labels, network, now},
     };
 
     fn create(networks: &mut Networks, request: NetworkRequest) -> Result<Vni, NetworkRefusal> {

@@ -10,9 +10,10 @@ use overlay_ebpf::abi::Vni;
 
 use crate::{
     address::family::Family,
-    cluster::{control::member::AddressRequest, id::NodeId, log::command::Command},
+    cluster::{control::member::AddressRequest, id::NodeId},
     network::blocks::{BlockRefusal, size},
     node::Member,
+    replicated::command::Command,
 };
 
 /// How many nodes are asked for one address.

@@ -246,16 +246,14 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::{
-            gossip::envelope::BootNonce, id::Generation, log::view::ClusterView,
-            names::SoftwareVersion,
-        },
+        cluster::{gossip::envelope::BootNonce, id::Generation, names::SoftwareVersion},
         dataplane::desired::NetnsRef,
         key::rotation::RotationSettings,
         node::{
             MemberSettings,
             plan::{self, testing},
         },
+        replicated::view::ClusterView,
     };
 
     const NOW: Instant = Instant::from_start(std::time::Duration::ZERO);

@@ -34,10 +34,6 @@ use crate::{
         },
         id::{EpochName, Generation, NodeId},
         identity::Role,
-        log::{
-            command::Command,
-            view::{ClusterView, Update, UpdateError},
-        },
     },
     dataplane::{
         copy_on_write::CopyOnWrite,
@@ -63,6 +59,10 @@ use crate::{
             Transmit, Usage,
         },
         schedule::EpochSecrets,
+    },
+    replicated::{
+        command::Command,
+        view::{ClusterView, Update, UpdateError},
     },
     secret::Secret,
     service::backends::Services,

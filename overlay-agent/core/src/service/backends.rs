@@ -11,12 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::row::{self, Affinity, ClusterService};
 use crate::{
-    cluster::{
-        gossip::record::Addresses, id::NodeId, log::view::ClusterView, member::Availability,
-        names::Labels,
-    },
+    cluster::{gossip::record::Addresses, id::NodeId, member::Availability, names::Labels},
     dataplane::routing::DesiredService,
     probe::{PathId, PathKind},
+    replicated::view::ClusterView,
 };
 
 /// An endpoint behind a service.

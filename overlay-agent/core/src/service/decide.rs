@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::row::{self, ClusterService, ServiceFacts};
 use crate::{
     address::family::Family,
-    cluster::{log::state::Cluster, names::quoted, rows::log::RowWrite},
+    cluster::{names::quoted, rows::log::RowWrite},
     diagnostic::REMEDY,
     endpoint::attach::is_label,
     network::networks::ClusterNetwork,
+    replicated::state::Cluster,
 };
 
 /// Most ports of one service.

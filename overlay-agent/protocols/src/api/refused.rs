@@ -2,17 +2,14 @@
 
 use overlay_core::{
     address::pool::PoolError,
-    cluster::{
-        log::{refusal::CommandRefusal, tokens::TokenRefusal},
-        roster::RosterRefusal,
-        rows::log::RowRefusal,
-    },
+    cluster::{log::tokens::TokenRefusal, roster::RosterRefusal, rows::log::RowRefusal},
     endpoint::{
         attach::{EndpointError, NoEndpoint, exposed::ExposedError},
         owned::OwnedRefusal,
     },
     key::epochs::EpochRefusal,
     network::networks::NetworkRefusal,
+    replicated::refusal::CommandRefusal,
     service::decide::ServiceRefusal,
 };
 

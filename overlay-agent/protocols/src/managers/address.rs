@@ -4,7 +4,7 @@
 use std::{fmt, net::SocketAddr, str::FromStr};
 
 use openraft::BasicNode;
-use overlay_core::cluster::{id::NodeId, log::state::Cluster};
+use overlay_core::{cluster::id::NodeId, replicated::state::Cluster};
 use overlay_ebpf::abi::PeerIndex;
 
 /// The node id and the control address of a manager.

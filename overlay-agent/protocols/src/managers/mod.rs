@@ -6,7 +6,7 @@ pub mod wire;
 use std::io::Cursor;
 
 use overlay_core::{
-    cluster::log::{
+    replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
     },

@@ -9,9 +9,12 @@ use openraft::{
         InstallSnapshotResponse, VoteRequest, VoteResponse,
     },
 };
-use overlay_core::cluster::{
-    control::raft::{Body, MAX_BODY, RaftRefused},
-    log::{snapshot, wire},
+use overlay_core::{
+    cluster::{
+        control::raft::{Body, MAX_BODY, RaftRefused},
+        log::wire,
+    },
+    replicated::snapshot,
 };
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Serialize, de::DeserializeOwned};
@@ -171,10 +174,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use openraft::{CommittedLeaderId, Entry, LogId, SnapshotMeta, StoredMembership};
-    use overlay_core::{
-        cluster::{id::NodeId, log::command::Command},
-        time::Timestamp,
-    };
+    use overlay_core::{cluster::id::NodeId, replicated::command::Command, time::Timestamp};
     use proptest::{collection::vec, prelude::*};
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use bytemuck::Zeroable as _;
-use overlay_core::{cluster::log::view::ClusterView, node::plan::testing};
+use overlay_core::{node::plan::testing, replicated::view::ClusterView};
 use overlay_ebpf::{
     abi::{CountedFlow, CountedFlowKey, FlowEnd, Ip, ids::mapped},
     packet::ip_protocol::TCP,

@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 
 use overlay_core::{
-    cluster::{control::handler::Caller, identity::Role, log::view::ClusterView},
+    cluster::{control::handler::Caller, identity::Role},
     diagnostic::{ProblemCode, Scope, Subject, SubjectKind},
+    replicated::view::ClusterView,
 };
 
 use crate::api::{event::Event, status::Problem};

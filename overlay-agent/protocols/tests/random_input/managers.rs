@@ -7,7 +7,8 @@ use openraft::{
     raft::{AppendEntriesResponse, InstallSnapshotResponse},
 };
 use overlay_core::{
-    cluster::{control::raft::Body, id::NodeId, log::command::Command},
+    cluster::{control::raft::Body, id::NodeId},
+    replicated::command::Command,
     time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;

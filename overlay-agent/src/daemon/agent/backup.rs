@@ -6,23 +6,19 @@ use futures_util::future::join_all;
 use overlay_core::{
     cluster::{
         id::NodeId,
-        identity::{
-            Role,
-            authority::Validity,
-            backup::{Backup as SealedBackup, BackupKey},
-            unlock::Lock,
-        },
-        log::{
-            command::Command,
-            recovery::admit_manager,
-            state::LogState,
-            tokens::{Token, Tokens},
-        },
+        identity::{Role, authority::Validity, unlock::Lock},
+        log::tokens::{Token, Tokens},
         member::{Contact, RosterKey},
         names::Labels,
         roster::Applicant,
     },
     key::epochs::NewEpoch,
+    replicated::{
+        backup::{Backup as SealedBackup, BackupKey},
+        command::Command,
+        recovery::admit_manager,
+        state::LogState,
+    },
 };
 use rustls::time_provider::DefaultTimeProvider;
 

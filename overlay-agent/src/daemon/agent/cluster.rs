@@ -2,13 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::cluster::{
-    identity::{
-        Role,
-        authority::{Authority, Validity},
-        trust::MAX_ROOTS,
+use overlay_core::{
+    cluster::{
+        identity::{
+            Role,
+            authority::{Authority, Validity},
+            trust::MAX_ROOTS,
+        },
+        log::tokens::Token,
     },
-    log::{command::Command, state::Cluster, tokens::Token},
+    replicated::{command::Command, state::Cluster},
 };
 
 use super::{

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use overlay_core::cluster::{log::view::ClusterView, member::Availability};
+use overlay_core::{cluster::member::Availability, replicated::view::ClusterView};
 use tokio::time::sleep;
 
 use super::{errors, host_addresses};

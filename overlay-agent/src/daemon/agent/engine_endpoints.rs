@@ -11,15 +11,14 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_core::{
-    cluster::{
-        id::NodeId, identity::Role, log::view::ClusterView, member::Availability, names::Labels,
-    },
+    cluster::{id::NodeId, identity::Role, member::Availability, names::Labels},
     dataplane::{
         desired::{LocalEndpoint, NetnsRef},
         endpoint_name::{host_device_name, waiting_name},
     },
     endpoint::attach,
     network::{networks::ClusterNetwork, ways::Ways},
+    replicated::view::ClusterView,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use tokio::{sync::watch, time::timeout};

@@ -1,11 +1,9 @@
 //! Translates errors of the agent's parts into errors of the API.
 
 use overlay_core::{
-    cluster::{
-        control::member::{MemberRefused, ProposeRefused},
-        log::refusal::CommandRefusal,
-    },
+    cluster::control::member::{MemberRefused, ProposeRefused},
     node,
+    replicated::refusal::CommandRefusal,
 };
 
 use crate::{

@@ -8,9 +8,9 @@ use std::{
 
 use overlay_core::{
     address::port::{Protocol, PublishedPort},
-    cluster::log::command::Command,
     diagnostic::{Message, ProblemCode},
     endpoint::owned,
+    replicated::command::Command,
 };
 use socket2::{Domain, Socket, Type};
 use tokio::sync::{Mutex, MutexGuard};

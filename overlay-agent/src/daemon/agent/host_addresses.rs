@@ -6,9 +6,8 @@ use std::{
 };
 
 use overlay_core::{
-    address::subnet::special_use,
-    cluster::{log::view::ClusterView, member::Vteps},
-    node::relocation::HostAddresses,
+    address::subnet::special_use, cluster::member::Vteps, node::relocation::HostAddresses,
+    replicated::view::ClusterView,
 };
 
 use super::errors;

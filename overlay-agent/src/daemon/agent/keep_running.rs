@@ -4,9 +4,9 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::log::command::Command,
     diagnostic::Message,
     node::relocation::Relocation,
+    replicated::{command::Command, view::ClusterView},
     time::Instant,
 };
 use tokio::time::sleep;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::{cluster::log::command::Command, key::epochs::Reason};
+use overlay_core::{key::epochs::Reason, replicated::command::Command};
 use overlay_ebpf::abi::PeerIndex;
 
 use super::{errors, manager_access::manager};

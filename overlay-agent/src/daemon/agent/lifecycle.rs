@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-use overlay_core::{cluster::log::view::ClusterView, node::plan::HostSettings};
+use overlay_core::{node::plan::HostSettings, replicated::view::ClusterView};
 
 use super::{
     current_node::{CurrentNode, HostState},

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use overlay_core::cluster::{identity::Role, log::view::ClusterView};
+use overlay_core::{cluster::identity::Role, replicated::view::ClusterView};
 
 use crate::{
     api::{ApiError, SecretText},

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use overlay_core::cluster::identity::{
-    backup::{Backup as SealedBackup, BackupKey},
-    unlock::{Lock, UnlockError, UnlockKey as Key},
+use overlay_core::{
+    cluster::identity::unlock::{Lock, UnlockError, UnlockKey as Key},
+    replicated::backup::{Backup as SealedBackup, BackupKey},
 };
 
 use super::{

@@ -16,17 +16,17 @@ use overlay_core::{
         identity::{
             Role, authority::Validity, node_key::NodeKey, trust::TrustBundle, unlock::Lock,
         },
-        log::{
-            command::Command,
-            settings::ClusterSettings,
-            state::LogState,
-            view::{ClusterView, Update},
-        },
+        log::settings::ClusterSettings,
         member::Contact,
         names::SoftwareVersion,
     },
     diagnostic::Message,
     key::epochs::RotationPolicy,
+    replicated::{
+        command::Command,
+        state::LogState,
+        view::{ClusterView, Update},
+    },
 };
 use overlay_ebpf::abi::Vni;
 use rustls::time_provider::DefaultTimeProvider;

@@ -5,18 +5,16 @@ use std::{collections::BTreeMap, sync::Arc};
 use ipnet::IpNet;
 use overlay_core::{
     address::subnet::{self, RouteClash},
-    cluster::{
-        id::NodeId,
-        log::{
-            command::{Command, CommandOutcome},
-            refusal::CommandRefusal,
-            state::Cluster,
-        },
-    },
+    cluster::id::NodeId,
     endpoint::gateway,
     network::{
         networks::{ClusterNetwork, NetworkRefusal, NetworkRequest},
         row::NetworkFacts,
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        state::Cluster,
     },
     service::row::MADE_WITH,
 };

@@ -6,12 +6,9 @@ use overlay_core::{
     cluster::{
         id::NodeId,
         identity::Role,
-        log::{command::Command, state::Cluster, view::ClusterView},
         names::{Labels, SoftwareVersion},
     },
-    log::{command::Command, state::Cluster, tokens::Token, view::ClusterView},
-    member::{Contact, Presence, RosterMember},
-    names::{Labels, SoftwareVersion},
+    replicated::{command::Command, state::Cluster, view::ClusterView},
 };
 
 use super::{
@@ -200,7 +197,7 @@ impl<'a> Listing<'a> {
         });
         let nodes = logged.unwrap_or_else(|| {
             let peers = self.view.peers.iter();
-            let of = |(id, peer): (&NodeId, &overlay_core::cluster::log::view::ViewPeer)| Node {
+            let of = |(id, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| Node {
                 id: *id,
                 is_self: *id == self.view.node,
                 name: peer.name.clone(),

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use overlay_core::{
     cluster::{
         control::member::ProposeRefused,
-        log::{command::Command, refusal::CommandRefusal},
         rows::log::{RowRefusal, RowWrite, Rows},
     },
     diagnostic::ProblemCode,
     network::networks::ClusterNetwork,
+    replicated::{command::Command, refusal::CommandRefusal},
     service::{
         decide::{self, ServiceRefusal},
         row::{self, ClusterService, MADE_WITH, ServiceFacts},

@@ -9,13 +9,12 @@ use std::{
 
 use futures_util::{Stream, StreamExt as _, stream};
 use overlay_core::{
-    cluster::{
-        gossip::engine::Counters, id::NodeId, log::view::ClusterView, member::Availability, rows,
-    },
+    cluster::{gossip::engine::Counters, id::NodeId, member::Availability, rows},
     dataplane::step::address_of,
     diagnostic::ProblemCode,
     key::{epochs::Phase as LogPhase, rotation::status::PeerStatus},
     network::{networks::ClusterNetwork, ways::Ways},
+    replicated::view::ClusterView,
 };
 use overlay_ebpf::abi::{DropReason, Vni};
 use tokio::sync::broadcast;
@@ -489,7 +488,7 @@ fn encryption(
 }
 
 fn managers(running: &Node, view: &ClusterView, node: &node::RunningStatus) -> Managers {
-    let is_manager = |(_, peer): &(_, &overlay_core::cluster::log::view::ViewPeer)| {
+    let is_manager = |(_, peer): &(_, &overlay_core::replicated::view::ViewPeer)| {
         peer.role == overlay_core::cluster::identity::Role::Manager
     };
     let all: Vec<_> = view.peers.iter().filter(is_manager).collect();

@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use overlay_core::{
-    cluster::{id::NodeId, log::view::ClusterView},
+    cluster::id::NodeId,
     diagnostic::{Message, ProblemCode, Subject},
+    replicated::view::ClusterView,
 };
 
 use crate::{

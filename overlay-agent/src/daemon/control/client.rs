@@ -22,15 +22,15 @@ use overlay_core::{
             csr::{CertificateRequest, RequestError},
             trust::{RootDigest, TrustBundle},
         },
-        log::{
-            command::{Command, CommandOutcome},
-            view::{Update, Version},
-        },
     },
     diagnostic::REMEDY,
     key::{
         rotation::{Acknowledgement, Digest},
         schedule::EpochSecrets,
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        view::{Update, Version},
     },
 };
 use rustls::{

@@ -23,15 +23,15 @@ use overlay_core::{
         gossip::anti_entropy::SyncError,
         id::NodeId,
         identity::Role,
-        log::{
-            command::{Command, CommandOutcome},
-            refusal::CommandRefusal,
-            state::Cluster,
-            view::Version,
-        },
         roster::RosterRefusal,
     },
     key::rotation::{Acknowledgement, Digest},
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        state::Cluster,
+        view::Version,
+    },
     time::Timestamp,
 };
 use tokio::{

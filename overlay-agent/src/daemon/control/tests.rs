@@ -28,11 +28,8 @@ use overlay_core::{
             trust::TrustBundle,
         },
         log::{
-            command::{Command, CommandOutcome, Genesis},
             settings::ClusterSettings,
-            state::{Cluster, LogState},
             tokens::{Token, Tokens},
-            view::Update,
         },
         member::{Contact, RosterKey},
         names::{NodeName, SoftwareVersion},
@@ -42,6 +39,11 @@ use overlay_core::{
         epochs::{NewEpoch, RotationPolicy},
         rotation::{Acknowledgement, Digest},
         schedule::EpochSecrets,
+    },
+    replicated::{
+        command::{Command, CommandOutcome, Genesis},
+        state::{Cluster, LogState},
+        view::Update,
     },
     time::Timestamp,
 };

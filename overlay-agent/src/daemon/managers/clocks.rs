@@ -11,13 +11,10 @@ use overlay_core::{
     cluster::{
         control::raft::{RaftRequest, RaftResponse},
         identity::certificate::CLOCK_TOLERANCE,
-        log::{
-            clocks::{Agreement, compare},
-            command::Command,
-            state::Cluster,
-        },
+        log::clocks::{Agreement, compare},
     },
     diagnostic::{ProblemCode, REMEDY, Subject},
+    replicated::{command::Command, state::Cluster},
     time::Timestamp,
 };
 use tokio::time::{Instant, timeout};

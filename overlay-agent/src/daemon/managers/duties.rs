@@ -4,12 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::{
-    cluster::{
-        id::NodeId,
-        log::{command::Command, prepare, state::Cluster},
-        rows,
-    },
+    cluster::{id::NodeId, log::prepare, rows},
     diagnostic::REMEDY,
+    replicated::{command::Command, state::Cluster},
 };
 
 use super::address::{Address, id};

@@ -5,17 +5,15 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use openraft::ChangeMembers;
 use overlay_core::{
-    cluster::{
-        control::{
-            member::ProposeRefused,
-            raft::{RaftRequest, RaftResponse},
-        },
-        log::{command::Command, state::Cluster},
+    cluster::control::{
+        member::ProposeRefused,
+        raft::{RaftRequest, RaftResponse},
     },
     key::{
         epochs::{NewEpoch, Reason},
         rotation::schedule::{self, Input, RotationStep},
     },
+    replicated::{command::Command, state::Cluster},
 };
 use overlay_ebpf::abi::PeerIndex;
 use tokio::{

@@ -36,12 +36,10 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Instant};
 
 use openraft::{Raft, RaftMetrics, ServerState};
 use overlay_core::{
-    cluster::{
-        id::NodeId,
-        log::state::{Cluster, LogState},
-    },
+    cluster::id::NodeId,
     diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject},
     key::rotation::{Digest, schedule::Input, status::ClusterStatus},
+    replicated::state::{Cluster, LogState},
 };
 pub use overlay_protocols::managers::address;
 use overlay_protocols::managers::wire;

@@ -7,16 +7,16 @@ use openraft::error::{ClientWriteError, RaftError};
 use overlay_core::{
     cluster::{
         control::member::ProposeRefused,
-        log::{
-            command::{Command, CommandOutcome},
-            prepare::{self, Heard, Prepared, Unprepared, prepare},
-            refusal::CommandRefusal,
-            state::LogState,
-        },
+        log::prepare::{self, Heard, Prepared, Unprepared, prepare},
     },
     diagnostic::{Message, REMEDY},
     key::epochs::{Phase, Reason},
     network::blocks::BlockRefusal,
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        state::LogState,
+    },
 };
 use tokio::{
     sync::MutexGuard,

@@ -10,9 +10,9 @@ use overlay_core::{
     cluster::{
         control::raft::{MAX_DIGESTS, ReportedDigest},
         id::NodeId,
-        log::state::Cluster,
     },
     key::rotation::Digest,
+    replicated::state::Cluster,
 };
 use overlay_ebpf::abi::PeerIndex;
 use tokio::sync::Notify;

@@ -10,16 +10,12 @@ use std::{
 
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
 use overlay_core::{
-    cluster::{
-        control::member::ProposeRefused,
-        identity::Role,
-        log::{
-            command::{Command, Genesis},
-            state::LogState,
-            tokens::Tokens,
-        },
-    },
+    cluster::{control::member::ProposeRefused, identity::Role, log::tokens::Tokens},
     key::epochs::NewEpoch,
+    replicated::{
+        command::{Command, Genesis},
+        state::LogState,
+    },
 };
 use tokio::{
     sync::{Mutex, RwLock, watch},
@@ -325,7 +321,7 @@ pub async fn restore(
 }
 
 fn after(
-    log: &overlay_core::cluster::log::state::Cluster,
+    log: &overlay_core::replicated::state::Cluster,
     setup: &ManagerSetup,
 ) -> Result<NewEpoch, ManagersError> {
     let mut rng = setup.random.rng().map_err(ManagersError::Random)?;

@@ -8,11 +8,11 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::log::view::ClusterView,
     dataplane::endpoint_name::host_device_name,
     diagnostic::Message,
     key::{epochs::Phase, rotation::status::PeerStatus},
     probe::PathKind,
+    replicated::view::ClusterView,
     time::Timestamp,
 };
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerIndex, PeerKey, PeerStats, Vni};

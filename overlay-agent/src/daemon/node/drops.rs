@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::log::view::ClusterView,
     dataplane::dropped::{self, Flow},
+    replicated::view::ClusterView,
     time::Timestamp,
 };
 use overlay_ebpf::abi::DroppedPacket;

@@ -10,13 +10,13 @@ use std::{
 use overlay_core::{
     cluster::{
         id::{EpochName, NodeId},
-        log::view::ClusterView,
         rows::{Facts as _, RowKey, Subject},
     },
     dataplane::dropped::Flow,
     diagnostic::Message,
     key::epochs::Phase,
     network::networks::ClusterNetwork,
+    replicated::view::ClusterView,
     service::row::ServiceFacts,
     time::Timestamp,
 };

@@ -8,15 +8,7 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{
-        control::member::AddressRequest,
-        id::NodeId,
-        log::{
-            command::{Command, CommandOutcome},
-            refusal::CommandRefusal,
-            view::Version,
-        },
-    },
+    cluster::{control::member::AddressRequest, id::NodeId},
     endpoint::attach::{
         EndpointError,
         leases::{HEARD, shows},
@@ -24,6 +16,11 @@ use overlay_core::{
     node::{
         Member, MemberAttachError,
         address_search::{AddressSearch, SearchStep},
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        view::{ClusterView, Version},
     },
 };
 use rand::rngs::ThreadRng;

@@ -12,13 +12,13 @@ use overlay_core::{
     cluster::{
         gossip::record::{Body, EndpointRecord},
         id::NodeId,
-        log::view::ClusterView,
     },
     dataplane::desired::LocalEndpoint,
     diagnostic::Message,
     endpoint::{aliases::ALIASES, attach::reservation::Reservation},
     key::rotation::{SlotKey, Usage},
     node::{Member, MemberAction},
+    replicated::view::ClusterView,
     time::Instant,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};

@@ -24,16 +24,16 @@ use overlay_core::{
             authority::Validity,
             unlock::{DataKey, Lock},
         },
-        log::{
-            command::{Command, CommandOutcome, Genesis},
-            state::{Cluster, LogState},
-            tokens::Tokens,
-            view::{ClusterView, Update},
-        },
+        log::tokens::Tokens,
         roster::RosterRefusal,
     },
     diagnostic::Message,
     key::rotation::{Acknowledgement, Digest},
+    replicated::{
+        command::{Command, CommandOutcome, Genesis},
+        state::{Cluster, LogState},
+        view::{ClusterView, Update},
+    },
 };
 use overlay_ebpf::abi::Vni;
 use tokio::sync::watch;

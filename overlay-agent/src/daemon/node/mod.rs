@@ -72,10 +72,10 @@ use overlay_core::{
     cluster::{
         control::{handler::Caller, member::AddressRequest},
         identity::node_key::NodeKey,
-        log::command::Command,
         member::Contact,
     },
     diagnostic::Message,
+    replicated::command::Command,
 };
 use tokio::{task::JoinSet, time::timeout};
 

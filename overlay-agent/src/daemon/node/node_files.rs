@@ -12,10 +12,11 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{id::Generation, log::view::ClusterView},
+    cluster::id::Generation,
     dataplane::desired::LocalEndpoint,
     diagnostic::{Message, ProblemCode},
     endpoint::attach::reservation::Reservation,
+    replicated::view::ClusterView,
 };
 use overlay_ebpf::abi::Vni;
 use tokio::time::sleep;

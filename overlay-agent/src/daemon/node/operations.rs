@@ -11,8 +11,7 @@ use std::{
 
 use overlay_core::{
     cluster::{
-        gossip::record::EndpointRecord, id::NodeId, identity::unlock::UnlockKey,
-        log::view::ClusterView, names::Labels,
+        gossip::record::EndpointRecord, id::NodeId, identity::unlock::UnlockKey, names::Labels,
     },
     dataplane::desired::{LocalEndpoint, NetnsRef},
     diagnostic::{Message, ProblemCode},
@@ -22,6 +21,7 @@ use overlay_core::{
     },
     node::Member,
     probe::{PathId, PathKind, PathReport, cause::PathProblem},
+    replicated::view::ClusterView,
     service::row::ClusterService,
     time::{Instant, Timestamp},
 };

@@ -6,9 +6,9 @@ use overlay_core::{
     cluster::{
         gossip::record::{Addresses, EndpointRecord},
         id::NodeId,
-        log::view::ClusterView,
     },
     dataplane::{routing::Orchestration, step::address_of},
+    replicated::view::ClusterView,
     service::backends::Earlier,
 };
 use overlay_ebpf::{

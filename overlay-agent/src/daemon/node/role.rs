@@ -7,9 +7,9 @@ use overlay_core::{
         control::renew::Renewed,
         id::NodeId,
         identity::{Role, node_key::NodeKey, unlock::UnlockKey},
-        log::command::Command,
     },
     diagnostic::{Message, ProblemCode},
+    replicated::command::Command,
 };
 use tokio::time::{sleep, timeout};
 

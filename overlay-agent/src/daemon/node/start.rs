@@ -7,13 +7,14 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{gossip::envelope::BootNonce, identity::Role, log::view::ClusterView},
+    cluster::{gossip::envelope::BootNonce, identity::Role},
     dataplane::desired::DataPlane,
     key::rotation::RotationSettings,
     node::{
         Member, MemberError, MemberSettings,
         plan::{self, HostSettings},
     },
+    replicated::view::ClusterView,
 };
 use rand::Rng as _;
 use rustls::time_provider::DefaultTimeProvider;

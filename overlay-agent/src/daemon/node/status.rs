@@ -6,11 +6,7 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{
-        gossip::engine::Counters,
-        id::NodeId,
-        log::view::{EpochsView, Version},
-    },
+    cluster::{gossip::engine::Counters, id::NodeId},
     diagnostic::{Message, ProblemCode},
     key::rotation::{
         Direction, SlotKey,
@@ -18,6 +14,7 @@ use overlay_core::{
     },
     node::Member,
     probe::cause::PathProblem,
+    replicated::view::{EpochsView, Version},
     time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;

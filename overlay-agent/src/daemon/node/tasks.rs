@@ -3,11 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::{
-        control::secrets::MAX_EPOCHS, id::NodeId, log::command::Command, names::SoftwareVersion,
-    },
+    cluster::{control::secrets::MAX_EPOCHS, id::NodeId, names::SoftwareVersion},
     diagnostic::{Message, ProblemCode},
     node::unheard::AT_ONCE,
+    replicated::command::Command,
 };
 use rand::RngExt as _;
 use tokio::{

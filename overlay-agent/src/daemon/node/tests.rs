@@ -23,11 +23,8 @@ use overlay_core::{
             trust::TrustBundle,
         },
         log::{
-            command::{CommandOutcome, Genesis},
             settings::ClusterSettings,
-            state::{Cluster, LogState},
             tokens::{Token, TokenSecret, Tokens},
-            view::{ClusterView, Update},
         },
         member::{Contact, RosterKey},
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
@@ -47,6 +44,7 @@ use overlay_core::{
     },
     network::networks::NetworkRequest,
     node::{HeldSa, Member, plan::HostSettings},
+    replicated::view::{ClusterView, Update},
     secret::KeyMaterial,
     time::Timestamp,
 };

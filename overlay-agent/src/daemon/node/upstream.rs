@@ -18,15 +18,15 @@ use overlay_core::{
         },
         id::{EpochName, NodeId},
         identity::Role,
-        log::{
-            command::{Command, CommandOutcome},
-            refusal::CommandRefusal,
-            view::{ClusterView, Update, UpdateError, Version},
-        },
         roster::RosterRefusal,
     },
     diagnostic::{LABELLED_REMEDY, Message, REMEDY},
     key::{rotation::Digest, schedule::EpochSecrets},
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        view::{ClusterView, Update, UpdateError, Version},
+    },
 };
 use rustls::AlertDescription;
 use tokio::{sync::Semaphore, time::timeout};

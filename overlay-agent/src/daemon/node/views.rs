@@ -6,14 +6,12 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{
-        log::{
-            command::Command,
-            view::{ClusterView, Update, UpdateError},
-        },
-        names::SoftwareVersion,
-    },
+    cluster::names::SoftwareVersion,
     diagnostic::{Message, ProblemCode},
+    replicated::{
+        command::Command,
+        view::{ClusterView, Update, UpdateError},
+    },
     time::Timestamp,
 };
 use tokio::{

@@ -29,7 +29,7 @@ const REST: TableDefinition<&str, &[u8]> = TableDefinition::new("rest");
 const VERSION: u8 = 1;
 
 /// The most bytes in a value: a snapshot with openraft's metadata.
-const MAX_LEN: usize = overlay_core::cluster::log::snapshot::MAX_LEN + (1 << 20);
+const MAX_LEN: usize = overlay_core::replicated::snapshot::MAX_LEN + (1 << 20);
 
 /// Memory for pages of the file. The default of redb is 1 GiB.
 const CACHE: usize = 8 << 20;

@@ -9,7 +9,7 @@ use openraft::{
     EntryPayload, ErrorSubject, OptionalSend, RaftSnapshotBuilder, Snapshot,
     storage::RaftStateMachine,
 };
-use overlay_core::cluster::log::state::LogState;
+use overlay_core::replicated::state::LogState;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;

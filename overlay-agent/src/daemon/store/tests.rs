@@ -23,10 +23,7 @@ use overlay_core::{
         id::{ClusterId, EpochName},
         identity::authority::{Authority, Validity},
         log::{
-            command::{Command, CommandOutcome, Genesis},
-            refusal::CommandRefusal,
             settings::ClusterSettings,
-            state::LogState,
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
@@ -36,6 +33,11 @@ use overlay_core::{
     key::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
+    },
+    replicated::{
+        command::{Command, CommandOutcome, Genesis},
+        refusal::CommandRefusal,
+        state::LogState,
     },
     secret::Secret,
     time::Timestamp,

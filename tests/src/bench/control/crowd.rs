@@ -31,7 +31,6 @@ use overlay_core::{
         },
         id::{EpochName, Generation, NodeId},
         identity::node_key::NodeKey,
-        log::command::{Command, CommandOutcome},
         member::Contact,
         names::{Labels, NodeName, SoftwareVersion},
     },
@@ -40,6 +39,7 @@ use overlay_core::{
         rotation::{Acknowledgement, EpochState, Seen, Staged},
         schedule::{EphemeralRecord, PublicKey},
     },
+    replicated::command::{Command, CommandOutcome},
     time::Timestamp,
 };
 use overlay_ebpf::abi::{MacAddr, Slot, Vni};

@@ -20,18 +20,18 @@ use crate::{
             csr::CertificateRequest,
             trust::TrustBundle,
         },
-        log::{
-            command::Command,
-            refusal::CommandRefusal,
-            state::Cluster,
-            view::{Update, Version},
-        },
         member::{RosterKey, RosterMember},
         roster::{Applicant, RosterRefusal},
     },
     key::{
         epochs::EpochRefusal,
         rotation::{Acknowledgement, Digest},
+    },
+    replicated::{
+        command::Command,
+        refusal::CommandRefusal,
+        state::Cluster,
+        view::{Update, Version},
     },
     time::Timestamp,
 };

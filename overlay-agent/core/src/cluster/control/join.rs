@@ -16,15 +16,15 @@ use crate::{
             token::{JoinToken, TokenError, TokenHash},
             trust::{RootDigest, TrustBundle},
         },
-        log::{
-            refusal::CommandRefusal,
-            tokens::TokenRefusal,
-            view::{ClusterView, Update},
-        },
+        log::tokens::TokenRefusal,
         member::{Contact, ContactError},
         names::{Labels, NodeName},
     },
     diagnostic::REMEDY,
+    replicated::{
+        refusal::CommandRefusal,
+        view::{ClusterView, Update},
+    },
     time::Timestamp,
 };
 

@@ -18,17 +18,17 @@ use crate::{
     cluster::{
         gossip::anti_entropy,
         id::{ClusterId, EpochName, NodeId},
-        log::{
-            command::{Command, CommandOutcome},
-            refusal::CommandRefusal,
-            view::{Update, Version},
-        },
         roster::RosterRefusal,
     },
     diagnostic::{self, REMEDY},
     key::{
         epochs::EpochRefusal,
         rotation::{Acknowledgement, Digest},
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        view::{Update, Version},
     },
 };
 

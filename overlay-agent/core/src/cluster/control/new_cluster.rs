@@ -12,12 +12,13 @@ use crate::{
             authority::{Authority, AuthorityError, Validity},
             node_key::NodeKey,
         },
-        log::{command::Genesis, settings::ClusterSettings, tokens::Tokens},
+        log::{settings::ClusterSettings, tokens::Tokens},
         member::{Contact, KeyError, RosterKey},
         names::{Labels, NodeName},
         roster::Applicant,
     },
     key::epochs::{NewEpoch, RotationPolicy},
+    replicated::command::Genesis,
     time::Timestamp,
 };
 
@@ -105,13 +106,15 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::cluster::{
-        control::{
-            handler::Handler,
-            join::{Join, JoinError, Joiner},
+    use crate::{
+        cluster::{
+            control::{
+                handler::Handler,
+                join::{Join, JoinError, Joiner},
+            },
+            identity::{certificate, revocation, trust::TrustBundle},
         },
-        identity::{certificate, revocation, trust::TrustBundle},
-        log::{
+        replicated::{
             command::Command,
             samples::{contact, now},
             state::LogState,

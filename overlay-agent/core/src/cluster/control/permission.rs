@@ -4,9 +4,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{id::NodeId, identity::Role, log::command::Command},
+    cluster::{id::NodeId, identity::Role},
     diagnostic::REMEDY,
     endpoint::owned,
+    replicated::command::Command,
 };
 
 /// Why a member may not propose a command.

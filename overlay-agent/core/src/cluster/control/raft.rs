@@ -15,11 +15,9 @@ use zeroize::Zeroizing;
 
 use super::{message::Message, nested};
 use crate::{
-    cluster::{
-        id::{ClusterId, NodeId},
-        log::state::Cluster,
-    },
+    cluster::id::{ClusterId, NodeId},
     key::rotation::Digest,
+    replicated::state::Cluster,
     time::Timestamp,
 };
 
@@ -266,13 +264,15 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::cluster::{
-        control::{
-            message::{self, MessageError},
-            samples::{CLUSTER, World, node},
+    use crate::{
+        cluster::{
+            control::{
+                message::{self, MessageError},
+                samples::{CLUSTER, World, node},
+            },
+            id::{EpochName, Generation},
         },
-        id::{EpochName, Generation},
-        log::{command::Command, samples::tokens},
+        replicated::{command::Command, samples::tokens},
     };
 
     fn index(n: u32) -> PeerIndex {

@@ -18,10 +18,7 @@ use crate::{
             trust::TrustBundle,
         },
         log::{
-            command::{Command, CommandOutcome, Genesis},
-            samples::{contact, now},
             settings::ClusterSettings,
-            state::{Cluster, LogState},
             tokens::{Token, Tokens},
         },
         member::RosterKey,
@@ -31,6 +28,11 @@ use crate::{
     key::{
         epochs::{NewEpoch, RotationPolicy},
         schedule::EpochSecrets,
+    },
+    replicated::{
+        command::{Command, CommandOutcome, Genesis},
+        samples::{contact, now},
+        state::{Cluster, LogState},
     },
     time::Timestamp,
 };
@@ -57,7 +59,7 @@ pub(super) fn request(n: u8) -> Vec<u8> {
 pub(super) fn applicant(n: u8) -> Applicant {
     Applicant {
         key: RosterKey::new(key(n).public().to_bytes()).expect("a key"),
-        ..crate::cluster::log::samples::applicant(n)
+        ..crate::replicated::samples::applicant(n)
     }
 }
 

@@ -18,19 +18,19 @@ use crate::{
     cluster::{
         id::{ClusterId, EpochName, Generation, NodeId},
         identity::{Role, certificate, token::JoinToken, trust::RootDigest},
-        log::{
-            command::{Command, CommandOutcome},
-            refusal::CommandRefusal,
-            samples::{contact, now},
-            tokens::TokenRefusal,
-            view::Update,
-        },
+        log::tokens::TokenRefusal,
         names::NodeName,
         roster::RosterRefusal,
     },
     key::{
         epochs::Reason,
         rotation::{Acknowledgement, Digest},
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        samples::{contact, now},
+        view::Update,
     },
 };
 
@@ -125,7 +125,7 @@ fn a_join_changes_the_role_of_no_node_of_the_roster() {
 fn an_evicted_node_does_not_come_back() {
     let mut world = World::new();
     world.admit(2, &world.worker.clone());
-    let tokens = crate::cluster::log::samples::tokens(40);
+    let tokens = crate::replicated::samples::tokens(40);
     world.apply(Command::Evict {
         node: node(2),
         tokens,
@@ -392,7 +392,7 @@ fn secrets_are_handed_to_members_alone_and_only_of_live_epochs() {
     ));
 
     // From the moment of the eviction on there is nothing.
-    let tokens = crate::cluster::log::samples::tokens(40);
+    let tokens = crate::replicated::samples::tokens(40);
     world.apply(Command::Evict {
         node: node(2),
         tokens,
@@ -478,7 +478,7 @@ fn a_worker_proposes_for_itself_alone_and_nobody_makes_a_cluster_from_afar() {
     assert_eq!(may_propose(node(3), Role::Manager, &own), Ok(()));
     let restore = Command::Restore {
         next: epoch(2),
-        tokens: crate::cluster::log::samples::tokens(9),
+        tokens: crate::replicated::samples::tokens(9),
     };
     for role in Role::ALL {
         assert!(matches!(

@@ -91,7 +91,7 @@ pub enum KeyTextError {
     },
 }
 
-pub(super) fn write(kind: KeyKind, key: &Secret) -> Zeroizing<String> {
+pub(crate) fn write(kind: KeyKind, key: &Secret) -> Zeroizing<String> {
     let mut text = Zeroizing::new(String::with_capacity(TEXT_LEN));
     text.push_str(kind.prefix());
     text.push_str("1-");
@@ -100,7 +100,7 @@ pub(super) fn write(kind: KeyKind, key: &Secret) -> Zeroizing<String> {
     text
 }
 
-pub(super) fn read(kind: KeyKind, text: &str) -> Result<Secret, KeyTextError> {
+pub(crate) fn read(kind: KeyKind, text: &str) -> Result<Secret, KeyTextError> {
     let rest = text
         .strip_prefix(kind.prefix())
         .ok_or(KeyTextError::NotAKey { kind })?;

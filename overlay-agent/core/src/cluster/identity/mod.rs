@@ -5,11 +5,10 @@
 //! and gets a certificate from the cluster's [`authority`]. It shows that certificate to every
 //! other node, which checks it ([`certificate`]) against the trusted roots ([`trust`]) and the
 //! roster ([`revocation`]), and it renews the certificate in time ([`renewal`]). A manager's files
-//! are sealed ([`seal`]) with a key that is itself sealed ([`unlock`]), and a [`backup`] is sealed
-//! with a key of its own.
+//! are sealed ([`seal`]) with a key that is itself sealed ([`unlock`]), and a
+//! [`backup`](crate::replicated::backup) is sealed with a key of its own.
 
 pub mod authority;
-pub mod backup;
 pub mod certificate;
 mod certificate_error;
 pub mod csr;

@@ -348,9 +348,13 @@ fn check_settled(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::{
-        identity::{authority::Validity, certificate, revocation},
-        log::{
+    use crate::{
+        cluster::{
+            identity::{authority::Validity, certificate, revocation},
+            member::Role,
+            roster::RosterRefusal,
+        },
+        replicated::{
             command::Command,
             issue::IssueError,
             refusal::CommandRefusal,
@@ -358,8 +362,6 @@ mod tests {
             state::{Cluster, LogState},
             view::{ClusterView, Update, UpdateError},
         },
-        member::Role,
-        roster::RosterRefusal,
     };
 
     const SETTLED: u64 = Authorities::SETTLE.as_secs();
@@ -587,8 +589,8 @@ mod tests {
         ));
         // The node has joined again, and first shows its old certificate, then the new one.
         let command = Command::Join {
-            token: crate::cluster::log::samples::worker(1),
-            applicant: crate::cluster::log::samples::applicant(2),
+            token: crate::replicated::samples::worker(1),
+            applicant: crate::replicated::samples::applicant(2),
         };
         apply(&mut state, 7200, command);
         let new = issue(&state, 2, Role::Worker, 7200).expect("issued");

@@ -1,49 +1,11 @@
-//! The replicated state of the managers: a deterministic state machine whose input is their log.
+//! The parts of the Raft log that belong to no feature: the encoding of entries, the leader's clock
+//! check, the certificate authorities, the join tokens and the cluster settings.
 //!
-//! [`state::LogState::apply`] takes one [`command::Command`] after the other and returns a
-//! [`command::CommandOutcome`] or a [`refusal::CommandRefusal`]. It uses neither raft nor disks nor
-//! clocks: the time of the leader is part of each command, and never goes back. The same commands
-//! give the same bytes of a [`snapshot`] on every manager, and a refused command changes nothing.
-//!
-//! | part | holds |
-//! |---|---|
-//! | [`node::roster`](crate::cluster::roster), [`node::member`](crate::cluster::member) | who belongs to the cluster, with indices that are never given twice |
-//! | [`authorities`] | the trusted roots with their keys: what issues certificates |
-//! | [`tokens`] | the join tokens |
-//! | [`network`](crate::network) | networks, and who may attach |
-//! | [`address::blocks`](crate::network::blocks) | which node gives which addresses |
-//! | [`key::epochs`](crate::key::epochs) | key epochs, their secrets, and how far a rotation is |
-//! | [`settings`] | what all nodes must have alike |
-//! | [`rows`](super::rows::log) | all that release 0.4 and later ones store |
-//!
-//! A node pulls its [`view`] of this state, without secrets, and assigns addresses from its
-//! [`pool`](crate::address::pool). The proposer of a command has checked who asks for it, and the log checks that it
-//! fits. What a command does is the same in every release; what a release decides in its own way,
-//! its leader [`prepare`]s.
-//!
-//! A node that is gone may still know epochs and use what it had. Its address blocks, and the VNIs
-//! of removed networks with blocks, are therefore free only when the newest epoch of that time has
-//! retired.
+//! [`replicated`](crate::replicated) combines them with the features into the Raft state machine.
 
 pub mod authorities;
-mod changes;
 pub mod clocks;
-pub mod command;
-mod former_managers;
-pub mod issue;
 pub mod prepare;
-pub mod recovery;
-pub mod refusal;
 pub mod settings;
-pub mod snapshot;
-pub mod state;
 pub mod tokens;
-pub mod view;
 pub mod wire;
-
-#[cfg(test)]
-mod replay;
-#[cfg(test)]
-pub(crate) mod samples;
-#[cfg(test)]
-mod tests;

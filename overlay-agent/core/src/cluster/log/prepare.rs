@@ -8,11 +8,6 @@ use std::{collections::BTreeSet, net::IpAddr};
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
-use super::{
-    command::{Command, CommandOutcome},
-    refusal::CommandRefusal,
-    state::Cluster,
-};
 use crate::{
     address::{family::Family, subnet::Subnet},
     cluster::{
@@ -24,6 +19,11 @@ use crate::{
     network::{
         blocks::{BlockRefusal, Blocks, has_usable},
         networks::{NetworkRefusal, NetworkRequest},
+    },
+    replicated::{
+        command::{Command, CommandOutcome},
+        refusal::CommandRefusal,
+        state::Cluster,
     },
     service,
 };

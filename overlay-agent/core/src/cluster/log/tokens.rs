@@ -171,7 +171,7 @@ impl Tokens {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::log::samples::{now, tokens};
+    use crate::replicated::samples::{now, tokens};
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 

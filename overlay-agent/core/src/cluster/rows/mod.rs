@@ -19,7 +19,8 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
-use super::{id::NodeId, log::view::ViewPeer, names::SoftwareVersion};
+use super::{id::NodeId, names::SoftwareVersion};
+use crate::replicated::view::ViewPeer;
 
 /// The first release that reads rows, major and minor.
 pub const FIRST_RELEASE: (u32, u32) = (0, 4);

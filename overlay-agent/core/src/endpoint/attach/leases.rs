@@ -8,15 +8,12 @@ use overlay_ebpf::abi::Vni;
 use super::Endpoints;
 use crate::{
     address::family::{Family, bounds},
-    cluster::{
-        control::member::AddressRequest,
-        log::{
-            command::{Command, CommandOutcome},
-            view::ClusterView,
-        },
-        member::Availability,
-    },
+    cluster::{control::member::AddressRequest, member::Availability},
     network::blocks::size,
+    replicated::{
+        command::{Command, CommandOutcome},
+        view::ClusterView,
+    },
     time::Instant,
 };
 

@@ -8,9 +8,9 @@ use overlay_ebpf::abi::Vni;
 use super::{EndpointError, Endpoints, REST, lease};
 use crate::{
     address::{family::Family, pool::Pool},
-    cluster::log::view::ClusterView,
     diagnostic::REMEDY,
     network::networks::ClusterNetwork,
+    replicated::view::ClusterView,
     time::Instant,
 };
 

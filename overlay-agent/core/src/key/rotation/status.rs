@@ -133,11 +133,12 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::{id::Generation, log::samples},
+        cluster::id::Generation,
         key::{
             epochs::{Epochs, Readiness, Reason, RotationPolicy},
             rotation::Digest,
         },
+        replicated::samples,
     };
 
     #[test]

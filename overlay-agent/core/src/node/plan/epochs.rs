@@ -2,8 +2,8 @@
 
 use super::{Reached, pairs};
 use crate::{
-    cluster::log::view::ClusterView,
     key::rotation::{LogView, RotationMember},
+    replicated::view::ClusterView,
 };
 
 /// The view of the log for the rotation, in which the peers are the nodes that share an encrypted

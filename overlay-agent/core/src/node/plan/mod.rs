@@ -21,10 +21,7 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use crate::{
     cluster::{
         id::NodeId,
-        log::{
-            settings::{ClusterSettings, MtuPolicy},
-            view::{ClusterView, ViewPeer},
-        },
+        log::settings::{ClusterSettings, MtuPolicy},
         member::Vteps,
     },
     dataplane::{
@@ -38,6 +35,7 @@ use crate::{
     endpoint::{claims::AcceptedEndpoints, gateway::has_network},
     key::rotation::{self, PeerSas},
     network::networks::ClusterNetwork,
+    replicated::view::{ClusterView, ViewPeer},
 };
 
 /// Settings of the data plane that each host chooses for itself.

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::{
     address::subnet::Subnet,
-    cluster::{id::NodeId, log::view::ClusterView},
+    cluster::id::NodeId,
     dataplane::{
         desired::{LocalEndpoint, RemoteEndpoint},
         routing::{Gateway, OwnedSubnet, Routing},
@@ -19,6 +19,7 @@ use crate::{
         owned::{self, Grant},
     },
     network::ways::Ways,
+    replicated::view::ClusterView,
 };
 
 /// `local` are in networks of the view.

@@ -18,15 +18,13 @@ use crate::{
             authority::{Authority, Validity},
             trust::TrustBundle,
         },
-        log::{
-            settings::ClusterSettings,
-            view::{ClusterView, EpochsView, Version, ViewPeer},
-        },
+        log::settings::ClusterSettings,
         member::{Availability, Contact, Role, RosterKey, Vteps},
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
     key::epochs::{Phase, RotationPolicy},
     network::networks::ClusterNetwork,
+    replicated::view::{ClusterView, EpochsView, Version, ViewPeer},
     time::Timestamp,
 };
 

@@ -12,12 +12,12 @@ use overlay_core::{
             renew::{RenewRefused, RenewRequest, RenewResponse},
         },
         id::{ClusterId, EpochName, Generation, NodeId},
-        log::{
-            command::{Command, CommandOutcome},
-            view::Version,
-        },
     },
     key::rotation::Digest,
+    replicated::{
+        command::{Command, CommandOutcome},
+        view::Version,
+    },
 };
 use overlay_ebpf::abi::PeerIndex;
 

@@ -13,7 +13,6 @@ use overlay_core::{
         identity::{
             Role,
             authority::{Authority, Validity},
-            backup::{Backup, BackupKey},
             certificate::{self, CertificateError},
             csr::CertificateRequest,
             node_key::NodeKey,
@@ -22,11 +21,16 @@ use overlay_core::{
             trust::{Root, TrustBundle},
             unlock::{LockKey, LockedKey, UnlockKey},
         },
-        log::{command::Command, settings::ClusterSettings, state::LogState},
+        log::settings::ClusterSettings,
         member::Contact,
         names::{Labels, NodeName, SoftwareVersion},
     },
     key::epochs::RotationPolicy,
+    replicated::{
+        backup::{Backup, BackupKey},
+        command::Command,
+        state::LogState,
+    },
     secret::Secret,
     time::Timestamp,
 };

@@ -9,11 +9,8 @@ use overlay_core::{
         id::{ClusterId, EpochName, NodeId},
         identity::authority::{Authority, Validity},
         log::{
-            command::{Command, Genesis},
             settings::ClusterSettings,
-            state::{Cluster, LogState},
             tokens::{Token, TokenHash, TokenSecret, Tokens},
-            view::{ClusterView, Update},
         },
         member::{Contact, RosterKey},
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
@@ -25,6 +22,11 @@ use overlay_core::{
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
+    replicated::{
+        command::{Command, Genesis},
+        state::{Cluster, LogState},
+        view::{ClusterView, Update},
+    },
     secret::Secret,
     time::Timestamp,
 };

@@ -11,6 +11,7 @@ use overlay_core::{
     cluster::{control::handler::Caller, id::NodeId},
     diagnostic::{ProblemCode, Subject},
     network::ways::Ways,
+    replicated::view::ClusterView,
     text::visible,
 };
 use overlay_protocols::overview::{

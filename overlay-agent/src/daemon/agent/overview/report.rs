@@ -243,9 +243,10 @@ fn links(running: &Node, status: &Status, counted: &TrafficSample, limit: usize)
 #[cfg(test)]
 mod tests {
     use overlay_core::{
-        cluster::{identity::Role, log::view::ClusterView},
+        cluster::identity::Role,
         endpoint::claims::{RejectedEndpoint, RejectionReason},
         node::plan::testing::{self, BLUE, GREEN, id, vni},
+        replicated::view::ClusterView,
     };
     use overlay_ebpf::abi::MacAddr;
 

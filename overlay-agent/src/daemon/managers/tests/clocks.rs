@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use overlay_core::cluster::log::{command::Command, state::Cluster};
+use overlay_core::replicated::{command::Command, state::Cluster};
 
 use super::world::{World, lanes, lanes_of};
 

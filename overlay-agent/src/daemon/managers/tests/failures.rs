@@ -1,8 +1,8 @@
 //! Managers that die and come back.
 
-use overlay_core::cluster::{
-    control::member::ProposeRefused,
-    log::{command::CommandOutcome, state::LogState},
+use overlay_core::{
+    cluster::control::member::ProposeRefused,
+    replicated::{command::CommandOutcome, state::LogState},
 };
 use tokio::time::{Instant, timeout};
 

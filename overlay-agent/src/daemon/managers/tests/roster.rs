@@ -9,10 +9,10 @@ use overlay_core::{
             raft::{Body, RaftRequest},
         },
         identity::Role,
-        log::{command::Command, refusal::CommandRefusal, state::LogState},
         roster::RosterRefusal,
     },
     key::epochs::Phase,
+    replicated::{command::Command, refusal::CommandRefusal, state::LogState},
 };
 use overlay_ebpf::abi::PeerIndex;
 use tokio::time::sleep;

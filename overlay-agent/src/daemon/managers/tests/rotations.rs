@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay_core::{
-    cluster::log::command::CommandOutcome,
     key::epochs::{Phase, Reason},
+    replicated::command::CommandOutcome,
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex};
 
@@ -183,7 +183,7 @@ async fn the_log_forgets_the_secrets_of_an_epoch_that_has_retired() {
         .managers()
         .0
         .reader
-        .with(overlay_core::cluster::log::state::LogState::encode);
+        .with(overlay_core::replicated::state::LogState::encode);
     let secret = first.data.expose();
     assert!(
         !bytes

@@ -28,9 +28,7 @@ use overlay_core::{
             trust::TrustBundle,
         },
         log::{
-            command::{Command, CommandOutcome, Genesis},
             settings::ClusterSettings,
-            state::Cluster,
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
@@ -41,6 +39,10 @@ use overlay_core::{
         epochs::{NewEpoch, RotationPolicy},
         rotation::{Acknowledgement, Digest},
         schedule::EpochSecrets,
+    },
+    replicated::{
+        command::{Command, CommandOutcome, Genesis},
+        state::Cluster,
     },
     time::Timestamp,
 };

@@ -1,10 +1,10 @@
 use super::*;
-use crate::cluster::{
-    log::{
+use crate::{
+    cluster::member::Role,
+    replicated::{
         samples::{applicant, apply, contact, founded, network, node, now},
         state::LogState,
     },
-    member::Role,
 };
 
 const VNI: u32 = 4096;
@@ -21,7 +21,7 @@ fn net(text: &str) -> IpNet {
 fn state(nodes: u8, subnet: &str) -> LogState {
     let mut state = founded();
     for n in 2..=nodes {
-        crate::cluster::log::samples::join(&mut state, n);
+        crate::replicated::samples::join(&mut state, n);
     }
     let created = apply(
         &mut state,
@@ -251,7 +251,7 @@ fn every_other_command_is_written_as_it_is() {
             role: Role::Manager,
         },
         Command::Join {
-            token: crate::cluster::log::samples::worker(1),
+            token: crate::replicated::samples::worker(1),
             applicant: applicant(2),
         },
     ] {

@@ -4,8 +4,9 @@ use overlay_ebpf::abi::Epoch;
 
 use super::*;
 use crate::{
-    cluster::{id::Generation, log::samples},
+    cluster::id::Generation,
     key::{epochs::RotationPolicy, rotation::Lag},
+    replicated::samples,
 };
 
 const START: u64 = 1_800_000_000;

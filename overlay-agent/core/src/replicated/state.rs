@@ -7,17 +7,19 @@ use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    authorities::Authorities,
     changes::{Changes, LogChange},
     command::{Command, CommandOutcome, Genesis},
     refusal::CommandRefusal,
-    settings::ClusterSettings,
-    tokens::{TokenHash, Tokens},
 };
 use crate::{
     address::family::Family,
     cluster::{
         id::{ClusterId, EpochName, NodeId},
+        log::{
+            authorities::Authorities,
+            settings::ClusterSettings,
+            tokens::{TokenHash, Tokens},
+        },
         member::{Availability, Contact, Role},
         names::{Labels, NodeName},
         roster::{Applicant, Roster},
@@ -531,7 +533,7 @@ impl Cluster {
     }
 
     /// The network, if the node may lease any of its addresses now.
-    pub(super) fn check_leases(
+    pub(crate) fn check_leases(
         &self,
         vni: Vni,
         node: &NodeId,

@@ -14,7 +14,6 @@ use super::{
     samples::{
         applicant, authority, contact, epoch, founded, labels, network, node, now, tokens, worker,
     },
-    settings::ClusterSettings,
     state::{Cluster, LogState},
     view::{ClusterView, Update},
 };
@@ -22,6 +21,7 @@ use crate::{
     address::family::Family,
     cluster::{
         id::{EpochName, NodeId},
+        log::settings::ClusterSettings,
         member::{Availability, Contact, Role},
         names::{NodeName, SoftwareVersion},
         rows::{Facts, Fields, Readers, RowKey, Subject, log::RowWrite},

@@ -10,12 +10,14 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     command::Command,
-    prepare::{Prepared, prepare},
     samples::{founded, now},
     state::LogState,
     tests::{command, steps},
 };
-use crate::time::Timestamp;
+use crate::{
+    cluster::log::prepare::{Prepared, prepare},
+    time::Timestamp,
+};
 
 /// The time of a command in milliseconds, its bytes, and the beginning of the hash of the state after it.
 type Entry = (u64, Vec<u8>, [u8; 8]);

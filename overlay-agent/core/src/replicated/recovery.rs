@@ -4,10 +4,10 @@ use super::{
     command::Command,
     refusal::CommandRefusal,
     state::{Cluster, LogState},
-    tokens::Token,
 };
 use crate::cluster::{
     id::NodeId,
+    log::tokens::Token,
     member::{Contact, Role},
     names::NodeName,
     roster::{Applicant, RosterRefusal},
@@ -82,7 +82,7 @@ fn free_name(log: &Cluster, node: NodeId, name: &NodeName) -> Option<Command> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::log::samples::{applicant, contact, founded, join, node, tokens};
+    use crate::replicated::samples::{applicant, contact, founded, join, node, tokens};
 
     fn admit(state: &mut LogState, n: u8, name: u8, address: u8) -> Result<(), CommandRefusal> {
         let host = Applicant {

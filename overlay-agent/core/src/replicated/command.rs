@@ -7,16 +7,16 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::{
-    settings::ClusterSettings,
-    tokens::{Token, TokenHash, Tokens},
-    wire::{self, DecodeError},
-};
 use crate::{
     address::family::{Family, single},
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::{authority::Authority, trust::RootDigest},
+        log::{
+            settings::ClusterSettings,
+            tokens::{Token, TokenHash, Tokens},
+            wire::{self, DecodeError},
+        },
         member::{Availability, Contact, Role},
         names::{Labels, NodeName},
         roster::{Admission, Applicant},

@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{authorities::AuthorityRefusal, settings::SettingsError, tokens::TokenRefusal};
 use crate::{
     cluster::{
         id::{ClusterId, EpochName},
+        log::{authorities::AuthorityRefusal, settings::SettingsError, tokens::TokenRefusal},
         names::{NetworkName, NodeName},
         roster::RosterRefusal,
         rows::log::RowRefusal,

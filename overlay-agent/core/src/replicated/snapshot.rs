@@ -2,11 +2,11 @@
 
 use zeroize::Zeroizing;
 
-use super::{
-    state::LogState,
-    wire::{self, DecodeError},
+use super::state::LogState;
+use crate::cluster::{
+    log::wire::{self, DecodeError},
+    rows::log::Rows,
 };
-use crate::cluster::rows::log::Rows;
 
 /// The version of a state that has never had rows.
 const VERSION: u8 = 1;

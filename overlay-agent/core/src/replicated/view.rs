@@ -9,16 +9,15 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{
-    changes::LogChange,
-    settings::ClusterSettings,
-    state::Cluster,
-    wire::{self, DecodeError},
-};
+use super::{changes::LogChange, state::Cluster};
 use crate::{
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::trust::TrustBundle,
+        log::{
+            settings::ClusterSettings,
+            wire::{self, DecodeError},
+        },
         member::{Availability, Contact, Role, RosterKey, RosterMember},
         names::{Labels, NodeName},
         roster::RosterRefusal,
@@ -534,7 +533,7 @@ mod tests {
     use super::*;
     use crate::{
         address::family::Family,
-        cluster::log::{
+        replicated::{
             command::Command,
             samples::{apply, epoch, founded, join, labels, network, node, tokens},
             state::LogState,

@@ -1,7 +1,7 @@
 //! A backup of the managers' state, as one file.
 //!
 //! `magic (8) ‖ version (1) ‖ cluster (16) ‖ made (8) ‖ length (8) ‖ sealed state`; numbers are
-//! big-endian, times in milliseconds. The state is sealed ([`seal`](super::seal)) with a key that
+//! big-endian, times in milliseconds. The state is sealed ([`seal`]) with a key that
 //! the operator keeps. The header is authenticated with the state, so a backup with a changed
 //! header does not open.
 
@@ -10,16 +10,17 @@ use std::str::FromStr;
 use rand::CryptoRng;
 use zeroize::Zeroizing;
 
-use super::{
-    key_text::{self, KeyKind, KeyTextError},
-    seal::{self, KeyId, SealError, SealKind, SealSubject, Sealer},
-};
 use crate::{
     cluster::{
         id::ClusterId,
-        log::{snapshot, state::LogState, wire::DecodeError},
+        identity::{
+            key_text::{self, KeyKind, KeyTextError},
+            seal::{self, KeyId, SealError, SealKind, SealSubject, Sealer},
+        },
+        log::wire::DecodeError,
     },
     diagnostic::REMEDY,
+    replicated::{snapshot, state::LogState},
     secret::Secret,
     time::Timestamp,
 };
@@ -239,7 +240,7 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::cluster::log::samples::{CLUSTER, founded, join, now};
+    use crate::replicated::samples::{CLUSTER, founded, join, now};
 
     fn key(seed: u64) -> BackupKey {
         BackupKey::generate(&mut StdRng::seed_from_u64(seed))

@@ -7,15 +7,12 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    authorities::{Authorities, RootDue},
-    command::Command,
-    state::Cluster,
-};
+use super::{command::Command, state::Cluster};
 use crate::{
     cluster::{
         id::NodeId,
         identity::trust::{MAX_ROOTS, RootDigest},
+        log::authorities::{Authorities, RootDue},
         member::Role,
         rows::{
             self, Facts, ManagersFacts, RowKey, Subject,
@@ -56,7 +53,7 @@ impl FormerManager {
 impl Cluster {
     /// The command that records `node` as a former manager and deletes obsolete records. `None` if `node` is not a
     /// manager, or if a member runs a release that cannot read rows.
-    pub(super) fn record_former_manager(&self, node: &NodeId) -> Option<Command> {
+    pub(crate) fn record_former_manager(&self, node: &NodeId) -> Option<Command> {
         let member = self.roster().get(node).filter(|it| it.is_manager())?;
         let mut present = self.roster().iter().filter(|(_, it)| it.is_present());
         if !present.all(|(_, it)| rows::are_known_to(&it.contact.software)) {
@@ -150,15 +147,17 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::cluster::{
-        log::{
-            prepare::{Heard, Prepared, prepare},
+    use crate::{
+        cluster::{
+            log::prepare::{Heard, Prepared, prepare},
+            member::Contact,
+            names::SoftwareVersion,
+            roster::Applicant,
+        },
+        replicated::{
             samples::{applicant, apply, contact, founded, join, node, now, worker},
             state::LogState,
         },
-        member::Contact,
-        names::SoftwareVersion,
-        roster::Applicant,
     };
 
     /// A leader with a clock in seconds.

@@ -7,15 +7,17 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
     command::{Command, CommandOutcome, Genesis},
-    settings::ClusterSettings,
     state::LogState,
-    tokens::{Token, TokenHash, TokenSecret, Tokens},
 };
 use crate::{
     address::subnet::SubnetRequest,
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::authority::{Authority, Validity},
+        log::{
+            settings::ClusterSettings,
+            tokens::{Token, TokenHash, TokenSecret, Tokens},
+        },
         member::{Contact, RosterKey, Vteps},
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
         roster::Applicant,

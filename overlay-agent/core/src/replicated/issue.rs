@@ -6,7 +6,7 @@ use std::time::Duration;
 use ed25519_dalek::VerifyingKey;
 use rand::CryptoRng;
 
-use super::{authorities::RootDue, command::Command, state::Cluster};
+use super::{command::Command, state::Cluster};
 use crate::{
     cluster::{
         id::NodeId,
@@ -15,6 +15,7 @@ use crate::{
             token::JoinToken,
             trust::{RootDigest, TrustBundle},
         },
+        log::authorities::RootDue,
         member::Role,
         roster::RosterRefusal,
     },
