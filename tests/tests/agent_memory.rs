@@ -17,7 +17,6 @@ use overlay_agent::daemon::dns::names::Names;
 use overlay_core::{
     address::{family::Family, subnet::SubnetRequest},
     cluster::{
-        control::new_cluster::{FirstManager, new_cluster},
         gossip::{
             envelope::BootNonce,
             record::{Body, EndpointRecord, NodeRecord},
@@ -29,6 +28,7 @@ use overlay_core::{
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
         roster::Applicant,
     },
+    control::new_cluster::{FirstManager, new_cluster},
     dataplane::{
         compile::compile,
         desired::{DataPlane, NetnsRef},

@@ -17,10 +17,6 @@ use overlay_agent::{
 };
 use overlay_core::{
     cluster::{
-        control::{
-            member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
-            renew::RenewRequest,
-        },
         gossip::{
             anti_entropy::MAX_MESSAGE,
             record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Version},
@@ -29,6 +25,10 @@ use overlay_core::{
         id::{Generation, NodeId},
         identity::{csr::CertificateRequest, node_key::NodeKey},
         names::NodeName,
+    },
+    control::{
+        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        renew::RenewRequest,
     },
     replicated::command::Command,
 };

@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_core::{
     cluster::{
-        control::member::{MemberRequest, MemberResponse},
         gossip::record::{Body, Content},
         rows::{
             Facts, Fields, ManagersFacts, NodeFacts, NodeRow, Readers, RowKey, Subject,
             log::{RowWrite, Rows, read},
         },
     },
+    control::member::{MemberRequest, MemberResponse},
     replicated::{command::Command, view::Update},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};

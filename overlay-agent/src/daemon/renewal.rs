@@ -9,7 +9,6 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_core::{
     cluster::{
-        control::renew::Renewed,
         id::NodeId,
         identity::{
             Role,
@@ -20,6 +19,7 @@ use overlay_core::{
             renewal::{Renewal, decide, retry_after},
         },
     },
+    control::renew::Renewed,
     diagnostic::REMEDY,
 };
 use rand::{Rng as _, rngs::StdRng};

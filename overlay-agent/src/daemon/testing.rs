@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use overlay_core::{
     cluster::{
-        control::new_cluster::{FirstManager, new_cluster},
         id::NodeId,
         identity::{authority::Validity, node_key::NodeKey},
         log::{
@@ -15,6 +14,7 @@ use overlay_core::{
         names::{Labels, NodeName, SoftwareVersion},
         roster::Applicant,
     },
+    control::new_cluster::{FirstManager, new_cluster},
     key::epochs::RotationPolicy,
     replicated::{
         command::{Command, CommandOutcome},

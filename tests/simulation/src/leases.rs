@@ -4,11 +4,10 @@
 use std::{net::IpAddr, time::Duration};
 
 use overlay_core::{
-    cluster::{
-        control::member::AddressRequest,
-        id::NodeId,
-        log::prepare::{Prepared, prepare},
-        names::Labels,
+    cluster::{id::NodeId, names::Labels},
+    control::{
+        member::AddressRequest,
+        prepare::{Prepared, prepare},
     },
     dataplane::desired::NetnsRef,
     endpoint::attach::{

@@ -3,10 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay_core::{
-    cluster::{
-        id::{EpochName, NodeId},
-        log::prepare::{Heard, Prepared, prepare},
-    },
+    cluster::id::{EpochName, NodeId},
+    control::prepare::{Heard, Prepared, prepare},
     key::{
         epochs::{NewEpoch, Phase, Reason},
         rotation::schedule,

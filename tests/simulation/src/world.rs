@@ -11,7 +11,6 @@ use ed25519_dalek::SigningKey;
 use overlay_core::{
     address::subnet::SubnetRequest,
     cluster::{
-        control::member::AddressRequest,
         gossip::{engine::Sync, envelope::BootNonce},
         id::{ClusterId, EpochName, NodeId},
         identity::authority::{Authority, Validity},
@@ -21,6 +20,7 @@ use overlay_core::{
         },
         names::{Labels, NetworkName},
     },
+    control::member::AddressRequest,
     key::{
         epochs::{NewEpoch, RotationPolicy},
         rotation::{Acknowledgement, Alarm, Digest, RotationSettings, SlotKey, schedule},

@@ -16,7 +16,6 @@ use overlay_agent::{
 };
 use overlay_core::{
     cluster::{
-        control::member::{MemberRequest, MemberResponse},
         gossip::{
             engine::{Gossip, GossipSettings},
             envelope::{BootNonce, Sealer},
@@ -26,6 +25,7 @@ use overlay_core::{
         id::{ClusterId, Generation, NodeId},
         identity::node_key::NodeKey,
     },
+    control::member::{MemberRequest, MemberResponse},
     key::schedule::{EphemeralRecord, EpochSecrets},
     replicated::view::ClusterView,
     time::Instant,

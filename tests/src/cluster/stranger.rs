@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use overlay_agent::daemon::tls::Own;
-use overlay_core::cluster::control::message::{self, Message};
+use overlay_core::control::message::{self, Message};
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme, StreamOwned,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},

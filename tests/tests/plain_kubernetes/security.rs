@@ -14,11 +14,11 @@ use overlay_agent::daemon::{
 };
 use overlay_core::{
     cluster::{
-        control::join::{Join, Joiner},
         identity::{node_key::NodeKey, token::JoinToken},
         member::Contact,
         names::{Labels, NodeName, SoftwareVersion},
     },
+    control::join::{Join, Joiner},
     time::Timestamp,
 };
 use overlay_tests::{

@@ -1,6 +1,5 @@
 //! What the nodes of a cluster agree on, and how.
 
-pub mod control;
 pub mod gossip;
 pub mod id;
 pub mod identity;

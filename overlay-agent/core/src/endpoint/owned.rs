@@ -199,8 +199,7 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
 mod tests {
     use super::*;
     use crate::{
-        cluster::{control::permission::may_propose, identity::Role},
-        network::row::NetworkFacts,
+        cluster::identity::Role, control::permission::may_propose, network::row::NetworkFacts,
         replicated::command::Command,
     };
 

@@ -10,7 +10,8 @@ use overlay_ebpf::abi::Vni;
 
 use crate::{
     address::family::Family,
-    cluster::{control::member::AddressRequest, id::NodeId},
+    cluster::id::NodeId,
+    control::member::AddressRequest,
     network::blocks::{BlockRefusal, size},
     node::Member,
     replicated::command::Command,

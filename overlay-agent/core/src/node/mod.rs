@@ -24,7 +24,6 @@ use rand::CryptoRng;
 
 use crate::{
     cluster::{
-        control::member::AddressRequest,
         gossip::{
             self,
             anti_entropy::SyncError,
@@ -35,6 +34,7 @@ use crate::{
         id::{EpochName, Generation, NodeId},
         identity::Role,
     },
+    control::member::AddressRequest,
     dataplane::{
         copy_on_write::CopyOnWrite,
         desired::{self, DataPlane, LocalEndpoint, NetnsRef},

@@ -148,12 +148,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::{
-            log::prepare::{Heard, Prepared, prepare},
-            member::Contact,
-            names::SoftwareVersion,
-            roster::Applicant,
-        },
+        cluster::{member::Contact, names::SoftwareVersion, roster::Applicant},
+        control::prepare::{Heard, Prepared, prepare},
         replicated::{
             samples::{applicant, apply, contact, founded, join, node, now, worker},
             state::LogState,

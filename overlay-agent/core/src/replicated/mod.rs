@@ -19,7 +19,7 @@
 //! A node pulls its [`view`] of this state, without secrets, and assigns addresses from its
 //! [`pool`](crate::address::pool). The proposer of a command has checked who asks for it, and the log checks that it
 //! fits. What a command does is the same in every release; what a release decides in its own way,
-//! its leader [`prepare`](crate::cluster::log::prepare)s.
+//! its leader [`prepare`](crate::control::prepare)s.
 //!
 //! A node that is gone may still know epochs and use what it had. Its address blocks, and the VNIs
 //! of removed networks with blocks, are therefore free only when the newest epoch of that time has

@@ -15,7 +15,7 @@ use super::{
     tests::{command, steps},
 };
 use crate::{
-    cluster::log::prepare::{Prepared, prepare},
+    control::prepare::{Prepared, prepare},
     time::Timestamp,
 };
 

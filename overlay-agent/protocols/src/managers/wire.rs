@@ -10,10 +10,8 @@ use openraft::{
     },
 };
 use overlay_core::{
-    cluster::{
-        control::raft::{Body, MAX_BODY, RaftRefused},
-        log::wire,
-    },
+    cluster::log::wire,
+    control::raft::{Body, MAX_BODY, RaftRefused},
     replicated::snapshot,
 };
 use overlay_ebpf::abi::PeerIndex;

@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use overlay_core::{
-    cluster::{control::handler::Caller, identity::Role},
+    cluster::identity::Role,
+    control::handler::Caller,
     diagnostic::{ProblemCode, Scope, Subject, SubjectKind},
     replicated::view::ClusterView,
 };

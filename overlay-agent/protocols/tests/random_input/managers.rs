@@ -7,9 +7,7 @@ use openraft::{
     raft::{AppendEntriesResponse, InstallSnapshotResponse},
 };
 use overlay_core::{
-    cluster::{control::raft::Body, id::NodeId},
-    replicated::command::Command,
-    time::Timestamp,
+    cluster::id::NodeId, control::raft::Body, replicated::command::Command, time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_protocols::managers::{

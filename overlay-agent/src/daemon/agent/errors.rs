@@ -1,7 +1,7 @@
 //! Translates errors of the agent's parts into errors of the API.
 
 use overlay_core::{
-    cluster::control::member::{MemberRefused, ProposeRefused},
+    control::member::{MemberRefused, ProposeRefused},
     node,
     replicated::refusal::CommandRefusal,
 };

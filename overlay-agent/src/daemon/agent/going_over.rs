@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use overlay_core::cluster::control::join::Joiner;
+use overlay_core::control::join::Joiner;
 
 use super::{
     current_node::HostState,

@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 
 use overlay_core::{
-    cluster::{
-        control::member::ProposeRefused,
-        rows::log::{self, Rows},
-    },
+    cluster::rows::log::{self, Rows},
+    control::member::ProposeRefused,
     network::networks::ClusterNetwork,
 };
 use overlay_ebpf::abi::Vni;

@@ -8,10 +8,6 @@ use std::{
 
 use overlay_core::{
     cluster::{
-        control::{
-            join::{Join, Joined, Joiner},
-            new_cluster::{FirstManager, new_cluster},
-        },
         id::ClusterId,
         identity::{
             Role, authority::Validity, node_key::NodeKey, trust::TrustBundle, unlock::Lock,
@@ -19,6 +15,10 @@ use overlay_core::{
         log::settings::ClusterSettings,
         member::Contact,
         names::SoftwareVersion,
+    },
+    control::{
+        join::{Join, Joined, Joiner},
+        new_cluster::{FirstManager, new_cluster},
     },
     diagnostic::Message,
     key::epochs::RotationPolicy,

@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use overlay_core::{
-    cluster::{
-        control::member::ProposeRefused,
-        rows::log::{RowRefusal, RowWrite, Rows},
-    },
+    cluster::rows::log::{RowRefusal, RowWrite, Rows},
+    control::member::ProposeRefused,
     diagnostic::ProblemCode,
     network::networks::ClusterNetwork,
     replicated::{command::Command, refusal::CommandRefusal},

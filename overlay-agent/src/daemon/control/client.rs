@@ -9,12 +9,6 @@ use std::{
 
 use overlay_core::{
     cluster::{
-        control::{
-            join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
-            member::{AddressRequest, MemberRefused, MemberRequest, MemberResponse},
-            renew::{RenewRefused, RenewRequest, RenewResponse, Renewed},
-            secrets::SecretsResponseError,
-        },
         id::{ClusterId, EpochName, NodeId},
         identity::{
             Role,
@@ -22,6 +16,12 @@ use overlay_core::{
             csr::{CertificateRequest, RequestError},
             trust::{RootDigest, TrustBundle},
         },
+    },
+    control::{
+        join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
+        member::{AddressRequest, MemberRefused, MemberRequest, MemberResponse},
+        renew::{RenewRefused, RenewRequest, RenewResponse, Renewed},
+        secrets::SecretsResponseError,
     },
     diagnostic::REMEDY,
     key::{
@@ -597,8 +597,8 @@ pub(super) async fn exchange<Q, A>(
     limits: ClientLimits,
 ) -> Result<A, ClientError>
 where
-    Q: overlay_core::cluster::control::message::Message,
-    A: overlay_core::cluster::control::message::Message,
+    Q: overlay_core::control::message::Message,
+    A: overlay_core::control::message::Message,
 {
     let answered = async {
         match frame::send(stream, request, limits.pace).await {

@@ -1,5 +1,5 @@
 //! Messages on a stream: the length of each as u32, big-endian, then the message
-//! ([`overlay_core::cluster::control::message`]).
+//! ([`overlay_core::control::message`]).
 //!
 //! The first two bytes of a message say how long it may be. A longer one ends the connection before
 //! room is made for it, and no more room is made at once than [`ROOM`]: what a peer promises to send
@@ -7,7 +7,7 @@
 
 use std::{io, time::Duration};
 
-use overlay_core::cluster::control::message::{self, HEAD, Message, MessageError};
+use overlay_core::control::message::{self, HEAD, Message, MessageError};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     time::{Instant, timeout, timeout_at},
@@ -138,7 +138,7 @@ async fn read_to(
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::cluster::control::{
+    use overlay_core::control::{
         member::{MemberRequest, MemberResponse},
         renew::RenewRequest,
     };

@@ -5,7 +5,7 @@
 //! | [`frame`] | puts a length before each message, and reserves no memory beyond the limit of its kind |
 //! | [`limits`], [`connection_permits`] | how long a peer may take, and how many connections it may have |
 //! | [`server`] | accepts connections, identifies the peer, and passes requests to a [`server::ControlService`] |
-//! | [`request_handler`] | the [`server::ControlService`] of a node: decides by [`overlay_core::cluster::control::handler`] |
+//! | [`request_handler`] | the [`server::ControlService`] of a node: decides by [`overlay_core::control::handler`] |
 //! | [`silence`] | ends connections to hosts that are gone |
 //! | [`client`] | calls a node by its id, and checks its answers |
 //! | [`raft`] | calls another manager |

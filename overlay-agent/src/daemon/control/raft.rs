@@ -2,9 +2,9 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use overlay_core::cluster::{
+use overlay_core::{
+    cluster::id::NodeId,
     control::raft::{RaftRequest, RaftResponse},
-    id::NodeId,
 };
 use rustls::pki_types::CertificateDer;
 use tokio::net::TcpStream;

@@ -1,5 +1,5 @@
 //! Answers the requests of other nodes. The rules are in
-//! [`overlay_core::cluster::control::handler`], the state is in the node's [`ControlBackend`].
+//! [`overlay_core::control::handler`], the state is in the node's [`ControlBackend`].
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -10,20 +10,13 @@ use std::{
 use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
 use overlay_core::{
-    cluster::{
-        control::{
-            handler::{Caller, Decision, Handler, Issue},
-            join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
-            member::{
-                AddressRequest, MemberRefused, MemberRequest, MemberResponse, ProposeRefused,
-            },
-            raft::{RaftRefused, RaftRequest, RaftResponse},
-            renew::{RenewRefused, RenewRequest, RenewResponse, Renewed},
-        },
-        gossip::anti_entropy::SyncError,
-        id::NodeId,
-        identity::Role,
-        roster::RosterRefusal,
+    cluster::{gossip::anti_entropy::SyncError, id::NodeId, identity::Role, roster::RosterRefusal},
+    control::{
+        handler::{Caller, Decision, Handler, Issue},
+        join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
+        member::{AddressRequest, MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        raft::{RaftRefused, RaftRequest, RaftResponse},
+        renew::{RenewRefused, RenewRequest, RenewResponse, Renewed},
     },
     key::rotation::{Acknowledgement, Digest},
     replicated::{

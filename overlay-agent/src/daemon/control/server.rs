@@ -13,7 +13,8 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use overlay_core::cluster::{
+use overlay_core::{
+    cluster::id::NodeId,
     control::{
         handler::Caller,
         join::{JoinRequest, JoinResponse},
@@ -22,7 +23,6 @@ use overlay_core::cluster::{
         raft::{RaftRequest, RaftResponse},
         renew::{RenewRequest, RenewResponse},
     },
-    id::NodeId,
 };
 use rustls::{ServerConfig, pki_types::CertificateDer, server::Acceptor};
 use tokio::{

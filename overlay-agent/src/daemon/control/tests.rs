@@ -11,11 +11,6 @@ use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::{
-        control::{
-            join::{Join, JoinRefused},
-            member::{MemberRefused, ProposeRefused},
-            permission::Denied,
-        },
         gossip::anti_entropy::SyncError,
         id::{ClusterId, NodeId},
         identity::{
@@ -34,6 +29,11 @@ use overlay_core::{
         member::{Contact, RosterKey},
         names::{NodeName, SoftwareVersion},
         roster::Applicant,
+    },
+    control::{
+        join::{Join, JoinRefused},
+        member::{MemberRefused, ProposeRefused},
+        permission::Denied,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},

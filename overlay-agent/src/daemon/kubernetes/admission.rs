@@ -9,11 +9,8 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{
-        control::join::{Join, JoinRefused},
-        id::NodeId,
-        names::NodeName,
-    },
+    cluster::{id::NodeId, names::NodeName},
+    control::join::{Join, JoinRefused},
     kubernetes::{
         admission,
         members::{self, Machine},

@@ -9,10 +9,10 @@ use std::{
 use futures_util::future::join_all;
 use overlay_core::{
     cluster::{
-        control::raft::{RaftRequest, RaftResponse},
         identity::certificate::CLOCK_TOLERANCE,
         log::clocks::{Agreement, compare},
     },
+    control::raft::{RaftRequest, RaftResponse},
     diagnostic::{ProblemCode, REMEDY, Subject},
     replicated::{command::Command, state::Cluster},
     time::Timestamp,

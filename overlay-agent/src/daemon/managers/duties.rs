@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::{
-    cluster::{id::NodeId, log::prepare, rows},
+    cluster::{id::NodeId, rows},
+    control::prepare,
     diagnostic::REMEDY,
     replicated::{command::Command, state::Cluster},
 };

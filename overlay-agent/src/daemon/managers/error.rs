@@ -2,10 +2,7 @@
 
 use std::path::PathBuf;
 
-use overlay_core::{
-    cluster::{control::member::ProposeRefused, id::ClusterId},
-    diagnostic::REMEDY,
-};
+use overlay_core::{cluster::id::ClusterId, control::member::ProposeRefused, diagnostic::REMEDY};
 use overlay_ebpf::abi::PeerIndex;
 
 use crate::daemon::store::StoreError;

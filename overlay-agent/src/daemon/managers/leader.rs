@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use openraft::ChangeMembers;
 use overlay_core::{
-    cluster::control::{
+    control::{
         member::ProposeRefused,
         raft::{RaftRequest, RaftResponse},
     },

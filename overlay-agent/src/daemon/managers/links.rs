@@ -10,7 +10,7 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::control::raft::{Head, LogOf, RaftRefused, RaftRequest, RaftResponse},
+    control::raft::{Head, LogOf, RaftRefused, RaftRequest, RaftResponse},
     diagnostic::REMEDY,
 };
 use overlay_ebpf::abi::PeerIndex;

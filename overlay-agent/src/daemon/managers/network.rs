@@ -7,7 +7,7 @@ use openraft::{
     error::{InstallSnapshotError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable},
     network::{Backoff, RPCOption},
 };
-use overlay_core::cluster::control::raft::{Body, Head, RaftRequest, RaftResponse};
+use overlay_core::control::raft::{Body, Head, RaftRequest, RaftResponse};
 use overlay_ebpf::abi::PeerIndex;
 
 use super::{

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use openraft::error::{ClientWriteError, RaftError};
 use overlay_core::{
-    cluster::{
-        control::member::ProposeRefused,
-        log::prepare::{self, Heard, Prepared, Unprepared, prepare},
+    control::{
+        member::ProposeRefused,
+        prepare::{self, Heard, Prepared, Unprepared, prepare},
     },
     diagnostic::{Message, REMEDY},
     key::epochs::{Phase, Reason},

@@ -7,10 +7,8 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{
-        control::raft::{MAX_DIGESTS, ReportedDigest},
-        id::NodeId,
-    },
+    cluster::id::NodeId,
+    control::raft::{MAX_DIGESTS, ReportedDigest},
     key::rotation::Digest,
     replicated::state::Cluster,
 };

@@ -1,9 +1,9 @@
 //! Answers the messages of other managers.
 
 use openraft::error::RaftError;
-use overlay_core::cluster::{
+use overlay_core::{
+    cluster::id::NodeId,
     control::raft::{self, Body, Head, RaftRefused, RaftRequest, RaftResponse, ReportedDigest},
-    id::NodeId,
 };
 use serde::Serialize;
 

@@ -10,7 +10,8 @@ use std::{
 
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
 use overlay_core::{
-    cluster::{control::member::ProposeRefused, identity::Role, log::tokens::Tokens},
+    cluster::{identity::Role, log::tokens::Tokens},
+    control::member::ProposeRefused,
     key::epochs::NewEpoch,
     replicated::{
         command::{Command, Genesis},

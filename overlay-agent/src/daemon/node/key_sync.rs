@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_core::{
-    cluster::control::secrets::MAX_EPOCHS,
+    control::secrets::MAX_EPOCHS,
     diagnostic::{Message, ProblemCode},
 };
 use tokio::time::sleep;

@@ -8,7 +8,8 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{control::member::AddressRequest, id::NodeId},
+    cluster::id::NodeId,
+    control::member::AddressRequest,
     endpoint::attach::{
         EndpointError,
         leases::{HEARD, shows},

@@ -12,11 +12,6 @@ use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::{
-        control::{
-            handler::Caller,
-            member::{AddressRequest, ProposeRefused},
-            raft::{RaftRefused, RaftRequest, RaftResponse},
-        },
         gossip::anti_entropy::SyncError,
         id::NodeId,
         identity::{
@@ -26,6 +21,11 @@ use overlay_core::{
         },
         log::tokens::Tokens,
         roster::RosterRefusal,
+    },
+    control::{
+        handler::Caller,
+        member::{AddressRequest, ProposeRefused},
+        raft::{RaftRefused, RaftRequest, RaftResponse},
     },
     diagnostic::Message,
     key::rotation::{Acknowledgement, Digest},

@@ -69,11 +69,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use overlay_core::{
-    cluster::{
-        control::{handler::Caller, member::AddressRequest},
-        identity::node_key::NodeKey,
-        member::Contact,
-    },
+    cluster::{identity::node_key::NodeKey, member::Contact},
+    control::{handler::Caller, member::AddressRequest},
     diagnostic::Message,
     replicated::command::Command,
 };

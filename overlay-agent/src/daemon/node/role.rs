@@ -4,10 +4,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use overlay_core::{
     cluster::{
-        control::renew::Renewed,
         id::NodeId,
         identity::{Role, node_key::NodeKey, unlock::UnlockKey},
     },
+    control::renew::Renewed,
     diagnostic::{Message, ProblemCode},
     replicated::command::Command,
 };

@@ -10,7 +10,8 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use overlay_core::{
-    cluster::{control::handler::Caller, id::NodeId, rows},
+    cluster::{id::NodeId, rows},
+    control::handler::Caller,
     time::Timestamp,
 };
 use tokio::time::{Instant, timeout_at};

@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::{control::secrets::MAX_EPOCHS, id::NodeId, names::SoftwareVersion},
+    cluster::{id::NodeId, names::SoftwareVersion},
+    control::secrets::MAX_EPOCHS,
     diagnostic::{Message, ProblemCode},
     node::unheard::AT_ONCE,
     replicated::command::Command,

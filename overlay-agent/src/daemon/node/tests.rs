@@ -13,7 +13,6 @@ use futures_util::future::BoxFuture;
 use overlay_core::{
     address::subnet::SubnetRequest,
     cluster::{
-        control::member::ProposeRefused,
         gossip::anti_entropy::SyncError,
         id::{ClusterId, NodeId},
         identity::{
@@ -30,6 +29,7 @@ use overlay_core::{
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
         roster::Applicant,
     },
+    control::member::ProposeRefused,
     dataplane::{
         desired::{DataPlane, Keying, LocalEndpoint, NetnsRef, SecurityAssociation},
         endpoint_name::host_device_name,

@@ -11,14 +11,14 @@ use std::{
 use futures_util::future::select_ok;
 use overlay_core::{
     cluster::{
-        control::{
-            handler::Caller,
-            member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
-            secrets::SecretsResponseError,
-        },
         id::{EpochName, NodeId},
         identity::Role,
         roster::RosterRefusal,
+    },
+    control::{
+        handler::Caller,
+        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        secrets::SecretsResponseError,
     },
     diagnostic::{LABELLED_REMEDY, Message, REMEDY},
     key::{rotation::Digest, schedule::EpochSecrets},

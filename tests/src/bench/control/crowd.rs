@@ -21,10 +21,6 @@ use overlay_agent::daemon::{
 use overlay_core::{
     address::family::Family,
     cluster::{
-        control::{
-            join::{Join, Joined, Joiner},
-            member::{MemberRequest, MemberResponse},
-        },
         gossip::{
             envelope::BootNonce,
             record::{Body, EndpointRecord, NodeRecord},
@@ -33,6 +29,10 @@ use overlay_core::{
         identity::node_key::NodeKey,
         member::Contact,
         names::{Labels, NodeName, SoftwareVersion},
+    },
+    control::{
+        join::{Join, Joined, Joiner},
+        member::{MemberRequest, MemberResponse},
     },
     endpoint::row::EndpointFacts,
     key::{

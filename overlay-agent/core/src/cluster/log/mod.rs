@@ -5,7 +5,6 @@
 
 pub mod authorities;
 pub mod clocks;
-pub mod prepare;
 pub mod settings;
 pub mod tokens;
 pub mod wire;

@@ -8,7 +8,8 @@ use overlay_ebpf::abi::Vni;
 use super::Endpoints;
 use crate::{
     address::family::{Family, bounds},
-    cluster::{control::member::AddressRequest, member::Availability},
+    cluster::member::Availability,
+    control::member::AddressRequest,
     network::blocks::size,
     replicated::{
         command::{Command, CommandOutcome},

@@ -3,15 +3,13 @@
 use std::fmt::Debug;
 
 use overlay_core::{
-    cluster::{
-        control::{
-            join::{JoinRefused, JoinRequest, JoinResponse},
-            member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
-            message::{Message, decode, encode},
-            raft::{Body, Head, LogOf, RaftRefused, RaftRequest, RaftResponse, ReportedDigest},
-            renew::{RenewRefused, RenewRequest, RenewResponse},
-        },
-        id::{ClusterId, EpochName, Generation, NodeId},
+    cluster::id::{ClusterId, EpochName, Generation, NodeId},
+    control::{
+        join::{JoinRefused, JoinRequest, JoinResponse},
+        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        message::{Message, decode, encode},
+        raft::{Body, Head, LogOf, RaftRefused, RaftRequest, RaftResponse, ReportedDigest},
+        renew::{RenewRefused, RenewRequest, RenewResponse},
     },
     key::rotation::Digest,
     replicated::{

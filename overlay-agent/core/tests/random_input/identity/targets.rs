@@ -8,7 +8,6 @@ use std::{sync::LazyLock, time::Duration};
 use ed25519_dalek::{Signer as _, SigningKey};
 use overlay_core::{
     cluster::{
-        control::new_cluster::{FirstManager, new_cluster},
         id::{ClusterId, NodeId},
         identity::{
             Role,
@@ -25,6 +24,7 @@ use overlay_core::{
         member::Contact,
         names::{Labels, NodeName, SoftwareVersion},
     },
+    control::new_cluster::{FirstManager, new_cluster},
     key::epochs::RotationPolicy,
     replicated::{
         backup::{Backup, BackupKey},

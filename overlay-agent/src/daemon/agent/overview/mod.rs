@@ -8,7 +8,8 @@ mod sampler;
 use std::{collections::BTreeSet, sync::Arc};
 
 use overlay_core::{
-    cluster::{control::handler::Caller, id::NodeId},
+    cluster::id::NodeId,
+    control::handler::Caller,
     diagnostic::{ProblemCode, Subject},
     network::ways::Ways,
     replicated::view::ClusterView,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_core::{
-    cluster::control::{handler::Caller, member::MAX_QUESTION},
+    control::{handler::Caller, member::MAX_QUESTION},
     diagnostic::{ProblemCode, Subject},
     probe::{PathId, PathKind, cause::Protocol},
 };

@@ -1,7 +1,7 @@
 //! Managers that die and come back.
 
 use overlay_core::{
-    cluster::control::member::ProposeRefused,
+    control::member::ProposeRefused,
     replicated::{command::CommandOutcome, state::LogState},
 };
 use tokio::time::{Instant, timeout};

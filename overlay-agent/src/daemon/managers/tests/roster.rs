@@ -3,13 +3,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay_core::{
-    cluster::{
-        control::{
-            member::ProposeRefused,
-            raft::{Body, RaftRequest},
-        },
-        identity::Role,
-        roster::RosterRefusal,
+    cluster::{identity::Role, roster::RosterRefusal},
+    control::{
+        member::ProposeRefused,
+        raft::{Body, RaftRequest},
     },
     key::epochs::Phase,
     replicated::{command::Command, refusal::CommandRefusal, state::LogState},
@@ -164,7 +161,7 @@ async fn a_worker_is_refused_on_the_raft_service() {
     let refused = match world.nodes[&2].client.connect_manager(at, node(1)).await {
         Ok(mut connection) => {
             let index = PeerIndex::new(2).expect("an index");
-            let head = overlay_core::cluster::control::raft::Head {
+            let head = overlay_core::control::raft::Head {
                 log: None,
                 from: index,
                 to: PeerIndex::new(1).expect("an index"),
@@ -200,7 +197,7 @@ async fn a_worker_is_refused_on_the_raft_service() {
     let refused = match client.connect_manager(at, node(1)).await {
         Ok(mut connection) => {
             let index = PeerIndex::new(2).expect("an index");
-            let head = overlay_core::cluster::control::raft::Head {
+            let head = overlay_core::control::raft::Head {
                 log: None,
                 from: index,
                 to: PeerIndex::new(1).expect("an index"),

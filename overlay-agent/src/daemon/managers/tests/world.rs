@@ -14,10 +14,6 @@ use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::{
-        control::{
-            member::ProposeRefused,
-            raft::{RaftRefused, RaftRequest, RaftResponse},
-        },
         gossip::anti_entropy::SyncError,
         id::{ClusterId, EpochName, Generation, NodeId},
         identity::{
@@ -34,6 +30,10 @@ use overlay_core::{
         member::{Contact, RosterKey},
         names::{NodeName, SoftwareVersion},
         roster::Applicant,
+    },
+    control::{
+        member::ProposeRefused,
+        raft::{RaftRefused, RaftRequest, RaftResponse},
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},

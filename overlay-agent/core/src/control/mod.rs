@@ -13,7 +13,8 @@
 //! [`handler`] decides on a request: from the request, its sender and the state of the managers'
 //! log it derives an answer, a command for the log, or a task for the caller. It checks the log on
 //! every request, because the roster that a TLS handshake used may be an hour old. [`permission`]
-//! says who may propose which command. [`new_cluster`] makes the first entry of the log.
+//! says who may propose which command. [`prepare`] runs the checks of the features on the leader,
+//! before a command is appended. [`new_cluster`] makes the first entry of the log.
 
 pub mod handler;
 pub mod join;
@@ -22,6 +23,7 @@ pub mod message;
 mod nested;
 pub mod new_cluster;
 pub mod permission;
+pub mod prepare;
 pub mod raft;
 pub mod renew;
 pub mod secrets;

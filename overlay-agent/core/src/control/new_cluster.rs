@@ -107,12 +107,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::{
-            control::{
-                handler::Handler,
-                join::{Join, JoinError, Joiner},
-            },
-            identity::{certificate, revocation, trust::TrustBundle},
+        cluster::identity::{certificate, revocation, trust::TrustBundle},
+        control::{
+            handler::Handler,
+            join::{Join, JoinError, Joiner},
         },
         replicated::{
             command::Command,

@@ -265,12 +265,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::{
-            control::{
-                message::{self, MessageError},
-                samples::{CLUSTER, World, node},
-            },
-            id::{EpochName, Generation},
+        cluster::id::{EpochName, Generation},
+        control::{
+            message::{self, MessageError},
+            samples::{CLUSTER, World, node},
         },
         replicated::{command::Command, samples::tokens},
     };

@@ -8,14 +8,14 @@ macro_rules! nested {
                 Deserialize as _, Deserializer, Serialize as _, Serializer, de::Error as _,
             };
 
-            pub(in crate::cluster::control) fn serialize<S: Serializer>(
+            pub(in crate::control) fn serialize<S: Serializer>(
                 value: &$type,
                 serializer: S,
             ) -> Result<S::Ok, S::Error> {
                 value.to_bytes().serialize(serializer)
             }
 
-            pub(in crate::cluster::control) fn deserialize<'de, D: Deserializer<'de>>(
+            pub(in crate::control) fn deserialize<'de, D: Deserializer<'de>>(
                 deserializer: D,
             ) -> Result<$type, D::Error> {
                 let bytes = Vec::<u8>::deserialize(deserializer)?;
