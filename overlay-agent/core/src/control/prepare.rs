@@ -13,7 +13,6 @@ use crate::{
     cluster::{
         id::NodeId,
         member::{Availability, Contact, Role},
-        rows::log::{self as rows, RowRefusal},
     },
     endpoint::owned,
     network::{
@@ -23,6 +22,7 @@ use crate::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
+        row_error::{RowRefusal, check_releases},
         state::Cluster,
     },
     service,
@@ -87,7 +87,7 @@ pub fn prepare(log: &Cluster, command: Command, heard: &Heard) -> Result<Prepare
         Command::WriteRows(write) => {
             let members = log.roster().iter().map(|(_, member)| member);
             let members = members.filter(|member| member.is_present());
-            rows::check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
+            check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
             owned::check(log, &write)?;
             service::decide::check(log, &write).map_err(RowRefusal::from)?;
             vec![Command::WriteRows(write)]

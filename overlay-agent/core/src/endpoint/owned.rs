@@ -12,18 +12,18 @@ use crate::{
         id::NodeId,
         rows::{
             Facts, Fields, Readers, RowKey, Subject,
-            log::{self, RowRefusal, RowWrite, Rows},
+            log::{self, RowWrite, Rows},
         },
     },
     dataplane::desired::LocalEndpoint,
-    diagnostic::REMEDY,
     endpoint::attach::is_label,
     network::networks::ClusterNetwork,
-    replicated::{state::Cluster, view::ClusterView},
+    replicated::{
+        row_error::{MAX_OWNED, OwnedRefusal, RowRefusal},
+        state::Cluster,
+        view::ClusterView,
+    },
 };
-
-/// Most subnets behind the endpoints of one node.
-pub const MAX_OWNED: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
@@ -41,29 +41,6 @@ struct OwnedFacts {
 
 impl Facts for OwnedFacts {
     const KIND: &'static str = "owned subnet";
-}
-
-/// Why an endpoint cannot own a subnet.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum OwnedRefusal {
-    #[error("subnet {0} has host bits set{REMEDY}did you mean {meant}?", meant = .0.trunc())]
-    HostBits(IpNet),
-    #[error(
-        "subnet {0} contains special-purpose addresses, such as loopback or \
-         multicast{REMEDY}specify a smaller subnet"
-    )]
-    Special(IpNet),
-    #[error("subnet {subnet} overlaps {other} of {owner}{REMEDY}choose another subnet")]
-    Taken {
-        subnet: IpNet,
-        other: IpNet,
-        owner: String,
-    },
-    #[error(
-        "the endpoints of a node can own at most {MAX_OWNED} subnets{REMEDY}merge them into \
-         larger subnets"
-    )]
-    TooMany,
 }
 
 /// What is wrong with a subnet whoever else owns one. In a container of two networks, the route to it would draw

@@ -14,13 +14,14 @@ use crate::{
         },
         id::NodeId,
         names::Labels,
-        rows::{self, NodeRow, Subject},
+        rows::{NodeRow, Subject},
     },
     dataplane::desired::LocalEndpoint,
     endpoint::{
         aliases::{ALIASES, Alias, is_name},
         row::EndpointFacts,
     },
+    replicated::view::held_back_by,
     time::Instant,
 };
 
@@ -170,9 +171,7 @@ impl Member {
     /// Tells the facts of all endpoints in the other way when the first member of an earlier release has joined, or the last
     /// one was updated.
     pub(super) fn follow_releases(&mut self, now: Instant) {
-        let held_back = rows::held_back_by(self.view.peers.values())
-            .next()
-            .is_some();
+        let held_back = held_back_by(self.view.peers.values()).next().is_some();
         if held_back == self.rows_held_back {
             return;
         }

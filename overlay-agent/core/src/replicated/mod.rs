@@ -32,6 +32,7 @@ mod former_managers;
 pub mod issue;
 pub mod recovery;
 pub mod refusal;
+pub mod row_error;
 pub mod snapshot;
 pub mod state;
 pub mod view;

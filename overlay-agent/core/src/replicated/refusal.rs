@@ -8,7 +8,6 @@ use crate::{
         log::{authorities::AuthorityRefusal, settings::SettingsError, tokens::TokenRefusal},
         names::{NetworkName, NodeName},
         roster::RosterRefusal,
-        rows::log::RowRefusal,
     },
     diagnostic::REMEDY,
     key::epochs::EpochRefusal,
@@ -16,6 +15,7 @@ use crate::{
         blocks::BlockRefusal,
         networks::{AttachRefusal, NetworkRefusal},
     },
+    replicated::row_error::RowRefusal,
     time::Timestamp,
 };
 

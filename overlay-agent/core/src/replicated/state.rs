@@ -10,6 +10,7 @@ use super::{
     changes::{Changes, LogChange},
     command::{Command, CommandOutcome, Genesis},
     refusal::CommandRefusal,
+    row_error::RowRefusal,
 };
 use crate::{
     address::family::Family,
@@ -370,7 +371,8 @@ impl Cluster {
 
             Command::WriteRows(write) => {
                 let exists = has(&self.roster, &self.networks);
-                for (key, told) in rows::write(&mut self.rows, self.revision + 1, write, exists)? {
+                let written = rows::write(&mut self.rows, self.revision + 1, write, exists);
+                for (key, told) in written.map_err(RowRefusal::from)? {
                     self.changed(LogChange::Row { key, told });
                 }
                 Ok(CommandOutcome::Done)

@@ -72,6 +72,14 @@ impl ViewPeer {
     }
 }
 
+/// The members that hold rows back.
+pub fn held_back_by<'a>(
+    peers: impl IntoIterator<Item = &'a ViewPeer>,
+) -> impl Iterator<Item = &'a ViewPeer> {
+    let peers = peers.into_iter();
+    peers.filter(|peer| !rows::are_known_to(&peer.contact.software))
+}
+
 /// The epochs without their secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochsView {

@@ -6,67 +6,18 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use overlay_ebpf::abi::{ServiceKey, Vni};
-use serde::{Deserialize, Serialize};
 
 use super::row::{self, ClusterService, ServiceFacts};
 use crate::{
     address::family::Family,
     cluster::{names::quoted, rows::log::RowWrite},
-    diagnostic::REMEDY,
     endpoint::attach::is_label,
     network::networks::ClusterNetwork,
-    replicated::state::Cluster,
-};
-
-/// Most ports of one service.
-pub const MAX_PORTS: usize = 64;
-
-/// Why there is no such service.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum ServiceRefusal {
-    #[error(
-        "`{0}` is not a valid service name{REMEDY}use 1 to 63 letters, digits, `_` and `-`, with \
-         no `-` at either end"
-    )]
-    Name(String),
-    #[error(
-        "service port {0} is specified twice: a service port can forward to only one backend port"
-    )]
-    PortTwice(String),
-    #[error(
-        "the service has {0} ports, but the limit is {MAX_PORTS}{REMEDY}specify no ports to \
-         forward every port to the same port on the backends"
-    )]
-    TooManyPorts(usize),
-    #[error(
-        "{address} is not a valid service address in network {network}{REMEDY}specify at most \
-         one address from each of the network's subnets, other than the first address, the last \
-         address and the gateway"
-    )]
-    NotUsable { address: IpAddr, network: String },
-    #[error("{address} is the address of service {service}{REMEDY}choose another address")]
-    Taken { address: IpAddr, service: String },
-    #[error(
-        "{address} is in address block {block}, which is leased to node {node} for its \
-         endpoints{REMEDY}choose another address, or omit it to have one allocated"
-    )]
-    Leased {
-        address: IpAddr,
-        block: IpNet,
-        node: String,
+    replicated::{
+        row_error::{MAX_PORTS, ServiceRefusal},
+        state::Cluster,
     },
-    #[error(
-        "no address in {0} is free for a service, because nodes have leased all of \
-         them{REMEDY}detach endpoints, or create a larger network"
-    )]
-    Exhausted(IpNet),
-    #[error(
-        "the cluster's services would exceed the combined limit of {} addresses and \
-         ports{REMEDY}remove services or ports",
-        ServiceKey::MOST
-    )]
-    Full,
-}
+};
 
 /// The name that a service has if somebody calls it so.
 pub fn name(text: &str) -> Result<String, ServiceRefusal> {

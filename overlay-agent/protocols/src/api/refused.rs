@@ -2,15 +2,14 @@
 
 use overlay_core::{
     address::pool::PoolError,
-    cluster::{log::tokens::TokenRefusal, roster::RosterRefusal, rows::log::RowRefusal},
-    endpoint::{
-        attach::{EndpointError, NoEndpoint, exposed::ExposedError},
-        owned::OwnedRefusal,
-    },
+    cluster::{log::tokens::TokenRefusal, roster::RosterRefusal},
+    endpoint::attach::{EndpointError, NoEndpoint, exposed::ExposedError},
     key::epochs::EpochRefusal,
     network::networks::NetworkRefusal,
-    replicated::refusal::CommandRefusal,
-    service::decide::ServiceRefusal,
+    replicated::{
+        refusal::CommandRefusal,
+        row_error::{OwnedRefusal, RowRefusal, ServiceRefusal},
+    },
 };
 
 use super::{ApiError, Code};

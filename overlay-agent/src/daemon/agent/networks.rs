@@ -14,6 +14,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
+        row_error::check_releases,
         state::Cluster,
     },
     service::row::MADE_WITH,

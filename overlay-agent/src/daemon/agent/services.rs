@@ -3,13 +3,17 @@
 use std::sync::Arc;
 
 use overlay_core::{
-    cluster::rows::log::{RowRefusal, RowWrite, Rows},
+    cluster::rows::log::{RowWrite, Rows},
     control::member::ProposeRefused,
     diagnostic::ProblemCode,
     network::networks::ClusterNetwork,
-    replicated::{command::Command, refusal::CommandRefusal},
+    replicated::{
+        command::Command,
+        refusal::CommandRefusal,
+        row_error::{RowRefusal, ServiceRefusal},
+    },
     service::{
-        decide::{self, ServiceRefusal},
+        decide,
         row::{self, ClusterService, MADE_WITH, ServiceFacts},
     },
 };

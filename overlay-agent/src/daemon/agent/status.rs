@@ -9,12 +9,12 @@ use std::{
 
 use futures_util::{Stream, StreamExt as _, stream};
 use overlay_core::{
-    cluster::{gossip::engine::Counters, id::NodeId, member::Availability, rows},
+    cluster::{gossip::engine::Counters, id::NodeId, member::Availability},
     dataplane::step::address_of,
     diagnostic::ProblemCode,
     key::{epochs::Phase as LogPhase, rotation::status::PeerStatus},
     network::{networks::ClusterNetwork, ways::Ways},
-    replicated::view::ClusterView,
+    replicated::view::{ClusterView, held_back_by},
 };
 use overlay_ebpf::abi::{DropReason, Vni};
 use tokio::sync::broadcast;
@@ -562,7 +562,7 @@ fn nodes(view: &ClusterView, node: &node::RunningStatus) -> Nodes {
         ready: count(&|id| *id == view.node || node.gossip.up.contains(id)),
         down: count(&|id| node.gossip.down.contains(id)),
         drained: count(&|id| view.peers[id].availability == Availability::Drain),
-        outdated: rows::held_back_by(view.peers.values())
+        outdated: held_back_by(view.peers.values())
             .map(|peer| peer.name.to_string())
             .collect(),
     }

@@ -10,9 +10,7 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use overlay_core::{
-    cluster::{id::NodeId, rows},
-    control::handler::Caller,
-    time::Timestamp,
+    cluster::id::NodeId, control::handler::Caller, replicated::view::held_back_by, time::Timestamp,
 };
 use tokio::time::{Instant, timeout_at};
 

@@ -9,16 +9,7 @@ use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use super::{Fields, ManagersFacts, Readers, RowKey, Subject};
-use crate::{
-    cluster::{
-        id::NodeId,
-        names::{NodeName, SoftwareVersion},
-    },
-    diagnostic::REMEDY,
-    endpoint::owned::OwnedRefusal,
-    service::decide::ServiceRefusal,
-    text::visible::is_control,
-};
+use crate::{cluster::id::NodeId, text::visible::is_control};
 
 /// Most rows of a cluster.
 pub const MAX_ROWS: usize = 8192;
@@ -68,40 +59,19 @@ pub fn read<T: ManagersFacts>(rows: &Rows, of: Subject, name: &str) -> T {
     row.map_or_else(T::default, |row| row.fields.read())
 }
 
-/// Why the log refuses a write.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum RowRefusal {
-    #[error(
-        "{0} was changed by another request at the same time{REMEDY}check its current state and \
-         try again"
-    )]
+/// Why [`write()`] rejected a write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RowWriteError {
+    /// The row has another version than the one that the write is based on.
     Changed(Box<RowKey>),
-    /// What the row would belong to does not exist, or ends without the log.
-    #[error("{0} does not exist in the cluster state")]
+    /// The subject of a row is not in the log.
     Subject(Subject),
-    /// A row that the write did not look at, or that has no proper name.
-    #[error("the change to {0:?} is malformed{REMEDY}upgrade the node that requested the change")]
+    /// The write lists no version for the row, or the row's kind or name is invalid.
     Malformed(Box<RowKey>),
-    #[error("{key} is too large: {len} bytes, and the limit is {MAX_FIELDS}{REMEDY}shorten it")]
+    /// The value of the row has `len` bytes, which is more than [`MAX_FIELDS`].
     TooLong { key: Box<RowKey>, len: usize },
-    #[error(
-        "the cluster state has reached its limit of {MAX_ROWS} records{REMEDY}remove objects \
-         that you do not need, such as services"
-    )]
+    /// The write would exceed [`MAX_ROWS`].
     Full,
-    #[error(
-        "this feature needs release {major}.{minor} on all nodes, but an older release runs on \
-         {names}{REMEDY}upgrade every node first"
-    )]
-    HeldBack {
-        major: u32,
-        minor: u32,
-        names: String,
-    },
-    #[error(transparent)]
-    Owned(#[from] OwnedRefusal),
-    #[error(transparent)]
-    Service(#[from] ServiceRefusal),
 }
 
 fn is_proper(name: &CompactString) -> bool {
@@ -115,30 +85,30 @@ pub fn write(
     version: u64,
     write: RowWrite,
     exists: impl Fn(&Subject) -> bool,
-) -> Result<Vec<(RowKey, bool)>, RowRefusal> {
+) -> Result<Vec<(RowKey, bool)>, RowWriteError> {
     for (key, decided_on) in &write.decided_on {
         if rows.get(key).map_or(0, |row| row.version) != *decided_on {
-            return Err(RowRefusal::Changed(Box::new(key.clone())));
+            return Err(RowWriteError::Changed(Box::new(key.clone())));
         }
     }
     for (key, row) in &write.rows {
         if !write.decided_on.contains_key(key) || ![&key.kind, &key.name].into_iter().all(is_proper)
         {
-            return Err(RowRefusal::Malformed(Box::new(key.clone())));
+            return Err(RowWriteError::Malformed(Box::new(key.clone())));
         }
         if row.is_some() && !exists(&key.of) {
-            return Err(RowRefusal::Subject(key.of));
+            return Err(RowWriteError::Subject(key.of));
         }
         let len = row.as_ref().map_or(0, |(_, fields)| fields.len());
         if len > MAX_FIELDS {
             let key = Box::new(key.clone());
-            return Err(RowRefusal::TooLong { key, len });
+            return Err(RowWriteError::TooLong { key, len });
         }
     }
     let added = write.rows.iter();
     let added = added.filter(|(key, row)| row.is_some() && !rows.contains_key(*key));
     if rows.len() + added.count() > MAX_ROWS {
-        return Err(RowRefusal::Full);
+        return Err(RowWriteError::Full);
     }
     let changed = write.rows.into_iter().map(|(key, row)| {
         let after = row.as_ref().map(|(readers, _)| *readers);
@@ -167,24 +137,6 @@ pub fn of(rows: &Rows, of: Subject) -> impl Iterator<Item = (&RowKey, &Row)> {
         name: CompactString::default(),
     };
     rows.range(first..).take_while(move |(key, _)| key.of == of)
-}
-
-/// Refuses what needs rows as long as one of these members runs a release that reads none.
-pub fn check_releases<'a>(
-    members: impl IntoIterator<Item = (&'a NodeName, &'a SoftwareVersion)>,
-) -> Result<(), RowRefusal> {
-    let members = members.into_iter();
-    let old = members.filter(|(_, software)| !super::are_known_to(software));
-    let names: Vec<&str> = old.map(|(name, _)| name.as_str()).collect();
-    let (major, minor) = super::FIRST_RELEASE;
-    match names.is_empty() {
-        true => Ok(()),
-        false => Err(RowRefusal::HeldBack {
-            major,
-            minor,
-            names: names.join(", "),
-        }),
-    }
 }
 
 /// Describes a row that no write makes.
@@ -216,7 +168,7 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
-    use crate::cluster::rows::Facts;
+    use crate::{cluster::rows::Facts, replicated::row_error::RowRefusal};
 
     #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
     #[serde(default)]
@@ -243,7 +195,7 @@ mod tests {
         let changed = first.rows.into_keys().next().expect("a row");
         assert_eq!(
             write(&mut rows, 8, other, |_| true),
-            Err(RowRefusal::Changed(Box::new(changed.clone())))
+            Err(RowWriteError::Changed(Box::new(changed.clone())))
         );
         let again = RowWrite::set(&rows, Subject::Cluster, "", &of("again"));
         let told = Ok(vec![(changed, false)]);
@@ -269,16 +221,20 @@ mod tests {
             refusal
         };
         let refusal = refused(&mut rows, "a", false);
-        assert_eq!(refusal, RowRefusal::Subject(Subject::Cluster));
+        assert_eq!(refusal, RowWriteError::Subject(Subject::Cluster));
         let refusal = refused(&mut rows, "\u{7}", true);
-        assert!(matches!(refusal, RowRefusal::Malformed(_)), "{refusal}");
+        assert!(
+            matches!(refusal, RowWriteError::Malformed(_)),
+            "{refusal:?}"
+        );
         let long = RowWrite::set(&rows, Subject::Cluster, "", &of(&"x".repeat(MAX_FIELDS)));
         let refusal = write(&mut rows, 1, long, |_| true).expect_err("too long");
-        assert!(refusal.to_string().contains("shorten"), "{refusal}");
+        let message = RowRefusal::from(refusal).to_string();
+        assert!(message.contains("shorten"), "{message}");
         for n in 0..MAX_ROWS {
             let change = RowWrite::set(&rows, Subject::Cluster, &n.to_string(), &of(""));
             write(&mut rows, 1, change, |_| true).expect("has room");
         }
-        assert_eq!(refused(&mut rows, "one more", true), RowRefusal::Full);
+        assert_eq!(refused(&mut rows, "one more", true), RowWriteError::Full);
     }
 }

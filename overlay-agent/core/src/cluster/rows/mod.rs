@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
 use super::{id::NodeId, names::SoftwareVersion};
-use crate::replicated::view::ViewPeer;
 
 /// The first release that reads rows, major and minor.
 pub const FIRST_RELEASE: (u32, u32) = (0, 4);
@@ -30,14 +29,6 @@ pub fn are_known_to(software: &SoftwareVersion) -> bool {
     software
         .release()
         .is_some_and(|release| release >= FIRST_RELEASE)
-}
-
-/// The members that hold rows back.
-pub fn held_back_by<'a>(
-    peers: impl IntoIterator<Item = &'a ViewPeer>,
-) -> impl Iterator<Item = &'a ViewPeer> {
-    let peers = peers.into_iter();
-    peers.filter(|peer| !are_known_to(&peer.contact.software))
 }
 
 /// What a row belongs to, and ends with. It never gets another variant: other things are rows of a kind with a name.

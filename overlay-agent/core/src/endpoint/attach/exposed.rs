@@ -9,8 +9,9 @@ use crate::{
         port::{MAX_PORTS, PublishedPort},
     },
     diagnostic::REMEDY,
-    endpoint::owned::{self, MAX_OWNED, OwnedRefusal},
+    endpoint::owned,
     network::{networks::ClusterNetwork, ways::Ways},
+    replicated::row_error::{MAX_OWNED, OwnedRefusal},
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

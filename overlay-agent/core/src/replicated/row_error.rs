@@ -1,0 +1,164 @@
+//! The errors with which managers reject a row write.
+//!
+//! These enums are part of the wire format: a leader sends them to the proposer, which may run
+//! another release. The order of their variants and fields must not change. The features that return
+//! them, [`endpoint::owned`](crate::endpoint::owned) and [`service::decide`](crate::service::decide),
+//! are in a higher layer.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use overlay_ebpf::abi::ServiceKey;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    cluster::{
+        names::{NodeName, SoftwareVersion},
+        rows::{
+            self, RowKey, Subject,
+            log::{MAX_FIELDS, MAX_ROWS, RowWriteError},
+        },
+    },
+    diagnostic::REMEDY,
+};
+
+/// Most subnets behind the endpoints of one node.
+pub const MAX_OWNED: usize = 256;
+/// Most ports of one service.
+pub const MAX_PORTS: usize = 64;
+
+/// Why the log refuses a write.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum RowRefusal {
+    #[error(
+        "{0} was changed by another request at the same time{REMEDY}check its current state and \
+         try again"
+    )]
+    Changed(Box<RowKey>),
+    /// What the row would belong to does not exist, or ends without the log.
+    #[error("{0} does not exist in the cluster state")]
+    Subject(Subject),
+    /// A row that the write did not look at, or that has no proper name.
+    #[error("the change to {0:?} is malformed{REMEDY}upgrade the node that requested the change")]
+    Malformed(Box<RowKey>),
+    #[error("{key} is too large: {len} bytes, and the limit is {MAX_FIELDS}{REMEDY}shorten it")]
+    TooLong { key: Box<RowKey>, len: usize },
+    #[error(
+        "the cluster state has reached its limit of {MAX_ROWS} records{REMEDY}remove objects \
+         that you do not need, such as services"
+    )]
+    Full,
+    #[error(
+        "this feature needs release {major}.{minor} on all nodes, but an older release runs on \
+         {names}{REMEDY}upgrade every node first"
+    )]
+    HeldBack {
+        major: u32,
+        minor: u32,
+        names: String,
+    },
+    #[error(transparent)]
+    Owned(#[from] OwnedRefusal),
+    #[error(transparent)]
+    Service(#[from] ServiceRefusal),
+}
+
+impl From<RowWriteError> for RowRefusal {
+    fn from(error: RowWriteError) -> Self {
+        match error {
+            RowWriteError::Changed(key) => Self::Changed(key),
+            RowWriteError::Subject(subject) => Self::Subject(subject),
+            RowWriteError::Malformed(key) => Self::Malformed(key),
+            RowWriteError::TooLong { key, len } => Self::TooLong { key, len },
+            RowWriteError::Full => Self::Full,
+        }
+    }
+}
+
+/// Why an endpoint cannot own a subnet.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum OwnedRefusal {
+    #[error("subnet {0} has host bits set{REMEDY}did you mean {meant}?", meant = .0.trunc())]
+    HostBits(IpNet),
+    #[error(
+        "subnet {0} contains special-purpose addresses, such as loopback or \
+         multicast{REMEDY}specify a smaller subnet"
+    )]
+    Special(IpNet),
+    #[error("subnet {subnet} overlaps {other} of {owner}{REMEDY}choose another subnet")]
+    Taken {
+        subnet: IpNet,
+        other: IpNet,
+        owner: String,
+    },
+    #[error(
+        "the endpoints of a node can own at most {MAX_OWNED} subnets{REMEDY}merge them into \
+         larger subnets"
+    )]
+    TooMany,
+}
+
+/// Why there is no such service.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum ServiceRefusal {
+    #[error(
+        "`{0}` is not a valid service name{REMEDY}use 1 to 63 letters, digits, `_` and `-`, with \
+         no `-` at either end"
+    )]
+    Name(String),
+    #[error(
+        "service port {0} is specified twice: a service port can forward to only one backend port"
+    )]
+    PortTwice(String),
+    #[error(
+        "the service has {0} ports, but the limit is {MAX_PORTS}{REMEDY}specify no ports to \
+         forward every port to the same port on the backends"
+    )]
+    TooManyPorts(usize),
+    #[error(
+        "{address} is not a valid service address in network {network}{REMEDY}specify at most \
+         one address from each of the network's subnets, other than the first address, the last \
+         address and the gateway"
+    )]
+    NotUsable { address: IpAddr, network: String },
+    #[error("{address} is the address of service {service}{REMEDY}choose another address")]
+    Taken { address: IpAddr, service: String },
+    #[error(
+        "{address} is in address block {block}, which is leased to node {node} for its \
+         endpoints{REMEDY}choose another address, or omit it to have one allocated"
+    )]
+    Leased {
+        address: IpAddr,
+        block: IpNet,
+        node: String,
+    },
+    #[error(
+        "no address in {0} is free for a service, because nodes have leased all of \
+         them{REMEDY}detach endpoints, or create a larger network"
+    )]
+    Exhausted(IpNet),
+    #[error(
+        "the cluster's services would exceed the combined limit of {} addresses and \
+         ports{REMEDY}remove services or ports",
+        ServiceKey::MOST
+    )]
+    Full,
+}
+
+/// Refuses what needs rows as long as one of these members runs a release that reads none.
+pub fn check_releases<'a>(
+    members: impl IntoIterator<Item = (&'a NodeName, &'a SoftwareVersion)>,
+) -> Result<(), RowRefusal> {
+    let members = members.into_iter();
+    let old = members.filter(|(_, software)| !rows::are_known_to(software));
+    let names: Vec<&str> = old.map(|(name, _)| name.as_str()).collect();
+    let (major, minor) = rows::FIRST_RELEASE;
+    match names.is_empty() {
+        true => Ok(()),
+        false => Err(RowRefusal::HeldBack {
+            major,
+            minor,
+            names: names.join(", "),
+        }),
+    }
+}
