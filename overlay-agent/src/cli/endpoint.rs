@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use clap::Subcommand;
 use overlay_core::{
     address::port::PublishedPort,
-    endpoint::attach::is_label,
+    cluster::gossip::record::is_label,
     text::subnet::{self, NoSubnet},
 };
 use overlay_ebpf::abi::MacAddr;

@@ -5,16 +5,14 @@ use std::{net::IpAddr, time::Duration};
 
 use overlay_core::{
     cluster::{id::NodeId, names::Labels},
-    control::{
-        member::AddressRequest,
-        prepare::{Prepared, prepare},
-    },
+    control::prepare::{Prepared, prepare},
     dataplane::desired::NetnsRef,
     endpoint::attach::{
         EndpointError, Request,
         leases::HEARD,
         reservation::{ReservationRequest, Wanted},
     },
+    network::blocks::AddressRequest,
     node::{
         MemberAttachError,
         address_search::{AddressSearch, SearchStep},

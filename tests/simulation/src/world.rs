@@ -20,13 +20,12 @@ use overlay_core::{
         },
         names::{Labels, NetworkName},
     },
-    control::member::AddressRequest,
     key::{
         epochs::{NewEpoch, RotationPolicy},
         rotation::{Acknowledgement, Alarm, Digest, RotationSettings, SlotKey, schedule},
         schedule::EpochSecrets,
     },
-    network::networks::NetworkRequest,
+    network::{blocks::AddressRequest, networks::NetworkRequest},
     node::{Member, MemberAction, MemberSettings, plan::HostSettings},
     replicated::{
         command::{Command, CommandOutcome, Genesis},

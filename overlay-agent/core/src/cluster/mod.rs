@@ -1,5 +1,6 @@
 //! What the nodes of a cluster agree on, and how.
 
+pub mod ephemeral;
 pub mod gossip;
 pub mod id;
 pub mod identity;

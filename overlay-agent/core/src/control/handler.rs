@@ -6,7 +6,7 @@ use ed25519_dalek::VerifyingKey;
 
 use super::{
     join::{Join, JoinRefused, Joined, token_hash},
-    member::{AddressRequest, MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+    member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
     permission::may_propose,
     renew::{RenewRefused, Renewed},
     secrets::SecretsResponse,
@@ -27,6 +27,7 @@ use crate::{
         epochs::EpochRefusal,
         rotation::{Acknowledgement, Digest},
     },
+    network::blocks::AddressRequest,
     replicated::{
         command::Command,
         refusal::CommandRefusal,

@@ -1,9 +1,8 @@
 //! Messages between members. Every node answers acknowledgements, anti-entropy and questions about itself; only
 //! managers answer the rest.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
-use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -14,7 +13,6 @@ use super::{
     secrets::{MAX_EPOCHS, SecretsResponse},
 };
 use crate::{
-    address::family::Family,
     cluster::{
         gossip::anti_entropy,
         id::{ClusterId, EpochName, NodeId},
@@ -25,6 +23,7 @@ use crate::{
         epochs::EpochRefusal,
         rotation::{Acknowledgement, Digest},
     },
+    network::blocks::AddressRequest,
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
@@ -67,15 +66,6 @@ pub enum MemberRequest {
 
 /// The longest question of a [`MemberRequest::Survey`], in bytes.
 pub const MAX_QUESTION: usize = 16 * 1024;
-
-/// An address that a node asks another one for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddressRequest {
-    pub network: Vni,
-    pub family: Family,
-    /// `None` for any.
-    pub address: Option<IpAddr>,
-}
 
 impl Message for MemberRequest {
     const NAME: &'static str = "node request";

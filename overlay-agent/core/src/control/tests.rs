@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::{
     handler::{Accepted, Decision},
     join::{Join, JoinRefused, JoinRequest, JoinResponse},
-    member::{AddressRequest, MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+    member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
     message::{self, Message, MessageError, decode, encode},
     permission::Denied,
     renew::{RenewRefused, RenewRequest, RenewResponse},
@@ -26,6 +26,7 @@ use crate::{
         epochs::Reason,
         rotation::{Acknowledgement, Digest},
     },
+    network::blocks::AddressRequest,
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,

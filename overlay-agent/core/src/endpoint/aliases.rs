@@ -19,8 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use compact_str::CompactString;
 use overlay_ebpf::abi::{MacAddr, Vni};
 
-use super::attach::is_label;
-use crate::cluster::gossip::record::{Addresses, EndpointRecord, MAX_NAME, RecordKey};
+use crate::cluster::gossip::record::{Addresses, EndpointRecord, MAX_NAME, RecordKey, is_label};
 
 /// The network of the records. A cluster that has a network with this number has no further names while a member reads no rows.
 pub const ALIASES: Vni = match Vni::new(Vni::MAX) {

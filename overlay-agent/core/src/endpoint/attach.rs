@@ -22,7 +22,7 @@ use crate::{
         subnet::Subnet,
     },
     cluster::{
-        gossip::record::{MAX_ADDRESSES, MAX_NAME},
+        gossip::record::{MAX_ADDRESSES, MAX_NAME, is_label},
         member::Availability,
         names::Labels,
     },
@@ -454,15 +454,6 @@ impl Endpoints {
             }
         }
     }
-}
-
-/// Whether a record can hold the name: a DNS label that has these characters besides letters and digits.
-pub fn is_label(name: &str, others: &[u8]) -> bool {
-    let inner = |byte: u8| byte.is_ascii_alphanumeric() || others.contains(&byte);
-    (1..=MAX_NAME).contains(&name.len())
-        && name.bytes().all(inner)
-        && !name.starts_with('-')
-        && !name.ends_with('-')
 }
 
 /// A container's name as a DNS label.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     address::{family::overlap, subnet::special_use},
     cluster::{
+        gossip::record::is_label,
         id::NodeId,
         rows::{
             Facts, Fields, Readers, RowKey, Subject,
@@ -16,7 +17,6 @@ use crate::{
         },
     },
     dataplane::desired::LocalEndpoint,
-    endpoint::attach::is_label,
     network::networks::ClusterNetwork,
     replicated::{
         row_error::{MAX_OWNED, OwnedRefusal, RowRefusal},

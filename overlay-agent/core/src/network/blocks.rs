@@ -23,6 +23,15 @@ use crate::{
 };
 pub use choose::size;
 
+/// An address that a node asks another one for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressRequest {
+    pub network: Vni,
+    pub family: Family,
+    /// `None` for any.
+    pub address: Option<IpAddr>,
+}
+
 /// Why a node gets no block.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum BlockRefusal {

@@ -11,8 +11,7 @@ use overlay_ebpf::abi::Vni;
 use crate::{
     address::family::Family,
     cluster::id::NodeId,
-    control::member::AddressRequest,
-    network::blocks::{BlockRefusal, size},
+    network::blocks::{AddressRequest, BlockRefusal, size},
     node::Member,
     replicated::command::Command,
 };

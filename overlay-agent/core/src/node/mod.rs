@@ -34,7 +34,6 @@ use crate::{
         id::{EpochName, Generation, NodeId},
         identity::Role,
     },
-    control::member::AddressRequest,
     dataplane::{
         copy_on_write::CopyOnWrite,
         desired::{self, DataPlane, LocalEndpoint, NetnsRef},
@@ -60,6 +59,7 @@ use crate::{
         },
         schedule::EpochSecrets,
     },
+    network::blocks::AddressRequest,
     replicated::{
         command::Command,
         view::{ClusterView, Update, UpdateError},

@@ -10,8 +10,7 @@ use overlay_ebpf::abi::{ServiceKey, Vni};
 use super::row::{self, ClusterService, ServiceFacts};
 use crate::{
     address::family::Family,
-    cluster::{names::quoted, rows::log::RowWrite},
-    endpoint::attach::is_label,
+    cluster::{gossip::record::is_label, names::quoted, rows::log::RowWrite},
     network::networks::ClusterNetwork,
     replicated::{
         row_error::{MAX_PORTS, ServiceRefusal},

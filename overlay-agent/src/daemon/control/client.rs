@@ -19,7 +19,7 @@ use overlay_core::{
     },
     control::{
         join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
-        member::{AddressRequest, MemberRefused, MemberRequest, MemberResponse},
+        member::{MemberRefused, MemberRequest, MemberResponse},
         renew::{RenewRefused, RenewRequest, RenewResponse, Renewed},
         secrets::SecretsResponseError,
     },
@@ -28,6 +28,7 @@ use overlay_core::{
         rotation::{Acknowledgement, Digest},
         schedule::EpochSecrets,
     },
+    network::blocks::AddressRequest,
     replicated::{
         command::{Command, CommandOutcome},
         view::{Update, Version},

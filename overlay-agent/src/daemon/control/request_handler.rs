@@ -14,11 +14,12 @@ use overlay_core::{
     control::{
         handler::{Caller, Decision, Handler, Issue},
         join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
-        member::{AddressRequest, MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
         raft::{RaftRefused, RaftRequest, RaftResponse},
         renew::{RenewRefused, RenewRequest, RenewResponse, Renewed},
     },
     key::rotation::{Acknowledgement, Digest},
+    network::blocks::AddressRequest,
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,

@@ -9,11 +9,11 @@ use std::{
 
 use overlay_core::{
     cluster::id::NodeId,
-    control::member::AddressRequest,
     endpoint::attach::{
         EndpointError,
         leases::{HEARD, shows},
     },
+    network::blocks::AddressRequest,
     node::{
         Member, MemberAttachError,
         address_search::{AddressSearch, SearchStep},

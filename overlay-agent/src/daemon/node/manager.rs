@@ -24,11 +24,12 @@ use overlay_core::{
     },
     control::{
         handler::Caller,
-        member::{AddressRequest, ProposeRefused},
+        member::ProposeRefused,
         raft::{RaftRefused, RaftRequest, RaftResponse},
     },
     diagnostic::Message,
     key::rotation::{Acknowledgement, Digest},
+    network::blocks::AddressRequest,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::{Cluster, LogState},

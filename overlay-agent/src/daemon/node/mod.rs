@@ -70,8 +70,9 @@ use std::{
 use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::{identity::node_key::NodeKey, member::Contact},
-    control::{handler::Caller, member::AddressRequest},
+    control::handler::Caller,
     diagnostic::Message,
+    network::blocks::AddressRequest,
     replicated::command::Command,
 };
 use tokio::{task::JoinSet, time::timeout};

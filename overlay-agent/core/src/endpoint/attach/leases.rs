@@ -9,8 +9,7 @@ use super::Endpoints;
 use crate::{
     address::family::{Family, bounds},
     cluster::member::Availability,
-    control::member::AddressRequest,
-    network::blocks::size,
+    network::blocks::{AddressRequest, size},
     replicated::{
         command::{Command, CommandOutcome},
         view::ClusterView,

@@ -11,13 +11,11 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use smallvec::SmallVec;
 
-use crate::{
-    cluster::{
-        gossip::envelope::BootNonce,
-        id::{EpochName, Generation, NodeId},
-        rows::NodeRow,
-    },
-    key::schedule::EphemeralRecord,
+use crate::cluster::{
+    ephemeral::EphemeralRecord,
+    gossip::envelope::BootNonce,
+    id::{EpochName, Generation, NodeId},
+    rows::NodeRow,
 };
 
 /// Most addresses in one record.
@@ -308,4 +306,13 @@ fn unicast(address: IpAddr) -> Result<(), Invalid> {
         return Err(Invalid::NotUnicast(address));
     }
     Ok(())
+}
+
+/// Whether a record can hold the name: a DNS label that has these characters besides letters and digits.
+pub fn is_label(name: &str, others: &[u8]) -> bool {
+    let inner = |byte: u8| byte.is_ascii_alphanumeric() || others.contains(&byte);
+    (1..=MAX_NAME).contains(&name.len())
+        && name.bytes().all(inner)
+        && !name.starts_with('-')
+        && !name.ends_with('-')
 }

@@ -17,6 +17,6 @@ mod signed;
 
 pub use body::{
     Addresses, Body, Content, EndpointRecord, Invalid, MAX_ADDRESSES, MAX_NAME, MAX_SOFTWARE,
-    NodeRecord, Record, RecordKey, Version,
+    NodeRecord, Record, RecordKey, Version, is_label,
 };
 pub use signed::{MAX_RECORD, RecordError, Signed, check_once};
