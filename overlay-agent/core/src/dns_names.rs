@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnet::IpNet;
 use overlay_core::{
     cluster::id::NodeId,
-    dataplane::{desired::LocalEndpoint, probes::PathKind},
+    dataplane::{desired::LocalEndpoint, path::PathKind},
     endpoint::{aliases::Alias, claims::AcceptedEndpoints},
     replicated::view::ClusterView,
     service::backends::Services,

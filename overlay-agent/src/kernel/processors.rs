@@ -2,7 +2,10 @@
 
 use std::{fs, time::Duration};
 
-use overlay_core::dataplane::spreading::{ProcessorLoad, Spread, Spreading};
+use overlay_core::dataplane::{
+    spreading::{ProcessorLoad, Spreading},
+    steering_state::Spread,
+};
 use procfs_core::{ExplicitSystemInfo, FromReadSI as _, KernelStats};
 
 use super::{bpf, host::Host};

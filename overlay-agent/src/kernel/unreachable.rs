@@ -6,7 +6,8 @@ use ipnet::IpNet;
 use overlay_core::dataplane::{
     desired::DataPlane,
     objects::{Change, Unreachable, UnreachableState},
-    unreachable::{self, Fallbacks},
+    underlay::Fallbacks,
+    unreachable,
 };
 use rtnetlink::{
     RouteMessageBuilder,

@@ -12,21 +12,21 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use overlay_core::dataplane::{
-    desired::{DataPlane, Keying, LocalEndpoint, NetnsRef},
-    drift::{self, CheckPace, Checked},
-    endpoint_name::host_device_name,
-    key_id::KeyId,
-    objects::{Change, Objects, Program},
-    probes::PathKind,
-    problem::ProblemSubject,
-    reconcile::{self, Kernel, KnownKernel, ReconcileError, Report},
-    spreading::Decision,
-    step::Step,
-    underlay::UnderlayFacts,
-};
 use overlay_core::{
     address::family::Family,
+    dataplane::{
+        desired::{DataPlane, Keying, LocalEndpoint, NetnsRef},
+        drift::{self, CheckPace, Checked},
+        endpoint_name::host_device_name,
+        key_id::KeyId,
+        objects::{Change, Objects, Program},
+        path::PathKind,
+        problem::ProblemSubject,
+        reconcile::{self, Kernel, KnownKernel, ReconcileError, Report},
+        steering_state::Decision,
+        step::Step,
+        underlay::UnderlayFacts,
+    },
     diagnostic::{LABELLED_REMEDY, ProblemCode},
 };
 use overlay_ebpf::abi::PeerIndex;

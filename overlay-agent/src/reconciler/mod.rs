@@ -19,7 +19,7 @@ use std::{
 use overlay_core::{
     dataplane::{
         desired::{DataPlane, LocalEndpoint},
-        probes::PathId,
+        path::PathId,
     },
     diagnostic::Message,
     key::rotation::{AdoptedSa, SlotKey, Transmit, Usage},

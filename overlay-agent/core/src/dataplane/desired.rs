@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{Epoch, Lane, MacAddr, MarkLayout, PeerIndex, Slot, Spi, Vni};
 use serde::{Deserialize, Serialize};
 
-use super::{copy_on_write::CopyOnWrite, probes::PathKind, routing::Routing};
+use super::{copy_on_write::CopyOnWrite, path::PathKind, routing::Routing};
 use crate::address::port::PublishedPort;
 pub use crate::{
     cluster::{gossip::record::Addresses, names::Labels},

@@ -4,11 +4,15 @@
 //! hosts to one processor. To hand packets on costs a fifth of the rate where one processor would do. So that
 //! is tried where one is the bottleneck, and kept as long as more arrives than that one did alone.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use overlay_ebpf::abi::PacketCount;
 
-use super::{desired::XdpMode, underlay::UnderlayFacts};
+use super::{
+    desired::XdpMode,
+    steering_state::{Decision, Spread},
+    underlay::UnderlayFacts,
+};
 
 /// Over less time a rate says little.
 const SHORTEST: Duration = Duration::from_secs(5);
@@ -26,30 +30,6 @@ const PAUSE: Duration = Duration::from_secs(600);
 pub struct ProcessorLoad {
     pub soft_interrupts: Duration,
     pub decrypted: PacketCount,
-}
-
-/// What is wanted of XDP now.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Spread {
-    /// Over how many processors it spreads ESP; 0 leaves that where it arrives.
-    pub processors: u16,
-    /// The last one.
-    pub decision: Option<Decision>,
-}
-
-/// A change of [`Spread`], with its reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
-    /// This processor is the bottleneck.
-    Try { processor: usize },
-    /// The same, where no device may run the program.
-    Unable { processor: usize },
-    /// So much arrives, in percent of before.
-    Keep { percent: u32 },
-    /// The same, and it is too little.
-    GiveUp { percent: u32 },
-    /// What the trial has shown does not hold for the traffic of now.
-    End,
 }
 
 /// The decisions of one host.
@@ -191,37 +171,6 @@ fn bottleneck(rates: &[Rate], bytes: f64) -> Option<usize> {
     let busy = rates[processor].busy;
     let others = rates.iter().map(|rate| rate.busy).sum::<f64>() - busy;
     (busy >= BUSY && others < (rates.len() - 1) as f64 * busy / 2.0).then_some(processor)
-}
-
-impl fmt::Display for Decision {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Try { processor } => write!(
-                f,
-                "CPU {processor} is the bottleneck for received ESP traffic; testing whether it \
-                 helps to spread the traffic across CPUs with XDP"
-            ),
-            Self::Unable { processor } => write!(
-                f,
-                "CPU {processor} is the bottleneck for received ESP traffic, and XDP cannot \
-                 spread the traffic across CPUs on this host: run `overlay doctor` for advice"
-            ),
-            Self::Keep { percent } => write!(
-                f,
-                "XDP keeps spreading received ESP traffic across CPUs: the rate is {percent} % \
-                 of the previous rate"
-            ),
-            Self::GiveUp { percent } => write!(
-                f,
-                "XDP stopped spreading received ESP traffic across CPUs: the rate was {percent} \
-                 % of the previous rate"
-            ),
-            Self::End => f.write_str(
-                "XDP stopped spreading received ESP traffic until a CPU becomes the bottleneck \
-                 again",
-            ),
-        }
-    }
 }
 
 #[cfg(test)]

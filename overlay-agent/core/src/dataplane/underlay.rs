@@ -9,7 +9,10 @@ use std::{
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
-use super::objects::{ChainName, ForeignChain, Neighbour, OwnedTable};
+use super::{
+    objects::{ChainName, ForeignChain, Neighbour, OwnedTable},
+    steering_state::Spread,
+};
 use crate::{
     address::{family::Family, subnet::RouteClash},
     text::visible,
@@ -60,7 +63,7 @@ pub struct UnderlayFacts {
     /// This kernel, or its `nft`, refused the table of [`FlowTable`](super::objects::FlowTable) a short time ago.
     pub refused_flow_table: bool,
     /// Whether XDP is to spread received ESP over processors, and why.
-    pub spread: super::spreading::Spread,
+    pub spread: Spread,
     /// Devices whose drivers take an XDP program, and let it go, without a reset of their link.
     pub hitless_xdp: BTreeSet<String>,
     /// Devices that refused the XDP program, with the reason.
@@ -68,7 +71,7 @@ pub struct UnderlayFacts {
     /// Subnets of local endpoints, and of networks with gateways, that this host reaches elsewhere.
     pub clashes: Vec<RouteClash>,
     /// Destinations that the administrator routes through a gateway, or did so earlier.
-    pub fallbacks: super::unreachable::Fallbacks,
+    pub fallbacks: Fallbacks,
     /// XFRM objects of other software that affect the traffic of the overlay.
     pub conflicts: Vec<Conflict>,
     /// Who else has the UDP port of the underlay; `None` if nobody has.
@@ -105,6 +108,9 @@ impl UnderlayFacts {
         self.layer3.contains(device) || self.unreadable.contains_key(device)
     }
 }
+
+/// The destination of each fallback, mapped to a subnet of the network through whose gateway it was routed.
+pub type Fallbacks = BTreeMap<IpNet, IpNet>;
 
 /// A chain of the host's firewall that drops the egress traffic of a whole subnet.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,12 +11,9 @@ use ipnet::IpNet;
 use super::{
     desired::{DataPlane, LocalEndpoint},
     objects::{Unreachable, UnreachableState},
-    underlay::UnderlayFacts,
+    underlay::{Fallbacks, UnderlayFacts},
 };
 use crate::address::family::overlap;
-
-/// The destination of each fallback, mapped to a subnet of the network through whose gateway it was routed.
-pub type Fallbacks = BTreeMap<IpNet, IpNet>;
 
 /// Whether the routes through gateways can change the fallbacks. If not, the routing table need not be read.
 pub fn depend_on_routes(desired: &DataPlane, stored: &Fallbacks) -> bool {

@@ -37,7 +37,7 @@ use crate::{
     dataplane::{
         copy_on_write::CopyOnWrite,
         desired::{self, DataPlane, LocalEndpoint, NetnsRef},
-        probes::PathKind,
+        path::PathKind,
         routing::{DesiredService, Orchestration},
         validate::Invalid,
     },

@@ -7,7 +7,7 @@ use overlay_ebpf::packet::mtu::MIN_INNER_IPV6;
 use super::PathReport;
 use crate::{
     cluster::log::settings::ClusterSettings,
-    dataplane::probes::PathKind,
+    dataplane::path::PathKind,
     diagnostic::{ProblemCode, Subject},
 };
 

@@ -23,7 +23,7 @@ use overlay_ebpf::{
 
 use self::path::{EARLY, PathRecord, Urgency};
 pub use self::path::{PathReport, SMALL};
-pub use crate::dataplane::probes::{PathId, PathKind};
+pub use crate::dataplane::path::{PathId, PathKind};
 use crate::time::Instant;
 
 /// The time between two calls of [`Prober::advance`].

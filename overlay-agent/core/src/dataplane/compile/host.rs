@@ -152,17 +152,7 @@ fn sysctls(plan: &Plan<'_>, objects: &mut Objects) {
         set(format!("net/ipv6/conf/{REENTRY}/force_forwarding"), "1");
         return;
     }
-    forward_all_ipv6(plan, objects);
-}
-
-/// Before Linux 6.17 no device forwards IPv6 unless all do.
-pub(super) fn forward_all_ipv6(plan: &Plan<'_>, objects: &mut Objects) {
-    let sysctls = &mut objects.sysctls;
-    // A router ignores router advertisements unless told otherwise, and would lose its own routes.
-    for device in &plan.facts.accept_ra {
-        sysctls.insert(format!("net/ipv6/conf/{device}/accept_ra"), "2".into());
-    }
-    sysctls.insert("net/ipv6/conf/all/forwarding".into(), "1".into());
+    routing::forward_all_ipv6(plan, objects);
 }
 
 fn neighbours(plan: &Plan<'_>, objects: &mut Objects) {

@@ -12,7 +12,7 @@ use crate::dataplane::{
     desired::{MapSizes, RemoteEndpoint},
     endpoint_name::host_device_name,
     objects::{EndpointEntry, MapEntries, Objects, PeerEntry},
-    probes::PathKind,
+    path::PathKind,
     step::mapped_bytes,
     validate::Invalid,
 };

@@ -16,7 +16,7 @@ use crate::{
         desired::{DataPlane, DesiredNetwork, LocalEndpoint, NetnsRef, Peer, RemoteEndpoint},
         mtu::{self, MtuError, Path},
         objects::{PacketMark, SharedFirewall},
-        probes::PathKind,
+        path::PathKind,
         problem::{NAME_SLOT, Problem, ProblemSubject},
         underlay::{UnderlayFacts, UnderlayRoute},
     },

@@ -8,7 +8,7 @@ use std::{
 use ipnet::IpNet;
 use overlay_ebpf::abi::{self, MacAddr, Vni};
 
-use super::{host::forward_all_ipv6, plan::Plan};
+use super::plan::Plan;
 use crate::{
     address::family::{self, Family},
     dataplane::{
@@ -102,6 +102,16 @@ fn open_devices(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, u32
         }
     }
     opened
+}
+
+/// Before Linux 6.17 no device forwards IPv6 unless all do.
+pub(super) fn forward_all_ipv6(plan: &Plan<'_>, objects: &mut Objects) {
+    let sysctls = &mut objects.sysctls;
+    // A router ignores router advertisements unless told otherwise, and would lose its own routes.
+    for device in &plan.facts.accept_ra {
+        sysctls.insert(format!("net/ipv6/conf/{device}/accept_ra"), "2".into());
+    }
+    sysctls.insert("net/ipv6/conf/all/forwarding".into(), "1".into());
 }
 
 /// The sysctl by which one device forwards what comes in.

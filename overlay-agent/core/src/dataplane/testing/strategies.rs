@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::{example, index, key, local, network, peer, remote, route, vni};
 use crate::dataplane::{
     desired::{DataPlane, Keying, NetnsRef, Peer},
-    probes::PathKind,
+    path::PathKind,
 };
 
 prop_compose! {

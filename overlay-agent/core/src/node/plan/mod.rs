@@ -30,7 +30,7 @@ use crate::{
             self, DataPlane, DataPlaneSettings, LocalEndpoint, MapSizes, Peer, RemoteEndpoint,
             SecurityAssociation, XdpMode,
         },
-        probes::PathKind,
+        path::PathKind,
     },
     endpoint::{claims::AcceptedEndpoints, gateway::has_network},
     key::rotation::{self, PeerSas},

@@ -1,0 +1,91 @@
+//! Identifies the data paths to a peer, and derives the addresses of their [probe endpoints](super::probes).
+
+use std::net::Ipv4Addr;
+
+use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
+
+use super::endpoint_name::host_device_name;
+
+/// The networks whose packets take the same path to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum PathKind {
+    Plain,
+    Encrypted,
+}
+
+/// A data path: to this peer, for this kind of networks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PathId {
+    pub peer: PeerIndex,
+    pub kind: PathKind,
+}
+
+/// The next hops. They sort before the nodes' addresses, because a route to the next hop must be set
+/// before one over it.
+const NEXT_HOPS: u32 = u32::from_be_bytes([100, 64, 0, 0]);
+/// Bits of a node's index.
+pub(super) const BITS: u32 = 20;
+
+impl PathKind {
+    pub const ALL: [Self; 2] = [Self::Plain, Self::Encrypted];
+
+    pub const fn of(encrypted: bool) -> Self {
+        match encrypted {
+            true => Self::Encrypted,
+            false => Self::Plain,
+        }
+    }
+
+    pub const fn vni(self) -> Vni {
+        match self {
+            Self::Plain => Vni::PLAIN_PROBES,
+            Self::Encrypted => Vni::ENCRYPTED_PROBES,
+        }
+    }
+
+    /// 1 or 2.
+    const fn number(self) -> u32 {
+        self as u32 + 1
+    }
+
+    /// The addresses of all nodes: 100.80.0.0/12 or 100.96.0.0/12. They are seen nowhere but in the
+    /// namespaces of the probes.
+    pub(super) const fn subnet(self) -> u32 {
+        NEXT_HOPS + (self.number() << BITS)
+    }
+
+    pub const fn address(self, node: PeerIndex) -> Ipv4Addr {
+        Ipv4Addr::from_bits(self.subnet() + node.get())
+    }
+
+    pub const fn mac(self, node: PeerIndex) -> MacAddr {
+        MacAddr::from_ipv4(self.address(node).octets())
+    }
+
+    pub(super) const fn next_hop(self) -> (MacAddr, Ipv4Addr) {
+        let address = Ipv4Addr::from_bits(NEXT_HOPS + self.number());
+        (MacAddr::from_ipv4(address.octets()), address)
+    }
+
+    /// The host-side device of a node's own endpoint.
+    pub fn device(self, own: PeerIndex) -> String {
+        host_device_name(self.vni(), self.mac(own))
+    }
+}
+
+impl PathId {
+    /// The address of the peer's endpoint.
+    pub const fn address(self) -> Ipv4Addr {
+        self.kind.address(self.peer)
+    }
+
+    /// The path to the endpoint with this address.
+    pub fn to(address: Ipv4Addr) -> Option<Self> {
+        let (subnet, index) = (address.to_bits() >> BITS, address.to_bits() % (1 << BITS));
+        let mut kinds = PathKind::ALL.into_iter();
+        Some(Self {
+            kind: kinds.find(|kind| kind.subnet() >> BITS == subnet)?,
+            peer: PeerIndex::new(index).ok()?,
+        })
+    }
+}
