@@ -1,0 +1,180 @@
+//! Passes datagrams and anti-entropy messages to the gossip engine, and handles its actions.
+
+use std::net::SocketAddr;
+
+use rand::CryptoRng;
+
+use super::{Member, MemberAction};
+use crate::{
+    cluster::{
+        gossip::{
+            self,
+            anti_entropy::SyncError,
+            engine::{PublishError, Sync},
+            envelope::BootNonce,
+            record::{Body, NodeRecord, RecordKey},
+        },
+        id::NodeId,
+        identity::Role,
+    },
+    time::Instant,
+};
+
+impl Member {
+    /// Publishes the node's own record. Gossip then treats the records of this start as complete,
+    /// so the endpoints of an earlier agent must have been adopted before.
+    pub fn announce(&mut self, now: Instant, rng: &mut impl CryptoRng) -> Result<(), PublishError> {
+        self.publish_node(now)?;
+        self.gossip.complete(now);
+        self.follow(now, rng);
+        Ok(())
+    }
+
+    pub(super) fn publish_node(&mut self, now: Instant) -> Result<(), PublishError> {
+        let Some(own) = self.view.peers.get(&self.view.node) else {
+            return Ok(());
+        };
+        let body = Body::Node(NodeRecord {
+            vteps: own.contact.vteps.iter().collect(),
+            control: own.contact.control,
+            software: own.contact.software.to_string(),
+            // Gossip replaces the boot nonce.
+            boot: BootNonce::from_bytes([0; 16]),
+        });
+        let actions = self.gossip.publish(now, body)?;
+        self.gossiped(actions, now);
+        Ok(())
+    }
+
+    /// Announces to other members that this agent stops. The kernel keeps its objects.
+    pub fn leave(&mut self, now: Instant) {
+        let actions = self.gossip.leave(now);
+        self.gossiped(actions, now);
+    }
+
+    /// Takes a datagram from the network.
+    pub fn datagram(
+        &mut self,
+        from: SocketAddr,
+        bytes: &[u8],
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        let actions = self.gossip.handle_datagram(now, from, bytes);
+        self.gossiped(actions, now);
+        self.settle(now, rng);
+    }
+
+    /// Begins an anti-entropy exchange with a member. It returns the exchange, which
+    /// [`Self::continue_sync`] takes together with the peer's answer, and the first message.
+    pub fn start_sync(&mut self, peer: NodeId) -> (Sync, Vec<u8>) {
+        self.gossip.start_sync(peer)
+    }
+
+    /// Takes the peer's answer and returns the next message, or `None` when the exchange is
+    /// complete.
+    pub fn continue_sync(
+        &mut self,
+        sync: &mut Sync,
+        answer: &[u8],
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<Option<Vec<u8>>, SyncError> {
+        let (next, actions) = self.gossip.continue_sync(now, sync, answer)?;
+        self.gossiped(actions, now);
+        self.settle(now, rng);
+        Ok(next)
+    }
+
+    /// Answers a member's message of anti-entropy.
+    pub fn answer_sync(
+        &mut self,
+        peer: NodeId,
+        message: &[u8],
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<Vec<u8>, SyncError> {
+        let (answer, actions) = self.gossip.answer_sync(now, peer, message)?;
+        self.gossiped(actions, now);
+        self.settle(now, rng);
+        Ok(answer)
+    }
+
+    /// Ends an exchange. `sync` is `None` if the exchange failed.
+    pub fn end_sync(
+        &mut self,
+        peer: NodeId,
+        sync: Option<Sync>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        if sync.is_some() && !self.informed {
+            self.informed = true;
+            self.judge_soon(now);
+        }
+        let actions = self.gossip.end_sync(now, peer, sync);
+        self.gossiped(actions, now);
+        self.settle(now, rng);
+    }
+
+    pub(super) fn gossiped(&mut self, actions: Vec<gossip::engine::GossipAction>, now: Instant) {
+        use gossip::engine::GossipAction;
+        for action in actions {
+            match action {
+                GossipAction::Send { to, bytes } => {
+                    self.actions.push(MemberAction::Send { to, bytes })
+                }
+                GossipAction::RecordChanged { owner, key } => self.record_changed(owner, key, now),
+                // Only the status output needs this, and it asks gossip directly.
+                GossipAction::MemberHint { .. } => {}
+                GossipAction::EpochHint { .. } => self.actions.push(MemberAction::PullView),
+                GossipAction::RequestSync { peer } => {
+                    if let Some(address) = self.address(&peer) {
+                        self.actions.push(MemberAction::Sync { peer, address });
+                    }
+                }
+                GossipAction::GenerationRaised { generation } => {
+                    self.actions.push(MemberAction::KeepGeneration(generation));
+                }
+            }
+        }
+    }
+
+    fn record_changed(&mut self, owner: NodeId, key: RecordKey, now: Instant) {
+        match key {
+            // Changes of this node's own endpoints are handled where they are made.
+            RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
+            RecordKey::Endpoint { .. } | RecordKey::Row(_) => self.judge_soon(now),
+            RecordKey::Ephemeral { .. } => {
+                if let Some(Body::Ephemeral(record)) = self.gossip.store().get(owner, &key) {
+                    // The rotation refuses the record of a node that shares no encrypted network
+                    // with this one. [`Self::pair`] passes it again if that changes.
+                    let _unpaired = self.rotation.record(owner, &record, now);
+                }
+            }
+            // A manager has moved, and the view may come from there alone.
+            RecordKey::Node
+                if self
+                    .managers_elsewhere()
+                    .any(|(manager, _)| manager == owner) =>
+            {
+                self.actions.push(MemberAction::PullView);
+            }
+            RecordKey::Node | RecordKey::Floor => {}
+        }
+    }
+
+    /// Managers that are not where the view says, by their own records.
+    pub fn managers_elsewhere(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
+        let managers = self.view.peers.iter();
+        let managers = managers.filter(|(_, peer)| peer.role == Role::Manager);
+        managers.filter_map(|(node, peer)| {
+            let control = self.gossip.store().node(*node)?.1.control;
+            (control != peer.contact.control).then_some((*node, control))
+        })
+    }
+
+    fn address(&self, node: &NodeId) -> Option<SocketAddr> {
+        Some(self.view.peers.get(node)?.contact.control)
+    }
+}

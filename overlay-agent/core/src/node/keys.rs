@@ -1,0 +1,181 @@
+//! Connects the key rotation to the cluster view, gossip and the SAs in the kernel.
+
+use std::{collections::BTreeSet, net::SocketAddr};
+
+use overlay_ebpf::abi::PeerIndex;
+use rand::CryptoRng;
+
+use super::{Member, MemberAction, plan::epochs};
+use crate::{
+    cluster::{
+        gossip::record::{Body, RecordKey},
+        id::{EpochName, NodeId},
+    },
+    key::{
+        rotation::{self, Acknowledgement, RotationError, SlotKey, Usage},
+        sas::HeldSa,
+        schedule::EpochSecrets,
+    },
+    time::Instant,
+};
+
+impl Member {
+    /// Takes the secrets of an epoch that a manager returned.
+    pub fn secrets(
+        &mut self,
+        name: EpochName,
+        secrets: EpochSecrets,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<(), RotationError> {
+        let gossip = secrets.gossip.clone();
+        self.rotation.secrets(name, secrets, now, rng)?;
+        if self.view.epochs.kept.contains(&name) {
+            self.secrets.insert(name, gossip);
+        }
+        self.follow_epochs();
+        self.settle(now, rng);
+        Ok(())
+    }
+
+    /// Takes an acknowledgement that a peer sent over its own connection.
+    pub fn acknowledged(
+        &mut self,
+        peer: NodeId,
+        message: &Acknowledgement,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<(), RotationError> {
+        self.rotation.acknowledgement(peer, message, now)?;
+        self.settle(now, rng);
+        Ok(())
+    }
+
+    /// Takes the SAs that the kernel holds after an attempt.
+    pub fn applied(
+        &mut self,
+        attempt: u64,
+        held: &BTreeSet<HeldSa>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        for (peer, slot, event) in self.sas.found(attempt, held) {
+            self.rotation.kernel(peer, slot, event, now);
+        }
+        self.settle(now, rng);
+    }
+
+    /// Takes the kernel's counters for the SAs of a slot.
+    pub fn usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: Usage) {
+        self.rotation.usage(peer, slot, usage);
+    }
+
+    /// Makes gossip use the secrets of the view's epochs.
+    pub(super) fn follow_epochs(&mut self) {
+        let kept: BTreeSet<_> = self.view.epochs.kept.iter().copied().collect();
+        let ended: Vec<_> = self
+            .secrets
+            .keys()
+            .filter(|name| !kept.contains(name))
+            .copied()
+            .collect();
+        for name in ended {
+            self.secrets.remove(&name);
+            self.gossip.retire_epoch(name);
+        }
+        for (name, secret) in &self.secrets {
+            if *name == self.view.epochs.current {
+                self.gossip.activate_epoch(*name, secret);
+            } else {
+                self.gossip.accept_epoch(*name, secret);
+            }
+        }
+    }
+
+    /// Passes the nodes that share an encrypted network with this one to the rotation.
+    pub(super) fn pair(&mut self, now: Instant, rng: &mut impl CryptoRng) {
+        self.revision += 1;
+        let view = epochs::log_view(&self.view, self.revision, &self.reached);
+        self.rotation.log(&view, now, rng);
+        self.withdraw_keys(now);
+        let paired: BTreeSet<_> = view.peers.keys().copied().collect();
+        for (index, member) in &view.peers {
+            if self.paired.contains(index) {
+                continue;
+            }
+            for signed in self.gossip.store().of(member.node) {
+                if let Some(Body::Ephemeral(record)) = signed.record().content.body() {
+                    let _known = self.rotation.record(member.node, record, now);
+                }
+            }
+        }
+        self.paired = paired;
+    }
+
+    /// Executes the actions of the rotation, or passes them on to the caller.
+    pub(super) fn rotate(&mut self, now: Instant) {
+        while let Some(action) = self.rotation.next_action() {
+            match action {
+                rotation::RotationAction::Alarm(alarm) => {
+                    self.actions.push(MemberAction::Alarm(alarm))
+                }
+                rotation::RotationAction::Pull(name) => {
+                    self.actions.push(MemberAction::PullSecrets(name))
+                }
+                rotation::RotationAction::Publish(record) => {
+                    // An error is ignored: a node that was removed is in no roster, so the others
+                    // would refuse its record too.
+                    if let Ok(actions) = self.gossip.publish(now, Body::Ephemeral(record)) {
+                        self.gossiped(actions, now);
+                    }
+                }
+                rotation::RotationAction::Apply { peer, sas } => {
+                    self.sas.want(peer, sas);
+                    self.plan_changed = true;
+                }
+                rotation::RotationAction::Send { peer, message } => {
+                    if let Some((peer, address)) = self.peer(peer) {
+                        self.actions.push(MemberAction::Acknowledge {
+                            peer,
+                            address,
+                            message,
+                        });
+                    }
+                }
+                rotation::RotationAction::Digest(digest) => {
+                    self.actions.push(MemberAction::Report(digest))
+                }
+            }
+        }
+    }
+
+    /// Withdraws this node's ephemeral keys of epochs that have ended.
+    fn withdraw_keys(&mut self, now: Instant) {
+        let live: BTreeSet<_> = self.rotation.records().map(|record| record.epoch).collect();
+        let ended: Vec<_> = self
+            .gossip
+            .store()
+            .of(self.view.node)
+            .filter_map(|signed| match signed.record().content.body() {
+                Some(Body::Ephemeral(record)) if !live.contains(&record.epoch) => {
+                    Some(record.epoch)
+                }
+                _ => None,
+            })
+            .collect();
+        for epoch in ended {
+            if let Ok(actions) = self.gossip.withdraw(now, RecordKey::Ephemeral { epoch }) {
+                self.gossiped(actions, now);
+            }
+        }
+    }
+
+    fn peer(&self, index: PeerIndex) -> Option<(NodeId, SocketAddr)> {
+        let (id, peer) = self
+            .view
+            .peers
+            .iter()
+            .find(|(_, peer)| peer.index == index)?;
+        Some((*id, peer.contact.control))
+    }
+}

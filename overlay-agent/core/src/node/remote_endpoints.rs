@@ -1,0 +1,110 @@
+//! Decides when to validate the endpoints that other nodes publish, and validates them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{Member, facts};
+use crate::{
+    cluster::gossip::record::{Body, RecordKey},
+    endpoint::{
+        aliases::Alias,
+        claims::{self, AcceptedEndpoints, RejectedEndpoint},
+        row::EndpointFacts,
+    },
+    time::Instant,
+};
+
+/// Time from the first changed endpoint record of another node to the check of all such records,
+/// because changes come in bursts.
+const GATHER: Duration = Duration::from_millis(20);
+/// Each accepted endpoint extends that time by this much, because the check takes longer the more
+/// endpoints there are.
+const GATHER_EACH: Duration = Duration::from_micros(2);
+
+impl Member {
+    /// Whether [`Self::accepted_endpoints`] has what the other nodes had told when this one started.
+    pub fn is_informed(&self) -> bool {
+        (self.informed && !self.claims_changed) || self.view.peers.len() == 1
+    }
+
+    pub const fn accepted_endpoints(&self) -> &AcceptedEndpoints {
+        &self.accepted
+    }
+
+    /// The endpoints of other nodes that have not been accepted for a while.
+    pub fn rejected(&self) -> impl Iterator<Item = &RejectedEndpoint> {
+        self.doubts.told()
+    }
+
+    pub(super) fn judge_at_once(&mut self) {
+        self.claims_changed = true;
+        self.claims_due = None;
+    }
+
+    /// Delays the next check of other nodes' endpoints, because changes come in bursts and a check
+    /// takes longer the more endpoints there are.
+    pub(super) fn judge_soon(&mut self, now: Instant) {
+        if !self.claims_changed {
+            self.claims_changed = true;
+            let known = u32::try_from(self.accepted.len()).unwrap_or(u32::MAX);
+            self.claims_due = Some(now + GATHER + GATHER_EACH * known);
+        }
+    }
+
+    /// Checks the endpoints of other nodes.
+    pub(super) fn judge(&mut self, now: Instant) {
+        let own = self.endpoints.iter().map(|of| (of.vni, of.mac)).collect();
+        let me = self.view.node;
+        let store = self.gossip.store();
+        let remembered = self.remembered.iter().flat_map(|(endpoints, _)| endpoints);
+        let remembered = remembered.filter(|(owner, endpoint)| {
+            let (vni, mac) = (endpoint.vni, endpoint.mac);
+            let known = self.informed && store.get(*owner, &RecordKey::Node).is_some();
+            !known
+                && store
+                    .get(*owner, &RecordKey::Endpoint { vni, mac })
+                    .is_none()
+        });
+        let mut aliases = Vec::new();
+        let mut rows = Vec::new();
+        let told = store
+            .bodies()
+            .filter_map(|(owner, body)| match body {
+                Body::Row(row) if owner != me => {
+                    rows.push((owner, row));
+                    None
+                }
+                Body::Endpoint(endpoint) if owner != me => {
+                    aliases.extend(Alias::of(&endpoint).map(|alias| (owner, alias)));
+                    Some((owner, endpoint))
+                }
+                _ => None,
+            })
+            .chain(remembered.cloned());
+        let (accepted, rejected) = claims::judge(&self.view, &self.accepted, &own, told);
+        let mut for_services: BTreeMap<_, EndpointFacts> = BTreeMap::new();
+        for (owner, row) in rows {
+            let Some((vni, mac, told)) = facts::facts_of(&row) else {
+                continue;
+            };
+            if let Some(endpoint) = accepted.get(&owner, (vni, mac)) {
+                aliases.extend(facts::aliases_of(endpoint, &told).map(|alias| (owner, alias)));
+            }
+            if self.services.has_network(vni) {
+                let known = for_services.entry((owner, vni, mac)).or_default();
+                *known = std::mem::take(known).and(told);
+            }
+        }
+        // A node names its own endpoints alone.
+        aliases.retain(|(owner, alias)| {
+            let mut addresses = alias.addresses.iter();
+            addresses.all(|address| self.view.leased(owner, alias.vni, *address))
+        });
+        // While members are updated, a name may be told in both ways.
+        aliases.sort_unstable();
+        aliases.dedup();
+        self.others_aliases = aliases;
+        self.accepted = accepted;
+        self.doubts.set(rejected, now);
+        self.choose_others_backends(&for_services);
+    }
+}

@@ -1,0 +1,67 @@
+//! Applies changes of the cluster view to gossip, the endpoints and the services.
+
+use rand::CryptoRng;
+
+use super::{Member, plan, roster};
+use crate::{
+    replicated::view::{Update, UpdateError},
+    time::Instant,
+};
+
+impl Member {
+    /// Takes the changes of the view that a manager returned.
+    pub fn update(
+        &mut self,
+        update: Update,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) -> Result<(), UpdateError> {
+        let of_members = update.tells_of_members();
+        let of_leases = update.tells_of_leases();
+        let of_rows = update.tells_of_rows();
+        self.view.take(update)?;
+        if of_members {
+            self.follow_members(now);
+        } else if of_leases {
+            self.endpoints.follow(&self.view, now);
+            self.judge_soon(now);
+        }
+        if of_rows && self.services.follow(&self.view) {
+            self.judge_at_once();
+        }
+        self.follow_epochs();
+        self.pairs_changed = true;
+        self.settle(now, rng);
+        Ok(())
+    }
+
+    /// Closes all networks of this node, because the managers report that it is not a member any
+    /// more.
+    pub fn removed(&mut self, now: Instant, rng: &mut impl CryptoRng) {
+        if self.view.peers.remove(&self.view.node).is_some() {
+            self.follow(now, rng);
+        }
+    }
+
+    /// Updates everything that depends on the view.
+    pub(super) fn follow(&mut self, now: Instant, rng: &mut impl CryptoRng) {
+        self.follow_members(now);
+        self.follow_epochs();
+        self.settle(now, rng);
+    }
+
+    /// Updates what depends on the nodes, networks and leases of the view.
+    pub(super) fn follow_members(&mut self, now: Instant) {
+        let actions = self.gossip.set_roster(now, roster(&self.view));
+        self.gossiped(actions, now);
+        self.endpoints.follow(&self.view, now);
+        if let Some(own) = self.view.peers.get(&self.view.node) {
+            self.own = plan::node(own);
+        }
+        // An error is ignored: a node that was removed is in no roster, so the others would refuse
+        // its record too.
+        let _unpublished = self.publish_node(now);
+        self.follow_releases(now);
+        self.judge_at_once();
+    }
+}
