@@ -120,6 +120,13 @@ pub fn address_of(mapped: &[u8; 16]) -> IpAddr {
     IpAddr::from(*mapped).to_canonical()
 }
 
+/// Converts an address to its form in the service maps.
+pub fn mapped_ip(address: IpAddr) -> abi::Ip {
+    abi::Ip {
+        bytes: mapped_bytes(address),
+    }
+}
+
 /// The 16-byte map field of an address.
 pub fn mapped_bytes(address: IpAddr) -> [u8; 16] {
     match address {

@@ -17,7 +17,7 @@ use crate::{
         objects::MapEntries,
         problem::{Problem, ProblemSubject},
         routing::{DesiredService, Routing},
-        step::mapped_bytes,
+        step::mapped_ip,
     },
     diagnostic::ProblemCode,
 };
@@ -28,38 +28,45 @@ const MOST_BACKENDS: usize = BackendKey::MOST / 2;
 /// the old ones go.
 const MOST_ROUTED: usize = ServiceKey::MOST / 4 * 3;
 
-/// Adds services to maps that have their networks and addresses.
-pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
-    let mut entries = Vec::new();
-    let mut lists: BTreeMap<u64, Vec<Ip>> = BTreeMap::new();
-    let (mut room, mut cut, mut left) = (MOST_BACKENDS, BTreeSet::new(), BTreeSet::new());
-    let own = routing.services.iter().map(|it| (it, false));
-    for (service, is_routed) in own.chain(routing.routed_services().iter().map(|it| (it, true))) {
-        let vni = service.vni.get();
-        let Some(network) = maps.networks.get_mut(&abi::NetworkKey { vni }) else {
-            continue;
-        };
-        network.flags |= NetworkFlags::SERVICES;
-        for &address in &service.addresses {
-            let mut backends = backends(service, address, maps);
-            let fits = backends.len() <= room || lists.contains_key(&name(&backends));
-            if is_routed && (!fits || entries.len() + service.ports.len() > MOST_ROUTED) {
-                left.insert(service.name.as_str());
-                continue;
-            }
-            if !fits {
-                backends.truncate(room);
-                cut.insert(service.name.as_str());
-            }
-            let (list, count) = (name(&backends), backends.len());
-            if lists.insert(list, backends).is_none() {
-                room -= count;
-            }
-            let ports = ports(service).filter(|(_, port, _)| !is_routed || *port != 0);
-            entries.extend(ports.map(|(protocol, port, target_port)| {
+/// The entries of the maps `services` and `backends` while they are being built.
+struct ServiceTables {
+    entries: Vec<(ServiceKey, Service)>,
+    /// The backend lists by their hash. Services with the same backends share a list.
+    lists: BTreeMap<u64, Vec<Ip>>,
+    /// The number of backends that can still be added.
+    room: usize,
+}
+
+impl ServiceTables {
+    const fn new() -> Self {
+        Self {
+            entries: Vec::new(),
+            lists: BTreeMap::new(),
+            room: MOST_BACKENDS,
+        }
+    }
+
+    fn has_room_for(&self, backends: &[Ip]) -> bool {
+        backends.len() <= self.room || self.lists.contains_key(&name(backends))
+    }
+
+    /// Adds one address of a service. There must be [room](Self::has_room_for) for `backends`.
+    fn insert(
+        &mut self,
+        service: &DesiredService,
+        address: IpAddr,
+        backends: Vec<Ip>,
+        ports: impl Iterator<Item = (u8, u16, u16)>,
+    ) {
+        let (list, count) = (name(&backends), backends.len());
+        if self.lists.insert(list, backends).is_none() {
+            self.room -= count;
+        }
+        self.entries
+            .extend(ports.map(|(protocol, port, target_port)| {
                 let key = ServiceKey {
-                    address: ip(address),
-                    vni,
+                    address: mapped_ip(address),
+                    vni: service.vni.get(),
                     port,
                     protocol: protocol.into(),
                 };
@@ -71,10 +78,73 @@ pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Prob
                 };
                 (key, value)
             }));
-        }
     }
-    maps.services = entries.into_iter().collect();
-    let backends = lists.into_iter().flat_map(|(list, backends)| {
+
+    /// Adds the overlay's own services. Returns the names of those whose backend lists were truncated to fit.
+    fn add_overlay_services<'a>(
+        &mut self,
+        services: &'a [DesiredService],
+        maps: &mut MapEntries,
+    ) -> BTreeSet<&'a str> {
+        let mut truncated = BTreeSet::new();
+        for service in services {
+            if !enable_services(service.vni, maps) {
+                continue;
+            }
+            for &address in &service.addresses {
+                let mut backends = backends(service, address, maps);
+                if !self.has_room_for(&backends) {
+                    backends.truncate(self.room);
+                    truncated.insert(service.name.as_str());
+                }
+                self.insert(service, address, backends, ports(service));
+            }
+        }
+        truncated
+    }
+
+    /// Adds ClusterIP services. Returns the names of those that did not fit, which the host's own rules handle.
+    fn add_cluster_ip_services<'a>(
+        &mut self,
+        services: &'a [DesiredService],
+        maps: &mut MapEntries,
+    ) -> BTreeSet<&'a str> {
+        let mut skipped = BTreeSet::new();
+        for service in services {
+            if !enable_services(service.vni, maps) {
+                continue;
+            }
+            for &address in &service.addresses {
+                let backends = backends(service, address, maps);
+                if self.has_room_for(&backends)
+                    && self.entries.len() + service.ports.len() <= MOST_ROUTED
+                {
+                    self.insert(service, address, backends, declared_ports(service));
+                } else {
+                    skipped.insert(service.name.as_str());
+                }
+            }
+        }
+        skipped
+    }
+}
+
+/// Turns on the service lookup in a network. Returns `false` if the maps lack the network.
+fn enable_services(vni: abi::Vni, maps: &mut MapEntries) -> bool {
+    let Some(network) = maps.networks.get_mut(&abi::NetworkKey { vni: vni.get() }) else {
+        return false;
+    };
+    network.flags |= NetworkFlags::SERVICES;
+    true
+}
+
+/// Adds services to maps that have their networks and addresses.
+pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
+    let mut tables = ServiceTables::new();
+    let cut = tables.add_overlay_services(&routing.services, maps);
+    let left = tables.add_cluster_ip_services(routing.routed_services(), maps);
+    maps.services = tables.entries.into_iter().collect();
+    let backends = tables.lists.into_iter().flat_map(|(list, backends)| {
         let keys = (0..).map(move |position| BackendKey { list, position });
         keys.zip(backends)
     });
@@ -121,17 +191,11 @@ fn pairs_of_ticks(seconds: u32) -> u16 {
     u16::try_from(pairs).unwrap_or(u16::MAX)
 }
 
-fn ip(address: IpAddr) -> Ip {
-    Ip {
-        bytes: mapped_bytes(address),
-    }
-}
-
 /// Those in the family of `address` that this node can send to, in the order in which programs search them.
 fn backends(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Vec<Ip> {
     let backends = service.backends.iter().copied();
     let of_family = backends.filter(|backend| backend.is_ipv4() == address.is_ipv4());
-    let mut backends: Vec<_> = of_family.map(ip).collect();
+    let mut backends: Vec<_> = of_family.map(mapped_ip).collect();
     backends.retain(|backend| {
         let (vni, address) = (service.vni.get(), backend.bytes);
         maps.addresses
@@ -154,15 +218,19 @@ fn name(list: &[Ip]) -> u64 {
 
 /// Protocol, port and target of each entry.
 fn ports(service: &DesiredService) -> impl Iterator<Item = (u8, u16, u16)> {
-    let named = service.ports.iter().map(|port| {
+    let each = [TCP, UDP].into_iter().filter(|_| service.ports.is_empty());
+    declared_ports(service).chain(each.chain([ICMP]).map(|protocol| (protocol, 0, 0)))
+}
+
+/// Protocol, port and target port of each port that the service declares.
+fn declared_ports(service: &DesiredService) -> impl Iterator<Item = (u8, u16, u16)> {
+    service.ports.iter().map(|port| {
         let protocol = match port.protocol {
             Protocol::Tcp => TCP,
             Protocol::Udp => UDP,
         };
         (protocol, port.port.get(), port.target.get())
-    });
-    let each = [TCP, UDP].into_iter().filter(|_| service.ports.is_empty());
-    named.chain(each.chain([ICMP]).map(|protocol| (protocol, 0, 0)))
+    })
 }
 
 #[cfg(test)]
@@ -175,7 +243,7 @@ mod tests {
         diff::diff,
         objects::{Change, Objects},
         routing::{Orchestration, Passage},
-        step::Step,
+        step::{Step, mapped_bytes},
         testing::{example, facts},
     };
 
