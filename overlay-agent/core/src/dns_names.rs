@@ -123,6 +123,22 @@ impl Gathered {
         away: bool,
         addresses: impl IntoIterator<Item = IpAddr>,
     ) {
+        self.insert(vni, label, away, false, addresses);
+    }
+
+    /// Gives a name these addresses, whichever endpoints have it.
+    pub fn add_service(&mut self, vni: Vni, label: &str, addresses: &[IpAddr]) {
+        self.insert(vni, label, false, true, addresses.iter().copied());
+    }
+
+    fn insert(
+        &mut self,
+        vni: Vni,
+        label: &str,
+        away: bool,
+        hides: bool,
+        addresses: impl IntoIterator<Item = IpAddr>,
+    ) {
         let Some(network) = self.0.networks.get_mut(&vni) else {
             return;
         };
@@ -139,29 +155,10 @@ impl Gathered {
             start,
             length,
             away,
-            hides: false,
+            hides,
             address,
         };
         network.labels.extend(addresses.into_iter().map(named));
-    }
-
-    /// Gives a name these addresses, whichever endpoints have it.
-    pub fn add_service(&mut self, vni: Vni, label: &str, addresses: &[IpAddr]) {
-        let before = self
-            .0
-            .networks
-            .get(&vni)
-            .map_or(0, |network| network.labels.len());
-        self.add(vni, label, false, addresses.iter().copied());
-        let added = self
-            .0
-            .networks
-            .get_mut(&vni)
-            .map(|network| &mut network.labels[before..]);
-        added
-            .into_iter()
-            .flatten()
-            .for_each(|named| named.hides = true);
     }
 
     pub fn done(mut self) -> Names {
