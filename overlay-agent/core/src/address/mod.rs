@@ -1,7 +1,6 @@
-//! IP addresses, subnets and ports, and the pool from which a node assigns addresses.
+//! IP addresses, subnets and ports: value types that all higher layers share.
 
 pub mod family;
-pub mod pool;
 pub mod port;
 pub mod service_port;
 pub mod subnet;

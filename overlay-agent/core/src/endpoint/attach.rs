@@ -16,11 +16,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use reservation::Reservation;
 
 use crate::{
-    address::{
-        family::Family,
-        pool::{Pool, PoolError},
-        subnet::Subnet,
-    },
+    address::{family::Family, subnet::Subnet},
     cluster::{
         gossip::record::{MAX_ADDRESSES, MAX_NAME, is_label},
         member::Availability,
@@ -31,7 +27,10 @@ use crate::{
         validate::{self, Invalid},
     },
     diagnostic::REMEDY,
-    network::networks::{AttachRefusal, ClusterNetwork},
+    network::{
+        networks::{AttachRefusal, ClusterNetwork},
+        pool::{Pool, PoolError},
+    },
     replicated::{command::Command, view::ClusterView},
     service,
     time::Instant,

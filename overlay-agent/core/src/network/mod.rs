@@ -2,6 +2,7 @@
 
 pub mod blocks;
 pub mod networks;
+pub mod pool;
 pub mod row;
 pub mod rules;
 pub mod vnis;

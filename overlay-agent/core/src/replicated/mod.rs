@@ -17,7 +17,7 @@
 //! | [`rows`](crate::cluster::rows::log) | all that release 0.4 and later ones store |
 //!
 //! A node pulls its [`view`] of this state, without secrets, and assigns addresses from its
-//! [`pool`](crate::address::pool). The proposer of a command has checked who asks for it, and the log checks that it
+//! [`pool`](crate::network::pool). The proposer of a command has checked who asks for it, and the log checks that it
 //! fits. What a command does is the same in every release; what a release decides in its own way,
 //! its leader [`prepare`](crate::control::prepare)s.
 //!

@@ -1,11 +1,10 @@
 //! Refusals of the cluster core, as errors of the API.
 
 use overlay_core::{
-    address::pool::PoolError,
     cluster::{log::tokens::TokenRefusal, roster::RosterRefusal},
     endpoint::attach::{EndpointError, NoEndpoint, exposed::ExposedError},
     key::epochs::EpochRefusal,
-    network::networks::NetworkRefusal,
+    network::{networks::NetworkRefusal, pool::PoolError},
     replicated::{
         refusal::CommandRefusal,
         row_error::{OwnedRefusal, RowRefusal, ServiceRefusal},

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use overlay_core::{
-    address::pool::PoolError,
     cluster::{gossip::engine::PublishError, roster::RosterRefusal},
     diagnostic::{Message, REMEDY},
     endpoint::attach::reservation::NoReservation,
+    network::pool::PoolError,
     node::{self, MemberError},
 };
 

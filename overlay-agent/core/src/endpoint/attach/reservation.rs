@@ -7,9 +7,9 @@ use overlay_ebpf::abi::Vni;
 
 use super::{EndpointError, Endpoints, REST, lease};
 use crate::{
-    address::{family::Family, pool::Pool},
+    address::family::Family,
     diagnostic::REMEDY,
-    network::networks::ClusterNetwork,
+    network::{networks::ClusterNetwork, pool::Pool},
     replicated::view::ClusterView,
     time::Instant,
 };

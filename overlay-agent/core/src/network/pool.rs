@@ -8,9 +8,11 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 
-use super::family::{Family, address, bounds, number};
 use crate::{
-    address::subnet::Subnet,
+    address::{
+        family::{Family, address, bounds, number},
+        subnet::Subnet,
+    },
     diagnostic::REMEDY,
     network::blocks::{has_usable, size},
     time::Instant,
