@@ -1,14 +1,20 @@
 //! The deciding part of the overlay network: no I/O, no clock, no randomness of its own.
 //!
 //! Time, random numbers and bytes are passed in; actions come out, which the agent does. So a thousand nodes run in one
-//! process, from one seed. In the order in which a change passes through it:
+//! process, from one seed.
 //!
-//! - [`cluster`]: how the nodes agree: the managers' log, gossip, certificates, and the rows that travel in both
-//! - [`network`], [`address`], [`endpoint`], [`key`], [`probe`]: what is stored of each, and how a request is decided
-//! - [`node`]: what one node makes of it: the data plane that it wants
-//! - [`dataplane`]: the steps that make the kernel equal to that
-//! - [`diagnostic`]: the codes and subjects of the problems and events that result
-//! - [`dns_names`], [`firewall`], [`kubernetes`]: decisions for the agent's integrations; no other module imports them
+//! The modules form layers. Outside its tests, a module imports only modules that are listed before it:
+//!
+//! 1. [`diagnostic`], [`secret`], [`time`], [`text`], [`address`]: value types, parsing, and the codes of problems and events.
+//! 2. [`cluster`]: node identity, the member list, gossip, rows, and the parts of the Raft log that belong to no feature.
+//! 3. [`key`], [`network`]: the features whose state has its own Raft commands.
+//! 4. [`replicated`]: the Raft state machine, which combines layers 2 and 3, and each node's view of it.
+//! 5. [`dataplane`], [`probe`]: the steps that bring the kernel to a desired state, and the probes of the data path.
+//! 6. [`service`], [`endpoint`]: the features that read the replicated state and store their own state in rows.
+//! 7. [`control`]: requests between nodes. The leader runs the features' checks here before it appends a command.
+//! 8. [`node`]: the state machine of one node, which computes its desired data plane.
+//!
+//! The tests in `xtask/src/test/layers.rs` reject import cycles.
 #![forbid(unsafe_code)]
 
 // What fuzz targets and tests share names the crate.

@@ -7,6 +7,8 @@ mod change;
 mod clock;
 mod here;
 mod history;
+#[cfg(test)]
+mod layers;
 mod order;
 mod outcome;
 mod packages;
