@@ -12,7 +12,9 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
-use overlay_core::{
+use overlay_ebpf::abi::Vni;
+
+use crate::{
     cluster::id::NodeId,
     dataplane::{desired::LocalEndpoint, path::PathKind},
     endpoint::{aliases::Alias, claims::AcceptedEndpoints},

@@ -13,6 +13,7 @@
 //! 6. [`service`], [`endpoint`]: the features that read the replicated state and store their own state in rows.
 //! 7. [`control`]: requests between nodes. The leader runs the features' checks here before it appends a command.
 //! 8. [`node`]: the state machine of one node, which computes its desired data plane.
+//! 9. [`dns_names`], [`firewall`], [`kubernetes`]: decisions for the agent's integrations. No other module imports them.
 //!
 //! The tests in `xtask/src/test/layers.rs` reject import cycles.
 #![forbid(unsafe_code)]

@@ -5,8 +5,6 @@
 
 use std::net::IpAddr;
 
-use overlay_core::cluster::{identity::Role, names::NodeName};
-
 use super::members::Machine;
 use crate::cluster::{identity::Role, names::NodeName};
 

@@ -3,10 +3,6 @@
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 
 use ipnet::IpNet;
-use overlay_core::{
-    address::{port::Protocol, service_port::ServicePort},
-    dataplane::routing::DesiredService,
-};
 use overlay_ebpf::abi::Vni;
 
 use super::Name;

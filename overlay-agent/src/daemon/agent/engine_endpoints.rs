@@ -11,7 +11,7 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_core::{
-    cluster::{id::NodeId, identity::Role, member::Availability, names::Labels},
+    cluster::{id::NodeId, identity::Role, names::Labels},
     dataplane::{
         desired::{LocalEndpoint, NetnsRef},
         endpoint_name::{host_device_name, waiting_name},

@@ -4,10 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_core::{
-    diagnostic::Message,
-    node::relocation::Relocation,
-    replicated::{command::Command, view::ClusterView},
-    time::Instant,
+    cluster::member::Contact, diagnostic::Message, node::relocation::Relocation,
+    replicated::command::Command, time::Instant,
 };
 use tokio::time::sleep;
 

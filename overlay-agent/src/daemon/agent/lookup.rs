@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use overlay_core::{
-    cluster::rows::log::{self, Rows},
-    control::member::ProposeRefused,
-    network::networks::ClusterNetwork,
+    cluster::rows::log::Rows, control::member::ProposeRefused, network::networks::ClusterNetwork,
+    replicated::row_error::check_releases,
 };
 use overlay_ebpf::abi::Vni;
 
@@ -67,7 +66,7 @@ pub(super) fn rows(running: &Node) -> Rows {
 pub(super) fn check_rows_are_read(running: &Node) -> Result<(), ApiError> {
     let view = running.view();
     let peers = view.peers.values();
-    log::check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
+    check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
         .map_err(|refusal| errors::propose(&ProposeRefused::Log(refusal.into())))
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use ipnet::IpNet;
 use overlay_core::{
-    address::subnet::{self, RouteClash},
+    address::subnet,
     cluster::id::NodeId,
     endpoint::gateway,
     network::{
@@ -14,7 +14,6 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        row_error::check_releases,
         state::Cluster,
     },
     service::row::MADE_WITH,

@@ -6,6 +6,7 @@ use overlay_core::{
     cluster::{
         id::NodeId,
         identity::Role,
+        member::{Contact, Presence, RosterMember},
         names::{Labels, SoftwareVersion},
     },
     replicated::{command::Command, state::Cluster, view::ClusterView},

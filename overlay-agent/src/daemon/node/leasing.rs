@@ -21,7 +21,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        view::{ClusterView, Version},
+        view::Version,
     },
 };
 use rand::rngs::ThreadRng;

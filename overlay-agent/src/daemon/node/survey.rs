@@ -115,7 +115,7 @@ impl Survey {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         let asked = others.map(|(id, peer)| {
             let (survey, id, address) = (self.clone(), *id, peer.contact.control);
-            let is_outdated = rows::held_back_by([peer]).next().is_some();
+            let is_outdated = held_back_by([peer]).next().is_some();
             let question = question(&id);
             async move {
                 if is_outdated {

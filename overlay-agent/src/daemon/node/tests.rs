@@ -44,7 +44,11 @@ use overlay_core::{
     },
     network::networks::NetworkRequest,
     node::{HeldSa, Member, plan::HostSettings},
-    replicated::view::{ClusterView, Update},
+    replicated::{
+        command::{CommandOutcome, Genesis},
+        state::{Cluster, LogState},
+        view::{ClusterView, Update},
+    },
     secret::KeyMaterial,
     time::Timestamp,
 };

@@ -12,7 +12,6 @@ use overlay_core::{
     control::handler::Caller,
     diagnostic::{ProblemCode, Subject},
     network::ways::Ways,
-    replicated::view::ClusterView,
     text::visible,
 };
 use overlay_protocols::overview::{
