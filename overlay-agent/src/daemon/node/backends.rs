@@ -12,7 +12,7 @@ use std::{
 use futures_util::FutureExt as _;
 use overlay_core::{
     cluster::id::NodeId,
-    dataplane::step::mapped_bytes,
+    dataplane::step::mapped_ip,
     probe::{PathKind, SMALL, TICK},
     service::{
         backends::Backend,
@@ -20,7 +20,7 @@ use overlay_core::{
         row::ClusterService,
     },
 };
-use overlay_ebpf::abi::{BackendStatsKey, Ip, PeerIndex, Vni};
+use overlay_ebpf::abi::{BackendStatsKey, PeerIndex, Vni};
 use tokio::{
     net::{TcpStream, UdpSocket},
     task::{JoinSet, spawn_blocking},
@@ -67,13 +67,10 @@ impl Counted {
 
 /// One for each family.
 fn keys(vni: Vni, service: &[IpAddr], backend: &[IpAddr]) -> impl Iterator<Item = BackendStatsKey> {
-    let ip = |address: &IpAddr| Ip {
-        bytes: mapped_bytes(*address),
-    };
     service.iter().filter_map(move |own| {
         Some(BackendStatsKey {
-            service: ip(own),
-            backend: ip(backend.iter().find(|it| it.is_ipv4() == own.is_ipv4())?),
+            service: mapped_ip(*own),
+            backend: mapped_ip(*backend.iter().find(|it| it.is_ipv4() == own.is_ipv4())?),
             vni: vni.get().into(),
         })
     })
