@@ -28,8 +28,8 @@ mod entry {
     use crate::programs::{
         TC_DROP,
         decrypted_rx::decrypted_rx as decrypted_rx_path,
-        endpoint_tx::{endpoint_tx as endpoint_tx_path, silently},
-        flows,
+        endpoint_tx::{endpoint_tx as endpoint_tx_path, hide_drop_from_sender},
+        flow_stats,
         reentry::reentry as reentry_path,
         report,
         sink::sink as sink_path,
@@ -41,8 +41,8 @@ mod entry {
     #[classifier]
     pub fn endpoint_tx(ctx: TcContext) -> i32 {
         let verdict = endpoint_tx_path(&ctx);
-        silently(verdict.unwrap_or_else(|drop| {
-            flows::lost(&ctx, &drop);
+        hide_drop_from_sender(verdict.unwrap_or_else(|drop| {
+            flow_stats::count_send_failure(&ctx, &drop);
             report::dropped_skb(&ctx, drop, TC_DROP)
         }))
     }
@@ -70,14 +70,14 @@ mod entry {
 
     #[classifier]
     pub fn underlay_audit(ctx: TcContext) -> i32 {
-        underlay_audit_path::<{ audit::ETHERNET }>(&ctx)
+        underlay_audit_path::<{ audit::L3_OFFSET_ETHERNET }>(&ctx)
             .unwrap_or_else(|drop| report::dropped_skb(&ctx, drop, TC_DROP))
     }
 
     #[classifier]
     pub fn underlay_audit_l3(ctx: TcContext) -> i32 {
-        underlay_audit_path::<{ audit::NONE }>(&ctx)
-            .unwrap_or_else(|drop| report::dropped_bare_skb(&ctx, drop, TC_DROP))
+        underlay_audit_path::<{ audit::L3_OFFSET_RAW_IP }>(&ctx)
+            .unwrap_or_else(|drop| report::dropped_l3_skb(&ctx, drop, TC_DROP))
     }
 
     #[classifier]

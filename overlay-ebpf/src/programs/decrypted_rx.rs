@@ -10,11 +10,12 @@ use aya_ebpf::{bindings::bpf_xfrm_state, helpers::bpf_skb_get_xfrm_state, progra
 use overlay_ebpf::abi::{Config, Direction, DropReason, SaDirection, SecurityAssociationKey};
 
 use super::{
-    arrival::Path,
-    deliver, frame, maps,
+    deliver, frame,
+    inner::Path,
+    maps,
     outer::{self, Class, Outer},
-    recipient::{self, Recipient},
     report::Drop,
+    rx_cache::{self, CacheLookup},
     underlay_rx::HEADERS,
     words,
 };
@@ -26,17 +27,17 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     maps::count_decrypted(ctx.len());
     let spi = spi(ctx);
     frame::make_linear(ctx, outer::MAX_LEN);
-    let recipient = match spi {
-        Some(spi) => recipient::remembered(ctx, config, Path::Ipsec, spi),
-        None => Recipient::Unknown(None),
+    let cached = match spi {
+        Some(spi) => rx_cache::lookup(ctx, config, Path::Ipsec, spi),
+        None => CacheLookup::Miss(None),
     };
     // The firewall marks ESP from peers.
     ctx.set_mark(0);
-    let place = match recipient {
-        Recipient::Known(outer, arrival) => {
-            return Ok(deliver::frame(ctx, &outer, &arrival, direction));
+    let entry = match cached {
+        CacheLookup::Hit(outer, delivery) => {
+            return Ok(deliver::frame(ctx, &outer, &delivery, direction));
         }
-        Recipient::Unknown(place) => place,
+        CacheLookup::Miss(entry) => entry,
     };
     let outer = match outer::classify(ctx, config, ctx.len()).map_err(drop)? {
         Class::Vxlan(outer) => outer,
@@ -47,16 +48,16 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     let drop = |reason| outer.drop(reason, direction);
     check_sa(config, spi, &outer).map_err(drop)?;
     frame::make_linear(ctx, HEADERS);
-    let arrival = recipient::look_up(ctx, &outer, Path::Ipsec, place).map_err(drop)?;
-    Ok(deliver::frame(ctx, &outer, &arrival, direction))
+    let delivery = rx_cache::resolve(ctx, &outer, Path::Ipsec, entry).map_err(drop)?;
+    Ok(deliver::frame(ctx, &outer, &delivery, direction))
 }
 
 /// SPI of the SA that decrypted the packet.
 #[inline(always)]
 fn spi(ctx: &TcContext) -> Option<u32> {
-    let mut room = MaybeUninit::uninit();
+    let mut uninit = MaybeUninit::uninit();
     // SAFETY: an all-zero `bpf_xfrm_state` is valid.
-    let state: &mut bpf_xfrm_state = unsafe { words::clear(&mut room) };
+    let state: &mut bpf_xfrm_state = unsafe { words::clear(&mut uninit) };
     // SAFETY: the context is the program's own; `state` is writable and of the size given.
     let found = unsafe {
         bpf_skb_get_xfrm_state(

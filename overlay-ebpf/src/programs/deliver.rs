@@ -18,8 +18,8 @@ use overlay_ebpf::{
 
 use super::{
     TC_DROP,
-    arrival::{Arrival, Target, detour},
     frame::{Frame as _, SkBuffFields as _, copy_ethernet, store},
+    inner::{Delivery, Target, delivery_flags},
     maps, origin,
     outer::Outer,
     report, service,
@@ -31,15 +31,15 @@ pub const V4: usize = 14 + 20 + 8 + 8;
 pub const V6: usize = 14 + 40 + 8 + 8;
 
 /// Length of the shortest frame that Ethernet carries, without its checksum.
-const PADDED: u32 = 60;
+const MIN_ETHERNET_FRAME_LEN: u32 = 60;
 
 /// Length of the shortest frame with an IP packet, which the kernel takes every packet for.
-const SHORTEST: u32 = 14 + 20;
+const MIN_IP_FRAME_LEN: u32 = 14 + 20;
 
 /// Takes the outer headers off and delivers. Returns the verdict.
 #[inline(always)]
-pub fn frame(ctx: &TcContext, outer: &Outer, arrival: &Arrival, direction: Direction) -> i32 {
-    let ifindex = match arrival.target {
+pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Direction) -> i32 {
+    let ifindex = match delivery.target {
         Target::Endpoint { ifindex } => ifindex,
         Target::Flood => 0,
     };
@@ -49,17 +49,17 @@ pub fn frame(ctx: &TcContext, outer: &Outer, arrival: &Arrival, direction: Direc
         outer.peer,
         outer.vni | u32::from(outer.dscp_ecn) << 24,
         ifindex,
-        u32::from(arrival.ether_type) | u32::from(outer.ipv6) << 16 | u32::from(from_ipsec) << 17,
+        u32::from(delivery.ether_type) | u32::from(outer.ipv6) << 16 | u32::from(from_ipsec) << 17,
     );
     if verdict >= 0 {
         return verdict;
     }
     // From here, where the stack that decapsulation took is free again.
-    take_detour(ctx.skb.skb, verdict as u32)
+    deliver_with_flags(ctx.skb.skb, verdict as u32)
 }
 
 /// A function of its own to the verifier, which takes scalars and no pointers but the context. `ifindex` is 0
-/// for every local endpoint. One with a [`detour`] is returned in place of a verdict.
+/// for every local endpoint. One with a [`delivery_flags`] is returned in place of a verdict.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn deliver(
@@ -82,19 +82,24 @@ extern "C" fn deliver(
         peer,
         vni: vni_dscp_ecn & 0xff_ffff,
     };
-    let kind = ether_type_flags as u16;
+    let ethertype = ether_type_flags as u16;
     let delivered = if outer.ipv6 {
-        decapsulate::<V6>(&ctx, config, &outer, kind)
+        decapsulate::<V6>(&ctx, config, &outer, ethertype)
     } else {
-        decapsulate::<V4>(&ctx, config, &outer, kind)
+        decapsulate::<V4>(&ctx, config, &outer, ethertype)
     };
-    let delivered = delivered.and_then(|protocol_right| match ifindex as i32 {
-        1.. => Ok(hand_over(&ctx, config, ifindex, protocol_right)),
+    let delivered = delivered.and_then(|protocol_matches| match ifindex as i32 {
+        1.. => Ok(redirect_to_endpoint(
+            &ctx,
+            config,
+            ifindex,
+            protocol_matches,
+        )),
         0 if flood(skb, outer.vni) != 0 => Err(DropReason::MulticastReplicationFailed),
         // The clones are on their way; the original ends here, which is no drop.
         0 => Ok(TC_DROP),
-        _ if protocol_right => Ok(ifindex as i32),
-        _ => Ok((ifindex | detour::OTHER_PROTOCOL) as i32),
+        _ if protocol_matches => Ok(ifindex as i32),
+        _ => Ok((ifindex | delivery_flags::WRONG_PROTOCOL) as i32),
     });
     delivered.unwrap_or_else(|reason| {
         let direction = match ether_type_flags & 1 << 17 {
@@ -111,33 +116,33 @@ fn decapsulate<const OVERHEAD: usize>(
     ctx: &TcContext,
     config: &Config,
     outer: &Outer,
-    kind: u16,
+    ethertype: u16,
 ) -> Result<bool, DropReason> {
     let length = ctx.len() - OVERHEAD as u32;
-    let inner_ecn = congestion::<OVERHEAD>(ctx, outer, kind)?;
-    let same_family = match kind {
+    let inner_ecn = updated_inner_ecn::<OVERHEAD>(ctx, outer, ethertype)?;
+    let same_family = match ethertype {
         ether_type::IPV4 => !outer.ipv6,
         ether_type::IPV6 => outer.ipv6,
         _ => false,
     };
     let mut flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
-    let mut protocol_right = same_family;
+    let mut protocol_matches = same_family;
     if !same_family && config.flags & ConfigFlags::DECAP_L3 != 0 {
         // The flag makes the kernel set `skb->protocol` to the inner family.
-        match kind {
+        match ethertype {
             ether_type::IPV4 => {
                 flags |= u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV4);
-                protocol_right = true;
+                protocol_matches = true;
             }
             ether_type::IPV6 => {
                 flags |= u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV6);
-                protocol_right = true;
+                protocol_matches = true;
             }
             _ => {}
         }
     }
-    let stripped = if length < SHORTEST {
-        pad(ctx, OVERHEAD as u32, length)
+    let stripped = if length < MIN_IP_FRAME_LEN {
+        decapsulate_short_frame(ctx, OVERHEAD as u32, length)
     } else {
         strip::<OVERHEAD>(ctx, outer, length, flags)
     };
@@ -145,15 +150,15 @@ fn decapsulate<const OVERHEAD: usize>(
         return Err(DropReason::DecapFailed);
     }
     if let Some(ecn) = inner_ecn
-        && !write_ecn(ctx, kind, ecn)
+        && !write_ecn(ctx, ethertype, ecn)
     {
         return Err(DropReason::DecapFailed);
     }
     maps::count_rx(outer.peer, length);
-    Ok(protocol_right)
+    Ok(protocol_matches)
 }
 
-/// Takes `OVERHEAD` bytes off a packet that leaves a frame of at least [`SHORTEST`] bytes.
+/// Takes `OVERHEAD` bytes off a packet that leaves a frame of at least [`MIN_IP_FRAME_LEN`] bytes.
 #[inline(always)]
 fn strip<const OVERHEAD: usize>(ctx: &TcContext, outer: &Outer, length: u32, flags: u64) -> bool {
     if !copy_ethernet(ctx, OVERHEAD, 0) {
@@ -161,77 +166,87 @@ fn strip<const OVERHEAD: usize>(ctx: &TcContext, outer: &Outer, length: u32, fla
     }
     // `bpf_skb_adjust_room` refuses to leave less than an IP header of the family of
     // `skb->protocol`, or of the one that a flag names, behind the Ethernet header.
-    let ipv4_behind = !outer.ipv6 || flags & u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV4) != 0;
-    let mut rest = OVERHEAD;
-    if !ipv4_behind && length < 14 + 40 {
+    let inner_is_ipv4 = !outer.ipv6 || flags & u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV4) != 0;
+    let mut strip_len = OVERHEAD;
+    if !inner_is_ipv4 && length < 14 + 40 {
         // To the family of the smaller header, which takes the difference off, too.
         // SAFETY: the context is the program's own.
         let changed = unsafe { bpf_skb_change_proto(ctx.skb.skb, ether_type::IPV4.to_be(), 0) };
         if changed != 0 {
             return false;
         }
-        rest -= 40 - 20;
+        strip_len -= 40 - 20;
     }
     // The Ethernet header in front stays; what is behind it goes.
-    ctx.adjust_room(-(rest as i32), BPF_ADJ_ROOM_MAC, flags)
+    ctx.adjust_room(-(strip_len as i32), BPF_ADJ_ROOM_MAC, flags)
         .is_ok()
 }
 
-/// Makes of a packet with a frame shorter than [`SHORTEST`], `overhead` bytes from its start, that
+/// Makes of a packet with a frame shorter than [`MIN_IP_FRAME_LEN`], `overhead` bytes from its start, that
 /// frame with the padding that Ethernet itself would give it: by leaving some of the outer headers'
 /// room, because the kernel makes no packet longer that it knows to be encapsulated.
 #[inline(never)]
-fn pad(ctx: &TcContext, overhead: u32, length: u32) -> bool {
+fn decapsulate_short_frame(ctx: &TcContext, overhead: u32, length: u32) -> bool {
     // As words, which the compiler clears one by one; by a call, it would be byte by byte.
     let mut frame = [0_u64; 8];
     // Bounds that the verifier sees: 14 to 45 bytes.
     let length = (core::hint::black_box(length - 14) & 31) + 14;
-    let room = -((overhead + length - PADDED) as i32);
+    let room = -((overhead + length - MIN_ETHERNET_FRAME_LEN) as i32);
     let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
-    // SAFETY: `frame` has room for 64 bytes, of which `PADDED` are stored; the context is the program's
+    // SAFETY: `frame` has room for 64 bytes, of which `MIN_ETHERNET_FRAME_LEN` are stored; the context is the program's
     // own.
     unsafe {
         let (skb, bytes) = (ctx.skb.skb, frame.as_mut_ptr());
         bpf_skb_load_bytes(skb.cast(), overhead, bytes.cast(), length) == 0
             && ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, flags).is_ok()
-            && bpf_skb_store_bytes(skb, 0, bytes.cast(), PADDED, 0) == 0
+            && bpf_skb_store_bytes(skb, 0, bytes.cast(), MIN_ETHERNET_FRAME_LEN, 0) == 0
     }
 }
 
-/// [`hand_over`] for a device with bits of [`detour`].
+/// [`redirect_to_endpoint`] for a device with bits of [`delivery_flags`].
 ///
 /// A function of its own to the verifier.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn take_detour(skb: *mut __sk_buff, bits: u32) -> i32 {
+extern "C" fn deliver_with_flags(skb: *mut __sk_buff, bits: u32) -> i32 {
     let (false, Some(config)) = (skb.is_null(), maps::config()) else {
         return TC_DROP;
     };
-    let (ctx, ifindex) = (TcContext::new(skb), bits & !detour::ALL);
-    if bits & detour::CLIENT != 0 {
+    let (ctx, ifindex) = (TcContext::new(skb), bits & !delivery_flags::ALL);
+    if bits & delivery_flags::CLIENT != 0 {
         service::from_backend(skb, ifindex);
     }
-    let protocol_right = bits & detour::OTHER_PROTOCOL == 0;
-    match bits & detour::GATEWAY {
-        0 => hand_over(&ctx, config, ifindex, protocol_right),
-        _ => transmit(&ctx, config, ifindex, protocol_right),
+    let protocol_matches = bits & delivery_flags::WRONG_PROTOCOL == 0;
+    match bits & delivery_flags::GATEWAY {
+        0 => redirect_to_endpoint(&ctx, config, ifindex, protocol_matches),
+        _ => redirect_via_transmit(&ctx, config, ifindex, protocol_matches),
     }
 }
 
 /// Gives a bare frame to the endpoint behind `ifindex`.
 #[inline(always)]
-fn hand_over(ctx: &TcContext, config: &Config, ifindex: u32, protocol_right: bool) -> i32 {
-    if protocol_right && config.flags & ConfigFlags::REDIRECT_PEER != 0 {
+fn redirect_to_endpoint(
+    ctx: &TcContext,
+    config: &Config,
+    ifindex: u32,
+    protocol_matches: bool,
+) -> i32 {
+    if protocol_matches && config.flags & ConfigFlags::REDIRECT_PEER != 0 {
         // SAFETY: the helper has no preconditions.
         return unsafe { bpf_redirect_peer(ifindex, 0) } as i32;
     }
-    transmit(ctx, config, ifindex, protocol_right)
+    redirect_via_transmit(ctx, config, ifindex, protocol_matches)
 }
 
 /// The same through the transmit path of the device.
 #[inline(always)]
-fn transmit(ctx: &TcContext, config: &Config, ifindex: u32, protocol_right: bool) -> i32 {
-    if !protocol_right && ctx.gso_size() != 0 {
+fn redirect_via_transmit(
+    ctx: &TcContext,
+    config: &Config,
+    ifindex: u32,
+    protocol_matches: bool,
+) -> i32 {
+    if !protocol_matches && ctx.gso_size() != 0 {
         // `skb->protocol` is still the outer one and GSO would segment by it. A pass through a
         // device's receive path sets it from the new Ethernet header.
         ctx.set_mark(ifindex);
@@ -268,10 +283,10 @@ extern "C" fn flood(skb: *mut __sk_buff, vni: u32) -> i32 {
 
 /// The ECN field that the inner header must get, if it changes (RFC 6040 section 4.2).
 #[inline(always)]
-fn congestion<const OVERHEAD: usize>(
+fn updated_inner_ecn<const OVERHEAD: usize>(
     ctx: &TcContext,
     outer: &Outer,
-    kind: u16,
+    ethertype: u16,
 ) -> Result<Option<u8>, DropReason> {
     let outer_ecn = outer.dscp_ecn & 3;
     if outer_ecn == 0 {
@@ -280,7 +295,7 @@ fn congestion<const OVERHEAD: usize>(
     let Some(&[_, second]) = ctx.bytes::<2>(OVERHEAD + 14) else {
         return Ok(None);
     };
-    let inner_ecn = match kind {
+    let inner_ecn = match ethertype {
         ether_type::IPV4 => second & 3,
         ether_type::IPV6 => second >> 4 & 3,
         _ => return Ok(None),
@@ -291,8 +306,8 @@ fn congestion<const OVERHEAD: usize>(
 
 /// Writes the ECN field of a bare frame, and mends the IPv4 header checksum.
 #[inline(always)]
-fn write_ecn(ctx: &TcContext, kind: u16, ecn: u8) -> bool {
-    if kind == ether_type::IPV6 {
+fn write_ecn(ctx: &TcContext, ethertype: u16, ecn: u8) -> bool {
+    if ethertype == ether_type::IPV6 {
         let Some(&[first, second]) = ctx.bytes::<2>(14) else {
             return false;
         };

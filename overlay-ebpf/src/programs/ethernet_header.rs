@@ -21,26 +21,26 @@ use super::{
 /// is, because a bridge may still want its addresses.
 #[inline(always)]
 pub fn restore(ctx: &TcContext, config: &Config) {
-    let kind = ctx.protocol();
-    if !matches!(kind, ether_type::IPV4 | ether_type::IPV6) {
+    let ethertype = ctx.protocol();
+    if !matches!(ethertype, ether_type::IPV4 | ether_type::IPV6) {
         return;
     }
-    let [high, low] = kind.to_be_bytes();
+    let [high, low] = ethertype.to_be_bytes();
     match ctx.bytes::<2>(12) {
         Some(&[h, l]) if h == high && l == low => return,
         _ => {}
     }
-    let for_us = match kind {
+    let is_overlay = match ethertype {
         ether_type::IPV4 => match ctx.bytes::<20>(0).map(Ipv4::parse) {
-            Some(Ok(ip)) if !ip.has_options() => is_ours(ctx, config, ip.protocol, 20),
+            Some(Ok(ip)) if !ip.has_options() => is_overlay_packet(ctx, config, ip.protocol, 20),
             _ => false,
         },
         _ => match ctx.bytes::<40>(0).map(Ipv6::parse) {
-            Some(Ok(ip)) => is_ours(ctx, config, ip.next_header, 40),
+            Some(Ok(ip)) => is_overlay_packet(ctx, config, ip.next_header, 40),
             _ => false,
         },
     };
-    if !for_us {
+    if !is_overlay {
         return;
     }
     // SAFETY: the context is the program's own.
@@ -51,7 +51,7 @@ pub fn restore(ctx: &TcContext, config: &Config) {
 }
 
 #[inline(always)]
-fn is_ours(ctx: &TcContext, config: &Config, protocol: u8, l4: usize) -> bool {
+fn is_overlay_packet(ctx: &TcContext, config: &Config, protocol: u8, l4: usize) -> bool {
     match protocol {
         ip_protocol::ESP => true,
         ip_protocol::UDP => match outer::udp(ctx, l4) {

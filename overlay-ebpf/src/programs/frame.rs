@@ -53,9 +53,9 @@ impl Frame for XdpContext {
 #[inline(always)]
 pub fn make_linear(ctx: &TcContext, length: usize) {
     if ctx.data() + length > ctx.data_end() {
-        let wanted = (ctx.len() as usize).min(length);
+        let pull_len = (ctx.len() as usize).min(length);
         // A failure leaves the linear part as it is; the reads that follow then fail one by one.
-        let _ = ctx.pull_data(wanted as u32);
+        let _ = ctx.pull_data(pull_len as u32);
     }
 }
 

@@ -21,7 +21,7 @@ use overlay_ebpf::abi::{
 };
 
 /// Memory follows use, not size.
-const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
+const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
 #[btf_map(name = "config")]
 static CONFIG: Array<Config, 1> = Array::new();
@@ -42,48 +42,48 @@ static CONNECTIONS: Array<Connection, 64> = Array::new();
 #[unsafe(no_mangle)]
 static CONNECTIONS_LENGTH: u32 = 64;
 #[btf_map(name = "services")]
-static SERVICES: HashMap<ServiceKey, Service, { ServiceKey::MOST }, ON_DEMAND> = HashMap::new();
+static SERVICES: HashMap<ServiceKey, Service, { ServiceKey::MOST }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "backends")]
-static BACKENDS: HashMap<BackendKey, Ip, { BackendKey::MOST }, ON_DEMAND> = HashMap::new();
+static BACKENDS: HashMap<BackendKey, Ip, { BackendKey::MOST }, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "backend_stats")]
-static BACKEND_STATS: HashMap<BackendStatsKey, u64, { BackendKey::MOST / 2 }, ON_DEMAND> =
+static BACKEND_STATS: HashMap<BackendStatsKey, u64, { BackendKey::MOST / 2 }, NO_PREALLOC> =
     HashMap::new();
 #[btf_map(name = "local_ports")]
-static LOCAL_PORTS: HashMap<LocalPortKey, LocalPort, 64, ON_DEMAND> = HashMap::new();
+static LOCAL_PORTS: HashMap<LocalPortKey, LocalPort, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "networks")]
-static NETWORKS: HashMap<NetworkKey, Network, 64, ON_DEMAND> = HashMap::new();
+static NETWORKS: HashMap<NetworkKey, Network, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "addresses")]
-static ADDRESSES: HashMap<AddressKey, Address, 64, ON_DEMAND> = HashMap::new();
+static ADDRESSES: HashMap<AddressKey, Address, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "prefixes")]
 static PREFIXES: LpmTrie<AddressKey, Address, { PrefixKey::MOST }> = LpmTrie::new();
 
 #[btf_map(name = "endpoints")]
-static ENDPOINTS: HashMap<EndpointKey, Endpoint, 64, ON_DEMAND> = HashMap::new();
+static ENDPOINTS: HashMap<EndpointKey, Endpoint, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "peers")]
-static PEERS: HashMap<PeerKey, Peer, 64, ON_DEMAND> = HashMap::new();
+static PEERS: HashMap<PeerKey, Peer, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "next_hops")]
-static ROUTES: PerCpuArray<NextHop, NEXT_HOPS> = PerCpuArray::new();
+static NEXT_HOP_CACHE: PerCpuArray<NextHop, NEXT_HOPS> = PerCpuArray::new();
 #[btf_map(name = "flood_lists")]
-static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, ON_DEMAND> = HashMap::new();
+static FLOOD_LISTS: HashMap<FloodKey, FloodTarget, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "flow_lease")]
 static FLOW_LEASE: Array<FlowLease, 1> = Array::new();
 #[btf_map(name = "processors")]
-static PROCESSORS: CpuMap<1> = CpuMap::new();
+static CPU_MAP: CpuMap<1> = CpuMap::new();
 #[btf_map(name = "decrypted")]
 static DECRYPTED: PerCpuArray<PacketCount, 1> = PerCpuArray::new();
 #[btf_map(name = "received_flows")]
 static RECEIVED_FLOWS: PerCpuArray<ReceivedFlow, FLOWS> = PerCpuArray::new();
 #[btf_map(name = "sas")]
-static SAS: HashMap<SecurityAssociationKey, SecurityAssociation, 64, ON_DEMAND> = HashMap::new();
+static SAS: HashMap<SecurityAssociationKey, SecurityAssociation, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "vteps")]
-static VTEPS: HashMap<VtepKey, Vtep, 64, ON_DEMAND> = HashMap::new();
+static VTEPS: HashMap<VtepKey, Vtep, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "memberships")]
-static MEMBERSHIPS: HashMap<MembershipKey, Membership, 64, ON_DEMAND> = HashMap::new();
+static MEMBERSHIPS: HashMap<MembershipKey, Membership, 64, NO_PREALLOC> = HashMap::new();
 /// One entry per (reason, direction) that has occurred.
 #[btf_map(name = "drops")]
 static DROPS: PerCpuHashMap<CounterKey, PacketCount, 512> = PerCpuHashMap::new();
 #[btf_map(name = "peer_stats")]
-static PEER_STATS: PerCpuHashMap<PeerKey, PeerStats, 64, ON_DEMAND> = PerCpuHashMap::new();
+static PEER_STATS: PerCpuHashMap<PeerKey, PeerStats, 64, NO_PREALLOC> = PerCpuHashMap::new();
 /// Declared without a value type: libbpf refuses a ring buffer that has one.
 #[btf_map(name = "events")]
 pub static EVENTS: RingBuf<(), 4096> = RingBuf::new();
@@ -100,14 +100,14 @@ static COUNTING: Array<Counting, 1> = Array::new();
 #[btf_map(name = "counted_packet")]
 static COUNTED_PACKET: PerCpuArray<CountedPacket, 1> = PerCpuArray::new();
 #[btf_map(name = "counted_flows")]
-static COUNTED_FLOWS: HashMap<CountedFlowKey, CountedFlow, { CountedFlowKey::MOST }, ON_DEMAND> =
+static COUNTED_FLOWS: HashMap<CountedFlowKey, CountedFlow, { CountedFlowKey::MOST }, NO_PREALLOC> =
     HashMap::new();
 #[btf_map(name = "counted_pairs")]
 static COUNTED_PAIRS: HashMap<
     CountedFlowKey,
     CountedFlow,
     { CountedFlowKey::MOST_PAIRS },
-    ON_DEMAND,
+    NO_PREALLOC,
 > = HashMap::new();
 
 /// The configuration, if an agent of this ABI has written it.
@@ -120,7 +120,7 @@ pub fn config() -> Option<&'static Config> {
 
 /// Whether connection tracking knows every slot and lane in which this node sends.
 #[inline(always)]
-pub fn flows_are_known() -> bool {
+pub fn has_flow_lease() -> bool {
     // SAFETY: the helper has no preconditions.
     FLOW_LEASE
         .get(0)
@@ -138,7 +138,7 @@ pub fn generation() -> u64 {
     }
 }
 
-macro_rules! cache {
+macro_rules! per_cpu_entry {
     ($(#[$doc:meta])* $name:ident, $map:ident, $value:ty) => {
         $(#[$doc])*
         #[inline(always)]
@@ -150,29 +150,29 @@ macro_rules! cache {
     };
 }
 
-cache!(sent_flow, SENT_FLOWS, SentFlow);
-cache!(received_flow, RECEIVED_FLOWS, ReceivedFlow);
-cache!(next_hop, ROUTES, NextHop);
-cache!(translation, TRANSLATION, Translation);
-cache!(counted_packet, COUNTED_PACKET, CountedPacket);
+per_cpu_entry!(sent_flow, SENT_FLOWS, SentFlow);
+per_cpu_entry!(received_flow, RECEIVED_FLOWS, ReceivedFlow);
+per_cpu_entry!(next_hop, NEXT_HOP_CACHE, NextHop);
+per_cpu_entry!(translation, TRANSLATION, Translation);
+per_cpu_entry!(counted_packet, COUNTED_PACKET, CountedPacket);
 
-macro_rules! shared {
+macro_rules! shared_entry {
     ($name:ident, $map:ident, $value:ty) => {
         #[inline(always)]
-        pub fn $name(number: u32) -> Option<&'static mut $value> {
+        pub fn $name(index: u32) -> Option<&'static mut $value> {
             // SAFETY: other processors write the entry, too. What decides whose it is, is read by volatile loads
             // and written atomically: see `service::table`.
-            $map.get_ptr_mut(number).map(|entry| unsafe { &mut *entry })
+            $map.get_ptr_mut(index).map(|entry| unsafe { &mut *entry })
         }
     };
 }
 
-shared!(fragment, FIRST_FRAGMENTS, u64);
-shared!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
-shared!(connection, CONNECTIONS, Connection);
-shared!(counting, COUNTING, Counting);
+shared_entry!(fragment, FIRST_FRAGMENTS, u64);
+shared_entry!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
+shared_entry!(connection, CONNECTIONS, Connection);
+shared_entry!(counting, COUNTING, Counting);
 
-macro_rules! counted {
+macro_rules! counted_entry {
     ($name:ident, $map:ident) => {
         /// The entry, which begins as `empty`; `None` if the map is full.
         #[inline(always)]
@@ -192,8 +192,8 @@ macro_rules! counted {
     };
 }
 
-counted!(counted_flow, COUNTED_FLOWS);
-counted!(counted_pair, COUNTED_PAIRS);
+counted_entry!(counted_flow, COUNTED_FLOWS);
+counted_entry!(counted_pair, COUNTED_PAIRS);
 
 /// Whether somebody looks at the flows.
 #[inline(always)]
@@ -206,7 +206,7 @@ pub fn is_counting() -> bool {
 
 /// Entries of `connections`.
 #[inline(always)]
-pub fn connections() -> u32 {
+pub fn connection_capacity() -> u32 {
     // SAFETY: the reference is valid.
     unsafe { ptr::read_volatile(&CONNECTIONS_LENGTH) }
 }
@@ -248,7 +248,7 @@ lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 /// Who may send from an address: the endpoint that has it, else the one with the longest prefix of it. A
 /// gateway answers for the services that its host serves.
 #[inline(always)]
-pub fn sender(first: AddressKey) -> Option<&'static Address> {
+pub fn source_owner(first: AddressKey) -> Option<&'static Address> {
     let length = PrefixKey::WHOLE;
     let key = PrefixKey { length, first };
     let owner = address(&key.first).filter(|owner| owner.mac != SERVICE_MAC);
@@ -307,9 +307,9 @@ pub fn count_tx(peer: u32, bytes: u32) {
 
 /// Hands a packet in XDP to a processor; one that the agent has not opened leaves it here. Returns the verdict.
 #[inline(always)]
-pub fn hand_to_processor(processor: u32) -> u32 {
-    let handed = PROCESSORS.redirect(processor, u64::from(XDP_PASS));
-    handed.unwrap_or_else(|verdict| verdict)
+pub fn redirect_to_cpu(cpu: u32) -> u32 {
+    let redirected = CPU_MAP.redirect(cpu, u64::from(XDP_PASS));
+    redirected.unwrap_or_else(|verdict| verdict)
 }
 
 /// Counts what this processor has got from IPsec.

@@ -5,23 +5,23 @@
 //!
 //! Shared steps: [`source`] (anti-spoofing), [`outer`] and [`arrival`] (what both receive paths
 //! check), [`recipient`] (what they remember of it), [`deliver`] (to a local endpoint), [`service`] (one address
-//! for many endpoints), [`report`] (counting drops), [`flows`] (counting connections).
+//! for many endpoints), [`report`] (counting drops), [`flow_stats`] (counting connections).
 
-pub mod arrival;
+pub mod anti_spoof;
 pub mod decrypted_rx;
 pub mod deliver;
 pub mod endpoint_tx;
 mod ethernet_header;
-pub mod flows;
+pub mod flow_stats;
 pub mod frame;
+pub mod inner;
 pub mod maps;
 pub mod outer;
-pub mod recipient;
 pub mod reentry;
 pub mod report;
+pub mod rx_cache;
 pub mod service;
 pub mod sink;
-pub mod source;
 pub mod underlay_audit;
 pub mod underlay_rx;
 pub mod underlay_rx_xdp;

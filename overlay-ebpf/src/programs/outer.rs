@@ -65,7 +65,7 @@ pub struct Esp {
 
 /// Bytes of the shortest UDP datagram that holds ESP: what is shorter is a keep-alive (RFC 3948
 /// section 2.3), or nothing of ours.
-const ESP_IN_UDP_MIN: u16 = 8 + 8;
+const MIN_ESP_IN_UDP_LEN: u16 = 8 + 8;
 
 /// Classifies a packet that starts with an Ethernet header. `length` is the whole packet's.
 ///
@@ -194,7 +194,7 @@ fn ipv6<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
 
 /// Whether VXLAN with this VNI is the business of other software on our port.
 #[inline(always)]
-pub fn is_of_others(config: &Config, vni: u32) -> bool {
+pub fn is_foreign_vni(config: &Config, vni: u32) -> bool {
     config.flags & ConfigFlags::SHARED_PORT != 0 && maps::network(&NetworkKey { vni }).is_none()
 }
 
@@ -230,7 +230,7 @@ fn esp_in_udp<F: Frame>(
     destination: &[u8; 16],
 ) -> Result<Class, DropReason> {
     if !is_esp_in_udp(config, udp.destination_port)
-        || udp.length < ESP_IN_UDP_MIN
+        || udp.length < MIN_ESP_IN_UDP_LEN
         || !is_local(destination)
     {
         return Ok(Class::Foreign);
@@ -320,7 +320,7 @@ fn vxlan<F: Frame>(
         VxlanError::Flags => DropReason::BadVxlanFlags,
         VxlanError::VniZero => DropReason::VniZero,
     })?;
-    if is_of_others(config, vni) {
+    if is_foreign_vni(config, vni) {
         return Ok(Class::Foreign);
     }
     match maps::vtep(&VtepKey { address: source }) {

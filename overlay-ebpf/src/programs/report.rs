@@ -55,18 +55,18 @@ pub fn dropped(ctx: &TcContext, drop: &Drop) -> i32 {
 
 /// Counts the drop of an skb without an Ethernet header and returns `verdict`.
 #[inline(always)]
-pub fn dropped_bare_skb(ctx: &TcContext, drop: Drop, verdict: i32) -> i32 {
-    count_skb(ctx, drop, &[0; 14], BARE);
+pub fn dropped_l3_skb(ctx: &TcContext, drop: Drop, verdict: i32) -> i32 {
+    count_skb(ctx, drop, &[0; 14], STARTS_AT_L3);
     verdict
 }
 
 #[inline(always)]
-fn count_skb(ctx: &TcContext, drop: Drop, ethernet: &[u8; 14], kind: u32) {
+fn count_skb(ctx: &TcContext, drop: Drop, ethernet: &[u8; 14], layout: u32) {
     // SAFETY: `skb` is the program's context.
     let ifindex = unsafe { (*ctx.skb.skb).ifindex };
-    let readers = record(&drop, ctx.len(), ifindex, ethernet) | watcher(drop.vni);
-    if readers != 0 {
-        show_skb(ctx, &drop, readers | kind);
+    let outputs = record(&drop, ctx.len(), ifindex, ethernet) | capture_flag(drop.vni);
+    if outputs != 0 {
+        export_skb(ctx, &drop, outputs | layout);
     }
     #[cfg(feature = "aya-log")]
     log(ctx, &drop);
@@ -77,9 +77,9 @@ fn count_skb(ctx: &TcContext, drop: Drop, ethernet: &[u8; 14], kind: u32) {
 pub fn dropped_xdp(ctx: &XdpContext, drop: Drop, verdict: u32) -> u32 {
     let ethernet = ctx.bytes::<14>(0).copied().unwrap_or([0; 14]);
     let ifindex = ctx.ingress_ifindex() as u32;
-    let readers = record(&drop, length(ctx), ifindex, &ethernet) | watcher(drop.vni);
-    if readers != 0 {
-        show_xdp(ctx, &drop, readers);
+    let outputs = record(&drop, length(ctx), ifindex, &ethernet) | capture_flag(drop.vni);
+    if outputs != 0 {
+        export_xdp(ctx, &drop, outputs);
     }
     #[cfg(feature = "aya-log")]
     log(ctx, &drop);
@@ -112,11 +112,11 @@ pub fn count(drop: &Drop, length: u32) {
 }
 
 /// Who reads the packet itself: the agent, a sample of all drops.
-const AGENT: u32 = 1;
+const SAMPLE: u32 = 1;
 /// And who watches the network.
-const WATCHER: u32 = 2;
+const CAPTURE: u32 = 2;
 /// Beside them: the packet begins with its IP header.
-const BARE: u32 = 4;
+const STARTS_AT_L3: u32 = 4;
 
 /// Counts a drop, and tells whether the agent wants to see the packet.
 ///
@@ -154,34 +154,34 @@ fn record(drop: &Drop, length: u32, ifindex: u32, ethernet: &[u8; 14]) -> u32 {
         });
         entry.submit(0);
     }
-    AGENT
+    SAMPLE
 }
 
-/// [`WATCHER`] if somebody watches the network.
+/// [`CAPTURE`] if somebody watches the network.
 ///
 /// Not part of `record`, whose stack frame is as large as may be below the deepest call.
 #[inline(never)]
-fn watcher(vni: u32) -> u32 {
-    if maps::is_watched(vni) { WATCHER } else { 0 }
+fn capture_flag(vni: u32) -> u32 {
+    if maps::is_watched(vni) { CAPTURE } else { 0 }
 }
 
 #[inline(never)]
-fn show_skb(ctx: &TcContext, drop: &Drop, readers: u32) {
+fn export_skb(ctx: &TcContext, drop: &Drop, outputs: u32) {
     let skb = ctx.skb.skb;
     // SAFETY: `skb` is the program's context.
     let ifindex = unsafe { (*skb).ifindex };
-    show(drop, readers, ctx.len(), ifindex, |to, shown| {
-        // SAFETY: there is room for `shown` bytes; the helper looks whether the packet has as many.
-        unsafe { bpf_skb_load_bytes(skb.cast(), 0, to, shown) == 0 }
+    export_packet(drop, outputs, ctx.len(), ifindex, |to, captured_len| {
+        // SAFETY: there is room for `captured_len` bytes; the helper looks whether the packet has as many.
+        unsafe { bpf_skb_load_bytes(skb.cast(), 0, to, captured_len) == 0 }
     });
 }
 
 #[inline(never)]
-fn show_xdp(ctx: &XdpContext, drop: &Drop, readers: u32) {
+fn export_xdp(ctx: &XdpContext, drop: &Drop, outputs: u32) {
     let ifindex = ctx.ingress_ifindex() as u32;
-    show(drop, readers, length(ctx), ifindex, |to, shown| {
-        // SAFETY: as in `show_skb`.
-        unsafe { bpf_xdp_load_bytes(ctx.ctx, 0, to, shown) == 0 }
+    export_packet(drop, outputs, length(ctx), ifindex, |to, captured_len| {
+        // SAFETY: as in `export_skb`.
+        unsafe { bpf_xdp_load_bytes(ctx.ctx, 0, to, captured_len) == 0 }
     });
 }
 
@@ -189,9 +189,9 @@ const _: () = assert!(SHOWN.is_power_of_two());
 
 /// Hands the beginning of a packet to those who read it.
 #[inline(always)]
-fn show(
+fn export_packet(
     drop: &Drop,
-    readers: u32,
+    outputs: u32,
     length: u32,
     ifindex: u32,
     load: impl Fn(*mut c_void, u32) -> bool,
@@ -201,8 +201,8 @@ fn show(
             return;
         };
         let packet = entry.as_mut_ptr();
-        let shown = length.min(SHOWN as u32);
-        // SAFETY: the entry is ours until it is submitted; what is not written is never read, because `shown` says
+        let captured_len = length.min(SHOWN as u32);
+        // SAFETY: the entry is ours until it is submitted; what is not written is never read, because `captured_len` says
         // how much is. The helper has no preconditions.
         unsafe {
             (*packet).time = bpf_ktime_get_ns();
@@ -212,22 +212,22 @@ fn show(
             (*packet).length = length;
             (*packet).vni = drop.vni;
             (*packet).peer = drop.peer;
-            (*packet).bare = u32::from(readers & BARE != 0);
+            (*packet).bare = u32::from(outputs & STARTS_AT_L3 != 0);
             // Verifiers before Linux 6.2 do not learn from a comparison that it is not 0. An empty packet has no 256 bytes.
-            let some = (shown.wrapping_sub(1) & (SHOWN as u32 - 1)) + 1;
-            let loaded = load((&raw mut (*packet).bytes).cast(), some);
-            (*packet).shown = if loaded { shown } else { 0 };
+            let load_len = (captured_len.wrapping_sub(1) & (SHOWN as u32 - 1)) + 1;
+            let loaded = load((&raw mut (*packet).bytes).cast(), load_len);
+            (*packet).shown = if loaded { captured_len } else { 0 };
         }
         entry.submit(flags);
     };
-    if readers & AGENT != 0 {
+    if outputs & SAMPLE != 0 {
         // It looks from time to time.
         write(
             maps::SAMPLES.reserve_untyped(0),
             u64::from(BPF_RB_NO_WAKEUP),
         );
     }
-    if readers & WATCHER != 0 {
+    if outputs & CAPTURE != 0 {
         write(maps::CAPTURED.reserve_untyped(0), 0);
     }
 }

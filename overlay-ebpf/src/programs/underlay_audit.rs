@@ -35,8 +35,8 @@ macro_rules! extension {
 }
 
 /// Length of the link-layer header: where the IP header begins.
-pub const ETHERNET: usize = 14;
-pub const NONE: usize = 0;
+pub const L3_OFFSET_ETHERNET: usize = 14;
+pub const L3_OFFSET_RAW_IP: usize = 0;
 
 #[inline(always)]
 pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
@@ -69,21 +69,21 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
             let (source, destination) = (mapped(ip.source), mapped(ip.destination));
             if ip.protocol == ip_protocol::ESP {
                 return match ip.has_options() {
-                    true => esp_behind_extension(ctx, &source, &destination),
-                    false => esp(ctx, L3 + 20, &destination),
+                    true => check_esp_after_options(ctx, &source, &destination),
+                    false => check_esp(ctx, L3 + 20, &destination),
                 };
             }
             if ip.protocol != ip_protocol::UDP {
                 return Ok(TC_CONTINUE);
             }
             if ip.is_fragment() {
-                return hidden(DropReason::UnderlayFragment, &source, &destination);
+                return drop_between_vteps(DropReason::UnderlayFragment, &source, &destination);
             }
             if ip.has_options() {
                 // The port is not where it is read below: judge by the addresses alone.
-                return hidden(DropReason::OuterIpOptions, &source, &destination);
+                return drop_between_vteps(DropReason::OuterIpOptions, &source, &destination);
             }
-            datagram(ctx, L3 + 20, config, &source, &destination)
+            check_udp(ctx, L3 + 20, config, &source, &destination)
         }
         ether_type::IPV6 => {
             let Some(header) = ctx.bytes::<40>(L3) else {
@@ -93,25 +93,27 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
                 return Ok(TC_CONTINUE);
             };
             match ip.next_header {
-                ip_protocol::UDP => datagram(ctx, L3 + 40, config, &ip.source, &ip.destination),
-                ip_protocol::ESP => esp(ctx, L3 + 40, &ip.destination),
+                ip_protocol::UDP => check_udp(ctx, L3 + 40, config, &ip.source, &ip.destination),
+                ip_protocol::ESP => check_esp(ctx, L3 + 40, &ip.destination),
                 ip_protocol::FRAGMENT => match ctx.bytes::<1>(L3 + 40) {
                     // First byte of every extension header: the protocol of what follows
                     // (RFC 8200 section 4).
-                    Some(&[ip_protocol::UDP]) => {
-                        hidden(DropReason::UnderlayFragment, &ip.source, &ip.destination)
-                    }
+                    Some(&[ip_protocol::UDP]) => drop_between_vteps(
+                        DropReason::UnderlayFragment,
+                        &ip.source,
+                        &ip.destination,
+                    ),
                     // In all but the first there is no SPI here, and without the first they are nothing.
-                    Some(&[ip_protocol::ESP]) => esp(ctx, L3 + 48, &ip.destination),
+                    Some(&[ip_protocol::ESP]) => check_esp(ctx, L3 + 48, &ip.destination),
                     _ => Ok(TC_CONTINUE),
                 },
                 extension!() => match ctx.bytes::<1>(L3 + 40) {
                     // Behind a second extension header stands whatever its sender likes.
                     Some(&[ip_protocol::UDP | ip_protocol::FRAGMENT | extension!()]) => {
-                        hidden(DropReason::OuterIpOptions, &ip.source, &ip.destination)
+                        drop_between_vteps(DropReason::OuterIpOptions, &ip.source, &ip.destination)
                     }
                     Some(&[ip_protocol::ESP]) => {
-                        esp_behind_extension(ctx, &ip.source, &ip.destination)
+                        check_esp_after_options(ctx, &ip.source, &ip.destination)
                     }
                     _ => Ok(TC_CONTINUE),
                 },
@@ -125,7 +127,7 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
 /// As the Ethernet header says, or without one the IP version; 0 if there is neither.
 #[inline(always)]
 fn ethertype<const L3: usize>(ctx: &TcContext) -> u16 {
-    if L3 == NONE {
+    if L3 == L3_OFFSET_RAW_IP {
         // Two bytes: the compiler turns the check for one at the very start into a comparison from
         // which the verifier learns nothing.
         return match ctx.bytes::<2>(0) {
@@ -134,7 +136,7 @@ fn ethertype<const L3: usize>(ctx: &TcContext) -> u16 {
             _ => 0,
         };
     }
-    match ctx.bytes::<2>(ETHERNET - 2) {
+    match ctx.bytes::<2>(L3_OFFSET_ETHERNET - 2) {
         Some(bytes) => u16::from_be_bytes(*bytes),
         None => 0,
     }
@@ -164,7 +166,7 @@ fn is_esp<const L3: usize>(ctx: &TcContext) -> bool {
 }
 
 #[inline(always)]
-fn datagram(
+fn check_udp(
     ctx: &TcContext,
     l4: usize,
     config: &Config,
@@ -177,7 +179,7 @@ fn datagram(
     let port = Udp::parse(udp).destination_port;
     if port != config.port {
         if outer::is_esp_in_udp(config, port) {
-            return esp_in_udp(ctx, l4 + 8, destination);
+            return check_esp_in_udp(ctx, l4 + 8, destination);
         }
         return Ok(TC_CONTINUE);
     }
@@ -192,7 +194,7 @@ fn datagram(
     }
     // A peer takes it for another peer's if the source is forged.
     let received = ctx.bytes::<8>(l4 + 8).map(vxlan::parse);
-    if matches!(received, Some(Ok(vni)) if outer::is_of_others(config, vni))
+    if matches!(received, Some(Ok(vni)) if outer::is_foreign_vni(config, vni))
         && ctx.tc_index() != origin::PLAIN
         && !has_role(source, VtepRole::Remote)
     {
@@ -258,26 +260,26 @@ fn is_esp_in_udp<const L3: usize>(ctx: &TcContext) -> bool {
 /// ESP in UDP of an outbound SA of ours that XFRM did not make. Sending to the port takes no
 /// capability, other than ESP itself by a raw socket. What has no such SPI is an IKE daemon's.
 #[inline(always)]
-fn esp_in_udp(ctx: &TcContext, l5: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
+fn check_esp_in_udp(ctx: &TcContext, l5: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
     if ctx.tc_index() == origin::ESP_IN_UDP {
         return Ok(TC_CONTINUE);
     }
-    of_outbound_sa(ctx, l5, destination)
+    drop_outbound_spi(ctx, l5, destination)
 }
 
 /// ESP without the origin that the first device's barrier takes from it. Other software may put its TC
 /// program between two devices of one path, so that the socket is asked and not the origin.
 #[inline(always)]
-fn esp(ctx: &TcContext, l4: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
+fn check_esp(ctx: &TcContext, l4: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
     if !ctx.is_from_socket() {
         return Ok(TC_CONTINUE);
     }
-    of_outbound_sa(ctx, l4, destination)
+    drop_outbound_spi(ctx, l4, destination)
 }
 
 /// Ours has neither IP options nor extension headers: a socket may ask for both.
 #[inline(always)]
-fn esp_behind_extension(
+fn check_esp_after_options(
     ctx: &TcContext,
     source: &[u8; 16],
     destination: &[u8; 16],
@@ -285,12 +287,12 @@ fn esp_behind_extension(
     if !ctx.is_from_socket() {
         return Ok(TC_CONTINUE);
     }
-    hidden(DropReason::OuterIpOptions, source, destination)
+    drop_between_vteps(DropReason::OuterIpOptions, source, destination)
 }
 
 /// Drops what has the SPI of an outbound SA of ours at `spi`.
 #[inline(always)]
-fn of_outbound_sa(ctx: &TcContext, spi: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
+fn drop_outbound_spi(ctx: &TcContext, spi: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
     let Some(spi) = ctx.bytes::<4>(spi) else {
         return Ok(TC_CONTINUE);
     };
@@ -315,7 +317,11 @@ fn of_outbound_sa(ctx: &TcContext, spi: usize, destination: &[u8; 16]) -> Result
 /// Encapsulated packets carry DF and no options: between VTEPs, what hides its port hides what it
 /// is.
 #[inline(always)]
-fn hidden(reason: DropReason, source: &[u8; 16], destination: &[u8; 16]) -> Result<i32, Drop> {
+fn drop_between_vteps(
+    reason: DropReason,
+    source: &[u8; 16],
+    destination: &[u8; 16],
+) -> Result<i32, Drop> {
     if has_role(source, VtepRole::Local) && has_role(destination, VtepRole::Remote) {
         return Err(Drop::new(reason, Direction::ToUnderlay));
     }

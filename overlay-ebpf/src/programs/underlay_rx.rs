@@ -8,14 +8,13 @@ use overlay_ebpf::{
 };
 
 use super::{
-    TC_CONTINUE,
-    arrival::Path,
-    deliver, ethernet_header,
+    TC_CONTINUE, deliver, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _, store},
+    inner::Path,
     maps,
     outer::{self, Class},
-    recipient::{self, Recipient},
     report::Drop,
+    rx_cache::{self, CacheLookup},
 };
 
 /// Outer and inner headers as far as the checks read: to the end of an inner ND message.
@@ -34,11 +33,11 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     frame::make_linear(ctx, outer::MAX_LEN);
     ethernet_header::restore(ctx, config);
     let direction = Direction::FromUnderlay;
-    let place = match recipient::remembered(ctx, config, Path::Plain, 0) {
-        Recipient::Known(outer, arrival) => {
-            return Ok(deliver::frame(ctx, &outer, &arrival, direction));
+    let entry = match rx_cache::lookup(ctx, config, Path::Plain, 0) {
+        CacheLookup::Hit(outer, delivery) => {
+            return Ok(deliver::frame(ctx, &outer, &delivery, direction));
         }
-        Recipient::Unknown(place) => place,
+        CacheLookup::Miss(entry) => entry,
     };
     let drop = |reason| Drop::new(reason, direction);
     let outer = match outer::classify(ctx, config, ctx.len()).map_err(drop)? {
@@ -54,9 +53,9 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
         }
     };
     frame::make_linear(ctx, HEADERS);
-    let arrival = recipient::look_up(ctx, &outer, Path::Plain, place)
+    let delivery = rx_cache::resolve(ctx, &outer, Path::Plain, entry)
         .map_err(|reason| outer.drop(reason, direction))?;
-    Ok(deliver::frame(ctx, &outer, &arrival, direction))
+    Ok(deliver::frame(ctx, &outer, &delivery, direction))
 }
 
 /// Turns ESP in UDP into ESP; `false` if the kernel refuses. Nothing asks the UDP checksum: the ICV

@@ -18,16 +18,16 @@ use overlay_ebpf::{
 };
 
 use super::{
-    arrival::{self, Arrival, Path, Target, detour},
     deliver,
     frame::Frame,
+    inner::{self, Delivery, Path, Target, delivery_flags},
     maps,
     outer::{self, Class, Outer},
     report::Drop,
 };
 
 /// Inner TCP frames up to this length carry no bulk data: an acknowledgement, a short request.
-const SMALL: u32 = 256;
+const MAX_SMALL_PACKET_LEN: u32 = 256;
 
 pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
     let Some(config) = maps::config() else {
@@ -41,7 +41,7 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
         Class::Esp(esp) | Class::EspInUdp(esp) => {
             outer::check_esp_source(config, &esp)?;
             Ok(match processor(esp.spi, config.processors) {
-                Some(processor) => maps::hand_to_processor(processor),
+                Some(cpu) => maps::redirect_to_cpu(cpu),
                 None => XDP_PASS,
             })
         }
@@ -58,21 +58,21 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
                 ..drop(reason)
             };
             if outer.ipv6 {
-                let arrival = arrival::inspect::<_, { deliver::V6 }, { deliver::V6 + 14 }>(
+                let delivery = inner::check::<_, { deliver::V6 }, { deliver::V6 + 14 }>(
                     ctx,
                     &outer,
                     Path::Plain,
                 )
                 .map_err(drop)?;
-                decapsulate::<{ deliver::V6 }>(ctx, config, &outer, &arrival, length).map_err(drop)
+                decapsulate::<{ deliver::V6 }>(ctx, config, &outer, &delivery, length).map_err(drop)
             } else {
-                let arrival = arrival::inspect::<_, { deliver::V4 }, { deliver::V4 + 14 }>(
+                let delivery = inner::check::<_, { deliver::V4 }, { deliver::V4 + 14 }>(
                     ctx,
                     &outer,
                     Path::Plain,
                 )
                 .map_err(drop)?;
-                decapsulate::<{ deliver::V4 }>(ctx, config, &outer, &arrival, length).map_err(drop)
+                decapsulate::<{ deliver::V4 }>(ctx, config, &outer, &delivery, length).map_err(drop)
             }
         }
     }
@@ -90,16 +90,16 @@ fn decapsulate<const OVERHEAD: usize>(
     ctx: &XdpContext,
     config: &Config,
     outer: &Outer,
-    arrival: &Arrival,
+    delivery: &Delivery,
     length: u32,
 ) -> Result<u32, DropReason> {
-    let Target::Endpoint { ifindex } = arrival.target else {
+    let Target::Endpoint { ifindex } = delivery.target else {
         return Ok(XDP_PASS);
     };
     if config.flags & ConfigFlags::XDP_DECAP == 0
-        || ifindex & detour::ANY != 0
+        || ifindex & delivery_flags::ANY != 0
         || outer.dscp_ecn & 3 != 0
-        || !gains_by_xdp::<OVERHEAD>(ctx, arrival.ether_type, length)
+        || !benefits_from_xdp::<OVERHEAD>(ctx, delivery.ether_type, length)
     {
         return Ok(XDP_PASS);
     }
@@ -107,22 +107,22 @@ fn decapsulate<const OVERHEAD: usize>(
     if unsafe { bpf_xdp_adjust_head(ctx.as_ptr().cast(), OVERHEAD as i32) } != 0 {
         return Err(DropReason::DecapFailed);
     }
-    maps::count_rx(arrival.peer, length - OVERHEAD as u32);
+    maps::count_rx(delivery.peer, length - OVERHEAD as u32);
     // SAFETY: the helper has no preconditions.
     Ok(unsafe { bpf_redirect(ifindex, 0) } as u32)
 }
 
 /// UDP, and TCP without bulk data: what GRO would not join, or little of it.
 #[inline(always)]
-fn gains_by_xdp<const OVERHEAD: usize>(ctx: &XdpContext, kind: u16, length: u32) -> bool {
-    let protocol = match kind {
+fn benefits_from_xdp<const OVERHEAD: usize>(ctx: &XdpContext, ethertype: u16, length: u32) -> bool {
+    let protocol = match ethertype {
         ether_type::IPV4 => ctx.bytes::<1>(OVERHEAD + 14 + 9),
         ether_type::IPV6 => ctx.bytes::<1>(OVERHEAD + 14 + 6),
         _ => None,
     };
     match protocol {
         Some(&[ip_protocol::UDP]) => true,
-        Some(_) => length <= SMALL,
+        Some(_) => length <= MAX_SMALL_PACKET_LEN,
         None => false,
     }
 }

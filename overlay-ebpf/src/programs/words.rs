@@ -7,21 +7,21 @@ use core::{hint::black_box, mem::MaybeUninit, ptr};
 
 use overlay_ebpf::abi::{Peer, ids};
 
-/// Clears `room`.
+/// Clears `uninit`.
 ///
 /// # Safety
 ///
 /// Zeros must be a valid `T`.
 #[inline(always)]
-pub unsafe fn clear<T>(room: &mut MaybeUninit<T>) -> &mut T {
+pub unsafe fn clear<T>(uninit: &mut MaybeUninit<T>) -> &mut T {
     const { assert!(size_of::<T>() % 4 == 0 && align_of::<T>() >= 4) };
-    let start = room.as_mut_ptr().cast::<u32>();
+    let start = uninit.as_mut_ptr().cast::<u32>();
     // SAFETY: that many words fit and are aligned; the caller vouches for the value.
     unsafe {
         for word in 0..size_of::<T>() / 4 {
             ptr::write_volatile(start.add(word), 0);
         }
-        room.assume_init_mut()
+        uninit.assume_init_mut()
     }
 }
 
@@ -41,7 +41,7 @@ pub fn copy<T: Copy>(from: &T, to: &mut T) {
 
 /// `==` of two values of two words.
 #[inline(always)]
-pub fn are_same<T: Copy>(one: &T, other: &T) -> bool {
+pub fn equal<T: Copy>(one: &T, other: &T) -> bool {
     const { assert!(size_of::<T>() == 16 && align_of::<T>() == 8) };
     // SAFETY: two words belong to both, and are aligned.
     let ([a, b], [c, d]): ([u64; 2], [u64; 2]) =
@@ -51,7 +51,7 @@ pub fn are_same<T: Copy>(one: &T, other: &T) -> bool {
 
 /// A peer's entry in words: the state of sending, its VTEP and ours in two each, device and MTU.
 #[inline(always)]
-pub fn of(peer: &Peer) -> &[u64; 6] {
+pub fn of_peer(peer: &Peer) -> &[u64; 6] {
     const { assert!(size_of::<Peer>() == 48 && align_of::<Peer>() == 8) };
     // SAFETY: the words are the value's own bytes, of which all are initialized.
     unsafe { &*ptr::from_ref(peer).cast() }
@@ -60,15 +60,15 @@ pub fn of(peer: &Peer) -> &[u64; 6] {
 /// Whether a peer's VTEP is an IPv4 address: [`ids::is_mapped`], by one comparison. Of one for each byte the verifier
 /// would follow what comes after each.
 #[inline(always)]
-pub fn has_ipv4(peer: &Peer) -> bool {
-    let &[_, high, low, ..] = of(peer);
+pub fn has_ipv4_vtep(peer: &Peer) -> bool {
+    let &[_, high, low, ..] = of_peer(peer);
     let prefix = u32::from_ne_bytes([0, 0, 0xff, 0xff]);
-    high | u64::from(first_half(low) ^ prefix) == 0
+    high | u64::from(first_four_bytes(low) ^ prefix) == 0
 }
 
 /// The four bytes of a word that come first in memory.
 #[inline(always)]
-const fn first_half(word: u64) -> u32 {
+const fn first_four_bytes(word: u64) -> u32 {
     if cfg!(target_endian = "little") {
         word as u32
     } else {

@@ -20,8 +20,8 @@ use overlay_ebpf::{
 };
 
 use super::{
-    next_hop::{self, NoWay},
-    route::Flow,
+    inner_flow::InnerFlow,
+    next_hop::{self, RouteError},
 };
 use crate::programs::{
     frame::{SkBuffFields as _, copy_ethernet, store_words},
@@ -29,14 +29,14 @@ use crate::programs::{
 };
 
 /// A length that every path takes.
-const ANY_PATH: u16 = 1;
+const FITS_ANY_PATH: u16 = 1;
 /// Longest inner packet whose encrypted form fits the narrowest path that the kernel believes in (552 bytes,
 /// `net.ipv4.route.min_pmtu`). Shorter packets need no look at the path.
-const SAFE_LEN: u32 = 440;
+const MAX_UNCHECKED_LEN: u32 = 440;
 
 /// Where an encapsulated frame goes next.
 #[derive(Clone, Copy)]
-pub struct Exit {
+pub struct Egress {
     pub ifindex: u32,
     /// Flags of `bpf_redirect` in the lower half. The upper one is the identification of the outer IPv4
     /// header, 0 if nobody may fragment it. As a field of its own the compiler would copy it before it
@@ -45,7 +45,7 @@ pub struct Exit {
     pub macs: Macs,
 }
 
-impl Exit {
+impl Egress {
     #[inline(always)]
     pub const fn flags(&self) -> u64 {
         (self.flags_and_identification & 0xffff) as u64
@@ -60,28 +60,28 @@ pub fn to_peer(
     ctx: &TcContext,
     config: &Config,
     peer: &Peer,
-    flow: &Flow,
+    flow: &InnerFlow,
 ) -> Result<i32, DropReason> {
-    let exit = exit(ctx, config, peer, flow)?;
-    let ipv6 = !words::has_ipv4(peer);
+    let egress = select_egress(ctx, config, peer, flow)?;
+    let ipv6 = !words::has_ipv4_vtep(peer);
     make_room(ctx, ipv6, flow.ip_version != 0)?;
-    if !write(ctx, config, peer, flow, &exit) {
+    if !write(ctx, config, peer, flow, &egress) {
         return Err(DropReason::EncapFailed);
     }
     // SAFETY: the helper has no preconditions.
-    Ok(unsafe { bpf_redirect(exit.ifindex, exit.flags()) } as i32)
+    Ok(unsafe { bpf_redirect(egress.ifindex, egress.flags()) } as i32)
 }
 
 /// Chooses the way out, and marks the packet for it.
 ///
 /// An encrypted network without a live outbound SA has none: barrier 1.
 #[inline(always)]
-pub fn exit(
+pub fn select_egress(
     ctx: &TcContext,
     config: &Config,
     peer: &Peer,
-    flow: &Flow,
-) -> Result<Exit, DropReason> {
+    flow: &InnerFlow,
+) -> Result<Egress, DropReason> {
     let length = flow.outer_len(config, peer);
     let can_shrink = flow.can_shrink();
     // Probes find out whether the path has become wider.
@@ -89,15 +89,15 @@ pub fn exit(
         return Err(DropReason::FrameTooBig);
     }
     if !flow.encrypted {
-        let length = if can_shrink { length } else { ANY_PATH };
-        let exit = next_hop::look_up(ctx, config, peer, length).map_err(NoWay::reason)?;
+        let length = if can_shrink { length } else { FITS_ANY_PATH };
+        let egress = next_hop::lookup(ctx, config, peer, length).map_err(RouteError::reason)?;
         ctx.set_mark(0);
         ctx.set_tc_index(origin::PLAIN);
-        return Ok(exit);
+        return Ok(egress);
     }
     let mut identification = 0;
-    if flow.packet_len > SAFE_LEN
-        && let Err(NoWay::TooBig { .. }) = next_hop::look_up(ctx, config, peer, length)
+    if flow.packet_len > MAX_UNCHECKED_LEN
+        && let Err(RouteError::TooBig { .. }) = next_hop::lookup(ctx, config, peer, length)
     {
         if can_shrink {
             return Err(DropReason::FrameTooBig);
@@ -125,7 +125,7 @@ pub fn exit(
     };
     // SAFETY: the field stands at an even offset of the map value.
     let mac = unsafe { *(&raw const config.reentry_mac).cast::<[u16; 3]>() };
-    Ok(Exit {
+    Ok(Egress {
         ifindex,
         flags_and_identification: flags | identification << 16,
         macs: Macs {
@@ -186,29 +186,35 @@ pub fn make_room(ctx: &TcContext, ipv6: bool, inner_ip: bool) -> Result<(), Drop
 ///
 /// Not inlined: its stack frame is given back.
 #[inline(never)]
-pub fn write(ctx: &TcContext, config: &Config, peer: &Peer, flow: &Flow, exit: &Exit) -> bool {
+pub fn write(
+    ctx: &TcContext,
+    config: &Config,
+    peer: &Peer,
+    flow: &InnerFlow,
+    egress: &Egress,
+) -> bool {
     // By one port for each SA, the flowtable behind `ovl-in` knows the packets of all flows.
-    let source_port = if flow.encrypted && maps::flows_are_known() {
+    let source_port = if flow.encrypted && maps::has_flow_lease() {
         flow::lane_port(config.mark.slot_and_lane(ctx.mark()))
     } else {
         flow::source_port(flow.hash)
     };
     let headers = Outer {
-        macs: exit.macs,
+        macs: egress.macs,
         dscp_ecn: ecn::outer_from_inner(flow.dscp_ecn),
         source_port,
         destination_port: config.port,
         vni: flow.vni,
         // The length fields of a GSO packet beyond 64 KiB are written per segment anyway.
         inner_len: flow.frame_len as u16,
-        identification: (exit.flags_and_identification >> 16) as u16,
+        identification: (egress.flags_and_identification >> 16) as u16,
         flow_label: flow::label(flow.hash),
     };
     // SAFETY: the fields of a map value stand at even offsets.
     let source = unsafe { &*(&raw const peer.local_vtep).cast::<[u16; 8]>() };
     // SAFETY: as above.
     let destination = unsafe { &*(&raw const peer.vtep).cast::<[u16; 8]>() };
-    if words::has_ipv4(peer) {
+    if words::has_ipv4_vtep(peer) {
         let (&[.., s0, s1], &[.., d0, d1]) = (source, destination);
         return store_words(ctx, 0, outer::v4_words(&headers, [s0, s1], [d0, d1]));
     }

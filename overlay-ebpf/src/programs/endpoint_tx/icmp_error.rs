@@ -37,17 +37,17 @@ extern "C" fn send_icmp_error(skb: *mut __sk_buff, mtu: u32) -> i32 {
     if skb.is_null() {
         return -1;
     }
-    answer(&TcContext::new(skb), mtu).unwrap_or(-1)
+    build_and_send(&TcContext::new(skb), mtu).unwrap_or(-1)
 }
 
 #[inline(always)]
-fn answer(ctx: &TcContext, mtu: u32) -> Option<i32> {
-    let asked = Ethernet::parse(ctx.bytes::<14>(0)?);
-    let kind = asked.ether_type;
-    if asked.destination[0] & 1 != 0 {
+fn build_and_send(ctx: &TcContext, mtu: u32) -> Option<i32> {
+    let ethernet = Ethernet::parse(ctx.bytes::<14>(0)?);
+    let ethertype = ethernet.ether_type;
+    if ethernet.destination[0] & 1 != 0 {
         return None;
     }
-    match kind {
+    match ethertype {
         ether_type::IPV4 => {
             if !icmp::answerable_v4(ctx.bytes::<28>(14)?) {
                 return None;
@@ -77,18 +77,18 @@ fn answer(ctx: &TcContext, mtu: u32) -> Option<i32> {
         }
         _ => return None,
     }
-    let back = Ethernet {
-        destination: asked.source,
-        source: asked.destination,
-        ether_type: kind,
+    let reply = Ethernet {
+        destination: ethernet.source,
+        source: ethernet.destination,
+        ether_type: ethertype,
     };
-    store(ctx, 0, &back.to_bytes()).then_some(())?;
+    store(ctx, 0, &reply.to_bytes()).then_some(())?;
     // SAFETY: the helper has no preconditions.
     Some(unsafe { bpf_redirect(ctx.ifindex(), 0) } as i32)
 }
 
 /// Most bytes that `bpf_csum_diff` takes at once before Linux 6.13.
-const SUMMED_AT_ONCE: usize = 512;
+const MAX_CSUM_DIFF_LEN: usize = 512;
 
 /// Makes of the frame one with a packet of `MESSAGE` bytes: room for `HEADERS` bytes, and behind them
 /// the start of the packet that it was.
@@ -99,9 +99,9 @@ fn quote<const HEADERS: usize, const MESSAGE: usize>(ctx: &TcContext) -> Option<
     let len = const { MESSAGE - HEADERS };
     let skb = ctx.skb.skb;
     // SAFETY: the context is the program's own.
-    let cut = unsafe { bpf_skb_change_tail(skb, (14 + len) as u32, 0) };
+    let trimmed = unsafe { bpf_skb_change_tail(skb, (14 + len) as u32, 0) };
     // SAFETY: as above.
-    if cut != 0 || unsafe { bpf_skb_change_head(skb, HEADERS as u32, 0) } != 0 {
+    if trimmed != 0 || unsafe { bpf_skb_change_head(skb, HEADERS as u32, 0) } != 0 {
         return None;
     }
     let start = ctx.data() + 14 + HEADERS;
@@ -110,10 +110,10 @@ fn quote<const HEADERS: usize, const MESSAGE: usize>(ctx: &TcContext) -> Option<
     }
     let (mut sum, mut summed) = (0, 0);
     while summed < len {
-        let size = if len - summed < SUMMED_AT_ONCE {
+        let size = if len - summed < MAX_CSUM_DIFF_LEN {
             len - summed
         } else {
-            SUMMED_AT_ONCE
+            MAX_CSUM_DIFF_LEN
         };
         // SAFETY: the bytes lie before the checked end; the helper only reads them.
         let total = unsafe {

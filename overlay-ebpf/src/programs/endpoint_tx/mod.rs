@@ -1,18 +1,18 @@
 //! An endpoint's netkit device, or TC ingress of its host-side veth: a frame leaves its container.
 //!
-//! ARP and ND are answered and the source is checked, once for each flow ([`sender`]). Then the frame goes
+//! ARP and ND are answered and the source is checked, once for each flow ([`tx_cache`]). Then the frame goes
 //! to a local endpoint, to a peer ([`encapsulate`]) or, where the network replicates, to all of them
 //! ([`replicate`]).
 
 mod encapsulate;
 pub mod icmp_error;
+mod inner_flow;
 mod jumbo;
 mod neighbour;
 mod next_hop;
-mod renewed;
 mod replicate;
-mod route;
-mod sender;
+mod stale_mac;
+mod tx_cache;
 
 use core::ops::ControlFlow;
 
@@ -23,85 +23,86 @@ use overlay_ebpf::{
 };
 
 use super::{
-    TC_DROP, flows,
+    TC_DROP, flow_stats,
     frame::{self, SkBuffFields as _},
     maps,
     report::{self, Drop},
     service,
 };
-use next_hop::NoWay;
-use route::{Flow, family};
+use inner_flow::{InnerFlow, family};
+use next_hop::RouteError;
 
 /// Ethernet, the longer IP header, and what is read of TCP, UDP, ICMPv6 behind it.
-const HEADERS: usize = 14 + 40 + 32;
+const MAX_HEADERS_LEN: usize = 14 + 40 + 32;
 
 pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     let drop = |reason| Drop::new(reason, Direction::FromEndpoint);
     let config = maps::config().ok_or(drop(DropReason::NotConfigured))?;
-    frame::make_linear(ctx, HEADERS);
-    let to = match sender::look_up(ctx)? {
+    frame::make_linear(ctx, MAX_HEADERS_LEN);
+    let target = match tx_cache::lookup(ctx)? {
         ControlFlow::Break(verdict) => return Ok(verdict),
-        ControlFlow::Continue(to) => to,
+        ControlFlow::Continue(target) => target,
     };
     let drop = |reason| Drop {
-        vni: to.vni,
-        peer: to.peer_index,
+        vni: target.vni,
+        peer: target.peer_index,
         ..drop(reason)
     };
-    if ctx.len() > 0xffff && to.peer_index != 0 && !jumbo::strip(ctx) {
+    if ctx.len() > 0xffff && target.peer_index != 0 && !jumbo::strip(ctx) {
         return Err(drop(DropReason::EncapFailed));
     }
-    let flow = route::inner_flow(ctx, to.vni, &to.network).map_err(drop)?;
-    if flow.packet_len > to.network.mtu {
-        return too_big(ctx, to.network.mtu, &to.network).ok_or(drop(DropReason::FrameTooBig));
+    let flow = inner_flow::parse(ctx, target.vni, &target.network).map_err(drop)?;
+    if flow.packet_len > target.network.mtu {
+        return reply_too_big(ctx, target.network.mtu, &target.network)
+            .ok_or(drop(DropReason::FrameTooBig));
     }
-    if to.ifindex as i32 > 0 {
+    if target.ifindex as i32 > 0 {
         // SAFETY: the helper has no preconditions.
-        return Ok(unsafe { bpf_redirect(to.ifindex, 0) } as i32);
+        return Ok(unsafe { bpf_redirect(target.ifindex, 0) } as i32);
     }
-    if to.peer_index == 0 {
-        if to.ifindex != 0 {
-            let ifindex = to.ifindex & !sender::OF_CLIENT;
+    if target.peer_index == 0 {
+        if target.ifindex != 0 {
+            let ifindex = target.ifindex & !tx_cache::SERVICE_CLIENT;
             service::from_backend(ctx.skb.skb, ifindex);
             // SAFETY: the helper has no preconditions.
             return Ok(unsafe { bpf_redirect(ifindex, 0) } as i32);
         }
-        if to.network.flags & NetworkFlags::REPLICATE == 0 {
+        if target.network.flags & NetworkFlags::REPLICATE == 0 {
             return Err(drop(DropReason::MulticastNotReplicated));
         }
         return replicate::to_all(ctx, &flow).map_err(drop);
     }
     let length = ctx.len();
-    let verdict = match encapsulate::to_peer(ctx, config, &to.peer, &flow) {
+    let verdict = match encapsulate::to_peer(ctx, config, &target.peer, &flow) {
         Ok(verdict) => verdict,
         // The path to this peer is narrower than the network's MTU.
         Err(DropReason::FrameTooBig) => {
-            let mtu = path_mtu(ctx, config, &to.peer, &flow);
-            return too_big(ctx, mtu, &to.network).ok_or(drop(DropReason::FrameTooBig));
+            let mtu = path_mtu(ctx, config, &target.peer, &flow);
+            return reply_too_big(ctx, mtu, &target.network).ok_or(drop(DropReason::FrameTooBig));
         }
         Err(reason) => return Err(drop(reason)),
     };
-    maps::count_tx(to.peer_index, length);
+    maps::count_tx(target.peer_index, length);
     Ok(verdict)
 }
 
 /// Tells the container how much fits; `None` where no message may be sent.
 #[inline(always)]
-fn too_big(ctx: &TcContext, mtu: u32, network: &Network) -> Option<i32> {
-    let verdict = tell_too_big(ctx.skb.skb, mtu, network.flags);
+fn reply_too_big(ctx: &TcContext, mtu: u32, network: &Network) -> Option<i32> {
+    let verdict = send_too_big(ctx.skb.skb, mtu, network.flags);
     (verdict >= 0).then_some(verdict)
 }
 
 /// A function of its own to the verifier. Returns a verdict, or −1.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn tell_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) -> i32 {
+extern "C" fn send_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) -> i32 {
     if skb.is_null() {
         return -1;
     }
     let ctx = TcContext::new(skb);
     let length = ctx.len();
-    flows::too_big(skb);
+    flow_stats::count_too_big(skb);
     let Some(verdict) = icmp_error::send(&ctx, mtu) else {
         return -1;
     };
@@ -120,7 +121,7 @@ extern "C" fn tell_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) ->
 /// Makes a drop on netkit a redirect to no device. Its sender would get `ENOBUFS`, which it gets on no wire, even for a
 /// broadcast whose copies are on their way.
 #[inline(always)]
-pub fn silently(verdict: i32) -> i32 {
+pub fn hide_drop_from_sender(verdict: i32) -> i32 {
     if verdict == TC_DROP
         && maps::config().is_some_and(|config| config.flags & ConfigFlags::NETKIT != 0)
     {
@@ -132,15 +133,15 @@ pub fn silently(verdict: i32) -> i32 {
 
 /// Largest inner packet that fits the path to `peer` now, or that is sent there whether it fits or not.
 #[inline(always)]
-fn path_mtu(ctx: &TcContext, config: &Config, peer: &Peer, flow: &Flow) -> u32 {
-    let outer = match next_hop::look_up(ctx, config, peer, u16::MAX) {
-        Err(NoWay::TooBig { path_mtu }) if u32::from(path_mtu) < peer.underlay_mtu => {
+fn path_mtu(ctx: &TcContext, config: &Config, peer: &Peer, flow: &InnerFlow) -> u32 {
+    let outer = match next_hop::lookup(ctx, config, peer, u16::MAX) {
+        Err(RouteError::TooBig { path_mtu }) if u32::from(path_mtu) < peer.underlay_mtu => {
             u32::from(path_mtu)
         }
         _ => peer.underlay_mtu,
     };
     match mtu::inner_mtu(outer, family(peer), flow.carrier(config)) {
-        Some(inner) if inner > flow.least() => inner,
-        _ => flow.least(),
+        Some(inner) if inner > flow.min_mtu() => inner,
+        _ => flow.min_mtu(),
     }
 }

@@ -24,35 +24,35 @@ use crate::programs::{
 /// What became of a frame that may ask for a neighbour.
 pub enum Neighbour {
     /// The answer is on its way back into the container.
-    Answered(i32),
+    Replied(i32),
     /// A question for an address that no endpoint has, or for the asker's own.
     Unknown,
-    NotAsked,
+    NotRequest,
 }
 
-const NOT_ASKED: i32 = -1;
+const NOT_REQUEST: i32 = -1;
 const UNKNOWN: i32 = -2;
 const MALFORMED: i32 = -3;
 const FAILED: i32 = -4;
 
 /// Answers the frame if it asks for a neighbour.
 #[inline(always)]
-pub fn answer(ctx: &TcContext, kind: u16, vni: u32) -> Result<Neighbour, DropReason> {
-    if kind != ether_type::ARP && kind != ether_type::IPV6 {
-        return Ok(Neighbour::NotAsked);
+pub fn reply(ctx: &TcContext, ethertype: u16, vni: u32) -> Result<Neighbour, DropReason> {
+    if ethertype != ether_type::ARP && ethertype != ether_type::IPV6 {
+        return Ok(Neighbour::NotRequest);
     }
-    if kind == ether_type::IPV6
+    if ethertype == ether_type::IPV6
         && let Some(&[protocol]) = ctx.bytes::<1>(14 + 6)
         && protocol != ip_protocol::ICMPV6
     {
-        return Ok(Neighbour::NotAsked);
+        return Ok(Neighbour::NotRequest);
     }
-    match answer_neighbour(ctx.skb.skb, vni) {
-        NOT_ASKED => Ok(Neighbour::NotAsked),
+    match reply_to_neighbour_request(ctx.skb.skb, vni) {
+        NOT_REQUEST => Ok(Neighbour::NotRequest),
         UNKNOWN => Ok(Neighbour::Unknown),
         MALFORMED => Err(DropReason::SpoofedAddress),
         FAILED => Err(DropReason::EncapFailed),
-        verdict => Ok(Neighbour::Answered(verdict)),
+        verdict => Ok(Neighbour::Replied(verdict)),
     }
 }
 
@@ -60,7 +60,7 @@ pub fn answer(ctx: &TcContext, kind: u16, vni: u32) -> Result<Neighbour, DropRea
 /// of the negative codes above.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn answer_neighbour(skb: *mut __sk_buff, vni: u32) -> i32 {
+extern "C" fn reply_to_neighbour_request(skb: *mut __sk_buff, vni: u32) -> i32 {
     if skb.is_null() {
         return FAILED;
     }
@@ -69,21 +69,21 @@ extern "C" fn answer_neighbour(skb: *mut __sk_buff, vni: u32) -> i32 {
         return MALFORMED;
     };
     let ifindex = ctx.ifindex();
-    let answered = match ethernet.ether_type {
-        ether_type::ARP => answer_arp(&ctx, &ethernet, vni, ifindex),
-        _ => answer_nd(&ctx, &ethernet, vni, ifindex),
+    let result = match ethernet.ether_type {
+        ether_type::ARP => reply_arp(&ctx, &ethernet, vni, ifindex),
+        _ => reply_nd(&ctx, &ethernet, vni, ifindex),
     };
-    match answered {
-        Ok(Neighbour::Answered(verdict)) => verdict,
+    match result {
+        Ok(Neighbour::Replied(verdict)) => verdict,
         Ok(Neighbour::Unknown) => UNKNOWN,
-        Ok(Neighbour::NotAsked) => NOT_ASKED,
+        Ok(Neighbour::NotRequest) => NOT_REQUEST,
         Err(DropReason::EncapFailed) => FAILED,
         Err(_) => MALFORMED,
     }
 }
 
 #[inline(always)]
-fn answer_arp(
+fn reply_arp(
     ctx: &TcContext,
     ethernet: &Ethernet,
     vni: u32,
@@ -92,7 +92,7 @@ fn answer_arp(
     let body = ctx.bytes::<28>(14).ok_or(DropReason::TooShort)?;
     let arp = Arp::parse(body).map_err(|_| DropReason::SpoofedAddress)?;
     if arp.operation != arp::REQUEST {
-        return Ok(Neighbour::NotAsked);
+        return Ok(Neighbour::NotRequest);
     }
     let Some(owner) = maps::address(&AddressKey {
         vni,
@@ -114,13 +114,13 @@ fn answer_arp(
         return Err(DropReason::EncapFailed);
     }
     // SAFETY: the helper has no preconditions.
-    Ok(Neighbour::Answered(
+    Ok(Neighbour::Replied(
         unsafe { bpf_redirect(ifindex, 0) } as i32
     ))
 }
 
 #[inline(always)]
-fn answer_nd(
+fn reply_nd(
     ctx: &TcContext,
     ethernet: &Ethernet,
     vni: u32,
@@ -130,13 +130,13 @@ fn answer_nd(
     let header = ctx.bytes::<40>(14).ok_or(DropReason::TooShort)?;
     let ip = Ipv6::parse(header).map_err(|_| DropReason::TooShort)?;
     if ip.next_header != ip_protocol::ICMPV6 {
-        return Ok(Neighbour::NotAsked);
+        return Ok(Neighbour::NotRequest);
     }
     let Some(icmp) = ctx.bytes::<24>(L4) else {
-        return Ok(Neighbour::NotAsked);
+        return Ok(Neighbour::NotRequest);
     };
     let Ok(solicitation) = NeighbourSolicitation::parse(icmp) else {
-        return Ok(Neighbour::NotAsked);
+        return Ok(Neighbour::NotRequest);
     };
     if !ndp::valid_hop_limit(ip.hop_limit) {
         return Err(DropReason::SpoofedAddress);
@@ -155,12 +155,12 @@ fn answer_nd(
         ether_type: ether_type::IPV6,
     };
     // SAFETY: the context is the program's own.
-    let sized = unsafe { bpf_skb_change_tail(ctx.skb.skb, 14 + reply.len() as u32, 0) };
-    if sized != 0 || !store(ctx, 0, &header.to_bytes()) || !store(ctx, 14, &reply) {
+    let resized = unsafe { bpf_skb_change_tail(ctx.skb.skb, 14 + reply.len() as u32, 0) };
+    if resized != 0 || !store(ctx, 0, &header.to_bytes()) || !store(ctx, 14, &reply) {
         return Err(DropReason::EncapFailed);
     }
     // SAFETY: the helper has no preconditions.
-    Ok(Neighbour::Answered(
+    Ok(Neighbour::Replied(
         unsafe { bpf_redirect(ifindex, 0) } as i32
     ))
 }

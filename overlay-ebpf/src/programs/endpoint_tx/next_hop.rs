@@ -13,21 +13,21 @@ use overlay_ebpf::{
     packet::{flow, outer::Macs},
 };
 
-use super::encapsulate::Exit;
+use super::encapsulate::Egress;
 use crate::programs::{maps, words};
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 
 /// Why a packet cannot go to a peer.
-pub enum NoWay {
+pub enum RouteError {
     /// No route, or the next hop's neighbour entry is not resolved.
     NoRoute,
     /// The path takes outer packets of at most so many bytes.
     TooBig { path_mtu: u16 },
 }
 
-impl NoWay {
+impl RouteError {
     #[inline(always)]
     pub fn reason(self) -> DropReason {
         match self {
@@ -44,36 +44,36 @@ impl NoWay {
 ///
 /// Not inlined: it has several callers.
 #[inline(never)]
-pub fn look_up(
+pub fn lookup(
     ctx: &TcContext,
     config: &Config,
     peer: &Peer,
     outer_len: u16,
-) -> Result<Exit, NoWay> {
+) -> Result<Egress, RouteError> {
     // SAFETY: the helper has no preconditions.
-    let moment = NextHop::moment_of(unsafe { bpf_ktime_get_coarse_ns() });
-    let &[_, _, low, ..] = words::of(peer);
+    let time_slice = NextHop::moment_of(unsafe { bpf_ktime_get_coarse_ns() });
+    let &[_, _, low, ..] = words::of_peer(peer);
     let slot = flow::mix(low, 0) & (NEXT_HOPS as u32 - 1);
-    let hop = maps::next_hop(slot).ok_or(NoWay::NoRoute)?;
-    let &[_, a, b, c, d, _] = words::of(peer);
+    let hop = maps::next_hop(slot).ok_or(RouteError::NoRoute)?;
+    let &[_, a, b, c, d, _] = words::of_peer(peer);
     let [e, f, g, h] = hop.vteps;
-    if hop.moment != moment
+    if hop.moment != time_slice
         || (a ^ e) | (b ^ f) | (c ^ g) | (d ^ h) != 0
         || u32::from(outer_len) > hop.mtu
     {
-        hop.moment = moment;
-        let found = ask(ctx, config.reentry_ifindex, peer, outer_len, hop);
+        hop.moment = time_slice;
+        let found = fib_lookup(ctx, config.reentry_ifindex, peer, outer_len, hop);
         if found != FOUND {
             hop.moment = 0;
             return Err(match found {
-                NO_ROUTE => NoWay::NoRoute,
-                path_mtu => NoWay::TooBig {
+                NO_ROUTE => RouteError::NoRoute,
+                path_mtu => RouteError::TooBig {
                     path_mtu: path_mtu as u16,
                 },
             });
         }
     }
-    Ok(Exit {
+    Ok(Egress {
         ifindex: hop.ifindex,
         flags_and_identification: 0,
         macs: Macs {
@@ -90,16 +90,22 @@ const NO_ROUTE: u32 = u32::MAX;
 ///
 /// Not inlined: the parameter block's place on the stack is given back.
 #[inline(never)]
-fn ask(ctx: &TcContext, ifindex: u32, peer: &Peer, outer_len: u16, hop: &mut NextHop) -> u32 {
-    let &[_, a, b, c, d, _] = words::of(peer);
+fn fib_lookup(
+    ctx: &TcContext,
+    ifindex: u32,
+    peer: &Peer,
+    outer_len: u16,
+    hop: &mut NextHop,
+) -> u32 {
+    let &[_, a, b, c, d, _] = words::of_peer(peer);
     hop.vteps = [a, b, c, d];
-    let mut room = MaybeUninit::uninit();
+    let mut uninit = MaybeUninit::uninit();
     // SAFETY: an all-zero parameter block is valid.
-    let params: &mut FibLookup = unsafe { words::clear(&mut room) };
+    let params: &mut FibLookup = unsafe { words::clear(&mut uninit) };
     // The lookup is one for forwarding, which `ovl-in` has enabled.
     params.ifindex = ifindex;
     params.__bindgen_anon_1.tot_len = outer_len;
-    if words::has_ipv4(peer) {
+    if words::has_ipv4_vtep(peer) {
         params.family = AF_INET;
         let [.., a, b, c, d] = peer.local_vtep;
         params.__bindgen_anon_3.ipv4_src = u32::from_ne_bytes([a, b, c, d]);

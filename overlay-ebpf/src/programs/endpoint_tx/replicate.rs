@@ -6,7 +6,7 @@ use overlay_ebpf::{
     packet::outer::{OVERHEAD_V4, OVERHEAD_V6},
 };
 
-use super::{encapsulate, route::Flow};
+use super::{encapsulate, inner_flow::InnerFlow};
 use crate::programs::{TC_DROP, frame::SkBuffFields as _, maps, words};
 
 const V4: u32 = OVERHEAD_V4 as u32;
@@ -20,8 +20,8 @@ const FAILED: i32 = -2;
 /// Clones the frame for every target of the flood list: local ones first, then peers over IPv4,
 /// then peers over IPv6, so that headroom only grows.
 #[inline(always)]
-pub fn to_all(ctx: &TcContext, flow: &Flow) -> Result<i32, DropReason> {
-    let state = State {
+pub fn to_all(ctx: &TcContext, flow: &InnerFlow) -> Result<i32, DropReason> {
+    let state = CloneState {
         position: 0,
         room: 0,
         dscp_ecn: flow.dscp_ecn,
@@ -41,7 +41,7 @@ pub fn to_all(ctx: &TcContext, flow: &Flow) -> Result<i32, DropReason> {
 #[inline(never)]
 extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -> i32 {
     let mut failed = false;
-    let mut state = State::unpack(packed);
+    let mut state = CloneState::unpack(packed);
     for position in 0..FLOOD_TARGETS_MAX {
         state.position = position;
         match replicate_to(skb, vni, hash, state.pack()) {
@@ -58,7 +58,7 @@ extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -
 
 /// What changes from target to target and what is known of the frame, in one scalar: a function
 /// of its own to the verifier takes no pointers but the context.
-struct State {
+struct CloneState {
     position: u32,
     /// Bytes before the inner frame: 0, or the length of outer headers.
     room: u32,
@@ -66,7 +66,7 @@ struct State {
     ip_version: u8,
 }
 
-impl State {
+impl CloneState {
     #[inline(always)]
     const fn pack(&self) -> u32 {
         self.position << 24 | self.room << 16 | (self.dscp_ecn as u32) << 8 | self.ip_version as u32
@@ -91,7 +91,7 @@ impl State {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn replicate_to(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -> i32 {
-    let state = State::unpack(packed);
+    let state = CloneState::unpack(packed);
     if skb.is_null() {
         return FAILED;
     }
@@ -127,18 +127,18 @@ fn to_peer(
     vni: u32,
     hash: u32,
     index: u32,
-    state: &State,
+    state: &CloneState,
     room: &mut u32,
 ) -> Option<()> {
     let config = maps::config()?;
     let network = maps::network(&NetworkKey { vni })?;
     let peer = maps::peer(&PeerKey { peer: index })?;
-    let &State {
+    let &CloneState {
         dscp_ecn,
         ip_version,
         ..
     } = state;
-    let flow = Flow {
+    let flow = InnerFlow {
         vni,
         encrypted: network.flags & NetworkFlags::ENCRYPTED != 0,
         frame_len: ctx.len() - *room,
@@ -147,23 +147,23 @@ fn to_peer(
         ip_version,
         packet_len: 0,
     };
-    let wanted = if words::has_ipv4(peer) { V4 } else { V6 };
-    let exit = encapsulate::exit(ctx, config, peer, &flow).ok()?;
+    let needed = if words::has_ipv4_vtep(peer) { V4 } else { V6 };
+    let egress = encapsulate::select_egress(ctx, config, peer, &flow).ok()?;
     if *room == 0 {
-        encapsulate::make_room(ctx, wanted == V6, flow.ip_version != 0).ok()?;
-    } else if wanted == V6 && *room == V4 {
+        encapsulate::make_room(ctx, needed == V6, flow.ip_version != 0).ok()?;
+    } else if needed == V6 && *room == V4 {
         // SAFETY: the context is the program's own.
         if unsafe { bpf_skb_change_head(ctx.skb.skb, V6 - V4, 0) } != 0 {
             return None;
         }
-    } else if wanted != *room {
+    } else if needed != *room {
         return None;
     }
-    *room = wanted;
-    if !encapsulate::write(ctx, config, peer, &flow, &exit) {
+    *room = needed;
+    if !encapsulate::write(ctx, config, peer, &flow, &egress) {
         return None;
     }
-    ctx.clone_redirect(exit.ifindex, exit.flags()).ok()?;
+    ctx.clone_redirect(egress.ifindex, egress.flags()).ok()?;
     maps::count_tx(index, flow.frame_len);
     Some(())
 }

@@ -1,15 +1,15 @@
 //! Services, at the client's end: a connection gets a backend, and its answers get the service's address back.
 //!
-//! A packet is [`read`], its connection is found in the [`table`], or [`choose`] makes one, and then comes
-//! [`rewrite`] or [`refuse`]. Each step is a function of its own to the verifier, which so follows it once.
-//! [`ordinary`] packets have a shorter way. Those for an address outside the subnet are [`routed`].
+//! A packet is [`read`], its connection is found in the [`table`], or [`select`] makes one, and then comes
+//! [`rewrite`] or [`reject`]. Each step is a function of its own to the verifier, which so follows it once.
+//! [`fast_path`] packets have a shorter way. Those for an address outside the subnet are [`cluster_ip`].
 
-mod choose;
-mod ordinary;
-mod read;
-mod refuse;
+mod cluster_ip;
+mod fast_path;
+mod parse;
+mod reject;
 mod rewrite;
-mod routed;
+mod select;
 mod table;
 
 use aya_ebpf::{
@@ -25,7 +25,7 @@ use overlay_ebpf::{
     },
 };
 
-use self::table::Found;
+use self::table::ConnectionRef;
 use super::{
     TC_DROP,
     frame::{self, SkBuffFields as _, copy_words, store_words},
@@ -33,10 +33,10 @@ use super::{
 };
 
 /// In place of a verdict: the frame goes on, to whomever it is addressed now.
-pub const GO_ON: i32 = -1;
+pub const CONTINUE: i32 = -1;
 
 /// [`SERVICE_MAC`] in words.
-const MAC: [u16; 3] = {
+const SERVICE_MAC_WORDS: [u16; 3] = {
     let [a, b, c, d, e, f] = SERVICE_MAC;
     [
         u16::from_ne_bytes([a, b]),
@@ -47,65 +47,65 @@ const MAC: [u16; 3] = {
 
 /// Whether an endpoint's frame is for a service.
 #[inline(always)]
-pub fn is_addressed(ctx: &TcContext) -> bool {
+pub fn is_destination(ctx: &TcContext) -> bool {
     frame::words(ctx, 0).is_some_and(|mac: &[u16; 3]| {
         // One word tells it of nearly all.
         match mac[0] == u16::from_ne_bytes(GATEWAY_MAC) {
-            true => routed::is_for_service(ctx.skb.skb) != 0,
-            false => mac[0] == MAC[0] && is_same_mac(mac, &MAC),
+            true => cluster_ip::is_destination(ctx.skb.skb) != 0,
+            false => mac[0] == SERVICE_MAC_WORDS[0] && mac_eq(mac, &SERVICE_MAC_WORDS),
         }
     })
 }
 
 #[inline(always)]
-fn is_same_mac(&[a, b, c]: &[u16; 3], &[d, e, f]: &[u16; 3]) -> bool {
+fn mac_eq(&[a, b, c]: &[u16; 3], &[d, e, f]: &[u16; 3]) -> bool {
     (a ^ d) | (b ^ e) | (c ^ f) == 0
 }
 
-/// Addresses a client's frame to its backend. Returns [`GO_ON`], after which it is judged as any frame of its
+/// Addresses a client's frame to its backend. Returns [`CONTINUE`], after which it is judged as any frame of its
 /// endpoint, or the verdict where it goes back there.
 #[inline(always)]
 pub fn to_backend(skb: *mut __sk_buff) -> i32 {
-    match ordinary::to_backend(skb) {
-        ordinary::OTHER => any_to_backend(skb),
+    match fast_path::to_backend(skb) {
+        fast_path::SLOW_PATH => slow_path_to_backend(skb),
         verdict => verdict,
     }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn any_to_backend(skb: *mut __sk_buff) -> i32 {
+extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
     if skb.is_null() {
         return TC_DROP;
     }
     let ctx = TcContext::new(skb);
-    let Some(work) = begin(&ctx, ctx.ifindex()) else {
-        return GO_ON;
+    let Some(scratch) = init_scratch(&ctx, ctx.ifindex()) else {
+        return CONTINUE;
     };
-    work.generation = maps::generation() as u32;
-    let mut found = Found(table::find(work));
-    let is_settled = found.connection().is_some_and(|connection| {
-        let is_current = connection.generation == work.generation;
-        found.side() == Side::Backend || (is_current && !tcp::opens(work.packet.flags as u8))
+    scratch.generation = maps::generation() as u32;
+    let mut found = ConnectionRef(table::find(scratch));
+    let is_backend_valid = found.connection().is_some_and(|connection| {
+        let is_current = connection.generation == scratch.generation;
+        found.side() == Side::Backend || (is_current && !tcp::opens(scratch.packet.flags as u8))
     });
-    if !is_settled && !work.packet.has(Packet::LATER | Packet::ERROR) {
-        found = Found(choose::connection(work, found.0));
+    if !is_backend_valid && !scratch.packet.has(Packet::LATER | Packet::ERROR) {
+        found = ConnectionRef(select::connection(scratch, found.0));
     }
     let Some(connection) = found.connection() else {
-        return refuse::answer(skb, work, found.0);
+        return reject::packet(skb, scratch, found.0);
     };
-    let Some(&own) = frame::words::<3>(&ctx, 6) else {
+    let Some(&client_mac) = frame::words::<3>(&ctx, 6) else {
         return TC_DROP;
     };
-    if rewrite::packet(skb, work, found.0) == 0 {
+    if rewrite::packet(skb, scratch, found.0) == 0 {
         return TC_DROP;
     }
     if connection.hairpin == 0 {
         copy_words(&ctx, 0, &connection.backend_mac);
-        return GO_ON;
+        return CONTINUE;
     }
-    copy_words(&ctx, 0, &own);
-    store_words(&ctx, 6, MAC);
+    copy_words(&ctx, 0, &client_mac);
+    store_words(&ctx, 6, SERVICE_MAC_WORDS);
     // SAFETY: the helper has no preconditions.
     unsafe { bpf_redirect(ctx.ifindex(), 0) as i32 }
 }
@@ -113,49 +113,49 @@ extern "C" fn any_to_backend(skb: *mut __sk_buff) -> i32 {
 /// Gives a frame for the endpoint behind `device` the address of a service, if it is a backend's answer.
 #[inline(always)]
 pub fn from_backend(skb: *mut __sk_buff, device: u32) {
-    if ordinary::from_backend(skb, device) == ordinary::OTHER {
-        any_from_backend(skb, device);
+    if fast_path::from_backend(skb, device) == fast_path::SLOW_PATH {
+        slow_path_from_backend(skb, device);
     }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn any_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
+extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
     if skb.is_null() {
         return 0;
     }
-    let Some(work) = begin(&TcContext::new(skb), device) else {
+    let Some(scratch) = init_scratch(&TcContext::new(skb), device) else {
         return 0;
     };
-    let found = Found(table::find(work));
+    let found = ConnectionRef(table::find(scratch));
     if found.0 < 0 || found.side() != Side::Backend {
         return 0;
     }
-    rewrite::packet(skb, work, found.0)
+    rewrite::packet(skb, scratch, found.0)
 }
 
 /// The connection whose client has sent a packet that goes to its backend as this. It is not kept alive by that.
 #[inline(always)]
-pub fn connection_of(sent: &Tuple) -> Option<&'static Connection> {
-    let answer = sent.reversed();
-    let connection = maps::connection(table::first_candidate(answer.hash())?)?;
+pub fn find_by_translated(translated: &Tuple) -> Option<&'static Connection> {
+    let reply = translated.reversed();
+    let connection = maps::connection(table::first_candidate(reply.hash())?)?;
     connection
         .sent_by(Side::Backend)
-        .is(&answer)
+        .is(&reply)
         .then_some(connection)
 }
 
 /// `None` if the packet can be of no connection.
 #[inline(always)]
-fn begin(ctx: &TcContext, device: u32) -> Option<&'static mut Translation> {
-    let work = maps::translation(0)?;
-    work.packet.tuple.device = device;
-    if read::headers(ctx.skb.skb, &raw mut work.packet) == 0 {
+fn init_scratch(ctx: &TcContext, device: u32) -> Option<&'static mut Translation> {
+    let scratch = maps::translation(0)?;
+    scratch.packet.tuple.device = device;
+    if parse::tuple(ctx.skb.skb, &raw mut scratch.packet) == 0 {
         return None;
     }
-    super::words::copy(&work.packet.tuple, &mut work.wanted);
-    work.now = now();
-    Some(work)
+    super::words::copy(&scratch.packet.tuple, &mut scratch.wanted);
+    scratch.now = now();
+    Some(scratch)
 }
 
 #[inline(always)]
@@ -166,7 +166,7 @@ fn now() -> u64 {
 
 /// What a function of its own is given by a pointer, which the verifier takes for one that may be null.
 #[inline(always)]
-fn given<'a, T>(pointer: *mut T) -> Option<&'a mut T> {
+fn scratch_mut<'a, T>(pointer: *mut T) -> Option<&'a mut T> {
     // SAFETY: callers pass this processor's entry of `translation`, and do not use it during the call.
     unsafe { pointer.as_mut() }
 }

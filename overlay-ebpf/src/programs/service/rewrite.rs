@@ -16,34 +16,36 @@ use overlay_ebpf::{
 };
 
 use super::{
-    given,
-    read::{L3, QUOTE_V4, QUOTE_V6},
-    table::Found,
+    parse::{L3, QUOTE_V4, QUOTE_V6},
+    scratch_mut,
+    table::ConnectionRef,
 };
 use crate::programs::frame::{copy_words, store_words, words};
 
 /// Also notes what the packet says of its connection. Returns 0 if the kernel refuses.
 #[inline(always)]
-pub fn packet(skb: *mut __sk_buff, work: &mut Translation, found: i32) -> i32 {
-    if translate_tuple(work, found) == 0 {
+pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, found: i32) -> i32 {
+    if translate_tuple(scratch, found) == 0 {
         return 0;
     }
-    if work.packet.has(Packet::ERROR) {
-        return rewrite_error(skb, work);
+    if scratch.packet.has(Packet::ERROR) {
+        return rewrite_error(skb, scratch);
     }
-    rewrite_headers(skb, work)
+    rewrite_headers(skb, scratch)
 }
 
 /// Leaves the new tuple in [`Translation::wanted`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn translate_tuple(work: *mut Translation, found: i32) -> i32 {
-    let (Some(work), Some(connection)) = (given(work), Found(found).connection()) else {
+extern "C" fn translate_tuple(scratch: *mut Translation, found: i32) -> i32 {
+    let (Some(scratch), Some(connection)) =
+        (scratch_mut(scratch), ConnectionRef(found).connection())
+    else {
         return 0;
     };
-    match Found(found).side() {
-        Side::Client => work.wanted = translate(&work.packet, connection, Side::Client),
-        Side::Backend => work.wanted = translate(&work.packet, connection, Side::Backend),
+    match ConnectionRef(found).side() {
+        Side::Client => scratch.wanted = translate(&scratch.packet, connection, Side::Client),
+        Side::Backend => scratch.wanted = translate(&scratch.packet, connection, Side::Backend),
     }
     1
 }
@@ -64,11 +66,11 @@ pub fn translate(packet: &Packet, connection: &mut Connection, side: Side) -> Tu
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn rewrite_headers(skb: *mut __sk_buff, work: *mut Translation) -> i32 {
-    let (false, Some(work)) = (skb.is_null(), given(work)) else {
+extern "C" fn rewrite_headers(skb: *mut __sk_buff, scratch: *mut Translation) -> i32 {
+    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
         return 0;
     };
-    let (ctx, old, new) = (TcContext::new(skb), &work.packet, &work.wanted);
+    let (ctx, old, new) = (TcContext::new(skb), &scratch.packet, &scratch.wanted);
     let done = if !old.has(Packet::IPV6) {
         headers::<false, { L3 + 20 }>(&ctx, old, new)
     } else if old.has(Packet::FRAGMENT) {
@@ -153,17 +155,17 @@ fn ports<const AT: usize>(ctx: &TcContext, new: &Tuple) -> Option<()> {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn rewrite_error(skb: *mut __sk_buff, work: *mut Translation) -> i32 {
-    let (false, Some(work)) = (skb.is_null(), given(work)) else {
+extern "C" fn rewrite_error(skb: *mut __sk_buff, scratch: *mut Translation) -> i32 {
+    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
         return 0;
     };
     let ctx = TcContext::new(skb);
-    let done = if !work.packet.has(Packet::IPV6) {
-        error::<false, QUOTE_V4, { QUOTE_V4 + 20 }>(&ctx, work)
-    } else if work.packet.has(Packet::FRAGMENT) {
-        error::<true, QUOTE_V6, { QUOTE_V6 + 48 }>(&ctx, work)
+    let done = if !scratch.packet.has(Packet::IPV6) {
+        error::<false, QUOTE_V4, { QUOTE_V4 + 20 }>(&ctx, scratch)
+    } else if scratch.packet.has(Packet::FRAGMENT) {
+        error::<true, QUOTE_V6, { QUOTE_V6 + 48 }>(&ctx, scratch)
     } else {
-        error::<true, QUOTE_V6, { QUOTE_V6 + 40 }>(&ctx, work)
+        error::<true, QUOTE_V6, { QUOTE_V6 + 40 }>(&ctx, scratch)
     };
     i32::from(done.is_some())
 }
@@ -172,9 +174,9 @@ extern "C" fn rewrite_error(skb: *mut __sk_buff, work: *mut Translation) -> i32 
 #[inline(always)]
 fn error<const IPV6: bool, const QUOTE: usize, const L4: usize>(
     ctx: &TcContext,
-    work: &mut Translation,
+    scratch: &mut Translation,
 ) -> Option<()> {
-    let (old, new) = (&mut work.packet, &work.wanted);
+    let (old, new) = (&mut scratch.packet, &scratch.wanted);
     let mut change = old.tuple.port_change(new);
     let quoted = addresses::<IPV6, QUOTE>(ctx, &old.tuple, &new.destination, &new.source)?;
     ports::<L4>(ctx, &new.reversed())?;
@@ -183,9 +185,9 @@ fn error<const IPV6: bool, const QUOTE: usize, const L4: usize>(
         true => old.read_ipv6(words(ctx, L3)?),
         false => old.read_ipv4(words(ctx, L3)?),
     };
-    let own = addresses::<IPV6, L3>(ctx, &old.tuple, &new.source, &new.destination)?;
+    let outer = addresses::<IPV6, L3>(ctx, &old.tuple, &new.source, &new.destination)?;
     if IPV6 {
-        change += quoted + own;
+        change += quoted + outer;
     }
     let &[sum] = words(ctx, QUOTE - 6)?;
     store_words(ctx, QUOTE - 6, [checksum::changed(sum, change)]).then_some(())

@@ -14,23 +14,23 @@ use overlay_ebpf::{
     packet::ip_protocol::TCP,
 };
 
-use super::given;
+use super::scratch_mut;
 use crate::programs::{maps, words};
 
 /// Entries that a new connection tries. In a table that is three quarters full, one in 10,000 finds none.
-const TRIES: u32 = 32;
+const MAX_CLAIM_ATTEMPTS: u32 = 32;
 /// Source ports that it tries.
-const PORTS: u32 = 8;
+const MAX_PORT_ATTEMPTS: u32 = 8;
 /// Ticks without a packet after which an entry is asked whether its endpoint is still there.
-const IDLE: u64 = 30;
+const ORPHAN_CHECK_TICKS: u64 = 30;
 
 /// The number of a connection and, in the lowest bit, a [`Side`]; negative for none.
 #[derive(Clone, Copy)]
-pub struct Found(pub i32);
+pub struct ConnectionRef(pub i32);
 
 pub const NONE: i32 = -1;
 
-impl Found {
+impl ConnectionRef {
     #[inline(always)]
     pub fn connection(self) -> Option<&'static mut Connection> {
         // The map has no entry of a negative number.
@@ -47,49 +47,49 @@ impl Found {
 }
 
 #[inline(always)]
-pub fn read(word: &u64) -> u64 {
+pub fn load(word: &u64) -> u64 {
     // SAFETY: the reference is valid.
     unsafe { ptr::read_volatile(word) }
 }
 
 /// Whether the word was `old`, and is `new` now. What was written before is seen before.
 #[inline(always)]
-fn swap(word: &mut u64, old: u64, new: u64) -> bool {
+fn compare_and_swap(word: &mut u64, old: u64, new: u64) -> bool {
     // SAFETY: the reference is valid.
     unsafe { atomic_cxchg::<u64, { SeqCst }, { SeqCst }>(word, old, new).1 }
 }
 
 /// A number below `length`.
 #[inline(always)]
-pub fn below(length: u32, random: u32) -> u32 {
+pub fn scale(length: u32, random: u32) -> u32 {
     ((u64::from(random) * u64::from(length)) >> 32) as u32
 }
 
 #[inline(always)]
 fn bucket(hash: u32) -> u32 {
-    below(ConnectionKeys::length(maps::connections()), hash)
+    scale(ConnectionKeys::length(maps::connection_capacity()), hash)
 }
 
-/// Finds [`Translation::wanted`], and keeps its connection alive. Returns a [`Found`].
+/// Finds [`Translation::wanted`], and keeps its connection alive. Returns a [`ConnectionRef`].
 #[unsafe(export_name = "find_connection")]
 #[inline(never)]
-pub extern "C" fn find(work: *mut Translation) -> i32 {
-    let Some(work) = given(work) else {
+pub extern "C" fn find(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
         return NONE;
     };
-    let hash = work.wanted.hash();
+    let hash = scratch.wanted.hash();
     let Some(bucket) = maps::connection_keys(bucket(hash)) else {
         return NONE;
     };
     let wanted = ConnectionKeys::key(hash, 0);
     for pair in &bucket.pairs {
-        let pair = read(pair);
+        let pair = load(pair);
         if pair == 0 {
             break;
         }
         for key in [pair as u32, (pair >> 32) as u32] {
             if key ^ wanted < Connection::MOST {
-                let found = keep_connection(work, key ^ wanted);
+                let found = match_and_refresh(scratch, key ^ wanted);
                 if found >= 0 {
                     return found;
                 }
@@ -103,7 +103,7 @@ pub extern "C" fn find(work: *mut Translation) -> i32 {
 #[inline(always)]
 pub fn first_candidate(hash: u32) -> Option<u32> {
     let wanted = ConnectionKeys::key(hash, 0);
-    let pairs = maps::connection_keys(bucket(hash))?.pairs.iter().map(read);
+    let pairs = maps::connection_keys(bucket(hash))?.pairs.iter().map(load);
     for pair in pairs {
         if pair == 0 {
             break;
@@ -120,28 +120,28 @@ pub fn first_candidate(hash: u32) -> Option<u32> {
 /// [`find`] for one entry.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn keep_connection(work: *mut Translation, number: u32) -> i32 {
-    let (Some(work), Some(connection)) = (given(work), maps::connection(number)) else {
+extern "C" fn match_and_refresh(scratch: *mut Translation, number: u32) -> i32 {
+    let (Some(scratch), Some(connection)) = (scratch_mut(scratch), maps::connection(number)) else {
         return NONE;
     };
-    let seen = read(&connection.seen);
+    let seen = load(&connection.seen);
     let side = if seen <= Connection::CLAIMED {
         return NONE;
-    } else if connection.sent_by(Side::Client).is(&work.wanted) {
+    } else if connection.sent_by(Side::Client).is(&scratch.wanted) {
         Side::Client
-    } else if connection.sent_by(Side::Backend).is(&work.wanted) {
+    } else if connection.sent_by(Side::Backend).is(&scratch.wanted) {
         Side::Backend
     } else {
         return NONE;
     };
-    if seen != work.now {
-        let has_expired = connection.has_expired(seen, work.now);
+    if seen != scratch.now {
+        let has_expired = connection.has_expired(seen, scratch.now);
         // TCP that has not ended goes on for as long as nobody needs its entry.
         if has_expired && (connection.protocol != TCP || connection.is_closed()) {
             return NONE;
         }
         // Who was faster is a packet of the same connection, unless the entry was there to be claimed.
-        if !swap(&mut connection.seen, seen, work.now) && has_expired {
+        if !compare_and_swap(&mut connection.seen, seen, scratch.now) && has_expired {
             return NONE;
         }
         if connection.protocol != TCP && side == Side::Client {
@@ -153,69 +153,69 @@ extern "C" fn keep_connection(work: *mut Translation, number: u32) -> i32 {
 
 /// Ends a connection that [`find`] has found.
 #[inline(always)]
-pub fn end(connection: &mut Connection) {
-    let seen = read(&connection.seen);
-    swap(&mut connection.seen, seen, Connection::FREE);
+pub fn free(connection: &mut Connection) {
+    let seen = load(&connection.seen);
+    compare_and_swap(&mut connection.seen, seen, Connection::FREE);
 }
 
-/// Marks an entry as `taken` if nobody needs it. Returns 0 if somebody does.
+/// Marks an entry as `new_state` if nobody needs it. Returns 0 if somebody does.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn take_connection(number: u32, now: u64, taken: u64) -> i32 {
+extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64) -> i32 {
     let Some(connection) = maps::connection(number) else {
         return 0;
     };
-    let seen = read(&connection.seen);
+    let seen = load(&connection.seen);
     // An endpoint may go without ending its connections.
     let ifindex = connection.device;
-    let is_left = || {
+    let is_orphaned = || {
         seen != Connection::CLAIMED
-            && seen + IDLE < now
+            && seen + ORPHAN_CHECK_TICKS < now
             && maps::local_port(&LocalPortKey { ifindex }).is_none()
     };
-    let is_free = connection.has_expired(seen, now) || is_left();
-    i32::from(is_free && swap(&mut connection.seen, seen, taken))
+    let is_free = connection.has_expired(seen, now) || is_orphaned();
+    i32::from(is_free && compare_and_swap(&mut connection.seen, seen, new_state))
 }
 
-/// Makes the connection of [`Translation::wanted`] to [`Translation::backend`]. Returns a [`Found`]: none if the table
+/// Makes the connection of [`Translation::wanted`] to [`Translation::backend`]. Returns a [`ConnectionRef`]: none if the table
 /// is full.
 #[unsafe(export_name = "open_connection")]
 #[inline(never)]
-pub extern "C" fn open(work: *mut Translation) -> i32 {
-    let Some(work) = given(work) else {
+pub extern "C" fn open(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
         return NONE;
     };
-    let number = claim_connection(work.now);
+    let number = claim_connection(scratch.now);
     let Some(connection) = maps::connection(number as u32) else {
         return NONE;
     };
-    let wanted = &work.wanted;
+    let wanted = &scratch.wanted;
     words::copy(&wanted.source, &mut connection.client);
     words::copy(&wanted.destination, &mut connection.service);
-    words::copy(&work.backend, &mut connection.backend);
+    words::copy(&scratch.backend, &mut connection.backend);
     connection.device = wanted.device;
     connection.client_port = wanted.source_port;
     connection.service_port = wanted.destination_port;
-    connection.backend_port = match work.service.target_port {
+    connection.backend_port = match scratch.service.target_port {
         0 => wanted.destination_port,
         port => port,
     };
-    connection.generation = work.generation;
-    let [a, b, c] = work.backend_mac;
+    connection.generation = scratch.generation;
+    let [a, b, c] = scratch.backend_mac;
     connection.backend_mac = [a, b, c];
     connection.states = [0; 2];
     connection.protocol = wanted.protocol as u8;
-    connection.hairpin = work.hairpin as u8;
-    connection.affinity = work.service.affinity;
+    connection.hairpin = scratch.hairpin as u8;
+    connection.affinity = scratch.service.affinity;
     let found = number << 1;
-    let is_linked = link_connection(work, found) != 0
+    let is_linked = link_connection(scratch, found) != 0
         && (connection.protocol == Connection::AFFINITY
-            || find_source_port(work, found) != 0 && link_connection(work, found | 1) != 0);
+            || find_source_port(scratch, found) != 0 && link_connection(scratch, found | 1) != 0);
     let (seen, found) = match is_linked {
-        true => (work.now, found),
+        true => (scratch.now, found),
         false => (Connection::FREE, NONE),
     };
-    swap(&mut connection.seen, Connection::CLAIMED, seen);
+    compare_and_swap(&mut connection.seen, Connection::CLAIMED, seen);
     found
 }
 
@@ -223,10 +223,12 @@ pub extern "C" fn open(work: *mut Translation) -> i32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn claim_connection(now: u64) -> i32 {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_CLAIM_ATTEMPTS {
         // SAFETY: the helper has no preconditions.
-        let number = below(maps::connections(), unsafe { bpf_get_prandom_u32() });
-        if take_connection(number, now, Connection::CLAIMED) != 0 {
+        let number = scale(maps::connection_capacity(), unsafe {
+            bpf_get_prandom_u32()
+        });
+        if try_reclaim(number, now, Connection::CLAIMED) != 0 {
             return number as i32;
         }
     }
@@ -237,14 +239,16 @@ extern "C" fn claim_connection(now: u64) -> i32 {
 /// [`Translation::wanted`]. Returns 0 if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_source_port(work: *mut Translation, found: i32) -> i32 {
-    let (Some(work), Some(connection)) = (given(work), Found(found).connection()) else {
+extern "C" fn find_source_port(scratch: *mut Translation, found: i32) -> i32 {
+    let (Some(scratch), Some(connection)) =
+        (scratch_mut(scratch), ConnectionRef(found).connection())
+    else {
         return 0;
     };
-    for attempt in 0..PORTS {
+    for attempt in 0..MAX_PORT_ATTEMPTS {
         connection.source_port = Connection::source_port(connection.client_port, attempt);
-        work.wanted = connection.sent_by(Side::Backend);
-        if !work.wanted.is(&work.packet.tuple) && find(work) < 0 {
+        scratch.wanted = connection.sent_by(Side::Backend);
+        if !scratch.wanted.is(&scratch.packet.tuple) && find(scratch) < 0 {
             return 1;
         }
     }
@@ -254,11 +258,13 @@ extern "C" fn find_source_port(work: *mut Translation, found: i32) -> i32 {
 /// Lets [`Translation::wanted`] lead to one side of a new connection. Returns 0 if its bucket is full.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn link_connection(work: *mut Translation, found: i32) -> i32 {
-    let (Some(work), Some(connection)) = (given(work), Found(found).connection()) else {
+extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> i32 {
+    let (Some(scratch), Some(connection)) =
+        (scratch_mut(scratch), ConnectionRef(found).connection())
+    else {
         return 0;
     };
-    let hash = work.wanted.hash();
+    let hash = scratch.wanted.hash();
     let number = bucket(hash);
     let Some(bucket) = maps::connection_keys(number) else {
         return 0;
@@ -266,14 +272,14 @@ extern "C" fn link_connection(work: *mut Translation, found: i32) -> i32 {
     let new = ConnectionKeys::key(hash, found as u32 >> 1);
     for way in 0..ConnectionKeys::WAYS {
         let (pair, shift) = (&mut bucket.pairs[way as usize / 2], way % 2 * 32);
-        let (old, place) = (read(pair), number * ConnectionKeys::WAYS + way);
+        let (old, position) = (load(pair), number * ConnectionKeys::WAYS + way);
         let key = (old >> shift) as u32;
-        if (key == 0 || is_left_key(key, place, work.now) != 0)
-            && swap(pair, old, old ^ u64::from(key ^ new) << shift)
+        if (key == 0 || is_stale_key(key, position, scratch.now) != 0)
+            && compare_and_swap(pair, old, old ^ u64::from(key ^ new) << shift)
         {
-            match Found(found).side() {
-                Side::Client => connection.keys[0] = place as u16,
-                Side::Backend => connection.keys[1] = place as u16,
+            match ConnectionRef(found).side() {
+                Side::Client => connection.keys[0] = position as u16,
+                Side::Backend => connection.keys[1] = position as u16,
             }
             return 1;
         }
@@ -284,17 +290,17 @@ extern "C" fn link_connection(work: *mut Translation, found: i32) -> i32 {
 /// Whether the connection of a key has ended, or its entry is another's by now.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn is_left_key(key: u32, place: u32, now: u64) -> i32 {
+extern "C" fn is_stale_key(key: u32, position: u32, now: u64) -> i32 {
     let number = key % Connection::MOST;
     let Some(connection) = maps::connection(number) else {
         return 1;
     };
-    if read(&connection.seen) == Connection::CLAIMED {
+    if load(&connection.seen) == Connection::CLAIMED {
         return 0;
     }
     let [client, backend] = connection.keys;
-    if client != place as u16 && backend != place as u16 {
+    if client != position as u16 && backend != position as u16 {
         return 1;
     }
-    take_connection(number, now, Connection::FREE)
+    try_reclaim(number, now, Connection::FREE)
 }

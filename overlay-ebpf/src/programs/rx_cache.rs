@@ -12,44 +12,44 @@ use overlay_ebpf::{
 };
 
 use super::{
-    arrival::{self, Arrival, Path, Target},
-    deliver, flows,
+    deliver, flow_stats,
     frame::{self, Frame as _},
+    inner::{self, Delivery, Path, Target},
     maps,
     outer::Outer,
     underlay_rx::HEADERS,
 };
 
 /// Place of a frame's flow in the cache.
-pub struct Place {
+pub struct CacheEntry {
     flow: &'static mut ReceivedFlow,
     generation: u64,
 }
 
-pub enum Recipient {
-    Known(Outer, Arrival),
+pub enum CacheLookup {
+    Hit(Outer, Delivery),
     /// Without a place, what the maps say is not remembered.
-    Unknown(Option<Place>),
+    Miss(Option<CacheEntry>),
 }
 
 /// Looks for the flow of a packet that came by the SA `spi`, or as cleartext.
 #[inline(always)]
-pub fn remembered(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Recipient {
-    match find(ctx, config, path, spi) {
+pub fn lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> CacheLookup {
+    match try_lookup(ctx, config, path, spi) {
         Some(found) => found,
-        None => Recipient::Unknown(None),
+        None => CacheLookup::Miss(None),
     }
 }
 
 #[inline(always)]
-fn find(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<Recipient> {
+fn try_lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<CacheLookup> {
     let outer = headers::ordinary_v4(ctx.bytes(0)?, config.port, ctx.len())?;
     let vteps = flow_key::word(*frame::words(ctx, 14 + 12)?);
     frame::make_linear(ctx, HEADERS);
-    let from = outer.vni | (path as u32) << 24;
-    let key = match FlowKey::ipv4(frame::words(ctx, deliver::V4)?, from) {
+    let vni_and_path = outer.vni | (path as u32) << 24;
+    let key = match FlowKey::ipv4(frame::words(ctx, deliver::V4)?, vni_and_path) {
         Some(key) => key,
-        None => FlowKey::ipv6(frame::words(ctx, deliver::V4)?, from)?,
+        None => FlowKey::ipv6(frame::words(ctx, deliver::V4)?, vni_and_path)?,
     };
     let generation = maps::generation();
     let flow = maps::received_flow(key.slot(FLOWS))?;
@@ -60,14 +60,14 @@ fn find(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<Recipi
         && flow.spi == spi
     {
         let &[high, low] = ctx.bytes::<2>(deliver::V4 + 12)?;
-        return Some(Recipient::Known(
+        return Some(CacheLookup::Hit(
             Outer {
                 ipv6: false,
                 dscp_ecn: outer.dscp_ecn,
                 peer: flow.peer,
                 vni: outer.vni,
             },
-            Arrival {
+            Delivery {
                 peer: flow.peer,
                 target: Target::Endpoint {
                     ifindex: flow.ifindex,
@@ -80,30 +80,30 @@ fn find(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<Recipi
     flow.key = key;
     flow.vteps = vteps;
     flow.spi = spi;
-    // While flows are counted, each frame must come to `look_up`.
+    // While flows are counted, each frame must come to `resolve`.
     let generation = if maps::is_counting() { 0 } else { generation };
-    Some(Recipient::Unknown(Some(Place { flow, generation })))
+    Some(CacheLookup::Miss(Some(CacheEntry { flow, generation })))
 }
 
 /// Asks the maps, keeps what they say, and counts the frame.
 #[inline(always)]
-pub fn look_up(
+pub fn resolve(
     ctx: &TcContext,
     outer: &Outer,
     path: Path,
-    place: Option<Place>,
-) -> Result<Arrival, DropReason> {
-    let arrival = arrival::of_skb(ctx, outer, path).inspect_err(|reason| {
-        flows::received(ctx, outer, Some(*reason));
+    entry: Option<CacheEntry>,
+) -> Result<Delivery, DropReason> {
+    let delivery = inner::check_skb(ctx, outer, path).inspect_err(|reason| {
+        flow_stats::count_received(ctx, outer, Some(*reason));
     })?;
 
-    if let Some(Place { flow, generation }) = place
-        && let Target::Endpoint { ifindex } = arrival.target
+    if let Some(CacheEntry { flow, generation }) = entry
+        && let Target::Endpoint { ifindex } = delivery.target
     {
-        flow.peer = arrival.peer;
+        flow.peer = delivery.peer;
         flow.ifindex = ifindex;
         flow.generation = generation;
     }
-    flows::received(ctx, outer, None);
-    Ok(arrival)
+    flow_stats::count_received(ctx, outer, None);
+    Ok(delivery)
 }

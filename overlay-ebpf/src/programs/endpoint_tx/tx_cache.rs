@@ -17,30 +17,30 @@ use overlay_ebpf::{
 
 use super::{
     neighbour::{self, Neighbour},
-    renewed,
+    stale_mac,
 };
 use crate::programs::{
-    TC_DROP, flows,
+    TC_DROP, anti_spoof, flow_stats,
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
     report::{self, Drop},
-    service, source, words,
+    service, words,
 };
 
 /// The maps' answers hold for all frames with the same key.
-const OF_FLOW: i32 = -1;
+const CACHEABLE: i32 = -1;
 /// They hold for this frame.
-const OF_FRAME: i32 = -2;
+const UNCACHEABLE: i32 = -2;
 
 /// In [`SentFlow::ifindex`]: the endpoint may be a client of services.
-pub const OF_CLIENT: u32 = 1 << 31;
+pub const SERVICE_CLIENT: u32 = 1 << 31;
 
 /// The answers for a frame, or the verdict where nothing is left to do.
 #[inline(always)]
-pub fn look_up(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Drop> {
-    if service::is_addressed(ctx) {
+pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Drop> {
+    if service::is_destination(ctx) {
         let verdict = service::to_backend(ctx.skb.skb);
-        if verdict != service::GO_ON {
+        if verdict != service::CONTINUE {
             return Ok(ControlFlow::Break(verdict));
         }
     }
@@ -56,9 +56,9 @@ pub fn look_up(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, D
     if generation == 0 || flow.generation != generation || flow.key != key {
         flow.generation = 0;
         flow.key = key;
-        match ask(ctx.skb.skb, slot) {
-            OF_FLOW => flow.generation = generation,
-            OF_FRAME => {}
+        match resolve_flow(ctx.skb.skb, slot) {
+            CACHEABLE => flow.generation = generation,
+            UNCACHEABLE => {}
             verdict => return Ok(ControlFlow::Break(verdict)),
         }
     }
@@ -77,13 +77,13 @@ fn key(ctx: &TcContext) -> Option<FlowKey> {
     }
 }
 
-/// Asks the maps, and writes what they say to an entry of `sent_flows`. Returns [`OF_FLOW`], [`OF_FRAME`] or a
+/// Asks the maps, and writes what they say to an entry of `sent_flows`. Returns [`CACHEABLE`], [`UNCACHEABLE`] or a
 /// verdict.
 ///
 /// A function of its own to the verifier, which so follows the rest of the path once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn ask(skb: *mut __sk_buff, slot: u32) -> i32 {
+extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
     let Some(flow) = maps::sent_flow(slot) else {
         return TC_DROP;
     };
@@ -91,18 +91,20 @@ extern "C" fn ask(skb: *mut __sk_buff, slot: u32) -> i32 {
         return TC_DROP;
     }
     let ctx = TcContext::new(skb);
-    match answers(&ctx, flow) {
-        Ok(OF_FLOW | OF_FRAME) if flows::sent(&ctx, flow.vni, flow.peer_index) => OF_FRAME,
-        Ok(answers) => answers,
+    match resolve(&ctx, flow) {
+        Ok(CACHEABLE | UNCACHEABLE) if flow_stats::count_sent(&ctx, flow.vni, flow.peer_index) => {
+            UNCACHEABLE
+        }
+        Ok(resolution) => resolution,
         Err(drop) => {
-            flows::refused(&ctx, &drop);
+            flow_stats::count_rejected(&ctx, &drop);
             report::dropped(&ctx, &drop)
         }
     }
 }
 
 #[inline(always)]
-fn answers(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
+fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
     let ifindex = ctx.ifindex();
     let drop = |reason| Drop::new(reason, Direction::FromEndpoint);
     let port = maps::local_port(&LocalPortKey { ifindex }).ok_or(drop(DropReason::UnknownPort))?;
@@ -122,22 +124,22 @@ fn answers(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
     if ethernet.source != port.mac {
         return Err(drop(DropReason::SpoofedMac));
     }
-    source::check::<_, 14>(ctx, ethernet.ether_type, vni, &port.mac).map_err(drop)?;
+    anti_spoof::check::<_, 14>(ctx, ethernet.ether_type, vni, &port.mac).map_err(drop)?;
 
     let replicates = network.flags & NetworkFlags::REPLICATE != 0;
-    match neighbour::answer(ctx, ethernet.ether_type, vni).map_err(drop)? {
-        Neighbour::Answered(verdict) => return Ok(verdict),
+    match neighbour::reply(ctx, ethernet.ether_type, vni).map_err(drop)? {
+        Neighbour::Replied(verdict) => return Ok(verdict),
         Neighbour::Unknown if !replicates => return Err(drop(DropReason::UnknownNeighbour)),
-        Neighbour::Unknown | Neighbour::NotAsked => {}
+        Neighbour::Unknown | Neighbour::NotRequest => {}
     }
     flow.vni = vni;
     flow.network = *network;
     flow.ifindex = 0;
     flow.peer_index = 0;
     if MacAddr(ethernet.destination).is_multicast() {
-        return Ok(OF_FLOW);
+        return Ok(CACHEABLE);
     }
-    let mut answers = OF_FLOW;
+    let mut resolution = CACHEABLE;
     let mut key = EndpointKey {
         vni,
         mac: ethernet.destination,
@@ -147,8 +149,8 @@ fn answers(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
         Some(endpoint) => endpoint,
         None => {
             // Each frame needs the new address.
-            answers = OF_FRAME;
-            if !renewed::address(ctx, &mut key) {
+            resolution = UNCACHEABLE;
+            if !stale_mac::correct(ctx, &mut key) {
                 return Err(drop(DropReason::UnknownDestination));
             }
             maps::endpoint(&key).ok_or(drop(DropReason::UnknownDestination))?
@@ -157,9 +159,9 @@ fn answers(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
     if endpoint.location == Location::Local {
         flow.ifindex = endpoint.ifindex;
         if network.flags & NetworkFlags::SERVICES != 0 {
-            flow.ifindex |= OF_CLIENT;
+            flow.ifindex |= SERVICE_CLIENT;
         }
-        return Ok(answers);
+        return Ok(resolution);
     }
     let peer = maps::peer(&PeerKey {
         peer: endpoint.peer,
@@ -170,5 +172,5 @@ fn answers(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
     })?;
     flow.peer_index = endpoint.peer;
     words::copy(peer, &mut flow.peer);
-    Ok(answers)
+    Ok(resolution)
 }

@@ -18,23 +18,24 @@ use crate::programs::{
 
 /// Addresses the frame to the MAC that its destination has now, and puts that in `key`; whether there is one.
 #[inline(always)]
-pub fn address(ctx: &TcContext, key: &mut EndpointKey) -> bool {
-    readdress(ctx.skb.skb, key.vni) != 0 && ctx.bytes::<6>(0).map(|mac| key.mac = *mac).is_some()
+pub fn correct(ctx: &TcContext, key: &mut EndpointKey) -> bool {
+    rewrite_stale_mac(ctx.skb.skb, key.vni) != 0
+        && ctx.bytes::<6>(0).map(|mac| key.mac = *mac).is_some()
 }
 
 /// A function of its own to the verifier, with a stack frame of its own. Returns 0 if the destination has no MAC.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn readdress(skb: *mut __sk_buff, vni: u32) -> i32 {
+extern "C" fn rewrite_stale_mac(skb: *mut __sk_buff, vni: u32) -> i32 {
     if skb.is_null() {
         return 0;
     }
     let ctx = TcContext::new(skb);
-    i32::from(try_it(&ctx, vni).is_some())
+    i32::from(rewrite(&ctx, vni).is_some())
 }
 
 #[inline(always)]
-fn try_it(ctx: &TcContext, vni: u32) -> Option<()> {
+fn rewrite(ctx: &TcContext, vni: u32) -> Option<()> {
     let ethernet = Ethernet::parse(ctx.bytes::<14>(0)?);
     let address = match ethernet.ether_type {
         ether_type::IPV4 => mapped(Ipv4::parse(ctx.bytes::<20>(14)?).ok()?.destination),

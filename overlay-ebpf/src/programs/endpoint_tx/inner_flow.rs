@@ -18,7 +18,7 @@ use crate::programs::{
 };
 
 /// An inner frame as the outer headers see it.
-pub struct Flow {
+pub struct InnerFlow {
     pub vni: u32,
     /// Whether the network is.
     pub encrypted: bool,
@@ -33,10 +33,10 @@ pub struct Flow {
     pub packet_len: u32,
 }
 
-impl Flow {
+impl InnerFlow {
     /// Longest packet that its sender may be unable to make shorter.
     #[inline(always)]
-    pub const fn least(&self) -> u32 {
+    pub const fn min_mtu(&self) -> u32 {
         match self.ip_version {
             4 => mtu::LEAST_IPV4,
             6 => mtu::MIN_INNER_IPV6,
@@ -48,7 +48,7 @@ impl Flow {
     /// whatever the path's MTU: anybody may have told that, by an ICMP message.
     #[inline(always)]
     pub const fn can_shrink(&self) -> bool {
-        self.packet_len > self.least()
+        self.packet_len > self.min_mtu()
     }
 
     /// What carries the frame to a peer.
@@ -72,7 +72,7 @@ impl Flow {
 /// Outer family of a peer.
 #[inline(always)]
 pub fn family(peer: &Peer) -> Family {
-    if words::has_ipv4(peer) {
+    if words::has_ipv4_vtep(peer) {
         Family::V4
     } else {
         Family::V6
@@ -81,17 +81,17 @@ pub fn family(peer: &Peer) -> Family {
 
 /// Reads the frame.
 #[inline(always)]
-pub fn inner_flow(ctx: &TcContext, vni: u32, network: &Network) -> Result<Flow, DropReason> {
+pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, DropReason> {
     let l3 = 14;
     let &[high, low] = ctx.bytes::<2>(12).ok_or(DropReason::TooShort)?;
     let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
-    let whole = ctx.len() - l3 as u32;
+    let l3_len = ctx.len() - l3 as u32;
     match u16::from_be_bytes([high, low]) {
         ether_type::IPV4 => {
             let header = ctx.bytes::<20>(l3).ok_or(DropReason::TooShort)?;
             let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
             // The length of a GSO packet beyond 64 KiB is 0, and that of no other.
-            if u32::from(ip.total_len) > whole || (ip.total_len == 0 && whole <= 0xffff) {
+            if u32::from(ip.total_len) > l3_len || (ip.total_len == 0 && l3_len <= 0xffff) {
                 return Err(DropReason::TooShort);
             }
             // Fragments of one datagram must stay on one lane: only the first has ports.
@@ -100,41 +100,41 @@ pub fn inner_flow(ctx: &TcContext, vni: u32, network: &Network) -> Result<Flow, 
             } else {
                 ports(ctx, l3 + 20, ip.protocol)
             };
-            Ok(Flow {
+            Ok(InnerFlow {
                 vni,
                 encrypted,
-                frame_len: whole + 14,
+                frame_len: l3_len + 14,
                 hash: flow::hash_v4(ip.source, ip.destination, ip.protocol, ports),
                 dscp_ecn: ip.dscp << 2 | ip.ecn,
                 ip_version: 4,
-                packet_len: segment_len(ctx, l3, 20, ip.protocol, whole),
+                packet_len: segment_len(ctx, l3, 20, ip.protocol, l3_len),
             })
         }
         ether_type::IPV6 => {
             let header = ctx.bytes::<40>(l3).ok_or(DropReason::TooShort)?;
             let ip = Ipv6::parse(header).map_err(|_| DropReason::TooShort)?;
-            if u32::from(ip.payload_len) + 40 > whole {
+            if u32::from(ip.payload_len) + 40 > l3_len {
                 return Err(DropReason::TooShort);
             }
             let ports = ports(ctx, l3 + 40, ip.next_header);
-            Ok(Flow {
+            Ok(InnerFlow {
                 vni,
                 encrypted,
-                frame_len: whole + 14,
+                frame_len: l3_len + 14,
                 hash: flow::hash_v6(ip.source, ip.destination, ip.next_header, ports),
                 dscp_ecn: ip.traffic_class,
                 ip_version: 6,
-                packet_len: segment_len(ctx, l3, 40, ip.next_header, whole),
+                packet_len: segment_len(ctx, l3, 40, ip.next_header, l3_len),
             })
         }
-        _ => Ok(Flow {
+        _ => Ok(InnerFlow {
             vni,
             encrypted,
-            frame_len: whole + 14,
+            frame_len: l3_len + 14,
             hash: flow::hash_ethernet(ctx.bytes::<14>(0).ok_or(DropReason::TooShort)?),
             dscp_ecn: 0,
             ip_version: 0,
-            packet_len: whole,
+            packet_len: l3_len,
         }),
     }
 }
@@ -154,10 +154,10 @@ fn ports(ctx: &TcContext, l4: usize, protocol: u8) -> u32 {
 /// Length of the packet, or of each segment that GSO will make of it: `gso_size` counts what
 /// stands behind the transport header.
 #[inline(always)]
-fn segment_len(ctx: &TcContext, l3: usize, ip_header: u32, protocol: u8, whole: u32) -> u32 {
+fn segment_len(ctx: &TcContext, l3: usize, ip_header: u32, protocol: u8, l3_len: u32) -> u32 {
     let segment = ctx.gso_size();
     if segment == 0 {
-        return whole;
+        return l3_len;
     }
     let transport = match protocol {
         ip_protocol::TCP => match ctx.bytes::<1>(l3 + ip_header as usize + 12) {

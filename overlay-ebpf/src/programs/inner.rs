@@ -10,7 +10,7 @@ use overlay_ebpf::{
     packet::ethernet::{Ethernet, ether_type},
 };
 
-use super::{deliver, frame::Frame, maps, outer::Outer, source};
+use super::{anti_spoof, deliver, frame::Frame, maps, outer::Outer};
 
 /// How a frame came to this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum Path {
 }
 
 /// A frame that may be delivered.
-pub struct Arrival {
+pub struct Delivery {
     pub peer: u32,
     pub target: Target,
     /// Of the inner frame.
@@ -31,14 +31,14 @@ pub struct Arrival {
 }
 
 pub enum Target {
-    /// One endpoint, behind this device, with the bits of [`detour`].
+    /// One endpoint, behind this device, with the bits of [`delivery_flags`].
     Endpoint { ifindex: u32 },
     /// Every local endpoint of the network.
     Flood,
 }
 
 /// Bits beside the index of a device, for frames that need more than to be handed over. No index has them.
-pub mod detour {
+pub mod delivery_flags {
     /// With each of the others: one comparison tells all frames that have none.
     pub const ANY: u32 = 1 << 31;
     /// The endpoint is a [gateway](overlay_ebpf::abi::Endpoint::GATEWAY).
@@ -46,27 +46,27 @@ pub mod detour {
     /// It may be a client of services.
     pub const CLIENT: u32 = 1 << 29;
     /// After decapsulation `skb->protocol` is not that of the frame.
-    pub const OTHER_PROTOCOL: u32 = 1 << 28;
-    pub const ALL: u32 = ANY | GATEWAY | CLIENT | OTHER_PROTOCOL;
+    pub const WRONG_PROTOCOL: u32 = 1 << 28;
+    pub const ALL: u32 = ANY | GATEWAY | CLIENT | WRONG_PROTOCOL;
 }
 
-/// [`inspect`], wherever the outer headers of the packet end.
+/// [`check`], wherever the outer headers of the packet end.
 #[inline(always)]
-pub fn of_skb(ctx: &TcContext, outer: &Outer, path: Path) -> Result<Arrival, DropReason> {
+pub fn check_skb(ctx: &TcContext, outer: &Outer, path: Path) -> Result<Delivery, DropReason> {
     if outer.ipv6 {
-        inspect::<_, { deliver::V6 }, { deliver::V6 + 14 }>(ctx, outer, path)
+        check::<_, { deliver::V6 }, { deliver::V6 + 14 }>(ctx, outer, path)
     } else {
-        inspect::<_, { deliver::V4 }, { deliver::V4 + 14 }>(ctx, outer, path)
+        check::<_, { deliver::V4 }, { deliver::V4 + 14 }>(ctx, outer, path)
     }
 }
 
 /// Checks the inner frame: its Ethernet header begins at `INNER`, its payload at `L3`.
 #[inline(always)]
-pub fn inspect<F: Frame, const INNER: usize, const L3: usize>(
+pub fn check<F: Frame, const INNER: usize, const L3: usize>(
     frame: &F,
     outer: &Outer,
     path: Path,
-) -> Result<Arrival, DropReason> {
+) -> Result<Delivery, DropReason> {
     let &Outer { vni, peer, .. } = outer;
     let network = maps::network(&NetworkKey { vni }).ok_or(DropReason::UnknownNetwork)?;
     let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
@@ -96,7 +96,7 @@ pub fn inspect<F: Frame, const INNER: usize, const L3: usize>(
             });
         }
     }
-    source::check::<_, L3>(frame, ethernet.ether_type, vni, &ethernet.source)?;
+    anti_spoof::check::<_, L3>(frame, ethernet.ether_type, vni, &ethernet.source)?;
 
     let target = if MacAddr(ethernet.destination).is_multicast() {
         if network.flags & NetworkFlags::REPLICATE == 0 {
@@ -111,9 +111,11 @@ pub fn inspect<F: Frame, const INNER: usize, const L3: usize>(
         }) {
             Some(endpoint) if endpoint.location == Location::Local => {
                 // Without a branch, behind which the verifier would follow all once more.
-                let gateway = endpoint.peer / Endpoint::GATEWAY * (detour::ANY | detour::GATEWAY);
+                let gateway = endpoint.peer / Endpoint::GATEWAY
+                    * (delivery_flags::ANY | delivery_flags::GATEWAY);
                 let services = network.flags / NetworkFlags::SERVICES % 2;
-                let client = services.wrapping_neg() & (detour::ANY | detour::CLIENT);
+                let client =
+                    services.wrapping_neg() & (delivery_flags::ANY | delivery_flags::CLIENT);
                 Target::Endpoint {
                     ifindex: endpoint.ifindex | gateway | client,
                 }
@@ -121,7 +123,7 @@ pub fn inspect<F: Frame, const INNER: usize, const L3: usize>(
             _ => return Err(DropReason::DestinationNotLocal),
         }
     };
-    Ok(Arrival {
+    Ok(Delivery {
         peer,
         target,
         ether_type: ethernet.ether_type,

@@ -20,16 +20,19 @@ use overlay_ebpf::{
 
 use super::{deliver, frame::SkBuffFields as _, maps, outer::Outer, report::Drop, service};
 
-const _: () = assert!(DropReason::ALL.len() < 64, "`OF_NO_FLOW` has no room");
+const _: () = assert!(
+    DropReason::ALL.len() < 64,
+    "`UNATTRIBUTABLE_REASONS` has no room"
+);
 
 /// Beside a reason: the frame was counted as one that goes on.
-const AFTER_ALL: u32 = 1 << 16;
+const ALREADY_COUNTED: u32 = 1 << 16;
 /// The frame comes from a peer.
 const RECEIVED: u32 = 1 << 17;
 
 /// One bit for each reason whose frames are counted for no flow: anybody may have written their source, or they have
 /// outer headers already.
-const OF_NO_FLOW: u64 = 1 << DropReason::CleartextEncryptedVni as u32
+const UNATTRIBUTABLE_REASONS: u64 = 1 << DropReason::CleartextEncryptedVni as u32
     | 1 << DropReason::PlainInEsp as u32
     | 1 << DropReason::SourceMacMulticast as u32
     | 1 << DropReason::SpoofedMac as u32
@@ -40,35 +43,35 @@ const OF_NO_FLOW: u64 = 1 << DropReason::CleartextEncryptedVni as u32
 
 /// Counts a frame that an endpoint may send to this peer, or with 0 on this host. Returns whether flows are counted.
 #[inline(always)]
-pub fn sent(ctx: &TcContext, vni: u32, peer: u32) -> bool {
+pub fn count_sent(ctx: &TcContext, vni: u32, peer: u32) -> bool {
     maps::is_counting() && count_frame(ctx.skb.skb, vni, peer, 0) != 0
 }
 
 /// Counts a frame that an endpoint may not send.
 #[inline(always)]
-pub fn refused(ctx: &TcContext, drop: &Drop) {
+pub fn count_rejected(ctx: &TcContext, drop: &Drop) {
     count_frame(ctx.skb.skb, drop.vni, drop.peer, drop.reason as u32);
 }
 
-/// Counts a frame that was [`sent`], and found no way.
+/// Counts a frame that was [`count_sent`], and found no way.
 #[inline(always)]
-pub fn lost(ctx: &TcContext, drop: &Drop) {
-    // That one has passed `too_big`.
+pub fn count_send_failure(ctx: &TcContext, drop: &Drop) {
+    // That one has passed `count_too_big`.
     if drop.reason != DropReason::FrameTooBig {
-        let outcome = drop.reason as u32 | AFTER_ALL;
+        let outcome = drop.reason as u32 | ALREADY_COUNTED;
         count_frame(ctx.skb.skb, drop.vni, drop.peer, outcome);
     }
 }
 
-/// Counts a frame that was [`sent`] and is too large, before it becomes the message that says so.
+/// Counts a frame that was [`count_sent`] and is too large, before it becomes the message that says so.
 #[inline(always)]
-pub fn too_big(skb: *mut __sk_buff) {
-    count_frame(skb, 0, 0, DropReason::FrameTooBig as u32 | AFTER_ALL);
+pub fn count_too_big(skb: *mut __sk_buff) {
+    count_frame(skb, 0, 0, DropReason::FrameTooBig as u32 | ALREADY_COUNTED);
 }
 
 /// Counts the frame inside a peer's packet, with the reason if it is dropped.
 #[inline(always)]
-pub fn received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>) {
+pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>) {
     let offset = if outer.ipv6 { deliver::V6 } else { deliver::V4 };
     let outcome = reason.map_or(0, |reason| reason as u32) | RECEIVED;
     let vni_offset = outer.vni | (offset as u32) << 24;
@@ -84,12 +87,12 @@ extern "C" fn count_frame(skb: *mut __sk_buff, vni_offset: u32, peer: u32, outco
     if skb.is_null() || !maps::is_counting() {
         return 0;
     }
-    if OF_NO_FLOW >> (outcome & 63) & 1 != 0 {
+    if UNATTRIBUTABLE_REASONS >> (outcome & 63) & 1 != 0 {
         return 1;
     }
-    let sender = read_counted(skb, vni_offset);
+    let sender = parse_counted_packet(skb, vni_offset);
     if sender >= 0 {
-        count_read(skb, (vni_offset >> 24) << 1 | sender as u32, peer, outcome);
+        update_flow_counters(skb, (vni_offset >> 24) << 1 | sender as u32, peer, outcome);
     }
     1
 }
@@ -97,8 +100,8 @@ extern "C" fn count_frame(skb: *mut __sk_buff, vni_offset: u32, peer: u32, outco
 /// Fills `counted_packet`. Returns which end of its key is the sender, or −1 for what is not counted.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn read_counted(skb: *mut __sk_buff, vni_offset: u32) -> i32 {
-    let (false, Some(work)) = (skb.is_null(), maps::counted_packet(0)) else {
+extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> i32 {
+    let (false, Some(scratch)) = (skb.is_null(), maps::counted_packet(0)) else {
         return -1;
     };
     let ctx = TcContext::new(skb);
@@ -114,28 +117,39 @@ extern "C" fn read_counted(skb: *mut __sk_buff, vni_offset: u32) -> i32 {
     }
     let length = ctx.len() - offset;
     // Verifiers before Linux 6.2 do not learn from a comparison that it is not 0.
-    let shown = (black_box(length.min(HEADERS as u32) - 1) & (HEADERS as u32 - 1)) + 1;
+    let load_len = (black_box(length.min(HEADERS as u32) - 1) & (HEADERS as u32 - 1)) + 1;
     // SAFETY: `headers` has room for so many bytes; the context is the program's own.
-    let failed =
-        unsafe { bpf_skb_load_bytes(skb.cast(), offset, work.headers.as_mut_ptr().cast(), shown) };
-    if failed != 0 || !work.segment.read(&work.headers, length) {
+    let failed = unsafe {
+        bpf_skb_load_bytes(
+            skb.cast(),
+            offset,
+            scratch.headers.as_mut_ptr().cast(),
+            load_len,
+        )
+    };
+    if failed != 0 || !scratch.segment.read(&scratch.headers, length) {
         return -1;
     }
-    work.segment.packet.tuple.device = ifindex;
-    work.key.set(&work.segment.packet.tuple, vni) as i32
+    scratch.segment.packet.tuple.device = ifindex;
+    scratch.key.set(&scratch.segment.packet.tuple, vni) as i32
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn count_read(skb: *mut __sk_buff, offset_sender: u32, peer: u32, outcome: u32) -> i32 {
-    let (false, Some(work)) = (skb.is_null(), maps::counted_packet(0)) else {
+extern "C" fn update_flow_counters(
+    skb: *mut __sk_buff,
+    offset_sender: u32,
+    peer: u32,
+    outcome: u32,
+) -> i32 {
+    let (false, Some(scratch)) = (skb.is_null(), maps::counted_packet(0)) else {
         return 0;
     };
-    let flow = maps::counted_flow(&work.key, &work.empty).or_else(|| {
+    let flow = maps::counted_flow(&scratch.key, &scratch.empty).or_else(|| {
         // Many connections share this entry, so none of them is followed.
-        work.key.ports = [0; 2];
-        work.segment.packet.flags = 0;
-        maps::counted_pair(&work.key, &work.empty)
+        scratch.key.ports = [0; 2];
+        scratch.segment.packet.flags = 0;
+        maps::counted_pair(&scratch.key, &scratch.empty)
     });
     let Some(flow) = flow else {
         if let Some(counting) = maps::counting(0) {
@@ -164,12 +178,12 @@ extern "C" fn count_read(skb: *mut __sk_buff, offset_sender: u32, peer: u32, out
         flow.reason = reason;
     }
     // The agent may have removed the entry in between.
-    if outcome & AFTER_ALL != 0 && end.packets >= packets && end.bytes >= bytes {
+    if outcome & ALREADY_COUNTED != 0 && end.packets >= packets && end.bytes >= bytes {
         add(&mut end.packets, packets.wrapping_neg());
         add(&mut end.bytes, bytes.wrapping_neg());
     }
     if reason == 0 {
-        follow_flow(flow, offset_sender, packets, outcome);
+        track_flow_state(flow, offset_sender, packets, outcome);
     } else if outcome & RECEIVED == 0 {
         end.flags |= FlowEnd::LOCAL;
     }
@@ -179,12 +193,17 @@ extern "C" fn count_read(skb: *mut __sk_buff, offset_sender: u32, peer: u32, out
 /// Notes what a frame that goes on says of its connection.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn follow_flow(flow: *mut CountedFlow, sender: u32, packets: u64, outcome: u32) -> i32 {
+extern "C" fn track_flow_state(
+    flow: *mut CountedFlow,
+    sender: u32,
+    packets: u64,
+    outcome: u32,
+) -> i32 {
     // SAFETY: an entry of a map, which the verifier takes for one that may be null.
-    let (Some(flow), Some(work)) = (unsafe { flow.as_mut() }, maps::counted_packet(0)) else {
+    let (Some(flow), Some(scratch)) = (unsafe { flow.as_mut() }, maps::counted_packet(0)) else {
         return 0;
     };
-    let (segment, sender) = (&work.segment, sender as usize & 1);
+    let (segment, sender) = (&scratch.segment, sender as usize & 1);
     let flags = segment.packet.flags as u8;
     let is_first = outcome & RECEIVED == 0 && !flow.ends[sender].has(FlowEnd::LOCAL);
     if flags != 0 {
@@ -196,7 +215,7 @@ extern "C" fn follow_flow(flow: *mut CountedFlow, sender: u32, packets: u64, out
     }
     if outcome & RECEIVED == 0 && (is_first || tcp::opens(flags)) {
         flow.ends[sender].flags |= FlowEnd::LOCAL;
-        if let Some(connection) = service::connection_of(&segment.packet.tuple) {
+        if let Some(connection) = service::find_by_translated(&segment.packet.tuple) {
             flow.ends[sender].flags |= FlowEnd::OPENED;
             super::words::copy(&connection.service, &mut flow.service);
             flow.service_port = connection.service_port;
@@ -207,7 +226,7 @@ extern "C" fn follow_flow(flow: *mut CountedFlow, sender: u32, packets: u64, out
 }
 
 #[inline(always)]
-fn add(counter: &mut u64, number: u64) {
+fn add(counter: &mut u64, amount: u64) {
     // SAFETY: the reference is valid.
-    unsafe { atomic_xadd::<u64, u64, { Relaxed }>(counter, number) };
+    unsafe { atomic_xadd::<u64, u64, { Relaxed }>(counter, amount) };
 }

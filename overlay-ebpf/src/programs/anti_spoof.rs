@@ -23,16 +23,16 @@ use super::{frame::Frame, maps, words::mapped};
 #[inline(never)]
 pub fn check<F: Frame, const L3: usize>(
     frame: &F,
-    kind: u16,
+    ethertype: u16,
     vni: u32,
     mac: &[u8; 6],
 ) -> Result<(), DropReason> {
     let (l3, mac) = (L3, *mac);
-    match kind {
+    match ethertype {
         ether_type::IPV4 => {
             let header = frame.bytes::<20>(l3).ok_or(DropReason::TooShort)?;
             let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
-            owned(vni, mapped(ip.source), mac)
+            check_owner(vni, mapped(ip.source), mac)
         }
         ether_type::IPV6 => check_ipv6(frame, l3, vni, mac),
         ether_type::ARP => {
@@ -45,7 +45,7 @@ pub fn check<F: Frame, const L3: usize>(
             if arp.is_probe() {
                 Ok(())
             } else {
-                owned(vni, mapped(arp.sender_ip), mac)
+                check_owner(vni, mapped(arp.sender_ip), mac)
             }
         }
         _ => Ok(()),
@@ -69,7 +69,7 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
         return Err(DropReason::SpoofedAddress);
     }
     if !is_own_link_local(&ip.source, mac) {
-        owned(vni, ip.source, mac)?;
+        check_owner(vni, ip.source, mac)?;
     }
     if ndp::valid_hop_limit(ip.hop_limit)
         && matches!(
@@ -88,7 +88,7 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
         && !is_own_link_local(&advertisement.target, mac)
     {
         // An advertisement speaks for its target: a neighbour's address must not be claimed.
-        return owned(vni, advertisement.target, mac);
+        return check_owner(vni, advertisement.target, mac);
     }
     Ok(())
 }
@@ -101,8 +101,8 @@ pub fn is_own_link_local(address: &[u8; 16], mac: [u8; 6]) -> bool {
 }
 
 #[inline(always)]
-fn owned(vni: u32, address: [u8; 16], mac: [u8; 6]) -> Result<(), DropReason> {
-    match maps::sender(AddressKey { vni, address }) {
+fn check_owner(vni: u32, address: [u8; 16], mac: [u8; 6]) -> Result<(), DropReason> {
+    match maps::source_owner(AddressKey { vni, address }) {
         Some(entry) if entry.mac == mac => Ok(()),
         _ => Err(DropReason::SpoofedAddress),
     }

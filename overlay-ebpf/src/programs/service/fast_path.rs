@@ -13,7 +13,7 @@ use overlay_ebpf::{
     },
 };
 
-use super::{GO_ON, now, read::L3, rewrite, table};
+use super::{CONTINUE, now, parse::L3, rewrite, table};
 use crate::programs::{
     TC_DROP,
     frame::{Frame as _, SkBuffFields as _, copy_words, words},
@@ -21,57 +21,57 @@ use crate::programs::{
 };
 
 /// In place of a verdict: the frame is as it was, and must take the long way.
-pub const OTHER: i32 = -2;
+pub const SLOW_PATH: i32 = -2;
 
 const L4: usize = L3 + 20;
 
-/// Returns [`GO_ON`], [`OTHER`] or a verdict.
-#[unsafe(export_name = "ordinary_to_backend")]
+/// Returns [`CONTINUE`], [`SLOW_PATH`] or a verdict.
+#[unsafe(export_name = "fast_path_to_backend")]
 #[inline(never)]
 pub extern "C" fn to_backend(skb: *mut __sk_buff) -> i32 {
     if skb.is_null() {
-        return OTHER;
+        return SLOW_PATH;
     }
     let ctx = TcContext::new(skb);
-    translate(&ctx, ctx.ifindex(), Side::Client).unwrap_or(OTHER)
+    translate(&ctx, ctx.ifindex(), Side::Client).unwrap_or(SLOW_PATH)
 }
 
 /// The same for a frame to the endpoint behind `device`.
-#[unsafe(export_name = "ordinary_from_backend")]
+#[unsafe(export_name = "fast_path_from_backend")]
 #[inline(never)]
 pub extern "C" fn from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
     if skb.is_null() {
-        return OTHER;
+        return SLOW_PATH;
     }
-    translate(&TcContext::new(skb), device, Side::Backend).unwrap_or(OTHER)
+    translate(&TcContext::new(skb), device, Side::Backend).unwrap_or(SLOW_PATH)
 }
 
 #[inline(always)]
 fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<i32> {
-    let packet = read(ctx, device)?;
+    let packet = parse(ctx, device)?;
     if side == Side::Backend && u32::from(packet.tuple.destination_port) >= Connection::CHOSEN {
-        return Some(GO_ON);
+        return Some(CONTINUE);
     }
     let Some(number) = table::first_candidate(packet.tuple.hash()) else {
         // It opens a connection, or is no answer.
-        return (side == Side::Backend).then_some(GO_ON);
+        return (side == Side::Backend).then_some(CONTINUE);
     };
     let (now, connection) = (now(), maps::connection(number)?);
-    let is_its = table::read(&connection.seen) == now
+    let is_match = table::load(&connection.seen) == now
         && connection.hairpin == 0
         && connection.sent_by(side).is(&packet.tuple);
-    let is_settled =
+    let is_backend_valid =
         || connection.generation == maps::generation() as u32 && !tcp::opens(packet.flags as u8);
-    (is_its && (side == Side::Backend || is_settled())).then_some(())?;
+    (is_match && (side == Side::Backend || is_backend_valid())).then_some(())?;
     let new = rewrite::translate(&packet, connection, side);
     let is_done = rewrite::headers::<false, L4>(ctx, &packet, &new).is_some()
         && (side == Side::Backend || copy_words(ctx, 0, &connection.backend_mac));
-    Some(if is_done { GO_ON } else { TC_DROP })
+    Some(if is_done { CONTINUE } else { TC_DROP })
 }
 
 #[inline(always)]
-fn read(ctx: &TcContext, device: u32) -> Option<Packet> {
-    let &[kind, ref header @ .., source_port, destination_port] = words::<13>(ctx, L3 - 2)?;
+fn parse(ctx: &TcContext, device: u32) -> Option<Packet> {
+    let &[ethertype, ref header @ .., source_port, destination_port] = words::<13>(ctx, L3 - 2)?;
     let mut packet = Packet {
         tuple: Tuple {
             source: Ip::of([0; 2]),
@@ -85,8 +85,9 @@ fn read(ctx: &TcContext, device: u32) -> Option<Packet> {
         form: 0,
         flags: 0,
     };
-    let is_whole = kind == ether_type::IPV4.to_be() && packet.read_ipv4(header) && packet.form == 0;
-    is_whole.then_some(())?;
+    let is_simple_ipv4 =
+        ethertype == ether_type::IPV4.to_be() && packet.read_ipv4(header) && packet.form == 0;
+    is_simple_ipv4.then_some(())?;
     match packet.tuple.protocol as u8 {
         TCP => packet.flags = ctx.bytes::<1>(L4 + 13)?[0].into(),
         UDP => {}

@@ -7,7 +7,7 @@ use overlay_ebpf::{
     packet::ethernet::ether_type,
 };
 
-use super::{MAC, is_same_mac, read::L3};
+use super::{SERVICE_MAC_WORDS, mac_eq, parse::L3};
 use crate::programs::{
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
@@ -15,17 +15,17 @@ use crate::programs::{
 };
 
 /// Whether the frame's packet is for the address of a service.
-#[unsafe(export_name = "is_routed_to_service")]
+#[unsafe(export_name = "is_cluster_ip")]
 #[inline(never)]
-pub extern "C" fn is_for_service(skb: *mut __sk_buff) -> i32 {
+pub extern "C" fn is_destination(skb: *mut __sk_buff) -> i32 {
     if skb.is_null() {
         return 0;
     }
-    i32::from(owner(&TcContext::new(skb)).is_some_and(|mac| *mac == SERVICE_MAC))
+    i32::from(destination_mac(&TcContext::new(skb)).is_some_and(|mac| *mac == SERVICE_MAC))
 }
 
 #[inline(always)]
-fn owner(ctx: &TcContext) -> Option<&'static [u8; 6]> {
+fn destination_mac(ctx: &TcContext) -> Option<&'static [u8; 6]> {
     let ifindex = ctx.ifindex();
     let vni = maps::local_port(&LocalPortKey { ifindex })?.vni;
     let address = match u16::from_be_bytes(*ctx.bytes(L3 - 2)?) {
@@ -38,6 +38,6 @@ fn owner(ctx: &TcContext) -> Option<&'static [u8; 6]> {
 
 /// Whether a frame for a service is addressed to the gateway.
 #[inline(always)]
-pub fn is_by_gateway(ctx: &TcContext) -> bool {
-    frame::words(ctx, 0).is_some_and(|mac| !is_same_mac(mac, &MAC))
+pub fn is_via_gateway(ctx: &TcContext) -> bool {
+    frame::words(ctx, 0).is_some_and(|mac| !mac_eq(mac, &SERVICE_MAC_WORDS))
 }

@@ -15,11 +15,11 @@ use overlay_ebpf::{
     },
 };
 
-use super::{GO_ON, MAC, choose, given, read::L3, routed};
+use super::{CONTINUE, SERVICE_MAC_WORDS, cluster_ip, parse::L3, scratch_mut, select};
 use crate::programs::{
     TC_DROP,
     endpoint_tx::icmp_error,
-    flows,
+    flow_stats,
     frame::{SkBuffFields as _, copy_words, store_words, words},
     report::{self, Drop},
 };
@@ -30,54 +30,54 @@ pub const fn code(reason: DropReason) -> i32 {
     -(reason as i32)
 }
 
-/// Returns the verdict on a packet that has this [`code`], or [`GO_ON`] if that says nothing.
-#[unsafe(export_name = "refuse_packet")]
+/// Returns the verdict on a packet that has this [`code`], or [`CONTINUE`] if that says nothing.
+#[unsafe(export_name = "reject_packet")]
 #[inline(never)]
-pub extern "C" fn answer(skb: *mut __sk_buff, work: *mut Translation, why: i32) -> i32 {
-    let (false, Some(work)) = (skb.is_null(), given(work)) else {
+pub extern "C" fn packet(skb: *mut __sk_buff, scratch: *mut Translation, rejection: i32) -> i32 {
+    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
         return TC_DROP;
     };
-    let reason = match why {
-        _ if why == code(DropReason::ServiceNoPort) => DropReason::ServiceNoPort,
-        _ if why == code(DropReason::ServiceNoBackend) => DropReason::ServiceNoBackend,
-        _ if why == code(DropReason::ServiceNoConnection) => DropReason::ServiceNoConnection,
-        _ if why == code(DropReason::ServiceTableFull) => DropReason::ServiceTableFull,
-        _ => return GO_ON,
+    let reason = match rejection {
+        _ if rejection == code(DropReason::ServiceNoPort) => DropReason::ServiceNoPort,
+        _ if rejection == code(DropReason::ServiceNoBackend) => DropReason::ServiceNoBackend,
+        _ if rejection == code(DropReason::ServiceNoConnection) => DropReason::ServiceNoConnection,
+        _ if rejection == code(DropReason::ServiceTableFull) => DropReason::ServiceTableFull,
+        _ => return CONTINUE,
     };
-    if choose::find_owner(work) == choose::ENDPOINT {
+    if select::destination_owner(scratch) == select::ENDPOINT {
         // The address was a service's, and is an endpoint's now.
-        return GO_ON;
+        return CONTINUE;
     }
     let ctx = TcContext::new(skb);
-    if reason != DropReason::ServiceNoBackend && routed::is_by_gateway(&ctx) {
-        return GO_ON;
+    if reason != DropReason::ServiceNoBackend && cluster_ip::is_via_gateway(&ctx) {
+        return CONTINUE;
     }
     let drop = Drop::new(reason, Direction::FromEndpoint);
     report::count(&drop, ctx.len());
-    flows::refused(&ctx, &drop);
-    if work.packet.tuple.protocol != u64::from(TCP) {
+    flow_stats::count_rejected(&ctx, &drop);
+    if scratch.packet.tuple.protocol != u64::from(TCP) {
         return icmp_error::send(&ctx, icmp::PORT_UNREACHABLE).unwrap_or(TC_DROP);
     }
     // ICMP that comes while `connect` has the socket is only noted, and a reset is obeyed.
-    if work.packet.flags as u8 & tcp::RST != 0 || work.packet.has(Packet::FRAGMENT) {
+    if scratch.packet.flags as u8 & tcp::RST != 0 || scratch.packet.has(Packet::FRAGMENT) {
         return TC_DROP;
     }
-    send_reset(skb, work)
+    send_reset(skb, scratch)
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn send_reset(skb: *mut __sk_buff, work: *mut Translation) -> i32 {
-    let (false, Some(work)) = (skb.is_null(), given(work)) else {
+extern "C" fn send_reset(skb: *mut __sk_buff, scratch: *mut Translation) -> i32 {
+    let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
         return TC_DROP;
     };
     let ctx = TcContext::new(skb);
-    let made = match work.packet.has(Packet::IPV6) {
-        true => reset::<true, { L3 + 40 }>(&ctx, &work.packet),
-        false => reset::<false, { L3 + 20 }>(&ctx, &work.packet),
+    let built = match scratch.packet.has(Packet::IPV6) {
+        true => reset::<true, { L3 + 40 }>(&ctx, &scratch.packet),
+        false => reset::<false, { L3 + 20 }>(&ctx, &scratch.packet),
     };
     // SAFETY: the helper has no preconditions.
-    made.map_or(TC_DROP, |()| unsafe {
+    built.map_or(TC_DROP, |()| unsafe {
         bpf_redirect(ctx.ifindex(), 0) as i32
     })
 }
@@ -90,7 +90,7 @@ fn reset<const IPV6: bool, const L4: usize>(ctx: &TcContext, packet: &Packet) ->
     let header_sum = checksum::of_words(&header);
     store_words(ctx, L4, header).then_some(())?;
     let &client = words::<3>(ctx, 6)?;
-    (copy_words(ctx, 0, &client) && store_words(ctx, 6, MAC)).then_some(())?;
+    (copy_words(ctx, 0, &client) && store_words(ctx, 6, SERVICE_MAC_WORDS)).then_some(())?;
     let source = address_words(&packet.tuple.destination);
     let destination = address_words(&packet.tuple.source);
     let address_sum = if IPV6 {

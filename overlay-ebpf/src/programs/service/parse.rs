@@ -13,7 +13,7 @@ use overlay_ebpf::{
     },
 };
 
-use super::given;
+use super::scratch_mut;
 use crate::programs::{
     frame::{self, Frame as _, words},
     maps,
@@ -25,10 +25,10 @@ pub const QUOTE_V4: usize = L3 + HEADERS_V4_LEN;
 pub const QUOTE_V6: usize = L3 + HEADERS_V6_LEN;
 
 /// Fills in all but the device. Returns 0 if the frame has no tuple.
-#[unsafe(export_name = "read_tuple")]
+#[unsafe(export_name = "parse_tuple")]
 #[inline(never)]
-pub extern "C" fn headers(skb: *mut __sk_buff, packet: *mut Packet) -> i32 {
-    let (false, Some(packet)) = (skb.is_null(), given(packet)) else {
+pub extern "C" fn tuple(skb: *mut __sk_buff, packet: *mut Packet) -> i32 {
+    let (false, Some(packet)) = (skb.is_null(), scratch_mut(packet)) else {
         return 0;
     };
     i32::from(frame(&TcContext::new(skb), packet).is_some())
@@ -37,8 +37,8 @@ pub extern "C" fn headers(skb: *mut __sk_buff, packet: *mut Packet) -> i32 {
 #[inline(always)]
 fn frame(ctx: &TcContext, packet: &mut Packet) -> Option<()> {
     packet.flags = 0;
-    let &[kind] = words(ctx, 12)?;
-    let transport = match u16::from_be(kind) {
+    let &[ethertype] = words(ctx, 12)?;
+    let transport = match u16::from_be(ethertype) {
         ether_type::IPV4 => ipv4::<L3>(ctx, packet)?,
         ether_type::IPV6 => ipv6::<L3>(ctx, packet)?,
         _ => return None,

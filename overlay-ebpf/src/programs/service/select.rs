@@ -1,0 +1,306 @@
+//! Which backend has a connection: asked for its first packet, and for the first one after each change of the maps.
+
+use core::{
+    hint::black_box,
+    intrinsics::{AtomicOrdering::Relaxed, atomic_xadd},
+};
+
+use aya_ebpf::helpers::bpf_get_prandom_u32;
+use overlay_ebpf::{
+    abi::{
+        Address, AddressKey, BackendKey, BackendStatsKey, Connection, DropReason, FINISHED, Ip,
+        LocalPortKey, ServiceKey, Translation,
+    },
+    packet::{ip_protocol::TCP, tcp},
+};
+
+use super::{
+    SERVICE_MAC_WORDS, mac_eq,
+    reject::code,
+    scratch_mut,
+    table::{self, ConnectionRef, NONE},
+};
+use crate::programs::{maps, words};
+
+/// Returns the [`ConnectionRef`] that the packet is of, or why it has none ([`code`]). `existing` is what the table has.
+#[unsafe(export_name = "select_connection")]
+#[inline(never)]
+pub extern "C" fn connection(scratch: *mut Translation, existing: i32) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return NONE;
+    };
+    let ifindex = scratch.packet.tuple.device;
+    let Some(port) = maps::local_port(&LocalPortKey { ifindex }) else {
+        return NONE;
+    };
+    scratch.vni = port.vni;
+    let [_, _, a, b, c, _]: [u16; 6] = bytemuck::cast(*port);
+    scratch.client_mac = [a, b, c];
+    let opens =
+        scratch.packet.tuple.protocol != u64::from(TCP) || tcp::opens(scratch.packet.flags as u8);
+    scratch.backend = Ip::of([black_box(0); 2]);
+    if let Some(connection) = ConnectionRef(existing).connection() {
+        words::copy(&connection.backend, &mut scratch.backend);
+        if can_keep_backend(scratch, existing, opens.into()) != 0 {
+            connection.generation = scratch.generation;
+            return existing;
+        }
+        table::free(connection);
+    }
+    if !opens {
+        return code(DropReason::ServiceNoConnection);
+    }
+    if is_source_valid(scratch) == 0 {
+        // It takes no entry, and is dropped as any such frame.
+        return NONE;
+    }
+    if find_service(scratch) == 0 {
+        return code(DropReason::ServiceNoPort);
+    }
+    let has_affinity = scratch.service.affinity != 0;
+    if !(has_affinity && find_affinity_backend(scratch) != 0) {
+        if pick_random_backend(scratch) == 0 {
+            return code(DropReason::ServiceNoBackend);
+        }
+        if has_affinity && table::open(scratch) < 0 {
+            return code(DropReason::ServiceTableFull);
+        }
+    }
+    scratch.hairpin = mac_eq(&scratch.client_mac, &scratch.backend_mac).into();
+    words::copy(&scratch.packet.tuple, &mut scratch.wanted);
+    let found = table::open(scratch);
+    if found < 0 {
+        return code(DropReason::ServiceTableFull);
+    }
+    count_connection(scratch);
+    found
+}
+
+/// Whether a known connection goes on with [`Translation::backend`]. One that `opens` could begin anew.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn can_keep_backend(scratch: *mut Translation, existing: i32, opens: u32) -> i32 {
+    let (Some(scratch), Some(connection)) =
+        (scratch_mut(scratch), ConnectionRef(existing).connection())
+    else {
+        return 0;
+    };
+    if find_backend_mac(scratch) == 0 || !mac_eq(&scratch.backend_mac, &connection.backend_mac) {
+        return 0;
+    }
+    if connection.protocol == TCP {
+        if opens == 0 {
+            return i32::from(destination_owner(scratch) == SERVICE);
+        }
+        // A SYN that comes again without an answer tries another backend. One that had an answer may be a duplicate,
+        // or of a new connection from the same port.
+        let [client, backend] = connection.states;
+        if connection.is_closed() || backend == 0 || client == FINISHED {
+            return 0;
+        }
+    }
+    if find_service(scratch) == 0 {
+        return 0;
+    }
+    let port = match scratch.service.target_port {
+        0 => connection.service_port,
+        port => port,
+    };
+    i32::from(port == connection.backend_port && is_backend_listed(scratch) != 0)
+}
+
+/// Whether the packet's source is an address of its endpoint.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_source_valid(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return 0;
+    };
+    let (vni, address) = (scratch.vni, scratch.packet.tuple.source.bytes);
+    let owner = maps::source_owner(AddressKey { vni, address }).map(mac_words);
+    i32::from(owner.is_some_and(|owner| mac_eq(&owner, &scratch.client_mac)))
+}
+
+#[inline(always)]
+fn mac_words(entry: &Address) -> [u16; 3] {
+    let [a, b, c, _]: [u16; 4] = bytemuck::cast(*entry);
+    [a, b, c]
+}
+
+#[inline(always)]
+fn mac_of(vni: u32, address: &Ip) -> Option<[u16; 3]> {
+    let address = address.bytes;
+    maps::address(&AddressKey { vni, address }).map(mac_words)
+}
+
+pub const ENDPOINT: i32 = 1;
+const SERVICE: i32 = 2;
+
+/// Whose address the packet's destination is: [`ENDPOINT`], [`SERVICE`], or 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn destination_owner(scratch: *mut Translation) -> i32 {
+    match scratch_mut(scratch)
+        .and_then(|scratch| mac_of(scratch.vni, &scratch.packet.tuple.destination))
+    {
+        Some(mac) if mac_eq(&mac, &SERVICE_MAC_WORDS) => SERVICE,
+        Some(_) => ENDPOINT,
+        None => 0,
+    }
+}
+
+/// Sets [`Translation::backend_mac`]. Returns 0 if the backend is gone.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_backend_mac(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return 0;
+    };
+    let mac = mac_of(scratch.vni, &scratch.backend);
+    i32::from(mac.map(|mac| scratch.backend_mac = mac).is_some())
+}
+
+/// Sets [`Translation::service`]. Returns 0 if the packet is for no port of a service.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_service(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return 0;
+    };
+    let tuple = &scratch.packet.tuple;
+    let mut key = ServiceKey {
+        address: tuple.destination,
+        vni: scratch.vni,
+        port: tuple.destination_port,
+        protocol: tuple.protocol as u16,
+    };
+    let mut entry = maps::service(&key);
+    if entry.is_none() {
+        key.port = 0;
+        entry = maps::service(&key);
+    }
+    // The agent replaces entries without waiting for the programs, so the memory of one may be another's while it is
+    // read. What is read twice is right.
+    for _ in 0..3 {
+        let Some(first) = entry else {
+            return 0;
+        };
+        words::copy(first, &mut scratch.service);
+        entry = maps::service(&key);
+        if entry.is_some_and(|second| words::equal(second, &scratch.service)) {
+            return 1;
+        }
+    }
+    0
+}
+
+/// Draws [`Translation::backend`]; another than it is, if there are others. Returns 0 if there is none.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn pick_random_backend(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return 0;
+    };
+    let count = scratch.service.backends;
+    let mut key = BackendKey {
+        list: scratch.service.list,
+        // SAFETY: the helper has no preconditions.
+        position: table::scale(count, unsafe { bpf_get_prandom_u32() }).into(),
+    };
+    let mut picked = maps::backend(&key);
+    if count > 1 && picked.is_some_and(|picked| picked.difference(&scratch.backend) == 0) {
+        // SAFETY: as above.
+        let step = 1 + table::scale(count - 1, unsafe { bpf_get_prandom_u32() });
+        key.position = (key.position + u64::from(step)) % u64::from(count);
+        picked = maps::backend(&key);
+    }
+    let Some(picked) = picked else {
+        return 0;
+    };
+    words::copy(picked, &mut scratch.backend);
+    find_backend_mac(scratch)
+}
+
+/// Sets [`Translation::backend`] to that of the client's other connections. Returns 0 if there is none, and leaves
+/// [`Translation::wanted`] at the entry that would say so.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn find_affinity_backend(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return 0;
+    };
+    scratch.wanted.source_port = 0;
+    scratch.wanted.destination_port = 0;
+    scratch.wanted.protocol = Connection::AFFINITY.into();
+    let Some(affinity) = ConnectionRef(table::find(scratch)).connection() else {
+        return 0;
+    };
+    words::copy(&affinity.backend, &mut scratch.backend);
+    if is_backend_listed(scratch) != 0 && find_backend_mac(scratch) != 0 {
+        return 1;
+    }
+    table::free(affinity);
+    0
+}
+
+/// Whether the service gives [`Translation::backend`] new connections.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn is_backend_listed(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return 0;
+    };
+    let (mut first, mut end) = (0, scratch.service.backends);
+    for _ in 0..BackendKey::MOST.ilog2() {
+        let middle = (first + end) / 2;
+        match compare_backend(scratch, if first < end { middle } else { u32::MAX }) {
+            SAME => return 1,
+            BEFORE => first = middle + 1,
+            BEHIND => end = middle,
+            _ => break,
+        }
+    }
+    0
+}
+
+const SAME: i32 = 1;
+const BEFORE: i32 = 2;
+const BEHIND: i32 = 3;
+
+/// Where an entry of the service's list stands to [`Translation::backend`]; 0 if there is no such entry.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn compare_backend(scratch: *mut Translation, position: u32) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return 0;
+    };
+    let (list, position) = (scratch.service.list, position.into());
+    let Some(entry) = maps::backend(&BackendKey { list, position }) else {
+        return 0;
+    };
+    let (&[a, b], &[c, d]) = (entry.words(), scratch.backend.words());
+    match (a, b) < (c, d) {
+        true => BEFORE,
+        false if (a, b) == (c, d) => SAME,
+        false => BEHIND,
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn count_connection(scratch: *mut Translation) -> i32 {
+    let Some(scratch) = scratch_mut(scratch) else {
+        return 0;
+    };
+    let key = BackendStatsKey {
+        service: scratch.packet.tuple.destination,
+        backend: scratch.backend,
+        vni: scratch.vni.into(),
+    };
+    let Some(count) = maps::backend_stats(&key) else {
+        return 0;
+    };
+    // SAFETY: a map value, aligned to eight bytes.
+    unsafe { atomic_xadd::<u64, u64, { Relaxed }>(count, 1) };
+    1
+}
