@@ -11,12 +11,11 @@ use overlay_ebpf::abi::{Config, Direction, DropReason, SaDirection, SecurityAsso
 
 use super::{
     deliver, frame,
-    inner::Path,
+    inner::{MAX_HEADERS_LEN, Path},
     maps,
     outer::{self, Class, Outer},
     report::Drop,
     rx_cache::{self, CacheLookup},
-    underlay_rx::HEADERS,
     words,
 };
 
@@ -47,7 +46,7 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     };
     let drop = |reason| outer.drop(reason, direction);
     check_sa(config, spi, &outer).map_err(drop)?;
-    frame::make_linear(ctx, HEADERS);
+    frame::make_linear(ctx, MAX_HEADERS_LEN);
     let delivery = rx_cache::resolve(ctx, &outer, Path::Ipsec, entry).map_err(drop)?;
     Ok(deliver::frame(ctx, &outer, &delivery, direction))
 }

@@ -21,14 +21,9 @@ use super::{
     frame::{Frame as _, SkBuffFields as _, copy_ethernet, store},
     inner::{Delivery, Target, delivery_flags},
     maps, origin,
-    outer::Outer,
+    outer::{self, Outer},
     report, service,
 };
-
-/// Offset of the inner Ethernet header behind IPv4, UDP and VXLAN: the bytes to take off, too.
-pub const V4: usize = 14 + 20 + 8 + 8;
-/// The same behind IPv6.
-pub const V6: usize = 14 + 40 + 8 + 8;
 
 /// Length of the shortest frame that Ethernet carries, without its checksum.
 const MIN_ETHERNET_FRAME_LEN: u32 = 60;
@@ -84,9 +79,9 @@ extern "C" fn deliver(
     };
     let ethertype = ether_type_flags as u16;
     let delivered = if outer.ipv6 {
-        decapsulate::<V6>(&ctx, config, &outer, ethertype)
+        decapsulate::<{ outer::V6_LEN }>(&ctx, config, &outer, ethertype)
     } else {
-        decapsulate::<V4>(&ctx, config, &outer, ethertype)
+        decapsulate::<{ outer::V4_LEN }>(&ctx, config, &outer, ethertype)
     };
     let delivered = delivered.and_then(|protocol_matches| match ifindex as i32 {
         1.. => Ok(redirect_to_endpoint(

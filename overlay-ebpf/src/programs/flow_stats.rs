@@ -18,7 +18,13 @@ use overlay_ebpf::{
     packet::{segment::HEADERS, tcp},
 };
 
-use super::{deliver, frame::SkBuffFields as _, maps, outer::Outer, report::Drop, service};
+use super::{
+    connection_table,
+    frame::SkBuffFields as _,
+    maps,
+    outer::{self, Outer},
+    report::Drop,
+};
 
 const _: () = assert!(
     DropReason::ALL.len() < 64,
@@ -72,7 +78,11 @@ pub fn count_too_big(skb: *mut __sk_buff) {
 /// Counts the frame inside a peer's packet, with the reason if it is dropped.
 #[inline(always)]
 pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>) {
-    let offset = if outer.ipv6 { deliver::V6 } else { deliver::V4 };
+    let offset = if outer.ipv6 {
+        outer::V6_LEN
+    } else {
+        outer::V4_LEN
+    };
     let outcome = reason.map_or(0, |reason| reason as u32) | RECEIVED;
     let vni_offset = outer.vni | (offset as u32) << 24;
     if maps::is_counting() {
@@ -215,7 +225,7 @@ extern "C" fn track_flow_state(
     }
     if outcome & RECEIVED == 0 && (is_first || tcp::opens(flags)) {
         flow.ends[sender].flags |= FlowEnd::LOCAL;
-        if let Some(connection) = service::find_by_translated(&segment.packet.tuple) {
+        if let Some(connection) = connection_table::find_by_translated(&segment.packet.tuple) {
             flow.ends[sender].flags |= FlowEnd::OPENED;
             super::words::copy(&connection.service, &mut flow.service);
             flow.service_port = connection.service_port;

@@ -2,7 +2,11 @@
 
 use core::ptr;
 
-use aya_ebpf::programs::{TcContext, XdpContext};
+use aya_ebpf::{
+    EbpfContext as _,
+    helpers::bpf_xdp_get_buff_len,
+    programs::{TcContext, XdpContext},
+};
 
 /// A packet whose bytes the program can read in place.
 pub trait Frame {
@@ -204,4 +208,11 @@ impl SkBuffFields for TcContext {
         // SAFETY: `skb` is the program's context; the pointer is compared, not followed.
         !unsafe { (*self.skb.skb).__bindgen_anon_2.sk }.is_null()
     }
+}
+
+/// Length of the whole packet, fragments of a multi-buffer packet included.
+#[inline(always)]
+pub fn xdp_length(ctx: &XdpContext) -> u32 {
+    // SAFETY: the context is the program's own.
+    unsafe { bpf_xdp_get_buff_len(ctx.as_ptr().cast()) as u32 }
 }

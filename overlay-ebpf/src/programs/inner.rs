@@ -10,7 +10,15 @@ use overlay_ebpf::{
     packet::ethernet::{Ethernet, ether_type},
 };
 
-use super::{anti_spoof, deliver, frame::Frame, maps, outer::Outer};
+use super::{
+    anti_spoof,
+    frame::Frame,
+    maps,
+    outer::{self, Outer},
+};
+
+/// Outer and inner headers as far as the checks read: to the end of an inner ND message.
+pub const MAX_HEADERS_LEN: usize = outer::MAX_LEN + 14 + 40 + 24;
 
 /// How a frame came to this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,9 +62,9 @@ pub mod delivery_flags {
 #[inline(always)]
 pub fn check_skb(ctx: &TcContext, outer: &Outer, path: Path) -> Result<Delivery, DropReason> {
     if outer.ipv6 {
-        check::<_, { deliver::V6 }, { deliver::V6 + 14 }>(ctx, outer, path)
+        check::<_, { outer::V6_LEN }, { outer::V6_LEN + 14 }>(ctx, outer, path)
     } else {
-        check::<_, { deliver::V4 }, { deliver::V4 + 14 }>(ctx, outer, path)
+        check::<_, { outer::V4_LEN }, { outer::V4_LEN + 14 }>(ctx, outer, path)
     }
 }
 

@@ -8,12 +8,14 @@
 //! for many endpoints), [`report`] (counting drops), [`flow_stats`] (counting connections).
 
 pub mod anti_spoof;
+mod connection_table;
 pub mod decrypted_rx;
 pub mod deliver;
 pub mod endpoint_tx;
 mod ethernet_header;
 pub mod flow_stats;
 pub mod frame;
+mod icmp_error;
 pub mod inner;
 pub mod maps;
 pub mod outer;
@@ -22,6 +24,7 @@ pub mod report;
 pub mod rx_cache;
 pub mod service;
 pub mod sink;
+mod subprog;
 pub mod underlay_audit;
 pub mod underlay_rx;
 pub mod underlay_rx_xdp;

@@ -17,8 +17,12 @@ use overlay_ebpf::{
 
 use super::{frame::Frame, maps, report::Drop, words::mapped};
 
+/// Offset of the inner Ethernet header behind IPv4, UDP and VXLAN: the bytes to take off, too.
+pub const V4_LEN: usize = 14 + 20 + 8 + 8;
+/// The same behind IPv6.
+pub const V6_LEN: usize = 14 + 40 + 8 + 8;
 /// Bytes that [`classify`] reads at the most.
-pub const MAX_LEN: usize = 14 + 40 + 8 + 8;
+pub const MAX_LEN: usize = V6_LEN;
 
 /// An outer header that is ours and well-formed.
 #[derive(Clone, Copy)]

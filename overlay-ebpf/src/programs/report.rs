@@ -12,7 +12,11 @@ use aya_ebpf::{
 };
 use overlay_ebpf::abi::{CounterKey, Direction, DropEvent, DropReason, DroppedPacket, SHOWN};
 
-use super::{TC_DROP, frame::Frame as _, maps, underlay_rx_xdp::length};
+use super::{
+    TC_DROP,
+    frame::{Frame as _, xdp_length},
+    maps,
+};
 
 /// Why and where a packet is dropped.
 #[derive(Clone, Copy)]
@@ -77,7 +81,7 @@ fn count_skb(ctx: &TcContext, drop: Drop, ethernet: &[u8; 14], layout: u32) {
 pub fn dropped_xdp(ctx: &XdpContext, drop: Drop, verdict: u32) -> u32 {
     let ethernet = ctx.bytes::<14>(0).copied().unwrap_or([0; 14]);
     let ifindex = ctx.ingress_ifindex() as u32;
-    let outputs = record(&drop, length(ctx), ifindex, &ethernet) | capture_flag(drop.vni);
+    let outputs = record(&drop, xdp_length(ctx), ifindex, &ethernet) | capture_flag(drop.vni);
     if outputs != 0 {
         export_xdp(ctx, &drop, outputs);
     }
@@ -179,10 +183,16 @@ fn export_skb(ctx: &TcContext, drop: &Drop, outputs: u32) {
 #[inline(never)]
 fn export_xdp(ctx: &XdpContext, drop: &Drop, outputs: u32) {
     let ifindex = ctx.ingress_ifindex() as u32;
-    export_packet(drop, outputs, length(ctx), ifindex, |to, captured_len| {
-        // SAFETY: as in `export_skb`.
-        unsafe { bpf_xdp_load_bytes(ctx.ctx, 0, to, captured_len) == 0 }
-    });
+    export_packet(
+        drop,
+        outputs,
+        xdp_length(ctx),
+        ifindex,
+        |to, captured_len| {
+            // SAFETY: as in `export_skb`.
+            unsafe { bpf_xdp_load_bytes(ctx.ctx, 0, to, captured_len) == 0 }
+        },
+    );
 }
 
 const _: () = assert!(SHOWN.is_power_of_two());

@@ -12,12 +12,11 @@ use overlay_ebpf::{
 };
 
 use super::{
-    deliver, flow_stats,
+    flow_stats,
     frame::{self, Frame as _},
     inner::{self, Delivery, Path, Target},
     maps,
-    outer::Outer,
-    underlay_rx::HEADERS,
+    outer::{self, Outer},
 };
 
 /// Place of a frame's flow in the cache.
@@ -45,11 +44,11 @@ pub fn lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> CacheLo
 fn try_lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<CacheLookup> {
     let outer = headers::ordinary_v4(ctx.bytes(0)?, config.port, ctx.len())?;
     let vteps = flow_key::word(*frame::words(ctx, 14 + 12)?);
-    frame::make_linear(ctx, HEADERS);
+    frame::make_linear(ctx, inner::MAX_HEADERS_LEN);
     let vni_and_path = outer.vni | (path as u32) << 24;
-    let key = match FlowKey::ipv4(frame::words(ctx, deliver::V4)?, vni_and_path) {
+    let key = match FlowKey::ipv4(frame::words(ctx, outer::V4_LEN)?, vni_and_path) {
         Some(key) => key,
-        None => FlowKey::ipv6(frame::words(ctx, deliver::V4)?, vni_and_path)?,
+        None => FlowKey::ipv6(frame::words(ctx, outer::V4_LEN)?, vni_and_path)?,
     };
     let generation = maps::generation();
     let flow = maps::received_flow(key.slot(FLOWS))?;
@@ -59,7 +58,7 @@ fn try_lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<
         && flow.vteps == vteps
         && flow.spi == spi
     {
-        let &[high, low] = ctx.bytes::<2>(deliver::V4 + 12)?;
+        let &[high, low] = ctx.bytes::<2>(outer::V4_LEN + 12)?;
         return Some(CacheLookup::Hit(
             Outer {
                 ipv6: false,

@@ -10,15 +10,12 @@ use overlay_ebpf::{
 use super::{
     TC_CONTINUE, deliver, ethernet_header,
     frame::{self, Frame as _, SkBuffFields as _, store},
-    inner::Path,
+    inner::{MAX_HEADERS_LEN, Path},
     maps,
     outer::{self, Class},
     report::Drop,
     rx_cache::{self, CacheLookup},
 };
-
-/// Outer and inner headers as far as the checks read: to the end of an inner ND message.
-pub const HEADERS: usize = outer::MAX_LEN + 14 + 40 + 24;
 
 pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     // An unconfigured node has no VTEP: everything is the host's.
@@ -52,7 +49,7 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
             };
         }
     };
-    frame::make_linear(ctx, HEADERS);
+    frame::make_linear(ctx, MAX_HEADERS_LEN);
     let delivery = rx_cache::resolve(ctx, &outer, Path::Plain, entry)
         .map_err(|reason| outer.drop(reason, direction))?;
     Ok(deliver::frame(ctx, &outer, &delivery, direction))

@@ -9,7 +9,7 @@
 use aya_ebpf::{
     EbpfContext as _,
     bindings::xdp_action::XDP_PASS,
-    helpers::{bpf_redirect, bpf_xdp_adjust_head, bpf_xdp_get_buff_len},
+    helpers::{bpf_redirect, bpf_xdp_adjust_head},
     programs::XdpContext,
 };
 use overlay_ebpf::{
@@ -18,8 +18,7 @@ use overlay_ebpf::{
 };
 
 use super::{
-    deliver,
-    frame::Frame,
+    frame::{Frame, xdp_length},
     inner::{self, Delivery, Path, Target, delivery_flags},
     maps,
     outer::{self, Class, Outer},
@@ -33,7 +32,7 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
     let Some(config) = maps::config() else {
         return Ok(XDP_PASS);
     };
-    let length = length(ctx);
+    let length = xdp_length(ctx);
     let drop = |reason| Drop::new(reason, Direction::FromUnderlay);
     match outer::classify(ctx, config, length).map_err(drop)? {
         Class::Foreign => Ok(XDP_PASS),
@@ -58,31 +57,26 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
                 ..drop(reason)
             };
             if outer.ipv6 {
-                let delivery = inner::check::<_, { deliver::V6 }, { deliver::V6 + 14 }>(
+                let delivery = inner::check::<_, { outer::V6_LEN }, { outer::V6_LEN + 14 }>(
                     ctx,
                     &outer,
                     Path::Plain,
                 )
                 .map_err(drop)?;
-                decapsulate::<{ deliver::V6 }>(ctx, config, &outer, &delivery, length).map_err(drop)
+                decapsulate::<{ outer::V6_LEN }>(ctx, config, &outer, &delivery, length)
+                    .map_err(drop)
             } else {
-                let delivery = inner::check::<_, { deliver::V4 }, { deliver::V4 + 14 }>(
+                let delivery = inner::check::<_, { outer::V4_LEN }, { outer::V4_LEN + 14 }>(
                     ctx,
                     &outer,
                     Path::Plain,
                 )
                 .map_err(drop)?;
-                decapsulate::<{ deliver::V4 }>(ctx, config, &outer, &delivery, length).map_err(drop)
+                decapsulate::<{ outer::V4_LEN }>(ctx, config, &outer, &delivery, length)
+                    .map_err(drop)
             }
         }
     }
-}
-
-/// Length of the whole packet, fragments of a multi-buffer packet included.
-#[inline(always)]
-pub fn length(ctx: &XdpContext) -> u32 {
-    // SAFETY: the context is the program's own.
-    unsafe { bpf_xdp_get_buff_len(ctx.as_ptr().cast()) as u32 }
 }
 
 #[inline(always)]

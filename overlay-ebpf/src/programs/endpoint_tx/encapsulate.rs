@@ -21,7 +21,7 @@ use overlay_ebpf::{
 
 use super::{
     inner_flow::InnerFlow,
-    next_hop::{self, RouteError},
+    next_hop::{self, Egress, RouteError},
 };
 use crate::programs::{
     frame::{SkBuffFields as _, copy_ethernet, store_words},
@@ -33,24 +33,6 @@ const FITS_ANY_PATH: u16 = 1;
 /// Longest inner packet whose encrypted form fits the narrowest path that the kernel believes in (552 bytes,
 /// `net.ipv4.route.min_pmtu`). Shorter packets need no look at the path.
 const MAX_UNCHECKED_LEN: u32 = 440;
-
-/// Where an encapsulated frame goes next.
-#[derive(Clone, Copy)]
-pub struct Egress {
-    pub ifindex: u32,
-    /// Flags of `bpf_redirect` in the lower half. The upper one is the identification of the outer IPv4
-    /// header, 0 if nobody may fragment it. As a field of its own the compiler would copy it before it
-    /// is set, which the verifier refuses.
-    pub flags_and_identification: u32,
-    pub macs: Macs,
-}
-
-impl Egress {
-    #[inline(always)]
-    pub const fn flags(&self) -> u64 {
-        (self.flags_and_identification & 0xffff) as u64
-    }
-}
 
 /// Encapsulates the frame for `peer` and redirects it.
 ///

@@ -5,7 +5,7 @@
 //! ([`replicate`]).
 
 mod encapsulate;
-pub mod icmp_error;
+
 mod inner_flow;
 mod jumbo;
 mod neighbour;
@@ -25,7 +25,7 @@ use overlay_ebpf::{
 use super::{
     TC_DROP, flow_stats,
     frame::{self, SkBuffFields as _},
-    maps,
+    icmp_error, maps,
     report::{self, Drop},
     service,
 };

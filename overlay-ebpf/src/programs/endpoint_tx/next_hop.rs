@@ -13,11 +13,28 @@ use overlay_ebpf::{
     packet::{flow, outer::Macs},
 };
 
-use super::encapsulate::Egress;
 use crate::programs::{maps, words};
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
+
+/// Where an encapsulated frame goes next.
+#[derive(Clone, Copy)]
+pub struct Egress {
+    pub ifindex: u32,
+    /// Flags of `bpf_redirect` in the lower half. The upper one is the identification of the outer IPv4
+    /// header, 0 if nobody may fragment it. As a field of its own the compiler would copy it before it
+    /// is set, which the verifier refuses.
+    pub flags_and_identification: u32,
+    pub macs: Macs,
+}
+
+impl Egress {
+    #[inline(always)]
+    pub const fn flags(&self) -> u64 {
+        (self.flags_and_identification & 0xffff) as u64
+    }
+}
 
 /// Why a packet cannot go to a peer.
 pub enum RouteError {

@@ -7,7 +7,10 @@ use overlay_ebpf::{
     packet::ethernet::ether_type,
 };
 
-use super::{SERVICE_MAC_WORDS, mac_eq, parse::L3};
+use super::{
+    mac::{SERVICE_MAC_WORDS, mac_eq},
+    parse::L3,
+};
 use crate::programs::{
     frame::{self, Frame as _, SkBuffFields as _},
     maps,

@@ -13,9 +13,9 @@ use overlay_ebpf::{
     },
 };
 
-use super::{CONTINUE, now, parse::L3, rewrite, table};
+use super::{CONTINUE, parse::L3, rewrite};
 use crate::programs::{
-    TC_DROP,
+    TC_DROP, connection_table,
     frame::{Frame as _, SkBuffFields as _, copy_words, words},
     maps,
 };
@@ -52,12 +52,12 @@ fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<i32> {
     if side == Side::Backend && u32::from(packet.tuple.destination_port) >= Connection::CHOSEN {
         return Some(CONTINUE);
     }
-    let Some(number) = table::first_candidate(packet.tuple.hash()) else {
+    let Some(number) = connection_table::first_candidate(packet.tuple.hash()) else {
         // It opens a connection, or is no answer.
         return (side == Side::Backend).then_some(CONTINUE);
     };
-    let (now, connection) = (now(), maps::connection(number)?);
-    let is_match = table::load(&connection.seen) == now
+    let (now, connection) = (connection_table::now(), maps::connection(number)?);
+    let is_match = connection_table::load(&connection.seen) == now
         && connection.hairpin == 0
         && connection.sent_by(side).is(&packet.tuple);
     let is_backend_valid =

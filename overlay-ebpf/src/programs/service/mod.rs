@@ -6,44 +6,28 @@
 
 mod cluster_ip;
 mod fast_path;
+mod mac;
 mod parse;
 mod reject;
 mod rewrite;
 mod select;
-mod table;
 
-use aya_ebpf::{
-    bindings::__sk_buff,
-    helpers::{bpf_ktime_get_coarse_ns, bpf_redirect},
-    programs::TcContext,
-};
+use aya_ebpf::{bindings::__sk_buff, helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
-    abi::{Connection, GATEWAY_MAC, SERVICE_MAC, Side, Translation},
-    packet::{
-        tcp,
-        tuple::{Packet, Tuple},
-    },
+    abi::{GATEWAY_MAC, Side, Translation},
+    packet::{tcp, tuple::Packet},
 };
 
-use self::table::ConnectionRef;
+use self::mac::{SERVICE_MAC_WORDS, mac_eq};
 use super::{
     TC_DROP,
+    connection_table::{self, ConnectionRef},
     frame::{self, SkBuffFields as _, copy_words, store_words},
     maps,
 };
 
 /// In place of a verdict: the frame goes on, to whomever it is addressed now.
 pub const CONTINUE: i32 = -1;
-
-/// [`SERVICE_MAC`] in words.
-const SERVICE_MAC_WORDS: [u16; 3] = {
-    let [a, b, c, d, e, f] = SERVICE_MAC;
-    [
-        u16::from_ne_bytes([a, b]),
-        u16::from_ne_bytes([c, d]),
-        u16::from_ne_bytes([e, f]),
-    ]
-};
 
 /// Whether an endpoint's frame is for a service.
 #[inline(always)]
@@ -55,11 +39,6 @@ pub fn is_destination(ctx: &TcContext) -> bool {
             false => mac[0] == SERVICE_MAC_WORDS[0] && mac_eq(mac, &SERVICE_MAC_WORDS),
         }
     })
-}
-
-#[inline(always)]
-fn mac_eq(&[a, b, c]: &[u16; 3], &[d, e, f]: &[u16; 3]) -> bool {
-    (a ^ d) | (b ^ e) | (c ^ f) == 0
 }
 
 /// Addresses a client's frame to its backend. Returns [`CONTINUE`], after which it is judged as any frame of its
@@ -83,7 +62,7 @@ extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
         return CONTINUE;
     };
     scratch.generation = maps::generation() as u32;
-    let mut found = ConnectionRef(table::find(scratch));
+    let mut found = ConnectionRef(connection_table::find(scratch));
     let is_backend_valid = found.connection().is_some_and(|connection| {
         let is_current = connection.generation == scratch.generation;
         found.side() == Side::Backend || (is_current && !tcp::opens(scratch.packet.flags as u8))
@@ -127,22 +106,11 @@ extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
     let Some(scratch) = init_scratch(&TcContext::new(skb), device) else {
         return 0;
     };
-    let found = ConnectionRef(table::find(scratch));
+    let found = ConnectionRef(connection_table::find(scratch));
     if found.0 < 0 || found.side() != Side::Backend {
         return 0;
     }
     rewrite::packet(skb, scratch, found.0)
-}
-
-/// The connection whose client has sent a packet that goes to its backend as this. It is not kept alive by that.
-#[inline(always)]
-pub fn find_by_translated(translated: &Tuple) -> Option<&'static Connection> {
-    let reply = translated.reversed();
-    let connection = maps::connection(table::first_candidate(reply.hash())?)?;
-    connection
-        .sent_by(Side::Backend)
-        .is(&reply)
-        .then_some(connection)
 }
 
 /// `None` if the packet can be of no connection.
@@ -154,19 +122,6 @@ fn init_scratch(ctx: &TcContext, device: u32) -> Option<&'static mut Translation
         return None;
     }
     super::words::copy(&scratch.packet.tuple, &mut scratch.wanted);
-    scratch.now = now();
+    scratch.now = connection_table::now();
     Some(scratch)
-}
-
-#[inline(always)]
-fn now() -> u64 {
-    // SAFETY: the helper has no preconditions.
-    Connection::tick(unsafe { bpf_ktime_get_coarse_ns() })
-}
-
-/// What a function of its own is given by a pointer, which the verifier takes for one that may be null.
-#[inline(always)]
-fn scratch_mut<'a, T>(pointer: *mut T) -> Option<&'a mut T> {
-    // SAFETY: callers pass this processor's entry of `translation`, and do not use it during the call.
-    unsafe { pointer.as_mut() }
 }

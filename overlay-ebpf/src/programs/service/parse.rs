@@ -13,10 +13,10 @@ use overlay_ebpf::{
     },
 };
 
-use super::scratch_mut;
 use crate::programs::{
     frame::{self, Frame as _, words},
     maps,
+    subprog::scratch_mut,
 };
 
 pub const L3: usize = 14;

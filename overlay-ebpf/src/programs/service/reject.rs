@@ -15,13 +15,13 @@ use overlay_ebpf::{
     },
 };
 
-use super::{CONTINUE, SERVICE_MAC_WORDS, cluster_ip, parse::L3, scratch_mut, select};
+use super::{CONTINUE, cluster_ip, mac::SERVICE_MAC_WORDS, parse::L3, select};
 use crate::programs::{
-    TC_DROP,
-    endpoint_tx::icmp_error,
-    flow_stats,
+    TC_DROP, flow_stats,
     frame::{SkBuffFields as _, copy_words, store_words, words},
+    icmp_error,
     report::{self, Drop},
+    subprog::scratch_mut,
 };
 
 /// In place of a connection: why there is none.

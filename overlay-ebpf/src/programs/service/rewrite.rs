@@ -15,12 +15,12 @@ use overlay_ebpf::{
     },
 };
 
-use super::{
-    parse::{L3, QUOTE_V4, QUOTE_V6},
-    scratch_mut,
-    table::ConnectionRef,
+use super::parse::{L3, QUOTE_V4, QUOTE_V6};
+use crate::programs::{
+    connection_table::ConnectionRef,
+    frame::{copy_words, store_words, words},
+    subprog::scratch_mut,
 };
-use crate::programs::frame::{copy_words, store_words, words};
 
 /// Also notes what the packet says of its connection. Returns 0 if the kernel refuses.
 #[inline(always)]

@@ -15,12 +15,15 @@ use overlay_ebpf::{
 };
 
 use super::{
-    SERVICE_MAC_WORDS, mac_eq,
+    mac::{SERVICE_MAC_WORDS, mac_eq},
     reject::code,
-    scratch_mut,
-    table::{self, ConnectionRef, NONE},
 };
-use crate::programs::{maps, words};
+use crate::programs::{
+    connection_table::{self, ConnectionRef, NONE},
+    maps,
+    subprog::scratch_mut,
+    words,
+};
 
 /// Returns the [`ConnectionRef`] that the packet is of, or why it has none ([`code`]). `existing` is what the table has.
 #[unsafe(export_name = "select_connection")]
@@ -45,7 +48,7 @@ pub extern "C" fn connection(scratch: *mut Translation, existing: i32) -> i32 {
             connection.generation = scratch.generation;
             return existing;
         }
-        table::free(connection);
+        connection_table::free(connection);
     }
     if !opens {
         return code(DropReason::ServiceNoConnection);
@@ -62,13 +65,13 @@ pub extern "C" fn connection(scratch: *mut Translation, existing: i32) -> i32 {
         if pick_random_backend(scratch) == 0 {
             return code(DropReason::ServiceNoBackend);
         }
-        if has_affinity && table::open(scratch) < 0 {
+        if has_affinity && connection_table::open(scratch) < 0 {
             return code(DropReason::ServiceTableFull);
         }
     }
     scratch.hairpin = mac_eq(&scratch.client_mac, &scratch.backend_mac).into();
     words::copy(&scratch.packet.tuple, &mut scratch.wanted);
-    let found = table::open(scratch);
+    let found = connection_table::open(scratch);
     if found < 0 {
         return code(DropReason::ServiceTableFull);
     }
@@ -205,12 +208,12 @@ extern "C" fn pick_random_backend(scratch: *mut Translation) -> i32 {
     let mut key = BackendKey {
         list: scratch.service.list,
         // SAFETY: the helper has no preconditions.
-        position: table::scale(count, unsafe { bpf_get_prandom_u32() }).into(),
+        position: connection_table::scale(count, unsafe { bpf_get_prandom_u32() }).into(),
     };
     let mut picked = maps::backend(&key);
     if count > 1 && picked.is_some_and(|picked| picked.difference(&scratch.backend) == 0) {
         // SAFETY: as above.
-        let step = 1 + table::scale(count - 1, unsafe { bpf_get_prandom_u32() });
+        let step = 1 + connection_table::scale(count - 1, unsafe { bpf_get_prandom_u32() });
         key.position = (key.position + u64::from(step)) % u64::from(count);
         picked = maps::backend(&key);
     }
@@ -232,14 +235,14 @@ extern "C" fn find_affinity_backend(scratch: *mut Translation) -> i32 {
     scratch.wanted.source_port = 0;
     scratch.wanted.destination_port = 0;
     scratch.wanted.protocol = Connection::AFFINITY.into();
-    let Some(affinity) = ConnectionRef(table::find(scratch)).connection() else {
+    let Some(affinity) = ConnectionRef(connection_table::find(scratch)).connection() else {
         return 0;
     };
     words::copy(&affinity.backend, &mut scratch.backend);
     if is_backend_listed(scratch) != 0 && find_backend_mac(scratch) != 0 {
         return 1;
     }
-    table::free(affinity);
+    connection_table::free(affinity);
     0
 }
 

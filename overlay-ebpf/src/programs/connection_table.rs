@@ -8,14 +8,13 @@ use core::{
     ptr,
 };
 
-use aya_ebpf::helpers::bpf_get_prandom_u32;
+use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
 use overlay_ebpf::{
     abi::{Connection, ConnectionKeys, LocalPortKey, OPEN, Side, Translation},
-    packet::ip_protocol::TCP,
+    packet::{ip_protocol::TCP, tuple::Tuple},
 };
 
-use super::scratch_mut;
-use crate::programs::{maps, words};
+use super::{maps, subprog::scratch_mut, words};
 
 /// Entries that a new connection tries. In a table that is three quarters full, one in 10,000 finds none.
 const MAX_CLAIM_ATTEMPTS: u32 = 32;
@@ -303,4 +302,21 @@ extern "C" fn is_stale_key(key: u32, position: u32, now: u64) -> i32 {
         return 1;
     }
     try_reclaim(number, now, Connection::FREE)
+}
+
+#[inline(always)]
+pub fn now() -> u64 {
+    // SAFETY: the helper has no preconditions.
+    Connection::tick(unsafe { bpf_ktime_get_coarse_ns() })
+}
+
+/// The connection whose client has sent a packet that goes to its backend as this. It is not kept alive by that.
+#[inline(always)]
+pub fn find_by_translated(translated: &Tuple) -> Option<&'static Connection> {
+    let reply = translated.reversed();
+    let connection = maps::connection(first_candidate(reply.hash())?)?;
+    connection
+        .sent_by(Side::Backend)
+        .is(&reply)
+        .then_some(connection)
 }

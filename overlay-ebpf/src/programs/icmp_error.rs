@@ -16,7 +16,7 @@ use overlay_ebpf::packet::{
     },
 };
 
-use crate::programs::frame::{Frame as _, SkBuffFields as _, store, store_words, words};
+use super::frame::{Frame as _, SkBuffFields as _, store, store_words, words};
 
 /// Turns the frame into a "packet too big" message, or one of [`icmp::PORT_UNREACHABLE`], and sends it back into the
 /// container.

@@ -1,0 +1,18 @@
+//! MAC addresses as three 16-bit words, which are cheaper to compare than six bytes.
+
+use overlay_ebpf::abi::SERVICE_MAC;
+
+/// [`SERVICE_MAC`] in words.
+pub const SERVICE_MAC_WORDS: [u16; 3] = {
+    let [a, b, c, d, e, f] = SERVICE_MAC;
+    [
+        u16::from_ne_bytes([a, b]),
+        u16::from_ne_bytes([c, d]),
+        u16::from_ne_bytes([e, f]),
+    ]
+};
+
+#[inline(always)]
+pub fn mac_eq(&[a, b, c]: &[u16; 3], &[d, e, f]: &[u16; 3]) -> bool {
+    (a ^ d) | (b ^ e) | (c ^ f) == 0
+}
