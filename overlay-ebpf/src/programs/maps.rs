@@ -172,6 +172,18 @@ shared_entry!(connection_keys, CONNECTION_KEYS, ConnectionKeys);
 shared_entry!(connection, CONNECTIONS, Connection);
 shared_entry!(counting, COUNTING, Counting);
 
+/// Returns a pointer to the value of `$key` in a hash map, after inserting `$initial` if the key is
+/// missing. Returns `None` if the map is full.
+macro_rules! get_or_insert {
+    ($map:ident, $key:expr, $initial:expr) => {
+        $map.get_ptr_mut($key).or_else(|| {
+            // The insertion fails if another CPU was first. The second lookup then finds its entry.
+            let _ = $map.insert($key, $initial, BPF_NOEXIST.into());
+            $map.get_ptr_mut($key)
+        })
+    };
+}
+
 macro_rules! counted_entry {
     ($name:ident, $map:ident) => {
         /// The entry, which begins as `empty`; `None` if the map is full.
@@ -180,11 +192,7 @@ macro_rules! counted_entry {
             key: &CountedFlowKey,
             empty: &CountedFlow,
         ) -> Option<&'static mut CountedFlow> {
-            let entry = $map.get_ptr_mut(key).or_else(|| {
-                // Another CPU may have inserted meanwhile.
-                let _ = $map.insert(key, empty, BPF_NOEXIST.into());
-                $map.get_ptr_mut(key)
-            });
+            let entry = get_or_insert!($map, key, empty);
             // SAFETY: other processors write the entry, too. Its counters are added to atomically, and nothing acts
             // upon the rest.
             entry.map(|entry| unsafe { &mut *entry })
@@ -214,11 +222,7 @@ pub fn connection_capacity() -> u32 {
 /// The count of a backend's connections, which begins with its first.
 #[inline(always)]
 pub fn backend_stats(key: &BackendStatsKey) -> Option<*mut u64> {
-    BACKEND_STATS.get_ptr_mut(key).or_else(|| {
-        // Another CPU may have inserted meanwhile.
-        let _ = BACKEND_STATS.insert(key, 0, BPF_NOEXIST.into());
-        BACKEND_STATS.get_ptr_mut(key)
-    })
+    get_or_insert!(BACKEND_STATS, key, 0)
 }
 
 macro_rules! lookup {
