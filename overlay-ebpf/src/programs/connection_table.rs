@@ -10,11 +10,15 @@ use core::{
 
 use aya_ebpf::helpers::{bpf_get_prandom_u32, bpf_ktime_get_coarse_ns};
 use overlay_ebpf::{
-    abi::{Connection, ConnectionKeys, LocalPortKey, OPEN, Side, Translation},
+    abi::{Connection, ConnectionKeys, DropReason, LocalPortKey, OPEN, Side, Translation},
     packet::{ip_protocol::TCP, tuple::Tuple},
 };
 
-use super::{maps, subprog::scratch_mut, words};
+use super::{
+    maps,
+    subprog::{Bool, Status, scratch_mut},
+    words,
+};
 
 /// Entries that a new connection tries. In a table that is three quarters full, one in 10,000 finds none.
 const MAX_CLAIM_ATTEMPTS: u32 = 32;
@@ -22,18 +26,60 @@ const MAX_CLAIM_ATTEMPTS: u32 = 32;
 const MAX_PORT_ATTEMPTS: u32 = 8;
 /// Ticks without a packet after which an entry is asked whether its endpoint is still there.
 const ORPHAN_CHECK_TICKS: u64 = 30;
+/// An entry number that is out of range for `connections`.
+const NO_ENTRY: u32 = u32::MAX;
 
 /// The number of a connection and, in the lowest bit, a [`Side`]; negative for none.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionRef(pub i32);
 
-pub const NONE: i32 = -1;
-
 impl ConnectionRef {
+    /// No connection, and no reason to reject the packet.
+    pub const NONE: Self = Self(-1);
+
+    #[inline(always)]
+    const fn new(number: u32, side: Side) -> Self {
+        Self((number << 1 | side as u32) as i32)
+    }
+
+    /// No connection, because a service rejects the packet for `reason`.
+    #[inline(always)]
+    pub const fn rejected(reason: DropReason) -> Self {
+        Self(-(reason as i32))
+    }
+
+    /// The reason that was passed to [`Self::rejected`], if any.
+    #[inline(always)]
+    pub fn rejection(self) -> Option<DropReason> {
+        use DropReason::{ServiceNoBackend, ServiceNoConnection, ServiceNoPort, ServiceTableFull};
+        match self {
+            _ if self == Self::rejected(ServiceNoPort) => Some(ServiceNoPort),
+            _ if self == Self::rejected(ServiceNoBackend) => Some(ServiceNoBackend),
+            _ if self == Self::rejected(ServiceNoConnection) => Some(ServiceNoConnection),
+            _ if self == Self::rejected(ServiceTableFull) => Some(ServiceTableFull),
+            _ => None,
+        }
+    }
+
+    #[inline(always)]
+    const fn is_some(self) -> bool {
+        self.0 >= 0
+    }
+
+    #[inline(always)]
+    pub const fn is_none(self) -> bool {
+        self.0 < 0
+    }
+
+    #[inline(always)]
+    const fn number(self) -> u32 {
+        self.0 as u32 >> 1
+    }
+
     #[inline(always)]
     pub fn connection(self) -> Option<&'static mut Connection> {
         // The map has no entry of a negative number.
-        maps::connection(self.0 as u32 >> 1)
+        maps::connection(self.number())
     }
 
     #[inline(always)]
@@ -70,15 +116,20 @@ fn bucket(hash: u32) -> u32 {
 }
 
 /// Finds [`Translation::wanted`], and keeps its connection alive. Returns a [`ConnectionRef`].
-#[unsafe(export_name = "find_connection")]
+#[inline(always)]
+pub fn find(scratch: &mut Translation) -> ConnectionRef {
+    ConnectionRef(find_connection(scratch))
+}
+
+#[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn find(scratch: *mut Translation) -> i32 {
+extern "C" fn find_connection(scratch: *mut Translation) -> i32 {
     let Some(scratch) = scratch_mut(scratch) else {
-        return NONE;
+        return ConnectionRef::NONE.0;
     };
     let hash = scratch.wanted.hash();
     let Some(bucket) = maps::connection_keys(bucket(hash)) else {
-        return NONE;
+        return ConnectionRef::NONE.0;
     };
     let wanted = ConnectionKeys::key(hash, 0);
     for pair in &bucket.pairs {
@@ -88,14 +139,14 @@ pub extern "C" fn find(scratch: *mut Translation) -> i32 {
         }
         for key in [pair as u32, (pair >> 32) as u32] {
             if key ^ wanted < Connection::MOST {
-                let found = match_and_refresh(scratch, key ^ wanted);
-                if found >= 0 {
-                    return found;
+                let found = ConnectionRef(match_and_refresh(scratch, key ^ wanted));
+                if found.is_some() {
+                    return found.0;
                 }
             }
         }
     }
-    NONE
+    ConnectionRef::NONE.0
 }
 
 /// The number of the first connection that a tuple of this hash may be of.
@@ -121,33 +172,33 @@ pub fn first_candidate(hash: u32) -> Option<u32> {
 #[inline(never)]
 extern "C" fn match_and_refresh(scratch: *mut Translation, number: u32) -> i32 {
     let (Some(scratch), Some(connection)) = (scratch_mut(scratch), maps::connection(number)) else {
-        return NONE;
+        return ConnectionRef::NONE.0;
     };
     let seen = load(&connection.seen);
     let side = if seen <= Connection::CLAIMED {
-        return NONE;
+        return ConnectionRef::NONE.0;
     } else if connection.sent_by(Side::Client).is(&scratch.wanted) {
         Side::Client
     } else if connection.sent_by(Side::Backend).is(&scratch.wanted) {
         Side::Backend
     } else {
-        return NONE;
+        return ConnectionRef::NONE.0;
     };
     if seen != scratch.now {
         let has_expired = connection.has_expired(seen, scratch.now);
         // TCP that has not ended goes on for as long as nobody needs its entry.
         if has_expired && (connection.protocol != TCP || connection.is_closed()) {
-            return NONE;
+            return ConnectionRef::NONE.0;
         }
         // Who was faster is a packet of the same connection, unless the entry was there to be claimed.
         if !compare_and_swap(&mut connection.seen, seen, scratch.now) && has_expired {
-            return NONE;
+            return ConnectionRef::NONE.0;
         }
         if connection.protocol != TCP && side == Side::Client {
             connection.states[0] = OPEN;
         }
     }
-    (number << 1 | side as u32) as i32
+    ConnectionRef::new(number, side).0
 }
 
 /// Ends a connection that [`find`] has found.
@@ -160,9 +211,9 @@ pub fn free(connection: &mut Connection) {
 /// Marks an entry as `new_state` if nobody needs it. Returns 0 if somebody does.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64) -> i32 {
+extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64) -> Status {
     let Some(connection) = maps::connection(number) else {
-        return 0;
+        return Status::Failed;
     };
     let seen = load(&connection.seen);
     // An endpoint may go without ending its connections.
@@ -173,20 +224,25 @@ extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64) -> i32 {
             && maps::local_port(&LocalPortKey { ifindex }).is_none()
     };
     let is_free = connection.has_expired(seen, now) || is_orphaned();
-    i32::from(is_free && compare_and_swap(&mut connection.seen, seen, new_state))
+    Status::ok_if(is_free && compare_and_swap(&mut connection.seen, seen, new_state))
 }
 
 /// Makes the connection of [`Translation::wanted`] to [`Translation::backend`]. Returns a [`ConnectionRef`]: none if the table
 /// is full.
-#[unsafe(export_name = "open_connection")]
+#[inline(always)]
+pub fn open(scratch: &mut Translation) -> ConnectionRef {
+    ConnectionRef(open_connection(scratch))
+}
+
+#[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn open(scratch: *mut Translation) -> i32 {
+extern "C" fn open_connection(scratch: *mut Translation) -> i32 {
     let Some(scratch) = scratch_mut(scratch) else {
-        return NONE;
+        return ConnectionRef::NONE.0;
     };
     let number = claim_connection(scratch.now);
-    let Some(connection) = maps::connection(number as u32) else {
-        return NONE;
+    let Some(connection) = maps::connection(number) else {
+        return ConnectionRef::NONE.0;
     };
     let wanted = &scratch.wanted;
     words::copy(&wanted.source, &mut connection.client);
@@ -206,102 +262,104 @@ pub extern "C" fn open(scratch: *mut Translation) -> i32 {
     connection.protocol = wanted.protocol as u8;
     connection.hairpin = scratch.hairpin as u8;
     connection.affinity = scratch.service.affinity;
-    let found = number << 1;
-    let is_linked = link_connection(scratch, found) != 0
+    let client = ConnectionRef::new(number, Side::Client);
+    let backend = ConnectionRef::new(number, Side::Backend);
+    let is_linked = link_connection(scratch, client.0).is_ok()
         && (connection.protocol == Connection::AFFINITY
-            || find_source_port(scratch, found) != 0 && link_connection(scratch, found | 1) != 0);
+            || find_source_port(scratch, client.0).is_ok()
+                && link_connection(scratch, backend.0).is_ok());
     let (seen, found) = match is_linked {
-        true => (scratch.now, found),
-        false => (Connection::FREE, NONE),
+        true => (scratch.now, client),
+        false => (Connection::FREE, ConnectionRef::NONE),
     };
     compare_and_swap(&mut connection.seen, Connection::CLAIMED, seen);
-    found
+    found.0
 }
 
-/// Returns the number of an entry that is [`Connection::CLAIMED`] now, or [`NONE`].
+/// Returns the number of an entry that is [`Connection::CLAIMED`] now, or [`NO_ENTRY`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn claim_connection(now: u64) -> i32 {
+extern "C" fn claim_connection(now: u64) -> u32 {
     for _ in 0..MAX_CLAIM_ATTEMPTS {
         // SAFETY: the helper has no preconditions.
         let number = scale(maps::connection_capacity(), unsafe {
             bpf_get_prandom_u32()
         });
-        if try_reclaim(number, now, Connection::CLAIMED) != 0 {
-            return number as i32;
+        if try_reclaim(number, now, Connection::CLAIMED).is_ok() {
+            return number;
         }
     }
-    NONE
+    NO_ENTRY
 }
 
 /// Gives a new connection a source port by which its answers differ from all else, and leaves their tuple in
 /// [`Translation::wanted`]. Returns 0 if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_source_port(scratch: *mut Translation, found: i32) -> i32 {
+extern "C" fn find_source_port(scratch: *mut Translation, found: i32) -> Status {
     let (Some(scratch), Some(connection)) =
         (scratch_mut(scratch), ConnectionRef(found).connection())
     else {
-        return 0;
+        return Status::Failed;
     };
     for attempt in 0..MAX_PORT_ATTEMPTS {
         connection.source_port = Connection::source_port(connection.client_port, attempt);
         scratch.wanted = connection.sent_by(Side::Backend);
-        if !scratch.wanted.is(&scratch.packet.tuple) && find(scratch) < 0 {
-            return 1;
+        if !scratch.wanted.is(&scratch.packet.tuple) && find(scratch).is_none() {
+            return Status::Ok;
         }
     }
-    0
+    Status::Failed
 }
 
 /// Lets [`Translation::wanted`] lead to one side of a new connection. Returns 0 if its bucket is full.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> i32 {
+extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
     let (Some(scratch), Some(connection)) =
         (scratch_mut(scratch), ConnectionRef(found).connection())
     else {
-        return 0;
+        return Status::Failed;
     };
     let hash = scratch.wanted.hash();
     let number = bucket(hash);
     let Some(bucket) = maps::connection_keys(number) else {
-        return 0;
+        return Status::Failed;
     };
-    let new = ConnectionKeys::key(hash, found as u32 >> 1);
+    let new = ConnectionKeys::key(hash, ConnectionRef(found).number());
     for way in 0..ConnectionKeys::WAYS {
         let (pair, shift) = (&mut bucket.pairs[way as usize / 2], way % 2 * 32);
         let (old, position) = (load(pair), number * ConnectionKeys::WAYS + way);
         let key = (old >> shift) as u32;
-        if (key == 0 || is_stale_key(key, position, scratch.now) != 0)
+        if (key == 0 || is_stale_key(key, position, scratch.now).is_true())
             && compare_and_swap(pair, old, old ^ u64::from(key ^ new) << shift)
         {
             match ConnectionRef(found).side() {
                 Side::Client => connection.keys[0] = position as u16,
                 Side::Backend => connection.keys[1] = position as u16,
             }
-            return 1;
+            return Status::Ok;
         }
     }
-    0
+    Status::Failed
 }
 
 /// Whether the connection of a key has ended, or its entry is another's by now.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn is_stale_key(key: u32, position: u32, now: u64) -> i32 {
+extern "C" fn is_stale_key(key: u32, position: u32, now: u64) -> Bool {
     let number = key % Connection::MOST;
     let Some(connection) = maps::connection(number) else {
-        return 1;
+        return Bool::True;
     };
     if load(&connection.seen) == Connection::CLAIMED {
-        return 0;
+        return Bool::False;
     }
     let [client, backend] = connection.keys;
     if client != position as u16 && backend != position as u16 {
-        return 1;
+        return Bool::True;
     }
-    try_reclaim(number, now, Connection::FREE)
+    Bool::from(try_reclaim(number, now, Connection::FREE).is_ok())
 }
 
 #[inline(always)]

@@ -23,6 +23,7 @@ use super::{
     maps, origin,
     outer::{self, Outer},
     report, service,
+    subprog::Replication,
 };
 
 /// Length of the shortest frame that Ethernet carries, without its checksum.
@@ -90,7 +91,9 @@ extern "C" fn deliver(
             ifindex,
             protocol_matches,
         )),
-        0 if flood(skb, outer.vni) != 0 => Err(DropReason::MulticastReplicationFailed),
+        0 if flood(skb, outer.vni) != Replication::Complete => {
+            Err(DropReason::MulticastReplicationFailed)
+        }
         // The clones are on their way; the original ends here, which is no drop.
         0 => Ok(TC_DROP),
         _ if protocol_matches => Ok(ifindex as i32),
@@ -258,9 +261,9 @@ fn redirect_via_transmit(
 /// A function of its own to the verifier, which follows the loop once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn flood(skb: *mut __sk_buff, vni: u32) -> i32 {
+extern "C" fn flood(skb: *mut __sk_buff, vni: u32) -> Replication {
     if skb.is_null() {
-        return 1;
+        return Replication::Incomplete;
     }
     let ctx = TcContext::new(skb);
     let mut failed = false;
@@ -273,7 +276,7 @@ extern "C" fn flood(skb: *mut __sk_buff, vni: u32) -> i32 {
         }
         failed |= ctx.clone_redirect(target.ifindex, 0).is_err();
     }
-    i32::from(failed)
+    Replication::incomplete_if(failed)
 }
 
 /// The ECN field that the inner header must get, if it changes (RFC 6040 section 4.2).

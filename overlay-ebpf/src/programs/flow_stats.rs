@@ -24,6 +24,7 @@ use super::{
     maps,
     outer::{self, Outer},
     report::Drop,
+    subprog::{Bool, Unit},
 };
 
 const _: () = assert!(
@@ -50,7 +51,7 @@ const UNATTRIBUTABLE_REASONS: u64 = 1 << DropReason::CleartextEncryptedVni as u3
 /// Counts a frame that an endpoint may send to this peer, or with 0 on this host. Returns whether flows are counted.
 #[inline(always)]
 pub fn count_sent(ctx: &TcContext, vni: u32, peer: u32) -> bool {
-    maps::is_counting() && count_frame(ctx.skb.skb, vni, peer, 0) != 0
+    maps::is_counting() && count_frame(ctx.skb.skb, vni, peer, 0).is_true()
 }
 
 /// Counts a frame that an endpoint may not send.
@@ -93,26 +94,36 @@ pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>
 /// A function of its own to the verifier, as each step below. Returns 0 if nobody looks.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn count_frame(skb: *mut __sk_buff, vni_offset: u32, peer: u32, outcome: u32) -> i32 {
+extern "C" fn count_frame(skb: *mut __sk_buff, vni_offset: u32, peer: u32, outcome: u32) -> Bool {
     if skb.is_null() || !maps::is_counting() {
-        return 0;
+        return Bool::False;
     }
     if UNATTRIBUTABLE_REASONS >> (outcome & 63) & 1 != 0 {
-        return 1;
+        return Bool::True;
     }
     let sender = parse_counted_packet(skb, vni_offset);
-    if sender >= 0 {
+    if sender as i32 >= 0 {
         update_flow_counters(skb, (vni_offset >> 24) << 1 | sender as u32, peer, outcome);
     }
-    1
+    Bool::True
+}
+
+/// Which of the two ends of a flow's key sent a packet.
+#[derive(Clone, Copy)]
+#[repr(i32)]
+enum Sender {
+    /// The packet is not counted.
+    None = -1,
+    First = 0,
+    Second = 1,
 }
 
 /// Fills `counted_packet`. Returns which end of its key is the sender, or −1 for what is not counted.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> i32 {
+extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Sender {
     let (false, Some(scratch)) = (skb.is_null(), maps::counted_packet(0)) else {
-        return -1;
+        return Sender::None;
     };
     let ctx = TcContext::new(skb);
     let ifindex = ctx.ifindex();
@@ -123,7 +134,7 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> i32 
     let offset = vni_offset >> 24;
     // The networks below are those of probes.
     if vni < Vni::MIN || ctx.len() <= offset {
-        return -1;
+        return Sender::None;
     }
     let length = ctx.len() - offset;
     // Verifiers before Linux 6.2 do not learn from a comparison that it is not 0.
@@ -138,10 +149,13 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> i32 
         )
     };
     if failed != 0 || !scratch.segment.read(&scratch.headers, length) {
-        return -1;
+        return Sender::None;
     }
     scratch.segment.packet.tuple.device = ifindex;
-    scratch.key.set(&scratch.segment.packet.tuple, vni) as i32
+    match scratch.key.set(&scratch.segment.packet.tuple, vni) {
+        0 => Sender::First,
+        _ => Sender::Second,
+    }
 }
 
 #[unsafe(no_mangle)]
@@ -151,9 +165,9 @@ extern "C" fn update_flow_counters(
     offset_sender: u32,
     peer: u32,
     outcome: u32,
-) -> i32 {
+) -> Unit {
     let (false, Some(scratch)) = (skb.is_null(), maps::counted_packet(0)) else {
-        return 0;
+        return Unit::Unit;
     };
     let flow = maps::counted_flow(&scratch.key, &scratch.empty).or_else(|| {
         // Many connections share this entry, so none of them is followed.
@@ -165,7 +179,7 @@ extern "C" fn update_flow_counters(
         if let Some(counting) = maps::counting(0) {
             add(&mut counting.missed, 1);
         }
-        return 0;
+        return Unit::Unit;
     };
     if flow.seen == 0 {
         flow.ends[offset_sender as usize & 1].flags = FlowEnd::FIRST;
@@ -197,7 +211,7 @@ extern "C" fn update_flow_counters(
     } else if outcome & RECEIVED == 0 {
         end.flags |= FlowEnd::LOCAL;
     }
-    0
+    Unit::Unit
 }
 
 /// Notes what a frame that goes on says of its connection.
@@ -208,10 +222,10 @@ extern "C" fn track_flow_state(
     sender: u32,
     packets: u64,
     outcome: u32,
-) -> i32 {
+) -> Unit {
     // SAFETY: an entry of a map, which the verifier takes for one that may be null.
     let (Some(flow), Some(scratch)) = (unsafe { flow.as_mut() }, maps::counted_packet(0)) else {
-        return 0;
+        return Unit::Unit;
     };
     let (segment, sender) = (&scratch.segment, sender as usize & 1);
     let flags = segment.packet.flags as u8;
@@ -232,7 +246,7 @@ extern "C" fn track_flow_state(
             flow.client_port = connection.client_port;
         }
     }
-    0
+    Unit::Unit
 }
 
 #[inline(always)]

@@ -16,7 +16,10 @@ use overlay_ebpf::packet::{
     },
 };
 
-use super::frame::{Frame as _, SkBuffFields as _, store, store_words, words};
+use super::{
+    frame::{Frame as _, SkBuffFields as _, store, store_words, words},
+    subprog::OptionalVerdict,
+};
 
 /// Turns the frame into a "packet too big" message, or one of [`icmp::PORT_UNREACHABLE`], and sends it back into the
 /// container.
@@ -26,8 +29,7 @@ use super::frame::{Frame as _, SkBuffFields as _, store, store_words, words};
 /// sender takes the MTU and makes the fragments.
 #[inline(always)]
 pub fn send(ctx: &TcContext, mtu: u32) -> Option<i32> {
-    let verdict = send_icmp_error(ctx.skb.skb, mtu);
-    (verdict >= 0).then_some(verdict)
+    OptionalVerdict(send_icmp_error(ctx.skb.skb, mtu)).get()
 }
 
 /// A function of its own to the verifier, with a stack frame of its own. Returns a verdict, or −1.
@@ -35,9 +37,9 @@ pub fn send(ctx: &TcContext, mtu: u32) -> Option<i32> {
 #[inline(never)]
 extern "C" fn send_icmp_error(skb: *mut __sk_buff, mtu: u32) -> i32 {
     if skb.is_null() {
-        return -1;
+        return OptionalVerdict::NONE.0;
     }
-    build_and_send(&TcContext::new(skb), mtu).unwrap_or(-1)
+    build_and_send(&TcContext::new(skb), mtu).unwrap_or(OptionalVerdict::NONE.0)
 }
 
 #[inline(always)]

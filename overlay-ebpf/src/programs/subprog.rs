@@ -1,4 +1,102 @@
-//! Conventions of global BPF functions.
+//! Argument and result types of global BPF functions.
+//!
+//! A function that is `extern "C"` and has an unmangled name is global. The verifier checks it
+//! once, independently of its callers, which keeps the number of verified paths small. In return,
+//! Linux 6.1 restricts its BTF signature:
+//!
+//! - The result must be an integer or a fieldless enum. A newtype is a struct in BTF, so the
+//!   function returns the newtype's field, and an inlined wrapper converts it back.
+//! - A pointer argument counts as possibly null, so the function must check it.
+//!
+//! Every function that is not inlined, global or not, has a stack frame of its own. The frames of
+//! one call chain share 512 bytes, and the deepest chains use all of them.
+//!
+//! [`Bool`] and [`Status`] are converted from `bool` by `transmute`. With `if`, LLVM generates more
+//! instructions and uses more stack.
+
+use core::mem::transmute;
+
+/// A `bool` that is returned as a 32-bit integer.
+#[derive(Clone, Copy)]
+#[repr(i32)]
+pub enum Bool {
+    False = 0,
+    True = 1,
+}
+
+impl Bool {
+    #[inline(always)]
+    pub const fn is_true(self) -> bool {
+        self as i32 != 0
+    }
+}
+
+impl From<bool> for Bool {
+    #[inline(always)]
+    fn from(value: bool) -> Self {
+        // SAFETY: 0 and 1 are the discriminants of the two variants.
+        unsafe { transmute::<i32, Self>(value as i32) }
+    }
+}
+
+/// The result of a global function that can fail.
+#[derive(Clone, Copy)]
+#[repr(i32)]
+pub enum Status {
+    Failed = 0,
+    Ok = 1,
+}
+
+impl Status {
+    #[inline(always)]
+    pub const fn ok_if(succeeded: bool) -> Self {
+        // SAFETY: 0 and 1 are the discriminants of the two variants.
+        unsafe { transmute::<i32, Self>(succeeded as i32) }
+    }
+
+    #[inline(always)]
+    pub const fn is_ok(self) -> bool {
+        self as i32 != 0
+    }
+}
+
+/// The result of a global function that has nothing to report. BTF `void` is not allowed.
+#[repr(i32)]
+pub enum Unit {
+    Unit = 0,
+}
+
+/// Whether every target of a broadcast or multicast frame got a copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(i32)]
+pub enum Replication {
+    Complete = 0,
+    Incomplete = 1,
+}
+
+impl Replication {
+    #[inline(always)]
+    pub const fn incomplete_if(failed: bool) -> Self {
+        if failed {
+            Self::Incomplete
+        } else {
+            Self::Complete
+        }
+    }
+}
+
+/// An `Option` of a TC verdict in one integer. Negative values mean `None`.
+#[derive(Clone, Copy)]
+pub struct OptionalVerdict(pub i32);
+
+impl OptionalVerdict {
+    pub const NONE: Self = Self(-1);
+
+    #[inline(always)]
+    pub fn get(self) -> Option<i32> {
+        (self.0 >= 0).then_some(self.0)
+    }
+}
 
 /// What a function of its own is given by a pointer, which the verifier takes for one that may be null.
 #[inline(always)]

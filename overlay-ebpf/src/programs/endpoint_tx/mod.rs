@@ -28,6 +28,7 @@ use super::{
     icmp_error, maps,
     report::{self, Drop},
     service,
+    subprog::OptionalVerdict,
 };
 use inner_flow::{InnerFlow, family};
 use next_hop::RouteError;
@@ -89,8 +90,7 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
 /// Tells the container how much fits; `None` where no message may be sent.
 #[inline(always)]
 fn reply_too_big(ctx: &TcContext, mtu: u32, network: &Network) -> Option<i32> {
-    let verdict = send_too_big(ctx.skb.skb, mtu, network.flags);
-    (verdict >= 0).then_some(verdict)
+    OptionalVerdict(send_too_big(ctx.skb.skb, mtu, network.flags)).get()
 }
 
 /// A function of its own to the verifier. Returns a verdict, or −1.
@@ -98,13 +98,13 @@ fn reply_too_big(ctx: &TcContext, mtu: u32, network: &Network) -> Option<i32> {
 #[inline(never)]
 extern "C" fn send_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) -> i32 {
     if skb.is_null() {
-        return -1;
+        return OptionalVerdict::NONE.0;
     }
     let ctx = TcContext::new(skb);
     let length = ctx.len();
     flow_stats::count_too_big(skb);
     let Some(verdict) = icmp_error::send(&ctx, mtu) else {
-        return -1;
+        return OptionalVerdict::NONE.0;
     };
     // The packet is gone all the same.
     report::count(

@@ -7,7 +7,7 @@ use overlay_ebpf::{
 };
 
 use super::{encapsulate, inner_flow::InnerFlow};
-use crate::programs::{TC_DROP, frame::SkBuffFields as _, maps, words};
+use crate::programs::{TC_DROP, frame::SkBuffFields as _, maps, subprog::Replication, words};
 
 const V4: u32 = OVERHEAD_V4 as u32;
 const V6: u32 = OVERHEAD_V6 as u32;
@@ -27,7 +27,7 @@ pub fn to_all(ctx: &TcContext, flow: &InnerFlow) -> Result<i32, DropReason> {
         dscp_ecn: flow.dscp_ecn,
         ip_version: flow.ip_version,
     };
-    if replicate(ctx.skb.skb, flow.vni, flow.hash, state.pack()) != 0 {
+    if replicate(ctx.skb.skb, flow.vni, flow.hash, state.pack()) != Replication::Complete {
         return Err(DropReason::MulticastReplicationFailed);
     }
     // The clones are on their way; the original ends here, which is no drop.
@@ -39,7 +39,7 @@ pub fn to_all(ctx: &TcContext, flow: &InnerFlow) -> Result<i32, DropReason> {
 /// A function of its own to the verifier, which follows the loop once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -> i32 {
+extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -> Replication {
     let mut failed = false;
     let mut state = CloneState::unpack(packed);
     for position in 0..FLOOD_TARGETS_MAX {
@@ -53,7 +53,7 @@ extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -
             }
         }
     }
-    i32::from(failed)
+    Replication::incomplete_if(failed)
 }
 
 /// What changes from target to target and what is known of the frame, in one scalar: a function

@@ -14,24 +14,25 @@ use overlay_ebpf::{
 use crate::programs::{
     frame::{Frame as _, store},
     maps,
+    subprog::Status,
 };
 
 /// Addresses the frame to the MAC that its destination has now, and puts that in `key`; whether there is one.
 #[inline(always)]
 pub fn correct(ctx: &TcContext, key: &mut EndpointKey) -> bool {
-    rewrite_stale_mac(ctx.skb.skb, key.vni) != 0
+    rewrite_stale_mac(ctx.skb.skb, key.vni).is_ok()
         && ctx.bytes::<6>(0).map(|mac| key.mac = *mac).is_some()
 }
 
 /// A function of its own to the verifier, with a stack frame of its own. Returns 0 if the destination has no MAC.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn rewrite_stale_mac(skb: *mut __sk_buff, vni: u32) -> i32 {
+extern "C" fn rewrite_stale_mac(skb: *mut __sk_buff, vni: u32) -> Status {
     if skb.is_null() {
-        return 0;
+        return Status::Failed;
     }
     let ctx = TcContext::new(skb);
-    i32::from(rewrite(&ctx, vni).is_some())
+    Status::ok_if(rewrite(&ctx, vni).is_some())
 }
 
 #[inline(always)]

@@ -27,10 +27,17 @@ use crate::programs::{
     service, words,
 };
 
-/// The maps' answers hold for all frames with the same key.
-const CACHEABLE: i32 = -1;
-/// They hold for this frame.
-const UNCACHEABLE: i32 = -2;
+/// The result of resolving a frame in the maps: either a TC verdict that ends its processing, or
+/// one of the negative constants.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Resolution(i32);
+
+impl Resolution {
+    /// The cache entry is filled in, and is valid for all frames with the same key.
+    const CACHEABLE: Self = Self(-1);
+    /// The cache entry is filled in, but is valid for this frame only.
+    const UNCACHEABLE: Self = Self(-2);
+}
 
 /// In [`SentFlow::ifindex`]: the endpoint may be a client of services.
 pub const SERVICE_CLIENT: u32 = 1 << 31;
@@ -39,9 +46,9 @@ pub const SERVICE_CLIENT: u32 = 1 << 31;
 #[inline(always)]
 pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Drop> {
     if service::is_destination(ctx) {
-        let verdict = service::to_backend(ctx.skb.skb);
-        if verdict != service::CONTINUE {
-            return Ok(ControlFlow::Break(verdict));
+        let action = service::to_backend(ctx.skb.skb);
+        if action != service::Action::CONTINUE {
+            return Ok(ControlFlow::Break(action.0));
         }
     }
     let (key, generation) = match key(ctx) {
@@ -56,10 +63,10 @@ pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Dr
     if generation == 0 || flow.generation != generation || flow.key != key {
         flow.generation = 0;
         flow.key = key;
-        match resolve_flow(ctx.skb.skb, slot) {
-            CACHEABLE => flow.generation = generation,
-            UNCACHEABLE => {}
-            verdict => return Ok(ControlFlow::Break(verdict)),
+        match Resolution(resolve_flow(ctx.skb.skb, slot)) {
+            Resolution::CACHEABLE => flow.generation = generation,
+            Resolution::UNCACHEABLE => {}
+            Resolution(verdict) => return Ok(ControlFlow::Break(verdict)),
         }
     }
     Ok(ControlFlow::Continue(flow))
@@ -92,10 +99,12 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
     }
     let ctx = TcContext::new(skb);
     match resolve(&ctx, flow) {
-        Ok(CACHEABLE | UNCACHEABLE) if flow_stats::count_sent(&ctx, flow.vni, flow.peer_index) => {
-            UNCACHEABLE
+        Ok(Resolution::CACHEABLE | Resolution::UNCACHEABLE)
+            if flow_stats::count_sent(&ctx, flow.vni, flow.peer_index) =>
+        {
+            Resolution::UNCACHEABLE.0
         }
-        Ok(resolution) => resolution,
+        Ok(resolution) => resolution.0,
         Err(drop) => {
             flow_stats::count_rejected(&ctx, &drop);
             report::dropped(&ctx, &drop)
@@ -104,7 +113,7 @@ extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
 }
 
 #[inline(always)]
-fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
+fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<Resolution, Drop> {
     let ifindex = ctx.ifindex();
     let drop = |reason| Drop::new(reason, Direction::FromEndpoint);
     let port = maps::local_port(&LocalPortKey { ifindex }).ok_or(drop(DropReason::UnknownPort))?;
@@ -128,7 +137,7 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
 
     let replicates = network.flags & NetworkFlags::REPLICATE != 0;
     match neighbour::reply(ctx, ethernet.ether_type, vni).map_err(drop)? {
-        Neighbour::Replied(verdict) => return Ok(verdict),
+        Neighbour::Replied(verdict) => return Ok(Resolution(verdict)),
         Neighbour::Unknown if !replicates => return Err(drop(DropReason::UnknownNeighbour)),
         Neighbour::Unknown | Neighbour::NotRequest => {}
     }
@@ -137,9 +146,9 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
     flow.ifindex = 0;
     flow.peer_index = 0;
     if MacAddr(ethernet.destination).is_multicast() {
-        return Ok(CACHEABLE);
+        return Ok(Resolution::CACHEABLE);
     }
-    let mut resolution = CACHEABLE;
+    let mut resolution = Resolution::CACHEABLE;
     let mut key = EndpointKey {
         vni,
         mac: ethernet.destination,
@@ -149,7 +158,7 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<i32, Drop> {
         Some(endpoint) => endpoint,
         None => {
             // Each frame needs the new address.
-            resolution = UNCACHEABLE;
+            resolution = Resolution::UNCACHEABLE;
             if !stale_mac::correct(ctx, &mut key) {
                 return Err(drop(DropReason::UnknownDestination));
             }

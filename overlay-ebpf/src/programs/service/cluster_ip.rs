@@ -14,17 +14,18 @@ use super::{
 use crate::programs::{
     frame::{self, Frame as _, SkBuffFields as _},
     maps,
+    subprog::Bool,
     words::mapped,
 };
 
 /// Whether the frame's packet is for the address of a service.
 #[unsafe(export_name = "is_cluster_ip")]
 #[inline(never)]
-pub extern "C" fn is_destination(skb: *mut __sk_buff) -> i32 {
+pub extern "C" fn is_destination(skb: *mut __sk_buff) -> Bool {
     if skb.is_null() {
-        return 0;
+        return Bool::False;
     }
-    i32::from(destination_mac(&TcContext::new(skb)).is_some_and(|mac| *mac == SERVICE_MAC))
+    Bool::from(destination_mac(&TcContext::new(skb)).is_some_and(|mac| *mac == SERVICE_MAC))
 }
 
 #[inline(always)]

@@ -13,48 +13,59 @@ use overlay_ebpf::{
     },
 };
 
-use super::{CONTINUE, parse::L3, rewrite};
+use super::{action::Action, parse::L3, rewrite};
 use crate::programs::{
-    TC_DROP, connection_table,
+    connection_table,
     frame::{Frame as _, SkBuffFields as _, copy_words, words},
     maps,
 };
 
-/// In place of a verdict: the frame is as it was, and must take the long way.
-pub const SLOW_PATH: i32 = -2;
-
 const L4: usize = L3 + 20;
 
 /// Returns [`CONTINUE`], [`SLOW_PATH`] or a verdict.
-#[unsafe(export_name = "fast_path_to_backend")]
+#[inline(always)]
+pub fn to_backend(skb: *mut __sk_buff) -> Action {
+    Action(fast_path_to_backend(skb))
+}
+
+#[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn to_backend(skb: *mut __sk_buff) -> i32 {
+extern "C" fn fast_path_to_backend(skb: *mut __sk_buff) -> i32 {
     if skb.is_null() {
-        return SLOW_PATH;
+        return Action::SLOW_PATH.0;
     }
     let ctx = TcContext::new(skb);
-    translate(&ctx, ctx.ifindex(), Side::Client).unwrap_or(SLOW_PATH)
+    translate(&ctx, ctx.ifindex(), Side::Client)
+        .unwrap_or(Action::SLOW_PATH)
+        .0
 }
 
 /// The same for a frame to the endpoint behind `device`.
-#[unsafe(export_name = "fast_path_from_backend")]
+#[inline(always)]
+pub fn from_backend(skb: *mut __sk_buff, device: u32) -> Action {
+    Action(fast_path_from_backend(skb, device))
+}
+
+#[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
+extern "C" fn fast_path_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
     if skb.is_null() {
-        return SLOW_PATH;
+        return Action::SLOW_PATH.0;
     }
-    translate(&TcContext::new(skb), device, Side::Backend).unwrap_or(SLOW_PATH)
+    translate(&TcContext::new(skb), device, Side::Backend)
+        .unwrap_or(Action::SLOW_PATH)
+        .0
 }
 
 #[inline(always)]
-fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<i32> {
+fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<Action> {
     let packet = parse(ctx, device)?;
     if side == Side::Backend && u32::from(packet.tuple.destination_port) >= Connection::CHOSEN {
-        return Some(CONTINUE);
+        return Some(Action::CONTINUE);
     }
     let Some(number) = connection_table::first_candidate(packet.tuple.hash()) else {
         // It opens a connection, or is no answer.
-        return (side == Side::Backend).then_some(CONTINUE);
+        return (side == Side::Backend).then_some(Action::CONTINUE);
     };
     let (now, connection) = (connection_table::now(), maps::connection(number)?);
     let is_match = connection_table::load(&connection.seen) == now
@@ -66,7 +77,11 @@ fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<i32> {
     let new = rewrite::translate(&packet, connection, side);
     let is_done = rewrite::headers::<false, L4>(ctx, &packet, &new).is_some()
         && (side == Side::Backend || copy_words(ctx, 0, &connection.backend_mac));
-    Some(if is_done { CONTINUE } else { TC_DROP })
+    Some(if is_done {
+        Action::CONTINUE
+    } else {
+        Action::DROP
+    })
 }
 
 #[inline(always)]

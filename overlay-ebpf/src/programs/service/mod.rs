@@ -4,6 +4,7 @@
 //! [`rewrite`] or [`reject`]. Each step is a function of its own to the verifier, which so follows it once.
 //! [`fast_path`] packets have a shorter way. Those for an address outside the subnet are [`cluster_ip`].
 
+mod action;
 mod cluster_ip;
 mod fast_path;
 mod mac;
@@ -18,16 +19,14 @@ use overlay_ebpf::{
     packet::{tcp, tuple::Packet},
 };
 
+pub use self::action::Action;
 use self::mac::{SERVICE_MAC_WORDS, mac_eq};
 use super::{
-    TC_DROP,
-    connection_table::{self, ConnectionRef},
+    connection_table,
     frame::{self, SkBuffFields as _, copy_words, store_words},
     maps,
+    subprog::Status,
 };
-
-/// In place of a verdict: the frame goes on, to whomever it is addressed now.
-pub const CONTINUE: i32 = -1;
 
 /// Whether an endpoint's frame is for a service.
 #[inline(always)]
@@ -35,7 +34,7 @@ pub fn is_destination(ctx: &TcContext) -> bool {
     frame::words(ctx, 0).is_some_and(|mac: &[u16; 3]| {
         // One word tells it of nearly all.
         match mac[0] == u16::from_ne_bytes(GATEWAY_MAC) {
-            true => cluster_ip::is_destination(ctx.skb.skb) != 0,
+            true => cluster_ip::is_destination(ctx.skb.skb).is_true(),
             false => mac[0] == SERVICE_MAC_WORDS[0] && mac_eq(mac, &SERVICE_MAC_WORDS),
         }
     })
@@ -44,10 +43,10 @@ pub fn is_destination(ctx: &TcContext) -> bool {
 /// Addresses a client's frame to its backend. Returns [`CONTINUE`], after which it is judged as any frame of its
 /// endpoint, or the verdict where it goes back there.
 #[inline(always)]
-pub fn to_backend(skb: *mut __sk_buff) -> i32 {
+pub fn to_backend(skb: *mut __sk_buff) -> Action {
     match fast_path::to_backend(skb) {
-        fast_path::SLOW_PATH => slow_path_to_backend(skb),
-        verdict => verdict,
+        Action::SLOW_PATH => Action(slow_path_to_backend(skb)),
+        action => action,
     }
 }
 
@@ -55,33 +54,33 @@ pub fn to_backend(skb: *mut __sk_buff) -> i32 {
 #[inline(never)]
 extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
     if skb.is_null() {
-        return TC_DROP;
+        return Action::DROP.0;
     }
     let ctx = TcContext::new(skb);
     let Some(scratch) = init_scratch(&ctx, ctx.ifindex()) else {
-        return CONTINUE;
+        return Action::CONTINUE.0;
     };
     scratch.generation = maps::generation() as u32;
-    let mut found = ConnectionRef(connection_table::find(scratch));
+    let mut found = connection_table::find(scratch);
     let is_backend_valid = found.connection().is_some_and(|connection| {
         let is_current = connection.generation == scratch.generation;
         found.side() == Side::Backend || (is_current && !tcp::opens(scratch.packet.flags as u8))
     });
     if !is_backend_valid && !scratch.packet.has(Packet::LATER | Packet::ERROR) {
-        found = ConnectionRef(select::connection(scratch, found.0));
+        found = select::connection(scratch, found);
     }
     let Some(connection) = found.connection() else {
-        return reject::packet(skb, scratch, found.0);
+        return reject::packet(skb, scratch, found).0;
     };
     let Some(&client_mac) = frame::words::<3>(&ctx, 6) else {
-        return TC_DROP;
+        return Action::DROP.0;
     };
-    if rewrite::packet(skb, scratch, found.0) == 0 {
-        return TC_DROP;
+    if !rewrite::packet(skb, scratch, found).is_ok() {
+        return Action::DROP.0;
     }
     if connection.hairpin == 0 {
         copy_words(&ctx, 0, &connection.backend_mac);
-        return CONTINUE;
+        return Action::CONTINUE.0;
     }
     copy_words(&ctx, 0, &client_mac);
     store_words(&ctx, 6, SERVICE_MAC_WORDS);
@@ -92,25 +91,25 @@ extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
 /// Gives a frame for the endpoint behind `device` the address of a service, if it is a backend's answer.
 #[inline(always)]
 pub fn from_backend(skb: *mut __sk_buff, device: u32) {
-    if fast_path::from_backend(skb, device) == fast_path::SLOW_PATH {
+    if fast_path::from_backend(skb, device) == Action::SLOW_PATH {
         slow_path_from_backend(skb, device);
     }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
+extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> Status {
     if skb.is_null() {
-        return 0;
+        return Status::Failed;
     }
     let Some(scratch) = init_scratch(&TcContext::new(skb), device) else {
-        return 0;
+        return Status::Failed;
     };
-    let found = ConnectionRef(connection_table::find(scratch));
-    if found.0 < 0 || found.side() != Side::Backend {
-        return 0;
+    let found = connection_table::find(scratch);
+    if found.is_none() || found.side() != Side::Backend {
+        return Status::Failed;
     }
-    rewrite::packet(skb, scratch, found.0)
+    rewrite::packet(skb, scratch, found)
 }
 
 /// `None` if the packet can be of no connection.
@@ -118,7 +117,7 @@ extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> i32 {
 fn init_scratch(ctx: &TcContext, device: u32) -> Option<&'static mut Translation> {
     let scratch = maps::translation(0)?;
     scratch.packet.tuple.device = device;
-    if parse::tuple(ctx.skb.skb, &raw mut scratch.packet) == 0 {
+    if !parse::tuple(ctx.skb.skb, &raw mut scratch.packet).is_ok() {
         return None;
     }
     super::words::copy(&scratch.packet.tuple, &mut scratch.wanted);

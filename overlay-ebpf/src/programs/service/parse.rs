@@ -16,7 +16,7 @@ use overlay_ebpf::{
 use crate::programs::{
     frame::{self, Frame as _, words},
     maps,
-    subprog::scratch_mut,
+    subprog::{Status, scratch_mut},
 };
 
 pub const L3: usize = 14;
@@ -27,11 +27,11 @@ pub const QUOTE_V6: usize = L3 + HEADERS_V6_LEN;
 /// Fills in all but the device. Returns 0 if the frame has no tuple.
 #[unsafe(export_name = "parse_tuple")]
 #[inline(never)]
-pub extern "C" fn tuple(skb: *mut __sk_buff, packet: *mut Packet) -> i32 {
+pub extern "C" fn tuple(skb: *mut __sk_buff, packet: *mut Packet) -> Status {
     let (false, Some(packet)) = (skb.is_null(), scratch_mut(packet)) else {
-        return 0;
+        return Status::Failed;
     };
-    i32::from(frame(&TcContext::new(skb), packet).is_some())
+    Status::ok_if(frame(&TcContext::new(skb), packet).is_some())
 }
 
 #[inline(always)]

@@ -15,42 +15,45 @@ use overlay_ebpf::{
     },
 };
 
-use super::{CONTINUE, cluster_ip, mac::SERVICE_MAC_WORDS, parse::L3, select};
+use super::{
+    action::Action,
+    cluster_ip,
+    mac::SERVICE_MAC_WORDS,
+    parse::L3,
+    select::{self, Owner},
+};
 use crate::programs::{
-    TC_DROP, flow_stats,
+    TC_DROP,
+    connection_table::ConnectionRef,
+    flow_stats,
     frame::{SkBuffFields as _, copy_words, store_words, words},
     icmp_error,
     report::{self, Drop},
     subprog::scratch_mut,
 };
 
-/// In place of a connection: why there is none.
+/// Returns the verdict on a packet that has this [`code`], or [`CONTINUE`] if that says nothing.
 #[inline(always)]
-pub const fn code(reason: DropReason) -> i32 {
-    -(reason as i32)
+pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, rejection: ConnectionRef) -> Action {
+    Action(reject_packet(skb, scratch, rejection.0))
 }
 
-/// Returns the verdict on a packet that has this [`code`], or [`CONTINUE`] if that says nothing.
-#[unsafe(export_name = "reject_packet")]
+#[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn packet(skb: *mut __sk_buff, scratch: *mut Translation, rejection: i32) -> i32 {
+extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, rejection: i32) -> i32 {
     let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
         return TC_DROP;
     };
-    let reason = match rejection {
-        _ if rejection == code(DropReason::ServiceNoPort) => DropReason::ServiceNoPort,
-        _ if rejection == code(DropReason::ServiceNoBackend) => DropReason::ServiceNoBackend,
-        _ if rejection == code(DropReason::ServiceNoConnection) => DropReason::ServiceNoConnection,
-        _ if rejection == code(DropReason::ServiceTableFull) => DropReason::ServiceTableFull,
-        _ => return CONTINUE,
+    let Some(reason) = ConnectionRef(rejection).rejection() else {
+        return Action::CONTINUE.0;
     };
-    if select::destination_owner(scratch) == select::ENDPOINT {
+    if select::destination_owner(scratch) == Owner::Endpoint {
         // The address was a service's, and is an endpoint's now.
-        return CONTINUE;
+        return Action::CONTINUE.0;
     }
     let ctx = TcContext::new(skb);
     if reason != DropReason::ServiceNoBackend && cluster_ip::is_via_gateway(&ctx) {
-        return CONTINUE;
+        return Action::CONTINUE.0;
     }
     let drop = Drop::new(reason, Direction::FromEndpoint);
     report::count(&drop, ctx.len());

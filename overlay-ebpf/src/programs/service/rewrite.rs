@@ -19,14 +19,14 @@ use super::parse::{L3, QUOTE_V4, QUOTE_V6};
 use crate::programs::{
     connection_table::ConnectionRef,
     frame::{copy_words, store_words, words},
-    subprog::scratch_mut,
+    subprog::{Status, scratch_mut},
 };
 
 /// Also notes what the packet says of its connection. Returns 0 if the kernel refuses.
 #[inline(always)]
-pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, found: i32) -> i32 {
-    if translate_tuple(scratch, found) == 0 {
-        return 0;
+pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, found: ConnectionRef) -> Status {
+    if !translate_tuple(scratch, found.0).is_ok() {
+        return Status::Failed;
     }
     if scratch.packet.has(Packet::ERROR) {
         return rewrite_error(skb, scratch);
@@ -37,17 +37,17 @@ pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, found: i32) -> i32
 /// Leaves the new tuple in [`Translation::wanted`].
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn translate_tuple(scratch: *mut Translation, found: i32) -> i32 {
+extern "C" fn translate_tuple(scratch: *mut Translation, found: i32) -> Status {
     let (Some(scratch), Some(connection)) =
         (scratch_mut(scratch), ConnectionRef(found).connection())
     else {
-        return 0;
+        return Status::Failed;
     };
     match ConnectionRef(found).side() {
         Side::Client => scratch.wanted = translate(&scratch.packet, connection, Side::Client),
         Side::Backend => scratch.wanted = translate(&scratch.packet, connection, Side::Backend),
     }
-    1
+    Status::Ok
 }
 
 /// Notes what the packet says of its connection, and returns its new tuple.
@@ -66,9 +66,9 @@ pub fn translate(packet: &Packet, connection: &mut Connection, side: Side) -> Tu
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn rewrite_headers(skb: *mut __sk_buff, scratch: *mut Translation) -> i32 {
+extern "C" fn rewrite_headers(skb: *mut __sk_buff, scratch: *mut Translation) -> Status {
     let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
-        return 0;
+        return Status::Failed;
     };
     let (ctx, old, new) = (TcContext::new(skb), &scratch.packet, &scratch.wanted);
     let done = if !old.has(Packet::IPV6) {
@@ -78,7 +78,7 @@ extern "C" fn rewrite_headers(skb: *mut __sk_buff, scratch: *mut Translation) ->
     } else {
         headers::<true, { L3 + 40 }>(&ctx, old, new)
     };
-    i32::from(done.is_some())
+    Status::ok_if(done.is_some())
 }
 
 #[inline(always)]
@@ -155,9 +155,9 @@ fn ports<const AT: usize>(ctx: &TcContext, new: &Tuple) -> Option<()> {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn rewrite_error(skb: *mut __sk_buff, scratch: *mut Translation) -> i32 {
+extern "C" fn rewrite_error(skb: *mut __sk_buff, scratch: *mut Translation) -> Status {
     let (false, Some(scratch)) = (skb.is_null(), scratch_mut(scratch)) else {
-        return 0;
+        return Status::Failed;
     };
     let ctx = TcContext::new(skb);
     let done = if !scratch.packet.has(Packet::IPV6) {
@@ -167,7 +167,7 @@ extern "C" fn rewrite_error(skb: *mut __sk_buff, scratch: *mut Translation) -> i
     } else {
         error::<true, QUOTE_V6, { QUOTE_V6 + 40 }>(&ctx, scratch)
     };
-    i32::from(done.is_some())
+    Status::ok_if(done.is_some())
 }
 
 /// The checksum of the quoted TCP or UDP stays as it is: nobody can verify it.

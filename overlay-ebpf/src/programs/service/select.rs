@@ -14,27 +14,29 @@ use overlay_ebpf::{
     packet::{ip_protocol::TCP, tcp},
 };
 
-use super::{
-    mac::{SERVICE_MAC_WORDS, mac_eq},
-    reject::code,
-};
+use super::mac::{SERVICE_MAC_WORDS, mac_eq};
 use crate::programs::{
-    connection_table::{self, ConnectionRef, NONE},
+    connection_table::{self, ConnectionRef},
     maps,
-    subprog::scratch_mut,
+    subprog::{Bool, Status, scratch_mut},
     words,
 };
 
 /// Returns the [`ConnectionRef`] that the packet is of, or why it has none ([`code`]). `existing` is what the table has.
-#[unsafe(export_name = "select_connection")]
+#[inline(always)]
+pub fn connection(scratch: &mut Translation, existing: ConnectionRef) -> ConnectionRef {
+    ConnectionRef(select_connection(scratch, existing.0))
+}
+
+#[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn connection(scratch: *mut Translation, existing: i32) -> i32 {
+extern "C" fn select_connection(scratch: *mut Translation, existing: i32) -> i32 {
     let Some(scratch) = scratch_mut(scratch) else {
-        return NONE;
+        return ConnectionRef::NONE.0;
     };
     let ifindex = scratch.packet.tuple.device;
     let Some(port) = maps::local_port(&LocalPortKey { ifindex }) else {
-        return NONE;
+        return ConnectionRef::NONE.0;
     };
     scratch.vni = port.vni;
     let [_, _, a, b, c, _]: [u16; 6] = bytemuck::cast(*port);
@@ -44,84 +46,85 @@ pub extern "C" fn connection(scratch: *mut Translation, existing: i32) -> i32 {
     scratch.backend = Ip::of([black_box(0); 2]);
     if let Some(connection) = ConnectionRef(existing).connection() {
         words::copy(&connection.backend, &mut scratch.backend);
-        if can_keep_backend(scratch, existing, opens.into()) != 0 {
+        if can_keep_backend(scratch, existing, opens.into()).is_true() {
             connection.generation = scratch.generation;
             return existing;
         }
         connection_table::free(connection);
     }
     if !opens {
-        return code(DropReason::ServiceNoConnection);
+        return ConnectionRef::rejected(DropReason::ServiceNoConnection).0;
     }
-    if is_source_valid(scratch) == 0 {
+    if !is_source_valid(scratch).is_true() {
         // It takes no entry, and is dropped as any such frame.
-        return NONE;
+        return ConnectionRef::NONE.0;
     }
-    if find_service(scratch) == 0 {
-        return code(DropReason::ServiceNoPort);
+    if !find_service(scratch).is_ok() {
+        return ConnectionRef::rejected(DropReason::ServiceNoPort).0;
     }
     let has_affinity = scratch.service.affinity != 0;
-    if !(has_affinity && find_affinity_backend(scratch) != 0) {
-        if pick_random_backend(scratch) == 0 {
-            return code(DropReason::ServiceNoBackend);
+    if !(has_affinity && find_affinity_backend(scratch).is_ok()) {
+        if !pick_random_backend(scratch).is_ok() {
+            return ConnectionRef::rejected(DropReason::ServiceNoBackend).0;
         }
-        if has_affinity && connection_table::open(scratch) < 0 {
-            return code(DropReason::ServiceTableFull);
+        if has_affinity && connection_table::open(scratch).is_none() {
+            return ConnectionRef::rejected(DropReason::ServiceTableFull).0;
         }
     }
     scratch.hairpin = mac_eq(&scratch.client_mac, &scratch.backend_mac).into();
     words::copy(&scratch.packet.tuple, &mut scratch.wanted);
     let found = connection_table::open(scratch);
-    if found < 0 {
-        return code(DropReason::ServiceTableFull);
+    if found.is_none() {
+        return ConnectionRef::rejected(DropReason::ServiceTableFull).0;
     }
     count_connection(scratch);
-    found
+    found.0
 }
 
 /// Whether a known connection goes on with [`Translation::backend`]. One that `opens` could begin anew.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn can_keep_backend(scratch: *mut Translation, existing: i32, opens: u32) -> i32 {
+extern "C" fn can_keep_backend(scratch: *mut Translation, existing: i32, opens: Bool) -> Bool {
     let (Some(scratch), Some(connection)) =
         (scratch_mut(scratch), ConnectionRef(existing).connection())
     else {
-        return 0;
+        return Bool::False;
     };
-    if find_backend_mac(scratch) == 0 || !mac_eq(&scratch.backend_mac, &connection.backend_mac) {
-        return 0;
+    if !find_backend_mac(scratch).is_ok() || !mac_eq(&scratch.backend_mac, &connection.backend_mac)
+    {
+        return Bool::False;
     }
     if connection.protocol == TCP {
-        if opens == 0 {
-            return i32::from(destination_owner(scratch) == SERVICE);
+        if !opens.is_true() {
+            return Bool::from(destination_owner(scratch) == Owner::Service);
         }
         // A SYN that comes again without an answer tries another backend. One that had an answer may be a duplicate,
         // or of a new connection from the same port.
         let [client, backend] = connection.states;
         if connection.is_closed() || backend == 0 || client == FINISHED {
-            return 0;
+            return Bool::False;
         }
     }
-    if find_service(scratch) == 0 {
-        return 0;
+    if !find_service(scratch).is_ok() {
+        return Bool::False;
     }
     let port = match scratch.service.target_port {
         0 => connection.service_port,
         port => port,
     };
-    i32::from(port == connection.backend_port && is_backend_listed(scratch) != 0)
+    Bool::from(port == connection.backend_port && is_backend_listed(scratch).is_true())
 }
 
 /// Whether the packet's source is an address of its endpoint.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn is_source_valid(scratch: *mut Translation) -> i32 {
+extern "C" fn is_source_valid(scratch: *mut Translation) -> Bool {
     let Some(scratch) = scratch_mut(scratch) else {
-        return 0;
+        return Bool::False;
     };
     let (vni, address) = (scratch.vni, scratch.packet.tuple.source.bytes);
     let owner = maps::source_owner(AddressKey { vni, address }).map(mac_words);
-    i32::from(owner.is_some_and(|owner| mac_eq(&owner, &scratch.client_mac)))
+    Bool::from(owner.is_some_and(|owner| mac_eq(&owner, &scratch.client_mac)))
 }
 
 #[inline(always)]
@@ -136,39 +139,45 @@ fn mac_of(vni: u32, address: &Ip) -> Option<[u16; 3]> {
     maps::address(&AddressKey { vni, address }).map(mac_words)
 }
 
-pub const ENDPOINT: i32 = 1;
-const SERVICE: i32 = 2;
+/// The kind of owner that an address has in the `addresses` map.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(i32)]
+pub enum Owner {
+    None = 0,
+    Endpoint = 1,
+    Service = 2,
+}
 
 /// Whose address the packet's destination is: [`ENDPOINT`], [`SERVICE`], or 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn destination_owner(scratch: *mut Translation) -> i32 {
+pub extern "C" fn destination_owner(scratch: *mut Translation) -> Owner {
     match scratch_mut(scratch)
         .and_then(|scratch| mac_of(scratch.vni, &scratch.packet.tuple.destination))
     {
-        Some(mac) if mac_eq(&mac, &SERVICE_MAC_WORDS) => SERVICE,
-        Some(_) => ENDPOINT,
-        None => 0,
+        Some(mac) if mac_eq(&mac, &SERVICE_MAC_WORDS) => Owner::Service,
+        Some(_) => Owner::Endpoint,
+        None => Owner::None,
     }
 }
 
 /// Sets [`Translation::backend_mac`]. Returns 0 if the backend is gone.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_backend_mac(scratch: *mut Translation) -> i32 {
+extern "C" fn find_backend_mac(scratch: *mut Translation) -> Status {
     let Some(scratch) = scratch_mut(scratch) else {
-        return 0;
+        return Status::Failed;
     };
     let mac = mac_of(scratch.vni, &scratch.backend);
-    i32::from(mac.map(|mac| scratch.backend_mac = mac).is_some())
+    Status::ok_if(mac.map(|mac| scratch.backend_mac = mac).is_some())
 }
 
 /// Sets [`Translation::service`]. Returns 0 if the packet is for no port of a service.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_service(scratch: *mut Translation) -> i32 {
+extern "C" fn find_service(scratch: *mut Translation) -> Status {
     let Some(scratch) = scratch_mut(scratch) else {
-        return 0;
+        return Status::Failed;
     };
     let tuple = &scratch.packet.tuple;
     let mut key = ServiceKey {
@@ -186,23 +195,23 @@ extern "C" fn find_service(scratch: *mut Translation) -> i32 {
     // read. What is read twice is right.
     for _ in 0..3 {
         let Some(first) = entry else {
-            return 0;
+            return Status::Failed;
         };
         words::copy(first, &mut scratch.service);
         entry = maps::service(&key);
         if entry.is_some_and(|second| words::equal(second, &scratch.service)) {
-            return 1;
+            return Status::Ok;
         }
     }
-    0
+    Status::Failed
 }
 
 /// Draws [`Translation::backend`]; another than it is, if there are others. Returns 0 if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn pick_random_backend(scratch: *mut Translation) -> i32 {
+extern "C" fn pick_random_backend(scratch: *mut Translation) -> Status {
     let Some(scratch) = scratch_mut(scratch) else {
-        return 0;
+        return Status::Failed;
     };
     let count = scratch.service.backends;
     let mut key = BackendKey {
@@ -218,7 +227,7 @@ extern "C" fn pick_random_backend(scratch: *mut Translation) -> i32 {
         picked = maps::backend(&key);
     }
     let Some(picked) = picked else {
-        return 0;
+        return Status::Failed;
     };
     words::copy(picked, &mut scratch.backend);
     find_backend_mac(scratch)
@@ -228,72 +237,79 @@ extern "C" fn pick_random_backend(scratch: *mut Translation) -> i32 {
 /// [`Translation::wanted`] at the entry that would say so.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn find_affinity_backend(scratch: *mut Translation) -> i32 {
+extern "C" fn find_affinity_backend(scratch: *mut Translation) -> Status {
     let Some(scratch) = scratch_mut(scratch) else {
-        return 0;
+        return Status::Failed;
     };
     scratch.wanted.source_port = 0;
     scratch.wanted.destination_port = 0;
     scratch.wanted.protocol = Connection::AFFINITY.into();
-    let Some(affinity) = ConnectionRef(connection_table::find(scratch)).connection() else {
-        return 0;
+    let Some(affinity) = connection_table::find(scratch).connection() else {
+        return Status::Failed;
     };
     words::copy(&affinity.backend, &mut scratch.backend);
-    if is_backend_listed(scratch) != 0 && find_backend_mac(scratch) != 0 {
-        return 1;
+    if is_backend_listed(scratch).is_true() && find_backend_mac(scratch).is_ok() {
+        return Status::Ok;
     }
     connection_table::free(affinity);
-    0
+    Status::Failed
 }
 
 /// Whether the service gives [`Translation::backend`] new connections.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn is_backend_listed(scratch: *mut Translation) -> i32 {
+extern "C" fn is_backend_listed(scratch: *mut Translation) -> Bool {
     let Some(scratch) = scratch_mut(scratch) else {
-        return 0;
+        return Bool::False;
     };
     let (mut first, mut end) = (0, scratch.service.backends);
     for _ in 0..BackendKey::MOST.ilog2() {
         let middle = (first + end) / 2;
         match compare_backend(scratch, if first < end { middle } else { u32::MAX }) {
-            SAME => return 1,
-            BEFORE => first = middle + 1,
-            BEHIND => end = middle,
-            _ => break,
+            Comparison::Equal => return Bool::True,
+            Comparison::Less => first = middle + 1,
+            Comparison::Greater => end = middle,
+            Comparison::None => break,
         }
     }
-    0
+    Bool::False
 }
 
-const SAME: i32 = 1;
-const BEFORE: i32 = 2;
-const BEHIND: i32 = 3;
+/// How an entry of a backend list compares with [`Translation::backend`].
+#[derive(Clone, Copy)]
+#[repr(i32)]
+enum Comparison {
+    /// The list has no entry at that position.
+    None = 0,
+    Equal = 1,
+    Less = 2,
+    Greater = 3,
+}
 
 /// Where an entry of the service's list stands to [`Translation::backend`]; 0 if there is no such entry.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn compare_backend(scratch: *mut Translation, position: u32) -> i32 {
+extern "C" fn compare_backend(scratch: *mut Translation, position: u32) -> Comparison {
     let Some(scratch) = scratch_mut(scratch) else {
-        return 0;
+        return Comparison::None;
     };
     let (list, position) = (scratch.service.list, position.into());
     let Some(entry) = maps::backend(&BackendKey { list, position }) else {
-        return 0;
+        return Comparison::None;
     };
     let (&[a, b], &[c, d]) = (entry.words(), scratch.backend.words());
     match (a, b) < (c, d) {
-        true => BEFORE,
-        false if (a, b) == (c, d) => SAME,
-        false => BEHIND,
+        true => Comparison::Less,
+        false if (a, b) == (c, d) => Comparison::Equal,
+        false => Comparison::Greater,
     }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn count_connection(scratch: *mut Translation) -> i32 {
+extern "C" fn count_connection(scratch: *mut Translation) -> Status {
     let Some(scratch) = scratch_mut(scratch) else {
-        return 0;
+        return Status::Failed;
     };
     let key = BackendStatsKey {
         service: scratch.packet.tuple.destination,
@@ -301,9 +317,9 @@ extern "C" fn count_connection(scratch: *mut Translation) -> i32 {
         vni: scratch.vni.into(),
     };
     let Some(count) = maps::backend_stats(&key) else {
-        return 0;
+        return Status::Failed;
     };
     // SAFETY: a map value, aligned to eight bytes.
     unsafe { atomic_xadd::<u64, u64, { Relaxed }>(count, 1) };
-    1
+    Status::Ok
 }
