@@ -1,7 +1,7 @@
-//! The XDP and TC programs. Each program's path is one file of [`programs`]; here they get their
-//! names, and a drop becomes a verdict.
+//! Entry points of the XDP and TC programs. Each one calls its module in [`programs`], reports a
+//! drop if the module returns one, and returns the verdict to the kernel.
 #![cfg_attr(target_arch = "bpf", no_std, no_main)]
-// The target does not offer compare-and-swap by `core::sync::atomic`.
+// `core::sync::atomic` has no compare-and-swap on the BPF target, so the programs use intrinsics.
 #![cfg_attr(
     target_arch = "bpf",
     feature(core_intrinsics),
@@ -92,7 +92,8 @@ fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
     loop {}
 }
 
-/// The helpers that the programs call are GPL-only in the kernel; the source is dual-licensed.
+/// The programs call kernel helpers that require a GPL-compatible licence. The source is
+/// dual-licensed.
 #[cfg(target_arch = "bpf")]
 #[unsafe(link_section = "license")]
 #[unsafe(no_mangle)]

@@ -1,4 +1,5 @@
-//! Anti-spoofing, for both directions: the addresses a frame claims belong to the MAC it comes from.
+//! Anti-spoofing for sent and received frames: the IP addresses that a frame claims must belong to
+//! its source MAC.
 
 use overlay_ebpf::{
     abi::{AddressKey, DropReason, MacAddr, ids::is_mapped},
@@ -14,12 +15,12 @@ use overlay_ebpf::{
 
 use super::{frame::Frame, maps, words::mapped};
 
-/// Checks the network-layer source of the frame whose payload begins at `L3`.
+/// Checks the network-layer source address of a frame whose Ethernet payload starts at offset `L3`.
 ///
-/// `mac` has been checked to be the endpoint's. Ethertypes other than IP and ARP carry no address
-/// that could be checked: they pass by MAC.
+/// The caller has already checked that `mac` belongs to the sending endpoint. Frames that are
+/// neither IP nor ARP have no address to check, so they pass.
 ///
-/// Not inlined: its stack frame is given back to what follows.
+/// Not inlined, so that later calls can reuse its stack space.
 #[inline(never)]
 pub fn check<F: Frame, const L3: usize>(
     frame: &F,
@@ -41,7 +42,8 @@ pub fn check<F: Frame, const L3: usize>(
             if arp.sender_mac != mac {
                 return Err(DropReason::SpoofedAddress);
             }
-            // A probe asks whether an address is free and claims none (RFC 5227 section 2.1.1).
+            // An ARP probe tests whether an address is free and claims none (RFC 5227 section
+            // 2.1.1).
             if arp.is_probe() {
                 Ok(())
             } else {
@@ -57,7 +59,8 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
     let header = frame.bytes::<40>(l3).ok_or(DropReason::TooShort)?;
     let ip = Ipv6::parse(header).map_err(|_| DropReason::TooShort)?;
     if ip.source == [0; 16] {
-        // Duplicate address detection and multicast reports come from `::`, to groups only.
+        // Duplicate address detection and multicast listener reports have the source `::`. Both are
+        // sent only to multicast groups.
         return if ip.destination[0] == 0xff {
             Ok(())
         } else {
@@ -65,7 +68,8 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
         };
     }
     if is_mapped(&ip.source) {
-        // In the maps, an IPv4 address looks the same; as an IPv6 one nobody has it.
+        // The maps store IPv4 addresses in IPv4-mapped form, so this source would match an IPv4
+        // entry. No endpoint owns it as an IPv6 address.
         return Err(DropReason::SpoofedAddress);
     }
     if !is_own_link_local(&ip.source, mac) {
@@ -77,9 +81,9 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
             ip_protocol::HOP_BY_HOP | ip_protocol::ROUTING | ip_protocol::DESTINATION_OPTIONS
         )
     {
-        // An advertisement could hide behind the extension header (RFC 7113 section 3). ND alone
-        // needs this hop limit (RFC 4861 section 7.1), and sends no such headers. Fragments of ND
-        // are ignored by receivers (RFC 6980).
+        // A neighbour advertisement could hide behind the extension header (RFC 7113 section 3).
+        // Only ND needs a hop limit of 255 (RFC 4861 section 7.1), and ND never uses these headers.
+        // The fragment header needs no check, because receivers ignore fragmented ND (RFC 6980).
         return Err(DropReason::SpoofedAddress);
     }
     if ip.next_header == ip_protocol::ICMPV6
@@ -87,13 +91,15 @@ fn check_ipv6<F: Frame>(frame: &F, l3: usize, vni: u32, mac: [u8; 6]) -> Result<
         && let Ok(advertisement) = NeighbourAdvertisement::parse(icmp)
         && !is_own_link_local(&advertisement.target, mac)
     {
-        // An advertisement speaks for its target: a neighbour's address must not be claimed.
+        // A neighbour advertisement claims its target address, so the sender must own that address
+        // too.
         return check_owner(vni, advertisement.target, mac);
     }
     Ok(())
 }
 
-/// The link-local address that the kernel forms from the MAC (RFC 4291 appendix A).
+/// Whether `address` is the link-local address that the kernel derives from `mac` (RFC 4291
+/// appendix A).
 #[inline(always)]
 pub fn is_own_link_local(address: &[u8; 16], mac: [u8; 6]) -> bool {
     let [_, _, _, _, _, _, _, _, a, b, c, d, e, f, g, h] = *address;

@@ -1,7 +1,8 @@
-//! The table of connections, which all processors share without a lock.
+//! The table of service connections, which all CPUs share without a lock.
 //!
-//! Whoever changes [`Connection::seen`] by compare-and-swap has the entry: a packet keeps it for its connection, and
-//! a new connection claims it when it has expired.
+//! Ownership of an entry is decided by a compare-and-swap on [`Connection::seen`]. A packet of the
+//! entry's connection refreshes that timestamp, and a new connection can claim the entry after it
+//! has expired.
 
 use core::{
     intrinsics::{AtomicOrdering::SeqCst, atomic_cxchg},
@@ -20,16 +21,21 @@ use super::{
     words,
 };
 
-/// Entries that a new connection tries. In a table that is three quarters full, one in 10,000 finds none.
+/// Maximum number of random entries that a new connection tries to claim. If the table is three
+/// quarters full, one connection in 10,000 finds no free entry.
 const MAX_CLAIM_ATTEMPTS: u32 = 32;
-/// Source ports that it tries.
+/// Maximum number of source ports that are tried for a new connection.
 const MAX_PORT_ATTEMPTS: u32 = 8;
-/// Ticks without a packet after which an entry is asked whether its endpoint is still there.
+/// Idle time, in [ticks](Connection::tick), after which an entry can be reclaimed if its client
+/// endpoint no longer exists.
 const ORPHAN_CHECK_TICKS: u64 = 30;
 /// An entry number that is out of range for `connections`.
 const NO_ENTRY: u32 = u32::MAX;
 
-/// The number of a connection and, in the lowest bit, a [`Side`]; negative for none.
+/// The result of a connection lookup, in one integer so that a global function can return it.
+///
+/// A non-negative value holds the entry's number in `connections` and, in the lowest bit, the
+/// [`Side`] that sent the packet. A negative value means that there is no connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionRef(pub i32);
 
@@ -78,7 +84,7 @@ impl ConnectionRef {
 
     #[inline(always)]
     pub fn connection(self) -> Option<&'static mut Connection> {
-        // The map has no entry of a negative number.
+        // A negative value gives an out-of-range number, for which the lookup fails.
         maps::connection(self.number())
     }
 
@@ -91,20 +97,22 @@ impl ConnectionRef {
     }
 }
 
+/// Reads a word that other CPUs write, with a single load.
 #[inline(always)]
 pub fn load(word: &u64) -> u64 {
-    // SAFETY: the reference is valid.
+    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
     unsafe { ptr::read_volatile(word) }
 }
 
-/// Whether the word was `old`, and is `new` now. What was written before is seen before.
+/// Atomically replaces `old` with `new`, and returns whether `word` held `old`. Other CPUs see all
+/// earlier writes before they see the new value.
 #[inline(always)]
 fn compare_and_swap(word: &mut u64, old: u64, new: u64) -> bool {
-    // SAFETY: the reference is valid.
+    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
     unsafe { atomic_cxchg::<u64, { SeqCst }, { SeqCst }>(word, old, new).1 }
 }
 
-/// A number below `length`.
+/// Maps a uniformly distributed `random` to the range `0..length`, without a division.
 #[inline(always)]
 pub fn scale(length: u32, random: u32) -> u32 {
     ((u64::from(random) * u64::from(length)) >> 32) as u32
@@ -115,7 +123,7 @@ fn bucket(hash: u32) -> u32 {
     scale(ConnectionKeys::length(maps::connection_capacity()), hash)
 }
 
-/// Finds [`Translation::wanted`], and keeps its connection alive. Returns a [`ConnectionRef`].
+/// Looks up the connection of the tuple [`Translation::wanted`], and refreshes its timestamp.
 #[inline(always)]
 pub fn find(scratch: &mut Translation) -> ConnectionRef {
     ConnectionRef(find_connection(scratch))
@@ -149,7 +157,8 @@ extern "C" fn find_connection(scratch: *mut Translation) -> i32 {
     ConnectionRef::NONE.0
 }
 
-/// The number of the first connection that a tuple of this hash may be of.
+/// Returns the number of the first connection whose key matches `hash`. The caller must still
+/// compare the tuples.
 #[inline(always)]
 pub fn first_candidate(hash: u32) -> Option<u32> {
     let wanted = ConnectionKeys::key(hash, 0);
@@ -167,7 +176,8 @@ pub fn first_candidate(hash: u32) -> Option<u32> {
     None
 }
 
-/// [`find`] for one entry.
+/// Checks whether entry `number` is the live connection of [`Translation::wanted`], and if so
+/// refreshes its timestamp. Returns a [`ConnectionRef`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn match_and_refresh(scratch: *mut Translation, number: u32) -> i32 {
@@ -186,11 +196,12 @@ extern "C" fn match_and_refresh(scratch: *mut Translation, number: u32) -> i32 {
     };
     if seen != scratch.now {
         let has_expired = connection.has_expired(seen, scratch.now);
-        // TCP that has not ended goes on for as long as nobody needs its entry.
+        // An expired TCP connection that is not closed stays usable until its entry is reclaimed.
         if has_expired && (connection.protocol != TCP || connection.is_closed()) {
             return ConnectionRef::NONE.0;
         }
-        // Who was faster is a packet of the same connection, unless the entry was there to be claimed.
+        // If the swap fails, another packet of the same connection has refreshed the entry. Only an
+        // expired entry may have been claimed by a new connection instead.
         if !compare_and_swap(&mut connection.seen, seen, scratch.now) && has_expired {
             return ConnectionRef::NONE.0;
         }
@@ -201,14 +212,15 @@ extern "C" fn match_and_refresh(scratch: *mut Translation, number: u32) -> i32 {
     ConnectionRef::new(number, side).0
 }
 
-/// Ends a connection that [`find`] has found.
+/// Frees the entry of a connection that [`find`] has returned.
 #[inline(always)]
 pub fn free(connection: &mut Connection) {
     let seen = load(&connection.seen);
     compare_and_swap(&mut connection.seen, seen, Connection::FREE);
 }
 
-/// Marks an entry as `new_state` if nobody needs it. Returns 0 if somebody does.
+/// Sets [`Connection::seen`] of entry `number` to `new_state` if the entry is free, expired or
+/// orphaned. Fails if the entry is in use.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64) -> Status {
@@ -216,7 +228,7 @@ extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64) -> Status {
         return Status::Failed;
     };
     let seen = load(&connection.seen);
-    // An endpoint may go without ending its connections.
+    // An endpoint can be deleted without closing its connections.
     let ifindex = connection.device;
     let is_orphaned = || {
         seen != Connection::CLAIMED
@@ -227,8 +239,8 @@ extern "C" fn try_reclaim(number: u32, now: u64, new_state: u64) -> Status {
     Status::ok_if(is_free && compare_and_swap(&mut connection.seen, seen, new_state))
 }
 
-/// Makes the connection of [`Translation::wanted`] to [`Translation::backend`]. Returns a [`ConnectionRef`]: none if the table
-/// is full.
+/// Creates the connection from the tuple [`Translation::wanted`] to [`Translation::backend`].
+/// Returns [`ConnectionRef::NONE`] if the table is full.
 #[inline(always)]
 pub fn open(scratch: &mut Translation) -> ConnectionRef {
     ConnectionRef(open_connection(scratch))
@@ -276,7 +288,7 @@ extern "C" fn open_connection(scratch: *mut Translation) -> i32 {
     found.0
 }
 
-/// Returns the number of an entry that is [`Connection::CLAIMED`] now, or [`NO_ENTRY`].
+/// Marks a random unused entry as [`Connection::CLAIMED`]. Returns its number, or [`NO_ENTRY`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn claim_connection(now: u64) -> u32 {
@@ -292,8 +304,8 @@ extern "C" fn claim_connection(now: u64) -> u32 {
     NO_ENTRY
 }
 
-/// Gives a new connection a source port by which its answers differ from all else, and leaves their tuple in
-/// [`Translation::wanted`]. Returns 0 if there is none.
+/// Assigns a new connection a source port that makes its reply tuple unique, and stores the reply
+/// tuple in [`Translation::wanted`]. Fails if every port that it tries is in use.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn find_source_port(scratch: *mut Translation, found: i32) -> Status {
@@ -312,7 +324,8 @@ extern "C" fn find_source_port(scratch: *mut Translation, found: i32) -> Status 
     Status::Failed
 }
 
-/// Lets [`Translation::wanted`] lead to one side of a new connection. Returns 0 if its bucket is full.
+/// Adds a key to `connection_keys` that maps the tuple [`Translation::wanted`] to one side of a new
+/// connection. Fails if the tuple's bucket is full.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
@@ -344,7 +357,8 @@ extern "C" fn link_connection(scratch: *mut Translation, found: i32) -> Status {
     Status::Failed
 }
 
-/// Whether the connection of a key has ended, or its entry is another's by now.
+/// Whether the key at `position` in `connection_keys` can be overwritten, because its connection
+/// has ended or its entry has been reused. Frees the entry if it has expired.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_stale_key(key: u32, position: u32, now: u64) -> Bool {
@@ -362,13 +376,15 @@ extern "C" fn is_stale_key(key: u32, position: u32, now: u64) -> Bool {
     Bool::from(try_reclaim(number, now, Connection::FREE).is_ok())
 }
 
+/// The current time in [ticks](Connection::tick).
 #[inline(always)]
 pub fn now() -> u64 {
     // SAFETY: the helper has no preconditions.
     Connection::tick(unsafe { bpf_ktime_get_coarse_ns() })
 }
 
-/// The connection whose client has sent a packet that goes to its backend as this. It is not kept alive by that.
+/// Looks up a connection by the tuple that its client's packets have after translation. Does not
+/// refresh the connection's timestamp.
 #[inline(always)]
 pub fn find_by_translated(translated: &Tuple) -> Option<&'static Connection> {
     let reply = translated.reversed();

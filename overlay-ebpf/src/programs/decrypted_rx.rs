@@ -1,8 +1,9 @@
-//! TC ingress of the xfrm interface: packets that IPsec has authenticated and decrypted.
+//! The program at TC ingress of the XFRM interfaces. It receives packets that IPsec has
+//! authenticated and decrypted.
 //!
-//! In BEET mode the outer addresses come from the SA's selector, not from the wire: the outer
-//! source names the authenticated peer. Nothing but an unfragmented UDP datagram to our port, out
-//! of an SA that the agent installed, goes further.
+//! In BEET mode, the outer addresses come from the SA's selector and not from the wire, so the
+//! outer source address identifies the authenticated peer. The program accepts only unfragmented
+//! UDP datagrams to the VXLAN port that were decrypted by an SA that the agent installed.
 
 use core::{mem::MaybeUninit, ptr};
 
@@ -30,7 +31,7 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
         Some(spi) => rx_cache::lookup(ctx, config, Path::Ipsec, spi),
         None => CacheLookup::Miss(None),
     };
-    // The firewall marks ESP from peers.
+    // Clear the mark that the firewall sets on ESP from peers.
     ctx.set_mark(0);
     let entry = match cached {
         CacheLookup::Hit(outer, delivery) => {
@@ -51,13 +52,14 @@ pub fn decrypted_rx(ctx: &TcContext) -> Result<i32, Drop> {
     Ok(deliver::frame(ctx, &outer, &delivery, direction))
 }
 
-/// SPI of the SA that decrypted the packet.
+/// Returns the SPI of the SA that decrypted the packet, or `None` if the packet has no IPsec state.
 #[inline(always)]
 fn spi(ctx: &TcContext) -> Option<u32> {
     let mut uninit = MaybeUninit::uninit();
     // SAFETY: an all-zero `bpf_xfrm_state` is valid.
     let state: &mut bpf_xfrm_state = unsafe { words::clear(&mut uninit) };
-    // SAFETY: the context is the program's own; `state` is writable and of the size given.
+    // SAFETY: the context pointer comes from the kernel, and `state` is writable for the given
+    // size.
     let found = unsafe {
         bpf_skb_get_xfrm_state(
             ctx.skb.skb,
@@ -70,9 +72,10 @@ fn spi(ctx: &TcContext) -> Option<u32> {
     (found >= 0).then_some(u32::from_be(state.spi))
 }
 
-/// The SA that decrypted the packet is one the agent installed, for this very peer.
+/// Checks that the SA that decrypted the packet was installed by the agent for the sending peer.
 ///
-/// Another program with `CAP_NET_ADMIN` can install an SA with our `if_id` and any selector.
+/// Any other process with `CAP_NET_ADMIN` can install an SA with the overlay's `if_id` and an
+/// arbitrary selector.
 #[inline(always)]
 fn check_sa(config: &Config, spi: Option<u32>, outer: &Outer) -> Result<(), DropReason> {
     let key = SecurityAssociationKey {

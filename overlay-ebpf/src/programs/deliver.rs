@@ -1,4 +1,5 @@
-//! To a local endpoint: the outer headers off, the congestion mark in, the frame into its device.
+//! Delivery of a received frame to local endpoints: removes the outer headers, copies the ECN
+//! congestion mark to the inner header, and redirects the frame to the endpoint's device.
 
 use aya_ebpf::{
     bindings::{
@@ -26,13 +27,14 @@ use super::{
     subprog::Replication,
 };
 
-/// Length of the shortest frame that Ethernet carries, without its checksum.
+/// Minimum length of an Ethernet frame, without the frame check sequence.
 const MIN_ETHERNET_FRAME_LEN: u32 = 60;
 
-/// Length of the shortest frame with an IP packet, which the kernel takes every packet for.
+/// Length of an Ethernet header and an IPv4 header. The kernel treats every packet as IP when it
+/// removes headers, and does not shrink one below this length.
 const MIN_IP_FRAME_LEN: u32 = 14 + 20;
 
-/// Takes the outer headers off and delivers. Returns the verdict.
+/// Decapsulates a packet and delivers the inner frame. Returns the TC verdict.
 #[inline(always)]
 pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Direction) -> i32 {
     let ifindex = match delivery.target {
@@ -50,12 +52,17 @@ pub fn frame(ctx: &TcContext, outer: &Outer, delivery: &Delivery, direction: Dir
     if verdict >= 0 {
         return verdict;
     }
-    // From here, where the stack that decapsulation took is free again.
+    // This call is made here and not in `deliver`, so that it can reuse the stack space of
+    // decapsulation.
     deliver_with_flags(ctx.skb.skb, verdict as u32)
 }
 
-/// A function of its own to the verifier, which takes scalars and no pointers but the context. `ifindex` is 0
-/// for every local endpoint. One with a [`delivery_flags`] is returned in place of a verdict.
+/// Global function that decapsulates and delivers a frame. Its arguments are packed into integers,
+/// because it takes no pointer other than the context.
+///
+/// An `ifindex` of 0 means all local endpoints. Returns a TC verdict or, if `ifindex` has
+/// [`delivery_flags`], the flagged `ifindex`, which is negative. The caller then finishes the
+/// delivery.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn deliver(
@@ -94,7 +101,7 @@ extern "C" fn deliver(
         0 if flood(skb, outer.vni) != Replication::Complete => {
             Err(DropReason::MulticastReplicationFailed)
         }
-        // The clones are on their way; the original ends here, which is no drop.
+        // The endpoints have received clones. Discarding the original is not counted as a drop.
         0 => Ok(TC_DROP),
         _ if protocol_matches => Ok(ifindex as i32),
         _ => Ok((ifindex | delivery_flags::WRONG_PROTOCOL) as i32),
@@ -108,7 +115,8 @@ extern "C" fn deliver(
     })
 }
 
-/// Takes `OVERHEAD` bytes off a frame of this Ethertype. Returns whether `skb->protocol` is that of the frame.
+/// Removes `OVERHEAD` bytes of outer headers. Returns whether `skb->protocol` matches the inner
+/// frame's `ethertype` afterwards.
 #[inline(always)]
 fn decapsulate<const OVERHEAD: usize>(
     ctx: &TcContext,
@@ -126,7 +134,7 @@ fn decapsulate<const OVERHEAD: usize>(
     let mut flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
     let mut protocol_matches = same_family;
     if !same_family && config.flags & ConfigFlags::DECAP_L3 != 0 {
-        // The flag makes the kernel set `skb->protocol` to the inner family.
+        // The `DECAP_L3` flags make the kernel set `skb->protocol` to the inner address family.
         match ethertype {
             ether_type::IPV4 => {
                 flags |= u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV4);
@@ -156,43 +164,48 @@ fn decapsulate<const OVERHEAD: usize>(
     Ok(protocol_matches)
 }
 
-/// Takes `OVERHEAD` bytes off a packet that leaves a frame of at least [`MIN_IP_FRAME_LEN`] bytes.
+/// Removes `OVERHEAD` bytes of outer headers from a packet whose inner frame has at least
+/// [`MIN_IP_FRAME_LEN`] bytes. Returns `false` on failure.
 #[inline(always)]
 fn strip<const OVERHEAD: usize>(ctx: &TcContext, outer: &Outer, length: u32, flags: u64) -> bool {
     if !copy_ethernet(ctx, OVERHEAD, 0) {
         return false;
     }
-    // `bpf_skb_adjust_room` refuses to leave less than an IP header of the family of
-    // `skb->protocol`, or of the one that a flag names, behind the Ethernet header.
+    // `bpf_skb_adjust_room` must leave at least one IP header after the Ethernet header. The size
+    // of that header depends on `skb->protocol`, or on the `DECAP_L3` flag if one is set.
     let inner_is_ipv4 = !outer.ipv6 || flags & u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV4) != 0;
     let mut strip_len = OVERHEAD;
     if !inner_is_ipv4 && length < 14 + 40 {
-        // To the family of the smaller header, which takes the difference off, too.
-        // SAFETY: the context is the program's own.
+        // The frame is too short for an IPv6 header, so convert the packet to IPv4. The conversion
+        // also removes the 20 bytes by which the two headers differ.
+        // SAFETY: the context pointer is the one that the kernel passed to this program.
         let changed = unsafe { bpf_skb_change_proto(ctx.skb.skb, ether_type::IPV4.to_be(), 0) };
         if changed != 0 {
             return false;
         }
         strip_len -= 40 - 20;
     }
-    // The Ethernet header in front stays; what is behind it goes.
+    // The helper keeps the leading Ethernet header and removes the bytes after it.
     ctx.adjust_room(-(strip_len as i32), BPF_ADJ_ROOM_MAC, flags)
         .is_ok()
 }
 
-/// Makes of a packet with a frame shorter than [`MIN_IP_FRAME_LEN`], `overhead` bytes from its start, that
-/// frame with the padding that Ethernet itself would give it: by leaving some of the outer headers'
-/// room, because the kernel makes no packet longer that it knows to be encapsulated.
+/// Decapsulates an inner frame that is shorter than [`MIN_IP_FRAME_LEN`], and pads it to the
+/// Ethernet minimum. The frame starts at offset `overhead`. Returns `false` on failure.
+///
+/// The padding reuses space of the outer headers, because the kernel does not grow a packet that it
+/// knows to be encapsulated.
 #[inline(never)]
 fn decapsulate_short_frame(ctx: &TcContext, overhead: u32, length: u32) -> bool {
-    // As words, which the compiler clears one by one; by a call, it would be byte by byte.
+    // The compiler zeroes `u64` elements with one store each. It would zero a byte array with a
+    // `memset` call that loops over the bytes.
     let mut frame = [0_u64; 8];
-    // Bounds that the verifier sees: 14 to 45 bytes.
+    // The mask proves to the verifier that the length is between 14 and 45 bytes.
     let length = (core::hint::black_box(length - 14) & 31) + 14;
     let room = -((overhead + length - MIN_ETHERNET_FRAME_LEN) as i32);
     let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
-    // SAFETY: `frame` has room for 64 bytes, of which `MIN_ETHERNET_FRAME_LEN` are stored; the context is the program's
-    // own.
+    // SAFETY: `frame` has 64 bytes, and the helpers access at most `MIN_ETHERNET_FRAME_LEN` of
+    // them. The context pointer comes from the kernel.
     unsafe {
         let (skb, bytes) = (ctx.skb.skb, frame.as_mut_ptr());
         bpf_skb_load_bytes(skb.cast(), overhead, bytes.cast(), length) == 0
@@ -201,9 +214,8 @@ fn decapsulate_short_frame(ctx: &TcContext, overhead: u32, length: u32) -> bool 
     }
 }
 
-/// [`redirect_to_endpoint`] for a device with bits of [`delivery_flags`].
-///
-/// A function of its own to the verifier.
+/// Global function that delivers a decapsulated frame. `bits` is the endpoint's ifindex combined
+/// with [`delivery_flags`]. Returns the TC verdict.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn deliver_with_flags(skb: *mut __sk_buff, bits: u32) -> i32 {
@@ -221,7 +233,8 @@ extern "C" fn deliver_with_flags(skb: *mut __sk_buff, bits: u32) -> i32 {
     }
 }
 
-/// Gives a bare frame to the endpoint behind `ifindex`.
+/// Redirects a decapsulated frame to the endpoint whose host-side device is `ifindex`, with
+/// `bpf_redirect_peer` if possible.
 #[inline(always)]
 fn redirect_to_endpoint(
     ctx: &TcContext,
@@ -236,7 +249,8 @@ fn redirect_to_endpoint(
     redirect_via_transmit(ctx, config, ifindex, protocol_matches)
 }
 
-/// The same through the transmit path of the device.
+/// Redirects a decapsulated frame to an endpoint through the transmit path of its host-side device
+/// `ifindex`.
 #[inline(always)]
 fn redirect_via_transmit(
     ctx: &TcContext,
@@ -245,8 +259,9 @@ fn redirect_via_transmit(
     protocol_matches: bool,
 ) -> i32 {
     if !protocol_matches && ctx.gso_size() != 0 {
-        // `skb->protocol` is still the outer one and GSO would segment by it. A pass through a
-        // device's receive path sets it from the new Ethernet header.
+        // `skb->protocol` still has the outer address family, and GSO would segment the frame
+        // accordingly. Send the frame through the receive path of `ovl-in`, which sets the field
+        // from the inner Ethernet header.
         ctx.set_mark(ifindex);
         ctx.set_tc_index(origin::DELIVER);
         // SAFETY: the helper has no preconditions.
@@ -256,9 +271,9 @@ fn redirect_via_transmit(
     unsafe { bpf_redirect(ifindex, 0) as i32 }
 }
 
-/// Gives a bare frame to every local endpoint of the network. Returns 0, or 1 if one did not get it.
+/// Sends a clone of a decapsulated frame to every local endpoint of the network.
 ///
-/// A function of its own to the verifier, which follows the loop once.
+/// This is a global function, so that the verifier checks the loop only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn flood(skb: *mut __sk_buff, vni: u32) -> Replication {
@@ -279,7 +294,8 @@ extern "C" fn flood(skb: *mut __sk_buff, vni: u32) -> Replication {
     Replication::incomplete_if(failed)
 }
 
-/// The ECN field that the inner header must get, if it changes (RFC 6040 section 4.2).
+/// Returns the new ECN field for the inner IP header, or `None` if the field does not change (RFC
+/// 6040 section 4.2).
 #[inline(always)]
 fn updated_inner_ecn<const OVERHEAD: usize>(
     ctx: &TcContext,
@@ -302,7 +318,8 @@ fn updated_inner_ecn<const OVERHEAD: usize>(
     Ok((combined != inner_ecn).then_some(combined))
 }
 
-/// Writes the ECN field of a bare frame, and mends the IPv4 header checksum.
+/// Writes the ECN field of a decapsulated frame, and updates the IPv4 header checksum. Returns
+/// `false` if the frame is too short.
 #[inline(always)]
 fn write_ecn(ctx: &TcContext, ethertype: u16, ecn: u8) -> bool {
     if ethertype == ether_type::IPV6 {

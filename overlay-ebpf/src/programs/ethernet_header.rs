@@ -1,9 +1,9 @@
-//! Giving a packet back its Ethernet header.
+//! Restores an Ethernet header that generic XDP has lost.
 //!
-//! Generic XDP of kernels from 6.9 copies packets and forgets `mac_len` on the way
-//! (`skb_pp_cow_data`, net/core/skbuff.c, by way of `netif_receive_generic_xdp`, net/core/dev.c).
-//! TC programs then see them from the IP header on, and BEET rebuilds no header before what it
-//! decrypts.
+//! Since Linux 6.9, generic XDP copies packets without preserving `mac_len` (`skb_pp_cow_data` in
+//! net/core/skbuff.c, called through `netif_receive_generic_xdp` in net/core/dev.c). TC programs
+//! then see packets that start with the IP header, and BEET does not rebuild an Ethernet header for
+//! decrypted packets.
 
 use aya_ebpf::{helpers::bpf_skb_change_head, programs::TcContext};
 use overlay_ebpf::{
@@ -16,9 +16,9 @@ use super::{
     outer,
 };
 
-/// Puts an Ethernet header in front of a packet for the overlay that lacks one. The addresses in it
-/// are zero: nothing reads them on the way to an endpoint. Whatever else the host gets stays as it
-/// is, because a bridge may still want its addresses.
+/// Prepends an Ethernet header to an overlay packet that has none. The MAC addresses are zero,
+/// because nothing reads them before delivery to an endpoint. Other traffic of the host is left
+/// unchanged, because a bridge may still need its original addresses.
 #[inline(always)]
 pub fn restore(ctx: &TcContext, config: &Config) {
     let ethertype = ctx.protocol();
@@ -43,9 +43,10 @@ pub fn restore(ctx: &TcContext, config: &Config) {
     if !is_overlay {
         return;
     }
-    // SAFETY: the context is the program's own.
+    // SAFETY: the context pointer is the one that the kernel passed to this program.
     if unsafe { bpf_skb_change_head(ctx.skb.skb, 14, 0) } == 0 {
-        // If it fails, the packet is nobody's and ends at `ovl-gro`.
+        // If the write fails, the packet is not recognized as overlay traffic, and `ovl-gro` drops
+        // it.
         let _ = store(ctx, 12, &[high, low]);
     }
 }

@@ -1,7 +1,7 @@
-//! Counts what containers exchange, while somebody looks.
+//! Per-flow traffic statistics, which are collected only while flow monitoring is on.
 //!
-//! It is called only where the maps are asked about a frame. Meanwhile their answers are not remembered, so that every frame
-//! comes here; at all other times remembered flows do not pass this code.
+//! This module is called only on a flow cache miss. While monitoring is on, lookup results are not
+//! cached, so every frame is counted. While it is off, cached flows never reach this code.
 
 use core::{
     hint::black_box,
@@ -29,16 +29,17 @@ use super::{
 
 const _: () = assert!(
     DropReason::ALL.len() < 64,
-    "`UNATTRIBUTABLE_REASONS` has no room"
+    "`UNATTRIBUTABLE_REASONS` needs one bit per drop reason"
 );
 
-/// Beside a reason: the frame was counted as one that goes on.
+/// Flag in `outcome`, whose lower 16 bits are a drop reason or 0: the frame was counted as
+/// forwarded before it was dropped, and that count must be undone.
 const ALREADY_COUNTED: u32 = 1 << 16;
-/// The frame comes from a peer.
+/// Flag in `outcome`: the frame was received from a peer.
 const RECEIVED: u32 = 1 << 17;
 
-/// One bit for each reason whose frames are counted for no flow: anybody may have written their source, or they have
-/// outer headers already.
+/// Bit mask of the drop reasons whose frames are not attributed to any flow. Either their source
+/// may be forged, or they are already encapsulated.
 const UNATTRIBUTABLE_REASONS: u64 = 1 << DropReason::CleartextEncryptedVni as u32
     | 1 << DropReason::PlainInEsp as u32
     | 1 << DropReason::SourceMacMulticast as u32
@@ -48,35 +49,37 @@ const UNATTRIBUTABLE_REASONS: u64 = 1 << DropReason::CleartextEncryptedVni as u3
     | 1 << DropReason::EncapFailed as u32
     | 1 << DropReason::MulticastReplicationFailed as u32;
 
-/// Counts a frame that an endpoint may send to this peer, or with 0 on this host. Returns whether flows are counted.
+/// Counts a valid frame that an endpoint sends to `peer`, which is 0 for a destination on this
+/// host. Returns whether flow monitoring is on.
 #[inline(always)]
 pub fn count_sent(ctx: &TcContext, vni: u32, peer: u32) -> bool {
     maps::is_counting() && count_frame(ctx.skb.skb, vni, peer, 0).is_true()
 }
 
-/// Counts a frame that an endpoint may not send.
+/// Counts a frame from an endpoint that failed validation.
 #[inline(always)]
 pub fn count_rejected(ctx: &TcContext, drop: &Drop) {
     count_frame(ctx.skb.skb, drop.vni, drop.peer, drop.reason as u32);
 }
 
-/// Counts a frame that was [`count_sent`], and found no way.
+/// Counts the drop of a frame that [`count_sent`] has already counted as forwarded.
 #[inline(always)]
 pub fn count_send_failure(ctx: &TcContext, drop: &Drop) {
-    // That one has passed `count_too_big`.
+    // `count_too_big` has already counted oversized frames.
     if drop.reason != DropReason::FrameTooBig {
         let outcome = drop.reason as u32 | ALREADY_COUNTED;
         count_frame(ctx.skb.skb, drop.vni, drop.peer, outcome);
     }
 }
 
-/// Counts a frame that was [`count_sent`] and is too large, before it becomes the message that says so.
+/// Counts the drop of an oversized frame that [`count_sent`] has already counted as forwarded. Must
+/// be called before the frame is turned into an ICMP error.
 #[inline(always)]
 pub fn count_too_big(skb: *mut __sk_buff) {
     count_frame(skb, 0, 0, DropReason::FrameTooBig as u32 | ALREADY_COUNTED);
 }
 
-/// Counts the frame inside a peer's packet, with the reason if it is dropped.
+/// Counts the inner frame of a packet from a peer. `reason` is set if the frame is dropped.
 #[inline(always)]
 pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>) {
     let offset = if outer.ipv6 {
@@ -91,7 +94,10 @@ pub fn count_received(ctx: &TcContext, outer: &Outer, reason: Option<DropReason>
     }
 }
 
-/// A function of its own to the verifier, as each step below. Returns 0 if nobody looks.
+/// Global function that counts one frame. Returns whether flow monitoring is on.
+///
+/// `vni_offset` has the VNI in its lower 24 bits, or 0 for the VNI of the sending endpoint. Its
+/// upper 8 bits are the offset of the frame in the packet.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_frame(skb: *mut __sk_buff, vni_offset: u32, peer: u32, outcome: u32) -> Bool {
@@ -118,7 +124,7 @@ enum Sender {
     Second = 1,
 }
 
-/// Fills `counted_packet`. Returns which end of its key is the sender, or −1 for what is not counted.
+/// Global function that parses the frame into the `counted_packet` scratch entry.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Sender {
@@ -132,14 +138,16 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Send
         vni => vni,
     };
     let offset = vni_offset >> 24;
-    // The networks below are those of probes.
+    // VNIs below `Vni::MIN` belong to probes, which are not counted.
     if vni < Vni::MIN || ctx.len() <= offset {
         return Sender::None;
     }
     let length = ctx.len() - offset;
-    // Verifiers before Linux 6.2 do not learn from a comparison that it is not 0.
+    // The mask proves that the length is not 0. Verifiers before Linux 6.2 cannot infer that from a
+    // comparison.
     let load_len = (black_box(length.min(HEADERS as u32) - 1) & (HEADERS as u32 - 1)) + 1;
-    // SAFETY: `headers` has room for so many bytes; the context is the program's own.
+    // SAFETY: `load_len` is at most the size of `scratch.headers`. The context pointer comes from
+    // the kernel.
     let failed = unsafe {
         bpf_skb_load_bytes(
             skb.cast(),
@@ -158,6 +166,8 @@ extern "C" fn parse_counted_packet(skb: *mut __sk_buff, vni_offset: u32) -> Send
     }
 }
 
+/// Global function that adds the frame in `counted_packet` to its flow's counters. `offset_sender`
+/// has the [`Sender`] in its lowest bit, and the frame's offset in the bits above.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn update_flow_counters(
@@ -170,7 +180,8 @@ extern "C" fn update_flow_counters(
         return Unit::Unit;
     };
     let flow = maps::counted_flow(&scratch.key, &scratch.empty).or_else(|| {
-        // Many connections share this entry, so none of them is followed.
+        // `counted_flows` is full, so count per address pair. Many connections share that entry, so
+        // their TCP state is not tracked.
         scratch.key.ports = [0; 2];
         scratch.segment.packet.flags = 0;
         maps::counted_pair(&scratch.key, &scratch.empty)
@@ -201,7 +212,8 @@ extern "C" fn update_flow_counters(
         add(&mut end.dropped, packets);
         flow.reason = reason;
     }
-    // The agent may have removed the entry in between.
+    // The comparisons prevent an underflow if the agent has removed the entry since the frame was
+    // first counted.
     if outcome & ALREADY_COUNTED != 0 && end.packets >= packets && end.bytes >= bytes {
         add(&mut end.packets, packets.wrapping_neg());
         add(&mut end.bytes, bytes.wrapping_neg());
@@ -214,7 +226,8 @@ extern "C" fn update_flow_counters(
     Unit::Unit
 }
 
-/// Notes what a frame that goes on says of its connection.
+/// Global function that updates a flow's TCP statistics from a forwarded frame, and records the
+/// service that the flow was opened to.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn track_flow_state(
@@ -223,7 +236,7 @@ extern "C" fn track_flow_state(
     packets: u64,
     outcome: u32,
 ) -> Unit {
-    // SAFETY: an entry of a map, which the verifier takes for one that may be null.
+    // SAFETY: the caller passes a pointer to a map value. The null check is for the verifier.
     let (Some(flow), Some(scratch)) = (unsafe { flow.as_mut() }, maps::counted_packet(0)) else {
         return Unit::Unit;
     };
@@ -251,6 +264,6 @@ extern "C" fn track_flow_state(
 
 #[inline(always)]
 fn add(counter: &mut u64, amount: u64) {
-    // SAFETY: the reference is valid.
+    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
     unsafe { atomic_xadd::<u64, u64, { Relaxed }>(counter, amount) };
 }

@@ -1,4 +1,4 @@
-//! Access to packet bytes: the only place that turns packet pointers into references.
+//! Bounds-checked access to packet bytes. No other module turns packet pointers into references.
 
 use core::ptr;
 
@@ -8,23 +8,22 @@ use aya_ebpf::{
     programs::{TcContext, XdpContext},
 };
 
-/// A packet whose bytes the program can read in place.
+/// A packet that a program can read in place: an skb or an XDP buffer.
 pub trait Frame {
     fn start(&self) -> usize;
     fn end(&self) -> usize;
 
-    /// `N` bytes at `offset`, if the linear part of the packet has them. Programs call
-    /// [`make_linear`] first where the packet may be an skb with paged data.
+    /// Returns the `N` bytes at `offset`, or `None` if they are outside the packet's linear part.
+    /// Call [`make_linear`] first if the packet may be an skb with paged data.
     #[inline(always)]
     fn bytes<const N: usize>(&self, offset: usize) -> Option<&[u8; N]> {
         let start = self.start();
         if start + offset + N > self.end() {
             return None;
         }
-        // SAFETY: the range was just checked against the packet's end, which is what the verifier
-        // demands too; byte arrays have no alignment; the reference dies before any helper that
-        // can move the packet, because those helpers take the context by `&self` only after the
-        // last use of the bytes.
+        // SAFETY: the range was checked against the end of the packet above, as the verifier also
+        // requires, and byte arrays need no alignment. Callers stop using the reference before they
+        // call a helper that can move the packet.
         Some(unsafe { &*((start + offset) as *const [u8; N]) })
     }
 }
@@ -53,44 +52,50 @@ impl Frame for XdpContext {
     }
 }
 
-/// Pulls the first `length` bytes (fewer if the packet is shorter) into the linear part.
+/// Pulls the first `length` bytes, or the whole packet if it is shorter, into the skb's linear
+/// part.
 #[inline(always)]
 pub fn make_linear(ctx: &TcContext, length: usize) {
     if ctx.data() + length > ctx.data_end() {
         let pull_len = (ctx.len() as usize).min(length);
-        // A failure leaves the linear part as it is; the reads that follow then fail one by one.
+        // On failure, the linear part is unchanged, and later reads fail their own bounds checks.
         let _ = ctx.pull_data(pull_len as u32);
     }
 }
 
-/// Writes `bytes` at `offset`, in place; `false` if the linear part does not reach so far. Building
-/// the bytes in the packet itself spares the BPF stack, of which there are 512 bytes for all.
+/// Writes `bytes` at `offset`. Returns `false` if the range is outside the packet's linear part.
+///
+/// Writing directly into the packet saves BPF stack, which is limited to 512 bytes per call chain.
 #[inline(always)]
 pub fn store<const N: usize>(ctx: &TcContext, offset: usize, bytes: &[u8; N]) -> bool {
     let start = ctx.data();
     if start + offset + N > ctx.data_end() {
         return false;
     }
-    // SAFETY: the range was just checked against the packet's end; the verifier makes the header
-    // private to this skb in programs that write; no other reference into the packet is alive.
+    // SAFETY: the range was checked against the end of the packet above. The verifier makes the
+    // kernel unshare the skb's header for programs that write to it. No other reference into the
+    // packet is live.
     unsafe { *((start + offset) as *mut [u8; N]) = *bytes };
     true
 }
 
-/// Writes 16-bit words in memory order at `offset`, in place; `false` as for [`store`].
+/// Writes 16-bit words, in memory order, at the even `offset`. Returns `false` if the range is
+/// outside the packet's linear part.
 #[inline(always)]
 pub fn store_words<const N: usize>(ctx: &TcContext, offset: usize, words: [u16; N]) -> bool {
     let start = ctx.data();
     if start + offset + 2 * N > ctx.data_end() {
         return false;
     }
-    // SAFETY: as in `store`; an Ethernet frame starts at an even address, since drivers align the
-    // IP header behind its 14 bytes or the frame itself, and every offset written is even.
+    // SAFETY: the range is checked and exclusive, as in `store`. The address is aligned: `offset`
+    // is even, and so is the start of the frame, because drivers align either the frame or the IP
+    // header that follows its 14-byte Ethernet header.
     unsafe { *((start + offset) as *mut [u16; N]) = words };
     true
 }
 
-/// [`store_words`] from memory. Word by word: as an array LLVM makes a call of it that goes byte by byte.
+/// Like [`store_words`], but copies from a reference. It copies word by word, because LLVM compiles
+/// an array copy to a `memcpy` call that loops over the bytes.
 #[inline(always)]
 pub fn copy_words<const N: usize>(ctx: &TcContext, offset: usize, words: &[u16; N]) -> bool {
     let start = ctx.data();
@@ -99,37 +104,42 @@ pub fn copy_words<const N: usize>(ctx: &TcContext, offset: usize, words: &[u16; 
     }
     let to = (start + offset) as *mut u16;
     for (n, word) in words.iter().enumerate() {
-        // SAFETY: as in `store_words`.
+        // SAFETY: the range was checked above, and it is 2-byte aligned (see `store_words`).
         unsafe { to.add(n).write_volatile(*word) };
     }
     true
 }
 
-/// `N` 16-bit words at the even `offset`, as [`Frame::bytes`].
+/// Returns the `N` 16-bit words at the even `offset`, or `None` if they are outside the packet's
+/// linear part.
 #[inline(always)]
 pub fn words<const N: usize>(ctx: &TcContext, offset: usize) -> Option<&[u16; N]> {
     let start = ctx.data();
     if start + offset + 2 * N > ctx.data_end() {
         return None;
     }
-    // SAFETY: as in `Frame::bytes`, and aligned as in `store_words`.
+    // SAFETY: the range was checked above (see `Frame::bytes`), and it is 2-byte aligned (see
+    // `store_words`).
     Some(unsafe { &*((start + offset) as *const [u16; N]) })
 }
 
-/// Copies the Ethernet header at the even offset `from` to the even offset `to`, in place; `false` as
-/// for [`store`]. The two must not overlap.
+/// Copies an Ethernet header within the packet, from offset `from` to offset `to`. Both offsets
+/// must be even, and the ranges must not overlap. Returns `false` if a range is outside the
+/// packet's linear part.
 #[inline(always)]
 pub fn copy_ethernet(ctx: &TcContext, from: usize, to: usize) -> bool {
     let start = ctx.data();
-    // Each by itself: Linux 7.3 merges paths with two offsets, and where that hides a bound it verifies the whole program
-    // 16 times.
+    // Check each offset separately. The verifier of Linux 7.3 merges paths that have two different
+    // offsets. If the merge loses a bound, it verifies the whole program 16 times.
     if start + from + 14 > ctx.data_end() || start + to + 14 > ctx.data_end() {
         return false;
     }
     let (source, copy) = ((start + from) as *const u16, (start + to) as *mut u16);
-    // SAFETY: as in `store_words`; both places lie before the checked end and do not overlap.
+    // SAFETY: both ranges were checked above, are 2-byte aligned (see `store_words`), and do not
+    // overlap.
     unsafe {
-        // Word by word: as arrays LLVM makes a call of it that goes byte by byte.
+        // Copy word by word, because LLVM compiles an array copy to a call that loops over the
+        // bytes.
         for word in 0..7 {
             ptr::write_volatile(copy.add(word), ptr::read_volatile(source.add(word)));
         }
@@ -137,20 +147,22 @@ pub fn copy_ethernet(ctx: &TcContext, from: usize, to: usize) -> bool {
     true
 }
 
-/// Fields of `struct __sk_buff` that the programs use beyond length and bytes.
+/// Accessors for the fields of `struct __sk_buff` that the programs need besides the packet's
+/// length and data.
 pub trait SkBuffFields {
     fn ifindex(&self) -> u32;
-    /// Ethertype, as the kernel has taken it from the header.
+    /// The Ethertype in `skb->protocol`, in host byte order.
     fn protocol(&self) -> u16;
     fn has_vlan_tag(&self) -> bool;
-    /// Bytes of payload per segment of a GSO packet, else 0.
+    /// Payload bytes per segment of a GSO packet, or 0 for other packets.
     fn gso_size(&self) -> u32;
     fn gso_segs(&self) -> u32;
     fn tc_index(&self) -> u16;
     fn set_tc_index(&self, value: u16);
     fn mark(&self) -> u32;
-    /// Whether a socket of this host sent it. What came in by a device, a container's included, has
-    /// lost its socket before it is routed (`ip_rcv_core`, net/ipv4/ip_input.c).
+    /// Whether a socket on this host sent the packet. A packet that arrived through a device,
+    /// including a container's, loses its socket before it is routed (`ip_rcv_core` in
+    /// net/ipv4/ip_input.c).
     fn is_from_socket(&self) -> bool;
 }
 
@@ -205,14 +217,15 @@ impl SkBuffFields for TcContext {
 
     #[inline(always)]
     fn is_from_socket(&self) -> bool {
-        // SAFETY: `skb` is the program's context; the pointer is compared, not followed.
+        // SAFETY: `skb` is the program's context. The socket pointer is only compared, never
+        // dereferenced.
         !unsafe { (*self.skb.skb).__bindgen_anon_2.sk }.is_null()
     }
 }
 
-/// Length of the whole packet, fragments of a multi-buffer packet included.
+/// Length of an XDP packet in bytes, including all fragments of a multi-buffer packet.
 #[inline(always)]
 pub fn xdp_length(ctx: &XdpContext) -> u32 {
-    // SAFETY: the context is the program's own.
+    // SAFETY: the context pointer is the one that the kernel passed to this program.
     unsafe { bpf_xdp_get_buff_len(ctx.as_ptr().cast()) as u32 }
 }

@@ -1,4 +1,5 @@
-//! A packet that is too large for the path (RFC 1191, RFC 8201), or that no backend gets: the container is told.
+//! Sends ICMP errors to a container: "packet too big" (RFC 1191, RFC 8201), and "port unreachable"
+//! if a service has no backend for a packet.
 
 use core::ptr;
 
@@ -21,18 +22,18 @@ use super::{
     subprog::OptionalVerdict,
 };
 
-/// Turns the frame into a "packet too big" message, or one of [`icmp::PORT_UNREACHABLE`], and sends it back into the
-/// container.
+/// Turns the frame into a "packet too big" error, or into "port unreachable" if `mtu` is
+/// [`icmp::PORT_UNREACHABLE`], and redirects it to the container. Returns the TC verdict.
 ///
-/// `None` where no message may be sent: not IP, a later fragment, a multicast destination (RFC 1122
-/// section 3.2.2, RFC 4443 section 2.4). An IPv4 packet that may be fragmented is answered as well: its
-/// sender takes the MTU and makes the fragments.
+/// Returns `None` if no error may be sent: the frame is not IP, is a non-first fragment, or has a
+/// multicast destination (RFC 1122 section 3.2.2, RFC 4443 section 2.4). An IPv4 packet without the
+/// DF flag also gets the error. Its sender then learns the MTU and fragments later packets itself.
 #[inline(always)]
 pub fn send(ctx: &TcContext, mtu: u32) -> Option<i32> {
     OptionalVerdict(send_icmp_error(ctx.skb.skb, mtu)).get()
 }
 
-/// A function of its own to the verifier, with a stack frame of its own. Returns a verdict, or −1.
+/// Global function behind [`send`]. Returns an [`OptionalVerdict`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn send_icmp_error(skb: *mut __sk_buff, mtu: u32) -> i32 {
@@ -54,7 +55,8 @@ fn build_and_send(ctx: &TcContext, mtu: u32) -> Option<i32> {
             if !icmp::answerable_v4(ctx.bytes::<28>(14)?) {
                 return None;
             }
-            // The container's device takes no message that is longer than `mtu`, and the packet is.
+            // The error must fit into `mtu`, or the container's device rejects it. The original
+            // packet is longer than `mtu`, so it always has enough bytes to quote.
             let quote = if mtu >= MESSAGE_V4_MAX as u32 {
                 quote::<HEADERS_V4_LEN, MESSAGE_V4_MAX>(ctx)
             } else {
@@ -89,20 +91,21 @@ fn build_and_send(ctx: &TcContext, mtu: u32) -> Option<i32> {
     Some(unsafe { bpf_redirect(ctx.ifindex(), 0) } as i32)
 }
 
-/// Most bytes that `bpf_csum_diff` takes at once before Linux 6.13.
+/// Maximum number of bytes that one `bpf_csum_diff` call accepts before Linux 6.13.
 const MAX_CSUM_DIFF_LEN: usize = 512;
 
-/// Makes of the frame one with a packet of `MESSAGE` bytes: room for `HEADERS` bytes, and behind them
-/// the start of the packet that it was.
+/// Resizes the frame to hold an ICMP error of `MESSAGE` bytes: `HEADERS` bytes of space for the IP
+/// and ICMP headers, followed by the start of the original packet. Returns the length and checksum
+/// of the quoted part.
 ///
-/// Of fixed sizes: the verifier accepts no others.
+/// The sizes are constants because the verifier rejects variable ones.
 #[inline(always)]
 fn quote<const HEADERS: usize, const MESSAGE: usize>(ctx: &TcContext) -> Option<Quote> {
     let len = const { MESSAGE - HEADERS };
     let skb = ctx.skb.skb;
-    // SAFETY: the context is the program's own.
+    // SAFETY: the context pointer is the one that the kernel passed to this program.
     let trimmed = unsafe { bpf_skb_change_tail(skb, (14 + len) as u32, 0) };
-    // SAFETY: as above.
+    // SAFETY: the context pointer is the one that the kernel passed to this program.
     if trimmed != 0 || unsafe { bpf_skb_change_head(skb, HEADERS as u32, 0) } != 0 {
         return None;
     }
@@ -117,7 +120,8 @@ fn quote<const HEADERS: usize, const MESSAGE: usize>(ctx: &TcContext) -> Option<
         } else {
             MAX_CSUM_DIFF_LEN
         };
-        // SAFETY: the bytes lie before the checked end; the helper only reads them.
+        // SAFETY: the range was checked against the end of the packet above, and the helper only
+        // reads it.
         let total = unsafe {
             let bytes = (start + summed) as *mut u32;
             bpf_csum_diff(ptr::null_mut(), 0, bytes, size as u32, sum)

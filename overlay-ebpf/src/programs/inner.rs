@@ -1,5 +1,5 @@
-//! What both receive paths ask of a frame once its outer headers are known: may this peer deliver
-//! it, and to whom.
+//! Validates the inner frame of a received packet, for all receive programs. It checks that the
+//! sending peer may deliver the frame, and finds the destination endpoint.
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
@@ -17,48 +17,51 @@ use super::{
     outer::{self, Outer},
 };
 
-/// Outer and inner headers as far as the checks read: to the end of an inner ND message.
+/// Number of bytes that validation reads from a packet: the outer headers, and the inner headers up
+/// to the end of an ND message.
 pub const MAX_HEADERS_LEN: usize = outer::MAX_LEN + 14 + 40 + 24;
 
-/// How a frame came to this node.
+/// The transport over which a packet reached this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Path {
     /// Cleartext VXLAN.
     Plain = 0,
-    /// VXLAN out of ESP.
+    /// VXLAN that was decrypted from ESP.
     Ipsec = 1,
 }
 
-/// A frame that may be delivered.
+/// The sender and destination of a frame that has passed validation.
 pub struct Delivery {
     pub peer: u32,
     pub target: Target,
-    /// Of the inner frame.
+    /// Ethertype of the inner frame.
     pub ether_type: u16,
 }
 
 pub enum Target {
-    /// One endpoint, behind this device, with the bits of [`delivery_flags`].
+    /// A single endpoint. `ifindex` is its host-side device, combined with [`delivery_flags`].
     Endpoint { ifindex: u32 },
-    /// Every local endpoint of the network.
+    /// All local endpoints of the network.
     Flood,
 }
 
-/// Bits beside the index of a device, for frames that need more than to be handed over. No index has them.
+/// Flags in the upper bits of an ifindex, for frames that need more than a direct redirect. Real
+/// interface indexes never have these bits set.
 pub mod delivery_flags {
-    /// With each of the others: one comparison tells all frames that have none.
+    /// Set whenever any other flag is set, so that one sign test identifies frames without flags.
     pub const ANY: u32 = 1 << 31;
     /// The endpoint is a [gateway](overlay_ebpf::abi::Endpoint::GATEWAY).
     pub const GATEWAY: u32 = 1 << 30;
-    /// It may be a client of services.
+    /// The endpoint's network has services, so the frame may be a backend's reply that needs
+    /// reverse translation.
     pub const CLIENT: u32 = 1 << 29;
-    /// After decapsulation `skb->protocol` is not that of the frame.
+    /// After decapsulation, `skb->protocol` does not match the inner frame.
     pub const WRONG_PROTOCOL: u32 = 1 << 28;
     pub const ALL: u32 = ANY | GATEWAY | CLIENT | WRONG_PROTOCOL;
 }
 
-/// [`check`], wherever the outer headers of the packet end.
+/// Calls [`check`] with the offsets for the packet's outer address family.
 #[inline(always)]
 pub fn check_skb(ctx: &TcContext, outer: &Outer, path: Path) -> Result<Delivery, DropReason> {
     if outer.ipv6 {
@@ -68,7 +71,8 @@ pub fn check_skb(ctx: &TcContext, outer: &Outer, path: Path) -> Result<Delivery,
     }
 }
 
-/// Checks the inner frame: its Ethernet header begins at `INNER`, its payload at `L3`.
+/// Validates the inner frame and looks up its destination. `INNER` is the offset of its Ethernet
+/// header, and `L3` the offset of its payload.
 #[inline(always)]
 pub fn check<F: Frame, const INNER: usize, const L3: usize>(
     frame: &F,
@@ -118,7 +122,8 @@ pub fn check<F: Frame, const INNER: usize, const L3: usize>(
             reserved: [0; 2],
         }) {
             Some(endpoint) if endpoint.location == Location::Local => {
-                // Without a branch, behind which the verifier would follow all once more.
+                // The flags are computed without branches, because the verifier would check the
+                // rest of the program again for each branch.
                 let gateway = endpoint.peer / Endpoint::GATEWAY
                     * (delivery_flags::ANY | delivery_flags::GATEWAY);
                 let services = network.flags / NetworkFlags::SERVICES % 2;

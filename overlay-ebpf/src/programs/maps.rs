@@ -1,5 +1,7 @@
-//! The maps, in the order a frame meets them. Sizes here are the smallest that load anywhere; the
-//! agent sets the real ones.
+//! The BPF maps, declared in the order in which a frame uses them, and their accessors.
+//!
+//! The sizes here are the smallest that load on every system. The agent sets the real sizes at load
+//! time.
 
 use core::ptr;
 
@@ -20,7 +22,7 @@ use overlay_ebpf::abi::{
     SentFlow, Service, ServiceKey, Translation, Vtep, VtepKey, Watch,
 };
 
-/// Memory follows use, not size.
+/// Map flag: allocate memory as entries are added, not for the maximum size in advance.
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
 #[btf_map(name = "config")]
@@ -38,7 +40,7 @@ static CONNECTION_KEYS: Array<ConnectionKeys, { ConnectionKeys::length(64) as us
     Array::new();
 #[btf_map(name = "connections")]
 static CONNECTIONS: Array<Connection, 64> = Array::new();
-/// The loader sets it with the size of the map.
+/// Number of entries in `connections`. The loader overwrites it when it sets the map's size.
 #[unsafe(no_mangle)]
 static CONNECTIONS_LENGTH: u32 = 64;
 #[btf_map(name = "services")]
@@ -79,20 +81,21 @@ static SAS: HashMap<SecurityAssociationKey, SecurityAssociation, 64, NO_PREALLOC
 static VTEPS: HashMap<VtepKey, Vtep, 64, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "memberships")]
 static MEMBERSHIPS: HashMap<MembershipKey, Membership, 64, NO_PREALLOC> = HashMap::new();
-/// One entry per (reason, direction) that has occurred.
+/// Drop counters, with one entry for each reason and direction that has occurred.
 #[btf_map(name = "drops")]
 static DROPS: PerCpuHashMap<CounterKey, PacketCount, 512> = PerCpuHashMap::new();
 #[btf_map(name = "peer_stats")]
 static PEER_STATS: PerCpuHashMap<PeerKey, PeerStats, 64, NO_PREALLOC> = PerCpuHashMap::new();
-/// Declared without a value type: libbpf refuses a ring buffer that has one.
+/// Sampled drop events. The ring buffers have no value type, because libbpf rejects one that does.
 #[btf_map(name = "events")]
 pub static EVENTS: RingBuf<(), 4096> = RingBuf::new();
-/// What `events` has, with the packets, for the agent. Each ring buffer has one reader.
+/// The same drops as in `events`, with packet data, for the agent. It is a separate map because a
+/// ring buffer supports only one reader.
 #[btf_map(name = "samples")]
 pub static SAMPLES: RingBuf<(), 65_536> = RingBuf::new();
 #[btf_map(name = "watch")]
 static WATCH: Array<Watch, 1> = Array::new();
-/// Every drop in the network that somebody watches.
+/// Every dropped packet of the network that `overlay capture` is watching.
 #[btf_map(name = "captured")]
 pub static CAPTURED: RingBuf<(), 262_144> = RingBuf::new();
 #[btf_map(name = "counting")]
@@ -110,7 +113,8 @@ static COUNTED_PAIRS: HashMap<
     NO_PREALLOC,
 > = HashMap::new();
 
-/// The configuration, if an agent of this ABI has written it.
+/// Returns the data plane's configuration, or `None` unless an agent with this ABI version has
+/// written it.
 #[inline(always)]
 pub fn config() -> Option<&'static Config> {
     CONFIG
@@ -118,7 +122,8 @@ pub fn config() -> Option<&'static Config> {
         .filter(|config| config.abi_version == ABI_VERSION)
 }
 
-/// Whether connection tracking knows every slot and lane in which this node sends.
+/// Whether the flow lease is valid, which means that conntrack has an entry for every slot and lane
+/// on which this node sends.
 #[inline(always)]
 pub fn has_flow_lease() -> bool {
     // SAFETY: the helper has no preconditions.
@@ -127,12 +132,15 @@ pub fn has_flow_lease() -> bool {
         .is_some_and(|lease| lease.until > unsafe { bpf_ktime_get_coarse_ns() })
 }
 
-/// Number of the state that the other maps are in. It is read before the first of them, so that an answer
-/// from before a change never counts for the time after. 0 before an agent has set it: nothing is kept.
+/// Returns the version number of the other maps' contents, which invalidates cached flows when it
+/// changes. It is 0 until an agent sets it, and nothing is cached during that time.
+///
+/// Read it before the other maps. Otherwise, a result from before a change could be cached under
+/// the generation after the change.
 #[inline(always)]
 pub fn generation() -> u64 {
     match GENERATION.get_ptr(0) {
-        // SAFETY: a map value, aligned to eight bytes, which the agent writes as a whole.
+        // SAFETY: the map value is aligned to 8 bytes, and the agent writes it as one word.
         Some(generation) => unsafe { ptr::read_volatile(generation) },
         None => 0,
     }
@@ -143,8 +151,8 @@ macro_rules! per_cpu_entry {
         $(#[$doc])*
         #[inline(always)]
         pub fn $name(slot: u32) -> Option<&'static mut $value> {
-            // SAFETY: the pointer is to this CPU's value, programs do not preempt each other on a CPU, and
-            // each asks for one entry of a map.
+            // SAFETY: the value belongs to this CPU, and BPF programs do not preempt each other.
+            // Each program uses only one entry of the map.
             $map.get_ptr_mut(slot).map(|entry| unsafe { &mut *entry })
         }
     };
@@ -160,8 +168,8 @@ macro_rules! shared_entry {
     ($name:ident, $map:ident, $value:ty) => {
         #[inline(always)]
         pub fn $name(index: u32) -> Option<&'static mut $value> {
-            // SAFETY: other processors write the entry, too. What decides whose it is, is read by volatile loads
-            // and written atomically: see `service::table`.
+            // SAFETY: other CPUs also write this entry. The fields that decide its ownership are
+            // read with volatile loads and written atomically (see `connection_table`).
             $map.get_ptr_mut(index).map(|entry| unsafe { &mut *entry })
         }
     };
@@ -186,15 +194,16 @@ macro_rules! get_or_insert {
 
 macro_rules! counted_entry {
     ($name:ident, $map:ident) => {
-        /// The entry, which begins as `empty`; `None` if the map is full.
+        /// Returns the counters for `key`, and creates them from `empty` if they do not exist.
+        /// Returns `None` if the map is full.
         #[inline(always)]
         pub fn $name(
             key: &CountedFlowKey,
             empty: &CountedFlow,
         ) -> Option<&'static mut CountedFlow> {
             let entry = get_or_insert!($map, key, empty);
-            // SAFETY: other processors write the entry, too. Its counters are added to atomically, and nothing acts
-            // upon the rest.
+            // SAFETY: other CPUs also write this entry. Its counters are updated atomically, and no
+            // forwarding decision depends on its other fields.
             entry.map(|entry| unsafe { &mut *entry })
         }
     };
@@ -203,7 +212,7 @@ macro_rules! counted_entry {
 counted_entry!(counted_flow, COUNTED_FLOWS);
 counted_entry!(counted_pair, COUNTED_PAIRS);
 
-/// Whether somebody looks at the flows.
+/// Whether flow monitoring is on.
 #[inline(always)]
 pub fn is_counting() -> bool {
     COUNTING.get(0).is_some_and(|counting| {
@@ -212,14 +221,16 @@ pub fn is_counting() -> bool {
     })
 }
 
-/// Entries of `connections`.
+/// Number of entries in `connections`. The read is volatile because the loader overwrites the
+/// constant.
 #[inline(always)]
 pub fn connection_capacity() -> u32 {
-    // SAFETY: the reference is valid.
+    // SAFETY: the pointer comes from a reference, so it is valid and aligned.
     unsafe { ptr::read_volatile(&CONNECTIONS_LENGTH) }
 }
 
-/// The count of a backend's connections, which begins with its first.
+/// Returns a backend's connection counter, and creates it on first use. Returns `None` if the map
+/// is full.
 #[inline(always)]
 pub fn backend_stats(key: &BackendStatsKey) -> Option<*mut u64> {
     get_or_insert!(BACKEND_STATS, key, 0)
@@ -230,8 +241,8 @@ macro_rules! lookup {
         $(#[$doc])*
         #[inline(always)]
         pub fn $name(key: &$key) -> Option<&'static $value> {
-            // SAFETY: programs only read the entry, within one run; a concurrent replacement can
-            // show the old or the new entry, and `Peer::tx` is read with one load.
+            // SAFETY: programs only read the entry, and only during one run. During a concurrent
+            // update they see the old or the new entry, and `Peer::tx` is read with a single load.
             unsafe { $map.get(key) }
         }
     };
@@ -249,18 +260,22 @@ lookup!(security_association, SAS, SecurityAssociationKey => SecurityAssociation
 lookup!(vtep, VTEPS, VtepKey => Vtep);
 lookup!(membership, MEMBERSHIPS, MembershipKey => Membership);
 
-/// Who may send from an address: the endpoint that has it, else the one with the longest prefix of it. A
-/// gateway answers for the services that its host serves.
+/// Returns the endpoint that may use an address as its source: the address's owner, or else the
+/// owner of the longest matching prefix.
+///
+/// A service's address is also looked up by prefix, because a gateway sends the replies of services
+/// that its host handles.
 #[inline(always)]
 pub fn source_owner(first: AddressKey) -> Option<&'static Address> {
     let length = PrefixKey::WHOLE;
     let key = PrefixKey { length, first };
     let owner = address(&key.first).filter(|owner| owner.mac != SERVICE_MAC);
-    // SAFETY: both are a `u32` and an `AddressKey` without padding, and `Key` needs no alignment.
+    // SAFETY: `PrefixKey` and `Key` both consist of a `u32` and an `AddressKey` without padding,
+    // and `Key` needs no alignment.
     owner.or_else(|| PREFIXES.get(unsafe { &*(&raw const key).cast::<Key<_>>() }))
 }
 
-/// Whether somebody watches the drops of a network.
+/// Whether `overlay capture` is capturing the drops of this network.
 #[inline(always)]
 pub fn is_watched(vni: u32) -> bool {
     // SAFETY: the helper has no preconditions.
@@ -269,13 +284,13 @@ pub fn is_watched(vni: u32) -> bool {
         .is_some_and(|watch| watch.vni == vni && watch.until > unsafe { bpf_ktime_get_coarse_ns() })
 }
 
-/// Counts a dropped packet.
 #[inline(always)]
 pub fn count_drop(key: &CounterKey, bytes: u64) {
     let count = match DROPS.get_ptr_mut(key) {
         Some(count) => count,
         None => {
-            // Another CPU may have inserted meanwhile: either way the entry is there afterwards.
+            // Another CPU may insert the key concurrently. The entry exists afterwards in either
+            // case.
             let _ = DROPS.insert(
                 key,
                 PacketCount {
@@ -290,7 +305,7 @@ pub fn count_drop(key: &CounterKey, bytes: u64) {
             }
         }
     };
-    // SAFETY: the pointer is to this CPU's value, and programs do not preempt each other on a CPU.
+    // SAFETY: the value belongs to this CPU, and BPF programs do not preempt each other.
     unsafe {
         (*count).packets += 1;
         (*count).bytes += bytes;
@@ -301,7 +316,7 @@ pub fn count_drop(key: &CounterKey, bytes: u64) {
 #[inline(always)]
 pub fn count_tx(peer: u32, bytes: u32) {
     if let Some(stats) = PEER_STATS.get_ptr_mut(PeerKey { peer }) {
-        // SAFETY: as in `count_drop`.
+        // SAFETY: the value belongs to this CPU, and BPF programs do not preempt each other.
         unsafe {
             (*stats).tx_packets += 1;
             (*stats).tx_bytes += u64::from(bytes);
@@ -309,18 +324,19 @@ pub fn count_tx(peer: u32, bytes: u32) {
     }
 }
 
-/// Hands a packet in XDP to a processor; one that the agent has not opened leaves it here. Returns the verdict.
+/// Redirects an XDP packet to `cpu`, and returns the XDP verdict. If the agent has not added that
+/// CPU to the map, the packet continues on the current CPU.
 #[inline(always)]
 pub fn redirect_to_cpu(cpu: u32) -> u32 {
     let redirected = CPU_MAP.redirect(cpu, u64::from(XDP_PASS));
     redirected.unwrap_or_else(|verdict| verdict)
 }
 
-/// Counts what this processor has got from IPsec.
+/// Counts a packet that this CPU received from IPsec.
 #[inline(always)]
 pub fn count_decrypted(bytes: u32) {
     if let Some(count) = DECRYPTED.get_ptr_mut(0) {
-        // SAFETY: as in `count_drop`.
+        // SAFETY: the value belongs to this CPU, and BPF programs do not preempt each other.
         unsafe {
             (*count).packets += 1;
             (*count).bytes += u64::from(bytes);
@@ -332,7 +348,7 @@ pub fn count_decrypted(bytes: u32) {
 #[inline(always)]
 pub fn count_rx(peer: u32, bytes: u32) {
     if let Some(stats) = PEER_STATS.get_ptr_mut(PeerKey { peer }) {
-        // SAFETY: as in `count_drop`.
+        // SAFETY: the value belongs to this CPU, and BPF programs do not preempt each other.
         unsafe {
             (*stats).rx_packets += 1;
             (*stats).rx_bytes += u64::from(bytes);

@@ -1,11 +1,17 @@
-//! The programs, one file per path, in the order a frame meets them:
+//! The BPF programs, with one module per hook. A frame passes through them in this order:
 //!
 //! [`endpoint_tx`] → [`reentry`] → (IP stack, XFRM) → [`underlay_audit`] → wire →
 //! [`underlay_rx_xdp`] → [`underlay_rx`] (plain) or [`decrypted_rx`] (after IPsec).
 //!
-//! Shared steps: [`source`] (anti-spoofing), [`outer`] and [`arrival`] (what both receive paths
-//! check), [`recipient`] (what they remember of it), [`deliver`] (to a local endpoint), [`service`] (one address
-//! for many endpoints), [`report`] (counting drops), [`flow_stats`] (counting connections).
+//! The other modules are steps that the programs share:
+//!
+//! - [`outer`] and [`inner`] validate received packets, and [`rx_cache`] caches the result.
+//! - [`anti_spoof`] checks source addresses in both directions.
+//! - [`deliver`] passes a received frame to a local endpoint.
+//! - [`service`] load-balances connections, which it tracks in [`connection_table`].
+//! - [`report`] counts drops, and [`flow_stats`] counts traffic per flow.
+//!
+//! [`subprog`] explains the verifier's constraints on function calls.
 
 pub mod anti_spoof;
 mod connection_table;
@@ -30,21 +36,25 @@ pub mod underlay_rx;
 pub mod underlay_rx_xdp;
 mod words;
 
-/// `TC_ACT_UNSPEC`: go on with the next program, then with the stack. `TC_ACT_OK` would end the
-/// chain and, under TCX, overwrite `tc_index`.
+/// `TC_ACT_UNSPEC`: run the next TC program, then pass the packet to the stack. `TC_ACT_OK` would
+/// skip the remaining programs and, under TCX, overwrite `tc_index`.
 pub const TC_CONTINUE: i32 = -1;
-/// `TC_ACT_SHOT`.
+/// `TC_ACT_SHOT`: drop the packet.
 pub const TC_DROP: i32 = 2;
 
-/// `skb->tc_index` of a packet that `endpoint_tx` made. User space cannot set the field, so it
-/// proves the origin where a mark, which any process with `CAP_NET_RAW` can set, does not.
+/// Origin tags that the programs store in `skb->tc_index`.
+///
+/// User space cannot set this field, so a tag proves where a packet came from. A mark does not,
+/// because any process with `CAP_NET_RAW` can set one.
 pub mod origin {
-    /// On its way to XFRM by `ovl-in`.
+    /// Encapsulated for an encrypted network, on its way through `ovl-in` to XFRM.
     pub const ENCRYPT: u16 = 0x6f76;
-    /// Plain, on its way to the NIC.
+    /// Encapsulated for a plain network, on its way to the NIC.
     pub const PLAIN: u16 = 0x6f70;
-    /// ESP in UDP, seen by `underlay_audit`: a further device need not take it for injected.
+    /// ESP in UDP that has passed `underlay_audit`, so that the next device does not drop it as
+    /// injected by a local process.
     pub const ESP_IN_UDP: u16 = 0x6f75;
-    /// Decapsulated, on its way to the endpoint whose device is in the mark (see `deliver`).
+    /// Decapsulated, on its way to the endpoint whose ifindex is in the packet mark (see
+    /// `deliver`).
     pub const DELIVER: u16 = 0x6f64;
 }

@@ -1,4 +1,5 @@
-//! The outer headers of a packet to our port: Ethernet, IPv4 or IPv6, UDP, VXLAN.
+//! Parses and validates the outer headers of underlay packets: Ethernet, IPv4 or IPv6, and then UDP
+//! with VXLAN, or ESP.
 
 use overlay_ebpf::{
     abi::{
@@ -17,27 +18,28 @@ use overlay_ebpf::{
 
 use super::{frame::Frame, maps, report::Drop, words::mapped};
 
-/// Offset of the inner Ethernet header behind IPv4, UDP and VXLAN: the bytes to take off, too.
+/// Length of the outer Ethernet, IPv4, UDP and VXLAN headers, which is also the offset of the inner
+/// frame.
 pub const V4_LEN: usize = 14 + 20 + 8 + 8;
-/// The same behind IPv6.
+/// Length of the outer Ethernet, IPv6, UDP and VXLAN headers.
 pub const V6_LEN: usize = 14 + 40 + 8 + 8;
-/// Bytes that [`classify`] reads at the most.
+/// Maximum number of bytes that [`classify`] reads.
 pub const MAX_LEN: usize = V6_LEN;
 
-/// An outer header that is ours and well-formed.
+/// The validated outer headers of a VXLAN packet from a known peer.
 #[derive(Clone, Copy)]
 pub struct Outer {
     pub ipv6: bool,
-    /// Traffic class or type of service, as received.
+    /// The outer header's traffic class (IPv6) or type of service (IPv4).
     pub dscp_ecn: u8,
     /// Node index of the source VTEP.
     pub peer: u32,
-    /// 1 to 2^24−1; not yet known to be a network of this node.
+    /// The VNI, from 1 to 2^24−1. It has not yet been checked against this node's networks.
     pub vni: u32,
 }
 
 impl Outer {
-    /// Drop of the packet whose header it is.
+    /// Describes a drop of this packet, with its VNI and peer.
     #[inline(always)]
     pub const fn drop(&self, reason: DropReason, direction: Direction) -> Drop {
         Drop {
@@ -48,18 +50,21 @@ impl Outer {
     }
 }
 
-/// What an underlay packet is to us.
+/// The kind of an underlay packet, as determined by [`classify`].
 pub enum Class {
-    /// Not to our port on a VTEP of this node, or for other software there: the host's business.
+    /// Traffic of the host: it is not for the overlay's port on a local VTEP, or it belongs to
+    /// other software that shares the port.
     Foreign,
     Vxlan(Outer),
-    /// To whomever: whether that is a VTEP of this node, `underlay_rx` need not know.
+    /// Native ESP to any address. The destination is not checked, because `underlay_rx` does not
+    /// need to know whether it is a local VTEP.
     Esp(Esp),
-    /// RFC 3948 section 2.1, to a VTEP of this node and with an SPI that it receives.
+    /// ESP in UDP (RFC 3948 section 2.1) to a local VTEP, with the SPI of one of this node's
+    /// inbound SAs.
     EspInUdp(Esp),
 }
 
-/// What tells whose an ESP packet is.
+/// The fields that identify an ESP packet's SA and sender.
 #[derive(Clone, Copy)]
 pub struct Esp {
     pub source: [u8; 16],
@@ -67,13 +72,14 @@ pub struct Esp {
     pub spi: u32,
 }
 
-/// Bytes of the shortest UDP datagram that holds ESP: what is shorter is a keep-alive (RFC 3948
-/// section 2.3), or nothing of ours.
+/// Minimum length of a UDP datagram that contains ESP. A shorter one is a NAT keepalive (RFC 3948
+/// section 2.3) or unrelated traffic.
 const MIN_ESP_IN_UDP_LEN: u16 = 8 + 8;
 
-/// Classifies a packet that starts with an Ethernet header. `length` is the whole packet's.
+/// Classifies a packet that starts with an Ethernet header. `length` is the length of the whole
+/// packet.
 ///
-/// An error is a packet to our port on our VTEP that must not go further.
+/// Returns an error if the packet is for the overlay's port on a local VTEP and must be dropped.
 #[inline(always)]
 pub fn classify<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, DropReason> {
     let Some(&[high, low]) = frame.bytes::<2>(12) else {
@@ -104,8 +110,9 @@ fn ipv4<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
         }
         ip_protocol::UDP if ip.fragment_offset == 0 => {
             if ip.has_options() {
-                // With options the port stands elsewhere; ours never have any, and the kernel
-                // would hand the datagram to `ovl-gro`, where it is dropped.
+                // IP options move the UDP header, and overlay packets never have them. If the
+                // datagram is for the VXLAN port, the kernel passes it to `ovl-gro`, which drops
+                // it.
                 return Ok(Class::Foreign);
             }
             let Some(udp) = udp(frame, L4) else {
@@ -185,18 +192,19 @@ fn ipv6<F: Frame>(frame: &F, config: &Config, length: u32) -> Result<Class, Drop
                 return Err(DropReason::BadUdpLength);
             }
             if is_mapped(&ip.source) {
-                // In the maps, an IPv4 VTEP looks the same; on the wire nobody has the address.
+                // The maps store IPv4 VTEPs in IPv4-mapped form, so this source would match one. No
+                // host uses such an address on the wire.
                 return Err(DropReason::UnknownVtep);
             }
             vxlan(frame, config, L4 + 8, ip.traffic_class, ip.source, true)
         }
-        // A fragment header or another extension header: the kernel reassembles and hands the
-        // datagram to `ovl-gro`, where it is dropped.
+        // This case includes fragment headers and other extension headers. If they hide a datagram
+        // for the VXLAN port, the kernel reassembles it and passes it to `ovl-gro`, which drops it.
         _ => Ok(Class::Foreign),
     }
 }
 
-/// Whether VXLAN with this VNI is the business of other software on our port.
+/// Whether VXLAN with this VNI belongs to other software that shares the overlay's UDP port.
 #[inline(always)]
 pub fn is_foreign_vni(config: &Config, vni: u32) -> bool {
     config.flags & ConfigFlags::SHARED_PORT != 0 && maps::network(&NetworkKey { vni }).is_none()
@@ -207,23 +215,26 @@ pub fn udp<F: Frame>(frame: &F, l4: usize) -> Option<Udp> {
     frame.bytes::<8>(l4).map(Udp::parse)
 }
 
-/// Whether ESP in UDP is on and goes to this port.
+/// Whether ESP in UDP is enabled and uses `port`.
 #[inline(always)]
 pub fn is_esp_in_udp(config: &Config, port: u16) -> bool {
     port != 0 && port == config.esp_in_udp_port
 }
 
-/// What the IP header says of a datagram that may hold ESP.
+/// The IP-level properties of a UDP datagram that may contain ESP.
 struct Datagram {
     l4: usize,
     ip_payload: u16,
     fragment: bool,
-    /// Of the whole packet.
+    /// Length of the whole packet, including the Ethernet header.
     length: u32,
 }
 
-/// The port may be shared with an IKE daemon: what has no SPI of ours is its business, key exchange
-/// behind the non-ESP marker (SPI 0, RFC 3948 section 2.2) and keep-alives included.
+/// Classifies a UDP datagram that may contain ESP.
+///
+/// An IKE daemon may share the port, so a datagram without one of this node's SPIs is foreign. That
+/// includes keepalives, and IKE messages, which start with the non-ESP marker (SPI 0, RFC 3948
+/// section 2.2).
 #[inline(always)]
 fn esp_in_udp<F: Frame>(
     frame: &F,
@@ -269,7 +280,8 @@ fn esp_in_udp<F: Frame>(
     }))
 }
 
-/// ESP to a VTEP of this node with an SPI of ours comes from the peer whose it is.
+/// Checks that an ESP packet with the SPI of one of this node's inbound SAs comes from that SA's
+/// peer. Packets with other SPIs pass. The caller has checked that the destination is a local VTEP.
 #[inline(always)]
 pub fn check_esp_source(config: &Config, esp: &Esp) -> Result<(), Drop> {
     let key = SecurityAssociationKey {

@@ -1,13 +1,14 @@
-//! TC ingress of `ovl-in`: an encapsulated packet re-enters the IP stack, on its way to XFRM.
+//! The program at TC ingress of `ovl-in`, where encapsulated packets re-enter the IP stack on their
+//! way to XFRM. It enforces three rules:
 //!
-//! Two things must be true of it. It comes from `endpoint_tx` (a process with `CAP_NET_RAW` can
-//! put any packet, with any mark, on the veth pair, and must not get it encrypted). And if it is
-//! GSO, its segments are counted: ESP reserves `gso_segs` sequence numbers, and with 0 it would
-//! repeat them, and with them GCM nonces (net/ipv4/esp4_offload.c, `esp_xmit`).
-//!
-//! Over IPv6 no GSO packet may go on at all: `esp6_xmit` (net/ipv6/esp6_offload.c) builds the IV of
-//! a segment from the next segment's sequence number, so that the packet after it repeats the IV.
-//! `ovl-hop` segments IPv6 packets; this is the guard behind it.
+//! 1. The packet must come from `endpoint_tx`. A process with `CAP_NET_RAW` can inject any packet
+//!    with any mark into the veth pair, and that packet must not be encrypted.
+//! 2. A GSO packet must have its segments counted. ESP reserves `gso_segs` sequence numbers, so a
+//!    count of 0 would reuse sequence numbers and therefore GCM nonces (`esp_xmit` in
+//!    net/ipv4/esp4_offload.c).
+//! 3. A GSO packet must not have an outer IPv6 header. `esp6_xmit` (net/ipv6/esp6_offload.c) builds
+//!    a segment's IV from the next segment's sequence number, so the following packet reuses that
+//!    IV. `ovl-hop` segments IPv6 packets, and this check is the safeguard in case it does not.
 
 use aya_ebpf::{helpers::bpf_redirect, programs::TcContext};
 use overlay_ebpf::{
@@ -21,7 +22,8 @@ pub fn reentry(ctx: &TcContext) -> Result<i32, Drop> {
     let drop = |reason| Drop::new(reason, Direction::Internal);
     let config = maps::config().ok_or(drop(DropReason::NotConfigured))?;
     if ctx.tc_index() == origin::DELIVER {
-        // A decapsulated frame of another family than its outer header (see `deliver`).
+        // A decapsulated GSO frame passes through this device only to have its `skb->protocol` set
+        // to the inner address family (see `deliver`).
         let ifindex = ctx.mark();
         ctx.set_mark(0);
         ctx.set_tc_index(0);

@@ -1,4 +1,5 @@
-//! A drop: its reason, where it happened, and the counter and event it leaves behind.
+//! Reports dropped packets: counts them by reason and direction, and writes events and packet
+//! samples to the ring buffers.
 
 use core::ffi::c_void;
 
@@ -23,9 +24,9 @@ use super::{
 pub struct Drop {
     pub reason: DropReason,
     pub direction: Direction,
-    /// 0 where the packet did not get far enough.
+    /// The packet's VNI, or 0 if the packet was dropped before it was known.
     pub vni: u32,
-    /// 0 where it is not known.
+    /// Node index of the peer, or 0 if it is unknown.
     pub peer: u32,
 }
 
@@ -41,7 +42,7 @@ impl Drop {
     }
 }
 
-/// Counts the drop of an skb with an Ethernet header and returns `verdict`.
+/// Reports the drop of an skb that starts with an Ethernet header, and returns `verdict`.
 #[inline(always)]
 pub fn dropped_skb(ctx: &TcContext, drop: Drop, verdict: i32) -> i32 {
     let ethernet = ctx.bytes::<14>(0).copied().unwrap_or([0; 14]);
@@ -49,15 +50,15 @@ pub fn dropped_skb(ctx: &TcContext, drop: Drop, verdict: i32) -> i32 {
     verdict
 }
 
-/// [`dropped_skb`] in a function below a program, where little of the stack is left.
+/// Like [`dropped_skb`], for nested functions that have little stack left. Returns [`TC_DROP`].
 ///
-/// Not inlined: programs that log need much of it.
+/// Not inlined, because it needs a lot of stack with the `aya-log` feature.
 #[inline(never)]
 pub fn dropped(ctx: &TcContext, drop: &Drop) -> i32 {
     dropped_skb(ctx, *drop, TC_DROP)
 }
 
-/// Counts the drop of an skb without an Ethernet header and returns `verdict`.
+/// Reports the drop of an skb that starts with its IP header, and returns `verdict`.
 #[inline(always)]
 pub fn dropped_l3_skb(ctx: &TcContext, drop: Drop, verdict: i32) -> i32 {
     count_skb(ctx, drop, &[0; 14], STARTS_AT_L3);
@@ -76,7 +77,7 @@ fn count_skb(ctx: &TcContext, drop: Drop, ethernet: &[u8; 14], layout: u32) {
     log(ctx, &drop);
 }
 
-/// Counts the drop of an XDP buffer and returns `verdict`.
+/// Reports the drop of an XDP buffer, and returns `verdict`.
 #[inline(always)]
 pub fn dropped_xdp(ctx: &XdpContext, drop: Drop, verdict: u32) -> u32 {
     let ethernet = ctx.bytes::<14>(0).copied().unwrap_or([0; 14]);
@@ -103,7 +104,8 @@ fn log<C: aya_ebpf::EbpfContext>(ctx: &C, drop: &Drop) {
     );
 }
 
-/// Counts a packet that is replaced by another, and so not dropped by verdict.
+/// Counts the drop of a packet that is replaced by a reply, and so never gets a drop verdict. Emits
+/// no event.
 #[inline(always)]
 pub fn count(drop: &Drop, length: u32) {
     maps::count_drop(
@@ -115,16 +117,17 @@ pub fn count(drop: &Drop, length: u32) {
     );
 }
 
-/// Who reads the packet itself: the agent, a sample of all drops.
+/// Flag in `outputs`: write the packet to `samples`, which the agent reads.
 const SAMPLE: u32 = 1;
-/// And who watches the network.
+/// Flag in `outputs`: write the packet to `captured`, which `overlay capture` reads.
 const CAPTURE: u32 = 2;
-/// Beside them: the packet begins with its IP header.
+/// Flag in `outputs`: the packet starts with its IP header.
 const STARTS_AT_L3: u32 = 4;
 
-/// Counts a drop, and tells whether the agent wants to see the packet.
+/// Counts a drop. If the drop is sampled, also writes it to `events` and returns [`SAMPLE`].
+/// Otherwise returns 0.
 ///
-/// Not inlined: its stack frame is given back before the next call.
+/// Not inlined, so that the next call can reuse its stack space.
 #[inline(never)]
 fn record(drop: &Drop, length: u32, ifindex: u32, ethernet: &[u8; 14]) -> u32 {
     let &Drop {
@@ -161,9 +164,10 @@ fn record(drop: &Drop, length: u32, ifindex: u32, ethernet: &[u8; 14]) -> u32 {
     SAMPLE
 }
 
-/// [`CAPTURE`] if somebody watches the network.
+/// Returns [`CAPTURE`] if the network's drops are being captured, and otherwise 0.
 ///
-/// Not part of `record`, whose stack frame is as large as may be below the deepest call.
+/// This is separate from `record`, whose frame already uses all the stack that the deepest call
+/// chain leaves.
 #[inline(never)]
 fn capture_flag(vni: u32) -> u32 {
     if maps::is_watched(vni) { CAPTURE } else { 0 }
@@ -175,7 +179,8 @@ fn export_skb(ctx: &TcContext, drop: &Drop, outputs: u32) {
     // SAFETY: `skb` is the program's context.
     let ifindex = unsafe { (*skb).ifindex };
     export_packet(drop, outputs, ctx.len(), ifindex, |to, captured_len| {
-        // SAFETY: there is room for `captured_len` bytes; the helper looks whether the packet has as many.
+        // SAFETY: `to` has space for `captured_len` bytes, and the helper checks that the packet is
+        // long enough.
         unsafe { bpf_skb_load_bytes(skb.cast(), 0, to, captured_len) == 0 }
     });
 }
@@ -189,7 +194,8 @@ fn export_xdp(ctx: &XdpContext, drop: &Drop, outputs: u32) {
         xdp_length(ctx),
         ifindex,
         |to, captured_len| {
-            // SAFETY: as in `export_skb`.
+            // SAFETY: `to` has space for `captured_len` bytes, and the helper checks that the
+            // packet is long enough.
             unsafe { bpf_xdp_load_bytes(ctx.ctx, 0, to, captured_len) == 0 }
         },
     );
@@ -197,7 +203,8 @@ fn export_xdp(ctx: &XdpContext, drop: &Drop, outputs: u32) {
 
 const _: () = assert!(SHOWN.is_power_of_two());
 
-/// Hands the beginning of a packet to those who read it.
+/// Writes the start of a dropped packet to the ring buffers that `outputs` selects. `load` copies a
+/// given number of packet bytes, and returns whether it succeeded.
 #[inline(always)]
 fn export_packet(
     drop: &Drop,
@@ -212,8 +219,9 @@ fn export_packet(
         };
         let packet = entry.as_mut_ptr();
         let captured_len = length.min(SHOWN as u32);
-        // SAFETY: the entry is ours until it is submitted; what is not written is never read, because `captured_len` says
-        // how much is. The helper has no preconditions.
+        // SAFETY: this program owns the entry until it submits it. Readers ignore the bytes that
+        // stay uninitialized, because the entry states how many are valid. The helper has no
+        // preconditions.
         unsafe {
             (*packet).time = bpf_ktime_get_ns();
             (*packet).reason = drop.reason;
@@ -223,7 +231,8 @@ fn export_packet(
             (*packet).vni = drop.vni;
             (*packet).peer = drop.peer;
             (*packet).bare = u32::from(outputs & STARTS_AT_L3 != 0);
-            // Verifiers before Linux 6.2 do not learn from a comparison that it is not 0. An empty packet has no 256 bytes.
+            // The mask proves that the length is not 0, which verifiers before Linux 6.2 cannot
+            // infer from a comparison. For an empty packet, it gives 256, and the load fails.
             let load_len = (captured_len.wrapping_sub(1) & (SHOWN as u32 - 1)) + 1;
             let loaded = load((&raw mut (*packet).bytes).cast(), load_len);
             (*packet).shown = if loaded { captured_len } else { 0 };
@@ -231,7 +240,7 @@ fn export_packet(
         entry.submit(flags);
     };
     if outputs & SAMPLE != 0 {
-        // It looks from time to time.
+        // The agent polls this ring buffer, so it needs no wakeup.
         write(
             maps::SAMPLES.reserve_untyped(0),
             u64::from(BPF_RB_NO_WAKEUP),

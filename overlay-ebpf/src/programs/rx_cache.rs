@@ -1,6 +1,7 @@
-//! Which endpoint gets a frame from a peer: remembered of the first frame of a flow, for the next ones.
+//! The flow cache for received frames. The first frame of a flow is validated and resolved in the
+//! maps, and later frames reuse its destination endpoint.
 //!
-//! Over IPv4 only, and for one endpoint: the rest is asked of the maps each time.
+//! Only unicast frames with an outer IPv4 header are cached. All others are resolved every time.
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
@@ -19,7 +20,7 @@ use super::{
     outer::{self, Outer},
 };
 
-/// Place of a frame's flow in the cache.
+/// The cache entry that [`resolve`] fills in after a miss, and the generation to store in it.
 pub struct CacheEntry {
     flow: &'static mut ReceivedFlow,
     generation: u64,
@@ -27,11 +28,12 @@ pub struct CacheEntry {
 
 pub enum CacheLookup {
     Hit(Outer, Delivery),
-    /// Without a place, what the maps say is not remembered.
+    /// The flow is not cached. Holds `None` if the packet cannot be cached.
     Miss(Option<CacheEntry>),
 }
 
-/// Looks for the flow of a packet that came by the SA `spi`, or as cleartext.
+/// Looks up the packet's flow in the cache. `spi` identifies the SA that decrypted the packet, and
+/// is 0 for cleartext.
 #[inline(always)]
 pub fn lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> CacheLookup {
     match try_lookup(ctx, config, path, spi) {
@@ -79,12 +81,14 @@ fn try_lookup(ctx: &TcContext, config: &Config, path: Path, spi: u32) -> Option<
     flow.key = key;
     flow.vteps = vteps;
     flow.spi = spi;
-    // While flows are counted, each frame must come to `resolve`.
+    // While flow monitoring is on, every frame must reach `resolve` to be counted. An entry with
+    // generation 0 never matches.
     let generation = if maps::is_counting() { 0 } else { generation };
     Some(CacheLookup::Miss(Some(CacheEntry { flow, generation })))
 }
 
-/// Asks the maps, keeps what they say, and counts the frame.
+/// Validates and resolves the inner frame in the maps, caches the result in `entry`, and counts the
+/// frame for flow monitoring.
 #[inline(always)]
 pub fn resolve(
     ctx: &TcContext,

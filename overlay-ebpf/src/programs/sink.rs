@@ -1,7 +1,7 @@
-//! TC ingress of devices that exist for a side effect alone: nothing may arrive there.
+//! The program at TC ingress of devices that exist only for a side effect. It drops every packet.
 //!
-//! `ovl-hop` gets what someone injects into `ovl-in`. `ovl-gro` makes the kernel join VXLAN
-//! segments; what reaches it passed the receive programs as not theirs, and ends here.
+//! `ovl-hop` receives the packets that a process injects into `ovl-in`. `ovl-gro` exists to enable
+//! VXLAN GRO, and receives the packets that the receive programs passed on as foreign.
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::abi::{Direction, DropReason};
@@ -15,8 +15,8 @@ pub fn sink(ctx: &TcContext) -> Result<i32, Drop> {
     Err(Drop::new(DropReason::ForeignTraffic, Direction::Internal))
 }
 
-/// With IPv6 the kernel reports its multicast groups on every device (RFC 3810 section 5.2): that is
-/// nobody's traffic, and not counted.
+/// Whether the packet is an IPv6 multicast listener report. The kernel sends these on every device
+/// (RFC 3810 section 5.2), so they are not counted as drops.
 #[inline(always)]
 fn is_membership_report(ctx: &TcContext) -> bool {
     const IPV6: [u8; 2] = [0x86, 0xdd];

@@ -98,9 +98,11 @@ impl OptionalVerdict {
     }
 }
 
-/// What a function of its own is given by a pointer, which the verifier takes for one that may be null.
+/// Converts a global function's pointer argument to a reference, with the null check that the
+/// verifier requires.
 #[inline(always)]
 pub fn scratch_mut<'a, T>(pointer: *mut T) -> Option<&'a mut T> {
-    // SAFETY: callers pass this processor's entry of `translation`, and do not use it during the call.
+    // SAFETY: callers pass a pointer into this CPU's entry of `translation`, and do not access the
+    // entry during the call.
     unsafe { pointer.as_mut() }
 }

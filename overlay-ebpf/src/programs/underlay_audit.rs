@@ -1,15 +1,18 @@
-//! TC egress of every device that can carry the underlay: the last barrier.
+//! The program at TC egress of every device that can carry underlay traffic. It is barrier 3, the
+//! last check before the wire.
 //!
-//! What `endpoint_tx` sent to XFRM leaves as ESP, plain or in UDP, or not at all. That rests on its
-//! origin and its bytes: no map, emptied or altered, lets VXLAN out.
+//! A packet that `endpoint_tx` sent to XFRM leaves as ESP (native or in UDP) or is dropped. This
+//! check relies on the packet's origin tag and bytes, so no emptied or altered map can let it out
+//! as cleartext VXLAN.
 //!
-//! Of everything else it judges cleartext VXLAN and its fragments from or to a VTEP that we know. A
-//! frame of a plain network passes if `endpoint_tx` made it; whatever else goes to our port was
-//! made by a local process. So was ESP with an SPI of ours that comes from a socket: its mark, which
-//! takes no more than `CAP_NET_RAW`, led it to our SA.
+//! Of the remaining traffic, the program inspects cleartext VXLAN and its fragments from or to a
+//! known VTEP. A packet of a plain network passes if `endpoint_tx` created it. Any other packet to
+//! the VXLAN port was injected by a local process. So was ESP that has one of this node's SPIs and
+//! comes from a socket: with only `CAP_NET_RAW`, a process can set the mark that selects the
+//! overlay's SA.
 //!
-//! There are two of it: on devices with an Ethernet header, and on those whose packets begin with
-//! the IP header (tun, WireGuard, IP tunnels, PPP).
+//! There are two variants: one for devices with an Ethernet header, and one for devices whose
+//! packets start with the IP header (tun, WireGuard, IP tunnels, PPP).
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
@@ -27,22 +30,24 @@ use super::{
     report::Drop,
 };
 
-/// Extension headers that may stand before UDP, apart from the fragment header.
+/// Pattern for the IPv6 extension headers that can precede UDP, except the fragment header.
 macro_rules! extension {
     () => {
         ip_protocol::HOP_BY_HOP | ip_protocol::ROUTING | ip_protocol::DESTINATION_OPTIONS
     };
 }
 
-/// Length of the link-layer header: where the IP header begins.
+/// Offset of the IP header on devices with an Ethernet header.
 pub const L3_OFFSET_ETHERNET: usize = 14;
+/// Offset of the IP header on devices without a link-layer header.
 pub const L3_OFFSET_RAW_IP: usize = 0;
 
 #[inline(always)]
 pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
     frame::make_linear(ctx, outer::MAX_LEN);
     if ctx.tc_index() == origin::ENCRYPT {
-        // It is encrypted: what the host's own tunnels put around it is not ours to judge.
+        // Clear the tag once the packet is encrypted. The host's own tunnels may encapsulate it
+        // again, and the next device must not drop the result.
         if is_esp::<L3>(ctx) {
             ctx.set_tc_index(0);
         } else if is_esp_in_udp::<L3>(ctx) {
@@ -80,7 +85,7 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
                 return drop_between_vteps(DropReason::UnderlayFragment, &source, &destination);
             }
             if ip.has_options() {
-                // The port is not where it is read below: judge by the addresses alone.
+                // IP options move the UDP header, so decide by the addresses alone.
                 return drop_between_vteps(DropReason::OuterIpOptions, &source, &destination);
             }
             check_udp(ctx, L3 + 20, config, &source, &destination)
@@ -96,19 +101,20 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
                 ip_protocol::UDP => check_udp(ctx, L3 + 40, config, &ip.source, &ip.destination),
                 ip_protocol::ESP => check_esp(ctx, L3 + 40, &ip.destination),
                 ip_protocol::FRAGMENT => match ctx.bytes::<1>(L3 + 40) {
-                    // First byte of every extension header: the protocol of what follows
+                    // The first byte of every extension header is the protocol of the next header
                     // (RFC 8200 section 4).
                     Some(&[ip_protocol::UDP]) => drop_between_vteps(
                         DropReason::UnderlayFragment,
                         &ip.source,
                         &ip.destination,
                     ),
-                    // In all but the first there is no SPI here, and without the first they are nothing.
+                    // Only the first fragment has the SPI at this offset. The other fragments are
+                    // useless without the first.
                     Some(&[ip_protocol::ESP]) => check_esp(ctx, L3 + 48, &ip.destination),
                     _ => Ok(TC_CONTINUE),
                 },
                 extension!() => match ctx.bytes::<1>(L3 + 40) {
-                    // Behind a second extension header stands whatever its sender likes.
+                    // A second extension header could hide any protocol.
                     Some(&[ip_protocol::UDP | ip_protocol::FRAGMENT | extension!()]) => {
                         drop_between_vteps(DropReason::OuterIpOptions, &ip.source, &ip.destination)
                     }
@@ -124,12 +130,13 @@ pub fn underlay_audit<const L3: usize>(ctx: &TcContext) -> Result<i32, Drop> {
     }
 }
 
-/// As the Ethernet header says, or without one the IP version; 0 if there is neither.
+/// Returns the Ethertype from the Ethernet header or, on a device without one, from the IP version.
+/// Returns 0 if it cannot be determined.
 #[inline(always)]
 fn ethertype<const L3: usize>(ctx: &TcContext) -> u16 {
     if L3 == L3_OFFSET_RAW_IP {
-        // Two bytes: the compiler turns the check for one at the very start into a comparison from
-        // which the verifier learns nothing.
+        // Read two bytes. The compiler turns the bounds check for a single byte at offset 0 into a
+        // comparison that the verifier cannot use.
         return match ctx.bytes::<2>(0) {
             Some(&[first, _]) if first >> 4 == 4 => ether_type::IPV4,
             Some(&[first, _]) if first >> 4 == 6 => ether_type::IPV6,
@@ -142,8 +149,7 @@ fn ethertype<const L3: usize>(ctx: &TcContext) -> u16 {
     }
 }
 
-/// Whether the packet, or the one of which it is a fragment, is ESP. Where that cannot be seen it is
-/// not.
+/// Whether the packet is ESP or a fragment of ESP. Returns `false` if the headers cannot be parsed.
 #[inline(always)]
 fn is_esp<const L3: usize>(ctx: &TcContext) -> bool {
     match ethertype::<L3>(ctx) {
@@ -185,14 +191,15 @@ fn check_udp(
     }
     let vni = ctx.bytes::<8>(l4 + 8).map(vxlan::parse_outgoing);
     let plain = matches!(vni, Some(Ok(vni)) if is_plain(vni));
-    // What there is most of needs no look at its addresses.
+    // The most common case, a plain network's packet from `endpoint_tx`, needs no address lookups.
     if plain && ctx.tc_index() == origin::PLAIN {
         return Ok(TC_CONTINUE);
     }
     if !has_role(source, VtepRole::Local) && !has_role(destination, VtepRole::Remote) {
         return Ok(TC_CONTINUE);
     }
-    // A peer takes it for another peer's if the source is forged.
+    // Let other software's VXLAN on a shared port pass, unless its source is a remote VTEP. A peer
+    // would attribute a packet with such a forged source to another peer.
     let received = ctx.bytes::<8>(l4 + 8).map(vxlan::parse);
     if matches!(received, Some(Ok(vni)) if outer::is_foreign_vni(config, vni))
         && ctx.tc_index() != origin::PLAIN
@@ -215,7 +222,7 @@ fn check_udp(
     }
 }
 
-/// Whether it is a network of this node that is not encrypted.
+/// Whether `vni` is an unencrypted network on this node.
 #[inline(always)]
 fn is_plain(vni: u32) -> bool {
     match maps::network(&NetworkKey { vni }) {
@@ -224,8 +231,10 @@ fn is_plain(vni: u32) -> bool {
     }
 }
 
-/// Whether the packet, as a whole, is ESP in UDP of this node. VXLAN is not, whatever `config` says
-/// of the port: its first word stands where the SPI would.
+/// Whether the packet is unfragmented ESP in UDP with an SPI of this node.
+///
+/// VXLAN never matches, whichever port `config` specifies: the VXLAN flags word, which is at the
+/// offset of the SPI, is rejected explicitly.
 #[inline(always)]
 fn is_esp_in_udp<const L3: usize>(ctx: &TcContext) -> bool {
     let Some(config) = maps::config() else {
@@ -257,8 +266,9 @@ fn is_esp_in_udp<const L3: usize>(ctx: &TcContext) -> bool {
     }
 }
 
-/// ESP in UDP of an outbound SA of ours that XFRM did not make. Sending to the port takes no
-/// capability, other than ESP itself by a raw socket. What has no such SPI is an IKE daemon's.
+/// Drops ESP in UDP that has the SPI of one of this node's outbound SAs but did not come from XFRM.
+/// Any process can send such a datagram, whereas native ESP needs a raw socket. Datagrams with
+/// other SPIs belong to an IKE daemon, and pass.
 #[inline(always)]
 fn check_esp_in_udp(ctx: &TcContext, l5: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
     if ctx.tc_index() == origin::ESP_IN_UDP {
@@ -267,8 +277,11 @@ fn check_esp_in_udp(ctx: &TcContext, l5: usize, destination: &[u8; 16]) -> Resul
     drop_outbound_spi(ctx, l5, destination)
 }
 
-/// ESP without the origin that the first device's barrier takes from it. Other software may put its TC
-/// program between two devices of one path, so that the socket is asked and not the origin.
+/// Drops ESP that a local process sent with the SPI of one of this node's outbound SAs.
+///
+/// The origin tag cannot identify such packets: this program clears it on the first device, and
+/// other software's TC program between two devices may overwrite it. So test for an attached
+/// socket, which container traffic no longer has at this point.
 #[inline(always)]
 fn check_esp(ctx: &TcContext, l4: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
     if !ctx.is_from_socket() {
@@ -277,7 +290,8 @@ fn check_esp(ctx: &TcContext, l4: usize, destination: &[u8; 16]) -> Result<i32, 
     drop_outbound_spi(ctx, l4, destination)
 }
 
-/// Ours has neither IP options nor extension headers: a socket may ask for both.
+/// Drops ESP between VTEPs that a local socket sent with IP options or extension headers. A socket
+/// can request both, but the overlay's own ESP has neither.
 #[inline(always)]
 fn check_esp_after_options(
     ctx: &TcContext,
@@ -290,7 +304,7 @@ fn check_esp_after_options(
     drop_between_vteps(DropReason::OuterIpOptions, source, destination)
 }
 
-/// Drops what has the SPI of an outbound SA of ours at `spi`.
+/// Drops the packet if the word at offset `spi` is the SPI of an outbound SA to `destination`.
 #[inline(always)]
 fn drop_outbound_spi(ctx: &TcContext, spi: usize, destination: &[u8; 16]) -> Result<i32, Drop> {
     let Some(spi) = ctx.bytes::<4>(spi) else {
@@ -314,8 +328,9 @@ fn drop_outbound_spi(ctx: &TcContext, spi: usize, destination: &[u8; 16]) -> Res
     })
 }
 
-/// Encapsulated packets carry DF and no options: between VTEPs, what hides its port hides what it
-/// is.
+/// Drops a packet whose port or SPI cannot be inspected, if it goes from a local VTEP to a remote
+/// VTEP. The overlay's own packets have the DF flag and no options, so such a packet could be
+/// hiding VXLAN.
 #[inline(always)]
 fn drop_between_vteps(
     reason: DropReason,

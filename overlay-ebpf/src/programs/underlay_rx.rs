@@ -1,5 +1,6 @@
-//! TC ingress of an underlay device, after GRO: plain frames are decapsulated here, and ESP in UDP
-//! loses its UDP header, so that the stack sees ESP.
+//! The program at TC ingress of an underlay device, which runs after GRO. It decapsulates the
+//! packets of plain networks. It also removes the UDP header from ESP in UDP, so that the IP stack
+//! sees native ESP.
 
 use aya_ebpf::{bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET, programs::TcContext};
 use overlay_ebpf::{
@@ -18,12 +19,13 @@ use super::{
 };
 
 pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
-    // An unconfigured node has no VTEP: everything is the host's.
+    // An unconfigured node has no VTEP, so all traffic belongs to the host.
     let Some(config) = maps::config() else {
         return Ok(TC_CONTINUE);
     };
-    // The kernel takes a tag off before this hook and hands the packet to the VLAN's own device after
-    // it: here it is a packet of another network, which may have the same addresses.
+    // The kernel removes a VLAN tag before this hook, and passes the packet to the VLAN device
+    // afterwards. On this device, the packet belongs to another network, which may use the same
+    // addresses.
     if ctx.has_vlan_tag() {
         return Ok(TC_CONTINUE);
     }
@@ -55,15 +57,17 @@ pub fn underlay_rx(ctx: &TcContext) -> Result<i32, Drop> {
     Ok(deliver::frame(ctx, &outer, &delivery, direction))
 }
 
-/// Turns ESP in UDP into ESP; `false` if the kernel refuses. Nothing asks the UDP checksum: the ICV
-/// covers more (RFC 3948 section 2.1 has receivers ignore it).
+/// Converts ESP in UDP to native ESP. Returns `false` if the kernel rejects the change.
 ///
-/// Not inlined: its stack frame is given back before the next call.
+/// The UDP checksum is not verified: the ESP ICV protects more, and RFC 3948 section 2.1 tells
+/// receivers not to depend on the checksum.
+///
+/// Not inlined, so that the next call can reuse its stack space.
 #[inline(never)]
 fn strip_udp(ctx: &TcContext, ipv6: bool) -> bool {
     const L3: usize = 14;
     const UDP_LEN: u16 = udp::HEADER_LEN as u16;
-    // Refuses UDP superpackets, which GRO makes where `rx-udp-gro-forwarding` is on.
+    // `adjust_room` fails for UDP GRO packets, which occur if `rx-udp-gro-forwarding` is on.
     if ctx
         .adjust_room(-(udp::HEADER_LEN as i32), BPF_ADJ_ROOM_NET, 0)
         .is_err()

@@ -1,10 +1,13 @@
-//! XDP on an underlay device: what must not come in is dropped before it costs an skb.
+//! The XDP program of an underlay device. It drops invalid overlay packets before the kernel
+//! allocates an skb for them.
 //!
-//! ESP may be handed to other processors, by its SPI: the kernel decrypts it where it arrives, and a NIC that
-//! hashes addresses alone gives all packets of a pair of hosts to one.
+//! It can also steer ESP to other CPUs by SPI. The kernel decrypts a packet on the CPU that
+//! receives it, and a NIC that hashes only addresses sends all packets between two hosts to one
+//! CPU.
 //!
-//! Judges our port and our SPIs on our VTEPs only. Frames of plain networks that gain nothing from
-//! GRO are decapsulated and redirected here; the rest goes on to `underlay_rx`.
+//! The program inspects only packets to a local VTEP with the overlay's port or SPIs. It
+//! decapsulates and redirects the frames of plain networks that do not benefit from GRO. All other
+//! packets continue to `underlay_rx`.
 
 use aya_ebpf::{
     EbpfContext as _,
@@ -25,7 +28,8 @@ use super::{
     report::Drop,
 };
 
-/// Inner TCP frames up to this length carry no bulk data: an acknowledgement, a short request.
+/// Maximum length of a packet whose inner TCP segment is assumed to carry no bulk data, such as an
+/// acknowledgement or a short request.
 const MAX_SMALL_PACKET_LEN: u32 = 256;
 
 pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
@@ -44,11 +48,12 @@ pub fn underlay_rx_xdp(ctx: &XdpContext) -> Result<u32, Drop> {
                 None => XDP_PASS,
             })
         }
-        // The program is there for ESP alone, and `underlay_rx` asks the same again.
+        // The program is attached only to steer ESP, and `underlay_rx` validates the inner frame
+        // anyway.
         Class::Vxlan(_) if config.processors != 0 && config.flags & ConfigFlags::XDP_DECAP == 0 => {
             Ok(XDP_PASS)
         }
-        // `underlay_rx` counts them.
+        // While flow monitoring is on, frames must reach `underlay_rx`, which counts them.
         Class::Vxlan(_) if maps::is_counting() => Ok(XDP_PASS),
         Class::Vxlan(outer) => {
             let drop = |reason| Drop {
@@ -97,7 +102,7 @@ fn decapsulate<const OVERHEAD: usize>(
     {
         return Ok(XDP_PASS);
     }
-    // SAFETY: the context is the program's own.
+    // SAFETY: the context pointer is the one that the kernel passed to this program.
     if unsafe { bpf_xdp_adjust_head(ctx.as_ptr().cast(), OVERHEAD as i32) } != 0 {
         return Err(DropReason::DecapFailed);
     }
@@ -106,7 +111,8 @@ fn decapsulate<const OVERHEAD: usize>(
     Ok(unsafe { bpf_redirect(ifindex, 0) } as u32)
 }
 
-/// UDP, and TCP without bulk data: what GRO would not join, or little of it.
+/// Whether the inner packet gains little or nothing from GRO, and so is faster in XDP. That applies
+/// to UDP, and to TCP without bulk data.
 #[inline(always)]
 fn benefits_from_xdp<const OVERHEAD: usize>(ctx: &XdpContext, ethertype: u16, length: u32) -> bool {
     let protocol = match ethertype {

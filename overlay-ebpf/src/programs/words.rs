@@ -1,22 +1,23 @@
-//! Memory written word by word.
+//! Clears, copies and compares memory in whole words.
 //!
-//! What has no alignment to speak of, LLVM clears and copies by a call that goes byte by byte, five to
-//! eight instructions for each: for every packet, hundreds.
+//! LLVM clears and copies weakly aligned data with calls that loop over the bytes, at five to eight
+//! instructions per byte. That would add hundreds of instructions to every packet.
 
 use core::{hint::black_box, mem::MaybeUninit, ptr};
 
 use overlay_ebpf::abi::{Peer, ids};
 
-/// Clears `uninit`.
+/// Fills `uninit` with zeros, and returns it as initialized.
 ///
 /// # Safety
 ///
-/// Zeros must be a valid `T`.
+/// All-zero bytes must be a valid `T`.
 #[inline(always)]
 pub unsafe fn clear<T>(uninit: &mut MaybeUninit<T>) -> &mut T {
     const { assert!(size_of::<T>() % 4 == 0 && align_of::<T>() >= 4) };
     let start = uninit.as_mut_ptr().cast::<u32>();
-    // SAFETY: that many words fit and are aligned; the caller vouches for the value.
+    // SAFETY: the assertion above guarantees that `T` consists of aligned 4-byte words. The caller
+    // guarantees that zeros are a valid `T`.
     unsafe {
         for word in 0..size_of::<T>() / 4 {
             ptr::write_volatile(start.add(word), 0);
@@ -25,7 +26,7 @@ pub unsafe fn clear<T>(uninit: &mut MaybeUninit<T>) -> &mut T {
     }
 }
 
-/// Copies a value in words of eight bytes, each by one load.
+/// Copies a value in 8-byte words, with one load per word.
 #[inline(always)]
 pub fn copy<T: Copy>(from: &T, to: &mut T) {
     const { assert!(size_of::<T>() % 8 == 0 && align_of::<T>() == 8) };
@@ -34,31 +35,33 @@ pub fn copy<T: Copy>(from: &T, to: &mut T) {
         ptr::from_mut(to).cast::<u64>(),
     );
     for word in 0..size_of::<T>() / 8 {
-        // SAFETY: that many words belong to both, and are aligned.
+        // SAFETY: the assertion above guarantees that both values consist of aligned 8-byte words.
         unsafe { ptr::write_volatile(to.add(word), ptr::read_volatile(from.add(word))) };
     }
 }
 
-/// `==` of two values of two words.
+/// Compares two 16-byte values as two words each, with a single branch.
 #[inline(always)]
 pub fn equal<T: Copy>(one: &T, other: &T) -> bool {
     const { assert!(size_of::<T>() == 16 && align_of::<T>() == 8) };
-    // SAFETY: two words belong to both, and are aligned.
+    // SAFETY: the assertion above guarantees that both values consist of two aligned 8-byte words.
     let ([a, b], [c, d]): ([u64; 2], [u64; 2]) =
         unsafe { (*ptr::from_ref(one).cast(), *ptr::from_ref(other).cast()) };
     (a ^ c) | (b ^ d) == 0
 }
 
-/// A peer's entry in words: the state of sending, its VTEP and ours in two each, device and MTU.
+/// Views a peer as six words: the TX state, the remote VTEP (two words), the local VTEP (two
+/// words), and the underlay device with its MTU.
 #[inline(always)]
 pub fn of_peer(peer: &Peer) -> &[u64; 6] {
     const { assert!(size_of::<Peer>() == 48 && align_of::<Peer>() == 8) };
-    // SAFETY: the words are the value's own bytes, of which all are initialized.
+    // SAFETY: the assertion above checks the size and alignment, and `Peer` has no uninitialized
+    // bytes.
     unsafe { &*ptr::from_ref(peer).cast() }
 }
 
-/// Whether a peer's VTEP is an IPv4 address: [`ids::is_mapped`], by one comparison. Of one for each byte the verifier
-/// would follow what comes after each.
+/// Whether a peer's VTEP is an IPv4 address. This is [`ids::is_mapped`] with a single comparison.
+/// With one comparison per byte, the verifier would check the rest of the program once for each.
 #[inline(always)]
 pub fn has_ipv4_vtep(peer: &Peer) -> bool {
     let &[_, high, low, ..] = of_peer(peer);
@@ -66,7 +69,7 @@ pub fn has_ipv4_vtep(peer: &Peer) -> bool {
     high | u64::from(first_four_bytes(low) ^ prefix) == 0
 }
 
-/// The four bytes of a word that come first in memory.
+/// Returns the four bytes of `word` that have the lowest addresses in memory.
 #[inline(always)]
 const fn first_four_bytes(word: u64) -> u32 {
     if cfg!(target_endian = "little") {
@@ -76,7 +79,8 @@ const fn first_four_bytes(word: u64) -> u32 {
     }
 }
 
-/// [`ids::mapped`]. The zeros are of a value that LLVM does not see, or it would clear them by a call.
+/// Builds an IPv4-mapped address, like [`ids::mapped`]. The zeros are hidden from LLVM, which would
+/// otherwise write them with a `memset` call.
 #[inline(always)]
 pub fn mapped([a, b, c, d]: [u8; 4]) -> [u8; 16] {
     const _: () = assert!(matches!(

@@ -1,4 +1,5 @@
-//! The outer headers on, and the frame on its way: by the IP stack to XFRM, or straight to the NIC.
+//! VXLAN encapsulation of frames for a peer. Packets of encrypted networks then go through the IP
+//! stack to XFRM. Packets of plain networks go directly to the NIC.
 
 use core::{mem, ptr};
 
@@ -28,15 +29,15 @@ use crate::programs::{
     maps, origin, words,
 };
 
-/// A length that every path takes.
+/// A packet length that passes the MTU check of every route lookup.
 const FITS_ANY_PATH: u16 = 1;
-/// Longest inner packet whose encrypted form fits the narrowest path that the kernel believes in (552 bytes,
-/// `net.ipv4.route.min_pmtu`). Shorter packets need no look at the path.
+/// Length of the longest inner packet that needs no path MTU check. After encryption, it still fits
+/// the smallest path MTU that the kernel accepts (552 bytes, `net.ipv4.route.min_pmtu`).
 const MAX_UNCHECKED_LEN: u32 = 440;
 
-/// Encapsulates the frame for `peer` and redirects it.
+/// Encapsulates the frame for `peer` and redirects it. Returns the TC verdict.
 ///
-/// Not inlined: its stack frame is not there while another function's is.
+/// Not inlined, so that other calls can reuse its stack space.
 #[inline(never)]
 pub fn to_peer(
     ctx: &TcContext,
@@ -54,9 +55,9 @@ pub fn to_peer(
     Ok(unsafe { bpf_redirect(egress.ifindex, egress.flags()) } as i32)
 }
 
-/// Chooses the way out, and marks the packet for it.
+/// Selects the device to which the packet is redirected, and sets the packet's mark and origin tag.
 ///
-/// An encrypted network without a live outbound SA has none: barrier 1.
+/// This is barrier 1: on an encrypted network, it fails if the peer has no live outbound SA.
 #[inline(always)]
 pub fn select_egress(
     ctx: &TcContext,
@@ -66,7 +67,8 @@ pub fn select_egress(
 ) -> Result<Egress, DropReason> {
     let length = flow.outer_len(config, peer);
     let can_shrink = flow.can_shrink();
-    // Probes find out whether the path has become wider.
+    // Probes, whose VNIs are below `Vni::MIN`, may exceed the known MTU. That is how they detect
+    // that the path MTU has grown.
     if can_shrink && u32::from(length) > peer.underlay_mtu && flow.vni >= Vni::MIN {
         return Err(DropReason::FrameTooBig);
     }
@@ -84,12 +86,14 @@ pub fn select_egress(
         if can_shrink {
             return Err(DropReason::FrameTooBig);
         }
-        // The stack would drop it for its length. ESP may come in fragments, other than VXLAN, whose
-        // receivers refuse what they can't look into.
+        // The IP stack would drop this packet as too long, so allow it to be fragmented. That works
+        // for ESP. It does not work for plain VXLAN, whose receivers drop fragments because they
+        // cannot inspect them.
         // SAFETY: the helper has no preconditions.
         identification = unsafe { bpf_get_prandom_u32() } | 1;
     }
-    // SAFETY: a map value, aligned to 8 bytes; one load, so that slot and lanes belong together.
+    // SAFETY: `peer.tx` is in a map value and aligned to 8 bytes. It is read with a single load, so
+    // that the slot and the lane count come from the same update.
     let tx: TxState = unsafe {
         mem::transmute::<u64, TxState>(ptr::read_volatile((&raw const peer.tx).cast::<u64>()))
     };
@@ -99,13 +103,13 @@ pub fn select_egress(
     ctx.set_mark(config.mark.mark(tx.slot, flow::lane(flow.hash, tx.lanes)));
     ctx.set_tc_index(origin::ENCRYPT);
     let (ifindex, flags) = if ctx.gso_size() != 0 {
-        // Through a device whose transmit path counts the segments again: `adjust_room` sets
-        // `gso_segs` to 0, and ESP would repeat sequence numbers.
+        // `adjust_room` sets `gso_segs` to 0, which would make ESP reuse sequence numbers. The
+        // transmit path of `ovl-hop` counts the segments again.
         (config.hop_ifindex, 0)
     } else {
         (config.reentry_ifindex, BPF_F_INGRESS)
     };
-    // SAFETY: the field stands at an even offset of the map value.
+    // SAFETY: `reentry_mac` has 6 bytes and is at an even offset in the map value.
     let mac = unsafe { *(&raw const config.reentry_mac).cast::<[u16; 3]>() };
     Ok(Egress {
         ifindex,
@@ -117,7 +121,7 @@ pub fn select_egress(
     })
 }
 
-/// Makes room for the outer headers before the frame.
+/// Inserts space for the outer headers in front of the frame.
 #[inline(always)]
 pub fn make_room(ctx: &TcContext, ipv6: bool, inner_ip: bool) -> Result<(), DropReason> {
     let room = if ipv6 {
@@ -141,7 +145,8 @@ pub fn make_room(ctx: &TcContext, ipv6: bool, inner_ip: bool) -> Result<(), Drop
             .adjust_room(room as i32, BPF_ADJ_ROOM_MAC, flags)
             .is_ok()
         {
-            // The room is behind the old Ethernet header, which is the inner one from now on.
+            // The new space follows the original Ethernet header. Copy that header to the end of
+            // the space, where it becomes the inner header.
             let copied = copy_ethernet(ctx, 0, room as usize);
             return if copied {
                 Ok(())
@@ -149,14 +154,15 @@ pub fn make_room(ctx: &TcContext, ipv6: bool, inner_ip: bool) -> Result<(), Drop
                 Err(DropReason::EncapFailed)
             };
         }
-        // A packet that is a tunnel's already: not to be segmented, so room is all it needs.
+        // `adjust_room` fails for a packet that is already encapsulated. If such a packet needs no
+        // segmentation, the fallback below is sufficient.
     }
     if ctx.gso_size() != 0 {
         return Err(DropReason::EncapFailed);
     }
-    // `adjust_room` refuses Ethertypes other than IP. Without GSO, and they have no checksum to
-    // offload, bytes in front are all that such frames need.
-    // SAFETY: the context is the program's own.
+    // `adjust_room` also rejects Ethertypes other than IP. Such frames use neither GSO nor checksum
+    // offload, so it is enough to prepend bytes.
+    // SAFETY: the context pointer is the one that the kernel passed to this program.
     if unsafe { bpf_skb_change_head(ctx.skb.skb, room, 0) } == 0 {
         Ok(())
     } else {
@@ -164,9 +170,9 @@ pub fn make_room(ctx: &TcContext, ipv6: bool, inner_ip: bool) -> Result<(), Drop
     }
 }
 
-/// Writes the outer headers; `false` if the packet has no room for them.
+/// Writes the outer headers. Returns `false` if the packet has no space for them.
 ///
-/// Not inlined: its stack frame is given back.
+/// Not inlined, so that later calls can reuse its stack space.
 #[inline(never)]
 pub fn write(
     ctx: &TcContext,
@@ -175,7 +181,8 @@ pub fn write(
     flow: &InnerFlow,
     egress: &Egress,
 ) -> bool {
-    // By one port for each SA, the flowtable behind `ovl-in` knows the packets of all flows.
+    // With a single source port per SA, one entry of the flowtable behind `ovl-in` matches the
+    // packets of all inner flows.
     let source_port = if flow.encrypted && maps::has_flow_lease() {
         flow::lane_port(config.mark.slot_and_lane(ctx.mark()))
     } else {
@@ -187,14 +194,15 @@ pub fn write(
         source_port,
         destination_port: config.port,
         vni: flow.vni,
-        // The length fields of a GSO packet beyond 64 KiB are written per segment anyway.
+        // The cast truncates the length of a GSO packet over 64 KiB. That is harmless, because
+        // segmentation rewrites the length fields.
         inner_len: flow.frame_len as u16,
         identification: (egress.flags_and_identification >> 16) as u16,
         flow_label: flow::label(flow.hash),
     };
-    // SAFETY: the fields of a map value stand at even offsets.
+    // SAFETY: `local_vtep` has 16 bytes and is at an even offset in the map value.
     let source = unsafe { &*(&raw const peer.local_vtep).cast::<[u16; 8]>() };
-    // SAFETY: as above.
+    // SAFETY: `vtep` has 16 bytes and is at an even offset in the map value.
     let destination = unsafe { &*(&raw const peer.vtep).cast::<[u16; 8]>() };
     if words::has_ipv4_vtep(peer) {
         let (&[.., s0, s1], &[.., d0, d1]) = (source, destination);

@@ -1,4 +1,5 @@
-//! What the choice of lane, source port and path needs to know of an inner frame.
+//! Parses the fields of an outgoing frame that determine its lane, its outer source port and
+//! whether it fits the path MTU.
 
 use aya_ebpf::programs::TcContext;
 use overlay_ebpf::{
@@ -17,24 +18,25 @@ use crate::programs::{
     words,
 };
 
-/// An inner frame as the outer headers see it.
+/// The properties of an inner frame that encapsulation depends on.
 pub struct InnerFlow {
     pub vni: u32,
-    /// Whether the network is.
+    /// Whether the frame's network is encrypted.
     pub encrypted: bool,
-    /// Bytes of the frame with its Ethernet header.
+    /// Length of the frame in bytes, including its Ethernet header.
     pub frame_len: u32,
     pub hash: u32,
-    /// Inner traffic class; 0 for other Ethertypes.
+    /// Traffic class of the inner IP header, or 0 if the frame is not IP.
     pub dscp_ecn: u8,
-    /// 4 or 6; 0 for other Ethertypes.
+    /// IP version (4 or 6), or 0 if the frame is not IP.
     pub ip_version: u8,
-    /// Length of the network-layer packet, of one segment if the frame is GSO.
+    /// Length of the network-layer packet in bytes. For a GSO frame, the length of one segment.
     pub packet_len: u32,
 }
 
 impl InnerFlow {
-    /// Longest packet that its sender may be unable to make shorter.
+    /// The smallest MTU that the sender can be asked to use. A frame that is not IP has no such
+    /// mechanism, so its value is `u32::MAX`.
     #[inline(always)]
     pub const fn min_mtu(&self) -> u32 {
         match self.ip_version {
@@ -44,20 +46,23 @@ impl InnerFlow {
         }
     }
 
-    /// Whether the sender can be told to send less at a time. What it can't make shorter is sent
-    /// whatever the path's MTU: anybody may have told that, by an ICMP message.
+    /// Whether an ICMP error can make the sender use smaller packets.
+    ///
+    /// Other packets are sent regardless of the path MTU, because anyone can lower that MTU with a
+    /// forged ICMP message.
     #[inline(always)]
     pub const fn can_shrink(&self) -> bool {
         self.packet_len > self.min_mtu()
     }
 
-    /// What carries the frame to a peer.
+    /// The transport between the hosts: plain VXLAN, ESP, or ESP in UDP.
     #[inline(always)]
     pub fn carrier(&self, config: &Config) -> Carrier {
         Carrier::of(self.encrypted, config.esp_in_udp_port)
     }
 
-    /// Length of the outer IP packet that carries the packet, or a segment of it, to `peer`.
+    /// Length of the outer IP packet that carries this packet, or one of its GSO segments, to
+    /// `peer`. Saturates at `u16::MAX`.
     #[inline(always)]
     pub fn outer_len(&self, config: &Config, peer: &Peer) -> u16 {
         let len = mtu::outer_len(self.packet_len, family(peer), self.carrier(config));
@@ -69,7 +74,7 @@ impl InnerFlow {
     }
 }
 
-/// Outer family of a peer.
+/// Address family of the outer IP header for `peer`.
 #[inline(always)]
 pub fn family(peer: &Peer) -> Family {
     if words::has_ipv4_vtep(peer) {
@@ -79,7 +84,8 @@ pub fn family(peer: &Peer) -> Family {
     }
 }
 
-/// Reads the frame.
+/// Parses the headers of an outgoing frame. Fails if the frame is truncated or its IP header is
+/// invalid.
 #[inline(always)]
 pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, DropReason> {
     let l3 = 14;
@@ -90,11 +96,12 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
         ether_type::IPV4 => {
             let header = ctx.bytes::<20>(l3).ok_or(DropReason::TooShort)?;
             let ip = Ipv4::parse(header).map_err(|_| DropReason::TooShort)?;
-            // The length of a GSO packet beyond 64 KiB is 0, and that of no other.
+            // A total length of 0 is valid only in a GSO packet over 64 KiB.
             if u32::from(ip.total_len) > l3_len || (ip.total_len == 0 && l3_len <= 0xffff) {
                 return Err(DropReason::TooShort);
             }
-            // Fragments of one datagram must stay on one lane: only the first has ports.
+            // All fragments of a datagram must use the same lane. Only the first one has ports, so
+            // ports are left out of the hash.
             let ports = if ip.is_fragment() || ip.has_options() {
                 0
             } else {
@@ -139,7 +146,8 @@ pub fn parse(ctx: &TcContext, vni: u32, network: &Network) -> Result<InnerFlow, 
     }
 }
 
-/// Source and destination port, as they stand on the wire.
+/// Returns the TCP or UDP source and destination ports as one big-endian word, or 0 if the packet
+/// has none.
 #[inline(always)]
 fn ports(ctx: &TcContext, l4: usize, protocol: u8) -> u32 {
     match protocol {
@@ -151,8 +159,8 @@ fn ports(ctx: &TcContext, l4: usize, protocol: u8) -> u32 {
     }
 }
 
-/// Length of the packet, or of each segment that GSO will make of it: `gso_size` counts what
-/// stands behind the transport header.
+/// Returns the length of the IP packet or, with GSO, of each of its segments. `gso_size` counts
+/// only the payload after the transport header.
 #[inline(always)]
 fn segment_len(ctx: &TcContext, l3: usize, ip_header: u32, protocol: u8, l3_len: u32) -> u32 {
     let segment = ctx.gso_size();

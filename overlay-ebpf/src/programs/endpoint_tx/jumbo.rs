@@ -1,5 +1,7 @@
-//! Older kernels put the length of an IPv6 GSO packet beyond 64 KiB into a hop-by-hop header (RFC 2675). Within a tunnel
-//! they cut such a packet into segments that are eight bytes too long.
+//! Removes the hop-by-hop jumbo payload header (RFC 2675) from IPv6 GSO packets over 64 KiB.
+//!
+//! Older kernels store the length of such a packet in that header. Inside a tunnel, they then split
+//! the packet into segments that are eight bytes too long.
 
 use aya_ebpf::{
     bindings::{BPF_F_ADJ_ROOM_FIXED_GSO, bpf_adj_room_mode::BPF_ADJ_ROOM_NET},
@@ -11,10 +13,10 @@ use crate::programs::frame::{Frame as _, store};
 
 const JUMBO_PAYLOAD: u8 = 0xc2;
 
-/// Takes that header out, if the frame has it; `false` if that fails.
+/// Removes the jumbo payload header if the frame has one. Returns `false` on failure.
 #[inline(never)]
 pub fn strip(ctx: &TcContext) -> bool {
-    // From the Ethertype to the type of the option.
+    // The pattern covers the bytes from the Ethertype to the hop-by-hop option's type.
     let Some(
         &[
             0x86,

@@ -1,8 +1,9 @@
-//! An endpoint's netkit device, or TC ingress of its host-side veth: a frame leaves its container.
+//! The program that handles every frame that a container sends. It runs on the endpoint's netkit
+//! device, or at TC ingress of its host-side veth.
 //!
-//! ARP and ND are answered and the source is checked, once for each flow ([`tx_cache`]). Then the frame goes
-//! to a local endpoint, to a peer ([`encapsulate`]) or, where the network replicates, to all of them
-//! ([`replicate`]).
+//! [`tx_cache`] replies to ARP and ND, and validates the source once per flow. The frame then goes
+//! to a local endpoint, to a peer ([`encapsulate`]), or to all endpoints if it is multicast and the
+//! network has replication enabled ([`replicate`]).
 
 mod encapsulate;
 
@@ -33,7 +34,8 @@ use super::{
 use inner_flow::{InnerFlow, family};
 use next_hop::RouteError;
 
-/// Ethernet, the longer IP header, and what is read of TCP, UDP, ICMPv6 behind it.
+/// Number of bytes that the program reads from a frame: the Ethernet header, an IPv6 header, and
+/// the start of a TCP, UDP or ICMPv6 header.
 const MAX_HEADERS_LEN: usize = 14 + 40 + 32;
 
 pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
@@ -76,7 +78,7 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     let length = ctx.len();
     let verdict = match encapsulate::to_peer(ctx, config, &target.peer, &flow) {
         Ok(verdict) => verdict,
-        // The path to this peer is narrower than the network's MTU.
+        // The path MTU to this peer is too small for the network's MTU.
         Err(DropReason::FrameTooBig) => {
             let mtu = path_mtu(ctx, config, &target.peer, &flow);
             return reply_too_big(ctx, mtu, &target.network).ok_or(drop(DropReason::FrameTooBig));
@@ -87,13 +89,14 @@ pub fn endpoint_tx(ctx: &TcContext) -> Result<i32, Drop> {
     Ok(verdict)
 }
 
-/// Tells the container how much fits; `None` where no message may be sent.
+/// Replaces the frame with an ICMP "packet too big" error for `mtu`, and sends it to the container.
+/// Returns the TC verdict, or `None` if no ICMP error may be sent.
 #[inline(always)]
 fn reply_too_big(ctx: &TcContext, mtu: u32, network: &Network) -> Option<i32> {
     OptionalVerdict(send_too_big(ctx.skb.skb, mtu, network.flags)).get()
 }
 
-/// A function of its own to the verifier. Returns a verdict, or −1.
+/// Global function behind [`reply_too_big`]. Returns an [`OptionalVerdict`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn send_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) -> i32 {
@@ -106,20 +109,23 @@ extern "C" fn send_too_big(skb: *mut __sk_buff, mtu: u32, network_flags: u32) ->
     let Some(verdict) = icmp_error::send(&ctx, mtu) else {
         return OptionalVerdict::NONE.0;
     };
-    // The packet is gone all the same.
+    // The ICMP error replaces the original packet, which therefore counts as dropped.
     report::count(
         &Drop::new(DropReason::FrameTooBig, Direction::FromEndpoint),
         length,
     );
     if network_flags & NetworkFlags::SERVICES != 0 {
-        // It may quote a backend's address, which the container does not know.
+        // The error may quote a backend's address. The container knows only the service's address.
         service::from_backend(skb, ctx.ifindex());
     }
     verdict
 }
 
-/// Makes a drop on netkit a redirect to no device. Its sender would get `ENOBUFS`, which it gets on no wire, even for a
-/// broadcast whose copies are on their way.
+/// Turns a drop verdict on a netkit device into a redirect to a nonexistent device, which discards
+/// the frame silently.
+///
+/// Netkit reports a drop to the sender as `ENOBUFS`, which a physical network never does. The
+/// sender would get that error even for a broadcast whose clones were delivered.
 #[inline(always)]
 pub fn hide_drop_from_sender(verdict: i32) -> i32 {
     if verdict == TC_DROP
@@ -131,7 +137,8 @@ pub fn hide_drop_from_sender(verdict: i32) -> i32 {
     verdict
 }
 
-/// Largest inner packet that fits the path to `peer` now, or that is sent there whether it fits or not.
+/// Returns the current inner MTU of the path to `peer`. The result is at least
+/// [`InnerFlow::min_mtu`], because packets up to that size are sent even if they do not fit.
 #[inline(always)]
 fn path_mtu(ctx: &TcContext, config: &Config, peer: &Peer, flow: &InnerFlow) -> u32 {
     let outer = match next_hop::lookup(ctx, config, peer, u16::MAX) {

@@ -1,4 +1,5 @@
-//! ARP and neighbour discovery, answered from the address map: the questions never cross hosts.
+//! Replies to ARP requests and IPv6 neighbour solicitations from the `addresses` map, so that these
+//! requests never leave the host.
 
 use aya_ebpf::{
     bindings::__sk_buff,
@@ -21,11 +22,11 @@ use crate::programs::{
     maps,
 };
 
-/// What became of a frame that may ask for a neighbour.
+/// The result of handling a frame that may be an ARP request or a neighbour solicitation.
 pub enum Neighbour {
-    /// The answer is on its way back into the container.
+    /// The frame was turned into a reply and redirected to the container. Holds the TC verdict.
     Replied(i32),
-    /// A question for an address that no endpoint has, or for the asker's own.
+    /// No endpoint has the requested address, or the sender itself has it.
     Unknown,
     NotRequest,
 }
@@ -35,7 +36,7 @@ const UNKNOWN: i32 = -2;
 const MALFORMED: i32 = -3;
 const FAILED: i32 = -4;
 
-/// Answers the frame if it asks for a neighbour.
+/// Replies to the frame if it is an ARP request or a neighbour solicitation.
 #[inline(always)]
 pub fn reply(ctx: &TcContext, ethertype: u16, vni: u32) -> Result<Neighbour, DropReason> {
     if ethertype != ether_type::ARP && ethertype != ether_type::IPV6 {
@@ -56,8 +57,8 @@ pub fn reply(ctx: &TcContext, ethertype: u16, vni: u32) -> Result<Neighbour, Dro
     }
 }
 
-/// A function of its own to the verifier, with a stack frame of its own. Returns a verdict or one
-/// of the negative codes above.
+/// Global function behind [`reply`]. Returns a TC verdict, [`NOT_REQUEST`], [`UNKNOWN`],
+/// [`MALFORMED`] or [`FAILED`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn reply_to_neighbour_request(skb: *mut __sk_buff, vni: u32) -> i32 {
@@ -101,7 +102,7 @@ fn reply_arp(
         return Ok(Neighbour::Unknown);
     };
     if owner.mac == ethernet.source {
-        // Answering a host for its own address would tell it that the address is taken (RFC 5227).
+        // A reply for the sender's own address would signal an address conflict (RFC 5227).
         return Ok(Neighbour::Unknown);
     }
     let header = Ethernet {
@@ -145,7 +146,8 @@ fn reply_nd(
         Some(mac) if mac != ethernet.source => mac,
         _ => return Ok(Neighbour::Unknown),
     };
-    // A probe (RFC 4862 section 5.4) has no address to answer to: all nodes are told instead.
+    // A duplicate address detection probe (RFC 4862 section 5.4) has no source address, so the
+    // reply goes to the all-nodes group.
     let probe = ip.source == [0; 16];
     let destination = if probe { ndp::ALL_NODES } else { ip.source };
     let reply = ndp::advertisement(solicitation.target, owner, destination, !probe);
@@ -154,7 +156,7 @@ fn reply_nd(
         source: owner,
         ether_type: ether_type::IPV6,
     };
-    // SAFETY: the context is the program's own.
+    // SAFETY: the context pointer is the one that the kernel passed to this program.
     let resized = unsafe { bpf_skb_change_tail(ctx.skb.skb, 14 + reply.len() as u32, 0) };
     if resized != 0 || !store(ctx, 0, &header.to_bytes()) || !store(ctx, 14, &reply) {
         return Err(DropReason::EncapFailed);
@@ -165,8 +167,9 @@ fn reply_nd(
     ))
 }
 
-/// The MAC of the endpoint that has `address`: one of the network's, or the link-local one that its
-/// kernel forms from the MAC and nobody assigns.
+/// Returns the MAC of the endpoint that owns `address`. The address is either assigned by the
+/// network, or the link-local address that the endpoint's kernel derives from its MAC. Link-local
+/// addresses are not in the `addresses` map.
 #[inline(always)]
 fn owner(vni: u32, address: [u8; 16]) -> Option<[u8; 6]> {
     if let Some(owner) = maps::address(&AddressKey { vni, address }) {

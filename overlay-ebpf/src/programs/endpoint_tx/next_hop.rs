@@ -1,4 +1,5 @@
-//! The underlay's route to a peer: device, MACs, and how much fits.
+//! Cached lookup of the underlay route to a peer: the output device, the MAC addresses and the path
+//! MTU.
 
 use core::{mem::MaybeUninit, ptr};
 
@@ -18,13 +19,15 @@ use crate::programs::{maps, words};
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 
-/// Where an encapsulated frame goes next.
+/// The device to which an encapsulated packet is redirected, and its outer MAC addresses.
 #[derive(Clone, Copy)]
 pub struct Egress {
     pub ifindex: u32,
-    /// Flags of `bpf_redirect` in the lower half. The upper one is the identification of the outer IPv4
-    /// header, 0 if nobody may fragment it. As a field of its own the compiler would copy it before it
-    /// is set, which the verifier refuses.
+    /// The lower 16 bits are the flags for `bpf_redirect`. The upper 16 bits are the identification
+    /// field of the outer IPv4 header, or 0 if the packet must not be fragmented.
+    ///
+    /// If the identification were a separate field, the compiler would copy it while it is
+    /// uninitialized, and the verifier would reject the program.
     pub flags_and_identification: u32,
     pub macs: Macs,
 }
@@ -36,11 +39,11 @@ impl Egress {
     }
 }
 
-/// Why a packet cannot go to a peer.
+/// The reason why a packet cannot be routed to a peer.
 pub enum RouteError {
-    /// No route, or the next hop's neighbour entry is not resolved.
+    /// There is no route, or the next hop's neighbour entry is not resolved.
     NoRoute,
-    /// The path takes outer packets of at most so many bytes.
+    /// The outer packet is longer than `path_mtu` bytes.
     TooBig { path_mtu: u16 },
 }
 
@@ -54,12 +57,13 @@ impl RouteError {
     }
 }
 
-/// Looks the route up for an outer packet of `outer_len` bytes. The kernel's answer knows what path
-/// MTU discovery has learnt; the agent keeps the next hop's neighbour entry resolved.
+/// Looks up the route to `peer` for an outer packet of `outer_len` bytes. The kernel's result
+/// reflects path MTU discovery. The agent keeps the next hop's neighbour entry resolved.
 ///
-/// An answer serves for a moment, since nobody says when a route or neighbour changes.
+/// A result is cached for at most 17 ms, because BPF programs are not notified when a route or
+/// neighbour changes.
 ///
-/// Not inlined: it has several callers.
+/// Not inlined, because it has several callers.
 #[inline(never)]
 pub fn lookup(
     ctx: &TcContext,
@@ -103,9 +107,10 @@ pub fn lookup(
 const FOUND: u32 = 0;
 const NO_ROUTE: u32 = u32::MAX;
 
-/// Asks the kernel. Returns [`FOUND`], [`NO_ROUTE`] or the path's MTU, which is too small.
+/// Queries the kernel's routing table and stores the result in `hop`. Returns [`FOUND`],
+/// [`NO_ROUTE`], or the path MTU if `outer_len` exceeds it.
 ///
-/// Not inlined: the parameter block's place on the stack is given back.
+/// Not inlined, so that later calls can reuse the stack space of the parameter block.
 #[inline(never)]
 fn fib_lookup(
     ctx: &TcContext,
@@ -119,7 +124,8 @@ fn fib_lookup(
     let mut uninit = MaybeUninit::uninit();
     // SAFETY: an all-zero parameter block is valid.
     let params: &mut FibLookup = unsafe { words::clear(&mut uninit) };
-    // The lookup is one for forwarding, which `ovl-in` has enabled.
+    // The helper does a forwarding lookup, so it needs an input device with forwarding enabled.
+    // `ovl-in` is one.
     params.ifindex = ifindex;
     params.__bindgen_anon_1.tot_len = outer_len;
     if words::has_ipv4_vtep(peer) {
@@ -130,14 +136,15 @@ fn fib_lookup(
         params.__bindgen_anon_4.ipv4_dst = u32::from_ne_bytes([a, b, c, d]);
     } else {
         params.family = AF_INET6;
-        // SAFETY: both fields of a map value stand at multiples of four; sixteen bytes in network
-        // order are what the parameters hold.
+        // SAFETY: both VTEP fields are 4-byte aligned in the map value. They hold 16 bytes in
+        // network order, as the parameter block expects.
         unsafe {
             params.__bindgen_anon_3.ipv6_src = *(&raw const peer.local_vtep).cast::<[u32; 4]>();
             params.__bindgen_anon_4.ipv6_dst = *(&raw const peer.vtep).cast::<[u32; 4]>();
         }
     }
-    // SAFETY: the context is the program's own; the block is writable and of the size given.
+    // SAFETY: the context pointer comes from the kernel, and `params` is writable for the given
+    // size.
     let found = unsafe {
         bpf_fib_lookup(
             ctx.as_ptr(),
@@ -147,15 +154,15 @@ fn fib_lookup(
         )
     };
     if found == BPF_FIB_LKUP_RET_FRAG_NEEDED as i64 {
-        // SAFETY: the kernel has written the field before it answers so.
+        // SAFETY: the kernel sets `mtu_result` when it returns `FRAG_NEEDED`.
         return u32::from(unsafe { params.__bindgen_anon_1.mtu_result });
     }
     if found != 0 {
         return NO_ROUTE;
     }
     hop.ifindex = params.ifindex;
-    // SAFETY: the kernel writes the path's MTU where it was asked for a length; the MACs stand at even
-    // offsets of the parameter block.
+    // SAFETY: the kernel sets `mtu_result` because `tot_len` was given. Both MACs are at even
+    // offsets in the parameter block.
     unsafe {
         hop.mtu = u32::from(params.__bindgen_anon_1.mtu_result);
         hop.destination_mac = *(&raw const params.dmac).cast::<[u16; 3]>();

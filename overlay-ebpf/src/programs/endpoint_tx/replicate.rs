@@ -1,4 +1,5 @@
-//! Head-end replication: a broadcast or multicast frame to every endpoint of the network.
+//! Head-end replication: sends a copy of a broadcast or multicast frame to every endpoint of the
+//! network.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::bpf_skb_change_head, programs::TcContext};
 use overlay_ebpf::{
@@ -12,13 +13,14 @@ use crate::programs::{TC_DROP, frame::SkBuffFields as _, maps, subprog::Replicat
 const V4: u32 = OVERHEAD_V4 as u32;
 const V6: u32 = OVERHEAD_V6 as u32;
 
-/// The list has no such position.
+/// Result of [`replicate_to`] for a position past the end of the flood list.
 const END: i32 = -1;
-/// The target did not get the frame: less the room that the frame has all the same.
+/// Base of the failure results of [`replicate_to`], which returns `FAILED - room`. A failed attempt
+/// may still have added headroom.
 const FAILED: i32 = -2;
 
-/// Clones the frame for every target of the flood list: local ones first, then peers over IPv4,
-/// then peers over IPv6, so that headroom only grows.
+/// Clones the frame for every target in the flood list. The list has local endpoints first, then
+/// IPv4 peers, then IPv6 peers, so the headroom for outer headers only has to grow.
 #[inline(always)]
 pub fn to_all(ctx: &TcContext, flow: &InnerFlow) -> Result<i32, DropReason> {
     let state = CloneState {
@@ -30,13 +32,13 @@ pub fn to_all(ctx: &TcContext, flow: &InnerFlow) -> Result<i32, DropReason> {
     if replicate(ctx.skb.skb, flow.vni, flow.hash, state.pack()) != Replication::Complete {
         return Err(DropReason::MulticastReplicationFailed);
     }
-    // The clones are on their way; the original ends here, which is no drop.
+    // The targets have received clones. Discarding the original is not counted as a drop.
     Ok(TC_DROP)
 }
 
-/// Clones the frame for all targets, whatever the state's position. Returns 0, or 1 if one did not get it.
+/// Clones the frame for all targets. `packed` is a [`CloneState`], whose position is ignored.
 ///
-/// A function of its own to the verifier, which follows the loop once.
+/// This is a global function, so that the verifier checks the loop only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -> Replication {
@@ -56,11 +58,11 @@ extern "C" fn replicate(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -
     Replication::incomplete_if(failed)
 }
 
-/// What changes from target to target and what is known of the frame, in one scalar: a function
-/// of its own to the verifier takes no pointers but the context.
+/// The state of the replication loop and the frame's IP fields. It is packed into one integer,
+/// because the global functions take no pointer other than the context.
 struct CloneState {
     position: u32,
-    /// Bytes before the inner frame: 0, or the length of outer headers.
+    /// Number of bytes in front of the inner frame: 0, or the length of the outer headers.
     room: u32,
     dscp_ecn: u8,
     ip_version: u8,
@@ -83,11 +85,10 @@ impl CloneState {
     }
 }
 
-/// Clones the frame for the target at the state's position. Returns the room afterwards, [`END`], or
-/// [`FAILED`] less the room.
+/// Clones the frame for the target at the position in `packed`, a [`CloneState`]. Returns the new
+/// headroom on success, `FAILED - room` on failure, or [`END`].
 ///
-/// A function of its own to the verifier (global functions are verified once), or the loop would
-/// multiply its paths.
+/// This is a global function, so that the verifier checks it once and not once per loop iteration.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn replicate_to(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32) -> i32 {
@@ -109,7 +110,7 @@ extern "C" fn replicate_to(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32
         } else if ctx.clone_redirect(target.ifindex, 0).is_ok() {
             0
         } else {
-            // Local targets come before any room is made.
+            // The headroom is 0 here, because local targets come first in the list.
             FAILED
         };
     }
@@ -120,7 +121,8 @@ extern "C" fn replicate_to(skb: *mut __sk_buff, vni: u32, hash: u32, packed: u32
     }
 }
 
-/// Clones the frame for a peer. `room` is what stands before the inner frame, also where this fails.
+/// Encapsulates the frame for the peer with node index `index`, and sends a clone. Updates `room`,
+/// the number of bytes in front of the inner frame, even on failure.
 #[inline(always)]
 fn to_peer(
     ctx: &TcContext,
@@ -152,7 +154,7 @@ fn to_peer(
     if *room == 0 {
         encapsulate::make_room(ctx, needed == V6, flow.ip_version != 0).ok()?;
     } else if needed == V6 && *room == V4 {
-        // SAFETY: the context is the program's own.
+        // SAFETY: the context pointer is the one that the kernel passed to this program.
         if unsafe { bpf_skb_change_head(ctx.skb.skb, V6 - V4, 0) } != 0 {
             return None;
         }

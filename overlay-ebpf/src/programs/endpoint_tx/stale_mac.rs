@@ -1,5 +1,7 @@
-//! A frame to a MAC that nobody has any more: the container knows the one that its neighbour's address had before that was
-//! made anew, and would go on for half a minute.
+//! Corrects frames that are addressed to an endpoint's previous MAC.
+//!
+//! When an endpoint is recreated with the same IP address, other containers keep its old MAC in
+//! their neighbour caches for about half a minute.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
@@ -17,14 +19,15 @@ use crate::programs::{
     subprog::Status,
 };
 
-/// Addresses the frame to the MAC that its destination has now, and puts that in `key`; whether there is one.
+/// Sets the frame's destination MAC, and `key.mac`, to the current MAC of the destination IP
+/// address. Returns `false` if no other endpoint has that address.
 #[inline(always)]
 pub fn correct(ctx: &TcContext, key: &mut EndpointKey) -> bool {
     rewrite_stale_mac(ctx.skb.skb, key.vni).is_ok()
         && ctx.bytes::<6>(0).map(|mac| key.mac = *mac).is_some()
 }
 
-/// A function of its own to the verifier, with a stack frame of its own. Returns 0 if the destination has no MAC.
+/// Global function behind [`correct`]. Fails if no other endpoint has the destination IP address.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn rewrite_stale_mac(skb: *mut __sk_buff, vni: u32) -> Status {

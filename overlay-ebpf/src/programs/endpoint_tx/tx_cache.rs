@@ -1,5 +1,5 @@
-//! Who sends a frame, whether it may, and who gets it: asked of the maps for the first frame of a flow, and
-//! remembered for the next ones.
+//! The flow cache for sent frames. The first frame of a flow is validated and resolved in the maps:
+//! its sender, its source address and its destination. Later frames reuse the result.
 
 use core::ops::ControlFlow;
 
@@ -39,10 +39,12 @@ impl Resolution {
     const UNCACHEABLE: Self = Self(-2);
 }
 
-/// In [`SentFlow::ifindex`]: the endpoint may be a client of services.
+/// Flag in [`SentFlow::ifindex`]: the destination endpoint's network has services, so the frame may
+/// be a backend's reply that needs reverse translation.
 pub const SERVICE_CLIENT: u32 = 1 << 31;
 
-/// The answers for a frame, or the verdict where nothing is left to do.
+/// Translates the frame if it is for a service, and returns the cache entry that describes its
+/// destination. Returns `Break` with the TC verdict if the frame has already been handled.
 #[inline(always)]
 pub fn lookup(ctx: &TcContext) -> Result<ControlFlow<i32, &'static SentFlow>, Drop> {
     if service::is_destination(ctx) {
@@ -84,10 +86,11 @@ fn key(ctx: &TcContext) -> Option<FlowKey> {
     }
 }
 
-/// Asks the maps, and writes what they say to an entry of `sent_flows`. Returns [`CACHEABLE`], [`UNCACHEABLE`] or a
-/// verdict.
+/// Resolves the frame in the maps, and stores the result in entry `slot` of `sent_flows`. Returns a
+/// [`Resolution`].
 ///
-/// A function of its own to the verifier, which so follows the rest of the path once.
+/// This is a global function, so that the verifier checks the rest of `endpoint_tx` once and not
+/// once per branch in here.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn resolve_flow(skb: *mut __sk_buff, slot: u32) -> i32 {
@@ -157,7 +160,8 @@ fn resolve(ctx: &TcContext, flow: &mut SentFlow) -> Result<Resolution, Drop> {
     let endpoint = match maps::endpoint(&key) {
         Some(endpoint) => endpoint,
         None => {
-            // Each frame needs the new address.
+            // Every frame of this flow needs its destination MAC corrected, so the result must not
+            // be cached.
             resolution = Resolution::UNCACHEABLE;
             if !stale_mac::correct(ctx, &mut key) {
                 return Err(drop(DropReason::UnknownDestination));

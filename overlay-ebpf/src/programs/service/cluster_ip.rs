@@ -1,5 +1,7 @@
-//! Services with an address outside their network's subnet, as Kubernetes has them. Clients send to the gateway, and
-//! the host gets what the programs have no entry for.
+//! ClusterIP services, whose addresses are outside the network's subnet, as in Kubernetes.
+//!
+//! Clients send their packets to the gateway's MAC. Packets for which the maps have no service
+//! entry go on to the host.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
@@ -18,7 +20,7 @@ use crate::programs::{
     words::mapped,
 };
 
-/// Whether the frame's packet is for the address of a service.
+/// Global function that checks whether the frame's destination IP address belongs to a service.
 #[unsafe(export_name = "is_cluster_ip")]
 #[inline(never)]
 pub extern "C" fn is_destination(skb: *mut __sk_buff) -> Bool {
@@ -40,7 +42,7 @@ fn destination_mac(ctx: &TcContext) -> Option<&'static [u8; 6]> {
     Some(&maps::address(&AddressKey { vni, address })?.mac)
 }
 
-/// Whether a frame for a service is addressed to the gateway.
+/// Whether a frame for a service is addressed to the gateway's MAC instead of the service MAC.
 #[inline(always)]
 pub fn is_via_gateway(ctx: &TcContext) -> bool {
     frame::words(ctx, 0).is_some_and(|mac| !mac_eq(mac, &SERVICE_MAC_WORDS))

@@ -1,6 +1,8 @@
-//! The short way of most packets: TCP or UDP over IPv4, whole, of a connection that has had one in this tick.
+//! The fast path of service translation, which handles most packets: unfragmented TCP or UDP over
+//! IPv4, on a connection that has already had a packet in the current tick.
 //!
-//! It does what the other parts would, in one function and without [`Translation`](overlay_ebpf::abi::Translation).
+//! It has the same effect as the slow path, but runs in a single function and does not use the
+//! [`Translation`](overlay_ebpf::abi::Translation) scratch entry.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use overlay_ebpf::{
@@ -22,7 +24,7 @@ use crate::programs::{
 
 const L4: usize = L3 + 20;
 
-/// Returns [`CONTINUE`], [`SLOW_PATH`] or a verdict.
+/// Translates a client's frame for its backend, if the fast path applies.
 #[inline(always)]
 pub fn to_backend(skb: *mut __sk_buff) -> Action {
     Action(fast_path_to_backend(skb))
@@ -40,7 +42,8 @@ extern "C" fn fast_path_to_backend(skb: *mut __sk_buff) -> i32 {
         .0
 }
 
-/// The same for a frame to the endpoint behind `device`.
+/// Reverse-translates a frame for the endpoint whose host-side device is `device`, if the fast path
+/// applies.
 #[inline(always)]
 pub fn from_backend(skb: *mut __sk_buff, device: u32) -> Action {
     Action(fast_path_from_backend(skb, device))
@@ -64,7 +67,8 @@ fn translate(ctx: &TcContext, device: u32, side: Side) -> Option<Action> {
         return Some(Action::CONTINUE);
     }
     let Some(number) = connection_table::first_candidate(packet.tuple.hash()) else {
-        // It opens a connection, or is no answer.
+        // There is no connection. A client's packet needs the slow path to open one. A packet to an
+        // endpoint is not a backend's reply, and stays unchanged.
         return (side == Side::Backend).then_some(Action::CONTINUE);
     };
     let (now, connection) = (connection_table::now(), maps::connection(number)?);

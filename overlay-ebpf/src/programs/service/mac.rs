@@ -2,7 +2,7 @@
 
 use overlay_ebpf::abi::SERVICE_MAC;
 
-/// [`SERVICE_MAC`] in words.
+/// [`SERVICE_MAC`] as 16-bit words in memory order.
 pub const SERVICE_MAC_WORDS: [u16; 3] = {
     let [a, b, c, d, e, f] = SERVICE_MAC;
     [

@@ -1,8 +1,14 @@
-//! Services, at the client's end: a connection gets a backend, and its answers get the service's address back.
+//! Service load balancing on the client's host. Each connection is assigned a backend, and the
+//! backend's replies are rewritten to come from the service's address.
 //!
-//! A packet is [`read`], its connection is found in the [`table`], or [`select`] makes one, and then comes
-//! [`rewrite`] or [`reject`]. Each step is a function of its own to the verifier, which so follows it once.
-//! [`fast_path`] packets have a shorter way. Those for an address outside the subnet are [`cluster_ip`].
+//! Most packets take the [`fast_path`]. The slow path has these steps:
+//!
+//! 1. [`parse`] extracts the packet's tuple.
+//! 2. [`connection_table`] finds its connection, or [`select`] picks a backend and creates one.
+//! 3. [`rewrite`] translates the packet, or [`reject`] replies with an error.
+//!
+//! Each step is a global function, so that the verifier checks it only once. [`cluster_ip`]
+//! recognizes services whose address is outside the network's subnet.
 
 mod action;
 mod cluster_ip;
@@ -28,11 +34,11 @@ use super::{
     subprog::Status,
 };
 
-/// Whether an endpoint's frame is for a service.
+/// Whether a frame that an endpoint sends is addressed to a service.
 #[inline(always)]
 pub fn is_destination(ctx: &TcContext) -> bool {
     frame::words(ctx, 0).is_some_and(|mac: &[u16; 3]| {
-        // One word tells it of nearly all.
+        // For nearly all frames, the first two bytes of the destination MAC decide the result.
         match mac[0] == u16::from_ne_bytes(GATEWAY_MAC) {
             true => cluster_ip::is_destination(ctx.skb.skb).is_true(),
             false => mac[0] == SERVICE_MAC_WORDS[0] && mac_eq(mac, &SERVICE_MAC_WORDS),
@@ -40,8 +46,11 @@ pub fn is_destination(ctx: &TcContext) -> bool {
     })
 }
 
-/// Addresses a client's frame to its backend. Returns [`CONTINUE`], after which it is judged as any frame of its
-/// endpoint, or the verdict where it goes back there.
+/// Translates a client's frame for its backend.
+///
+/// After [`Action::CONTINUE`], the frame is validated and forwarded like any other frame of the
+/// endpoint. Any other result is the TC verdict for a frame that is dropped or sent back to the
+/// endpoint.
 #[inline(always)]
 pub fn to_backend(skb: *mut __sk_buff) -> Action {
     match fast_path::to_backend(skb) {
@@ -50,6 +59,7 @@ pub fn to_backend(skb: *mut __sk_buff) -> Action {
     }
 }
 
+/// Global function that translates any kind of frame from a client. Returns an [`Action`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
@@ -88,7 +98,8 @@ extern "C" fn slow_path_to_backend(skb: *mut __sk_buff) -> i32 {
     unsafe { bpf_redirect(ctx.ifindex(), 0) as i32 }
 }
 
-/// Gives a frame for the endpoint behind `device` the address of a service, if it is a backend's answer.
+/// Restores the service's address as the source of a frame, if the frame is a backend's reply.
+/// `device` is the host-side device of the destination endpoint.
 #[inline(always)]
 pub fn from_backend(skb: *mut __sk_buff, device: u32) {
     if fast_path::from_backend(skb, device) == Action::SLOW_PATH {
@@ -96,6 +107,8 @@ pub fn from_backend(skb: *mut __sk_buff, device: u32) {
     }
 }
 
+/// Global function that reverse-translates any kind of frame. Fails if the frame is not a backend's
+/// reply or cannot be rewritten.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> Status {
@@ -112,7 +125,8 @@ extern "C" fn slow_path_from_backend(skb: *mut __sk_buff, device: u32) -> Status
     rewrite::packet(skb, scratch, found)
 }
 
-/// `None` if the packet can be of no connection.
+/// Parses the packet into this CPU's scratch entry. Returns `None` if the packet cannot belong to a
+/// connection.
 #[inline(always)]
 fn init_scratch(ctx: &TcContext, device: u32) -> Option<&'static mut Translation> {
     let scratch = maps::translation(0)?;

@@ -1,4 +1,5 @@
-//! The tuple of a frame: from its headers, from what an ICMP error quotes, or from the first fragment of its datagram.
+//! Extracts a frame's connection tuple. It comes from the frame's own headers, from the packet that
+//! an ICMP error quotes, or from the first fragment of the same datagram.
 
 use core::ptr;
 
@@ -20,11 +21,12 @@ use crate::programs::{
 };
 
 pub const L3: usize = 14;
-/// Where the packet begins that an ICMP error quotes.
+/// Offset of the quoted packet in an ICMP error over IPv4.
 pub const QUOTE_V4: usize = L3 + HEADERS_V4_LEN;
 pub const QUOTE_V6: usize = L3 + HEADERS_V6_LEN;
 
-/// Fills in all but the device. Returns 0 if the frame has no tuple.
+/// Global function that fills in all of `packet` except the device. Fails if the frame has no
+/// tuple.
 #[unsafe(export_name = "parse_tuple")]
 #[inline(never)]
 pub extern "C" fn tuple(skb: *mut __sk_buff, packet: *mut Packet) -> Status {
@@ -72,7 +74,8 @@ fn transport(ctx: &TcContext, packet: &mut Packet, at: usize) -> Option<Transpor
     if packet.has(Packet::LATER) {
         return Some(Transport::Ports);
     }
-    // A quote may end after eight bytes.
+    // An ICMP error may quote only 8 bytes of the transport header, which do not include the TCP
+    // flags.
     let is_quoted = at > QUOTE_V6 || at == QUOTE_V4 + 20 && !packet.has(Packet::IPV6);
     if packet.tuple.protocol == u64::from(TCP) && !is_quoted {
         let &[flags] = ctx.bytes(at + 13)?;
@@ -81,7 +84,8 @@ fn transport(ctx: &TcContext, packet: &mut Packet, at: usize) -> Option<Transpor
     Some(packet.read_transport(words(ctx, at)?))
 }
 
-/// The first fragment leaves its ports for the others.
+/// Stores the ports of a datagram's first fragment in the `fragments` map, or loads them for a
+/// later fragment. Returns `None` if the first fragment is unknown.
 #[inline(always)]
 fn fragment(packet: &mut Packet) -> Option<()> {
     let datagram = packet.datagram();
@@ -89,17 +93,18 @@ fn fragment(packet: &mut Packet) -> Option<()> {
     if !packet.has(Packet::LATER) {
         let tuple = &packet.tuple;
         let ports = u64::from(tuple.source_port) << 16 | u64::from(tuple.destination_port);
-        // SAFETY: a map value, which all processors read and write as a whole.
+        // SAFETY: `entry` is a map value that all CPUs read and write as one word.
         unsafe { ptr::write_volatile(entry, u64::from(datagram) << 32 | ports) };
         return Some(());
     }
-    // SAFETY: as above.
+    // SAFETY: `entry` is a map value that all CPUs read and write as one word.
     let first = unsafe { ptr::read_volatile(entry) };
     packet.set_ports((first >> 16) as u16, first as u16);
     ((first >> 32) as u32 == datagram).then_some(())
 }
 
-/// An error goes the way of the answers to what it quotes.
+/// Parses an ICMP error. Its tuple is the reverse of the quoted packet's, so the error is
+/// translated like a reply to that packet.
 #[inline(always)]
 fn error(ctx: &TcContext, packet: &mut Packet) -> Option<()> {
     frame::make_linear(ctx, QUOTE_V6 + 48 + 8);

@@ -1,4 +1,5 @@
-//! A packet that no backend gets: its client is told at once, by a TCP reset or by "port unreachable".
+//! Rejects packets that no backend can accept. The client immediately gets a TCP reset or an ICMP
+//! "port unreachable" error.
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_PSEUDO_HDR},
@@ -32,7 +33,8 @@ use crate::programs::{
     subprog::scratch_mut,
 };
 
-/// Returns the verdict on a packet that has this [`code`], or [`CONTINUE`] if that says nothing.
+/// Rejects a packet for the reason in `rejection`. Returns [`Action::CONTINUE`] if there is no
+/// reason, or if the packet should go to an endpoint or the gateway instead.
 #[inline(always)]
 pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, rejection: ConnectionRef) -> Action {
     Action(reject_packet(skb, scratch, rejection.0))
@@ -48,7 +50,7 @@ extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, reje
         return Action::CONTINUE.0;
     };
     if select::destination_owner(scratch) == Owner::Endpoint {
-        // The address was a service's, and is an endpoint's now.
+        // The address used to belong to a service, and now belongs to an endpoint.
         return Action::CONTINUE.0;
     }
     let ctx = TcContext::new(skb);
@@ -61,13 +63,16 @@ extern "C" fn reject_packet(skb: *mut __sk_buff, scratch: *mut Translation, reje
     if scratch.packet.tuple.protocol != u64::from(TCP) {
         return icmp_error::send(&ctx, icmp::PORT_UNREACHABLE).unwrap_or(TC_DROP);
     }
-    // ICMP that comes while `connect` has the socket is only noted, and a reset is obeyed.
+    // TCP gets a reset instead of ICMP. The kernel records an ICMP error only as a soft error if it
+    // arrives while `connect` holds the socket lock, but it always obeys a reset.
     if scratch.packet.flags as u8 & tcp::RST != 0 || scratch.packet.has(Packet::FRAGMENT) {
         return TC_DROP;
     }
     send_reset(skb, scratch)
 }
 
+/// Global function that turns the frame into a TCP reset and redirects it to the client. Returns
+/// the TC verdict.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn send_reset(skb: *mut __sk_buff, scratch: *mut Translation) -> i32 {
@@ -112,8 +117,9 @@ fn reset<const IPV6: bool, const L4: usize>(ctx: &TcContext, packet: &Packet) ->
     };
     let pseudo_sum = address_sum + u32::from((LENGTH + u16::from(TCP)).to_be());
     let at = (L4 + tcp::CHECKSUM) as u32;
-    // Added to 0 by the kernel, which leaves the second part to the device where that was to sum the packet.
-    // SAFETY: the context is the program's own.
+    // The checksum field starts at 0, and the kernel adds both sums to it. With checksum offload,
+    // the kernel skips the header's sum and leaves it to the device.
+    // SAFETY: the context pointer is the one that the kernel passed to this program.
     let done = unsafe {
         bpf_skb_change_tail(skb, (L4 + tcp::HEADER_LEN) as u32, 0) == 0
             && bpf_l4_csum_replace(skb, at, 0, pseudo_sum.into(), BPF_F_PSEUDO_HDR.into()) == 0

@@ -1,4 +1,5 @@
-//! Gives a packet the addresses and ports that the other side of its connection knows.
+//! NAT for service connections: rewrites a packet's addresses, ports and checksums to what the
+//! other side of the connection expects.
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR},
@@ -22,7 +23,8 @@ use crate::programs::{
     subprog::{Status, scratch_mut},
 };
 
-/// Also notes what the packet says of its connection. Returns 0 if the kernel refuses.
+/// Translates the packet, and updates the connection's TCP state. Fails if the kernel rejects a
+/// change to the packet.
 #[inline(always)]
 pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, found: ConnectionRef) -> Status {
     if !translate_tuple(scratch, found.0).is_ok() {
@@ -34,7 +36,7 @@ pub fn packet(skb: *mut __sk_buff, scratch: &mut Translation, found: ConnectionR
     rewrite_headers(skb, scratch)
 }
 
-/// Leaves the new tuple in [`Translation::wanted`].
+/// Global function that calls [`translate`] and stores the new tuple in [`Translation::wanted`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn translate_tuple(scratch: *mut Translation, found: i32) -> Status {
@@ -50,13 +52,15 @@ extern "C" fn translate_tuple(scratch: *mut Translation, found: i32) -> Status {
     Status::Ok
 }
 
-/// Notes what the packet says of its connection, and returns its new tuple.
+/// Updates the connection's TCP state from the packet's flags, and returns the packet's translated
+/// tuple.
 #[inline(always)]
 pub fn translate(packet: &Packet, connection: &mut Connection, side: Side) -> Tuple {
     if packet.flags != 0 {
         let state = &mut connection.states[side as usize];
         let new = Connection::after(*state, side, packet.flags as u8);
-        // The other side's processor reads the same line of memory.
+        // Write only on a change, because the CPU that handles the other direction reads the same
+        // cache line.
         if new != *state {
             *state = new;
         }
@@ -90,8 +94,9 @@ pub fn headers<const IPV6: bool, const L4: usize>(
     let skb = ctx.skb.skb;
     let change = addresses::<IPV6, L3>(ctx, &old.tuple, &new.source, &new.destination)?;
     if IPV6 {
-        // A NIC may have summed the whole packet, and here no checksum of the header makes up for the change.
-        // SAFETY: the context is the program's own.
+        // The NIC may have stored a checksum of the whole packet in the skb. That checksum needs an
+        // update, because IPv6 has no header checksum that cancels out the address change.
+        // SAFETY: the context pointer is the one that the kernel passed to this program.
         unsafe { bpf_csum_update(skb, change) };
     }
     if old.has(Packet::LATER) {
@@ -100,13 +105,14 @@ pub fn headers<const IPV6: bool, const L4: usize>(
     ports::<L4>(ctx, new)?;
     let (at, flags) = match new.protocol as u8 {
         TCP => (L4 + tcp::CHECKSUM, 0),
-        // It may have none.
+        // A UDP checksum of 0 means that there is none, and must stay 0.
         UDP => (L4 + 6, BPF_F_MARK_MANGLED_0),
         _ => (L4 + 2, 0),
     };
-    // Where a device is still to sum the packet, the field has the addresses alone: the kernel knows.
+    // With checksum offload, the field covers only the pseudo-header. The helper takes that into
+    // account.
     let add = |change: u32, flags: u32| {
-        // SAFETY: the context is the program's own.
+        // SAFETY: the context pointer is the one that the kernel passed to this program.
         unsafe { bpf_l4_csum_replace(skb, at as u32, 0, change.into(), flags.into()) == 0 }
     };
     let sums_addresses = IPV6 || new.protocol != u64::from(ICMP);
@@ -114,7 +120,8 @@ pub fn headers<const IPV6: bool, const L4: usize>(
         let &[before] = words(ctx, at)?;
         add(change, flags | BPF_F_PSEUDO_HDR).then_some(())?;
         let &[after] = words(ctx, at)?;
-        // It has not moved as a checksum does: the kernel would leave the ports to the device, too.
+        // If the field did not change like a complete checksum, the checksum is offloaded. The
+        // helper would then ignore the port change, so skip the call.
         if after % 0xffff != checksum::changed(before, change) % 0xffff {
             return Some(());
         }
@@ -122,7 +129,8 @@ pub fn headers<const IPV6: bool, const L4: usize>(
     add(old.tuple.port_change(new), flags).then_some(())
 }
 
-/// Writes the addresses of the IP header at `AT`, and returns what that adds to checksums.
+/// Writes the addresses of the IP header at offset `AT`. Returns the value to add to checksums that
+/// cover the addresses.
 #[inline(always)]
 fn addresses<const IPV6: bool, const AT: usize>(
     ctx: &TcContext,
@@ -170,7 +178,8 @@ extern "C" fn rewrite_error(skb: *mut __sk_buff, scratch: *mut Translation) -> S
     Status::ok_if(done.is_some())
 }
 
-/// The checksum of the quoted TCP or UDP stays as it is: nobody can verify it.
+/// Translates an ICMP error: its own IP header, and the packet that it quotes. The quoted TCP or
+/// UDP checksum is left unchanged, because no receiver can verify it.
 #[inline(always)]
 fn error<const IPV6: bool, const QUOTE: usize, const L4: usize>(
     ctx: &TcContext,
@@ -180,7 +189,8 @@ fn error<const IPV6: bool, const QUOTE: usize, const L4: usize>(
     let mut change = old.tuple.port_change(new);
     let quoted = addresses::<IPV6, QUOTE>(ctx, &old.tuple, &new.destination, &new.source)?;
     ports::<L4>(ctx, &new.reversed())?;
-    // Anybody on the way may have sent it.
+    // Any router on the path may have sent the error, so read its actual addresses from its own IP
+    // header.
     match IPV6 {
         true => old.read_ipv6(words(ctx, L3)?),
         false => old.read_ipv4(words(ctx, L3)?),

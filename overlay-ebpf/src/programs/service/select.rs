@@ -1,4 +1,5 @@
-//! Which backend has a connection: asked for its first packet, and for the first one after each change of the maps.
+//! Backend selection. It runs for the first packet of a connection, and again for the first packet
+//! after each change to the maps.
 
 use core::{
     hint::black_box,
@@ -22,7 +23,9 @@ use crate::programs::{
     words,
 };
 
-/// Returns the [`ConnectionRef`] that the packet is of, or why it has none ([`code`]). `existing` is what the table has.
+/// Returns the packet's connection, or the reason to reject the packet. `existing` is the result of
+/// the table lookup. That connection is kept if its backend is still valid, and otherwise a new one
+/// is opened.
 #[inline(always)]
 pub fn connection(scratch: &mut Translation, existing: ConnectionRef) -> ConnectionRef {
     ConnectionRef(select_connection(scratch, existing.0))
@@ -56,7 +59,8 @@ extern "C" fn select_connection(scratch: *mut Translation, existing: i32) -> i32
         return ConnectionRef::rejected(DropReason::ServiceNoConnection).0;
     }
     if !is_source_valid(scratch).is_true() {
-        // It takes no entry, and is dropped as any such frame.
+        // A packet with a spoofed source must not use up an entry. The anti-spoofing check drops it
+        // later.
         return ConnectionRef::NONE.0;
     }
     if !find_service(scratch).is_ok() {
@@ -81,7 +85,8 @@ extern "C" fn select_connection(scratch: *mut Translation, existing: i32) -> i32
     found.0
 }
 
-/// Whether a known connection goes on with [`Translation::backend`]. One that `opens` could begin anew.
+/// Whether an existing connection can keep using [`Translation::backend`]. `opens` says whether the
+/// packet could start a new connection instead.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn can_keep_backend(scratch: *mut Translation, existing: i32, opens: Bool) -> Bool {
@@ -98,8 +103,8 @@ extern "C" fn can_keep_backend(scratch: *mut Translation, existing: i32, opens: 
         if !opens.is_true() {
             return Bool::from(destination_owner(scratch) == Owner::Service);
         }
-        // A SYN that comes again without an answer tries another backend. One that had an answer may be a duplicate,
-        // or of a new connection from the same port.
+        // A SYN that is retransmitted without a reply tries another backend. A SYN after a reply is
+        // either a duplicate or a new connection from the same port.
         let [client, backend] = connection.states;
         if connection.is_closed() || backend == 0 || client == FINISHED {
             return Bool::False;
@@ -115,7 +120,7 @@ extern "C" fn can_keep_backend(scratch: *mut Translation, existing: i32, opens: 
     Bool::from(port == connection.backend_port && is_backend_listed(scratch).is_true())
 }
 
-/// Whether the packet's source is an address of its endpoint.
+/// Whether the sending endpoint owns the packet's source address.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_source_valid(scratch: *mut Translation) -> Bool {
@@ -148,7 +153,7 @@ pub enum Owner {
     Service = 2,
 }
 
-/// Whose address the packet's destination is: [`ENDPOINT`], [`SERVICE`], or 0.
+/// Looks up the owner of the packet's destination address.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn destination_owner(scratch: *mut Translation) -> Owner {
@@ -161,7 +166,7 @@ pub extern "C" fn destination_owner(scratch: *mut Translation) -> Owner {
     }
 }
 
-/// Sets [`Translation::backend_mac`]. Returns 0 if the backend is gone.
+/// Sets [`Translation::backend_mac`]. Fails if the backend's endpoint no longer exists.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn find_backend_mac(scratch: *mut Translation) -> Status {
@@ -172,7 +177,8 @@ extern "C" fn find_backend_mac(scratch: *mut Translation) -> Status {
     Status::ok_if(mac.map(|mac| scratch.backend_mac = mac).is_some())
 }
 
-/// Sets [`Translation::service`]. Returns 0 if the packet is for no port of a service.
+/// Sets [`Translation::service`]. Fails if no service has the packet's destination address and
+/// port.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn find_service(scratch: *mut Translation) -> Status {
@@ -191,8 +197,9 @@ extern "C" fn find_service(scratch: *mut Translation) -> Status {
         key.port = 0;
         entry = maps::service(&key);
     }
-    // The agent replaces entries without waiting for the programs, so the memory of one may be another's while it is
-    // read. What is read twice is right.
+    // The agent replaces entries without waiting for running programs, so an entry's memory can be
+    // reused while it is being copied. Accept the copy only if a second lookup returns the same
+    // value.
     for _ in 0..3 {
         let Some(first) = entry else {
             return Status::Failed;
@@ -206,7 +213,8 @@ extern "C" fn find_service(scratch: *mut Translation) -> Status {
     Status::Failed
 }
 
-/// Draws [`Translation::backend`]; another than it is, if there are others. Returns 0 if there is none.
+/// Sets [`Translation::backend`] to a random backend, which differs from the current value if the
+/// service has more than one. Fails if there is no backend.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn pick_random_backend(scratch: *mut Translation) -> Status {
@@ -221,7 +229,7 @@ extern "C" fn pick_random_backend(scratch: *mut Translation) -> Status {
     };
     let mut picked = maps::backend(&key);
     if count > 1 && picked.is_some_and(|picked| picked.difference(&scratch.backend) == 0) {
-        // SAFETY: as above.
+        // SAFETY: the helper has no preconditions.
         let step = 1 + connection_table::scale(count - 1, unsafe { bpf_get_prandom_u32() });
         key.position = (key.position + u64::from(step)) % u64::from(count);
         picked = maps::backend(&key);
@@ -233,8 +241,9 @@ extern "C" fn pick_random_backend(scratch: *mut Translation) -> Status {
     find_backend_mac(scratch)
 }
 
-/// Sets [`Translation::backend`] to that of the client's other connections. Returns 0 if there is none, and leaves
-/// [`Translation::wanted`] at the entry that would say so.
+/// Session affinity: sets [`Translation::backend`] to the backend of the client's other
+/// connections. Fails if there is none, and leaves the key for a new affinity entry in
+/// [`Translation::wanted`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn find_affinity_backend(scratch: *mut Translation) -> Status {
@@ -255,7 +264,8 @@ extern "C" fn find_affinity_backend(scratch: *mut Translation) -> Status {
     Status::Failed
 }
 
-/// Whether the service gives [`Translation::backend`] new connections.
+/// Whether [`Translation::backend`] is in the service's backend list, and so accepts new
+/// connections. The list is sorted, which allows a binary search.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_backend_listed(scratch: *mut Translation) -> Bool {
@@ -286,7 +296,7 @@ enum Comparison {
     Greater = 3,
 }
 
-/// Where an entry of the service's list stands to [`Translation::backend`]; 0 if there is no such entry.
+/// Compares the entry at `position` in the service's backend list with [`Translation::backend`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn compare_backend(scratch: *mut Translation, position: u32) -> Comparison {
@@ -319,7 +329,7 @@ extern "C" fn count_connection(scratch: *mut Translation) -> Status {
     let Some(count) = maps::backend_stats(&key) else {
         return Status::Failed;
     };
-    // SAFETY: a map value, aligned to eight bytes.
+    // SAFETY: `count` points to a map value, which is aligned to 8 bytes.
     unsafe { atomic_xadd::<u64, u64, { Relaxed }>(count, 1) };
     Status::Ok
 }
