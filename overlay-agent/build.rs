@@ -6,13 +6,13 @@ use std::time::SystemTime;
 use std::{env, fs};
 
 /// Kept by `cargo xtask build --keep`.
-const KEPT: &str = "bpf/overlay.o";
+const CHECKED_IN_OBJECT: &str = "bpf/overlay.o";
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed=OVERLAY_BPF_OBJECT");
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
-    let object = find(&out);
+    let object = find_object(&out);
     // A copy, so that a later `cargo xtask build` cannot change the bytes between this script and the compiler.
     let copy = out.join("overlay.o");
     fs::copy(&object, &copy)
@@ -28,37 +28,39 @@ fn main() {
 
 /// The object named by `OVERLAY_BPF_OBJECT`, else the newer one of that in the repository and that which `cargo xtask
 /// build` left in the target directory: an update of the repository brings its own.
-fn find(out: &Path) -> PathBuf {
-    if let Some(named) = env::var_os("OVERLAY_BPF_OBJECT").map(PathBuf::from) {
-        println!("cargo:rerun-if-changed={}", named.display());
+fn find_object(out: &Path) -> PathBuf {
+    if let Some(override_path) = env::var_os("OVERLAY_BPF_OBJECT").map(PathBuf::from) {
+        println!("cargo:rerun-if-changed={}", override_path.display());
         assert!(
-            named.is_file(),
+            override_path.is_file(),
             "OVERLAY_BPF_OBJECT is set to {}, which is not a file",
-            named.display()
+            override_path.display()
         );
-        return named;
+        return override_path;
     }
-    println!("cargo:rerun-if-changed={KEPT}");
+    println!("cargo:rerun-if-changed={CHECKED_IN_OBJECT}");
     let manifest = env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
-    let kept = Path::new(&manifest).join(KEPT);
-    if let Some(built) = built(out).filter(|built| modified(built) > modified(&kept)) {
+    let checked_in = Path::new(&manifest).join(CHECKED_IN_OBJECT);
+    if let Some(built) =
+        find_built_object(out).filter(|built| modified_time(built) > modified_time(&checked_in))
+    {
         return built;
     }
     assert!(
-        kept.is_file(),
+        checked_in.is_file(),
         "the BPF object {} is missing, and the agent cannot forward packets without it: restore \
-         it with `git restore overlay-agent/{KEPT}`, or build it with `cargo xtask build`",
-        kept.display()
+         it with `git restore overlay-agent/{CHECKED_IN_OBJECT}`, or build it with `cargo xtask build`",
+        checked_in.display()
     );
-    kept
+    checked_in
 }
 
 /// `None`, which is older than any time, where there is no such file.
-fn modified(file: &Path) -> Option<SystemTime> {
+fn modified_time(file: &Path) -> Option<SystemTime> {
     fs::metadata(file).and_then(|file| file.modified()).ok()
 }
 
-fn built(out: &Path) -> Option<PathBuf> {
+fn find_built_object(out: &Path) -> Option<PathBuf> {
     // Cargo tags a target directory that it has made itself; with a target triple or without, OUT_DIR lies
     // some levels below.
     let target = out.ancestors().find(|dir| {
