@@ -16,30 +16,30 @@ use std::{
 
 use serde_json::{Value, json};
 
-const RELEASE: &str = env!("CARGO_PKG_VERSION");
-const SOCKET: &str = "/run/overlay/agent.sock";
-const NEWEST: &str = "1.1.0";
-const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", NEWEST];
+const PLUGIN_VERSION: &str = env!("CARGO_PKG_VERSION");
+const DEFAULT_SOCKET: &str = "/run/overlay/agent.sock";
+const LATEST_CNI_VERSION: &str = "1.1.0";
+const SUPPORTED_CNI_VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", LATEST_CNI_VERSION];
 /// How long a container waits for an agent that is late after a boot.
-const PATIENCE: Duration = Duration::from_secs(60);
+const AGENT_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of a call.
-const MAX_INPUT: u64 = 1 << 20;
+const MAX_INPUT_BYTES: u64 = 1 << 20;
 
 /// Error codes of CNI.
 #[derive(Debug, Clone, Copy)]
-enum Code {
-    Version = 1,
-    Environment = 4,
-    Undecodable = 6,
-    Configuration = 7,
+enum CniErrorCode {
+    IncompatibleVersion = 1,
+    InvalidEnvironment = 4,
+    DecodingFailure = 6,
+    InvalidConfig = 7,
     TryAgainLater = 11,
     NotAvailable = 50,
-    Refused = 100,
+    Rejected = 100,
 }
 
-struct Failure(Code, String);
+struct PluginError(CniErrorCode, String);
 
-struct Call {
+struct Invocation {
     arguments: Vec<String>,
     environment: BTreeMap<String, String>,
     input: Value,
@@ -48,139 +48,150 @@ struct Call {
 fn main() -> ExitCode {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let variables = env::vars_os().map(|(name, value)| (text(name), text(value)));
-    let mut call = Call {
+    let mut call = Invocation {
         arguments: env::args_os().skip(1).map(text).collect(),
         environment: variables
             .filter(|(name, _)| name.starts_with("CNI_"))
             .collect(),
         input: Value::Null,
     };
-    let (verb, command) = (
+    let (subcommand, command) = (
         call.arguments.first().cloned(),
         call.environment.get("CNI_COMMAND").cloned(),
     );
-    let answer = match (verb.as_deref(), command) {
-        (Some("info"), _) => Ok(json!({"version": RELEASE, "api_version": "1.0.0"})),
-        (Some(verb @ ("create" | "setup" | "teardown")), _) => call.netavark(verb),
-        (None, Some(command)) => call.cni(&command),
-        (verb, _) => {
+    let result = match (subcommand.as_deref(), command) {
+        (Some("info"), _) => Ok(json!({"version": PLUGIN_VERSION, "api_version": "1.0.0"})),
+        (Some(subcommand @ ("create" | "setup" | "teardown")), _) => call.run_netavark(subcommand),
+        (None, Some(command)) => call.run_cni(&command),
+        (subcommand, _) => {
             eprintln!(
-                "ovl {RELEASE}: this network plugin is run by podman and containerd; install it \
+                "ovl {PLUGIN_VERSION}: this network plugin is run by podman and containerd; install it \
                  for them with `overlay cni install`"
             );
-            return ExitCode::from(if matches!(verb, None | Some("--help" | "--version")) {
-                0
-            } else {
-                2
-            });
+            return ExitCode::from(
+                if matches!(subcommand, None | Some("--help" | "--version")) {
+                    0
+                } else {
+                    2
+                },
+            );
         }
     };
-    match &answer {
+    match &result {
         Ok(Value::Null) => {}
         Ok(output) => println!("{output}"),
-        Err(Failure(_, message)) if verb.is_some() => println!("{}", json!({"error": message})),
-        Err(Failure(code, message)) => println!(
+        Err(PluginError(_, message)) if subcommand.is_some() => {
+            println!("{}", json!({"error": message}))
+        }
+        Err(PluginError(code, message)) => println!(
             "{}",
-            json!({"cniVersion": call.version(), "code": *code as u8, "msg": message})
+            json!({"cniVersion": call.cni_version(), "code": *code as u8, "msg": message})
         ),
     }
-    ExitCode::from(u8::from(answer.is_err()))
+    ExitCode::from(u8::from(result.is_err()))
 }
 
-impl Call {
-    fn read(&mut self) -> Result<(), Failure> {
-        let input = serde_json::from_reader(io::stdin().lock().take(MAX_INPUT)).map(Value::Object);
+impl Invocation {
+    fn read_input(&mut self) -> Result<(), PluginError> {
+        let input =
+            serde_json::from_reader(io::stdin().lock().take(MAX_INPUT_BYTES)).map(Value::Object);
         self.input = input.map_err(|error| {
-            Failure(
-                Code::Undecodable,
+            PluginError(
+                CniErrorCode::DecodingFailure,
                 format!(
-                    "the input is not a valid JSON object of at most {MAX_INPUT} bytes: {error}"
+                    "the input is not a valid JSON object of at most {MAX_INPUT_BYTES} bytes: {error}"
                 ),
             )
         })?;
         Ok(())
     }
 
-    fn version(&self) -> &str {
-        self.input["cniVersion"].as_str().unwrap_or(NEWEST)
+    fn cni_version(&self) -> &str {
+        self.input["cniVersion"]
+            .as_str()
+            .unwrap_or(LATEST_CNI_VERSION)
     }
 
-    fn cni(&mut self, command: &str) -> Result<Value, Failure> {
-        let read = self.read();
-        let needed: &[&str] = match command {
+    fn run_cni(&mut self, command: &str) -> Result<Value, PluginError> {
+        let read = self.read_input();
+        let required: &[&str] = match command {
             "VERSION" => {
-                return Ok(json!({"cniVersion": self.version(), "supportedVersions": VERSIONS}));
+                return Ok(
+                    json!({"cniVersion": self.cni_version(), "supportedVersions": SUPPORTED_CNI_VERSIONS}),
+                );
             }
             "ADD" | "CHECK" => &["CNI_CONTAINERID", "CNI_IFNAME", "CNI_NETNS"],
             "DEL" => &["CNI_CONTAINERID", "CNI_IFNAME"],
             "GC" | "STATUS" => &[],
             _ => {
-                return Err(Failure(
-                    Code::Environment,
+                return Err(PluginError(
+                    CniErrorCode::InvalidEnvironment,
                     format!("unknown CNI_COMMAND {command:?}"),
                 ));
             }
         };
         read?;
-        if let Some(name) = needed
+        if let Some(name) = required
             .iter()
             .find(|name| self.environment.get(**name).is_none_or(String::is_empty))
         {
-            return Err(Failure(
-                Code::Environment,
+            return Err(PluginError(
+                CniErrorCode::InvalidEnvironment,
                 format!("the environment variable {name} is missing"),
             ));
         }
-        if !VERSIONS.contains(&self.version()) {
-            return Err(Failure(
-                Code::Version,
+        if !SUPPORTED_CNI_VERSIONS.contains(&self.cni_version()) {
+            return Err(PluginError(
+                CniErrorCode::IncompatibleVersion,
                 format!(
                     "cniVersion {:?} is not supported; the supported versions are {}",
-                    self.version(),
-                    VERSIONS.join(", ")
+                    self.cni_version(),
+                    SUPPORTED_CNI_VERSIONS.join(", ")
                 ),
             ));
         }
-        let socket = socket(&self.input);
+        let socket = socket_path(&self.input);
         match command {
-            "ADD" => agent::ask(socket, &self.body(), PATIENCE),
+            "ADD" => agent::send_with_retry(socket, &self.request_body(), AGENT_STARTUP_TIMEOUT),
             "DEL" => Ok(self.detach(socket)),
-            "STATUS" => agent::ask(socket, &self.body(), Duration::ZERO)
-                .map_err(|Failure(_, why)| Failure(Code::NotAvailable, why)),
-            _ => agent::ask(socket, &self.body(), Duration::ZERO),
+            "STATUS" => agent::send_with_retry(socket, &self.request_body(), Duration::ZERO)
+                .map_err(|PluginError(_, message)| {
+                    PluginError(CniErrorCode::NotAvailable, message)
+                }),
+            _ => agent::send_with_retry(socket, &self.request_body(), Duration::ZERO),
         }
     }
 
-    fn netavark(&mut self, verb: &str) -> Result<Value, Failure> {
-        self.read()?;
-        let socket = socket(&self.input["network"]["options"]);
-        match verb {
-            "setup" => agent::ask(socket, &self.body(), PATIENCE),
+    fn run_netavark(&mut self, subcommand: &str) -> Result<Value, PluginError> {
+        self.read_input()?;
+        let socket = socket_path(&self.input["network"]["options"]);
+        match subcommand {
+            "setup" => agent::send_with_retry(socket, &self.request_body(), AGENT_STARTUP_TIMEOUT),
             "teardown" => Ok(self.detach(socket)),
-            _ => create(self.input.take()),
+            _ => create_network(self.input.take()),
         }
     }
 
     /// Always succeeds, or the container could not be removed.
     fn detach(&self, socket: &Path) -> Value {
-        if agent::ask(socket, &self.body(), Duration::ZERO).is_err() {
+        if agent::send_with_retry(socket, &self.request_body(), Duration::ZERO).is_err() {
             // At the latest the endpoint ends with its network namespace.
-            let _left = agent::leave(socket, &self.body());
+            let _ignored = agent::spool(socket, &self.request_body());
         }
         Value::Null
     }
 
-    fn body(&self) -> Value {
+    fn request_body(&self) -> Value {
         json!({"arguments": self.arguments, "environment": self.environment, "input": self.input.to_string()})
     }
 }
 
-fn socket(options: &Value) -> &Path {
-    Path::new(options["socket"].as_str().unwrap_or(SOCKET))
+fn socket_path(options: &Value) -> &Path {
+    Path::new(options["socket"].as_str().unwrap_or(DEFAULT_SOCKET))
 }
 
 /// `podman network create`: addresses and names are the cluster's.
-fn create(mut network: Value) -> Result<Value, Failure> {
+fn create_network(mut network: Value) -> Result<Value, PluginError> {
     let mut options = network["options"]
         .as_object()
         .into_iter()
@@ -189,9 +200,9 @@ fn create(mut network: Value) -> Result<Value, Failure> {
         || network["subnets"].get(0).is_some()
         || network["internal"] == true
     {
-        let why = "a podman network can only refer to an existing overlay network (`--opt \
+        let message = "a podman network can only refer to an existing overlay network (`--opt \
              network=NAME`): set subnets and other options with `overlay network create`";
-        return Err(Failure(Code::Configuration, why.into()));
+        return Err(PluginError(CniErrorCode::InvalidConfig, message.into()));
     }
     network["ipam_options"] = json!({"driver": "none"});
     network["dns_enabled"] = json!(false);
