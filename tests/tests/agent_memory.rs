@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use ipnet::IpNet;
-use overlay_agent::daemon::dns::names::Names;
+use overlay_agent::daemon::dns::names::DnsNames;
 use overlay_core::{
     address::{family::Family, subnet::SubnetRequest},
     cluster::{
@@ -153,7 +153,7 @@ struct Held {
     desired: Box<DataPlane>,
     objects: Objects,
     #[expect(dead_code, reason = "an agent holds it")]
-    names: Names,
+    names: DnsNames,
 }
 
 /// Takes the records in, plans with them, and keeps what the kernel would have then.
@@ -189,7 +189,7 @@ fn learn(member: &mut Member, records: &[Vec<u8>]) -> Result<Held> {
         });
     let desired = plans.next_back().context("a plan")?;
     let objects = objects(&desired)?;
-    let names = Names::of(
+    let names = DnsNames::build(
         member.view(),
         member.endpoints().iter(),
         member.accepted_endpoints(),

@@ -23,94 +23,102 @@ use crate::{
 };
 
 /// Bytes of a DNS label (RFC 1035 section 2.3.4).
-const MAX_LABEL: usize = 63;
+const MAX_LABEL_LEN: usize = 63;
 
 /// The names of all networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Names {
-    networks: BTreeMap<Vni, Network>,
+pub struct DnsNames {
+    networks: BTreeMap<Vni, NetworkZone>,
     /// Whether other nodes may have names that they have not told yet. Then nobody hears that there is no such name.
-    pub partial: bool,
+    pub incomplete: bool,
 }
 
 /// The names of one network, in lower case. There are tens of thousands: they stand in three
 /// allocations.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Network {
+struct NetworkZone {
     name: String,
     subnets: Vec<IpNet>,
     /// All labels, one after the other.
     text: String,
     /// Ascending by label and address, each once.
-    labels: Vec<Named>,
+    by_label: Vec<NameEntry>,
     /// Ascending by address, each once.
-    pointers: Vec<Named>,
+    by_address: Vec<NameEntry>,
 }
 
 /// An address and its label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Named {
+struct NameEntry {
     /// Where the label begins in the text, and its length.
     start: u32,
     length: u8,
     /// Whether its node is not heard.
-    away: bool,
+    unreachable: bool,
     /// Whether it is the address of a service.
-    hides: bool,
+    is_service: bool,
     address: IpAddr,
 }
 
-impl Named {
+impl NameEntry {
     fn label<'a>(&self, text: &'a str) -> &'a str {
         let start = self.start as usize;
         &text[start..start + usize::from(self.length)]
     }
 }
 
-impl Network {
+impl NetworkZone {
     fn sort(&mut self) {
         let text = &self.text;
-        self.pointers.clone_from(&self.labels);
+        self.by_address.clone_from(&self.by_label);
         // The label that was given last counts.
-        self.pointers.reverse();
-        self.pointers.sort_by_key(|named| named.address);
-        self.pointers.dedup_by_key(|named| named.address);
-        let key = |named: &Named| (named.label(text), !named.hides, named.away, named.address);
-        self.labels.sort_by(|one, other| key(one).cmp(&key(other)));
-        self.labels.dedup_by(|one, other| key(one) == key(other));
+        self.by_address.reverse();
+        self.by_address.sort_by_key(|named| named.address);
+        self.by_address.dedup_by_key(|named| named.address);
+        let key = |named: &NameEntry| {
+            (
+                named.label(text),
+                !named.is_service,
+                named.unreachable,
+                named.address,
+            )
+        };
+        self.by_label
+            .sort_by(|one, other| key(one).cmp(&key(other)));
+        self.by_label.dedup_by(|one, other| key(one) == key(other));
         self.text.shrink_to_fit();
-        self.labels.shrink_to_fit();
-        self.pointers.shrink_to_fit();
+        self.by_label.shrink_to_fit();
+        self.by_address.shrink_to_fit();
     }
 
-    fn addresses(&self, label: &str) -> &[Named] {
+    fn lookup(&self, label: &str) -> &[NameEntry] {
         let first = self
-            .labels
+            .by_label
             .partition_point(|named| named.label(&self.text) < label);
-        let rest = &self.labels[first..];
+        let rest = &self.by_label[first..];
         let count = rest.partition_point(|named| named.label(&self.text) == label);
         let all = &rest[..count];
-        match all.partition_point(|named| named.hides) {
+        match all.partition_point(|named| named.is_service) {
             0 => all,
-            of_service => &all[..of_service],
+            service_count => &all[..service_count],
         }
     }
 
-    fn pointer(&self, address: IpAddr) -> Option<&str> {
+    fn reverse_lookup(&self, address: IpAddr) -> Option<&str> {
         let at = self
-            .pointers
+            .by_address
             .binary_search_by_key(&address, |named| named.address);
-        Some(self.pointers[at.ok()?].label(&self.text))
+        Some(self.by_address[at.ok()?].label(&self.text))
     }
 }
 
 /// Names as they are gathered.
 #[derive(Debug, Default)]
-pub struct Gathered(Names);
+pub struct DnsNamesBuilder(DnsNames);
 
-impl Gathered {
+impl DnsNamesBuilder {
     /// Adds a network. Addresses of its subnets are asked of nobody else.
-    pub fn network(&mut self, vni: Vni, name: &str, subnets: impl IntoIterator<Item = IpNet>) {
+    pub fn add_network(&mut self, vni: Vni, name: &str, subnets: impl IntoIterator<Item = IpNet>) {
         let network = self.0.networks.entry(vni).or_default();
         network.name = name.to_ascii_lowercase();
         network.subnets = subnets.into_iter().collect();
@@ -118,14 +126,14 @@ impl Gathered {
 
     /// Adds addresses of a node that is heard or `away` to a name of a network. What is no label, and a network that was
     /// not added, is passed over.
-    pub fn add(
+    pub fn add_addresses(
         &mut self,
         vni: Vni,
         label: &str,
-        away: bool,
+        unreachable: bool,
         addresses: impl IntoIterator<Item = IpAddr>,
     ) {
-        self.insert(vni, label, away, false, addresses);
+        self.insert(vni, label, unreachable, false, addresses);
     }
 
     /// Gives a name these addresses, whichever endpoints have it.
@@ -137,14 +145,14 @@ impl Gathered {
         &mut self,
         vni: Vni,
         label: &str,
-        away: bool,
-        hides: bool,
+        unreachable: bool,
+        is_service: bool,
         addresses: impl IntoIterator<Item = IpAddr>,
     ) {
         let Some(network) = self.0.networks.get_mut(&vni) else {
             return;
         };
-        let Some(length) = length_of(label) else {
+        let Some(length) = valid_name_len(label) else {
             return;
         };
         let Ok(start) = u32::try_from(network.text.len()) else {
@@ -153,17 +161,17 @@ impl Gathered {
         network
             .text
             .extend(label.chars().map(|c| c.to_ascii_lowercase()));
-        let named = |address| Named {
+        let named = |address| NameEntry {
             start,
             length,
-            away,
-            hides,
+            unreachable,
+            is_service,
             address,
         };
-        network.labels.extend(addresses.into_iter().map(named));
+        network.by_label.extend(addresses.into_iter().map(named));
     }
 
-    pub fn done(mut self) -> Names {
+    pub fn build(mut self) -> DnsNames {
         for network in self.0.networks.values_mut() {
             network.sort();
         }
@@ -173,34 +181,34 @@ impl Gathered {
 
 /// The addresses of a name, each once.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Service {
-    pub heard: Vec<IpAddr>,
+pub struct NameAddresses {
+    pub reachable: Vec<IpAddr>,
     /// Those on nodes that are not heard.
-    pub away: Vec<IpAddr>,
+    pub unreachable: Vec<IpAddr>,
 }
 
 /// What there is to a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found<T> {
-    Ours(T),
+pub enum NameLookup<T> {
+    Found(T),
     /// It would be ours, and does not exist.
-    Nothing,
+    NotFound,
     /// Others may know it.
-    NotOurs,
+    NotAuthoritative,
 }
 
-impl Names {
+impl DnsNames {
     /// Names in those networks of the view that have local endpoints. `reaches` says whether another node is heard, and
     /// answers over the data path of a network.
-    pub fn of<'a>(
+    pub fn build<'a>(
         view: &ClusterView,
         local: impl IntoIterator<Item = &'a LocalEndpoint>,
         remote: &AcceptedEndpoints,
         aliases: impl IntoIterator<Item = (NodeId, &'a Alias)>,
         services: &Services,
-        reaches: impl Fn(&NodeId, PathKind) -> bool,
+        is_reachable: impl Fn(&NodeId, PathKind) -> bool,
     ) -> Self {
-        let mut names = Gathered::default();
+        let mut names = DnsNamesBuilder::default();
         let local: Vec<_> = local.into_iter().collect();
         for endpoint in &local {
             let Some(network) = view.networks.get(&endpoint.vni) else {
@@ -208,7 +216,7 @@ impl Names {
             };
             if !names.0.networks.contains_key(&endpoint.vni) {
                 let subnets = network.subnets.values().map(|subnet| subnet.net());
-                names.network(endpoint.vni, network.name.as_str(), subnets);
+                names.add_network(endpoint.vni, network.name.as_str(), subnets);
             }
         }
         // Before the endpoints: an address has the name of its endpoint.
@@ -222,90 +230,98 @@ impl Names {
                 PathKind::of(network.encrypted),
             );
             for backend in backends {
-                let away = backend.node != view.node && !reaches(&backend.node, kind);
-                names.add(network.vni, &tasks, away, backend.addresses.iter().copied());
+                let unreachable = backend.node != view.node && !is_reachable(&backend.node, kind);
+                names.add_addresses(
+                    network.vni,
+                    &tasks,
+                    unreachable,
+                    backend.addresses.iter().copied(),
+                );
             }
         }
         for (node, alias) in aliases {
             let Some(network) = view.networks.get(&alias.vni) else {
                 continue;
             };
-            let away = node != view.node && !reaches(&node, PathKind::of(network.encrypted));
+            let unreachable =
+                node != view.node && !is_reachable(&node, PathKind::of(network.encrypted));
             let addresses = alias.addresses.iter().copied();
-            names.add(alias.vni, &alias.name, away, addresses);
+            names.add_addresses(alias.vni, &alias.name, unreachable, addresses);
         }
         for endpoint in local {
             let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
-            names.add(endpoint.vni, &endpoint.name, false, addresses);
+            names.add_addresses(endpoint.vni, &endpoint.name, false, addresses);
         }
         // The endpoints of an owner follow each other.
-        let mut known = None;
+        let mut cached = None;
         for (node, endpoint) in remote.endpoints() {
             let Some(network) = view.networks.get(&endpoint.vni) else {
                 continue;
             };
             let path = (node, PathKind::of(network.encrypted));
-            let away = match known {
-                Some((asked, away)) if asked == path => away,
-                _ => !reaches(path.0, path.1),
+            let unreachable = match cached {
+                Some((cached_path, unreachable)) if cached_path == path => unreachable,
+                _ => !is_reachable(path.0, path.1),
             };
-            known = Some((path, away));
+            cached = Some((path, unreachable));
             let addresses = endpoint.ips.iter().copied();
-            names.add(endpoint.vni, &endpoint.name, away, addresses);
+            names.add_addresses(endpoint.vni, &endpoint.name, unreachable, addresses);
         }
-        names.done()
+        names.build()
     }
 
     /// Addresses of a name, given as its labels, for who is in the networks `scope`.
-    pub fn addresses<'a>(
+    pub fn lookup<'a>(
         &self,
         scope: &[Vni],
         labels: impl IntoIterator<Item = &'a [u8]>,
-    ) -> Found<Service> {
+    ) -> NameLookup<NameAddresses> {
         let mut labels = labels.into_iter();
         let Some(first) = labels.next() else {
-            return Found::NotOurs;
+            return NameLookup::NotAuthoritative;
         };
         let rest: Vec<_> = labels.collect();
-        let label = joined(&[first]);
+        let label = join_labels(&[first]);
         // A further name may have dots itself.
-        let whole = joined(&[&[first], rest.as_slice()].concat());
+        let full_name = join_labels(&[&[first], rest.as_slice()].concat());
         let networks = scope.iter().filter_map(|vni| self.networks.get(vni));
         let found = networks.clone().find_map(|network| {
-            let addresses = network.addresses(whole.as_deref()?);
+            let addresses = network.lookup(full_name.as_deref()?);
             (!addresses.is_empty()).then_some(addresses)
         });
-        let of_network = || {
-            let mut named = networks.filter(|network| is_name(&network.name, &rest));
+        let qualified_lookup = || {
+            let mut named = networks.filter(|network| name_equals_labels(&network.name, &rest));
             named.find_map(|network| {
-                let addresses = network.addresses(label.as_deref()?);
+                let addresses = network.lookup(label.as_deref()?);
                 (!addresses.is_empty()).then_some(addresses)
             })
         };
-        let found = found.or_else(of_network);
+        let found = found.or_else(qualified_lookup);
         match found {
             Some(named) => {
-                let (away, heard): (Vec<&Named>, _) = named.iter().partition(|named| named.away);
-                let addresses = |named: Vec<&Named>| named.iter().map(|it| it.address).collect();
-                Found::Ours(Service {
-                    heard: addresses(heard),
-                    away: addresses(away),
+                let (unreachable, reachable): (Vec<&NameEntry>, _) =
+                    named.iter().partition(|named| named.unreachable);
+                let addresses =
+                    |named: Vec<&NameEntry>| named.iter().map(|it| it.address).collect();
+                NameLookup::Found(NameAddresses {
+                    reachable: addresses(reachable),
+                    unreachable: addresses(unreachable),
                 })
             }
             // Names without a dot are of nobody but the networks: no answer from elsewhere may send
             // what is for an endpoint out of the network while the endpoint is away.
-            None if rest.is_empty() => Found::Nothing,
-            None => Found::NotOurs,
+            None if rest.is_empty() => NameLookup::NotFound,
+            None => NameLookup::NotAuthoritative,
         }
     }
 
     /// Label and network of an address, for who is in the networks `scope`.
-    pub fn name(&self, scope: &[Vni], address: IpAddr) -> Found<(&str, &str)> {
+    pub fn reverse_lookup(&self, scope: &[Vni], address: IpAddr) -> NameLookup<(&str, &str)> {
         let networks = scope.iter().filter_map(|vni| self.networks.get(vni));
         let mut within = false;
         for network in networks {
-            if let Some(label) = network.pointer(address) {
-                return Found::Ours((label, &network.name));
+            if let Some(label) = network.reverse_lookup(address) {
+                return NameLookup::Found((label, &network.name));
             }
             within |= network
                 .subnets
@@ -313,8 +329,8 @@ impl Names {
                 .any(|subnet| subnet.contains(&address));
         }
         match within {
-            true => Found::Nothing,
-            false => Found::NotOurs,
+            true => NameLookup::NotFound,
+            false => NameLookup::NotAuthoritative,
         }
     }
 }
@@ -322,11 +338,11 @@ impl Names {
 /// Whether these are letters, digits, hyphens and underscores, what endpoints are named with.
 fn is_label(label: &[u8]) -> bool {
     let inner = |b: &u8| b.is_ascii_alphanumeric() || b"-_".contains(b);
-    (1..=MAX_LABEL).contains(&label.len()) && label.iter().all(inner)
+    (1..=MAX_LABEL_LEN).contains(&label.len()) && label.iter().all(inner)
 }
 
 /// The length of a name, of one label or several.
-fn length_of(name: &str) -> Option<u8> {
+fn valid_name_len(name: &str) -> Option<u8> {
     let mut labels = name.split('.');
     let length = u8::try_from(name.len()).ok()?;
     labels
@@ -335,7 +351,7 @@ fn length_of(name: &str) -> Option<u8> {
 }
 
 /// The name of these labels in lower case, if endpoints can have it.
-fn joined(labels: &[&[u8]]) -> Option<String> {
+fn join_labels(labels: &[&[u8]]) -> Option<String> {
     let mut name = String::new();
     for label in labels {
         if !name.is_empty() {
@@ -350,7 +366,7 @@ fn joined(labels: &[&[u8]]) -> Option<String> {
 }
 
 /// Whether a network's name, which may have dots, is these labels.
-fn is_name(name: &str, labels: &[&[u8]]) -> bool {
+fn name_equals_labels(name: &str, labels: &[&[u8]]) -> bool {
     let mut parts = name.split('.').map(str::as_bytes);
     let mut labels = labels.iter();
     loop {
@@ -399,44 +415,52 @@ mod tests {
         }
     }
 
-    fn names(local: &[LocalEndpoint], told: &[(u8, EndpointRecord)]) -> Names {
+    fn names(local: &[LocalEndpoint], announced: &[(u8, EndpointRecord)]) -> DnsNames {
         let view = view();
-        let told = told.iter().map(|(n, endpoint)| (id(*n), endpoint.clone()));
-        let (accepted, rejected) =
-            claims::judge(&view, &AcceptedEndpoints::default(), &BTreeSet::new(), told);
+        let announced = announced
+            .iter()
+            .map(|(n, endpoint)| (id(*n), endpoint.clone()));
+        let (accepted, rejected) = claims::judge(
+            &view,
+            &AcceptedEndpoints::default(),
+            &BTreeSet::new(),
+            announced,
+        );
         assert_eq!(rejected, []);
-        Names::of(&view, local, &accepted, [], &Services::default(), |_, _| {
+        DnsNames::build(&view, local, &accepted, [], &Services::default(), |_, _| {
             true
         })
     }
 
-    fn find(names: &Names, scope: &[u32], name: &str) -> Found<Vec<IpAddr>> {
+    fn find(names: &DnsNames, scope: &[u32], name: &str) -> NameLookup<Vec<IpAddr>> {
         let scope: Vec<_> = scope.iter().copied().map(vni).collect();
         let labels = name.split('.').map(str::as_bytes);
-        match names.addresses(&scope, labels) {
-            Found::Ours(found) => Found::Ours([found.heard, found.away].concat()),
-            Found::Nothing => Found::Nothing,
-            Found::NotOurs => Found::NotOurs,
+        match names.lookup(&scope, labels) {
+            NameLookup::Found(found) => {
+                NameLookup::Found([found.reachable, found.unreachable].concat())
+            }
+            NameLookup::NotFound => NameLookup::NotFound,
+            NameLookup::NotAuthoritative => NameLookup::NotAuthoritative,
         }
     }
 
     #[test]
-    fn endpoints_of_this_node_and_of_others_are_found_whatever_the_case() {
+    fn local_and_remote_endpoints_resolve_case_insensitively() {
         let names = names(
             &[local(BLUE, "Web-1", 1)],
             &[(2, remote(BLUE, "db_1", 2, 1))],
         );
-        let web = Found::Ours(vec![ip(BLUE, 1, 1)]);
+        let web = NameLookup::Found(vec![ip(BLUE, 1, 1)]);
         assert_eq!(find(&names, &[BLUE], "web-1"), web);
         assert_eq!(find(&names, &[BLUE], "WEB-1"), web);
         assert_eq!(
             find(&names, &[BLUE], "DB_1"),
-            Found::Ours(vec![ip(BLUE, 2, 1)])
+            NameLookup::Found(vec![ip(BLUE, 2, 1)])
         );
     }
 
     #[test]
-    fn endpoints_with_one_name_are_one_service() {
+    fn shared_name_resolves_to_all_its_endpoints() {
         let names = names(
             &[local(BLUE, "web", 1)],
             &[
@@ -445,12 +469,12 @@ mod tests {
             ],
         );
         let all = vec![ip(BLUE, 1, 1), ip(BLUE, 2, 1), ip(BLUE, 3, 1)];
-        assert_eq!(find(&names, &[BLUE], "web"), Found::Ours(all));
+        assert_eq!(find(&names, &[BLUE], "web"), NameLookup::Found(all));
     }
 
     #[test]
-    fn what_is_on_a_node_that_is_not_reached_comes_last() {
-        let told = [
+    fn addresses_are_split_by_node_reachability() {
+        let announced = [
             (2, remote(BLUE, "web", 2, 1)),
             (3, remote(BLUE, "web", 3, 1)),
         ];
@@ -459,23 +483,25 @@ mod tests {
             &view,
             &AcceptedEndpoints::default(),
             &BTreeSet::new(),
-            told.iter().map(|(n, endpoint)| (id(*n), endpoint.clone())),
+            announced
+                .iter()
+                .map(|(n, endpoint)| (id(*n), endpoint.clone())),
         );
         let found = |up: &[u8]| {
-            let reaches = |node: &NodeId, kind| {
+            let is_reachable = |node: &NodeId, kind| {
                 assert_eq!(kind, PathKind::Encrypted);
                 up.iter().any(|n| id(*n) == *node)
             };
-            let names = Names::of(
+            let names = DnsNames::build(
                 &view,
                 &[local(BLUE, "db", 1)],
                 &accepted,
                 [],
                 &Services::default(),
-                reaches,
+                is_reachable,
             );
-            match names.addresses(&[vni(BLUE)], [b"web".as_slice()]) {
-                Found::Ours(service) => (service.heard, service.away),
+            match names.lookup(&[vni(BLUE)], [b"web".as_slice()]) {
+                NameLookup::Found(service) => (service.reachable, service.unreachable),
                 other => panic!("{other:?}"),
             }
         };
@@ -486,128 +512,168 @@ mod tests {
     }
 
     #[test]
-    fn same_name_in_two_networks_is_two_services() {
+    fn names_are_scoped_per_network() {
         let names = names(
             &[local(BLUE, "web", 1), local(GREEN, "web", 1)],
             &[(2, remote(GREEN, "db", 2, 1))],
         );
         let (blue, green) = (vec![ip(BLUE, 1, 1)], vec![ip(GREEN, 1, 1)]);
-        assert_eq!(find(&names, &[BLUE], "web"), Found::Ours(blue.clone()));
-        assert_eq!(find(&names, &[GREEN], "web"), Found::Ours(green.clone()));
+        assert_eq!(
+            find(&names, &[BLUE], "web"),
+            NameLookup::Found(blue.clone())
+        );
+        assert_eq!(
+            find(&names, &[GREEN], "web"),
+            NameLookup::Found(green.clone())
+        );
         // The network attached first.
         assert_eq!(
             find(&names, &[GREEN, BLUE], "web"),
-            Found::Ours(green.clone())
+            NameLookup::Found(green.clone())
         );
         let view = view();
         let name = |number| view.networks[&vni(number)].name.to_string();
         let qualified = |number| format!("web.{}", name(number).to_uppercase());
         let both = [GREEN, BLUE];
-        assert_eq!(find(&names, &both, &qualified(BLUE)), Found::Ours(blue));
-        assert_eq!(find(&names, &both, &qualified(GREEN)), Found::Ours(green));
+        assert_eq!(
+            find(&names, &both, &qualified(BLUE)),
+            NameLookup::Found(blue)
+        );
+        assert_eq!(
+            find(&names, &both, &qualified(GREEN)),
+            NameLookup::Found(green)
+        );
         // Not of a network that the asker is not in.
-        assert_eq!(find(&names, &[BLUE], "db"), Found::Nothing);
-        assert_eq!(find(&names, &[BLUE], &qualified(GREEN)), Found::NotOurs);
-        assert_eq!(find(&names, &[], "web"), Found::Nothing);
+        assert_eq!(find(&names, &[BLUE], "db"), NameLookup::NotFound);
+        assert_eq!(
+            find(&names, &[BLUE], &qualified(GREEN)),
+            NameLookup::NotAuthoritative
+        );
+        assert_eq!(find(&names, &[], "web"), NameLookup::NotFound);
     }
 
     #[test]
     fn networks_without_local_endpoints_have_no_names() {
         let names = names(&[local(BLUE, "web", 1)], &[(2, remote(GREEN, "db", 2, 1))]);
-        assert_eq!(find(&names, &[GREEN], "db"), Found::Nothing);
+        assert_eq!(find(&names, &[GREEN], "db"), NameLookup::NotFound);
         assert_eq!(names.networks.len(), 1);
     }
 
     #[test]
-    fn unknown_name_is_asked_of_others_only_if_it_has_a_dot() {
+    fn unknown_name_is_forwarded_only_if_it_has_a_dot() {
         let names = names(&[local(BLUE, "web", 1)], &[]);
-        assert_eq!(find(&names, &[BLUE], "wbe"), Found::Nothing);
-        assert_eq!(find(&names, &[BLUE], "example.com"), Found::NotOurs);
-        assert_eq!(find(&names, &[BLUE], "web.com"), Found::NotOurs);
+        assert_eq!(find(&names, &[BLUE], "wbe"), NameLookup::NotFound);
+        assert_eq!(
+            find(&names, &[BLUE], "example.com"),
+            NameLookup::NotAuthoritative
+        );
+        assert_eq!(
+            find(&names, &[BLUE], "web.com"),
+            NameLookup::NotAuthoritative
+        );
         // A dot within a label is no dot between labels.
         let scope = [vni(BLUE)];
         let odd: [&[u8]; 1] = [b"web.blue"];
-        assert_eq!(names.addresses(&scope, odd), Found::Nothing);
+        assert_eq!(names.lookup(&scope, odd), NameLookup::NotFound);
         let none: [&[u8]; 0] = [];
-        assert_eq!(names.addresses(&scope, none), Found::NotOurs);
+        assert_eq!(names.lookup(&scope, none), NameLookup::NotAuthoritative);
     }
 
     #[test]
     fn network_name_with_dots_is_compared_label_by_label() {
-        let mut names = Gathered::default();
-        names.network(vni(BLUE), "My.Net", []);
-        names.add(vni(BLUE), "web", false, [ip(BLUE, 1, 1)]);
-        let names = names.done();
-        let found = Found::Ours(vec![ip(BLUE, 1, 1)]);
+        let mut names = DnsNamesBuilder::default();
+        names.add_network(vni(BLUE), "My.Net", []);
+        names.add_addresses(vni(BLUE), "web", false, [ip(BLUE, 1, 1)]);
+        let names = names.build();
+        let found = NameLookup::Found(vec![ip(BLUE, 1, 1)]);
         assert_eq!(find(&names, &[BLUE], "web.my.net"), found);
         for other in ["web.my", "web.my.net.org", "web.net", "my.net"] {
-            assert_eq!(find(&names, &[BLUE], other), Found::NotOurs, "{other}");
+            assert_eq!(
+                find(&names, &[BLUE], other),
+                NameLookup::NotAuthoritative,
+                "{other}"
+            );
         }
     }
 
     #[test]
-    fn a_further_name_with_dots_is_found_as_it_is() {
-        let mut names = Gathered::default();
-        names.network(vni(BLUE), "blue", []);
-        names.add(vni(BLUE), "Api.Example.com", false, [ip(BLUE, 1, 1)]);
-        let names = names.done();
-        let found = Found::Ours(vec![ip(BLUE, 1, 1)]);
+    fn dotted_alias_matches_only_exactly() {
+        let mut names = DnsNamesBuilder::default();
+        names.add_network(vni(BLUE), "blue", []);
+        names.add_addresses(vni(BLUE), "Api.Example.com", false, [ip(BLUE, 1, 1)]);
+        let names = names.build();
+        let found = NameLookup::Found(vec![ip(BLUE, 1, 1)]);
         assert_eq!(find(&names, &[BLUE], "api.example.COM"), found);
         assert_eq!(
             find(&names, &[BLUE], "api.example.com.blue"),
-            Found::NotOurs
+            NameLookup::NotAuthoritative
         );
-        assert_eq!(find(&names, &[BLUE], "example.com"), Found::NotOurs);
-        assert_eq!(find(&names, &[GREEN], "api.example.com"), Found::NotOurs);
+        assert_eq!(
+            find(&names, &[BLUE], "example.com"),
+            NameLookup::NotAuthoritative
+        );
+        assert_eq!(
+            find(&names, &[GREEN], "api.example.com"),
+            NameLookup::NotAuthoritative
+        );
     }
 
     #[test]
-    fn address_has_the_name_of_its_endpoint_and_network() {
+    fn reverse_lookup_returns_endpoint_and_network() {
         let names = names(&[local(BLUE, "web", 1)], &[(2, remote(BLUE, "db", 2, 1))]);
         let scope = [vni(BLUE)];
         let view = view();
         let network = view.networks[&vni(BLUE)].name.as_str();
         assert_eq!(
-            names.name(&scope, ip(BLUE, 2, 1)),
-            Found::Ours(("db", network))
+            names.reverse_lookup(&scope, ip(BLUE, 2, 1)),
+            NameLookup::Found(("db", network))
         );
-        assert_eq!(names.name(&scope, ip(BLUE, 2, 9)), Found::Nothing);
+        assert_eq!(
+            names.reverse_lookup(&scope, ip(BLUE, 2, 9)),
+            NameLookup::NotFound
+        );
         let elsewhere: IpAddr = [203, 0, 113, 1].into();
-        assert_eq!(names.name(&scope, elsewhere), Found::NotOurs);
-        assert_eq!(names.name(&[vni(GREEN)], ip(BLUE, 2, 1)), Found::NotOurs);
+        assert_eq!(
+            names.reverse_lookup(&scope, elsewhere),
+            NameLookup::NotAuthoritative
+        );
+        assert_eq!(
+            names.reverse_lookup(&[vni(GREEN)], ip(BLUE, 2, 1)),
+            NameLookup::NotAuthoritative
+        );
     }
 
     #[test]
-    fn what_is_no_label_is_no_name() {
-        let mut names = Gathered::default();
-        names.network(vni(BLUE), "blue", []);
+    fn invalid_labels_are_skipped() {
+        let mut names = DnsNamesBuilder::default();
+        names.add_network(vni(BLUE), "blue", []);
         for label in ["", "a..b", ".a", "a b", "ä", &"a".repeat(64)] {
-            names.add(vni(BLUE), label, false, [ip(BLUE, 1, 1)]);
+            names.add_addresses(vni(BLUE), label, false, [ip(BLUE, 1, 1)]);
         }
-        let network = &names.done().networks[&vni(BLUE)];
-        assert!(network.labels.is_empty() && network.text.is_empty());
+        let network = &names.build().networks[&vni(BLUE)];
+        assert!(network.by_label.is_empty() && network.text.is_empty());
     }
 
     #[test]
-    fn an_address_given_twice_is_there_once_and_has_the_label_given_last() {
-        let mut names = Gathered::default();
-        names.network(vni(BLUE), "blue", []);
+    fn duplicate_address_is_deduplicated_and_last_label_wins() {
+        let mut names = DnsNamesBuilder::default();
+        names.add_network(vni(BLUE), "blue", []);
         for label in ["web", "db", "web", "db"] {
-            names.add(vni(BLUE), label, false, [ip(BLUE, 1, 1), ip(BLUE, 1, 2)]);
+            names.add_addresses(vni(BLUE), label, false, [ip(BLUE, 1, 1), ip(BLUE, 1, 2)]);
         }
-        names.add(vni(BLUE), "web", false, [ip(BLUE, 1, 2)]);
-        let names = names.done();
-        let both = Found::Ours(vec![ip(BLUE, 1, 1), ip(BLUE, 1, 2)]);
+        names.add_addresses(vni(BLUE), "web", false, [ip(BLUE, 1, 2)]);
+        let names = names.build();
+        let both = NameLookup::Found(vec![ip(BLUE, 1, 1), ip(BLUE, 1, 2)]);
         assert_eq!(find(&names, &[BLUE], "web"), both);
         assert_eq!(find(&names, &[BLUE], "db"), both);
         let scope = [vni(BLUE)];
         assert_eq!(
-            names.name(&scope, ip(BLUE, 1, 1)),
-            Found::Ours(("db", "blue"))
+            names.reverse_lookup(&scope, ip(BLUE, 1, 1)),
+            NameLookup::Found(("db", "blue"))
         );
         assert_eq!(
-            names.name(&scope, ip(BLUE, 1, 2)),
-            Found::Ours(("web", "blue"))
+            names.reverse_lookup(&scope, ip(BLUE, 1, 2)),
+            NameLookup::Found(("web", "blue"))
         );
     }
 }

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn debug_prints_no_byte_of_the_key() {
+    fn debug_redacts_the_key() {
         let printed = format!("{:?}", KeyMaterial::new([0xab; KeyMaterial::LEN]));
         assert_eq!(printed, "KeyMaterial(…)");
         let printed = format!("{:?}", Secret::new([0xab; Secret::LEN]));

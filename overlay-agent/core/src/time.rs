@@ -44,7 +44,7 @@ impl Timestamp {
     }
 
     /// How far two times are from each other, whichever is the earlier one.
-    pub const fn apart(self, other: Self) -> Duration {
+    pub const fn abs_diff(self, other: Self) -> Duration {
         Duration::from_millis(self.0.abs_diff(other.0))
     }
 }
@@ -79,13 +79,13 @@ impl Instant {
 
     /// The first time from this one on that is a whole number of steps after the start: what waits for the same
     /// step is done together. Without a step, and near the end of time, it is this one.
-    pub fn at_whole(self, step: Duration) -> Self {
-        let whole = self
+    pub fn round_up_to(self, step: Duration) -> Self {
+        let rounded = self
             .0
             .as_nanos()
             .checked_next_multiple_of(step.as_nanos())
             .and_then(|nanos| u64::try_from(nanos).ok());
-        whole.map_or(self, |nanos| Self(Duration::from_nanos(nanos)))
+        rounded.map_or(self, |nanos| Self(Duration::from_nanos(nanos)))
     }
 }
 
@@ -108,18 +108,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_of_one_step_are_one_time() {
+    fn instants_round_up_to_the_step() {
         let at = |millis| Instant::from_start(Duration::from_millis(millis));
         let step = Duration::from_secs(2);
-        assert_eq!(at(0).at_whole(step), at(0));
-        assert_eq!(at(1).at_whole(step), at(2000));
-        assert_eq!(at(1999).at_whole(step), at(2000));
-        assert_eq!(at(2000).at_whole(step), at(2000));
-        assert_eq!(at(2001).at_whole(Duration::ZERO), at(2001));
+        assert_eq!(at(0).round_up_to(step), at(0));
+        assert_eq!(at(1).round_up_to(step), at(2000));
+        assert_eq!(at(1999).round_up_to(step), at(2000));
+        assert_eq!(at(2000).round_up_to(step), at(2000));
+        assert_eq!(at(2001).round_up_to(Duration::ZERO), at(2001));
     }
 
     #[test]
-    fn times_are_written_as_dates_as_far_as_there_are_dates() {
+    fn timestamps_format_as_rfc_3339_until_year_9999() {
         let text = |seconds| Timestamp::from_secs(seconds).to_string();
         assert_eq!(text(0), "1970-01-01T00:00:00Z");
         assert_eq!(text(951_782_400), "2000-02-29T00:00:00Z");
@@ -130,17 +130,17 @@ mod tests {
     }
 
     #[test]
-    fn time_neither_wraps_nor_goes_below_its_start() {
+    fn time_arithmetic_saturates() {
         let last = Timestamp::from_millis(u64::MAX);
         assert_eq!(last.saturating_add(Duration::from_secs(1)), last);
         assert_eq!(Timestamp::from_secs(u64::MAX), last);
         let first = Timestamp::from_millis(0);
         assert_eq!(first.saturating_sub(Duration::MAX), first);
         assert_eq!(first.since(last), Duration::ZERO);
-        assert_eq!(first.apart(last), Duration::from_millis(u64::MAX));
-        assert_eq!(last.apart(first), first.apart(last));
+        assert_eq!(first.abs_diff(last), Duration::from_millis(u64::MAX));
+        assert_eq!(last.abs_diff(first), first.abs_diff(last));
         let end = Instant::from_start(Duration::MAX);
         assert_eq!(end + Duration::from_secs(1), end);
-        assert_eq!(end.at_whole(Duration::from_secs(7)), end);
+        assert_eq!(end.round_up_to(Duration::from_secs(7)), end);
     }
 }

@@ -17,7 +17,7 @@ use hickory_proto::{
 use overlay_agent::{
     daemon::{
         config,
-        dns::{ADDRESS, Dns, DnsError, ResolverPlace, names::Gathered},
+        dns::{ADDRESS, Dns, DnsError, ResolverPlace, names::DnsNamesBuilder},
     },
     kernel::netns::Netns,
 };
@@ -39,17 +39,17 @@ pub fn vni(number: u32) -> Vni {
 }
 
 /// `web` is an endpoint of both networks, `db` one of green.
-pub fn names() -> Gathered {
-    let mut names = Gathered::default();
+pub fn names() -> DnsNamesBuilder {
+    let mut names = DnsNamesBuilder::default();
     for (number, name, subnet) in [
         (4096, "blue", "10.0.9.0/24"),
         (4097, "green", "10.0.10.0/24"),
     ] {
-        names.network(vni(number), name, [subnet.parse().unwrap()]);
+        names.add_network(vni(number), name, [subnet.parse().unwrap()]);
     }
-    names.add(vni(4096), "web", false, [[10, 0, 9, 2].into()]);
-    names.add(vni(4097), "web", false, [[10, 0, 10, 2].into()]);
-    names.add(vni(4097), "db", false, [[10, 0, 10, 3].into()]);
+    names.add_addresses(vni(4096), "web", false, [[10, 0, 9, 2].into()]);
+    names.add_addresses(vni(4097), "web", false, [[10, 0, 10, 2].into()]);
+    names.add_addresses(vni(4097), "db", false, [[10, 0, 10, 3].into()]);
     names
 }
 
@@ -72,7 +72,7 @@ pub fn config(upstream: Option<SocketAddr>) -> config::Dns {
 /// The resolver, which asks `upstream` for what it does not know.
 fn start(upstream: Option<SocketAddr>) -> Dns {
     let dns = Dns::start(&config(upstream));
-    dns.update(names().done());
+    dns.update(names().build());
     dns
 }
 
@@ -200,8 +200,8 @@ fn container_finds_the_names_of_its_networks_and_all_others() {
         dns.detach(vni(4097), "c").await;
         assert_eq!(ask(&both, Over::Udp, "web.").await, found("10.0.9.2"));
         let mut names = names();
-        names.add(vni(4096), "late", false, [[10, 0, 9, 9].into()]);
-        dns.update(names.done());
+        names.add_addresses(vni(4096), "late", false, [[10, 0, 9, 9].into()]);
+        dns.update(names.build());
         assert_eq!(ask(&both, Over::Udp, "late.").await, found("10.0.9.9"));
         assert_eq!(dns.containers().await, 3);
         dns.stop().await;

@@ -174,7 +174,7 @@ fn start(total: Duration) -> Dns {
         ..ForwardLimits::default()
     };
     let dns = Dns::with_limits(&config(None), limits, DnsLimits::default());
-    dns.update(names().done());
+    dns.update(names().build());
     dns
 }
 

@@ -298,7 +298,7 @@ impl<'a> Handler<'a> {
 
     fn check_clock(&self, node: Timestamp) -> Result<(), JoinRefused> {
         let manager = self.now;
-        if node.apart(manager) > CLOCK_TOLERANCE {
+        if node.abs_diff(manager) > CLOCK_TOLERANCE {
             return Err(JoinRefused::Clock { node, manager });
         }
         Ok(())

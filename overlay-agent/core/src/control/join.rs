@@ -147,7 +147,7 @@ pub enum JoinRefused {
         "the clocks of the joining host ({node}) and the manager ({manager}) are {apart} s \
          apart, and the limit is {tolerance} s{REMEDY}synchronise the clocks of both hosts, for \
          example with NTP",
-        apart = node.apart(*.manager).as_secs(),
+        apart = node.abs_diff(*.manager).as_secs(),
         tolerance = crate::cluster::identity::certificate::CLOCK_TOLERANCE.as_secs()
     )]
     Clock { node: Timestamp, manager: Timestamp },

@@ -10,7 +10,7 @@ use hickory_proto::{
     rr::{DNSClass, Name, RData, Record, RecordType, rdata},
     serialize::binary::{BinDecodable as _, BinDecoder},
 };
-use overlay_core::dns_names::{Found, Names, Service};
+use overlay_core::dns_names::{DnsNames, NameAddresses, NameLookup};
 use overlay_ebpf::abi::Vni;
 use rand::{SeedableRng as _, rngs::SmallRng, seq::SliceRandom as _};
 
@@ -188,14 +188,14 @@ impl Query {
 pub fn decide(
     bytes: &[u8],
     transport: Transport,
-    names: &Names,
+    names: &DnsNames,
     scope: &[Vni],
     others: Others<'_>,
     seed: u64,
 ) -> Verdict {
     let query = match parse(bytes, transport) {
         Ok(query) => Query {
-            partial: names.partial,
+            partial: names.incomplete,
             ..query
         },
         Err(verdict) => return verdict,
@@ -218,48 +218,52 @@ pub fn decide(
             IpAddr::V4(std::net::Ipv4Addr::LOCALHOST),
             IpAddr::V6(std::net::Ipv6Addr::LOCALHOST),
         ];
-        let loopback = Service {
-            heard: loopback.to_vec(),
-            away: Vec::new(),
+        let loopback = NameAddresses {
+            reachable: loopback.to_vec(),
+            unreachable: Vec::new(),
         };
         return query.answer(ResponseCode::NoError, addresses(&loopback, asked, seed));
     }
     if let Some(address) = pointed(name) {
-        return match names.name(scope, address) {
-            Found::Ours((label, network)) => {
+        return match names.reverse_lookup(scope, address) {
+            NameLookup::Found((label, network)) => {
                 let is_asked = matches!(asked, RecordType::PTR | RecordType::ANY);
                 let target = is_asked.then(|| target(label, network)).flatten();
                 let data = target.map(|name| RData::PTR(rdata::PTR(name)));
                 query.answer(ResponseCode::NoError, data)
             }
-            Found::Nothing if !by_engine => query.missing(),
-            Found::Nothing | Found::NotOurs => Verdict::Forward(query),
+            NameLookup::NotFound if !by_engine => query.missing(),
+            NameLookup::NotFound | NameLookup::NotAuthoritative => Verdict::Forward(query),
         };
     }
-    match names.addresses(scope, name.iter()) {
-        Found::Ours(found) => query.answer(ResponseCode::NoError, addresses(&found, asked, seed)),
+    match names.lookup(scope, name.iter()) {
+        NameLookup::Found(found) => {
+            query.answer(ResponseCode::NoError, addresses(&found, asked, seed))
+        }
         // Top-level domains have names without a dot: a resolver in the container may walk the tree.
-        Found::Nothing if by_engine || is_of_zones(asked) => Verdict::Forward(query),
-        Found::Nothing => query.missing(),
+        NameLookup::NotFound if by_engine || is_of_zones(asked) => Verdict::Forward(query),
+        NameLookup::NotFound => query.missing(),
         // The client goes on to the name as it was given.
-        Found::NotOurs if !is_of_zones(asked) && is_completed(names, scope, search, name) => {
+        NameLookup::NotAuthoritative
+            if !is_of_zones(asked) && is_completed(names, scope, search, name) =>
+        {
             query.answer(ResponseCode::NXDomain, [])
         }
-        Found::NotOurs => Verdict::Forward(query),
+        NameLookup::NotAuthoritative => Verdict::Forward(query),
     }
 }
 
 /// Whether `name` is what a resolver library makes of an endpoint's name before it asks for that: by
 /// default it completes a name without a dot first.
-fn is_completed(names: &Names, scope: &[Vni], search: &[Name], name: &Name) -> bool {
+fn is_completed(names: &DnsNames, scope: &[Vni], search: &[Name], name: &Name) -> bool {
     search
         .iter()
         .filter(|domain| domain.zone_of(name))
         .any(|domain| {
             let given = name.iter().count() - domain.iter().count();
             matches!(
-                names.addresses(scope, name.iter().take(given)),
-                Found::Ours(_)
+                names.lookup(scope, name.iter().take(given)),
+                NameLookup::Found(_)
             )
         })
 }
@@ -336,10 +340,10 @@ fn same(one: &Question, other: &Question) -> bool {
 /// Those of the family that is asked for, in an order that differs from seed to seed, so that each
 /// address is first as often as the others. Those that are away are answered only where no other is heard: programs try
 /// them in an order of their own.
-fn addresses(found: &Service, asked: RecordType, seed: u64) -> Vec<RData> {
-    let addresses = match found.heard.is_empty() {
-        true => &found.away,
-        false => &found.heard,
+fn addresses(found: &NameAddresses, asked: RecordType, seed: u64) -> Vec<RData> {
+    let addresses = match found.reachable.is_empty() {
+        true => &found.unreachable,
+        false => &found.reachable,
     };
     let of_family = addresses
         .iter()

@@ -6,7 +6,7 @@ use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query as Question},
     rr::{Name, RData, Record, RecordType, rdata},
 };
-use overlay_core::dns_names::{Gathered, Names};
+use overlay_core::dns_names::{DnsNames, DnsNamesBuilder};
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::dns::{
     answer::{MAX_UDP, Others, Query, Transport, Verdict, decide},
@@ -18,8 +18,8 @@ fn vni() -> Vni {
 }
 
 /// Returns a name table in which `web` has more addresses than fit in one datagram.
-fn names() -> &'static Names {
-    static NAMES: LazyLock<Names> = LazyLock::new(build_names);
+fn names() -> &'static DnsNames {
+    static NAMES: LazyLock<DnsNames> = LazyLock::new(build_names);
     &NAMES
 }
 
@@ -33,18 +33,18 @@ fn host() -> Others<'static> {
     }
 }
 
-fn build_names() -> Names {
-    let mut names = Gathered::default();
+fn build_names() -> DnsNames {
+    let mut names = DnsNamesBuilder::default();
     let subnets = ["10.0.0.0/16", "fd00::/64"].map(|net| net.parse().expect("a subnet"));
-    names.network(vni(), "blue", subnets);
-    names.add(vni(), "web", false, (1..200).map(|n| [10, 0, 0, n].into()));
-    names.add(
+    names.add_network(vni(), "blue", subnets);
+    names.add_addresses(vni(), "web", false, (1..200).map(|n| [10, 0, 0, n].into()));
+    names.add_addresses(
         vni(),
         "web",
         true,
         (1..200).map(|n| [0xfd00, 0, 0, 0, 0, 0, 0, n].into()),
     );
-    names.done()
+    names.build()
 }
 
 /// Handles a query from a container. A reply must be marked as a response, fit the size limit and have the query's ID.

@@ -45,7 +45,7 @@ use tokio::{
 use self::{
     beside_engine::EngineServer,
     forward::Forwarder,
-    names::Names,
+    names::DnsNames,
     serve::{BesideEngine, Resolver, Shared},
     sockets::SocketsError,
 };
@@ -190,7 +190,7 @@ impl Dns {
     }
 
     /// From now on these are the names.
-    pub fn update(&self, names: Names) {
+    pub fn update(&self, names: DnsNames) {
         *lock(&self.shared.names) = Arc::new(names);
     }
 

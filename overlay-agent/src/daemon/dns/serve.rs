@@ -26,7 +26,7 @@ use super::{
     exchange::write_message,
     forward::Forwarder,
     lock,
-    names::Names,
+    names::DnsNames,
     pace::QueryPace,
     sockets::Sockets,
 };
@@ -61,7 +61,7 @@ impl Default for DnsLimits {
 /// What the resolvers of all containers share.
 #[derive(Debug)]
 pub struct Shared {
-    pub names: Mutex<Arc<Names>>,
+    pub names: Mutex<Arc<DnsNames>>,
     /// Domains by which containers complete names of endpoints, before they ask for these.
     pub search: Mutex<Arc<[Name]>>,
     pub forwarder: Forwarder,

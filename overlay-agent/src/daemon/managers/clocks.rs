@@ -49,7 +49,7 @@ impl Compared {
     /// Whether it counts, now that this host's clock says so: not after the clock was set.
     fn holds(&self, now: Timestamp) -> bool {
         self.at.is_some_and(|(at, then)| {
-            now.apart(then.saturating_add(at.elapsed())) <= CLOCK_TOLERANCE
+            now.abs_diff(then.saturating_add(at.elapsed())) <= CLOCK_TOLERANCE
         })
     }
 
@@ -119,7 +119,8 @@ impl Inner {
             Agreement::None => None,
         };
         let all = answers.into_iter().chain([(id(self.setup.index), own)]);
-        let is_off = |time: Timestamp| right.filter(|right| time.apart(*right) > CLOCK_TOLERANCE);
+        let is_off =
+            |time: Timestamp| right.filter(|right| time.abs_diff(*right) > CLOCK_TOLERANCE);
         let notes = all.filter_map(|(of, time)| {
             let right = is_off(time)?;
             let name = self.name(of);

@@ -38,7 +38,7 @@ use super::{
     upstream::UpstreamError,
 };
 use crate::{
-    api::service::Service, daemon::dns::names::Names, kernel::bpf::BpfError,
+    api::service::Service, daemon::dns::names::DnsNames, kernel::bpf::BpfError,
     reconciler::ApplyOutcome, state::StateError,
 };
 
@@ -204,9 +204,9 @@ impl Node {
     }
 
     /// The names in the networks of this node's endpoints.
-    pub fn names(&self) -> Names {
+    pub fn names(&self) -> DnsNames {
         self.look(|member| {
-            let mut names = Names::of(
+            let mut names = DnsNames::build(
                 member.view(),
                 member.endpoints().iter(),
                 member.accepted_endpoints(),
@@ -214,7 +214,7 @@ impl Node {
                 member.services(),
                 |node, kind| self.reaches(member, node, kind),
             );
-            names.partial = !member.is_informed();
+            names.incomplete = !member.is_informed();
             names
         })
     }

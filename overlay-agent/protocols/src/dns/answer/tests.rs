@@ -1,6 +1,6 @@
 use std::{collections::BTreeSet, str::FromStr as _, sync::LazyLock};
 
-use overlay_core::dns_names::Gathered;
+use overlay_core::dns_names::DnsNamesBuilder;
 use proptest::prelude::*;
 
 use super::*;
@@ -20,29 +20,29 @@ fn vni() -> Vni {
 }
 
 /// `web` has two addresses of each family, `many` more than an answer holds, `four` one of IPv4.
-fn names() -> &'static Names {
-    static NAMES: LazyLock<Names> = LazyLock::new(made_names);
+fn names() -> &'static DnsNames {
+    static NAMES: LazyLock<DnsNames> = LazyLock::new(made_names);
     &NAMES
 }
 
-fn made_names() -> Names {
-    let mut names = Gathered::default();
+fn made_names() -> DnsNames {
+    let mut names = DnsNamesBuilder::default();
     let subnets = ["10.0.0.0/16", "fd00::/64"];
-    names.network(vni(), "My_Net", subnets.map(|net| net.parse().unwrap()));
+    names.add_network(vni(), "My_Net", subnets.map(|net| net.parse().unwrap()));
     let addresses = ["10.0.0.1", "10.0.0.2", "fd00::1", "fd00::2"];
-    names.add(
+    names.add_addresses(
         vni(),
         "web",
         false,
         addresses.map(|address| address.parse().unwrap()),
     );
-    names.add(vni(), "four", false, [[10, 0, 1, 1].into()]);
-    names.add(vni(), "half", false, [[10, 0, 2, 1].into()]);
-    names.add(vni(), "half", true, [[10, 0, 2, 2].into()]);
-    names.add(vni(), "lost", true, [[10, 0, 2, 3].into()]);
+    names.add_addresses(vni(), "four", false, [[10, 0, 1, 1].into()]);
+    names.add_addresses(vni(), "half", false, [[10, 0, 2, 1].into()]);
+    names.add_addresses(vni(), "half", true, [[10, 0, 2, 2].into()]);
+    names.add_addresses(vni(), "lost", true, [[10, 0, 2, 3].into()]);
     let many = (0..1000_u16).map(|n| IpAddr::from([10, 0, 100 + n.to_be_bytes()[0], n as u8]));
-    names.add(vni(), "many", false, many);
-    names.done()
+    names.add_addresses(vni(), "many", false, many);
+    names.build()
 }
 
 fn question(name: &str, asked: RecordType) -> Message {
@@ -105,7 +105,7 @@ fn addresses_of_the_family_asked_for() {
 #[test]
 fn nothing_is_missing_before_the_other_nodes_have_told_their_names() {
     let mut partial = made_names();
-    partial.partial = true;
+    partial.incomplete = true;
     let code = |name: &str, others| {
         let query = question(name, RecordType::A).to_vec().unwrap();
         match decide(&query, Transport::Udp, &partial, &[vni()], others, SEED) {

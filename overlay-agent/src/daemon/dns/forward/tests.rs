@@ -13,7 +13,7 @@ use super::*;
 use crate::daemon::dns::{
     answer::{Others, Transport, Verdict, decide},
     exchange::write_message,
-    names::Names,
+    names::DnsNames,
 };
 
 fn query(name: &str, transport: Transport) -> Query {
@@ -25,7 +25,7 @@ fn query(name: &str, transport: Transport) -> Query {
     ));
     let bytes = message.to_vec().unwrap();
     let others = Others::Host { search: &[] };
-    match decide(&bytes, transport, &Names::default(), &[], others, 0) {
+    match decide(&bytes, transport, &DnsNames::default(), &[], others, 0) {
         Verdict::Forward(query) => query,
         other => panic!("{other:?}"),
     }

@@ -80,7 +80,7 @@ impl Retry {
         let wait = settings.retry * 2u32.saturating_pow(self.failures.min(16));
         let wait = wait.min(settings.retry_max);
         self.failures += 1;
-        self.at = Some((now + wait).at_whole(wait));
+        self.at = Some((now + wait).round_up_to(wait));
     }
 
     fn is_due(&self, now: Instant) -> bool {
