@@ -136,7 +136,7 @@ pub fn pool(text: &str) -> Result<SubnetPool, String> {
         NoSubnet::Form => bad(),
         error => error.to_string(),
     })?;
-    let prefix = size.unwrap_or(match Family::of(net.addr()) {
+    let prefix = size.unwrap_or(match Family::from_address(net.addr()) {
         Family::V4 => 24,
         Family::V6 => 64,
     });
@@ -191,7 +191,7 @@ pub fn check_place(advertise: &[IpAddr], listen: Option<SocketAddr>) -> Result<(
         return Ok(());
     };
     for family in [Family::V4, Family::V6] {
-        let of_family = |address: &&IpAddr| Family::of(**address) == family;
+        let of_family = |address: &&IpAddr| Family::from_address(**address) == family;
         if let [first, second, ..] = advertise.iter().filter(of_family).collect::<Vec<_>>()[..] {
             return Err(Failure::Input(anyhow!(
                 "--advertise has two addresses of the same IP family, {first} and {second}: \

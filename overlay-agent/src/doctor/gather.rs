@@ -55,7 +55,7 @@ pub async fn gather(
     } else {
         None
     };
-    let mut families: BTreeSet<_> = vteps.iter().copied().map(Family::of).collect();
+    let mut families: BTreeSet<_> = vteps.iter().copied().map(Family::from_address).collect();
     if families.is_empty() {
         families.insert(Family::V4);
         families.extend(ipv6.then_some(Family::V6));

@@ -123,7 +123,8 @@ async fn try_ipsec(
         }
     };
     let addresses = addresses.into_iter();
-    for (family, a, b) in addresses.filter(|(_, a, _)| families.contains(&Family::of(*a))) {
+    for (family, a, b) in addresses.filter(|(_, a, _)| families.contains(&Family::from_address(*a)))
+    {
         let xfrm = xfrm::Handle::open(ownership).map_err(state_error(family))?;
         for (source, destination, mode) in [
             (a, b, StateMode::Transport),

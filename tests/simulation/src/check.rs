@@ -196,9 +196,9 @@ impl World {
     /// The addresses of a network that are leased, to members and to nodes that are gone.
     pub fn leased(&self, vni: Vni) -> (u128, usize) {
         let blocks = self.cluster().blocks();
-        let held = blocks
-            .held()
-            .filter(|(of, _, block)| *of == vni && Family::of(block.addr()) == Family::V4);
+        let held = blocks.held().filter(|(of, _, block)| {
+            *of == vni && Family::from_address(block.addr()) == Family::V4
+        });
         let (number, addresses) = held.fold((0, 0), |(n, sum), (_, _, block)| {
             (n + 1, sum + size(&block))
         });

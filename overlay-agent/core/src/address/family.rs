@@ -13,7 +13,7 @@ pub enum Family {
 }
 
 impl Family {
-    pub const fn of(address: IpAddr) -> Self {
+    pub const fn from_address(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self::V4,
             IpAddr::V6(_) => Self::V6,
@@ -39,7 +39,7 @@ impl std::fmt::Display for Family {
 }
 
 /// An address as a number, host byte order.
-pub fn number(address: IpAddr) -> u128 {
+pub fn address_to_u128(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => v4.to_bits().into(),
         IpAddr::V6(v6) => v6.to_bits(),
@@ -47,7 +47,7 @@ pub fn number(address: IpAddr) -> u128 {
 }
 
 /// The address of a number; of IPv4 the lower 32 bits count.
-pub fn address(family: Family, number: u128) -> IpAddr {
+pub fn address_from_u128(family: Family, number: u128) -> IpAddr {
     match family {
         Family::V4 => Ipv4Addr::from_bits(u32::try_from(number & 0xffff_ffff).unwrap_or(0)).into(),
         Family::V6 => Ipv6Addr::from_bits(number).into(),
@@ -56,21 +56,24 @@ pub fn address(family: Family, number: u128) -> IpAddr {
 
 /// First and last address of a net, as numbers.
 pub fn bounds(net: &IpNet) -> (u128, u128) {
-    (number(net.network()), number(net.broadcast()))
+    (
+        address_to_u128(net.network()),
+        address_to_u128(net.broadcast()),
+    )
 }
 
 /// The net that holds `address` alone.
-pub fn single(address: IpAddr) -> IpNet {
+pub fn host_prefix(address: IpAddr) -> IpNet {
     IpNet::from(address)
 }
 
 /// The net of `prefix` bits that begins at `number`; `None` if the prefix is too long.
 pub fn net(family: Family, first: u128, prefix: u8) -> Option<IpNet> {
-    IpNet::new(address(family, first), prefix).ok()
+    IpNet::new(address_from_u128(family, first), prefix).ok()
 }
 
 /// Whether two nets share an address.
-pub fn overlap(a: &IpNet, b: &IpNet) -> bool {
+pub fn nets_overlap(a: &IpNet, b: &IpNet) -> bool {
     a.contains(b) || b.contains(a)
 }
 
@@ -83,16 +86,16 @@ mod tests {
     #[test]
     fn nets_overlap_only_within_a_family() {
         let net = |text: &str| text.parse::<IpNet>().expect("a net");
-        assert!(overlap(&net("10.0.0.0/8"), &net("10.1.0.0/16")));
-        assert!(overlap(&net("10.1.0.0/16"), &net("10.0.0.0/8")));
-        assert!(!overlap(&net("10.1.0.0/16"), &net("10.2.0.0/16")));
-        assert!(!overlap(&net("0.0.0.0/0"), &net("::/0")));
+        assert!(nets_overlap(&net("10.0.0.0/8"), &net("10.1.0.0/16")));
+        assert!(nets_overlap(&net("10.1.0.0/16"), &net("10.0.0.0/8")));
+        assert!(!nets_overlap(&net("10.1.0.0/16"), &net("10.2.0.0/16")));
+        assert!(!nets_overlap(&net("0.0.0.0/0"), &net("::/0")));
     }
 
     proptest! {
         #[test]
-        fn an_address_is_its_number(ip: IpAddr) {
-            prop_assert_eq!(address(Family::of(ip), number(ip)), ip);
+        fn address_round_trips_through_u128(ip: IpAddr) {
+            prop_assert_eq!(address_from_u128(Family::from_address(ip), address_to_u128(ip)), ip);
         }
     }
 }

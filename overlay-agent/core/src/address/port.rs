@@ -27,12 +27,12 @@ pub struct PublishedPort {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NoPort {
+pub enum ParsePublishedPortError {
     #[error(
         "not a valid published port{REMEDY}write [ADDR:]HOST:ENDPOINT[/udp] with ports from 1 to \
          65535, such as 8080:80"
     )]
-    Form,
+    Syntax,
     #[error("unsupported protocol for a published port{REMEDY}use tcp or udp")]
     Protocol,
     #[error(
@@ -66,35 +66,38 @@ impl PublishedPort {
 }
 
 impl FromStr for PublishedPort {
-    type Err = NoPort;
+    type Err = ParsePublishedPortError;
 
-    fn from_str(text: &str) -> Result<Self, NoPort> {
+    fn from_str(text: &str) -> Result<Self, ParsePublishedPortError> {
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let mut parts = ports.rsplitn(3, ':');
         let mut port = || {
             parts
                 .next()
                 .and_then(|port| port.parse().ok())
-                .ok_or(NoPort::Form)
+                .ok_or(ParsePublishedPortError::Syntax)
         };
         let (endpoint, host) = (port()?, port()?);
         Ok(Self {
-            address: parts.next().map(address).transpose()?,
+            address: parts.next().map(parse_host_address).transpose()?,
             host,
             endpoint,
-            protocol: Protocol::named(protocol).ok_or(NoPort::Protocol)?,
+            protocol: Protocol::named(protocol).ok_or(ParsePublishedPortError::Protocol)?,
         })
     }
 }
 
-fn address(text: &str) -> Result<IpAddr, NoPort> {
+fn parse_host_address(text: &str) -> Result<IpAddr, ParsePublishedPortError> {
     let bare = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'));
-    let address: IpAddr = bare.unwrap_or(text).parse().map_err(|_| NoPort::Form)?;
+    let address: IpAddr = bare
+        .unwrap_or(text)
+        .parse()
+        .map_err(|_| ParsePublishedPortError::Syntax)?;
     let address = address.to_canonical();
     match address.is_multicast() || (address.is_ipv6() && address.is_loopback()) {
-        true => Err(NoPort::Address(address)),
+        true => Err(ParsePublishedPortError::Address(address)),
         false => Ok(address),
     }
 }
@@ -130,9 +133,9 @@ impl fmt::Display for PublishedPort {
 }
 
 impl TryFrom<String> for PublishedPort {
-    type Error = NoPort;
+    type Error = ParsePublishedPortError;
 
-    fn try_from(text: String) -> Result<Self, NoPort> {
+    fn try_from(text: String) -> Result<Self, ParsePublishedPortError> {
         text.parse()
     }
 }
@@ -152,13 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read_as_docker_writes_them() {
+    fn published_ports_parse_in_docker_syntax() {
         assert_eq!(port("8080:80").to_string(), "8080:80/tcp");
         assert_eq!(
             port("[fd00::1]:53:5353/UDP").to_string(),
             "[fd00::1]:53:5353/udp"
         );
-        for wrong in [
+        for invalid in [
             "",
             "80",
             "0:80",
@@ -168,12 +171,12 @@ mod tests {
             "80:80/sctp",
             "[::1]:80:80",
         ] {
-            assert!(wrong.parse::<PublishedPort>().is_err(), "{wrong}");
+            assert!(invalid.parse::<PublishedPort>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn ports_overlap_where_a_packet_could_be_for_both() {
+    fn ports_overlap_when_a_packet_could_match_both() {
         for (one, other, overlap) in [
             ("80:1", "80:2", true),
             ("80:1", "[fd00::1]:80:1", true),

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    address::family::{self, Family, bounds, number, overlap},
+    address::family::{self, Family, address_to_u128, bounds, nets_overlap},
     diagnostic::REMEDY,
 };
 
@@ -119,7 +119,7 @@ pub fn special_use(net: &IpNet) -> Option<SpecialUse> {
     SPECIAL
         .iter()
         .filter_map(|(text, what)| Some((text.parse::<IpNet>().ok()?, *what)))
-        .find(|(special, _)| overlap(special, net))
+        .find(|(special, _)| nets_overlap(special, net))
         .map(|(_, what)| what)
 }
 
@@ -160,7 +160,7 @@ impl Subnet {
                 meant: canonical,
             });
         }
-        let family = Family::of(net.addr());
+        let family = Family::from_address(net.addr());
         let (shortest, longest) = match family {
             Family::V4 => (8, 30),
             Family::V6 => (32, 126),
@@ -183,13 +183,15 @@ impl Subnet {
         let (first, last) = hosts(&net);
         let gateway = request
             .gateway
-            .unwrap_or_else(|| family::address(family, first));
-        if Family::of(gateway) != family || !(first..=last).contains(&number(gateway)) {
+            .unwrap_or_else(|| family::address_from_u128(family, first));
+        if Family::from_address(gateway) != family
+            || !(first..=last).contains(&address_to_u128(gateway))
+        {
             return Err(SubnetError::Gateway {
                 gateway,
                 subnet: net,
-                first: family::address(family, first),
-                last: family::address(family, last),
+                first: family::address_from_u128(family, first),
+                last: family::address_from_u128(family, last),
             });
         }
         let range = request.range.unwrap_or(net).trunc();
@@ -221,7 +223,7 @@ impl Subnet {
     }
 
     pub fn family(&self) -> Family {
-        Family::of(self.net.addr())
+        Family::from_address(self.net.addr())
     }
 
     pub const fn net(&self) -> IpNet {
@@ -244,8 +246,8 @@ impl Subnet {
     /// address (IPv4), the subnet-router anycast address (IPv6) or the gateway.
     pub fn is_usable(&self, address: IpAddr) -> bool {
         let (first, last) = hosts(&self.net);
-        Family::of(address) == self.family()
-            && (first..=last).contains(&number(address))
+        Family::from_address(address) == self.family()
+            && (first..=last).contains(&address_to_u128(address))
             && address != self.gateway
     }
 
@@ -311,7 +313,7 @@ pub struct RouteClash {
 pub fn clashes(subnet: &IpNet, routes: &[(IpNet, String)]) -> Result<(), RouteClash> {
     let clash = routes
         .iter()
-        .find(|(route, _)| route.prefix_len() > 0 && overlap(route, subnet));
+        .find(|(route, _)| route.prefix_len() > 0 && nets_overlap(route, subnet));
     match clash {
         None => Ok(()),
         Some((route, what)) => Err(RouteClash {
@@ -328,13 +330,13 @@ pub fn free_subnet(pool: &IpNet, prefix: u8, taken: &[IpNet]) -> Option<IpNet> {
     if prefix < pool.prefix_len() || prefix > pool.max_prefix_len() {
         return None;
     }
-    let family = Family::of(pool.addr());
+    let family = Family::from_address(pool.addr());
     let (first, last) = bounds(pool);
     let size = 1_u128.checked_shl((pool.max_prefix_len() - prefix).into())?;
     let mut at = first;
     loop {
         let candidate = family::net(family, at, prefix)?;
-        let Some(clash) = taken.iter().find(|taken| overlap(taken, &candidate)) else {
+        let Some(clash) = taken.iter().find(|taken| nets_overlap(taken, &candidate)) else {
             return Some(candidate);
         };
         let next = bounds(clash).1.max(at + (size - 1)).checked_add(1)?;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::cluster::identity::Role;
 use crate::{
     address::{
-        family::single,
+        family::host_prefix,
         subnet::{SpecialUse, special_use},
     },
     cluster::{
@@ -165,7 +165,7 @@ impl Contact {
             return Err(ContactError::NoVtep);
         }
         for address in self.vteps.iter().chain([self.control.ip()]) {
-            if let Some(what) = special_use(&single(address)) {
+            if let Some(what) = special_use(&host_prefix(address)) {
                 return Err(ContactError::Special { address, what });
             }
         }

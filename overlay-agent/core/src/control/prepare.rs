@@ -176,7 +176,7 @@ fn claim(log: &Cluster, network: Vni, node: NodeId, block: IpNet) -> Vec<Command
         block,
     };
     let pieces = log.networks().get(network).ok().and_then(|known| {
-        let family = Family::of(block.addr());
+        let family = Family::from_address(block.addr());
         let subnet = known.subnets.get(&family)?;
         let held = log.blocks().held_in(network, family, &node);
         let whole = *held

@@ -104,7 +104,7 @@ impl Routing {
         gateways
             .flat_map(|gateway| &gateway.addresses)
             .copied()
-            .map(Family::of)
+            .map(Family::from_address)
             .collect()
     }
 }

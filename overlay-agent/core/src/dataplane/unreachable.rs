@@ -13,7 +13,7 @@ use super::{
     objects::{Unreachable, UnreachableState},
     underlay::{Fallbacks, UnderlayFacts},
 };
-use crate::address::family::overlap;
+use crate::address::family::nets_overlap;
 
 /// Whether the routes through gateways can change the fallbacks. If not, the routing table need not be read.
 pub fn depend_on_routes(desired: &DataPlane, stored: &Fallbacks) -> bool {
@@ -34,7 +34,7 @@ pub fn fallbacks(
         let mut endpoints = desired.local_endpoints.iter();
         let endpoint = endpoints.find(|it| it.is_gateway() && it.interface == *device)?;
         let granted = &desired.routing.gateway(endpoint.vni)?.granted;
-        let is_needed = granted.iter().any(|owned| overlap(owned, to))
+        let is_needed = granted.iter().any(|owned| nets_overlap(owned, to))
             || stored.keys().any(|earlier| to.contains(earlier));
         is_needed.then_some((*to, endpoint.subnets().next()?))
     };

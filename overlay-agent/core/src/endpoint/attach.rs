@@ -231,7 +231,10 @@ impl Endpoints {
         }
         for endpoint in self.endpoints.values() {
             for (address, _) in &endpoint.addresses {
-                if let Some(pool) = self.pools.get_mut(&(endpoint.vni, Family::of(*address))) {
+                if let Some(pool) = self
+                    .pools
+                    .get_mut(&(endpoint.vni, Family::from_address(*address)))
+                {
                     pool.adopt(*address);
                 }
             }
@@ -241,7 +244,7 @@ impl Endpoints {
         self.reservations
             .retain(|(vni, _), _| networks.contains_key(vni));
         for (vni, address) in self.reservations.keys() {
-            if let Some(pool) = self.pools.get_mut(&(*vni, Family::of(*address))) {
+            if let Some(pool) = self.pools.get_mut(&(*vni, Family::from_address(*address))) {
                 pool.adopt_reserved(*address);
             }
         }
@@ -386,7 +389,7 @@ impl Endpoints {
         }
         let mut families = BTreeSet::new();
         for address in &request.addresses {
-            let family = Family::of(*address);
+            let family = Family::from_address(*address);
             if !network.subnets.contains_key(&family) || !families.insert(family) {
                 return Err(EndpointError::Family {
                     address: *address,
@@ -426,7 +429,7 @@ impl Endpoints {
     ) -> Result<(), EndpointError> {
         for (family, subnet) in &network.subnets {
             let mut wanted = request.addresses.iter();
-            let named = wanted.find(|ip| Family::of(**ip) == *family);
+            let named = wanted.find(|ip| Family::from_address(**ip) == *family);
             if named.is_none() && request.all_addresses {
                 continue;
             }
@@ -448,7 +451,7 @@ impl Endpoints {
 
     fn take_back(&mut self, vni: Vni, addresses: &[(IpAddr, u8)], now: Instant) {
         for (address, _) in addresses {
-            if let Some(pool) = self.pools.get_mut(&(vni, Family::of(*address))) {
+            if let Some(pool) = self.pools.get_mut(&(vni, Family::from_address(*address))) {
                 pool.release(*address, now);
             }
         }
@@ -492,7 +495,7 @@ fn lease(
 /// The command that leases one more block to this node.
 fn another_block(view: &ClusterView, vni: Vni, family: Family) -> Command {
     let known = view.blocks().get(&vni).map_or(0, |blocks| {
-        let of_family = |block: &&ipnet::IpNet| Family::of(block.addr()) == family;
+        let of_family = |block: &&ipnet::IpNet| Family::from_address(block.addr()) == family;
         blocks.iter().filter(of_family).count()
     });
     Command::LeaseBlock {

@@ -124,5 +124,6 @@ fn from_the_end(subnet: &Subnet, node: PeerIndex) -> Option<IpAddr> {
     let number = last
         .checked_sub(node.get().into())
         .filter(|number| *number >= first)?;
-    Some(family::address(subnet.family(), number)).filter(|address| subnet.is_usable(*address))
+    Some(family::address_from_u128(subnet.family(), number))
+        .filter(|address| subnet.is_usable(*address))
 }

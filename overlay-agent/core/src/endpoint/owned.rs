@@ -7,7 +7,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    address::{family::overlap, subnet::special_use},
+    address::{family::nets_overlap, subnet::special_use},
     cluster::{
         gossip::record::is_label,
         id::NodeId,
@@ -57,7 +57,7 @@ pub fn check_subnet<'a>(
     }
     for network in networks {
         let mut own = network.subnets.values().map(|own| own.net());
-        if let Some(other) = own.find(|own| overlap(own, &subnet)) {
+        if let Some(other) = own.find(|own| nets_overlap(own, &subnet)) {
             let owner = format!("network {}", network.name);
             return Err(OwnedRefusal::Taken {
                 subnet,
@@ -152,7 +152,7 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
         check_subnet(new.subnet, log.networks().iter())?;
         if let Some((holder, held)) = granted
             .iter()
-            .find(|(_, it)| overlap(&it.subnet, &new.subnet))
+            .find(|(_, it)| nets_overlap(&it.subnet, &new.subnet))
         {
             let holder =
                 member(*holder).map_or_else(|| holder.to_string(), |it| it.name.to_string());

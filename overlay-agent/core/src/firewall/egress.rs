@@ -166,7 +166,9 @@ impl Trace<'_> {
             Condition::OutputInterface(patterns) => interface_matches(patterns, to.0),
             Condition::Source(ranges) => subnet_matches(ranges, from.1),
             Condition::Destination(ranges) => subnet_matches(ranges, to.1),
-            Condition::Family(family) => (*family == Family::of(self.path.subnet.addr())).into(),
+            Condition::Family(family) => {
+                (*family == Family::from_address(self.path.subnet.addr())).into()
+            }
             Condition::State(states) => states.iter().any(|it| it == state).into(),
             Condition::Mark(_) | Condition::Unknown => Matches::Some,
             Condition::Not(condition) => match self.matches(condition) {

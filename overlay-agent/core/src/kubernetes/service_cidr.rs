@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 
-use crate::address::family::overlap;
+use crate::address::family::nets_overlap;
 
 /// `maxCIDRBits` in `cmd/kube-apiserver/app/options/validation.go`.
 const MAX_HOST_BITS: u8 = 20;
@@ -76,7 +76,7 @@ impl Evidence {
             let is_primary = supernets(lower).take(2).any(|it| starts_at_api(&it));
             let is_possible = |subnet: &IpNet| {
                 (!is_primary || starts_at_api(subnet))
-                    && !self.outside.iter().any(|other| overlap(subnet, other))
+                    && !self.outside.iter().any(|other| nets_overlap(subnet, other))
             };
             supernets(lower)
                 .skip(1)

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     address::{
-        family::{self, Family, bounds, number},
+        family::{self, Family, address_to_u128, bounds},
         subnet::Subnet,
     },
     cluster::{id::NodeId, names::NetworkName},
@@ -199,7 +199,7 @@ impl SubnetBlocks {
 pub fn has_usable(subnet: &Subnet, first: u128, last: u128) -> bool {
     (first..=last)
         .take(4)
-        .any(|number| subnet.is_usable(family::address(subnet.family(), number)))
+        .any(|number| subnet.is_usable(family::address_from_u128(subnet.family(), number)))
 }
 
 /// The blocks of all networks.
@@ -302,7 +302,7 @@ impl Blocks {
         node: &NodeId,
         block: IpNet,
     ) -> Result<IpNet, BlockRefusal> {
-        let family = Family::of(block.addr());
+        let family = Family::from_address(block.addr());
         let subnet = subnet_of(network, family)?;
         let block = block.trunc();
         let (first, last) = bounds(&block);
@@ -365,8 +365,8 @@ impl Blocks {
         node: &NodeId,
         block: IpNet,
     ) -> Result<(), BlockRefusal> {
-        let family = Family::of(block.addr());
-        let first = number(block.network());
+        let family = Family::from_address(block.addr());
+        let first = address_to_u128(block.network());
         let is_held =
             |lease: &Lease| lease.block == block && lease.node == *node && lease.closing.is_none();
         let leases = self
@@ -564,7 +564,7 @@ impl SubnetBlocks {
             node,
             closing: None,
         };
-        self.leases.insert(number(block.network()), lease);
+        self.leases.insert(address_to_u128(block.network()), lease);
     }
 }
 

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     address::{
-        family::{Family, overlap},
+        family::{Family, nets_overlap},
         subnet::{Subnet, SubnetError, SubnetRequest},
     },
     cluster::{
@@ -315,7 +315,7 @@ impl Networks {
         for subnet in subnets.values() {
             let clash = self
                 .subnets()
-                .find(|(_, other)| overlap(&other.net(), &subnet.net()));
+                .find(|(_, other)| nets_overlap(&other.net(), &subnet.net()));
             if let Some((holder, other)) = clash {
                 return Err(NetworkRefusal::Overlap {
                     subnet: subnet.net(),

@@ -10,7 +10,7 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 
 use crate::{
     address::{
-        family::{Family, address, bounds, number},
+        family::{Family, address_from_u128, address_to_u128, bounds},
         subnet::Subnet,
     },
     diagnostic::REMEDY,
@@ -113,7 +113,7 @@ impl Pool {
         let before = std::mem::take(&mut self.blocks);
         self.blocks = blocks
             .into_iter()
-            .filter(|block| Family::of(block.addr()) == family)
+            .filter(|block| Family::from_address(block.addr()) == family)
             .map(|block| {
                 let (first, last) = bounds(&block);
                 // A part of a block is as old as the whole was.
@@ -130,7 +130,7 @@ impl Pool {
         self.used
             .iter()
             .filter(|number| !within(&self.blocks, **number))
-            .map(|number| address(family, *number))
+            .map(|number| address_from_u128(family, *number))
             .collect()
     }
 
@@ -149,7 +149,7 @@ impl Pool {
         };
         self.used.insert(number);
         self.cursor = number.saturating_add(1);
-        Ok(address(self.subnet.family(), number))
+        Ok(address_from_u128(self.subnet.family(), number))
     }
 
     /// Assigns a free address, or the one that has rested longest if there is no other in the network.
@@ -161,7 +161,7 @@ impl Pool {
             let number = *longest.ok_or(empty)?.0;
             self.resting.remove(&number);
             self.used.insert(number);
-            Ok(address(self.subnet.family(), number))
+            Ok(address_from_u128(self.subnet.family(), number))
         })
     }
 
@@ -184,11 +184,13 @@ impl Pool {
         !self.used.contains(&number)
             && !self.reserved.contains(&number)
             && !self.resting.contains_key(&number)
-            && self.subnet.is_usable(address(self.subnet.family(), number))
+            && self
+                .subnet
+                .is_usable(address_from_u128(self.subnet.family(), number))
     }
 
     fn is_leaving(&self, number: u128) -> bool {
-        let address = address(self.subnet.family(), number);
+        let address = address_from_u128(self.subnet.family(), number);
         self.leaving.iter().any(|block| block.contains(&address))
     }
 
@@ -206,7 +208,7 @@ impl Pool {
     /// Counts an address as in use that an endpoint has already, whoever it is leased to.
     pub fn adopt(&mut self, address: IpAddr) {
         if self.subnet.net().contains(&address) {
-            let number = number(address);
+            let number = address_to_u128(address);
             self.used.insert(number);
             self.resting.remove(&number);
         }
@@ -215,7 +217,7 @@ impl Pool {
     /// Counts an address as reserved that was reserved earlier, whoever it is leased to.
     pub fn adopt_reserved(&mut self, address: IpAddr) {
         if self.subnet.net().contains(&address) {
-            self.reserved.insert(number(address));
+            self.reserved.insert(address_to_u128(address));
         }
     }
 
@@ -229,8 +231,8 @@ impl Pool {
 
     /// Ends a reservation. The address is free once no endpoint has it.
     pub fn unreserve(&mut self, reserved: IpAddr) {
-        if Family::of(reserved) == self.subnet.family() {
-            self.reserved.remove(&number(reserved));
+        if Family::from_address(reserved) == self.subnet.family() {
+            self.reserved.remove(&address_to_u128(reserved));
         }
     }
 
@@ -250,7 +252,7 @@ impl Pool {
                 gateway: self.subnet.gateway(),
             });
         }
-        let number = number(wanted);
+        let number = address_to_u128(wanted);
         if !within(&self.blocks, number) || self.is_leaving(number) {
             return Err(PoolError::NotOurs {
                 address: wanted,
@@ -262,8 +264,8 @@ impl Pool {
 
     /// Releases an address, which is not assigned again for a while.
     pub fn release(&mut self, released: IpAddr, now: Instant) {
-        let number = number(released);
-        if Family::of(released) != self.subnet.family() || !self.used.remove(&number) {
+        let number = address_to_u128(released);
+        if Family::from_address(released) != self.subnet.family() || !self.used.remove(&number) {
             return;
         }
         self.wake(now);
@@ -292,7 +294,7 @@ impl Pool {
     pub fn unleased(&self) -> impl Iterator<Item = IpAddr> {
         let taken = self.used.union(&self.reserved);
         let unleased = taken.filter(|number| !within(&self.blocks, **number));
-        unleased.map(|number| address(self.subnet.family(), *number))
+        unleased.map(|number| address_from_u128(self.subnet.family(), *number))
     }
 
     /// Whether an endpoint needs no lease. An endless block is not counted through.
@@ -321,9 +323,9 @@ impl Pool {
     /// The number of addresses in a range that endpoints may have.
     fn usable(&self, first: u128, last: u128) -> u128 {
         let (lowest, highest) = bounds(&self.subnet.net());
-        let special = BTreeSet::from([lowest, highest, number(self.subnet.gateway())]);
+        let special = BTreeSet::from([lowest, highest, address_to_u128(self.subnet.gateway())]);
         let is_unusable = |number: &&u128| {
-            let address = address(self.subnet.family(), **number);
+            let address = address_from_u128(self.subnet.family(), **number);
             !self.subnet.is_usable(address)
         };
         let unusable = special.range(first..=last).filter(is_unusable).count();
@@ -405,7 +407,10 @@ pub struct Spare {
 
 /// The fewest nets that make up a range.
 fn nets(family: Family, first: u128, last: u128) -> Vec<IpNet> {
-    match (address(family, first), address(family, last)) {
+    match (
+        address_from_u128(family, first),
+        address_from_u128(family, last),
+    ) {
         (IpAddr::V4(first), IpAddr::V4(last)) => {
             Ipv4Subnets::new(first, last, 0).map(IpNet::from).collect()
         }

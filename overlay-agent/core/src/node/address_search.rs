@@ -73,7 +73,7 @@ impl AddressSearch {
             (Command::ClaimBlock { network, block, .. }, BlockRefusal::Taken { holder, .. }) => {
                 let request = AddressRequest {
                     network: *network,
-                    family: Family::of(block.addr()),
+                    family: Family::from_address(block.addr()),
                     address: Some(block.addr()),
                 };
                 (vec![*holder], request)
@@ -120,14 +120,17 @@ impl Member {
             .endpoints()
             .filter(|(_, it)| it.vni == vni)
         {
-            let of_family = endpoint.ips.iter().filter(|ip| Family::of(**ip) == family);
+            let of_family = endpoint
+                .ips
+                .iter()
+                .filter(|ip| Family::from_address(**ip) == family);
             *used.entry(node).or_default() += of_family.count() as u128;
         }
         let leases = self.view().leases.iter();
         let mut holders: Vec<_> = leases
             .filter_map(|(node, leases)| {
                 let blocks = leases.get(&vni)?.iter();
-                let blocks = blocks.filter(|block| Family::of(block.addr()) == family);
+                let blocks = blocks.filter(|block| Family::from_address(block.addr()) == family);
                 let held: u128 = blocks.map(size).sum();
                 let spare = held.saturating_sub(used.get(node).copied().unwrap_or(0));
                 (spare > 0).then_some((spare, *node))

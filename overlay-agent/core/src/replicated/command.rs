@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::{
-    address::family::{Family, single},
+    address::family::{Family, host_prefix},
     cluster::{
         id::{ClusterId, EpochName, NodeId},
         identity::{authority::Authority, trust::RootDigest},
@@ -195,7 +195,7 @@ impl Command {
         Self::ClaimBlock {
             network,
             node,
-            block: single(address),
+            block: host_prefix(address),
         }
     }
 

@@ -469,7 +469,7 @@ impl History {
                 for (_, closed, _) in self.closed.iter().filter(|(of, _, _)| *of == vni) {
                     let clash = blocks
                         .iter()
-                        .find(|block| crate::address::family::overlap(block, closed));
+                        .find(|block| crate::address::family::nets_overlap(block, closed));
                     prop_assert_eq!(clash, None, "{} is closed", closed);
                 }
             }

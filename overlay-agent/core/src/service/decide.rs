@@ -62,7 +62,9 @@ pub fn addresses(
     check_usable(network, named)?;
     used.extend(row::addresses(log.rows(), network.vni).map(|(address, _)| address));
     let of_family = network.subnets.iter().map(|(family, subnet)| {
-        let named = named.iter().find(|it| Family::of(**it) == *family);
+        let named = named
+            .iter()
+            .find(|it| Family::from_address(**it) == *family);
         let free = || log.blocks().for_service(network.vni, subnet, &used);
         let address = named.copied().or_else(free);
         address.ok_or(ServiceRefusal::Exhausted(subnet.range()))
@@ -73,7 +75,7 @@ pub fn addresses(
 fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), ServiceRefusal> {
     let mut families = BTreeSet::new();
     let unusable = addresses.iter().find(|address| {
-        let family = Family::of(**address);
+        let family = Family::from_address(**address);
         let subnet = network.subnets.get(&family);
         !(subnet.is_some_and(|it| it.is_usable(**address)) && families.insert(family))
     });

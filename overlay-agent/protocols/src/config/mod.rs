@@ -14,7 +14,7 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_core::{
-    address::family::overlap,
+    address::family::nets_overlap,
     cluster::names::NodeName,
     dataplane::{
         desired,
@@ -315,7 +315,8 @@ impl Config {
             former_subnets,
             ..
         } = &self.kubernetes;
-        let is_used = |former| subnets.is_empty() || subnets.iter().any(|it| overlap(it, former));
+        let is_used =
+            |former| subnets.is_empty() || subnets.iter().any(|it| nets_overlap(it, former));
         if former_subnets.iter().any(is_used) {
             return Some(
                 "`kubernetes.former_subnets` requires new pod subnets: set `kubernetes.subnets` \

@@ -73,7 +73,7 @@ fn describe(running: &Node, kept: reservation::Reservation) -> Reservation {
     } = kept;
     let view = running.view();
     let network = view.networks.get(&vni);
-    let subnet = network.and_then(|network| network.subnets.get(&Family::of(address)));
+    let subnet = network.and_then(|network| network.subnets.get(&Family::from_address(address)));
     let endpoints = running.endpoints();
     let holder = endpoints.iter().find(|endpoint| {
         endpoint.vni == vni && endpoint.addresses.iter().any(|(ip, _)| *ip == address)

@@ -136,7 +136,7 @@ impl CniHandler {
             .ok_or_else(|| ApiError::unavailable("the network was deleted"))?;
         let ways = Ways::of(&network.labels);
         let addresses = endpoint.addresses.iter().filter_map(|address| {
-            let subnet = network.subnets.get(&Family::of(*address))?;
+            let subnet = network.subnets.get(&Family::from_address(*address))?;
             let address = IpNet::new(*address, subnet.net().prefix_len()).ok()?;
             Some((address, ways.gateway.then(|| subnet.gateway())))
         });

@@ -144,7 +144,8 @@ impl Released {
             .engine_started
             .is_some_and(|since| since.elapsed() < BACK);
         let known = released.free.iter().enumerate();
-        let fits = known.filter(|(_, of)| of.vni == vni && Family::of(of.address) == family);
+        let fits =
+            known.filter(|(_, of)| of.vni == vni && Family::from_address(of.address) == family);
         let (place, _) = fits.max_by_key(|(place, of)| (starts && of.restarts, *place))?;
         Some(released.free.remove(place).address)
     }
@@ -214,7 +215,7 @@ impl Driver {
             })
         };
         let before = match request.address {
-            None => self.released.take(vni, Family::of(pool.addr())),
+            None => self.released.take(vni, Family::from_address(pool.addr())),
             Some(_) => None,
         };
         let kept = match before {

@@ -167,7 +167,7 @@ fn published(table: &GatewayTable) -> Vec<String> {
     let rules = ports.map(|(port, to)| {
         let ip = header(*to);
         let at = port.only_at().map_or_else(
-            || of_family(Family::of(*to)).into(),
+            || of_family(Family::from_address(*to)).into(),
             |at| format!("{ip} daddr {at}"),
         );
         let to = SocketAddr::new(*to, port.endpoint.get());

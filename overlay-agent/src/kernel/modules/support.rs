@@ -49,7 +49,7 @@ impl SupportCache {
     pub async fn get(&mut self, desired: &DataPlane, may_change_host: bool) -> Support {
         let encrypted = desired.networks.values().any(|network| network.encrypted);
         let vteps = desired.node.vteps.iter().filter(|_| encrypted);
-        let families: BTreeSet<_> = vteps.copied().map(Family::of).collect();
+        let families: BTreeSet<_> = vteps.copied().map(Family::from_address).collect();
         let inputs = read_inputs(&families);
         if let Some((cached_inputs, support)) = &self.0
             && *cached_inputs == inputs

@@ -216,7 +216,7 @@ impl ClusterSettings {
             return Err(SettingsError::Pools { given });
         }
         for &SubnetPool { net, prefix } in &self.subnet_pools {
-            let longest = Family::of(net.addr()).bits() - 2;
+            let longest = Family::from_address(net.addr()).bits() - 2;
             if net != net.trunc() || !(net.prefix_len()..=longest).contains(&prefix) {
                 return Err(SettingsError::Pool { net, prefix });
             }

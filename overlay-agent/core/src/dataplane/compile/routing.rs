@@ -138,7 +138,7 @@ pub(super) fn addresses(
         .gateway(endpoint.vni)
         .filter(|_| endpoint.is_gateway());
     let shared = gateway.into_iter().flat_map(|gateway| &gateway.addresses);
-    let shared = shared.map(|address| (*address, Family::of(*address).bits()));
+    let shared = shared.map(|address| (*address, Family::from_address(*address).bits()));
     endpoint.addresses.iter().copied().chain(shared)
 }
 
@@ -151,7 +151,12 @@ pub(super) fn implied_routes(routing: &Routing, endpoint: &LocalEndpoint) -> BTr
     let gateway = routing.gateway(endpoint.vni);
     let gateway = gateway.filter(|it| it.egress || it.ports.iter().any(|(_, to)| has(to)));
     let defaults = gateway.into_iter().flat_map(|gateway| &gateway.addresses);
-    let defaults = defaults.map(|via| ((family::address(Family::of(*via), 0), 0), *via));
+    let defaults = defaults.map(|via| {
+        (
+            (family::address_from_u128(Family::from_address(*via), 0), 0),
+            *via,
+        )
+    });
     let owned = routing
         .owned
         .iter()

@@ -5,7 +5,7 @@ use ipnet::IpNet;
 use super::{Endpoints, Request};
 use crate::{
     address::{
-        family::{Family, overlap},
+        family::{Family, nets_overlap},
         port::{MAX_PORTS, PublishedPort},
     },
     diagnostic::REMEDY,
@@ -56,7 +56,7 @@ impl Endpoints {
                 return Err(ExposedError::NoGateway(request.network.clone()));
             }
             if let Some(address) = port.address {
-                has_family(network, Family::of(address), &port)?;
+                has_family(network, Family::from_address(address), &port)?;
             }
             let others = self.iter().map(|it| (&it.name, &it.exposed.ports[..]));
             for (holder, ports) in others.chain([(&request.name, &ports[..before])]) {
@@ -83,10 +83,10 @@ impl Endpoints {
         }
         for (before, &subnet) in owns.iter().enumerate() {
             owned::check_subnet(subnet, [network])?;
-            has_family(network, Family::of(subnet.addr()), &subnet)?;
+            has_family(network, Family::from_address(subnet.addr()), &subnet)?;
             let others = self.iter().map(|it| (&it.name, &it.exposed.owns[..]));
             for (holder, owns) in others.chain([(&request.name, &owns[..before])]) {
-                if let Some(&other) = owns.iter().find(|other| overlap(other, &subnet)) {
+                if let Some(&other) = owns.iter().find(|other| nets_overlap(other, &subnet)) {
                     let owner = format!("endpoint {holder}");
                     return Err(OwnedRefusal::Taken {
                         subnet,

@@ -128,7 +128,7 @@ fn has_plenty(view: &ClusterView, vni: Vni, family: Family) -> bool {
     let blocks = view.leases.values().filter_map(|leases| leases.get(&vni));
     let blocks = blocks
         .flatten()
-        .filter(|block| Family::of(block.addr()) == family);
+        .filter(|block| Family::from_address(block.addr()) == family);
     let leased: u128 = blocks.map(size).sum();
     let (first, last) = bounds(&subnet.range());
     let members = view.peers.len() as u128;

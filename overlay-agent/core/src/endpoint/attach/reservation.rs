@@ -79,7 +79,7 @@ impl Endpoints {
         let network = named(view, &request.network)
             .ok_or_else(|| EndpointError::UnknownNetwork(request.network.clone()))?;
         let family = match request.address {
-            Wanted::This(address) => Some(Family::of(address)),
+            Wanted::This(address) => Some(Family::from_address(address)),
             Wanted::Any(family) => family,
         };
         let family = family.or_else(|| network.subnets.keys().next().copied());
@@ -142,7 +142,10 @@ impl Endpoints {
             address,
             network: network.to_owned(),
         })?;
-        if let Some(pool) = self.pools.get_mut(&(ended.vni, Family::of(address))) {
+        if let Some(pool) = self
+            .pools
+            .get_mut(&(ended.vni, Family::from_address(address)))
+        {
             pool.unreserve(address);
         }
         Ok(ended)

@@ -9,7 +9,7 @@ use overlay_ebpf::abi::Vni;
 use super::{Blocks, ClusterNetwork, SubnetBlocks, has_usable};
 use crate::{
     address::{
-        family::{self, Family, bounds, number},
+        family::{self, Family, address_to_u128, bounds},
         subnet::Subnet,
     },
     cluster::id::NodeId,
@@ -80,15 +80,15 @@ impl Blocks {
         [top, last].into_iter().find_map(|last| {
             let gaps = blocks.gaps(family, (first, last), used).into_iter().rev();
             let numbers = gaps.flat_map(|(first, last)| (first..=last).rev());
-            let mut addresses = numbers.map(|number| family::address(family, number));
+            let mut addresses = numbers.map(|number| family::address_from_u128(family, number));
             addresses.find(|address| subnet.is_usable(*address))
         })
     }
 
     /// The block that has an address, and its node.
     pub fn around(&self, vni: Vni, address: IpAddr) -> Option<(IpNet, NodeId)> {
-        let blocks = self.of(vni, Family::of(address))?;
-        let lease = blocks.overlapping(number(address), number(address))?;
+        let blocks = self.of(vni, Family::from_address(address))?;
+        let lease = blocks.overlapping(address_to_u128(address), address_to_u128(address))?;
         Some((lease.block, lease.node))
     }
 }
@@ -110,8 +110,8 @@ impl SubnetBlocks {
         let leased = self.leases.values().map(|lease| bounds(&lease.block));
         let used = used
             .iter()
-            .filter(|address| Family::of(**address) == family)
-            .map(|address| (number(*address), number(*address)));
+            .filter(|address| Family::from_address(**address) == family)
+            .map(|address| (address_to_u128(*address), address_to_u128(*address)));
         let mut taken: Vec<_> = leased.chain(used).collect();
         taken.sort_unstable();
         let mut gaps = Vec::new();
