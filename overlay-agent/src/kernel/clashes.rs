@@ -7,7 +7,7 @@ use std::{
 
 use ipnet::IpNet;
 use overlay_core::{
-    address::subnet::{self, RouteClash},
+    address::subnet::{self, RouteConflict},
     dataplane::desired::{DataPlane, LocalEndpoint},
 };
 
@@ -22,7 +22,7 @@ pub(super) struct Look {
     subnets: BTreeSet<IpNet>,
     began: Instant,
     took: Duration,
-    clashes: Vec<RouteClash>,
+    clashes: Vec<RouteConflict>,
 }
 
 impl Look {
@@ -37,7 +37,7 @@ pub(super) async fn find(
     cached: &mut Option<Look>,
     devices: &BTreeMap<String, LinkDevice>,
     desired: &DataPlane,
-) -> Vec<RouteClash> {
+) -> Vec<RouteConflict> {
     let local = desired.local_endpoints.iter();
     let subnets: BTreeSet<IpNet> = local
         .flat_map(LocalEndpoint::subnets)
@@ -64,9 +64,9 @@ pub(super) async fn find(
             return Vec::new();
         }
     };
-    let clashes: Vec<RouteClash> = subnets
+    let clashes: Vec<RouteConflict> = subnets
         .iter()
-        .filter_map(|subnet| subnet::clashes(subnet, &routes).err())
+        .filter_map(|subnet| subnet::check_route_conflicts(subnet, &routes).err())
         .collect();
     *cached = Some(Look {
         subnets,

@@ -20,18 +20,18 @@ pub struct ServicePort {
     "not a valid service port{REMEDY}write PORT[:TARGET][/tcp|/udp] with ports from 1 to 65535, \
      such as 80:8080"
 )]
-pub struct NoServicePort;
+pub struct ParseServicePortError;
 
 impl FromStr for ServicePort {
-    type Err = NoServicePort;
+    type Err = ParseServicePortError;
 
-    fn from_str(text: &str) -> Result<Self, NoServicePort> {
+    fn from_str(text: &str) -> Result<Self, ParseServicePortError> {
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let (port, target) = ports.split_once(':').unwrap_or((ports, ports));
         Ok(Self {
-            port: port.parse().map_err(|_| NoServicePort)?,
-            protocol: Protocol::named(protocol).ok_or(NoServicePort)?,
-            target: target.parse().map_err(|_| NoServicePort)?,
+            port: port.parse().map_err(|_| ParseServicePortError)?,
+            protocol: Protocol::named(protocol).ok_or(ParseServicePortError)?,
+            target: target.parse().map_err(|_| ParseServicePortError)?,
         })
     }
 }
@@ -43,9 +43,9 @@ impl fmt::Display for ServicePort {
 }
 
 impl TryFrom<String> for ServicePort {
-    type Error = NoServicePort;
+    type Error = ParseServicePortError;
 
-    fn try_from(text: String) -> Result<Self, NoServicePort> {
+    fn try_from(text: String) -> Result<Self, ParseServicePortError> {
         text.parse()
     }
 }
@@ -61,12 +61,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn target_and_protocol_may_be_left_out() {
+    fn target_and_protocol_are_optional() {
         let read = |text: &str| text.parse::<ServicePort>().map(|port| port.to_string());
         assert_eq!(read("80").unwrap(), "80:80/tcp");
         assert_eq!(read("53:5353/UDP").unwrap(), "53:5353/udp");
-        for wrong in ["", "0", "80:", ":80", "1:2:3", "65536", "80/sctp", "80/"] {
-            assert_eq!(read(wrong), Err(NoServicePort), "{wrong}");
+        for invalid in ["", "0", "80:", ":80", "1:2:3", "65536", "80/sctp", "80/"] {
+            assert_eq!(read(invalid), Err(ParseServicePortError), "{invalid}");
         }
     }
 }

@@ -20,7 +20,7 @@ pub enum SubnetError {
     #[error("subnet {subnet} is too {size}{REMEDY}use a prefix of {shortest} to {longest} bits")]
     Size {
         subnet: IpNet,
-        size: Wrong,
+        size: SizeViolation,
         shortest: u8,
         longest: u8,
     },
@@ -61,12 +61,12 @@ pub enum SubnetError {
 
 /// Whether a subnet is too small or too large.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wrong {
+pub enum SizeViolation {
     Large,
     Small,
 }
 
-impl std::fmt::Display for Wrong {
+impl std::fmt::Display for SizeViolation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Large => "large",
@@ -100,7 +100,7 @@ impl std::fmt::Display for SpecialUse {
 }
 
 /// Nets with a special use. No subnet may overlap them, and no VTEP may be in them.
-const SPECIAL: [(&str, SpecialUse); 11] = [
+const SPECIAL_USE_RANGES: [(&str, SpecialUse); 11] = [
     ("0.0.0.0/8", SpecialUse::ThisNetwork),
     ("127.0.0.0/8", SpecialUse::Loopback),
     ("169.254.0.0/16", SpecialUse::LinkLocal),
@@ -116,11 +116,11 @@ const SPECIAL: [(&str, SpecialUse); 11] = [
 
 /// The special use of addresses in `net`, if there is one.
 pub fn special_use(net: &IpNet) -> Option<SpecialUse> {
-    SPECIAL
+    SPECIAL_USE_RANGES
         .iter()
-        .filter_map(|(text, what)| Some((text.parse::<IpNet>().ok()?, *what)))
+        .filter_map(|(text, kind)| Some((text.parse::<IpNet>().ok()?, *kind)))
         .find(|(special, _)| nets_overlap(special, net))
-        .map(|(_, what)| what)
+        .map(|(_, kind)| kind)
 }
 
 /// The subnet that an operator wants. Missing fields are derived from `net`.
@@ -172,15 +172,15 @@ impl Subnet {
             longest,
         };
         if net.prefix_len() < shortest {
-            return Err(size(Wrong::Large));
+            return Err(size(SizeViolation::Large));
         }
         if net.prefix_len() > longest {
-            return Err(size(Wrong::Small));
+            return Err(size(SizeViolation::Small));
         }
         if let Some(what) = special_use(&net) {
             return Err(SubnetError::Special { subnet: net, what });
         }
-        let (first, last) = hosts(&net);
+        let (first, last) = host_range(&net);
         let gateway = request
             .gateway
             .unwrap_or_else(|| family::address_from_u128(family, first));
@@ -245,14 +245,14 @@ impl Subnet {
     /// Whether an endpoint may have this address. It must not be the network address, the broadcast
     /// address (IPv4), the subnet-router anycast address (IPv6) or the gateway.
     pub fn is_usable(&self, address: IpAddr) -> bool {
-        let (first, last) = hosts(&self.net);
+        let (first, last) = host_range(&self.net);
         Family::from_address(address) == self.family()
             && (first..=last).contains(&address_to_u128(address))
             && address != self.gateway
     }
 
     /// The request from which this subnet can be made again.
-    pub fn request(&self) -> SubnetRequest {
+    pub fn to_request(&self) -> SubnetRequest {
         SubnetRequest {
             net: self.net,
             gateway: Some(self.gateway),
@@ -272,13 +272,13 @@ impl TryFrom<SubnetRequest> for Subnet {
 
 impl From<Subnet> for SubnetRequest {
     fn from(subnet: Subnet) -> Self {
-        subnet.request()
+        subnet.to_request()
     }
 }
 
 /// The first and the last host address. IPv6 has no broadcast address, but its first address is the
 /// subnet-router anycast address (RFC 4291 section 2.6.1).
-fn hosts(net: &IpNet) -> (u128, u128) {
+fn host_range(net: &IpNet) -> (u128, u128) {
     let (first, last) = bounds(net);
     match net {
         IpNet::V4(_) => (first + 1, last - 1),
@@ -288,8 +288,8 @@ fn hosts(net: &IpNet) -> (u128, u128) {
 
 fn default_block_prefix(range: &IpNet) -> u8 {
     let bits = range.max_prefix_len() - range.prefix_len();
-    let (least, most) = Subnet::BLOCK_BITS;
-    let block = bits.saturating_sub(8).clamp(least, most).min(bits);
+    let (min, max) = Subnet::BLOCK_BITS;
+    let block = bits.saturating_sub(8).clamp(min, max).min(bits);
     range.max_prefix_len() - block
 }
 
@@ -299,7 +299,7 @@ fn default_block_prefix(range: &IpNet) -> u8 {
     "subnet {subnet} overlaps this host's route to {route} ({what}){REMEDY}choose another \
      subnet, or remove the route"
 )]
-pub struct RouteClash {
+pub struct RouteConflict {
     pub subnet: IpNet,
     pub route: IpNet,
     pub what: String,
@@ -310,23 +310,26 @@ pub struct RouteClash {
 ///
 /// The log does not know the routes of a host. Each node therefore calls this before it attaches an
 /// endpoint, and a manager calls it for its own host on `network create`.
-pub fn clashes(subnet: &IpNet, routes: &[(IpNet, String)]) -> Result<(), RouteClash> {
-    let clash = routes
+pub fn check_route_conflicts(
+    subnet: &IpNet,
+    routes: &[(IpNet, String)],
+) -> Result<(), RouteConflict> {
+    let conflict = routes
         .iter()
         .find(|(route, _)| route.prefix_len() > 0 && nets_overlap(route, subnet));
-    match clash {
+    match conflict {
         None => Ok(()),
-        Some((route, what)) => Err(RouteClash {
+        Some((route, description)) => Err(RouteConflict {
             subnet: *subnet,
             route: *route,
-            what: what.clone(),
+            what: description.clone(),
         }),
     }
 }
 
 /// The first net of `prefix` bits in `pool` that overlaps none of `taken`, for a network that names
 /// no subnet. It is `None` if there is no such net.
-pub fn free_subnet(pool: &IpNet, prefix: u8, taken: &[IpNet]) -> Option<IpNet> {
+pub fn find_free_subnet(pool: &IpNet, prefix: u8, taken: &[IpNet]) -> Option<IpNet> {
     if prefix < pool.prefix_len() || prefix > pool.max_prefix_len() {
         return None;
     }
@@ -336,10 +339,10 @@ pub fn free_subnet(pool: &IpNet, prefix: u8, taken: &[IpNet]) -> Option<IpNet> {
     let mut at = first;
     loop {
         let candidate = family::net(family, at, prefix)?;
-        let Some(clash) = taken.iter().find(|taken| nets_overlap(taken, &candidate)) else {
+        let Some(conflict) = taken.iter().find(|taken| nets_overlap(taken, &candidate)) else {
             return Some(candidate);
         };
-        let next = bounds(clash).1.max(at + (size - 1)).checked_add(1)?;
+        let next = bounds(conflict).1.max(at + (size - 1)).checked_add(1)?;
         at = next.checked_next_multiple_of(size)?;
         if at > last {
             return None;
@@ -367,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_gives_its_first_host_address_to_the_gateway() {
+    fn gateway_defaults_to_first_host_address() {
         let subnet = Subnet::new(&request("10.0.9.0/24")).expect("a subnet");
         assert_eq!(subnet.gateway().to_string(), "10.0.9.1");
         assert_eq!(subnet.block_prefix(), 28);
@@ -394,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_a_subnet_is_refused_with_the_reason() {
+    fn invalid_subnets_are_rejected_with_reason() {
         for (text, reason) in [
             ("10.0.9.5/24", "did you mean 10.0.9.0/24?"),
             ("10.0.0.0/7", "too large"),
@@ -433,38 +436,44 @@ mod tests {
     }
 
     #[test]
-    fn a_default_route_clashes_with_nothing() {
+    fn default_route_is_not_a_conflict() {
         let routes = [
             (net("0.0.0.0/0"), "default".to_owned()),
             (net("10.0.0.0/16"), "eth0".to_owned()),
         ];
-        assert_eq!(clashes(&net("10.1.0.0/24"), &routes), Ok(()));
-        let clash = clashes(&net("10.0.9.0/24"), &routes).expect_err("a clash");
-        assert!(clash.to_string().contains("10.0.0.0/16 (eth0)"), "{clash}");
+        assert_eq!(check_route_conflicts(&net("10.1.0.0/24"), &routes), Ok(()));
+        let conflict = check_route_conflicts(&net("10.0.9.0/24"), &routes).expect_err("a clash");
+        assert!(
+            conflict.to_string().contains("10.0.0.0/16 (eth0)"),
+            "{conflict}"
+        );
     }
 
     #[test]
-    fn a_subnet_from_the_pool_avoids_what_is_taken() {
+    fn free_subnet_avoids_used_ranges() {
         let pool = net("10.0.0.0/8");
-        assert_eq!(free_subnet(&pool, 24, &[]), Some(net("10.0.0.0/24")));
+        assert_eq!(find_free_subnet(&pool, 24, &[]), Some(net("10.0.0.0/24")));
         let taken = [net("10.0.0.0/24"), net("10.0.1.0/26"), net("10.0.2.0/23")];
-        assert_eq!(free_subnet(&pool, 24, &taken), Some(net("10.0.4.0/24")));
-        assert_eq!(free_subnet(&pool, 24, &[net("10.0.0.0/8")]), None);
-        assert_eq!(free_subnet(&pool, 7, &[]), None);
+        assert_eq!(
+            find_free_subnet(&pool, 24, &taken),
+            Some(net("10.0.4.0/24"))
+        );
+        assert_eq!(find_free_subnet(&pool, 24, &[net("10.0.0.0/8")]), None);
+        assert_eq!(find_free_subnet(&pool, 7, &[]), None);
         let all = net("ff00::/8");
-        assert_eq!(free_subnet(&all, 8, &[all]), None);
+        assert_eq!(find_free_subnet(&all, 8, &[all]), None);
     }
 
     proptest! {
         #[test]
-        fn a_subnet_is_what_it_requests(octets: [u8; 4], prefix in 0_u8..=32, block in proptest::option::of(0_u8..=32)) {
+        fn subnet_round_trips_through_its_request(octets: [u8; 4], prefix in 0_u8..=32, block in proptest::option::of(0_u8..=32)) {
             let address = std::net::Ipv4Addr::from(octets);
             let net = IpNet::new(address.into(), prefix).expect("a net").trunc();
             let request = SubnetRequest { net, gateway: None, range: None, block_prefix: block };
             if let Ok(subnet) = Subnet::new(&request) {
                 prop_assert!(!subnet.is_usable(subnet.gateway()));
                 prop_assert!(subnet.block_prefix() >= subnet.range().prefix_len());
-                prop_assert_eq!(Subnet::new(&subnet.request()), Ok(subnet));
+                prop_assert_eq!(Subnet::new(&subnet.to_request()), Ok(subnet));
             }
         }
     }

@@ -14,7 +14,7 @@ use super::{
     steering_state::Spread,
 };
 use crate::{
-    address::{family::Family, subnet::RouteClash},
+    address::{family::Family, subnet::RouteConflict},
     text::visible,
 };
 
@@ -69,7 +69,7 @@ pub struct UnderlayFacts {
     /// Devices that refused the XDP program, with the reason.
     pub refused_xdp: BTreeMap<String, String>,
     /// Subnets of local endpoints, and of networks with gateways, that this host reaches elsewhere.
-    pub clashes: Vec<RouteClash>,
+    pub clashes: Vec<RouteConflict>,
     /// Destinations that the administrator routes through a gateway, or did so earlier.
     pub fallbacks: Fallbacks,
     /// XFRM objects of other software that affect the traffic of the overlay.

@@ -290,7 +290,7 @@ fn free_subnet(running: &Node, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> 
     let pools = running.view().settings.subnet_pools.clone();
     let free = pools
         .iter()
-        .find_map(|pool| subnet::free_subnet(&pool.net, pool.prefix, &taken));
+        .find_map(|pool| subnet::find_free_subnet(&pool.net, pool.prefix, &taken));
     let subnet = free.ok_or_else(|| {
         let pools: Vec<_> = pools.iter().map(|pool| pool.net.to_string()).collect();
         ApiError::new(

@@ -1,7 +1,7 @@
 //! Detects subnets that overlap the routes of this host.
 
 use ipnet::IpNet;
-use overlay_core::address::subnet::{self, RouteClash};
+use overlay_core::address::subnet::{self, RouteConflict};
 
 use super::errors;
 use crate::{
@@ -21,11 +21,13 @@ pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
 
 /// A subnet that this host reaches elsewhere would be cut off from it.
 pub(super) fn check_routes(subnet: IpNet, routes: &[(IpNet, String)]) -> Result<(), ApiError> {
-    subnet::clashes(&subnet, routes).map_err(|RouteClash { route, what, .. }| {
-        ApiError::new(
-            Code::Conflict,
-            format!("subnet {subnet} overlaps this host's route to {route} ({what})"),
-            "choose another subnet",
-        )
-    })
+    subnet::check_route_conflicts(&subnet, routes).map_err(
+        |RouteConflict { route, what, .. }| {
+            ApiError::new(
+                Code::Conflict,
+                format!("subnet {subnet} overlaps this host's route to {route} ({what})"),
+                "choose another subnet",
+            )
+        },
+    )
 }

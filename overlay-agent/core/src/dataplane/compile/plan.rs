@@ -11,7 +11,7 @@ use overlay_ebpf::{
 };
 
 use crate::{
-    address::subnet::RouteClash,
+    address::subnet::RouteConflict,
     dataplane::{
         desired::{DataPlane, DesiredNetwork, LocalEndpoint, NetnsRef, Peer, RemoteEndpoint},
         mtu::{self, MtuError, Path},
@@ -534,8 +534,8 @@ impl<'a> Plan<'a> {
     }
 
     /// Routes of this host into the subnets of its endpoints in the network.
-    fn clashes(&self, vni: Vni) -> impl Iterator<Item = &RouteClash> {
-        let is_of = move |clash: &&RouteClash| {
+    fn clashes(&self, vni: Vni) -> impl Iterator<Item = &RouteConflict> {
+        let is_of = move |clash: &&RouteConflict| {
             let local = self.desired.local_endpoints.iter();
             let mut local = local.filter(|endpoint| endpoint.vni == vni);
             local.any(|endpoint| endpoint.subnets().any(|subnet| subnet == clash.subnet))

@@ -4,7 +4,7 @@ use overlay_ebpf::abi::{self, ConfigFlags, NetworkFlags, VtepRole, network::FLOO
 
 use super::*;
 use crate::{
-    address::subnet::RouteClash,
+    address::subnet::RouteConflict,
     dataplane::{
         desired::{Direction, Route, XdpMode},
         endpoint_name::host_device_name,
@@ -603,7 +603,7 @@ fn encrypted_packets_follow_the_routes_for_their_mark() {
 fn subnet_that_the_host_reaches_elsewhere_is_warned_of() {
     let desired = example();
     let mut facts = facts(&desired);
-    facts.clashes.push(RouteClash {
+    facts.clashes.push(RouteConflict {
         subnet: "10.0.0.0/24".parse().unwrap(),
         route: "10.0.0.0/16".parse().unwrap(),
         what: "eth1".into(),
