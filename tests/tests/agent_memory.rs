@@ -25,8 +25,8 @@ use overlay_core::{
         identity::{authority::Validity, node_key::NodeKey},
         log::settings,
         member::{Contact, Role, RosterKey},
+        member_list::Applicant,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
-        roster::Applicant,
     },
     control::new_cluster::{FirstManager, new_cluster},
     dataplane::{

@@ -6,8 +6,8 @@ pub mod id;
 pub mod identity;
 pub mod log;
 pub mod member;
+pub mod member_list;
 pub mod names;
-pub mod roster;
 pub mod rows;
 
 /// Where a node takes connections of others if nobody says otherwise: TCP for control connections, UDP for gossip.

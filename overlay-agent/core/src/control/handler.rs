@@ -21,7 +21,7 @@ use crate::{
             trust::TrustBundle,
         },
         member::{RosterKey, RosterMember},
-        roster::{Applicant, RosterRefusal},
+        member_list::{Applicant, RosterRefusal},
     },
     key::{
         epochs::EpochRefusal,

@@ -16,7 +16,7 @@ use crate::{
     cluster::{
         gossip::anti_entropy,
         id::{ClusterId, EpochName, NodeId},
-        roster::RosterRefusal,
+        member_list::RosterRefusal,
     },
     diagnostic::{self, REMEDY},
     key::{

@@ -8,7 +8,7 @@ use crate::{
     cluster::{
         id::NodeId,
         identity::{Role, trust::TrustBundle},
-        roster::RosterRefusal,
+        member_list::RosterRefusal,
     },
     diagnostic::REMEDY,
 };

@@ -22,8 +22,8 @@ use crate::{
             tokens::{Token, Tokens},
         },
         member::RosterKey,
+        member_list::Applicant,
         names::NodeName,
-        roster::Applicant,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},

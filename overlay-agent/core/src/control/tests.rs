@@ -19,8 +19,8 @@ use crate::{
         id::{ClusterId, EpochName, Generation, NodeId},
         identity::{Role, certificate, token::JoinToken, trust::RootDigest},
         log::tokens::TokenRefusal,
+        member_list::RosterRefusal,
         names::NodeName,
-        roster::RosterRefusal,
     },
     key::{
         epochs::Reason,

@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::{member::Contact, names::SoftwareVersion, roster::Applicant},
+        cluster::{member::Contact, member_list::Applicant, names::SoftwareVersion},
         control::prepare::{Heard, Prepared, prepare},
         replicated::{
             samples::{applicant, apply, contact, founded, join, node, now, worker},

@@ -17,7 +17,7 @@ use crate::{
         },
         log::authorities::RootDue,
         member::Role,
-        roster::RosterRefusal,
+        member_list::RosterRefusal,
     },
     diagnostic::REMEDY,
     time::Timestamp,

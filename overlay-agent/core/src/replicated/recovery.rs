@@ -9,8 +9,8 @@ use crate::cluster::{
     id::NodeId,
     log::tokens::Token,
     member::{Contact, Role},
+    member_list::{Applicant, RosterRefusal},
     names::NodeName,
-    roster::{Applicant, RosterRefusal},
 };
 
 /// Makes a host a manager in the state of a backup. One that was a worker keeps its index; any other is

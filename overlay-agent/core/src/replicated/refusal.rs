@@ -6,8 +6,8 @@ use crate::{
     cluster::{
         id::{ClusterId, EpochName},
         log::{authorities::AuthorityRefusal, settings::SettingsError, tokens::TokenRefusal},
+        member_list::RosterRefusal,
         names::{NetworkName, NodeName},
-        roster::RosterRefusal,
     },
     diagnostic::REMEDY,
     key::epochs::EpochRefusal,

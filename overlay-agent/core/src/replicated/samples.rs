@@ -19,8 +19,8 @@ use crate::{
             tokens::{Token, TokenHash, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey, Vteps},
+        member_list::Applicant,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
-        roster::Applicant,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},

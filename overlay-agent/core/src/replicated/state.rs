@@ -22,8 +22,8 @@ use crate::{
             tokens::{TokenHash, Tokens},
         },
         member::{Availability, Contact, Role},
+        member_list::{Applicant, Roster},
         names::{Labels, NodeName},
-        roster::{Applicant, Roster},
         rows::{
             Subject,
             log::{self as rows, Rows},

@@ -19,8 +19,8 @@ use crate::{
             wire::{self, DecodeError},
         },
         member::{Availability, Contact, Role, RosterKey, RosterMember},
+        member_list::RosterRefusal,
         names::{Labels, NodeName},
-        roster::RosterRefusal,
         rows::{
             self, Readers, RowKey, Subject,
             log::{Row, Rows},

@@ -1,7 +1,7 @@
 //! Refusals of the cluster core, as errors of the API.
 
 use overlay_core::{
-    cluster::{log::tokens::TokenRefusal, roster::RosterRefusal},
+    cluster::{log::tokens::TokenRefusal, member_list::RosterRefusal},
     endpoint::attach::{EndpointError, NoEndpoint, exposed::ExposedError},
     key::epochs::EpochRefusal,
     network::{networks::NetworkRefusal, pool::PoolError},

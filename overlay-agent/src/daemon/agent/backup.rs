@@ -9,8 +9,8 @@ use overlay_core::{
         identity::{Role, authority::Validity, unlock::Lock},
         log::tokens::{Token, Tokens},
         member::{Contact, RosterKey},
+        member_list::Applicant,
         names::Labels,
-        roster::Applicant,
     },
     key::epochs::NewEpoch,
     replicated::{

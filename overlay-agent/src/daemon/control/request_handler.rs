@@ -10,7 +10,9 @@ use std::{
 use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
 use overlay_core::{
-    cluster::{gossip::anti_entropy::SyncError, id::NodeId, identity::Role, roster::RosterRefusal},
+    cluster::{
+        gossip::anti_entropy::SyncError, id::NodeId, identity::Role, member_list::RosterRefusal,
+    },
     control::{
         handler::{Caller, Decision, Handler, Issue},
         join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},

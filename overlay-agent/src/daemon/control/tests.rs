@@ -27,8 +27,8 @@ use overlay_core::{
             tokens::{Token, Tokens},
         },
         member::{Contact, RosterKey},
+        member_list::Applicant,
         names::{NodeName, SoftwareVersion},
-        roster::Applicant,
     },
     control::{
         join::{Join, JoinRefused},

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use overlay_core::{
-    cluster::{gossip::engine::PublishError, roster::RosterRefusal},
+    cluster::{gossip::engine::PublishError, member_list::RosterRefusal},
     diagnostic::{Message, REMEDY},
     endpoint::attach::reservation::NoReservation,
     network::pool::PoolError,

@@ -20,7 +20,7 @@ use overlay_core::{
             unlock::{DataKey, Lock},
         },
         log::tokens::Tokens,
-        roster::RosterRefusal,
+        member_list::RosterRefusal,
     },
     control::{
         handler::Caller,

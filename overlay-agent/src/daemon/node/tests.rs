@@ -26,8 +26,8 @@ use overlay_core::{
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
+        member_list::Applicant,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
-        roster::Applicant,
     },
     control::member::ProposeRefused,
     dataplane::{

@@ -13,7 +13,7 @@ use overlay_core::{
     cluster::{
         id::{EpochName, NodeId},
         identity::Role,
-        roster::RosterRefusal,
+        member_list::RosterRefusal,
     },
     control::{
         handler::Caller,

@@ -27,8 +27,8 @@ use overlay_core::{
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
+        member_list::Applicant,
         names::{Labels, NodeName, SoftwareVersion},
-        roster::Applicant,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},

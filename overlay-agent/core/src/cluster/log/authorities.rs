@@ -352,7 +352,7 @@ mod tests {
         cluster::{
             identity::{authority::Validity, certificate, revocation},
             member::Role,
-            roster::RosterRefusal,
+            member_list::RosterRefusal,
         },
         replicated::{
             command::Command,

@@ -13,8 +13,8 @@ use overlay_core::{
             tokens::{Token, TokenHash, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
+        member_list::Applicant,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
-        roster::Applicant,
         rows::{Facts, ManagersFacts, Readers, Subject, log::RowWrite},
     },
     key::{

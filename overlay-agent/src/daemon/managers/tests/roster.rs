@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay_core::{
-    cluster::{identity::Role, roster::RosterRefusal},
+    cluster::{identity::Role, member_list::RosterRefusal},
     control::{
         member::ProposeRefused,
         raft::{Body, RaftRequest},

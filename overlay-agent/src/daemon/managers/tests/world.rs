@@ -28,8 +28,8 @@ use overlay_core::{
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
+        member_list::Applicant,
         names::{NodeName, SoftwareVersion},
-        roster::Applicant,
     },
     control::{
         member::ProposeRefused,
