@@ -25,7 +25,7 @@ use overlay_core::{
         identity::{authority::Validity, node_key::NodeKey},
         log::settings,
         member::{Contact, Role, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
     control::new_cluster::{FirstManager, new_cluster},
@@ -384,7 +384,7 @@ impl Cluster {
         let log = self.state.cluster().context("a cluster")?;
         let command = Command::Join {
             token: log.token(Role::Worker).hash(log.id()),
-            applicant: Applicant {
+            applicant: JoinCandidate {
                 key: RosterKey::new(key(number).public().to_bytes())?,
                 name: NodeName::new(format!("node-{number}"))?,
                 contact: contact(number)?,

@@ -11,7 +11,7 @@ use overlay_core::{
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, Role, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{Labels, NodeName, SoftwareVersion},
     },
     control::new_cluster::{FirstManager, new_cluster},
@@ -107,7 +107,7 @@ pub fn join(state: &mut LogState, n: u8) {
     let cluster = state.cluster().unwrap();
     let command = Command::Join {
         token: cluster.token(Role::Worker).hash(cluster.id()),
-        applicant: Applicant {
+        applicant: JoinCandidate {
             key: RosterKey::new(key(n).public().to_bytes()).unwrap(),
             name: name(n),
             contact: contact(n),

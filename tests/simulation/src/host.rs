@@ -11,7 +11,7 @@ use overlay_core::{
         gossip::record::EndpointRecord,
         id::{EpochName, Generation, NodeId},
         member::{Contact, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{Labels, NodeName, SoftwareVersion},
     },
     dataplane::desired::{DataPlane, LocalEndpoint},
@@ -128,8 +128,8 @@ impl Host {
     }
 
     /// How it asks to join, under its number.
-    pub(crate) fn applicant(&self, number: usize) -> Applicant {
-        Applicant {
+    pub(crate) fn applicant(&self, number: usize) -> JoinCandidate {
+        JoinCandidate {
             key: RosterKey::new(self.key.verifying_key().to_bytes()).expect("a key"),
             name: NodeName::new(format!("n{number}")).expect("a name"),
             contact: Contact {

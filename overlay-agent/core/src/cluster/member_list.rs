@@ -115,7 +115,7 @@ pub struct EvictedNode {
 
 /// A node that asks to join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applicant {
+pub struct JoinCandidate {
     pub key: RosterKey,
     pub name: NodeName,
     pub contact: Contact,
@@ -135,14 +135,14 @@ pub enum Admission {
 
 /// The members by id, and the next index to assign.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Roster {
+pub struct MemberList {
     members: BTreeMap<NodeId, RosterMember>,
     evicted: BTreeMap<NodeId, EvictedNode>,
     /// The next index. It is above [`PeerIndex::MAX`] when all have been assigned.
     next_index: u32,
 }
 
-impl Default for Roster {
+impl Default for MemberList {
     fn default() -> Self {
         Self {
             members: BTreeMap::new(),
@@ -152,7 +152,7 @@ impl Default for Roster {
     }
 }
 
-impl Roster {
+impl MemberList {
     /// Most members, including those that have left.
     pub const MAX: usize = 16_384;
 
@@ -233,15 +233,15 @@ impl Roster {
     /// Whether `applicant` may join as `role`, and how.
     pub fn check_join(
         &self,
-        applicant: &Applicant,
+        candidate: &JoinCandidate,
         role: Role,
     ) -> Result<Admission, RosterRefusal> {
-        let node = applicant.key.id();
-        self.check_contact(&node, &applicant.contact)?;
+        let node = candidate.key.id();
+        self.check_contact(&node, &candidate.contact)?;
         match self.member(&node) {
             Err(RosterRefusal::Unknown(_)) => {
-                if self.left_as(&applicant.name).is_none() {
-                    self.check_name(&node, &applicant.name)?;
+                if self.left_as(&candidate.name).is_none() {
+                    self.check_name(&node, &candidate.name)?;
                 }
                 if self.members.len() >= Self::MAX {
                     return Err(RosterRefusal::Full { limit: Self::MAX });
@@ -249,11 +249,11 @@ impl Roster {
                 PeerIndex::new(self.next_index).map_err(|_| RosterRefusal::IndicesExhausted)?;
                 Ok(Admission::New)
             }
-            Err(refusal) => Err(refusal),
-            Ok(member) if member.name != applicant.name => Err(RosterRefusal::OtherName {
+            Err(error) => Err(error),
+            Ok(member) if member.name != candidate.name => Err(RosterRefusal::OtherName {
                 node,
                 name: member.name.clone(),
-                wanted: applicant.name.clone(),
+                wanted: candidate.name.clone(),
             }),
             Ok(member) if !member.is_present() => Ok(Admission::Back),
             Ok(member) if member.role != role => Err(RosterRefusal::OtherRole {
@@ -270,36 +270,36 @@ impl Roster {
     pub fn join(
         &mut self,
         now: Timestamp,
-        applicant: Applicant,
+        candidate: JoinCandidate,
         role: Role,
     ) -> Result<(PeerIndex, Admission), RosterRefusal> {
-        let admission = self.check_join(&applicant, role)?;
-        let node = applicant.key.id();
+        let admission = self.check_join(&candidate, role)?;
+        let node = candidate.key.id();
         if let Some(member) = self.members.get_mut(&node) {
-            member.contact = applicant.contact;
+            member.contact = candidate.contact;
             if admission == Admission::Back {
                 member.role = role;
                 member.availability = Availability::Active;
                 member.presence = Presence::Present;
-                member.labels = applicant.labels;
+                member.labels = candidate.labels;
                 member.joined = now;
             }
             return Ok((member.index, admission));
         }
         let index = PeerIndex::new(self.next_index).map_err(|_| RosterRefusal::IndicesExhausted)?;
         self.next_index += 1;
-        if let Some(left) = self.left_as(&applicant.name) {
+        if let Some(left) = self.left_as(&candidate.name) {
             self.members.remove(&left);
         }
         let member = RosterMember {
             index,
-            name: applicant.name,
-            key: applicant.key,
+            name: candidate.name,
+            key: candidate.key,
             role,
             availability: Availability::Active,
             presence: Presence::Present,
-            contact: applicant.contact,
-            labels: applicant.labels,
+            contact: candidate.contact,
+            labels: candidate.labels,
             joined: now,
         };
         self.members.insert(node, member);
@@ -319,7 +319,7 @@ impl Roster {
             if let Some(address) = contact
                 .vteps
                 .iter()
-                .find(|address| other.contact.vteps.iter().any(|theirs| theirs == *address))
+                .find(|address| other.contact.vteps.iter().any(|vtep| vtep == *address))
             {
                 return Err(RosterRefusal::AddressTaken {
                     address,
@@ -520,166 +520,163 @@ mod tests {
     use super::*;
     use crate::replicated::samples::{applicant, now};
 
-    fn roster(nodes: u8) -> (Roster, Vec<NodeId>) {
-        let mut roster = Roster::default();
+    fn roster(nodes: u8) -> (MemberList, Vec<NodeId>) {
+        let mut members = MemberList::default();
         let ids = (1..=nodes)
             .map(|n| {
                 let role = if n == 1 { Role::Manager } else { Role::Worker };
-                roster.join(now(0), applicant(n), role).expect("joins");
+                members.join(now(0), applicant(n), role).expect("joins");
                 applicant(n).key.id()
             })
             .collect();
-        assert_eq!(roster.fault(), None);
-        (roster, ids)
+        assert_eq!(members.fault(), None);
+        (members, ids)
     }
 
     #[test]
     fn a_join_repeated_gives_the_same_index() {
-        let (mut roster, _) = roster(3);
-        let before = roster.clone();
-        let (index, admission) = roster
+        let (mut members, _) = roster(3);
+        let before = members.clone();
+        let (index, admission) = members
             .join(now(9), applicant(2), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (2, Admission::Again));
-        assert_eq!(roster, before);
+        assert_eq!(members, before);
     }
 
     #[test]
     fn an_index_is_not_given_again_after_removal_or_eviction() {
-        let (mut roster, ids) = roster(3);
-        roster.remove(&ids[1], true).expect("removed");
-        roster.evict(now(1), &ids[2]).expect("evicted");
-        let (index, admission) = roster
+        let (mut members, ids) = roster(3);
+        members.remove(&ids[1], true).expect("removed");
+        members.evict(now(1), &ids[2]).expect("evicted");
+        let (index, admission) = members
             .join(now(2), applicant(2), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (4, Admission::New));
-        assert_eq!(roster.fault(), None);
+        assert_eq!(members.fault(), None);
     }
 
     #[test]
     fn a_node_that_left_comes_back_with_its_index() {
-        let (mut roster, ids) = roster(3);
-        roster.leave(now(1), &ids[1]).expect("leaves");
-        assert_eq!(roster.standing(&ids[1]), Standing::Left);
-        let (index, admission) = roster
+        let (mut members, ids) = roster(3);
+        members.leave(now(1), &ids[1]).expect("leaves");
+        assert_eq!(members.standing(&ids[1]), Standing::Left);
+        let (index, admission) = members
             .join(now(2), applicant(2), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (2, Admission::Back));
         let joined = now(2);
         let role = Role::Worker;
-        assert_eq!(roster.standing(&ids[1]), Standing::Member { role, joined });
+        assert_eq!(members.standing(&ids[1]), Standing::Member { role, joined });
     }
 
     #[test]
     fn the_name_of_a_node_that_left_is_free_for_who_joins() {
-        let (mut roster, ids) = roster(3);
+        let (mut members, ids) = roster(3);
         let mut back = applicant(4);
         back.name = applicant(2).name;
         back.contact = applicant(2).contact;
-        roster.leave(now(1), &ids[1]).expect("leaves");
+        members.leave(now(1), &ids[1]).expect("leaves");
         let name = applicant(2).name;
-        assert!(roster.rename(&ids[2], name).is_err(), "nobody takes it");
-        let (index, admission) = roster
+        assert!(members.rename(&ids[2], name).is_err(), "nobody takes it");
+        let (index, admission) = members
             .join(now(2), back.clone(), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (4, Admission::New));
-        assert_eq!(roster.standing(&ids[1]), Standing::Unknown);
-        assert_eq!(roster.fault(), None);
+        assert_eq!(members.standing(&ids[1]), Standing::Unknown);
+        assert_eq!(members.fault(), None);
         // The old key, if it still exists, belongs to a node that has no name any more.
-        let refusal = roster
+        let error = members
             .join(now(3), applicant(2), Role::Worker)
             .expect_err("the address and the name are taken");
         assert!(
-            matches!(refusal, RosterRefusal::AddressTaken { .. }),
-            "{refusal}"
+            matches!(error, RosterRefusal::AddressTaken { .. }),
+            "{error}"
         );
     }
 
     #[test]
     fn the_key_of_an_evicted_node_stays_out() {
-        let (mut roster, ids) = roster(2);
-        roster.evict(now(1), &ids[1]).expect("evicted");
-        assert_eq!(roster.standing(&ids[1]), Standing::Evicted);
-        let refusal = roster
+        let (mut members, ids) = roster(2);
+        members.evict(now(1), &ids[1]).expect("evicted");
+        assert_eq!(members.standing(&ids[1]), Standing::Evicted);
+        let error = members
             .join(now(2), applicant(2), Role::Worker)
             .expect_err("evicted");
-        assert!(
-            matches!(refusal, RosterRefusal::Evicted { .. }),
-            "{refusal}"
-        );
+        assert!(matches!(error, RosterRefusal::Evicted { .. }), "{error}");
     }
 
     #[test]
     fn the_last_manager_neither_leaves_nor_is_demoted_removed_or_evicted() {
-        let (mut roster, ids) = roster(2);
-        let before = roster.clone();
+        let (mut members, ids) = roster(2);
+        let before = members.clone();
         let last = |result: Result<(), RosterRefusal>| {
             assert!(
                 matches!(result, Err(RosterRefusal::LastManager { .. })),
                 "{result:?}"
             );
         };
-        last(roster.leave(now(1), &ids[0]));
-        last(roster.set_role(&ids[0], Role::Worker));
-        last(roster.remove(&ids[0], true));
-        last(roster.evict(now(1), &ids[0]).map(|_| ()));
-        assert_eq!(roster, before);
-        roster.set_role(&ids[1], Role::Manager).expect("promoted");
-        roster.set_role(&ids[0], Role::Worker).expect("demoted");
+        last(members.leave(now(1), &ids[0]));
+        last(members.set_role(&ids[0], Role::Worker));
+        last(members.remove(&ids[0], true));
+        last(members.evict(now(1), &ids[0]).map(|_| ()));
+        assert_eq!(members, before);
+        members.set_role(&ids[1], Role::Manager).expect("promoted");
+        members.set_role(&ids[0], Role::Worker).expect("demoted");
     }
 
     #[test]
     fn names_and_addresses_of_others_are_refused_with_their_holder() {
-        let (mut roster, ids) = roster(2);
+        let (mut members, ids) = roster(2);
         let mut other = applicant(3);
         other.name = applicant(2).name;
-        let refusal = roster
+        let error = members
             .join(now(1), other, Role::Worker)
             .expect_err("a name twice")
             .to_string();
-        assert!(refusal.contains(&ids[1].to_string()), "{refusal}");
+        assert!(error.contains(&ids[1].to_string()), "{error}");
         let mut other = applicant(3);
         other.contact.vteps = applicant(2).contact.vteps;
-        let refusal = roster
+        let error = members
             .join(now(1), other, Role::Worker)
             .expect_err("an address twice")
             .to_string();
-        assert!(refusal.contains("node node-2"), "{refusal}");
+        assert!(error.contains("node node-2"), "{error}");
         let mut contact = applicant(3).contact;
         contact.control = applicant(1).contact.control;
-        let refusal = roster
+        let error = members
             .renew(&ids[1], contact)
             .expect_err("a control address twice");
         assert!(
-            matches!(refusal, RosterRefusal::ControlTaken { .. }),
-            "{refusal}"
+            matches!(error, RosterRefusal::ControlTaken { .. }),
+            "{error}"
         );
         let name = applicant(1).name;
-        assert!(roster.rename(&ids[1], name).is_err());
+        assert!(members.rename(&ids[1], name).is_err());
     }
 
     #[test]
     fn a_node_that_takes_part_is_not_removed() {
-        let (mut roster, ids) = roster(2);
-        assert!(roster.remove(&ids[1], false).is_err());
-        roster.leave(now(1), &ids[1]).expect("leaves");
-        roster.remove(&ids[1], false).expect("removed");
-        assert_eq!(roster.standing(&ids[1]), Standing::Unknown);
+        let (mut members, ids) = roster(2);
+        assert!(members.remove(&ids[1], false).is_err());
+        members.leave(now(1), &ids[1]).expect("leaves");
+        members.remove(&ids[1], false).expect("removed");
+        assert_eq!(members.standing(&ids[1]), Standing::Unknown);
     }
 
     #[test]
     fn the_last_index_is_given_once() {
-        let (mut roster, _) = roster(1);
-        roster.next_index = PeerIndex::MAX;
-        let (index, _) = roster
+        let (mut members, _) = roster(1);
+        members.next_index = PeerIndex::MAX;
+        let (index, _) = members
             .join(now(1), applicant(2), Role::Worker)
             .expect("joins");
         assert_eq!(index.get(), PeerIndex::MAX);
         assert_eq!(
-            roster.join(now(1), applicant(3), Role::Worker),
+            members.join(now(1), applicant(3), Role::Worker),
             Err(RosterRefusal::IndicesExhausted)
         );
-        roster.restored();
-        assert_eq!(roster.fault(), None);
+        members.restored();
+        assert_eq!(members.fault(), None);
     }
 }

@@ -10,7 +10,7 @@ use crate::{diagnostic::REMEDY, text::visible::is_control};
 
 /// Why a text does not have the required form.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TextError {
+pub enum NameError {
     /// The text is not a DNS label (RFC 1123 section 2.1), which names nodes in DNS and in
     /// certificates.
     #[error(
@@ -48,7 +48,7 @@ pub enum TextError {
 }
 
 /// The part of a text that an error quotes, which is cut because anybody may have written the text.
-pub(crate) fn quoted(text: &str) -> String {
+pub(crate) fn sanitize_for_error(text: &str) -> String {
     text.chars()
         .take(80)
         .map(|c| if is_control(c) { '\u{fffd}' } else { c })
@@ -63,12 +63,12 @@ macro_rules! text {
         pub struct $name(String);
 
         impl $name {
-            pub fn new(text: impl Into<String>) -> Result<Self, TextError> {
+            pub fn new(text: impl Into<String>) -> Result<Self, NameError> {
                 let text = text.into();
                 if $is(&text) {
                     Ok(Self(text))
                 } else {
-                    Err(TextError::$error(quoted(&text)))
+                    Err(NameError::$error(sanitize_for_error(&text)))
                 }
             }
 
@@ -78,17 +78,17 @@ macro_rules! text {
         }
 
         impl TryFrom<String> for $name {
-            type Error = TextError;
+            type Error = NameError;
 
-            fn try_from(text: String) -> Result<Self, TextError> {
+            fn try_from(text: String) -> Result<Self, NameError> {
                 Self::new(text)
             }
         }
 
         impl std::str::FromStr for $name {
-            type Err = TextError;
+            type Err = NameError;
 
-            fn from_str(text: &str) -> Result<Self, TextError> {
+            fn from_str(text: &str) -> Result<Self, NameError> {
                 Self::new(text)
             }
         }
@@ -179,9 +179,9 @@ impl Labels {
     /// Longest value in bytes.
     pub const MAX_VALUE: usize = 128;
 
-    pub fn new(labels: BTreeMap<String, String>) -> Result<Self, TextError> {
+    pub fn new(labels: BTreeMap<String, String>) -> Result<Self, NameError> {
         if labels.len() > Self::MAX {
-            return Err(TextError::TooManyLabels(labels.len()));
+            return Err(NameError::TooManyLabels(labels.len()));
         }
         for (key, value) in &labels {
             check_label(key, value)?;
@@ -205,24 +205,24 @@ impl Labels {
 }
 
 /// Whether a label may have this key and value.
-pub fn check_label(key: &str, value: &str) -> Result<(), TextError> {
+pub fn check_label(key: &str, value: &str) -> Result<(), NameError> {
     let is_key = (1..=Labels::MAX_KEY).contains(&key.len())
         && key
             .bytes()
             .all(|b| b.is_ascii_graphic() && !matches!(b, b'=' | b'!'));
     if !is_key {
-        return Err(TextError::LabelKey(quoted(key)));
+        return Err(NameError::LabelKey(sanitize_for_error(key)));
     }
     if value.len() > Labels::MAX_VALUE || value.chars().any(char::is_control) {
-        return Err(TextError::LabelValue(quoted(key)));
+        return Err(NameError::LabelValue(sanitize_for_error(key)));
     }
     Ok(())
 }
 
 impl TryFrom<BTreeMap<String, String>> for Labels {
-    type Error = TextError;
+    type Error = NameError;
 
-    fn try_from(labels: BTreeMap<String, String>) -> Result<Self, TextError> {
+    fn try_from(labels: BTreeMap<String, String>) -> Result<Self, NameError> {
         Self::new(labels)
     }
 }
@@ -244,7 +244,7 @@ mod tests {
         }
         for name in ["", "-a", "a-", "A", "a.b", "a_b", "é", &"x".repeat(64)] {
             let error = NodeName::new(name).expect_err(name).to_string();
-            assert!(error.contains(&quoted(name)), "{error}");
+            assert!(error.contains(&sanitize_for_error(name)), "{error}");
         }
     }
 
@@ -283,12 +283,12 @@ mod tests {
         let many = (0..=Labels::MAX).map(|n| (n.to_string(), String::new()));
         assert_eq!(
             Labels::new(many.collect()),
-            Err(TextError::TooManyLabels(Labels::MAX + 1))
+            Err(NameError::TooManyLabels(Labels::MAX + 1))
         );
     }
 
     #[test]
-    fn another_form_does_not_decode() {
+    fn invalid_name_fails_to_deserialize() {
         let bytes = postcard::to_stdvec("Not A Label").expect("encodes");
         assert!(postcard::from_bytes::<NodeName>(&bytes).is_err());
         let bytes = postcard::to_stdvec("web").expect("encodes");

@@ -21,7 +21,7 @@ use crate::{
             trust::TrustBundle,
         },
         member::{RosterKey, RosterMember},
-        member_list::{Applicant, RosterRefusal},
+        member_list::{JoinCandidate, RosterRefusal},
     },
     key::{
         epochs::EpochRefusal,
@@ -126,7 +126,7 @@ impl<'a> Handler<'a> {
             key: *request.key(),
             role: wanted,
         };
-        let applicant = Applicant {
+        let applicant = JoinCandidate {
             key,
             name: join.name.clone(),
             contact: join.contact.clone(),
@@ -310,7 +310,7 @@ impl<'a> Handler<'a> {
         &self,
         log: &'a Cluster,
         member: &RosterMember,
-        applicant: &Applicant,
+        applicant: &JoinCandidate,
         wanted: Role,
     ) -> Result<bool, JoinRefused> {
         if member.role == wanted {

@@ -14,7 +14,7 @@ use crate::{
         },
         log::{settings::ClusterSettings, tokens::Tokens},
         member::{Contact, KeyError, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{Labels, NodeName},
     },
     key::epochs::{NewEpoch, RotationPolicy},
@@ -84,7 +84,7 @@ pub fn new_cluster(
     let genesis = Genesis {
         cluster,
         authority,
-        manager: Applicant {
+        manager: JoinCandidate {
             key: RosterKey::new(key.public().to_bytes())?,
             name,
             contact,

@@ -22,7 +22,7 @@ use crate::{
             tokens::{Token, Tokens},
         },
         member::RosterKey,
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::NodeName,
     },
     key::{
@@ -56,8 +56,8 @@ pub(super) fn request(n: u8) -> Vec<u8> {
     CertificateRequest::sign(&key(n)).expect("signs")
 }
 
-pub(super) fn applicant(n: u8) -> Applicant {
-    Applicant {
+pub(super) fn applicant(n: u8) -> JoinCandidate {
+    JoinCandidate {
         key: RosterKey::new(key(n).public().to_bytes()).expect("a key"),
         ..crate::replicated::samples::applicant(n)
     }

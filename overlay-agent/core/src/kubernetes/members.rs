@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use crate::cluster::{
     id::NodeId,
     identity::Role,
-    names::{Labels, NodeName, TextError},
+    names::{Labels, NameError, NodeName},
 };
 
 /// The member label that holds the name of the member's Node.
@@ -71,7 +71,7 @@ pub struct Plan<'a> {
 }
 
 /// The member name for a Node name. Node names may contain dots and may be longer than member names.
-pub fn name(node: &str) -> Result<NodeName, TextError> {
+pub fn name(node: &str) -> Result<NodeName, NameError> {
     NodeName::new(node).or_else(|_| {
         let hash = data_encoding::HEXLOWER.encode(&Sha256::digest(node)[..4]);
         let first = node.split('.').next().unwrap_or_default();

@@ -7,7 +7,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::names::{Labels, check_label, quoted},
+    cluster::names::{Labels, check_label, sanitize_for_error},
     diagnostic::REMEDY,
 };
 
@@ -56,7 +56,7 @@ pub enum RuleError {
     Form(String),
     /// The label in the rule is not valid.
     #[error(transparent)]
-    Label(#[from] crate::cluster::names::TextError),
+    Label(#[from] crate::cluster::names::NameError),
 }
 
 impl Rule {
@@ -79,7 +79,7 @@ impl FromStr for Rule {
     type Err = RuleError;
 
     fn from_str(text: &str) -> Result<Self, RuleError> {
-        let form = || RuleError::Form(quoted(text));
+        let form = || RuleError::Form(sanitize_for_error(text));
         let (absent, rest) = match text.strip_prefix('!') {
             Some(rest) => (true, rest),
             None => (false, text),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::names::{Labels, TextError};
+use crate::cluster::names::{Labels, NameError};
 
 const EGRESS: &str = "overlay.egress";
 const INTERNAL: &str = "overlay.internal";
@@ -43,7 +43,7 @@ impl Ways {
     }
 
     /// Adds the labels that say so.
-    pub fn label(self, labels: Labels) -> Result<Labels, TextError> {
+    pub fn label(self, labels: Labels) -> Result<Labels, NameError> {
         let mut labels = BTreeMap::from(labels);
         for (key, value) in [
             (EGRESS, self.egress),

@@ -18,7 +18,7 @@ use crate::{
             wire::{self, DecodeError},
         },
         member::{Availability, Contact, Role},
-        member_list::{Admission, Applicant},
+        member_list::{Admission, JoinCandidate},
         names::{Labels, NodeName},
         rows::log::RowWrite,
     },
@@ -32,7 +32,7 @@ pub struct Genesis {
     pub cluster: ClusterId,
     /// The authority that issues the cluster's certificates.
     pub authority: Authority,
-    pub manager: Applicant,
+    pub manager: JoinCandidate,
     pub tokens: Tokens,
     /// Epoch 1 of incarnation 0.
     pub epoch: NewEpoch,
@@ -62,7 +62,7 @@ pub enum Command {
     /// Admits a node in the role of its token.
     Join {
         token: TokenHash,
-        applicant: Applicant,
+        applicant: JoinCandidate,
     },
     /// Changes the contact of a node.
     Renew {

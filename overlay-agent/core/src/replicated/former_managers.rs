@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        cluster::{member::Contact, member_list::Applicant, names::SoftwareVersion},
+        cluster::{member::Contact, member_list::JoinCandidate, names::SoftwareVersion},
         control::prepare::{Heard, Prepared, prepare},
         replicated::{
             samples::{applicant, apply, contact, founded, join, node, now, worker},
@@ -245,7 +245,7 @@ mod tests {
             },
             |leader| {
                 leader.propose(Command::Leave { node: node(2) });
-                let applicant = Applicant {
+                let applicant = JoinCandidate {
                     name: applicant(2).name,
                     contact: current(2),
                     ..applicant(7)

@@ -9,7 +9,7 @@ use crate::cluster::{
     id::NodeId,
     log::tokens::Token,
     member::{Contact, Role},
-    member_list::{Applicant, RosterRefusal},
+    member_list::{JoinCandidate, RosterRefusal},
     names::NodeName,
 };
 
@@ -18,7 +18,7 @@ use crate::cluster::{
 /// they get others.
 pub fn admit_manager(
     state: &mut LogState,
-    host: Applicant,
+    host: JoinCandidate,
     token: Token,
 ) -> Result<(), CommandRefusal> {
     let log = state.cluster().ok_or(CommandRefusal::NotInitialised)?;
@@ -85,7 +85,7 @@ mod tests {
     use crate::replicated::samples::{applicant, contact, founded, join, node, tokens};
 
     fn admit(state: &mut LogState, n: u8, name: u8, address: u8) -> Result<(), CommandRefusal> {
-        let host = Applicant {
+        let host = JoinCandidate {
             name: applicant(name).name,
             contact: contact(address),
             ..applicant(n)

@@ -19,7 +19,7 @@ use crate::{
             tokens::{Token, TokenHash, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey, Vteps},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
     key::{
@@ -56,8 +56,8 @@ pub fn contact(n: u8) -> Contact {
     }
 }
 
-pub fn applicant(n: u8) -> Applicant {
-    Applicant {
+pub fn applicant(n: u8) -> JoinCandidate {
+    JoinCandidate {
         key: key(n),
         name: NodeName::new(format!("node-{n}")).expect("a name"),
         contact: contact(n),

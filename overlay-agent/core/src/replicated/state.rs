@@ -22,7 +22,7 @@ use crate::{
             tokens::{TokenHash, Tokens},
         },
         member::{Availability, Contact, Role},
-        member_list::{Applicant, Roster},
+        member_list::{JoinCandidate, MemberList},
         names::{Labels, NodeName},
         rows::{
             Subject,
@@ -93,7 +93,7 @@ pub struct Cluster {
     /// leader says.
     time: Timestamp,
     authorities: Authorities,
-    roster: Roster,
+    roster: MemberList,
     tokens: Tokens,
     networks: Networks,
     blocks: Blocks,
@@ -124,7 +124,7 @@ impl Cluster {
         tokens.check(at)?;
         settings.check()?;
         let epochs = Epochs::new(at, epoch, policy)?;
-        let mut roster = Roster::default();
+        let mut roster = MemberList::default();
         let node = manager.key.id();
         let role = Role::Manager;
         let (index, admission) = roster.join(at, manager, role)?;
@@ -167,7 +167,7 @@ impl Cluster {
         &self.authorities
     }
 
-    pub const fn roster(&self) -> &Roster {
+    pub const fn roster(&self) -> &MemberList {
         &self.roster
     }
 
@@ -403,7 +403,7 @@ impl Cluster {
         &mut self,
         now: Timestamp,
         token: &TokenHash,
-        applicant: Applicant,
+        applicant: JoinCandidate,
     ) -> Result<CommandOutcome, CommandRefusal> {
         let role = self.tokens.role_of(self.id, token, now)?;
         self.networks.check_node(applicant.contact.addresses())?;
@@ -624,7 +624,7 @@ impl Cluster {
 }
 
 /// Whether the log has what a row belongs to.
-fn has(roster: &Roster, networks: &Networks) -> impl Fn(&Subject) -> bool {
+fn has(roster: &MemberList, networks: &Networks) -> impl Fn(&Subject) -> bool {
     |of| match of {
         Subject::Cluster => true,
         Subject::Node(node) => roster.present(node).is_ok(),
@@ -634,7 +634,7 @@ fn has(roster: &Roster, networks: &Networks) -> impl Fn(&Subject) -> bool {
 }
 
 /// The addresses of the members that take part.
-fn node_addresses(roster: &Roster) -> impl Iterator<Item = (std::net::IpAddr, &NodeName)> {
+fn node_addresses(roster: &MemberList) -> impl Iterator<Item = (std::net::IpAddr, &NodeName)> {
     roster
         .iter()
         .filter(|(_, member)| member.is_present())

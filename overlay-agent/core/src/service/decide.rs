@@ -10,7 +10,7 @@ use overlay_ebpf::abi::{ServiceKey, Vni};
 use super::row::{self, ClusterService, ServiceFacts};
 use crate::{
     address::family::Family,
-    cluster::{gossip::record::is_label, names::quoted, rows::log::RowWrite},
+    cluster::{gossip::record::is_label, names::sanitize_for_error, rows::log::RowWrite},
     network::networks::ClusterNetwork,
     replicated::{
         row_error::{MAX_PORTS, ServiceRefusal},
@@ -22,7 +22,7 @@ use crate::{
 pub fn name(text: &str) -> Result<String, ServiceRefusal> {
     match is_label(text, b"-_") {
         true => Ok(text.to_ascii_lowercase()),
-        false => Err(ServiceRefusal::Name(quoted(text))),
+        false => Err(ServiceRefusal::Name(sanitize_for_error(text))),
     }
 }
 

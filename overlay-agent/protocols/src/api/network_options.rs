@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::{
-    cluster::names::{Labels, TextError},
+    cluster::names::{Labels, NameError},
     network::ways::Ways,
     service::{decide, row::MADE_WITH},
 };
@@ -109,7 +109,7 @@ impl NetworkOptions {
     }
 
     /// Adds the label that names its services.
-    pub fn label_services(&self, labels: Labels) -> Result<Labels, TextError> {
+    pub fn label_services(&self, labels: Labels) -> Result<Labels, NameError> {
         let mut labels = BTreeMap::from(labels);
         labels.extend(self.made_with().map(|names| (MADE_WITH.to_owned(), names)));
         Labels::new(labels)

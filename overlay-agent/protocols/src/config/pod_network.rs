@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use overlay_core::{
-    cluster::names::{Labels, NetworkName, TextError},
+    cluster::names::{Labels, NameError, NetworkName},
     network::ways::Ways,
 };
 
@@ -34,7 +34,7 @@ pub fn request(
     settings: &Kubernetes,
     of_proxy: &[IpNet],
     families: &[IpAddr],
-) -> Result<NetworkCreate, TextError> {
+) -> Result<NetworkCreate, NameError> {
     let has_family = |subnet: &IpNet| {
         let mut all = families.iter();
         all.any(|address| address.is_ipv4() == subnet.addr().is_ipv4())

@@ -9,7 +9,7 @@ use overlay_core::{
         identity::{Role, authority::Validity, unlock::Lock},
         log::tokens::{Token, Tokens},
         member::{Contact, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::Labels,
     },
     key::epochs::NewEpoch,
@@ -138,7 +138,7 @@ impl NodeLifecycle {
             .clone()
             .or(known.map(|known| known.name.clone()));
         let public = RosterKey::new(key.public().to_bytes());
-        let host = Applicant {
+        let host = JoinCandidate {
             key: public.map_err(|error| errors::host(&error))?,
             name: named.unwrap_or_else(|| self.options.name.clone()),
             contact,

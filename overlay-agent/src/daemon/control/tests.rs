@@ -27,7 +27,7 @@ use overlay_core::{
             tokens::{Token, Tokens},
         },
         member::{Contact, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{NodeName, SoftwareVersion},
     },
     control::{
@@ -222,7 +222,7 @@ impl World {
         let genesis = Genesis {
             cluster,
             authority: authority.clone(),
-            manager: Applicant {
+            manager: JoinCandidate {
                 key: RosterKey::new(own.public().to_bytes()).expect("a key"),
                 name: name(1),
                 contact: contact(1),

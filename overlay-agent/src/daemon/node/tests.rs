@@ -26,7 +26,7 @@ use overlay_core::{
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
     control::member::ProposeRefused,
@@ -347,8 +347,8 @@ fn address(number: u8) -> SocketAddr {
     ([192, 0, 2, number], 7946).into()
 }
 
-fn applicant(key: &NodeKey, number: u8) -> Applicant {
-    Applicant {
+fn applicant(key: &NodeKey, number: u8) -> JoinCandidate {
+    JoinCandidate {
         key: RosterKey::new(key.public().to_bytes()).unwrap(),
         name: NodeName::new(format!("node-{number}")).unwrap(),
         contact: Contact {

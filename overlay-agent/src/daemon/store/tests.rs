@@ -27,7 +27,7 @@ use overlay_core::{
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{Labels, NodeName, SoftwareVersion},
     },
     key::{
@@ -107,7 +107,7 @@ fn genesis() -> Proposal {
         secret: TokenSecret::new([n; TokenSecret::LEN]),
         expires: None,
     };
-    let manager = Applicant {
+    let manager = JoinCandidate {
         key: RosterKey::new(key.to_bytes()).expect("a key"),
         name: NodeName::new("node-1").expect("a name"),
         contact: Contact {

@@ -13,7 +13,7 @@ use overlay_core::{
             tokens::{Token, TokenHash, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
         rows::{Facts, ManagersFacts, Readers, Subject, log::RowWrite},
     },
@@ -126,13 +126,13 @@ fn node(n: u8) -> NodeId {
     key(n).id()
 }
 
-fn applicant(n: u8) -> Applicant {
+fn applicant(n: u8) -> JoinCandidate {
     let addresses = [
         IpAddr::from([192, 0, 2, n]),
         IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n.into()]),
     ];
     let zone = ("zone".to_owned(), "a".to_owned());
-    Applicant {
+    JoinCandidate {
         key: key(n),
         name: NodeName::new(format!("node-{n}")).expect("a name"),
         contact: Contact {

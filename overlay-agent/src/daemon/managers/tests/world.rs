@@ -28,7 +28,7 @@ use overlay_core::{
             tokens::{Token, TokenSecret, Tokens},
         },
         member::{Contact, RosterKey},
-        member_list::Applicant,
+        member_list::JoinCandidate,
         names::{NodeName, SoftwareVersion},
     },
     control::{
@@ -94,8 +94,8 @@ fn control(n: u8) -> SocketAddr {
     ([192, 0, 2, n], 7946).into()
 }
 
-fn applicant(n: u8) -> Applicant {
-    Applicant {
+fn applicant(n: u8) -> JoinCandidate {
+    JoinCandidate {
         key: RosterKey::new(key(n).public().to_bytes()).expect("a key"),
         name: name(n),
         contact: Contact {
