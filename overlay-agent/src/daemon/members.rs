@@ -123,7 +123,7 @@ fn of_log(log: &Cluster) -> Known {
         trust: Arc::new(log.trust().clone()),
         standings: members
             .chain(roster.evicted().keys())
-            .map(|node| (*node, roster.standing(node)))
+            .map(|node| (*node, roster.membership_state(node)))
             .collect(),
     }
 }

@@ -97,7 +97,7 @@ impl World {
         let roster = self.cluster().roster();
         let members: Vec<usize> = self
             .up()
-            .filter(|number| roster.present(&self.hosts[*number].id).is_ok())
+            .filter(|number| roster.present_member(&self.hosts[*number].id).is_ok())
             .collect();
         let mut astray = Vec::new();
         for &from in &members {
@@ -127,7 +127,7 @@ impl World {
         let members = self
             .hosts
             .iter()
-            .filter(|host| roster.present(&host.id).is_ok());
+            .filter(|host| roster.present_member(&host.id).is_ok());
         let own = members.filter_map(|host| Some((host.id, host.member.as_ref()?)));
         let records = own.flat_map(|(id, member)| {
             let signed = member.gossip().store().of(id);
@@ -144,7 +144,7 @@ impl World {
         for number in self.up() {
             let host = &self.hosts[number];
             let member = host.member.as_ref()?;
-            if self.cluster().roster().present(&host.id).is_err() {
+            if self.cluster().roster().present_member(&host.id).is_err() {
                 continue;
             }
             let accepted = member.accepted_endpoints();
@@ -220,7 +220,7 @@ impl World {
         let free = self.run_until(seconds(600), seconds(1), none);
         assert!(free, "addresses are lost: {:?}", self.leased(vni));
         let roster = self.cluster().roster();
-        let of_member = |host: &usize| roster.present(&self.hosts[*host].id).is_ok();
+        let of_member = |host: &usize| roster.present_member(&self.hosts[*host].id).is_ok();
         assert!(!self.holders.values().any(of_member), "{:?}", self.holders);
     }
 }

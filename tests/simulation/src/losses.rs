@@ -121,7 +121,7 @@ impl World {
             host.member.is_some() && host.side == 0 && now.since(host.well_since) >= CONVALESCENCE
         };
         let roster = self.cluster().roster();
-        let present = |number: usize| roster.present(&self.hosts[number].id).is_ok();
+        let present = |number: usize| roster.present_member(&self.hosts[number].id).is_ok();
         if !(present(from) && present(to) && self.share(from, to)) {
             return;
         }

@@ -21,7 +21,7 @@ use crate::{
 
 /// Why a change of the roster is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum RosterRefusal {
+pub enum MemberListError {
     /// No member has this id.
     #[error("there is no node {0} in this cluster{REMEDY}list the nodes with `overlay node ls`")]
     Unknown(NodeId),
@@ -191,7 +191,7 @@ impl MemberList {
     }
 
     /// Whether certificates of this node are accepted.
-    pub fn standing(&self, node: &NodeId) -> Standing {
+    pub fn membership_state(&self, node: &NodeId) -> Standing {
         match self.members.get(node) {
             Some(member) if member.is_present() => Standing::Member {
                 role: member.role,
@@ -204,27 +204,27 @@ impl MemberList {
     }
 
     /// The member, whether it takes part or has left.
-    pub fn member(&self, node: &NodeId) -> Result<&RosterMember, RosterRefusal> {
+    pub fn member(&self, node: &NodeId) -> Result<&RosterMember, MemberListError> {
         if let Some(member) = self.members.get(node) {
             return Ok(member);
         }
         Err(match self.evicted.get(node) {
-            Some(evicted) => RosterRefusal::Evicted {
+            Some(evicted) => MemberListError::Evicted {
                 node: *node,
                 name: evicted.name.clone(),
                 index: evicted.index,
             },
-            None => RosterRefusal::Unknown(*node),
+            None => MemberListError::Unknown(*node),
         })
     }
 
     /// The member, if it takes part.
-    pub fn present(&self, node: &NodeId) -> Result<&RosterMember, RosterRefusal> {
+    pub fn present_member(&self, node: &NodeId) -> Result<&RosterMember, MemberListError> {
         let member = self.member(node)?;
         if member.is_present() {
             Ok(member)
         } else {
-            Err(RosterRefusal::HasLeft {
+            Err(MemberListError::HasLeft {
                 name: member.name.clone(),
             })
         }
@@ -235,28 +235,28 @@ impl MemberList {
         &self,
         candidate: &JoinCandidate,
         role: Role,
-    ) -> Result<Admission, RosterRefusal> {
+    ) -> Result<Admission, MemberListError> {
         let node = candidate.key.id();
         self.check_contact(&node, &candidate.contact)?;
         match self.member(&node) {
-            Err(RosterRefusal::Unknown(_)) => {
-                if self.left_as(&candidate.name).is_none() {
+            Err(MemberListError::Unknown(_)) => {
+                if self.former_member_named(&candidate.name).is_none() {
                     self.check_name(&node, &candidate.name)?;
                 }
                 if self.members.len() >= Self::MAX {
-                    return Err(RosterRefusal::Full { limit: Self::MAX });
+                    return Err(MemberListError::Full { limit: Self::MAX });
                 }
-                PeerIndex::new(self.next_index).map_err(|_| RosterRefusal::IndicesExhausted)?;
+                PeerIndex::new(self.next_index).map_err(|_| MemberListError::IndicesExhausted)?;
                 Ok(Admission::New)
             }
             Err(error) => Err(error),
-            Ok(member) if member.name != candidate.name => Err(RosterRefusal::OtherName {
+            Ok(member) if member.name != candidate.name => Err(MemberListError::OtherName {
                 node,
                 name: member.name.clone(),
                 wanted: candidate.name.clone(),
             }),
             Ok(member) if !member.is_present() => Ok(Admission::Back),
-            Ok(member) if member.role != role => Err(RosterRefusal::OtherRole {
+            Ok(member) if member.role != role => Err(MemberListError::OtherRole {
                 name: member.name.clone(),
                 role: member.role,
                 wanted: role,
@@ -272,7 +272,7 @@ impl MemberList {
         now: Timestamp,
         candidate: JoinCandidate,
         role: Role,
-    ) -> Result<(PeerIndex, Admission), RosterRefusal> {
+    ) -> Result<(PeerIndex, Admission), MemberListError> {
         let admission = self.check_join(&candidate, role)?;
         let node = candidate.key.id();
         if let Some(member) = self.members.get_mut(&node) {
@@ -286,9 +286,10 @@ impl MemberList {
             }
             return Ok((member.index, admission));
         }
-        let index = PeerIndex::new(self.next_index).map_err(|_| RosterRefusal::IndicesExhausted)?;
+        let index =
+            PeerIndex::new(self.next_index).map_err(|_| MemberListError::IndicesExhausted)?;
         self.next_index += 1;
-        if let Some(left) = self.left_as(&candidate.name) {
+        if let Some(left) = self.former_member_named(&candidate.name) {
             self.members.remove(&left);
         }
         let member = RosterMember {
@@ -307,7 +308,7 @@ impl MemberList {
     }
 
     /// Whether the node may have this contact, which must not have an address of another member.
-    pub fn check_contact(&self, node: &NodeId, contact: &Contact) -> Result<(), RosterRefusal> {
+    pub fn check_contact(&self, node: &NodeId, contact: &Contact) -> Result<(), MemberListError> {
         contact.check()?;
         for (_, other) in self
             .members
@@ -321,13 +322,13 @@ impl MemberList {
                 .iter()
                 .find(|address| other.contact.vteps.iter().any(|vtep| vtep == *address))
             {
-                return Err(RosterRefusal::AddressTaken {
+                return Err(MemberListError::AddressTaken {
                     address,
                     holder: other.name.clone(),
                 });
             }
             if contact.control == other.contact.control {
-                return Err(RosterRefusal::ControlTaken {
+                return Err(MemberListError::ControlTaken {
                     address: contact.control,
                     holder: other.name.clone(),
                 });
@@ -338,14 +339,14 @@ impl MemberList {
 
     /// The former member that had this name. A node deletes its key when it leaves, so it comes
     /// back as another node, which may have the name.
-    fn left_as(&self, name: &NodeName) -> Option<NodeId> {
+    fn former_member_named(&self, name: &NodeName) -> Option<NodeId> {
         let (node, member) = self.by_name(name)?;
         (!member.is_present()).then_some(*node)
     }
 
-    fn check_name(&self, node: &NodeId, name: &NodeName) -> Result<(), RosterRefusal> {
+    fn check_name(&self, node: &NodeId, name: &NodeName) -> Result<(), MemberListError> {
         match self.by_name(name) {
-            Some((holder, _)) if holder != node => Err(RosterRefusal::NameTaken {
+            Some((holder, _)) if holder != node => Err(MemberListError::NameTaken {
                 wanted: name.clone(),
                 holder: *holder,
             }),
@@ -353,25 +354,25 @@ impl MemberList {
         }
     }
 
-    pub fn renew(&mut self, node: &NodeId, contact: Contact) -> Result<(), RosterRefusal> {
+    pub fn set_contact(&mut self, node: &NodeId, contact: Contact) -> Result<(), MemberListError> {
         self.check_contact(node, &contact)?;
-        self.present_mut(node)?.contact = contact;
+        self.present_member_mut(node)?.contact = contact;
         Ok(())
     }
 
-    pub fn rename(&mut self, node: &NodeId, name: NodeName) -> Result<(), RosterRefusal> {
+    pub fn rename(&mut self, node: &NodeId, name: NodeName) -> Result<(), MemberListError> {
         self.member(node)?;
         self.check_name(node, &name)?;
-        self.present_mut(node)?.name = name;
+        self.present_member_mut(node)?.name = name;
         Ok(())
     }
 
-    pub fn set_role(&mut self, node: &NodeId, role: Role) -> Result<(), RosterRefusal> {
-        self.present(node)?;
+    pub fn set_role(&mut self, node: &NodeId, role: Role) -> Result<(), MemberListError> {
+        self.present_member(node)?;
         if role == Role::Worker {
             self.check_not_last_manager(node)?;
         }
-        self.present_mut(node)?.role = role;
+        self.present_member_mut(node)?.role = role;
         Ok(())
     }
 
@@ -379,28 +380,28 @@ impl MemberList {
         &mut self,
         node: &NodeId,
         availability: Availability,
-    ) -> Result<(), RosterRefusal> {
-        self.present_mut(node)?.availability = availability;
+    ) -> Result<(), MemberListError> {
+        self.present_member_mut(node)?.availability = availability;
         Ok(())
     }
 
-    pub fn set_labels(&mut self, node: &NodeId, labels: Labels) -> Result<(), RosterRefusal> {
-        self.present_mut(node)?.labels = labels;
+    pub fn set_labels(&mut self, node: &NodeId, labels: Labels) -> Result<(), MemberListError> {
+        self.present_member_mut(node)?.labels = labels;
         Ok(())
     }
 
-    pub fn leave(&mut self, now: Timestamp, node: &NodeId) -> Result<(), RosterRefusal> {
-        self.present(node)?;
+    pub fn leave(&mut self, now: Timestamp, node: &NodeId) -> Result<(), MemberListError> {
+        self.present_member(node)?;
         self.check_not_last_manager(node)?;
-        self.present_mut(node)?.presence = Presence::Left { at: now };
+        self.present_member_mut(node)?.presence = Presence::Left { at: now };
         Ok(())
     }
 
     /// Forgets a member that has left or that the managers see as `down`.
-    pub fn remove(&mut self, node: &NodeId, down: bool) -> Result<(), RosterRefusal> {
+    pub fn remove(&mut self, node: &NodeId, down: bool) -> Result<(), MemberListError> {
         let member = self.member(node)?;
         if member.is_present() && !down {
-            return Err(RosterRefusal::NotDown {
+            return Err(MemberListError::NotDown {
                 name: member.name.clone(),
             });
         }
@@ -410,16 +411,16 @@ impl MemberList {
     }
 
     /// Whether the node may be evicted: it must be a member, and not the last manager.
-    pub fn check_evict(&self, node: &NodeId) -> Result<(), RosterRefusal> {
+    pub fn check_evict(&self, node: &NodeId) -> Result<(), MemberListError> {
         self.member(node)?;
         self.check_not_last_manager(node)
     }
 
     /// Removes a member that may still take part, and excludes its key forever.
-    pub fn evict(&mut self, now: Timestamp, node: &NodeId) -> Result<PeerIndex, RosterRefusal> {
+    pub fn evict(&mut self, now: Timestamp, node: &NodeId) -> Result<PeerIndex, MemberListError> {
         self.check_evict(node)?;
         let Some(member) = self.members.remove(node) else {
-            return Err(RosterRefusal::Unknown(*node));
+            return Err(MemberListError::Unknown(*node));
         };
         let evicted = EvictedNode {
             index: member.index,
@@ -431,17 +432,17 @@ impl MemberList {
     }
 
     /// Skips the indices that may have been assigned after the backup was made.
-    pub fn restored(&mut self) {
+    pub fn skip_indices_after_restore(&mut self) {
         self.next_index = self
             .next_index
             .saturating_add(Self::RESTORE_GAP)
             .min(PeerIndex::MAX + 1);
     }
 
-    fn check_not_last_manager(&self, node: &NodeId) -> Result<(), RosterRefusal> {
+    fn check_not_last_manager(&self, node: &NodeId) -> Result<(), MemberListError> {
         match self.members.get(node) {
             Some(member) if member.is_manager() && self.managers().nth(1).is_none() => {
-                Err(RosterRefusal::LastManager {
+                Err(MemberListError::LastManager {
                     name: member.name.clone(),
                 })
             }
@@ -449,16 +450,16 @@ impl MemberList {
         }
     }
 
-    fn present_mut(&mut self, node: &NodeId) -> Result<&mut RosterMember, RosterRefusal> {
-        self.present(node)?;
+    fn present_member_mut(&mut self, node: &NodeId) -> Result<&mut RosterMember, MemberListError> {
+        self.present_member(node)?;
         self.members
             .get_mut(node)
-            .ok_or(RosterRefusal::Unknown(*node))
+            .ok_or(MemberListError::Unknown(*node))
     }
 
     /// Describes an inconsistency of the roster, which a damaged disk or an error in this file can
     /// cause.
-    pub fn fault(&self) -> Option<String> {
+    pub fn find_inconsistency(&self) -> Option<String> {
         if self.members.len() > Self::MAX {
             return Some(format!(
                 "there are too many members ({})",
@@ -520,7 +521,7 @@ mod tests {
     use super::*;
     use crate::replicated::samples::{applicant, now};
 
-    fn roster(nodes: u8) -> (MemberList, Vec<NodeId>) {
+    fn member_list(nodes: u8) -> (MemberList, Vec<NodeId>) {
         let mut members = MemberList::default();
         let ids = (1..=nodes)
             .map(|n| {
@@ -529,13 +530,13 @@ mod tests {
                 applicant(n).key.id()
             })
             .collect();
-        assert_eq!(members.fault(), None);
+        assert_eq!(members.find_inconsistency(), None);
         (members, ids)
     }
 
     #[test]
-    fn a_join_repeated_gives_the_same_index() {
-        let (mut members, _) = roster(3);
+    fn repeated_join_returns_same_index() {
+        let (mut members, _) = member_list(3);
         let before = members.clone();
         let (index, admission) = members
             .join(now(9), applicant(2), Role::Worker)
@@ -545,34 +546,37 @@ mod tests {
     }
 
     #[test]
-    fn an_index_is_not_given_again_after_removal_or_eviction() {
-        let (mut members, ids) = roster(3);
+    fn index_is_not_reused_after_removal_or_eviction() {
+        let (mut members, ids) = member_list(3);
         members.remove(&ids[1], true).expect("removed");
         members.evict(now(1), &ids[2]).expect("evicted");
         let (index, admission) = members
             .join(now(2), applicant(2), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (4, Admission::New));
-        assert_eq!(members.fault(), None);
+        assert_eq!(members.find_inconsistency(), None);
     }
 
     #[test]
-    fn a_node_that_left_comes_back_with_its_index() {
-        let (mut members, ids) = roster(3);
+    fn rejoining_node_keeps_its_index() {
+        let (mut members, ids) = member_list(3);
         members.leave(now(1), &ids[1]).expect("leaves");
-        assert_eq!(members.standing(&ids[1]), Standing::Left);
+        assert_eq!(members.membership_state(&ids[1]), Standing::Left);
         let (index, admission) = members
             .join(now(2), applicant(2), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (2, Admission::Back));
         let joined = now(2);
         let role = Role::Worker;
-        assert_eq!(members.standing(&ids[1]), Standing::Member { role, joined });
+        assert_eq!(
+            members.membership_state(&ids[1]),
+            Standing::Member { role, joined }
+        );
     }
 
     #[test]
-    fn the_name_of_a_node_that_left_is_free_for_who_joins() {
-        let (mut members, ids) = roster(3);
+    fn joining_node_may_reuse_name_of_node_that_left() {
+        let (mut members, ids) = member_list(3);
         let mut back = applicant(4);
         back.name = applicant(2).name;
         back.contact = applicant(2).contact;
@@ -583,36 +587,36 @@ mod tests {
             .join(now(2), back.clone(), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (4, Admission::New));
-        assert_eq!(members.standing(&ids[1]), Standing::Unknown);
-        assert_eq!(members.fault(), None);
+        assert_eq!(members.membership_state(&ids[1]), Standing::Unknown);
+        assert_eq!(members.find_inconsistency(), None);
         // The old key, if it still exists, belongs to a node that has no name any more.
         let error = members
             .join(now(3), applicant(2), Role::Worker)
             .expect_err("the address and the name are taken");
         assert!(
-            matches!(error, RosterRefusal::AddressTaken { .. }),
+            matches!(error, MemberListError::AddressTaken { .. }),
             "{error}"
         );
     }
 
     #[test]
-    fn the_key_of_an_evicted_node_stays_out() {
-        let (mut members, ids) = roster(2);
+    fn evicted_key_cannot_rejoin() {
+        let (mut members, ids) = member_list(2);
         members.evict(now(1), &ids[1]).expect("evicted");
-        assert_eq!(members.standing(&ids[1]), Standing::Evicted);
+        assert_eq!(members.membership_state(&ids[1]), Standing::Evicted);
         let error = members
             .join(now(2), applicant(2), Role::Worker)
             .expect_err("evicted");
-        assert!(matches!(error, RosterRefusal::Evicted { .. }), "{error}");
+        assert!(matches!(error, MemberListError::Evicted { .. }), "{error}");
     }
 
     #[test]
     fn the_last_manager_neither_leaves_nor_is_demoted_removed_or_evicted() {
-        let (mut members, ids) = roster(2);
+        let (mut members, ids) = member_list(2);
         let before = members.clone();
-        let last = |result: Result<(), RosterRefusal>| {
+        let last = |result: Result<(), MemberListError>| {
             assert!(
-                matches!(result, Err(RosterRefusal::LastManager { .. })),
+                matches!(result, Err(MemberListError::LastManager { .. })),
                 "{result:?}"
             );
         };
@@ -626,8 +630,8 @@ mod tests {
     }
 
     #[test]
-    fn names_and_addresses_of_others_are_refused_with_their_holder() {
-        let (mut members, ids) = roster(2);
+    fn duplicate_name_or_address_is_rejected_with_its_holder() {
+        let (mut members, ids) = member_list(2);
         let mut other = applicant(3);
         other.name = applicant(2).name;
         let error = members
@@ -645,10 +649,10 @@ mod tests {
         let mut contact = applicant(3).contact;
         contact.control = applicant(1).contact.control;
         let error = members
-            .renew(&ids[1], contact)
+            .set_contact(&ids[1], contact)
             .expect_err("a control address twice");
         assert!(
-            matches!(error, RosterRefusal::ControlTaken { .. }),
+            matches!(error, MemberListError::ControlTaken { .. }),
             "{error}"
         );
         let name = applicant(1).name;
@@ -656,17 +660,17 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_takes_part_is_not_removed() {
-        let (mut members, ids) = roster(2);
+    fn active_node_cannot_be_removed() {
+        let (mut members, ids) = member_list(2);
         assert!(members.remove(&ids[1], false).is_err());
         members.leave(now(1), &ids[1]).expect("leaves");
         members.remove(&ids[1], false).expect("removed");
-        assert_eq!(members.standing(&ids[1]), Standing::Unknown);
+        assert_eq!(members.membership_state(&ids[1]), Standing::Unknown);
     }
 
     #[test]
-    fn the_last_index_is_given_once() {
-        let (mut members, _) = roster(1);
+    fn last_index_is_assigned_once() {
+        let (mut members, _) = member_list(1);
         members.next_index = PeerIndex::MAX;
         let (index, _) = members
             .join(now(1), applicant(2), Role::Worker)
@@ -674,9 +678,9 @@ mod tests {
         assert_eq!(index.get(), PeerIndex::MAX);
         assert_eq!(
             members.join(now(1), applicant(3), Role::Worker),
-            Err(RosterRefusal::IndicesExhausted)
+            Err(MemberListError::IndicesExhausted)
         );
-        members.restored();
-        assert_eq!(members.fault(), None);
+        members.skip_indices_after_restore();
+        assert_eq!(members.find_inconsistency(), None);
     }
 }

@@ -21,7 +21,7 @@ use crate::{
             trust::TrustBundle,
         },
         member::{RosterKey, RosterMember},
-        member_list::{JoinCandidate, RosterRefusal},
+        member_list::{JoinCandidate, MemberListError},
     },
     key::{
         epochs::EpochRefusal,
@@ -134,7 +134,7 @@ impl<'a> Handler<'a> {
         };
         let command = match log.roster().member(&request.node_id()) {
             Ok(member) => self.check_member(log, member, &applicant, wanted)?,
-            Err(RosterRefusal::Unknown(_)) => true,
+            Err(MemberListError::Unknown(_)) => true,
             Err(refusal) => return Err(refused(refusal)),
         };
         log.roster()
@@ -151,7 +151,7 @@ impl<'a> Handler<'a> {
     pub fn joined(&self, issue: &Issue, certificate: Vec<u8>) -> Result<Joined, JoinRefused> {
         let log = self.log.ok_or(JoinRefused::NotManager)?;
         let node = NodeId::of(&issue.key);
-        let member = log.roster().present(&node).map_err(refused)?;
+        let member = log.roster().present_member(&node).map_err(refused)?;
         let Update::Whole(mut view) = log.update(&node, None).map_err(refused)? else {
             unreachable!("who has nothing gets the whole view");
         };
@@ -175,7 +175,7 @@ impl<'a> Handler<'a> {
         let log = self.log.ok_or(RenewRefused::NotManager)?;
         let member = log
             .roster()
-            .present(&caller.node)
+            .present_member(&caller.node)
             .map_err(RenewRefused::Roster)?;
         let request = CertificateRequest::parse(request)
             .map_err(|error| RenewRefused::Request(error.to_string()))?;
@@ -212,7 +212,7 @@ impl<'a> Handler<'a> {
         // before.
         if let Some(log) = self.log {
             log.roster()
-                .present(&caller.node)
+                .present_member(&caller.node)
                 .map_err(MemberRefused::Roster)?;
         }
         let log = self.log.ok_or(MemberRefused::NotManager);
@@ -242,7 +242,7 @@ impl<'a> Handler<'a> {
             MemberRequest::Propose { command, forwarded } => {
                 let member = log?
                     .roster()
-                    .present(&caller.node)
+                    .present_member(&caller.node)
                     .map_err(MemberRefused::Roster)?;
                 let may_be = member.role.min(caller.role);
                 may_propose(caller.node, may_be, &command)
@@ -318,7 +318,7 @@ impl<'a> Handler<'a> {
         }
         if member.is_present() {
             let refusal = log.roster().check_join(applicant, wanted).err();
-            return Err(refused(refusal.unwrap_or(RosterRefusal::OtherRole {
+            return Err(refused(refusal.unwrap_or(MemberListError::OtherRole {
                 name: member.name.clone(),
                 role: member.role,
                 wanted,
@@ -332,7 +332,7 @@ impl<'a> Handler<'a> {
     }
 }
 
-fn refused(refusal: RosterRefusal) -> JoinRefused {
+fn refused(refusal: MemberListError) -> JoinRefused {
     JoinRefused::Log(CommandRefusal::Roster(refusal))
 }
 

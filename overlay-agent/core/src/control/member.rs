@@ -16,7 +16,7 @@ use crate::{
     cluster::{
         gossip::anti_entropy,
         id::{ClusterId, EpochName, NodeId},
-        member_list::RosterRefusal,
+        member_list::MemberListError,
     },
     diagnostic::{self, REMEDY},
     key::{
@@ -139,7 +139,7 @@ pub enum MemberRefused {
     /// The log of the manager does not have the sender as a member, although the roster that TLS
     /// used did.
     #[error(transparent)]
-    Roster(RosterRefusal),
+    Roster(MemberListError),
     /// The node that was asked is not a manager, and only managers have the log.
     #[error(
         "the node that received the request is not a manager{REMEDY}send the request to a manager"

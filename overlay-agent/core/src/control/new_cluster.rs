@@ -154,7 +154,7 @@ mod tests {
             (identity.node, identity.role),
             (key.node_id(), Role::Manager)
         );
-        let roster = |node| cluster.roster().standing(&node);
+        let roster = |node| cluster.roster().membership_state(&node);
         let admission = revocation::admit(&identity, &roster).expect("admitted");
         assert_eq!((admission.role, admission.renew), (Role::Manager, false));
         let secrets = &founded.genesis.epoch.secrets;
@@ -172,7 +172,9 @@ mod tests {
             let cluster = state.cluster().expect("a cluster");
             let (trust, roster) = (cluster.trust(), cluster.roster());
             let identity = certificate::verify(&founded.certificate, trust, now(at));
-            revocation::admit(&identity.expect("good"), &|node| roster.standing(&node))
+            revocation::admit(&identity.expect("good"), &|node| {
+                roster.membership_state(&node)
+            })
         };
         assert!(admitted(1).is_ok());
         assert!(admitted(300).is_ok());

@@ -219,7 +219,7 @@ fn pieces(subnet: &Subnet, whole: IpNet, part: IpNet) -> Vec<IpNet> {
 
 /// Whether the node takes new endpoints. The log refuses single addresses to one that does not, so its blocks stay whole.
 fn is_active(log: &Cluster, node: &NodeId) -> bool {
-    let member = log.roster().present(node);
+    let member = log.roster().present_member(node);
     member.is_ok_and(|member| member.availability == Availability::Active)
 }
 

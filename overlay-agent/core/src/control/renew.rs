@@ -8,7 +8,7 @@ use crate::{
     cluster::{
         id::NodeId,
         identity::{Role, trust::TrustBundle},
-        member_list::RosterRefusal,
+        member_list::MemberListError,
     },
     diagnostic::REMEDY,
 };
@@ -60,7 +60,7 @@ pub enum RenewRefused {
     OtherKey { node: NodeId, other: NodeId },
     /// The node is not a member.
     #[error(transparent)]
-    Roster(RosterRefusal),
+    Roster(MemberListError),
     /// The node that was asked is not a manager, and only managers issue certificates.
     #[error(
         "the node that received the renewal request is not a manager{REMEDY}send the request to \

@@ -19,7 +19,7 @@ use crate::{
         id::{ClusterId, EpochName, Generation, NodeId},
         identity::{Role, certificate, token::JoinToken, trust::RootDigest},
         log::tokens::TokenRefusal,
-        member_list::RosterRefusal,
+        member_list::MemberListError,
         names::NodeName,
     },
     key::{
@@ -102,7 +102,7 @@ fn a_join_changes_the_role_of_no_node_of_the_roster() {
     };
     assert!(matches!(
         refusal(&world, &as_manager),
-        JoinRefused::Log(CommandRefusal::Roster(RosterRefusal::OtherRole { .. }))
+        JoinRefused::Log(CommandRefusal::Roster(MemberListError::OtherRole { .. }))
     ));
     world.apply(Command::Leave { node: node(2) });
     let refused = refusal(&world, &as_manager);
@@ -154,7 +154,7 @@ fn an_evicted_node_does_not_come_back() {
     assert!(
         matches!(
             &refused,
-            JoinRefused::Log(CommandRefusal::Roster(RosterRefusal::Evicted { .. }))
+            JoinRefused::Log(CommandRefusal::Roster(MemberListError::Evicted { .. }))
         ),
         "{refused}"
     );
@@ -273,7 +273,7 @@ fn names_and_addresses_of_others_are_refused_by_name() {
     assert!(
         matches!(
             &refused,
-            JoinRefused::Log(CommandRefusal::Roster(RosterRefusal::NameTaken { .. }))
+            JoinRefused::Log(CommandRefusal::Roster(MemberListError::NameTaken { .. }))
         ),
         "{refused}"
     );
@@ -287,7 +287,7 @@ fn names_and_addresses_of_others_are_refused_by_name() {
     assert!(
         matches!(
             &refused,
-            JoinRefused::Log(CommandRefusal::Roster(RosterRefusal::AddressTaken { .. }))
+            JoinRefused::Log(CommandRefusal::Roster(MemberListError::AddressTaken { .. }))
         ),
         "{refused}"
     );
@@ -330,7 +330,7 @@ fn a_certificate_is_renewed_for_its_own_key_in_the_role_of_the_roster() {
     );
     assert_eq!(
         world.handler().renew(worker(3), &request(3)),
-        Err(RenewRefused::Roster(RosterRefusal::Unknown(node(3))))
+        Err(RenewRefused::Roster(MemberListError::Unknown(node(3))))
     );
 }
 
@@ -400,7 +400,7 @@ fn secrets_are_handed_to_members_alone_and_only_of_live_epochs() {
     });
     assert!(matches!(
         refused(pull(&world, &[first])),
-        MemberRefused::Roster(RosterRefusal::Evicted { .. })
+        MemberRefused::Roster(MemberListError::Evicted { .. })
     ));
     let stranger = world.handler().member(
         worker(9),
@@ -410,7 +410,7 @@ fn secrets_are_handed_to_members_alone_and_only_of_live_epochs() {
     );
     assert_eq!(
         refused(stranger),
-        MemberRefused::Roster(RosterRefusal::Unknown(node(9)))
+        MemberRefused::Roster(MemberListError::Unknown(node(9)))
     );
 }
 

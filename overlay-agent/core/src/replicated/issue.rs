@@ -17,7 +17,7 @@ use crate::{
         },
         log::authorities::RootDue,
         member::Role,
-        member_list::RosterRefusal,
+        member_list::MemberListError,
     },
     diagnostic::REMEDY,
     time::Timestamp,
@@ -28,7 +28,7 @@ use crate::{
 pub enum IssueError {
     /// The node is not a member, or not any more.
     #[error(transparent)]
-    Roster(#[from] RosterRefusal),
+    Roster(#[from] MemberListError),
     /// The role of the node has changed since the request.
     #[error(
         "a {asked} certificate was requested, but node {node} has become a {role}{REMEDY}request \
@@ -71,7 +71,7 @@ impl Cluster {
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, IssueError> {
         let node = NodeId::of(key);
-        let member = self.roster().present(&node)?;
+        let member = self.roster().present_member(&node)?;
         if member.role != role {
             return Err(IssueError::OtherRole {
                 node,

@@ -9,7 +9,7 @@ use crate::cluster::{
     id::NodeId,
     log::tokens::Token,
     member::{Contact, Role},
-    member_list::{JoinCandidate, RosterRefusal},
+    member_list::{JoinCandidate, MemberListError},
     names::NodeName,
 };
 
@@ -24,7 +24,7 @@ pub fn admit_manager(
     let log = state.cluster().ok_or(CommandRefusal::NotInitialised)?;
     let (at, node) = (log.time(), host.key.id());
     let mut commands = make_room(log, node, &host.contact);
-    match log.roster().present(&node) {
+    match log.roster().present_member(&node) {
         Ok(_) => commands.extend([
             Command::Renew {
                 node,
@@ -35,7 +35,7 @@ pub fn admit_manager(
                 role: Role::Manager,
             },
         ]),
-        Err(refusal @ RosterRefusal::Evicted { .. }) => return Err(refusal.into()),
+        Err(refusal @ MemberListError::Evicted { .. }) => return Err(refusal.into()),
         Err(_) => {
             commands.extend(free_name(log, node, &host.name));
             let role = Role::Manager;
@@ -99,11 +99,14 @@ mod tests {
         join(&mut state, 2);
         admit(&mut state, 9, 1, 1).expect("admitted");
         let log = state.cluster().expect("a cluster");
-        let new = log.roster().present(&node(9)).expect("a member");
+        let new = log.roster().present_member(&node(9)).expect("a member");
         assert!(new.is_manager());
         assert_eq!(new.name, applicant(1).name);
         assert_eq!(new.contact, contact(1));
-        let old = log.roster().present(&node(1)).expect("a member still");
+        let old = log
+            .roster()
+            .present_member(&node(1))
+            .expect("a member still");
         assert!(old.name.as_str().starts_with("node-1-"), "{}", old.name);
         assert!(old.contact.is_nowhere(&node(1)));
         assert_ne!(old.index, new.index);

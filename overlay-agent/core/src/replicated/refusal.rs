@@ -6,7 +6,7 @@ use crate::{
     cluster::{
         id::{ClusterId, EpochName},
         log::{authorities::AuthorityRefusal, settings::SettingsError, tokens::TokenRefusal},
-        member_list::RosterRefusal,
+        member_list::MemberListError,
         names::{NetworkName, NodeName},
     },
     diagnostic::REMEDY,
@@ -43,7 +43,7 @@ pub enum CommandRefusal {
     )]
     ClockAhead { clock: Timestamp, log: Timestamp },
     #[error(transparent)]
-    Roster(#[from] RosterRefusal),
+    Roster(#[from] MemberListError),
     #[error(transparent)]
     Token(#[from] TokenRefusal),
     #[error(transparent)]

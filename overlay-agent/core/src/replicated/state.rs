@@ -215,7 +215,7 @@ impl Cluster {
         node: &NodeId,
         epoch: EpochName,
     ) -> Result<&EpochSecrets, CommandRefusal> {
-        self.roster.present(node)?;
+        self.roster.present_member(node)?;
         Ok(self.epochs.secrets(epoch)?)
     }
 
@@ -332,7 +332,7 @@ impl Cluster {
                 node,
                 block,
             } => {
-                self.roster.present(&node)?;
+                self.roster.present_member(&node)?;
                 let network = self.networks.get(network)?;
                 self.blocks.give_back(network, &node, block)?;
                 Ok(self.changed(LogChange::Blocks(node)))
@@ -394,7 +394,7 @@ impl Cluster {
         self.tokens.check_replace(&tokens, now)?;
         self.epochs.restore(now, next)?;
         self.tokens = tokens;
-        self.roster.restored();
+        self.roster.skip_indices_after_restore();
         self.networks.restored();
         Ok(self.changed(LogChange::Epochs))
     }
@@ -420,7 +420,7 @@ impl Cluster {
 
     fn renew(&mut self, node: &NodeId, contact: Contact) -> Result<CommandOutcome, CommandRefusal> {
         self.networks.check_node(contact.addresses())?;
-        self.roster.renew(node, contact)?;
+        self.roster.set_contact(node, contact)?;
         Ok(self.changed(LogChange::Member(*node)))
     }
 
@@ -429,7 +429,7 @@ impl Cluster {
         node: &NodeId,
         labels: Labels,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        let name = self.roster.present(node)?.name.clone();
+        let name = self.roster.present_member(node)?.name.clone();
         for vni in self.blocks.held_by(node).into_keys() {
             if let Err(broken) = self.networks.get(vni)?.may_host(&labels) {
                 return Err(CommandRefusal::LabelsExclude { name, broken });
@@ -513,7 +513,7 @@ impl Cluster {
 
     /// Whether the node may lease addresses for new endpoints of the network.
     fn check_takes_endpoints(&self, vni: Vni, node: &NodeId) -> Result<(), CommandRefusal> {
-        let member = self.roster.present(node)?;
+        let member = self.roster.present_member(node)?;
         let network = self.networks.get(vni)?;
         if member.availability == Availability::Drain {
             return Err(CommandRefusal::Drained {
@@ -526,7 +526,7 @@ impl Cluster {
 
     /// The network, if the node may host endpoints of it.
     fn host(&self, vni: Vni, node: &NodeId) -> Result<&ClusterNetwork, CommandRefusal> {
-        let member = self.roster.present(node)?;
+        let member = self.roster.present_member(node)?;
         let network = self.networks.get(vni)?;
         network
             .may_host(&member.labels)
@@ -582,7 +582,7 @@ impl Cluster {
 
     fn fault(&self) -> Option<String> {
         let networks = &self.networks;
-        let members = || self.roster.fault();
+        let members = || self.roster.find_inconsistency();
         let labels = || {
             self.roster.iter().find_map(|(node, member)| {
                 self.blocks.held_by(node).into_keys().find_map(|vni| {
@@ -594,7 +594,7 @@ impl Cluster {
         let blocks = || {
             self.blocks.fault(
                 |vni| networks.get(vni).ok(),
-                |node| self.roster.present(node).is_ok(),
+                |node| self.roster.present_member(node).is_ok(),
             )
         };
         let hidden = || {
@@ -627,7 +627,7 @@ impl Cluster {
 fn has(roster: &MemberList, networks: &Networks) -> impl Fn(&Subject) -> bool {
     |of| match of {
         Subject::Cluster => true,
-        Subject::Node(node) => roster.present(node).is_ok(),
+        Subject::Node(node) => roster.present_member(node).is_ok(),
         Subject::Network(vni) => networks.get(*vni).is_ok(),
         Subject::Endpoint { .. } => false,
     }

@@ -453,7 +453,7 @@ impl History {
     /// An address of a node that is gone is not another's before the node's epochs retired.
     fn check_blocks(&mut self, before: &Cluster, after: &Cluster) -> Result<(), TestCaseError> {
         for n in 1..=NODES {
-            if after.roster().present(&node(n)).is_err() {
+            if after.roster().present_member(&node(n)).is_err() {
                 let newest = before.epochs().newest();
                 for (vni, blocks) in before.blocks().held_by(&node(n)) {
                     let closed = blocks.into_iter().map(|block| (vni, block, newest));

@@ -19,7 +19,7 @@ use crate::{
             wire::{self, DecodeError},
         },
         member::{Availability, Contact, Role, RosterKey, RosterMember},
-        member_list::RosterRefusal,
+        member_list::MemberListError,
         names::{Labels, NodeName},
         rows::{
             self, Readers, RowKey, Subject,
@@ -254,8 +254,8 @@ impl Cluster {
     }
 
     /// The update for `node`, which must take part. `have` is the version that it has.
-    pub fn update(&self, node: &NodeId, have: Option<Version>) -> Result<Update, RosterRefusal> {
-        let member = self.roster().present(node)?;
+    pub fn update(&self, node: &NodeId, have: Option<Version>) -> Result<Update, MemberListError> {
+        let member = self.roster().present_member(node)?;
         let delta = have.and_then(|from| self.delta(node, member, from));
         Ok(match delta {
             Some(delta) => Update::Delta(Box::new(delta)),

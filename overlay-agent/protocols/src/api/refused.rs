@@ -1,7 +1,7 @@
 //! Refusals of the cluster core, as errors of the API.
 
 use overlay_core::{
-    cluster::{log::tokens::TokenRefusal, member_list::RosterRefusal},
+    cluster::{log::tokens::TokenRefusal, member_list::MemberListError},
     endpoint::attach::{EndpointError, NoEndpoint, exposed::ExposedError},
     key::epochs::EpochRefusal,
     network::{networks::NetworkRefusal, pool::PoolError},
@@ -36,11 +36,11 @@ impl From<&CommandRefusal> for ApiError {
     }
 }
 
-fn of_roster(refusal: &RosterRefusal) -> Code {
+fn of_roster(refusal: &MemberListError) -> Code {
     match refusal {
-        RosterRefusal::Unknown(_) => Code::NotFound,
-        RosterRefusal::Contact(_) => Code::BadRequest,
-        RosterRefusal::Evicted { .. } => Code::Forbidden,
+        MemberListError::Unknown(_) => Code::NotFound,
+        MemberListError::Contact(_) => Code::BadRequest,
+        MemberListError::Evicted { .. } => Code::Forbidden,
         _ => Code::Conflict,
     }
 }
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn refusals_keep_their_words_and_get_a_code() {
-        let unknown = RosterRefusal::Unknown(NodeId::from_bytes([1; 16]));
+        let unknown = MemberListError::Unknown(NodeId::from_bytes([1; 16]));
         let error = ApiError::from(&CommandRefusal::Roster(unknown));
         assert_eq!(error.code, Code::NotFound);
         assert_eq!(error.remedy, "list the nodes with `overlay node ls`");

@@ -11,7 +11,7 @@ use ed25519_dalek::VerifyingKey;
 use futures_util::future::BoxFuture;
 use overlay_core::{
     cluster::{
-        gossip::anti_entropy::SyncError, id::NodeId, identity::Role, member_list::RosterRefusal,
+        gossip::anti_entropy::SyncError, id::NodeId, identity::Role, member_list::MemberListError,
     },
     control::{
         handler::{Caller, Decision, Handler, Issue},
@@ -212,9 +212,9 @@ impl RequestHandler {
             Err(refused) => matches!(
                 refused,
                 JoinRefused::Log(CommandRefusal::Roster(
-                    RosterRefusal::NameTaken { .. }
-                        | RosterRefusal::AddressTaken { .. }
-                        | RosterRefusal::ControlTaken { .. }
+                    MemberListError::NameTaken { .. }
+                        | MemberListError::AddressTaken { .. }
+                        | MemberListError::ControlTaken { .. }
                 ))
             ),
         };
@@ -374,7 +374,7 @@ pub async fn forward(
 fn is_present(handler: &Handler<'_>, node: &NodeId) -> bool {
     handler
         .log
-        .is_some_and(|log| log.roster().present(node).is_ok())
+        .is_some_and(|log| log.roster().present_member(node).is_ok())
 }
 
 /// Why a join failed whose command is not in the log. The managers may have decided otherwise than
@@ -434,7 +434,7 @@ impl ControlService for RequestHandler {
 fn log_refusal(caller: Caller, refused: &RenewRefused) {
     let node = caller.node;
     match refused {
-        RenewRefused::Roster(RosterRefusal::Evicted { .. }) => {
+        RenewRefused::Roster(MemberListError::Evicted { .. }) => {
             tracing::warn!(target: LOG, %node, %refused, "an evicted node requested a certificate");
         }
         _ => {

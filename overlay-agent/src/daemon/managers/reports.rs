@@ -42,7 +42,7 @@ impl Reports {
     /// Takes the digest of a node, which reported it to this manager or, if `direct` is false, to
     /// another. Digests of nodes that are not members are ignored, and so are old ones.
     pub fn take(&self, log: &Cluster, node: NodeId, digest: Digest, direct: bool) {
-        let Ok(member) = log.roster().present(&node) else {
+        let Ok(member) = log.roster().present_member(&node) else {
             return;
         };
         let index = member.index;

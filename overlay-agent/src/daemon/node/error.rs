@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use overlay_core::{
-    cluster::{gossip::engine::PublishError, member_list::RosterRefusal},
+    cluster::{gossip::engine::PublishError, member_list::MemberListError},
     diagnostic::{Message, REMEDY},
     endpoint::attach::reservation::NoReservation,
     network::pool::PoolError,
@@ -42,7 +42,7 @@ pub enum StartError {
     Random(getrandom::Error),
     /// The new log does not contain the manager that created it.
     #[error("the Raft log does not list this node: {0}")]
-    Roster(#[from] RosterRefusal),
+    Roster(#[from] MemberListError),
     #[error("the Raft log is still empty after its first command{REMEDY}try again")]
     EmptyLog,
 }

@@ -20,7 +20,7 @@ use overlay_core::{
             unlock::{DataKey, Lock},
         },
         log::tokens::Tokens,
-        member_list::RosterRefusal,
+        member_list::MemberListError,
     },
     control::{
         handler::Caller,
@@ -269,7 +269,7 @@ impl ManagerPart {
         key: &DataKey,
     ) -> Result<ManagerSetup, StartError> {
         let own = view.peers.get(&view.node);
-        let own = own.ok_or(RosterRefusal::Unknown(view.node))?;
+        let own = own.ok_or(MemberListError::Unknown(view.node))?;
         let seal = ManagerSeal::new(key, view.cluster, rng()?);
         Ok(ManagerSetup {
             node: view.node,

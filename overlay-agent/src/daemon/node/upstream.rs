@@ -13,7 +13,7 @@ use overlay_core::{
     cluster::{
         id::{EpochName, NodeId},
         identity::Role,
-        member_list::RosterRefusal,
+        member_list::MemberListError,
     },
     control::{
         handler::Caller,
@@ -469,7 +469,7 @@ const fn is_proposal(request: &MemberRequest) -> bool {
 fn judge(refused: Box<MemberRefused>, request: &MemberRequest) -> Attempt {
     match &*refused {
         MemberRefused::Roster(
-            refusal @ (RosterRefusal::Evicted { .. } | RosterRefusal::HasLeft { .. }),
+            refusal @ (MemberListError::Evicted { .. } | MemberListError::HasLeft { .. }),
         ) => Attempt::Failed(UpstreamError::Removed(Message::of(&refusal))),
         // This manager lags, or has no log.
         MemberRefused::NotManager

@@ -352,7 +352,7 @@ mod tests {
         cluster::{
             identity::{authority::Validity, certificate, revocation},
             member::Role,
-            member_list::RosterRefusal,
+            member_list::MemberListError,
         },
         replicated::{
             command::Command,
@@ -579,13 +579,13 @@ mod tests {
         assert!(matches!(other, Err(IssueError::OtherRole { .. })));
         assert!(matches!(
             issue(&state, 3, Role::Worker, 0),
-            Err(IssueError::Roster(RosterRefusal::Unknown(_)))
+            Err(IssueError::Roster(MemberListError::Unknown(_)))
         ));
         let old = issue(&state, 2, Role::Worker, 0).expect("issued");
         apply(&mut state, 3600, Command::Leave { node: node(2) });
         assert!(matches!(
             issue(&state, 2, Role::Worker, 3600),
-            Err(IssueError::Roster(RosterRefusal::HasLeft { .. }))
+            Err(IssueError::Roster(MemberListError::HasLeft { .. }))
         ));
         // The node has joined again, and first shows its old certificate, then the new one.
         let command = Command::Join {
@@ -597,7 +597,7 @@ mod tests {
         let admit = |der: &[u8]| {
             let log = cluster(&state);
             let peer = certificate::verify(der, log.trust(), now(7200)).expect("good");
-            revocation::admit(&peer, &|node| log.roster().standing(&node))
+            revocation::admit(&peer, &|node| log.roster().membership_state(&node))
         };
         let refused = admit(&old).expect_err("of the membership before");
         assert!(matches!(

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay_core::{
-    cluster::{identity::Role, member_list::RosterRefusal},
+    cluster::{identity::Role, member_list::MemberListError},
     control::{
         member::ProposeRefused,
         raft::{Body, RaftRequest},
@@ -113,7 +113,7 @@ async fn a_leader_that_is_demoted_hands_over_first() {
     assert!(matches!(
         last,
         Err(ProposeRefused::Log(CommandRefusal::Roster(
-            RosterRefusal::LastManager { .. }
+            MemberListError::LastManager { .. }
         )))
     ));
     world.stop().await;

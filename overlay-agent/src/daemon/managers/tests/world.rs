@@ -238,9 +238,9 @@ impl Members for TestBackend {
 
     fn standing(&self, node: NodeId) -> Standing {
         let told = self.told.read().unwrap().get(&node).copied();
-        let in_log = self
-            .managers()
-            .and_then(|managers| managers.with_log(|log| Some(log?.roster().standing(&node))));
+        let in_log = self.managers().and_then(|managers| {
+            managers.with_log(|log| Some(log?.roster().membership_state(&node)))
+        });
         match in_log {
             None | Some(Standing::Unknown) => told.unwrap_or(Standing::Unknown),
             Some(standing) => standing,
