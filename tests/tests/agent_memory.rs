@@ -24,7 +24,7 @@ use overlay_core::{
         id::{ClusterId, EpochName, Generation},
         identity::{authority::Validity, node_key::NodeKey},
         log::settings,
-        member::{Contact, Role, RosterKey},
+        member::{Contact, MemberKey, Role},
         member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
@@ -385,7 +385,7 @@ impl Cluster {
         let command = Command::Join {
             token: log.token(Role::Worker).hash(log.id()),
             applicant: JoinCandidate {
-                key: RosterKey::new(key(number).public().to_bytes())?,
+                key: MemberKey::new(key(number).public().to_bytes())?,
                 name: NodeName::new(format!("node-{number}"))?,
                 contact: contact(number)?,
                 labels: Labels::default(),

@@ -10,7 +10,7 @@ use overlay_core::{
             settings::ClusterSettings,
             tokens::{Token, TokenSecret, Tokens},
         },
-        member::{Contact, Role, RosterKey},
+        member::{Contact, MemberKey, Role},
         member_list::JoinCandidate,
         names::{Labels, NodeName, SoftwareVersion},
     },
@@ -108,7 +108,7 @@ pub fn join(state: &mut LogState, n: u8) {
     let command = Command::Join {
         token: cluster.token(Role::Worker).hash(cluster.id()),
         applicant: JoinCandidate {
-            key: RosterKey::new(key(n).public().to_bytes()).unwrap(),
+            key: MemberKey::new(key(n).public().to_bytes()).unwrap(),
             name: name(n),
             contact: contact(n),
             labels: Labels::default(),

@@ -10,7 +10,7 @@ use overlay_core::{
     cluster::{
         gossip::record::EndpointRecord,
         id::{EpochName, Generation, NodeId},
-        member::{Contact, RosterKey},
+        member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::{Labels, NodeName, SoftwareVersion},
     },
@@ -130,7 +130,7 @@ impl Host {
     /// How it asks to join, under its number.
     pub(crate) fn applicant(&self, number: usize) -> JoinCandidate {
         JoinCandidate {
-            key: RosterKey::new(self.key.verifying_key().to_bytes()).expect("a key"),
+            key: MemberKey::new(self.key.verifying_key().to_bytes()).expect("a key"),
             name: NodeName::new(format!("n{number}")).expect("a name"),
             contact: Contact {
                 vteps: [self.address.ip()].into_iter().collect(),

@@ -39,24 +39,24 @@ impl fmt::Debug for PublicKey {
 
 /// A key pair. Its secret half is in no format that could be written, and gone when this is dropped:
 /// then nobody can compute the pair keys again that followed from it.
-pub struct Ephemeral {
+pub struct EphemeralKey {
     pub(crate) secret: StaticSecret,
     public: PublicKey,
 }
 
-impl Ephemeral {
+impl EphemeralKey {
     pub fn random(rng: &mut impl CryptoRng) -> Self {
-        Self::of(StaticSecret::random_from_rng(rng))
+        Self::from_secret(StaticSecret::random_from_rng(rng))
     }
 
-    fn of(secret: StaticSecret) -> Self {
+    fn from_secret(secret: StaticSecret) -> Self {
         let public = PublicKey(x25519_dalek::PublicKey::from(&secret).to_bytes());
         Self { secret, public }
     }
 
     #[cfg(test)]
     pub(crate) fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self::of(StaticSecret::from(bytes))
+        Self::from_secret(StaticSecret::from(bytes))
     }
 
     pub const fn public(&self) -> PublicKey {
@@ -64,7 +64,7 @@ impl Ephemeral {
     }
 }
 
-impl fmt::Debug for Ephemeral {
+impl fmt::Debug for EphemeralKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ephemeral({})", self.public)
     }
@@ -83,7 +83,7 @@ pub struct EphemeralRecord {
 
 /// Bytes that are no [`EphemeralRecord`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RecordError {
+pub enum EphemeralRecordError {
     /// The first byte names a version that this release does not read.
     #[error("the ephemeral key record has format version {0}, but this release supports version \
          {version}; upgrade the older node", version = EphemeralRecord::VERSION)]
@@ -109,19 +109,19 @@ impl EphemeralRecord {
         bytes
     }
 
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, RecordError> {
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, EphemeralRecordError> {
         let (version, body) = bytes
             .split_first()
             .ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
         if *version != Self::VERSION {
-            return Err(RecordError::Version(*version));
+            return Err(EphemeralRecordError::Version(*version));
         }
         let (record, rest) = postcard::take_from_bytes::<Self>(body)?;
         if !rest.is_empty() {
-            return Err(RecordError::Trailing(rest.len()));
+            return Err(EphemeralRecordError::Trailing(rest.len()));
         }
         if !(1..=16).contains(&record.lanes) {
-            return Err(RecordError::Lanes(record.lanes));
+            return Err(EphemeralRecordError::Lanes(record.lanes));
         }
         Ok(record)
     }
@@ -135,17 +135,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_is_another() {
+    fn random_keys_differ() {
         let mut rng = StdRng::seed_from_u64(1);
         assert_ne!(
-            Ephemeral::random(&mut rng).public(),
-            Ephemeral::random(&mut rng).public()
+            EphemeralKey::random(&mut rng).public(),
+            EphemeralKey::random(&mut rng).public()
         );
     }
 
     #[test]
-    fn debug_prints_the_public_half_alone() {
-        let key = Ephemeral::from_bytes([0xab; 32]);
+    fn debug_shows_only_the_public_key() {
+        let key = EphemeralKey::from_bytes([0xab; 32]);
         let printed = format!("{key:?}");
         assert_eq!(printed, format!("Ephemeral({})", key.public()));
         assert!(!printed.contains("abab"));
@@ -153,7 +153,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_are_read_as_they_are_written(
+        fn records_round_trip(
             incarnation: u32, number: u32, hash: [u8; 8], generation: u64, public: [u8; 32], lanes in 1..=16u8,
         ) {
             let record = EphemeralRecord {
@@ -170,16 +170,16 @@ mod tests {
         }
 
         #[test]
-        fn noise_is_refused_or_read_without_panic(bytes: Vec<u8>) {
+        fn random_input_never_panics(bytes: Vec<u8>) {
             let _ = EphemeralRecord::from_bytes(&bytes);
         }
     }
 
     #[test]
-    fn another_version_is_named() {
+    fn unknown_version_is_reported() {
         assert_eq!(
             EphemeralRecord::from_bytes(&[9, 0]),
-            Err(RecordError::Version(9))
+            Err(EphemeralRecordError::Version(9))
         );
     }
 }

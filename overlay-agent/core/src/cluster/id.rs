@@ -9,9 +9,9 @@ use sha2::{Digest as _, Sha256};
 
 /// A text that is not the identifier it was offered as.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is not a valid {what}: use 32 hexadecimal digits")]
+#[error("`{text}` is not a valid {kind}: use 32 hexadecimal digits")]
 pub struct IdError {
-    what: &'static str,
+    kind: &'static str,
     text: String,
 }
 
@@ -54,7 +54,7 @@ macro_rules! id {
                     .and_then(|bytes| bytes.try_into().ok())
                     .map(Self)
                     .ok_or_else(|| IdError {
-                        what: $what,
+                        kind: $what,
                         text: text.to_owned(),
                     })
             }
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_read_as_they_are_written() {
+    fn ids_round_trip() {
         let id = NodeId::from_bytes(*b"0123456789abcdef");
         assert_eq!(id.to_string(), "30313233343536373839616263646566");
         assert_eq!(id.to_string().parse(), Ok(id));
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_refused_with_the_text() {
+    fn parse_error_quotes_the_input() {
         for text in [
             "",
             "30",

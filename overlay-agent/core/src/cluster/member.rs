@@ -46,20 +46,20 @@ pub enum Presence {
 /// not one of the weak keys, for which signatures of nobody are valid.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "[u8; 32]", into = "[u8; 32]")]
-pub struct RosterKey(VerifyingKey);
+pub struct MemberKey(VerifyingKey);
 
 /// The bytes are not a public key that a node may have.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not a valid Ed25519 public key, or is a weak key{REMEDY}generate a new node key")]
-pub struct KeyError(String);
+pub struct InvalidMemberKey(String);
 
-impl RosterKey {
-    pub fn new(bytes: [u8; 32]) -> Result<Self, KeyError> {
+impl MemberKey {
+    pub fn new(bytes: [u8; 32]) -> Result<Self, InvalidMemberKey> {
         VerifyingKey::from_bytes(&bytes)
             .ok()
             .filter(|key| !key.is_weak())
             .map(Self)
-            .ok_or_else(|| KeyError(HEXLOWER.encode(&bytes)))
+            .ok_or_else(|| InvalidMemberKey(HEXLOWER.encode(&bytes)))
     }
 
     pub fn verifying_key(&self) -> &VerifyingKey {
@@ -72,21 +72,21 @@ impl RosterKey {
     }
 }
 
-impl TryFrom<[u8; 32]> for RosterKey {
-    type Error = KeyError;
+impl TryFrom<[u8; 32]> for MemberKey {
+    type Error = InvalidMemberKey;
 
-    fn try_from(bytes: [u8; 32]) -> Result<Self, KeyError> {
+    fn try_from(bytes: [u8; 32]) -> Result<Self, InvalidMemberKey> {
         Self::new(bytes)
     }
 }
 
-impl From<RosterKey> for [u8; 32] {
-    fn from(key: RosterKey) -> Self {
+impl From<MemberKey> for [u8; 32] {
+    fn from(key: MemberKey) -> Self {
         key.0.to_bytes()
     }
 }
 
-impl fmt::Debug for RosterKey {
+impl fmt::Debug for MemberKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&HEXLOWER.encode(self.0.as_bytes()))
     }
@@ -107,7 +107,7 @@ impl Vteps {
     }
 
     /// The address of the same family as `other`.
-    pub fn of_family(&self, other: IpAddr) -> Option<IpAddr> {
+    pub fn same_family_as(&self, other: IpAddr) -> Option<IpAddr> {
         self.iter()
             .find(|address| address.is_ipv4() == other.is_ipv4())
     }
@@ -184,8 +184,8 @@ impl Contact {
 
     /// The contact of a node whose address another host has now: a unique local address (RFC 4193)
     /// that is made of the node's id, and that no host has.
-    pub fn nowhere(&self, node: &NodeId) -> Self {
-        let address = unused_address(node);
+    pub fn to_placeholder(&self, node: &NodeId) -> Self {
+        let address = placeholder_address(node);
         Self {
             vteps: [address].into_iter().collect(),
             control: SocketAddr::new(address, self.control.port()),
@@ -193,8 +193,8 @@ impl Contact {
         }
     }
 
-    pub fn is_nowhere(&self, node: &NodeId) -> bool {
-        self.control.ip() == unused_address(node)
+    pub fn is_placeholder(&self, node: &NodeId) -> bool {
+        self.control.ip() == placeholder_address(node)
     }
 
     /// Every address of the node.
@@ -203,7 +203,7 @@ impl Contact {
     }
 }
 
-fn unused_address(node: &NodeId) -> IpAddr {
+fn placeholder_address(node: &NodeId) -> IpAddr {
     let mut bytes = *node.as_bytes();
     bytes[0] = 0xfd;
     bytes.into()
@@ -211,11 +211,11 @@ fn unused_address(node: &NodeId) -> IpAddr {
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RosterMember {
+pub struct ClusterMember {
     /// The index of the node, which is assigned once and never to another node.
     pub index: PeerIndex,
     pub name: NodeName,
-    pub key: RosterKey,
+    pub key: MemberKey,
     pub role: Role,
     pub availability: Availability,
     pub presence: Presence,
@@ -226,7 +226,7 @@ pub struct RosterMember {
     pub joined: Timestamp,
 }
 
-impl RosterMember {
+impl ClusterMember {
     pub fn is_present(&self) -> bool {
         self.presence == Presence::Present
     }
@@ -243,19 +243,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_names_its_node_and_a_weak_one_is_refused() {
+    fn key_determines_node_id_and_weak_keys_are_rejected() {
         let key = SigningKey::from_bytes(&[7; 32]).verifying_key();
-        let node = RosterKey::new(key.to_bytes()).expect("a key");
+        let node = MemberKey::new(key.to_bytes()).expect("a key");
         assert_eq!(node.id(), NodeId::of(&key));
         let mut identity = [0; 32];
         identity[0] = 1;
-        assert!(RosterKey::new(identity).is_err(), "a point of order 1");
+        assert!(MemberKey::new(identity).is_err(), "a point of order 1");
         let bytes = postcard::to_stdvec(&identity).expect("encodes");
-        assert!(postcard::from_bytes::<RosterKey>(&bytes).is_err());
+        assert!(postcard::from_bytes::<MemberKey>(&bytes).is_err());
     }
 
     #[test]
-    fn a_contact_is_an_address_that_others_reach() {
+    fn contact_requires_reachable_addresses() {
         let contact = |vteps: &[&str], control: &str| Contact {
             vteps: vteps
                 .iter()

@@ -8,7 +8,9 @@ use std::{
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};
 
-use super::member::{Availability, Contact, ContactError, Presence, Role, RosterKey, RosterMember};
+use super::member::{
+    Availability, ClusterMember, Contact, ContactError, MemberKey, Presence, Role,
+};
 pub use crate::cluster::identity::revocation::Standing;
 use crate::{
     cluster::{
@@ -116,7 +118,7 @@ pub struct EvictedNode {
 /// A node that asks to join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinCandidate {
-    pub key: RosterKey,
+    pub key: MemberKey,
     pub name: NodeName,
     pub contact: Contact,
     pub labels: Labels,
@@ -136,7 +138,7 @@ pub enum Admission {
 /// The members by id, and the next index to assign.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
-    members: BTreeMap<NodeId, RosterMember>,
+    members: BTreeMap<NodeId, ClusterMember>,
     evicted: BTreeMap<NodeId, EvictedNode>,
     /// The next index. It is above [`PeerIndex::MAX`] when all have been assigned.
     next_index: u32,
@@ -160,11 +162,11 @@ impl MemberList {
     /// backup may have them.
     pub const RESTORE_GAP: u32 = 4096;
 
-    pub fn get(&self, node: &NodeId) -> Option<&RosterMember> {
+    pub fn get(&self, node: &NodeId) -> Option<&ClusterMember> {
         self.members.get(node)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&NodeId, &RosterMember)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&NodeId, &ClusterMember)> {
         self.members.iter()
     }
 
@@ -180,11 +182,11 @@ impl MemberList {
         &self.evicted
     }
 
-    pub fn by_name(&self, name: &NodeName) -> Option<(&NodeId, &RosterMember)> {
+    pub fn by_name(&self, name: &NodeName) -> Option<(&NodeId, &ClusterMember)> {
         self.members.iter().find(|(_, member)| member.name == *name)
     }
 
-    pub fn managers(&self) -> impl Iterator<Item = (&NodeId, &RosterMember)> {
+    pub fn managers(&self) -> impl Iterator<Item = (&NodeId, &ClusterMember)> {
         self.members
             .iter()
             .filter(|(_, member)| member.is_manager())
@@ -204,7 +206,7 @@ impl MemberList {
     }
 
     /// The member, whether it takes part or has left.
-    pub fn member(&self, node: &NodeId) -> Result<&RosterMember, MemberListError> {
+    pub fn member(&self, node: &NodeId) -> Result<&ClusterMember, MemberListError> {
         if let Some(member) = self.members.get(node) {
             return Ok(member);
         }
@@ -219,7 +221,7 @@ impl MemberList {
     }
 
     /// The member, if it takes part.
-    pub fn present_member(&self, node: &NodeId) -> Result<&RosterMember, MemberListError> {
+    pub fn present_member(&self, node: &NodeId) -> Result<&ClusterMember, MemberListError> {
         let member = self.member(node)?;
         if member.is_present() {
             Ok(member)
@@ -292,7 +294,7 @@ impl MemberList {
         if let Some(left) = self.former_member_named(&candidate.name) {
             self.members.remove(&left);
         }
-        let member = RosterMember {
+        let member = ClusterMember {
             index,
             name: candidate.name,
             key: candidate.key,
@@ -450,7 +452,7 @@ impl MemberList {
         }
     }
 
-    fn present_member_mut(&mut self, node: &NodeId) -> Result<&mut RosterMember, MemberListError> {
+    fn present_member_mut(&mut self, node: &NodeId) -> Result<&mut ClusterMember, MemberListError> {
         self.present_member(node)?;
         self.members
             .get_mut(node)

@@ -20,7 +20,7 @@ use crate::{
             csr::CertificateRequest,
             trust::TrustBundle,
         },
-        member::{RosterKey, RosterMember},
+        member::{ClusterMember, MemberKey},
         member_list::{JoinCandidate, MemberListError},
     },
     key::{
@@ -120,7 +120,7 @@ impl<'a> Handler<'a> {
         self.check_clock(join.clock)?;
         let request = CertificateRequest::parse(&join.request)
             .map_err(|error| JoinRefused::Request(error.to_string()))?;
-        let key = RosterKey::new(request.key().to_bytes())
+        let key = MemberKey::new(request.key().to_bytes())
             .map_err(|error| JoinRefused::Request(error.to_string()))?;
         let issue = Issue {
             key: *request.key(),
@@ -309,7 +309,7 @@ impl<'a> Handler<'a> {
     fn check_member(
         &self,
         log: &'a Cluster,
-        member: &RosterMember,
+        member: &ClusterMember,
         applicant: &JoinCandidate,
         wanted: Role,
     ) -> Result<bool, JoinRefused> {

@@ -13,7 +13,7 @@ use crate::{
             node_key::NodeKey,
         },
         log::{settings::ClusterSettings, tokens::Tokens},
-        member::{Contact, KeyError, RosterKey},
+        member::{Contact, InvalidMemberKey, MemberKey},
         member_list::JoinCandidate,
         names::{Labels, NodeName},
     },
@@ -51,7 +51,7 @@ pub struct NewCluster {
 pub enum NewClusterError {
     /// The key of the node is not valid.
     #[error(transparent)]
-    Key(#[from] KeyError),
+    Key(#[from] InvalidMemberKey),
     #[error(transparent)]
     Authority(#[from] AuthorityError),
 }
@@ -85,7 +85,7 @@ pub fn new_cluster(
         cluster,
         authority,
         manager: JoinCandidate {
-            key: RosterKey::new(key.public().to_bytes())?,
+            key: MemberKey::new(key.public().to_bytes())?,
             name,
             contact,
             labels,

@@ -254,7 +254,7 @@ fn renew(
     });
     let displaced = gone.map(|(other, member)| Command::Renew {
         node: *other,
-        contact: member.contact.nowhere(other),
+        contact: member.contact.to_placeholder(other),
     });
     displaced
         .chain([Command::Renew { node, contact }])

@@ -21,7 +21,7 @@ use crate::{
             settings::ClusterSettings,
             tokens::{Token, Tokens},
         },
-        member::RosterKey,
+        member::MemberKey,
         member_list::JoinCandidate,
         names::NodeName,
     },
@@ -58,7 +58,7 @@ pub(super) fn request(n: u8) -> Vec<u8> {
 
 pub(super) fn applicant(n: u8) -> JoinCandidate {
     JoinCandidate {
-        key: RosterKey::new(key(n).public().to_bytes()).expect("a key"),
+        key: MemberKey::new(key(n).public().to_bytes()).expect("a key"),
         ..crate::replicated::samples::applicant(n)
     }
 }

@@ -90,10 +90,10 @@ impl Relocation {
         };
         let stays = self.next.take().filter(|(next, _)| *next == moved);
         let (_, since) = self.next.insert(stays.unwrap_or((moved.clone(), now)));
-        let is_elsewhere = !contact.is_nowhere(node)
+        let is_elsewhere = !contact.is_placeholder(node)
             && own().filter(|address| !host.has(*address)).any(|gone| {
                 let device = self.known.get(&gone);
-                let new = host.sends_from.of_family(gone);
+                let new = host.sends_from.same_family_as(gone);
                 let next = new.and_then(|address| Some(&host.all.get(&address)?.device));
                 (device.is_none() || device != next)
                     && !new.is_some_and(|new| host.are_neighbours(new, gone))
@@ -106,7 +106,7 @@ impl Relocation {
 /// The contact with the present addresses of the host; `None` if it is the same, or if no address
 /// can replace one that is gone.
 fn moved(node: &NodeId, contact: &Contact, host: &HostAddresses) -> Option<Contact> {
-    if contact.is_nowhere(node) {
+    if contact.is_placeholder(node) {
         let first = host.sends_from.iter().next()?;
         return Some(Contact {
             vteps: host.sends_from,
@@ -116,7 +116,7 @@ fn moved(node: &NodeId, contact: &Contact, host: &HostAddresses) -> Option<Conta
     }
     let present = |address: IpAddr| match host.has(address) {
         true => Some(address),
-        false => host.sends_from.of_family(address),
+        false => host.sends_from.same_family_as(address),
     };
     let vteps = contact.vteps.iter().map(present).collect::<Option<_>>()?;
     let control = SocketAddr::new(present(contact.control.ip())?, contact.control.port());
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn a_node_whose_address_another_has_takes_what_its_host_has() {
         let mut relocation = Relocation::default();
-        let nowhere = contact(&["192.0.2.2"]).nowhere(&NODE);
+        let nowhere = contact(&["192.0.2.2"]).to_placeholder(&NODE);
         assert_eq!(nowhere.check(), Ok(()));
         let now = host(&[("192.0.2.3", 2)]);
         assert_eq!(relocation.look(&NODE, &nowhere, &now, after(0)), None);

@@ -61,7 +61,7 @@ fn make_room(log: &Cluster, node: NodeId, contact: &Contact) -> Vec<Command> {
         .filter(|(_, member)| member.contact.addresses().any(|of| wanted.contains(&of)))
         .map(|(other, member)| Command::Renew {
             node: *other,
-            contact: member.contact.nowhere(other),
+            contact: member.contact.to_placeholder(other),
         })
         .collect()
 }
@@ -108,7 +108,7 @@ mod tests {
             .present_member(&node(1))
             .expect("a member still");
         assert!(old.name.as_str().starts_with("node-1-"), "{}", old.name);
-        assert!(old.contact.is_nowhere(&node(1)));
+        assert!(old.contact.is_placeholder(&node(1)));
         assert_ne!(old.index, new.index);
     }
 

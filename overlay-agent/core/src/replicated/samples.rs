@@ -18,7 +18,7 @@ use crate::{
             settings::ClusterSettings,
             tokens::{Token, TokenHash, TokenSecret, Tokens},
         },
-        member::{Contact, RosterKey, Vteps},
+        member::{Contact, MemberKey, Vteps},
         member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
@@ -36,9 +36,9 @@ pub fn now(seconds: u64) -> Timestamp {
     Timestamp::from_secs(1_800_000_000 + seconds)
 }
 
-pub fn key(n: u8) -> RosterKey {
+pub fn key(n: u8) -> MemberKey {
     let key = SigningKey::from_bytes(&[n; 32]).verifying_key();
-    RosterKey::new(key.to_bytes()).expect("a key")
+    MemberKey::new(key.to_bytes()).expect("a key")
 }
 
 pub fn node(n: u8) -> NodeId {

@@ -720,7 +720,7 @@ fn a_thousand_nodes_fit_a_small_snapshot_and_view_and_a_change_a_small_differenc
         let key = ed25519_dalek::SigningKey::from_bytes(&seed).verifying_key();
         let [high, low] = n.to_be_bytes();
         let mut applicant = applicant(1);
-        applicant.key = crate::cluster::member::RosterKey::new(key.to_bytes()).expect("a key");
+        applicant.key = crate::cluster::member::MemberKey::new(key.to_bytes()).expect("a key");
         applicant.name = NodeName::new(format!("node-{n}")).expect("a name");
         applicant.contact.vteps.v4 = Some([172, 16, high, low].into());
         applicant.contact.control = ([172, 16, high, low], 7946).into();

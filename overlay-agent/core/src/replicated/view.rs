@@ -18,7 +18,7 @@ use crate::{
             settings::ClusterSettings,
             wire::{self, DecodeError},
         },
-        member::{Availability, Contact, Role, RosterKey, RosterMember},
+        member::{Availability, ClusterMember, Contact, MemberKey, Role},
         member_list::MemberListError,
         names::{Labels, NodeName},
         rows::{
@@ -50,7 +50,7 @@ impl fmt::Display for Version {
 pub struct ViewPeer {
     pub index: PeerIndex,
     pub name: NodeName,
-    pub key: RosterKey,
+    pub key: MemberKey,
     pub role: Role,
     pub availability: Availability,
     pub contact: Contact,
@@ -59,7 +59,7 @@ pub struct ViewPeer {
 }
 
 impl ViewPeer {
-    fn of(member: &RosterMember) -> Option<Self> {
+    fn of(member: &ClusterMember) -> Option<Self> {
         member.is_present().then(|| Self {
             index: member.index,
             name: member.name.clone(),
@@ -264,7 +264,7 @@ impl Cluster {
     }
 
     /// Whether the node sees what a row belongs to, and reads rows.
-    fn sees(&self, member: &RosterMember, of: &Subject) -> bool {
+    fn sees(&self, member: &ClusterMember, of: &Subject) -> bool {
         let sees = match of {
             Subject::Network(vni) => {
                 let network = self.networks().get(*vni);
@@ -278,14 +278,14 @@ impl Cluster {
     /// Those of the rows that the node may read.
     fn readable<'a>(
         &self,
-        member: &RosterMember,
+        member: &ClusterMember,
         rows: impl Iterator<Item = (&'a RowKey, &'a Row)>,
     ) -> impl Iterator<Item = (RowKey, Row)> {
         rows.filter(|(key, row)| row.readers == Readers::Nodes && self.sees(member, &key.of))
             .map(|(key, row)| (key.clone(), row.clone()))
     }
 
-    fn view(&self, node: &NodeId, member: &RosterMember) -> ClusterView {
+    fn view(&self, node: &NodeId, member: &ClusterMember) -> ClusterView {
         let networks: BTreeMap<_, _> = self
             .networks()
             .iter()
@@ -343,7 +343,7 @@ impl Cluster {
     /// The changes after a version. It is `None` if the node needs the whole view, because the
     /// version is too old or of another incarnation, or because the node's own labels may have
     /// changed and with them the networks that it sees.
-    fn delta(&self, node: &NodeId, member: &RosterMember, from: Version) -> Option<Delta> {
+    fn delta(&self, node: &NodeId, member: &ClusterMember, from: Version) -> Option<Delta> {
         let to = self.version();
         if from.incarnation != to.incarnation || from.revision > to.revision {
             return None;

@@ -8,7 +8,7 @@ use overlay_core::{
         id::NodeId,
         identity::{Role, authority::Validity, unlock::Lock},
         log::tokens::{Token, Tokens},
-        member::{Contact, RosterKey},
+        member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::Labels,
     },
@@ -137,7 +137,7 @@ impl NodeLifecycle {
             .name
             .clone()
             .or(known.map(|known| known.name.clone()));
-        let public = RosterKey::new(key.public().to_bytes());
+        let public = MemberKey::new(key.public().to_bytes());
         let host = JoinCandidate {
             key: public.map_err(|error| errors::host(&error))?,
             name: named.unwrap_or_else(|| self.options.name.clone()),

@@ -134,7 +134,7 @@ impl NodeLifecycle {
         };
         let host = host_addresses::look(view).await;
         let host = host.map_err(|error| errors::host(&error))?;
-        let present = host.sends_from.of_family(address.ip());
+        let present = host.sends_from.same_family_as(address.ip());
         match present.or_else(|| host.sends_from.iter().next()) {
             Some(present) => Listening::at(SocketAddr::new(present, address.port()))
                 .await

@@ -6,7 +6,7 @@ use overlay_core::{
     cluster::{
         id::NodeId,
         identity::Role,
-        member::{Contact, Presence, RosterMember},
+        member::{ClusterMember, Contact, Presence},
         names::{Labels, SoftwareVersion},
     },
     replicated::{command::Command, state::Cluster, view::ClusterView},
@@ -223,7 +223,7 @@ impl<'a> Listing<'a> {
         nodes.into_iter()
     }
 
-    fn member(&self, id: NodeId, member: &RosterMember) -> Node {
+    fn member(&self, id: NodeId, member: &ClusterMember) -> Node {
         let status = match member.presence {
             Presence::Left { .. } => NodeStatus::Left,
             Presence::Present => self.status(&id),

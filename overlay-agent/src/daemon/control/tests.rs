@@ -26,7 +26,7 @@ use overlay_core::{
             settings::ClusterSettings,
             tokens::{Token, Tokens},
         },
-        member::{Contact, RosterKey},
+        member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::{NodeName, SoftwareVersion},
     },
@@ -223,7 +223,7 @@ impl World {
             cluster,
             authority: authority.clone(),
             manager: JoinCandidate {
-                key: RosterKey::new(own.public().to_bytes()).expect("a key"),
+                key: MemberKey::new(own.public().to_bytes()).expect("a key"),
                 name: name(1),
                 contact: contact(1),
                 labels: Default::default(),

@@ -285,7 +285,7 @@ pub async fn restore(
     tokens: Tokens,
 ) -> Result<Managers, ManagersError> {
     let log = backup.cluster().ok_or(ManagersError::EmptyBackup)?;
-    let is_own = |(node, member): (&_, &overlay_core::cluster::member::RosterMember)| {
+    let is_own = |(node, member): (&_, &overlay_core::cluster::member::ClusterMember)| {
         *node == setup.node && member.index == setup.index
     };
     if !log.roster().managers().any(is_own) {

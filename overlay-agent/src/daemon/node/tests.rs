@@ -25,7 +25,7 @@ use overlay_core::{
             settings::ClusterSettings,
             tokens::{Token, TokenSecret, Tokens},
         },
-        member::{Contact, RosterKey},
+        member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
@@ -349,7 +349,7 @@ fn address(number: u8) -> SocketAddr {
 
 fn applicant(key: &NodeKey, number: u8) -> JoinCandidate {
     JoinCandidate {
-        key: RosterKey::new(key.public().to_bytes()).unwrap(),
+        key: MemberKey::new(key.public().to_bytes()).unwrap(),
         name: NodeName::new(format!("node-{number}")).unwrap(),
         contact: Contact {
             vteps: [[192, 0, 2, number].into()].into_iter().collect(),

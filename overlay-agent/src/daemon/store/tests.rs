@@ -26,7 +26,7 @@ use overlay_core::{
             settings::ClusterSettings,
             tokens::{Token, TokenSecret, Tokens},
         },
-        member::{Contact, RosterKey},
+        member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::{Labels, NodeName, SoftwareVersion},
     },
@@ -108,7 +108,7 @@ fn genesis() -> Proposal {
         expires: None,
     };
     let manager = JoinCandidate {
-        key: RosterKey::new(key.to_bytes()).expect("a key"),
+        key: MemberKey::new(key.to_bytes()).expect("a key"),
         name: NodeName::new("node-1").expect("a name"),
         contact: Contact {
             vteps: [[192, 0, 2, 1].into()].into_iter().collect(),

@@ -7,7 +7,7 @@ use overlay_ebpf::abi::{Epoch, PeerIndex};
 use super::log_view::Role;
 use crate::{
     cluster::id::{EpochName, Generation},
-    key::schedule::{Ephemeral, EpochSecrets},
+    key::schedule::{EphemeralKey, EpochSecrets},
 };
 
 /// One live epoch.
@@ -23,7 +23,7 @@ pub(crate) struct LiveEpoch {
 #[derive(Debug)]
 pub(crate) struct Material {
     pub secrets: EpochSecrets,
-    pub ephemeral: Ephemeral,
+    pub ephemeral: EphemeralKey,
     /// For each peer, the last of its stagings from which outbound keys were derived. Only later
     /// stagings are accepted, so no key is derived twice. The entry of a peer that has left is
     /// kept, because the peer may come back while `ephemeral` lives.

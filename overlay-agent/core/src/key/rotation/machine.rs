@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
-    key::schedule::{Ephemeral, EphemeralRecord, EpochSecrets, WrongSecrets},
+    key::schedule::{EphemeralKey, EphemeralRecord, EpochSecrets, WrongSecrets},
     time::Instant,
 };
 
@@ -308,7 +308,7 @@ impl Rotation {
         }
         epoch.material = Some(Material {
             secrets,
-            ephemeral: Ephemeral::random(rng),
+            ephemeral: EphemeralKey::random(rng),
             used: BTreeMap::new(),
         });
         self.pull.remove(&name);

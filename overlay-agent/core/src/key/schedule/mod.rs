@@ -7,6 +7,8 @@
 pub mod epoch_secrets;
 pub mod pair;
 
-pub use crate::cluster::ephemeral::{Ephemeral, EphemeralRecord, PublicKey, RecordError};
+pub use crate::cluster::ephemeral::{
+    EphemeralKey, EphemeralRecord, EphemeralRecordError, PublicKey,
+};
 pub use epoch_secrets::{EpochSecrets, WrongSecrets};
 pub use pair::{PairError, PairSecret, SaName, Side};

@@ -33,7 +33,7 @@ use overlay_ebpf::abi::{Lane, Slot};
 use sha2::Sha256;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::{Ephemeral, EpochSecrets, PublicKey};
+use super::{EphemeralKey, EpochSecrets, PublicKey};
 use crate::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
     diagnostic::REMEDY,
@@ -115,7 +115,7 @@ pub struct PairSecret([u8; 32]);
 impl PairSecret {
     pub fn new(
         secrets: &EpochSecrets,
-        ours: &Ephemeral,
+        ours: &EphemeralKey,
         theirs: PublicKey,
     ) -> Result<Self, PairError> {
         let shared = ours

@@ -19,7 +19,7 @@ use crate::{
             trust::TrustBundle,
         },
         log::settings::ClusterSettings,
-        member::{Availability, Contact, Role, RosterKey, Vteps},
+        member::{Availability, Contact, MemberKey, Role, Vteps},
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
     key::epochs::{Phase, RotationPolicy},
@@ -37,8 +37,8 @@ pub fn vni(number: u32) -> Vni {
     Vni::new(number).unwrap()
 }
 
-pub fn key(n: u8) -> RosterKey {
-    RosterKey::new(SigningKey::from_bytes(&[n; 32]).verifying_key().to_bytes()).unwrap()
+pub fn key(n: u8) -> MemberKey {
+    MemberKey::new(SigningKey::from_bytes(&[n; 32]).verifying_key().to_bytes()).unwrap()
 }
 
 pub fn id(n: u8) -> NodeId {

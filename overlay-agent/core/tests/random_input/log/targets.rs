@@ -12,7 +12,7 @@ use overlay_core::{
             settings::ClusterSettings,
             tokens::{Token, TokenHash, TokenSecret, Tokens},
         },
-        member::{Contact, RosterKey},
+        member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
         rows::{Facts, ManagersFacts, Readers, Subject, log::RowWrite},
@@ -117,9 +117,9 @@ fn full_view(state: &LogState) -> ClusterView {
     }
 }
 
-fn key(n: u8) -> RosterKey {
+fn key(n: u8) -> MemberKey {
     let key = SigningKey::from_bytes(&[n; 32]).verifying_key();
-    RosterKey::new(key.to_bytes()).expect("a key")
+    MemberKey::new(key.to_bytes()).expect("a key")
 }
 
 fn node(n: u8) -> NodeId {

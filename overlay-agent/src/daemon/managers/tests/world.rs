@@ -27,7 +27,7 @@ use overlay_core::{
             settings::ClusterSettings,
             tokens::{Token, TokenSecret, Tokens},
         },
-        member::{Contact, RosterKey},
+        member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::{NodeName, SoftwareVersion},
     },
@@ -96,7 +96,7 @@ fn control(n: u8) -> SocketAddr {
 
 fn applicant(n: u8) -> JoinCandidate {
     JoinCandidate {
-        key: RosterKey::new(key(n).public().to_bytes()).expect("a key"),
+        key: MemberKey::new(key(n).public().to_bytes()).expect("a key"),
         name: name(n),
         contact: Contact {
             vteps: [[192, 0, 2, n].into()].into_iter().collect(),

@@ -95,7 +95,7 @@ fn the_published_vectors_hold_for_both_sides() {
             "the encoding of the transcript"
         );
         for (own, other) in [("sender", "receiver"), ("receiver", "sender")] {
-            let ours = Ephemeral::from_bytes(vector.bytes(&format!("{own}-private")));
+            let ours = EphemeralKey::from_bytes(vector.bytes(&format!("{own}-private")));
             assert_eq!(ours.public(), vector.side(own).public);
             let pair =
                 PairSecret::new(&secrets, &ours, vector.side(other).public).expect("honest keys");
@@ -125,7 +125,10 @@ fn the_schedule_is_hkdf_as_rfc_5869_writes_it() {
 #[test]
 fn a_peer_of_small_order_has_no_key_with_anyone() {
     let mut rng = StdRng::seed_from_u64(1);
-    let (secrets, ours) = (EpochSecrets::random(&mut rng), Ephemeral::random(&mut rng));
+    let (secrets, ours) = (
+        EpochSecrets::random(&mut rng),
+        EphemeralKey::random(&mut rng),
+    );
     // 0, 1 and p − 1 (RFC 7748 section 6.1).
     let mut last = [0xff; 32];
     (last[0], last[31]) = (0xec, 0x7f);
