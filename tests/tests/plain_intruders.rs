@@ -20,7 +20,7 @@ use overlay_core::{
         gossip::{
             anti_entropy::MAX_MESSAGE,
             record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Version},
-            store::MAX_OF_OWNER,
+            store::MAX_RECORDS_PER_OWNER,
         },
         id::{Generation, NodeId},
         identity::{csr::CertificateRequest, node_key::NodeKey},
@@ -602,7 +602,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
         liar.own(2, endpoint(vni, own_mac(0), &ips_b, "their-address"))?,
         liar.own(3, node_at(victim_at))?,
     ];
-    for n in 1..=u16::try_from(MAX_OF_OWNER + 500)? {
+    for n in 1..=u16::try_from(MAX_RECORDS_PER_OWNER + 500)? {
         let ips = [IpAddr::from([10, 7, 200 + (n >> 8) as u8 % 50, n as u8])];
         own.push(liar.own(3 + u64::from(n), endpoint(vni, own_mac(n), &ips, "many"))?);
     }
@@ -659,7 +659,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     let secrets = liar.secrets(wire, "node-1")?;
     let starts = liar.learn(wire, "node-1", |store| {
         [boss, victim].map(|node| {
-            let (version, of) = store.node(node)?;
+            let (version, of) = store.node_record(node)?;
             Some((version.generation, of.boot))
         })
     })?;

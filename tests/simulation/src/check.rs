@@ -130,7 +130,7 @@ impl World {
             .filter(|host| roster.present_member(&host.id).is_ok());
         let own = members.filter_map(|host| Some((host.id, host.member.as_ref()?)));
         let records = own.flat_map(|(id, member)| {
-            let signed = member.gossip().store().of(id);
+            let signed = member.gossip().store().records_of(id);
             let bodies = signed.filter_map(|signed| signed.record().content.body().cloned());
             let endpoints = bodies.filter(|body| matches!(body, Body::Endpoint(_)));
             endpoints.map(move |body| ((id, body.key()), body))

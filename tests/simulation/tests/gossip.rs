@@ -77,7 +77,7 @@ fn deletions_without_end_leave_no_tombstones_without_end() {
     let owner = world.hosts[0].id;
     for host in &world.hosts {
         let gossip = host.member.as_ref().expect("runs").gossip();
-        let tombstones = gossip.store().tombstones(owner);
+        let tombstones = gossip.store().tombstone_count(owner);
         assert!(tombstones < 200, "{tombstones}");
     }
 }

@@ -10,7 +10,7 @@ use overlay_core::cluster::{
         envelope::{BootNonce, Sealer},
         membership::{GossipIdentity, Message},
         record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version},
-        store::{MAX_OF_OWNER, Store},
+        store::{MAX_RECORDS_PER_OWNER, RecordStore},
     },
     id::{Generation, NodeId},
 };
@@ -74,10 +74,14 @@ fn forge(
 
 fn boot_of(world: &World, host: usize) -> BootNonce {
     let (id, observer) = (world.hosts[host].id, usize::from(host == 0));
-    store(world, observer).node(id).expect("known").1.boot
+    store(world, observer)
+        .node_record(id)
+        .expect("known")
+        .1
+        .boot
 }
 
-fn store(world: &World, host: usize) -> &Store {
+fn store(world: &World, host: usize) -> &RecordStore {
     let member = world.hosts[host].member.as_ref().expect("runs");
     member.gossip().store()
 }
@@ -108,7 +112,7 @@ fn lies(world: &World) -> Vec<Vec<u8>> {
         content,
     };
     let mut keys = store(world, VICTIM)
-        .of(victim.id)
+        .records_of(victim.id)
         .map(|signed| signed.record().content.key());
     let endpoint = keys
         .find(|key| matches!(key, RecordKey::Endpoint { .. }))
@@ -190,7 +194,7 @@ fn forged_records_change_nothing_whoever_sends_them() {
     world.run(seconds(30));
     assert_eq!(world.misled(), None);
     for host in world.up().collect::<Vec<_>>() {
-        let victim = store(&world, host).node(world.hosts[VICTIM].id);
+        let victim = store(&world, host).node_record(world.hosts[VICTIM].id);
         let address = victim.map(|(_, node)| node.control);
         assert_eq!(address, Some(world.hosts[VICTIM].address));
     }
@@ -263,7 +267,10 @@ fn an_oversized_state_stays_its_owners_problem() {
         bring(&mut world, 0, liar, records);
     }
     let gossip = gossip_of(&world, 0);
-    assert_eq!(gossip.store().of(liar).count(), MAX_OF_OWNER);
+    assert_eq!(
+        gossip.store().records_of(liar).count(),
+        MAX_RECORDS_PER_OWNER
+    );
     assert!(gossip.counters().quota > 0);
     assert!(gossip.membership().waiting_records() <= 256);
     world.attach(1, container("new"));

@@ -20,7 +20,7 @@ use overlay_core::{
             engine::{Gossip, GossipSettings},
             envelope::{BootNonce, Sealer},
             record::{Body, Content, Record, Signed, Version},
-            store::Store,
+            store::RecordStore,
         },
         id::{ClusterId, Generation, NodeId},
         identity::node_key::NodeKey,
@@ -145,7 +145,7 @@ impl Liar {
         &self,
         from: &Netns,
         whom: &str,
-        look: impl FnOnce(&Store) -> T + Send,
+        look: impl FnOnce(&RecordStore) -> T + Send,
     ) -> Result<T>
     where
         T: Send,

@@ -27,7 +27,7 @@ pub const ALIASES: Vni = match Vni::new(Vni::MAX) {
     Err(_) => panic!("the largest VNI is one"),
 };
 
-/// The most of one node. Its endpoints need room for records of their own ([`crate::cluster::gossip::store::MAX_OF_OWNER`]).
+/// The most of one node. Its endpoints need room for records of their own ([`crate::cluster::gossip::store::MAX_RECORDS_PER_OWNER`]).
 const MOST: usize = 1024;
 
 /// First byte of the records' MAC addresses: ones that are nobody's by birth.

@@ -194,7 +194,7 @@ impl Member {
         network: Option<Vni>,
     ) -> BTreeMap<(NodeId, Vni, MacAddr), EndpointFacts> {
         let mut all: BTreeMap<_, EndpointFacts> = BTreeMap::new();
-        for (owner, body) in self.gossip.store().bodies() {
+        for (owner, body) in self.gossip.store().live_records() {
             if let Body::Row(row) = body
                 && let Subject::Endpoint { vni, .. } = row.key.of
                 && network.is_none_or(|network| network == vni)
@@ -300,7 +300,7 @@ mod tests {
 
     /// The names that are told in records of the earlier form, and the rows.
     fn told(member: &Member) -> (Vec<Alias>, Vec<NodeRow>) {
-        let bodies = member.gossip.store().bodies().map(|(_, body)| body);
+        let bodies = member.gossip.store().live_records().map(|(_, body)| body);
         let (mut names, mut rows) = (Vec::new(), Vec::new());
         for body in bodies {
             match body {

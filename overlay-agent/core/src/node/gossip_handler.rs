@@ -169,7 +169,7 @@ impl Member {
         let managers = self.view.peers.iter();
         let managers = managers.filter(|(_, peer)| peer.role == Role::Manager);
         managers.filter_map(|(node, peer)| {
-            let control = self.gossip.store().node(*node)?.1.control;
+            let control = self.gossip.store().node_record(*node)?.1.control;
             (control != peer.contact.control).then_some((*node, control))
         })
     }

@@ -103,7 +103,7 @@ impl Member {
             if self.paired.contains(index) {
                 continue;
             }
-            for signed in self.gossip.store().of(member.node) {
+            for signed in self.gossip.store().records_of(member.node) {
                 if let Some(Body::Ephemeral(record)) = signed.record().content.body() {
                     let _known = self.rotation.record(member.node, record, now);
                 }
@@ -155,7 +155,7 @@ impl Member {
         let ended: Vec<_> = self
             .gossip
             .store()
-            .of(self.view.node)
+            .records_of(self.view.node)
             .filter_map(|signed| match signed.record().content.body() {
                 Some(Body::Ephemeral(record)) if !live.contains(&record.epoch) => {
                     Some(record.epoch)

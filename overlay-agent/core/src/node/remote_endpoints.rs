@@ -67,7 +67,7 @@ impl Member {
         let mut aliases = Vec::new();
         let mut rows = Vec::new();
         let told = store
-            .bodies()
+            .live_records()
             .filter_map(|(owner, body)| match body {
                 Body::Row(row) if owner != me => {
                     rows.push((owner, row));

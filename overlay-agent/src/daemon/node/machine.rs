@@ -337,7 +337,7 @@ impl SharedMachine {
         self.look(|member| {
             let own = member.view().node;
             let others = member.accepted_endpoints().endpoints();
-            let mine = member.gossip().store().of(own);
+            let mine = member.gossip().store().records_of(own);
             let mine = mine.filter_map(|signed| match signed.record().content.into_body() {
                 Some(Body::Endpoint(endpoint)) if endpoint.vni != ALIASES => Some((own, endpoint)),
                 _ => None,

@@ -19,7 +19,7 @@ pub mod anti_entropy;
 pub mod engine;
 pub mod envelope;
 pub mod limits;
+pub mod member_keys;
 pub mod membership;
 pub mod record;
-pub mod roster;
 pub mod store;

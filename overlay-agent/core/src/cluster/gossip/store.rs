@@ -25,17 +25,17 @@ use std::collections::BTreeMap;
 use sha2::{Digest as _, Sha256};
 
 use super::{
+    member_keys::MemberKeyLookup,
     record::{Body, Content, NodeRecord, Record, RecordKey, Signed, Version},
-    roster::Roster,
 };
 use crate::cluster::id::{ClusterId, NodeId};
 
 /// Most records of one owner, tombstones included. A node has about 1,000 endpoints, each with a row or two.
-pub const MAX_OF_OWNER: usize = 8192;
-/// Number of all records from which on an owner gets no more than [`FAIR_SHARE`].
+pub const MAX_RECORDS_PER_OWNER: usize = 8192;
+/// Number of all records from which on an owner gets no more than [`GUARANTEED_RECORDS_PER_OWNER`].
 pub const MAX_RECORDS: usize = 1 << 18;
 /// Number of records that each member can always have.
-pub const FAIR_SHARE: usize = 64;
+pub const GUARANTEED_RECORDS_PER_OWNER: usize = 64;
 
 /// Number of groups of owners that anti-entropy compares. The first byte of the node id, which is a
 /// hash, selects the group.
@@ -43,19 +43,19 @@ pub const BUCKETS: usize = 256;
 
 /// Why a record was not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum RecordStoreError {
     /// The store has this record or a newer one.
     #[error(
         "this node already has the gossip record or a newer version of it, so the received copy \
          is ignored"
     )]
-    Known,
+    AlreadyKnown,
     /// The record is below the owner's floor.
     #[error("the gossip record was revoked by the node that published it")]
-    Void,
+    BelowFloor,
     /// The owner is not in the roster.
     #[error("the gossip record belongs to node {0}, which is not in the member list")]
-    Stranger(NodeId),
+    NotMember(NodeId),
     /// The record is not signed by its owner.
     #[error(
         "the gossip record claims to be from node {0}, but is not signed by that node: a host \
@@ -79,10 +79,10 @@ pub struct RecordChange {
 }
 
 #[derive(Debug, Default)]
-struct Owner {
+struct OwnerRecords {
     /// Records ascending by key. A list needs less memory than a tree, whose nodes are half empty:
     /// most owners have a few dozen records, and there are tens of thousands of records in all.
-    records: Vec<(RecordKey, Held)>,
+    records: Vec<(RecordKey, StoredRecord)>,
     /// The exclusive or of the hashes of all records.
     digest: u128,
     floor: Version,
@@ -90,78 +90,85 @@ struct Owner {
     tombstones: usize,
 }
 
-impl Owner {
+impl OwnerRecords {
     /// The index of the record of a key, or the index at which it belongs.
     fn find(&self, key: &RecordKey) -> Result<usize, usize> {
         self.records.binary_search_by(|(at, _)| at.cmp(key))
     }
 
-    fn get(&self, key: &RecordKey) -> Option<&Held> {
+    fn get(&self, key: &RecordKey) -> Option<&StoredRecord> {
         let at = self.find(key).ok()?;
         Some(&self.records[at].1)
     }
 
-    fn held(&self) -> impl Iterator<Item = &Held> {
-        self.records.iter().map(|(_, held)| held)
+    fn entries(&self) -> impl Iterator<Item = &StoredRecord> {
+        self.records.iter().map(|(_, stored)| stored)
     }
 }
 
 #[derive(Debug)]
-struct Held {
+struct StoredRecord {
     signed: Signed,
     /// The result of [`RecordKey::place`], which is kept because it costs a hash.
-    place: u64,
+    position: u64,
 }
 
 /// One line of an owner's listing in anti-entropy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listed<'a> {
-    pub place: u64,
+pub struct PositionedRecord<'a> {
+    pub position: u64,
     pub signed: &'a Signed,
 }
 
 #[derive(Debug)]
-pub struct Store {
+pub struct RecordStore {
     cluster: ClusterId,
-    owners: BTreeMap<NodeId, Owner>,
-    records: usize,
+    owners: BTreeMap<NodeId, OwnerRecords>,
+    record_count: usize,
 }
 
-impl Store {
+impl RecordStore {
     pub const fn new(cluster: ClusterId) -> Self {
         Self {
             cluster,
             owners: BTreeMap::new(),
-            records: 0,
+            record_count: 0,
         }
     }
 
     /// Accepts a record if it is new, has room and is signed by its owner. The cheapest check comes
     /// first.
-    pub fn apply(&mut self, signed: Signed, roster: &impl Roster) -> Result<RecordChange, Refused> {
+    pub fn apply(
+        &mut self,
+        signed: Signed,
+        member_list: &impl MemberKeyLookup,
+    ) -> Result<RecordChange, RecordStoreError> {
         let record = signed.record();
         let (owner, version) = (record.owner, record.version);
         let key = record.content.key();
-        let member = roster.key_of(owner).ok_or(Refused::Stranger(owner))?;
+        let member = member_list
+            .public_key(owner)
+            .ok_or(RecordStoreError::NotMember(owner))?;
         let known = self.owners.get(&owner);
-        let held = known.and_then(|known| known.get(&key));
+        let stored = known.and_then(|known| known.get(&key));
         if let Some(known) = known
             && version < known.floor
             && key != RecordKey::Floor
         {
-            return Err(Refused::Void);
+            return Err(RecordStoreError::BelowFloor);
         }
-        if held.is_some_and(|held| !signed.supersedes(&held.signed)) {
-            return Err(Refused::Known);
+        if stored.is_some_and(|stored| !signed.supersedes(&stored.signed)) {
+            return Err(RecordStoreError::AlreadyKnown);
         }
         let count = known.map_or(0, |known| known.records.len());
-        let room = count < FAIR_SHARE || (count < MAX_OF_OWNER && self.records < MAX_RECORDS);
+        let room = count < GUARANTEED_RECORDS_PER_OWNER
+            || (count < MAX_RECORDS_PER_OWNER && self.record_count < MAX_RECORDS);
         // The floor is always accepted, because it makes room.
-        if held.is_none() && !room && key != RecordKey::Floor {
-            return Err(Refused::Quota(owner));
+        if stored.is_none() && !room && key != RecordKey::Floor {
+            return Err(RecordStoreError::Quota(owner));
         }
         if !signed.verify(self.cluster, member) {
-            return Err(Refused::Signature(owner));
+            return Err(RecordStoreError::Signature(owner));
         }
         Ok(self.insert(signed, record))
     }
@@ -185,9 +192,11 @@ impl Store {
                 if owner.records.len() == owner.records.capacity() {
                     owner.records.reserve_exact(4 + owner.records.len() / 8);
                 }
-                let place = key.place();
-                owner.records.insert(at, (key, Held { signed, place }));
-                self.records += 1;
+                let position = key.place();
+                owner
+                    .records
+                    .insert(at, (key, StoredRecord { signed, position }));
+                self.record_count += 1;
                 // A tombstone for an unknown record changes nothing.
                 if content.body().is_some() {
                     keys.push(key);
@@ -206,14 +215,13 @@ impl Store {
         if let Content::Floor(floor) = content {
             // A lower floor is ignored, because only a hostile owner signs one.
             owner.floor = owner.floor.max(floor);
-            let void = |held: &mut Held| held.signed.version() < floor;
-            for (key, held) in owner
-                .records
-                .extract_if(.., |(key, held)| *key != RecordKey::Floor && void(held))
-            {
-                owner.digest ^= held.signed.hash();
-                self.records -= 1;
-                match held.signed.record().content {
+            let is_below_floor = |stored: &mut StoredRecord| stored.signed.version() < floor;
+            for (key, stored) in owner.records.extract_if(.., |(key, stored)| {
+                *key != RecordKey::Floor && is_below_floor(stored)
+            }) {
+                owner.digest ^= stored.signed.hash();
+                self.record_count -= 1;
+                match stored.signed.record().content {
                     Content::Deleted(_) => owner.tombstones -= 1,
                     _ => keys.push(key),
                 }
@@ -223,18 +231,18 @@ impl Store {
     }
 
     /// Drops all records of nodes that left the roster, and returns their keys.
-    pub fn retain_members(&mut self, roster: &impl Roster) -> Vec<RecordChange> {
+    pub fn retain_members(&mut self, member_list: &impl MemberKeyLookup) -> Vec<RecordChange> {
         self.owners
-            .extract_if(.., |owner, _| roster.key_of(*owner).is_none())
+            .extract_if(.., |owner, _| member_list.public_key(*owner).is_none())
             .map(|(name, owner)| {
-                self.records -= owner.records.len();
-                let live = |held: &Held| held.signed.record().content.body().is_some();
+                self.record_count -= owner.records.len();
+                let live = |stored: &StoredRecord| stored.signed.record().content.body().is_some();
                 RecordChange {
                     owner: name,
                     keys: owner
                         .records
                         .iter()
-                        .filter(|(_, held)| live(held))
+                        .filter(|(_, stored)| live(stored))
                         .map(|(key, _)| *key)
                         .collect(),
                 }
@@ -243,24 +251,24 @@ impl Store {
     }
 
     /// The record of a key, tombstones and floors included.
-    pub fn signed(&self, owner: NodeId, key: &RecordKey) -> Option<&Signed> {
-        let held = self.owners.get(&owner)?.get(key)?;
-        Some(&held.signed)
+    pub fn get_signed(&self, owner: NodeId, key: &RecordKey) -> Option<&Signed> {
+        let stored = self.owners.get(&owner)?.get(key)?;
+        Some(&stored.signed)
     }
 
     /// The live record of a key.
     pub fn get(&self, owner: NodeId, key: &RecordKey) -> Option<Body> {
-        self.signed(owner, key)?.record().content.into_body()
+        self.get_signed(owner, key)?.record().content.into_body()
     }
 
     /// Whether a key is alive or deleted.
-    pub fn knows(&self, owner: NodeId, key: &RecordKey) -> bool {
-        self.signed(owner, key).is_some()
+    pub fn contains(&self, owner: NodeId, key: &RecordKey) -> bool {
+        self.get_signed(owner, key).is_some()
     }
 
     /// The node record of an owner, with the version whose generation is the owner's start.
-    pub fn node(&self, owner: NodeId) -> Option<(Version, NodeRecord)> {
-        let record = self.signed(owner, &RecordKey::Node)?.record();
+    pub fn node_record(&self, owner: NodeId) -> Option<(Version, NodeRecord)> {
+        let record = self.get_signed(owner, &RecordKey::Node)?.record();
         match record.content.into_body()? {
             Body::Node(node) => Some((record.version, node)),
             Body::Endpoint(_) | Body::Ephemeral(_) | Body::Row(_) => None,
@@ -268,36 +276,36 @@ impl Store {
     }
 
     /// All live records.
-    pub fn bodies(&self) -> impl Iterator<Item = (NodeId, Body)> {
+    pub fn live_records(&self) -> impl Iterator<Item = (NodeId, Body)> {
         self.owners.iter().flat_map(|(name, owner)| {
             owner
-                .held()
-                .filter_map(|held| Some((*name, held.signed.record().content.into_body()?)))
+                .entries()
+                .filter_map(|stored| Some((*name, stored.signed.record().content.into_body()?)))
         })
     }
 
     /// All records of one owner, including tombstones and the floor.
-    pub fn of(&self, owner: NodeId) -> impl Iterator<Item = &Signed> {
+    pub fn records_of(&self, owner: NodeId) -> impl Iterator<Item = &Signed> {
         self.owners
             .get(&owner)
             .into_iter()
-            .flat_map(|owner| owner.held().map(|held| &held.signed))
+            .flat_map(|owner| owner.entries().map(|stored| &stored.signed))
     }
 
     /// The number of records, including tombstones and floors.
     pub const fn len(&self) -> usize {
-        self.records
+        self.record_count
     }
 
     pub const fn is_empty(&self) -> bool {
-        self.records == 0
+        self.record_count == 0
     }
 
-    pub fn tombstones(&self, owner: NodeId) -> usize {
+    pub fn tombstone_count(&self, owner: NodeId) -> usize {
         self.owners.get(&owner).map_or(0, |owner| owner.tombstones)
     }
 
-    pub fn newest(&self, owner: NodeId) -> Version {
+    pub fn newest_version(&self, owner: NodeId) -> Version {
         self.owners
             .get(&owner)
             .map_or(Version::default(), |owner| owner.newest)
@@ -317,7 +325,7 @@ impl Store {
     }
 
     /// The owners of a bucket with their digests, ascending.
-    pub fn owners_in(&self, bucket: u8) -> impl Iterator<Item = (NodeId, u128)> {
+    pub fn bucket_digests(&self, bucket: u8) -> impl Iterator<Item = (NodeId, u128)> {
         let mut first = [0; 16];
         first[0] = bucket;
         let mut last = [0xff; 16];
@@ -328,7 +336,7 @@ impl Store {
     }
 
     /// One hash per bucket, which is zero for an empty one.
-    pub fn buckets(&self) -> Vec<u64> {
+    pub fn bucket_hashes(&self) -> Vec<u64> {
         let mut hashes: Vec<Option<Sha256>> = vec![None; BUCKETS];
         for (name, owner) in &self.owners {
             let bucket = usize::from(name.as_bytes()[0]);
@@ -350,18 +358,18 @@ impl Store {
     }
 
     /// An owner's records in the order of places.
-    pub fn list(&self, owner: NodeId) -> Vec<Listed<'_>> {
+    pub fn records_by_position(&self, owner: NodeId) -> Vec<PositionedRecord<'_>> {
         let mut list: Vec<_> = self
             .owners
             .get(&owner)
             .into_iter()
-            .flat_map(Owner::held)
-            .map(|held| Listed {
-                place: held.place,
-                signed: &held.signed,
+            .flat_map(OwnerRecords::entries)
+            .map(|stored| PositionedRecord {
+                position: stored.position,
+                signed: &stored.signed,
             })
             .collect();
-        list.sort_by_key(|listed| listed.place);
+        list.sort_by_key(|listed| listed.position);
         list
     }
 }
@@ -379,17 +387,17 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
-    fn signing(n: u8) -> SigningKey {
+    fn signing_key(n: u8) -> SigningKey {
         SigningKey::from_bytes(&[n; 32])
     }
 
     fn id(n: u8) -> NodeId {
-        NodeId::of(&signing(n).verifying_key())
+        NodeId::of(&signing_key(n).verifying_key())
     }
 
-    fn roster() -> BTreeMap<NodeId, VerifyingKey> {
+    fn member_list() -> BTreeMap<NodeId, VerifyingKey> {
         (1..=3)
-            .map(|n| (id(n), signing(n).verifying_key()))
+            .map(|n| (id(n), signing_key(n).verifying_key()))
             .collect()
     }
 
@@ -420,7 +428,7 @@ mod tests {
             version: version(counter),
             content,
         };
-        Signed::new(record, CLUSTER, &signing(n)).expect("valid")
+        Signed::new(record, CLUSTER, &signing_key(n)).expect("valid")
     }
 
     fn signed(counter: u64, content: Content) -> Signed {
@@ -430,97 +438,108 @@ mod tests {
     #[test]
     fn the_highest_version_wins_in_any_order() {
         let (old, new) = (signed(1, endpoint(1)), signed(2, endpoint(1)));
-        let mut store = Store::new(CLUSTER);
-        store.apply(new.clone(), &roster()).expect("new");
-        assert_eq!(store.apply(old.clone(), &roster()), Err(Refused::Known));
-        let mut other = Store::new(CLUSTER);
-        other.apply(old, &roster()).expect("new");
-        let change = other.apply(new, &roster()).expect("newer");
+        let mut store = RecordStore::new(CLUSTER);
+        store.apply(new.clone(), &member_list()).expect("new");
+        assert_eq!(
+            store.apply(old.clone(), &member_list()),
+            Err(RecordStoreError::AlreadyKnown)
+        );
+        let mut other = RecordStore::new(CLUSTER);
+        other.apply(old, &member_list()).expect("new");
+        let change = other.apply(new, &member_list()).expect("newer");
         assert_eq!(change.keys, [], "the same content says nothing new");
         assert_eq!(store.digest(id(1)), other.digest(id(1)));
-        assert_eq!(store.buckets(), other.buckets());
+        assert_eq!(store.bucket_hashes(), other.bucket_hashes());
     }
 
     #[test]
-    fn two_records_of_one_version_settle_on_the_same_one_everywhere() {
+    fn equal_versions_resolve_deterministically() {
         let mut second = endpoint(1);
         if let Content::Live(Body::Endpoint(endpoint)) = &mut second {
             endpoint.name = "other".into();
         }
         let both = [signed(1, endpoint(1)), signed(1, second)];
-        let mut stores = [Store::new(CLUSTER), Store::new(CLUSTER)];
+        let mut stores = [RecordStore::new(CLUSTER), RecordStore::new(CLUSTER)];
         for (store, order) in stores.iter_mut().zip([[0, 1], [1, 0]]) {
             for index in order {
-                let _settled = store.apply(both[index].clone(), &roster());
+                let _settled = store.apply(both[index].clone(), &member_list());
             }
         }
         assert_eq!(stores[0].digest(id(1)), stores[1].digest(id(1)));
     }
 
     #[test]
-    fn nobody_speaks_for_another() {
-        let mut store = Store::new(CLUSTER);
+    fn forged_and_non_member_records_are_rejected() {
+        let mut store = RecordStore::new(CLUSTER);
         let forged = signed_by(2, 1, endpoint(1));
         assert_eq!(
-            store.apply(forged, &roster()),
-            Err(Refused::Signature(id(1)))
+            store.apply(forged, &member_list()),
+            Err(RecordStoreError::Signature(id(1)))
         );
-        let mut roster = roster();
+        let mut roster = member_list();
         roster.remove(&id(1));
-        let stranger = signed(1, endpoint(1));
+        let non_member = signed(1, endpoint(1));
         assert_eq!(
-            store.apply(stranger, &roster),
-            Err(Refused::Stranger(id(1)))
+            store.apply(non_member, &roster),
+            Err(RecordStoreError::NotMember(id(1)))
         );
         assert!(store.is_empty());
     }
 
     #[test]
-    fn what_is_deleted_stays_deleted_with_a_tombstone_and_with_a_floor() {
-        let mut store = Store::new(CLUSTER);
+    fn tombstone_and_floor_prevent_resurrection() {
+        let mut store = RecordStore::new(CLUSTER);
         let key = endpoint(1).key();
         let old = signed(1, endpoint(1));
-        store.apply(old.clone(), &roster()).expect("new");
-        let change = store.apply(signed(2, Content::Deleted(key)), &roster());
+        store.apply(old.clone(), &member_list()).expect("new");
+        let change = store.apply(signed(2, Content::Deleted(key)), &member_list());
         assert_eq!(change.expect("newer").keys, [key]);
         assert_eq!(store.get(id(1), &key), None);
-        assert_eq!(store.apply(old.clone(), &roster()), Err(Refused::Known));
-        assert_eq!((store.len(), store.tombstones(id(1))), (1, 1));
+        assert_eq!(
+            store.apply(old.clone(), &member_list()),
+            Err(RecordStoreError::AlreadyKnown)
+        );
+        assert_eq!((store.len(), store.tombstone_count(id(1))), (1, 1));
 
-        let change = store.apply(signed(4, Content::Floor(version(3))), &roster());
+        let change = store.apply(signed(4, Content::Floor(version(3))), &member_list());
         assert_eq!(
             change.expect("newer").keys,
             [],
             "a tombstone's end is no news"
         );
-        assert_eq!((store.len(), store.tombstones(id(1))), (1, 0));
-        assert_eq!(store.apply(old, &roster()), Err(Refused::Void));
+        assert_eq!((store.len(), store.tombstone_count(id(1))), (1, 0));
+        assert_eq!(
+            store.apply(old, &member_list()),
+            Err(RecordStoreError::BelowFloor)
+        );
         store
-            .apply(signed(3, endpoint(1)), &roster())
+            .apply(signed(3, endpoint(1)), &member_list())
             .expect("above the floor");
     }
 
     #[test]
-    fn a_floor_never_sinks() {
-        let mut store = Store::new(CLUSTER);
+    fn floor_never_decreases() {
+        let mut store = RecordStore::new(CLUSTER);
         store
-            .apply(signed(9, Content::Floor(version(8))), &roster())
+            .apply(signed(9, Content::Floor(version(8))), &member_list())
             .expect("new");
         store
-            .apply(signed(10, Content::Floor(version(2))), &roster())
+            .apply(signed(10, Content::Floor(version(2))), &member_list())
             .expect("a newer record, if a lying one");
         assert_eq!(store.floor(id(1)), version(8));
         assert_eq!(
-            store.apply(signed(5, endpoint(1)), &roster()),
-            Err(Refused::Void)
+            store.apply(signed(5, endpoint(1)), &member_list()),
+            Err(RecordStoreError::BelowFloor)
         );
     }
 
     #[test]
-    fn who_leaves_the_roster_leaves_nothing() {
-        let mut store = Store::new(CLUSTER);
-        store.apply(signed(1, endpoint(1)), &roster()).expect("new");
-        let mut roster = roster();
+    fn removing_a_member_drops_its_records() {
+        let mut store = RecordStore::new(CLUSTER);
+        store
+            .apply(signed(1, endpoint(1)), &member_list())
+            .expect("new");
+        let mut roster = member_list();
         roster.remove(&id(1));
         let changes = store.retain_members(&roster);
         assert_eq!(changes.len(), 1);
@@ -529,25 +548,31 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_fills_its_own_quota_and_can_still_make_room() {
-        let mut store = Store::new(CLUSTER);
-        for n in 0..MAX_OF_OWNER as u64 {
+    fn owner_at_quota_can_still_raise_its_floor() {
+        let mut store = RecordStore::new(CLUSTER);
+        for n in 0..MAX_RECORDS_PER_OWNER as u64 {
             // The records are inserted without `apply`, because signing and checking 4,096 of them
             // would add nothing to the test.
             let signed = signed(n, endpoint(n));
             let record = signed.record();
             store.insert(signed, record);
         }
-        let more = MAX_OF_OWNER as u64;
+        let more = MAX_RECORDS_PER_OWNER as u64;
         assert_eq!(
-            store.apply(signed(more, endpoint(more)), &roster()),
-            Err(Refused::Quota(id(1)))
+            store.apply(signed(more, endpoint(more)), &member_list()),
+            Err(RecordStoreError::Quota(id(1)))
         );
         store
-            .apply(signed(more, endpoint(0)), &roster())
+            .apply(signed(more, endpoint(0)), &member_list())
             .expect("a key it has");
-        let change = store.apply(signed(more + 1, Content::Floor(version(more))), &roster());
-        assert_eq!(change.expect("has room").keys.len(), MAX_OF_OWNER - 1);
+        let change = store.apply(
+            signed(more + 1, Content::Floor(version(more))),
+            &member_list(),
+        );
+        assert_eq!(
+            change.expect("has room").keys.len(),
+            MAX_RECORDS_PER_OWNER - 1
+        );
         assert_eq!(store.len(), 2);
     }
 
@@ -555,20 +580,20 @@ mod tests {
         /// Steps of one owner, delivered to two nodes in any order with repetitions, leave both with the
         /// owner's own state as soon as each has seen each.
         #[test]
-        fn any_order_of_delivery_ends_in_the_owners_state(
+        fn stores_converge_in_any_delivery_order(
             steps in prop::collection::vec((0u64..6, 0u8..5), 1..30),
             order in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
         ) {
             let mut written = Vec::new();
             let mut alive = BTreeSet::new();
             let mut counter = 0;
-            for (n, what) in steps {
+            for (n, operation) in steps {
                 let mut write = |content| {
                     counter += 1;
                     written.push(signed(counter, content));
                     counter
                 };
-                match what {
+                match operation {
                     0..=2 => {
                         write(endpoint(n));
                         alive.insert(endpoint(n).key());
@@ -589,8 +614,8 @@ mod tests {
                     }
                 }
             }
-            let roster = roster();
-            let mut stores = [Store::new(CLUSTER), Store::new(CLUSTER)];
+            let roster = member_list();
+            let mut stores = [RecordStore::new(CLUSTER), RecordStore::new(CLUSTER)];
             for index in order {
                 let _settled = stores[0].apply(index.get(&written).clone(), &roster);
             }
@@ -601,10 +626,10 @@ mod tests {
                 let _settled = stores[1].apply(record.clone(), &roster);
             }
             for store in &stores {
-                let held: BTreeSet<_> = store.bodies().map(|(_, body)| body.key()).collect();
-                prop_assert_eq!(&held, &alive);
+                let stored: BTreeSet<_> = store.live_records().map(|(_, body)| body.key()).collect();
+                prop_assert_eq!(&stored, &alive);
             }
-            prop_assert_eq!(stores[0].buckets(), stores[1].buckets());
+            prop_assert_eq!(stores[0].bucket_hashes(), stores[1].bucket_hashes());
         }
     }
 }

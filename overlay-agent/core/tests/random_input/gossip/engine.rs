@@ -304,7 +304,7 @@ pub fn malicious_member(bytes: &[u8]) -> bool {
         rest = after;
     }
     let store = fixture.gossip.store();
-    assert_eq!(store.of(id(BYSTANDER)).count(), 0);
+    assert_eq!(store.records_of(id(BYSTANDER)).count(), 0);
     let endpoints = (0..=u8::MAX).map(|n| store.get(id(LOCAL), &endpoint(n).key()));
     assert!(
         endpoints

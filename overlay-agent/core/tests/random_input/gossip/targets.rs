@@ -12,7 +12,7 @@ use overlay_core::{
             record::{
                 Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version,
             },
-            store::Store,
+            store::RecordStore,
         },
         id::{ClusterId, EpochName, Generation, NodeId},
     },
@@ -111,8 +111,8 @@ pub fn record(bytes: &[u8]) -> bool {
     true
 }
 
-fn store(owner: u8, records: u8) -> Store {
-    let mut store = Store::new(CLUSTER);
+fn store(owner: u8, records: u8) -> RecordStore {
+    let mut store = RecordStore::new(CLUSTER);
     for n in 0..records {
         let content = Content::Live(Body::Endpoint(EndpointRecord {
             vni: Vni::new(4096).expect("a VNI"),
@@ -139,9 +139,9 @@ fn sign(owner: u8, counter: u8, content: Content) -> Signed {
 }
 
 /// The stores of the requester and the responder. They are built once, because signing is slow.
-static STORES: LazyLock<[Store; 2]> = LazyLock::new(|| [store(1, 5), store(2, 3)]);
+static STORES: LazyLock<[RecordStore; 2]> = LazyLock::new(|| [store(1, 5), store(2, 3)]);
 /// A store that is large enough to expose requests that are expensive to answer.
-static LARGE_STORE: LazyLock<Store> = LazyLock::new(|| store(2, 250));
+static LARGE_STORE: LazyLock<RecordStore> = LazyLock::new(|| store(2, 250));
 
 type Messages = Vec<Vec<u8>>;
 
@@ -219,7 +219,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     let key = RecordKey::Ephemeral { epoch: EPOCH };
     let [endpoints, _] = &*STORES;
     let endpoint = endpoints
-        .of(id(1))
+        .records_of(id(1))
         .next()
         .expect("has some")
         .bytes()

@@ -9,9 +9,9 @@ use super::message::{
 use super::places::Places;
 use crate::cluster::{
     gossip::{
+        member_keys::MemberKeyLookup,
         record::{RecordKey, Signed},
-        roster::Roster,
-        store::Store,
+        store::RecordStore,
     },
     id::NodeId,
 };
@@ -63,8 +63,8 @@ impl Answer {
     /// has just started.
     pub fn reply(
         &self,
-        store: &Store,
-        roster: &impl Roster,
+        store: &RecordStore,
+        roster: &impl MemberKeyLookup,
         down: impl Iterator<Item = NodeId>,
     ) -> Vec<u8> {
         encode(&match &self.question {
@@ -77,7 +77,7 @@ impl Answer {
                     Reply::InSync { down }
                 } else {
                     Reply::Buckets {
-                        hashes: store.buckets(),
+                        hashes: store.bucket_hashes(),
                         down,
                     }
                 }
@@ -86,13 +86,13 @@ impl Answer {
                 let theirs: BTreeMap<_, _> = digests.iter().copied().collect();
                 let mine: BTreeMap<_, _> = buckets
                     .iter()
-                    .flat_map(|bucket| store.owners_in(*bucket))
+                    .flat_map(|bucket| store.bucket_digests(*bucket))
                     .collect();
                 let owners: BTreeSet<_> = theirs
                     .keys()
                     .chain(mine.keys())
                     .filter(|owner| theirs.get(owner) != mine.get(owner))
-                    .filter(|owner| roster.key_of(**owner).is_some())
+                    .filter(|owner| roster.public_key(**owner).is_some())
                     .copied()
                     .collect();
                 Reply::Differ {
@@ -104,7 +104,7 @@ impl Answer {
     }
 }
 
-fn delta(listings: &[Listing], store: &Store, roster: &impl Roster) -> Reply {
+fn delta(listings: &[Listing], store: &RecordStore, roster: &impl MemberKeyLookup) -> Reply {
     let mut records = Vec::new();
     let mut wanted = Vec::new();
     let mut size = 0;
@@ -112,12 +112,12 @@ fn delta(listings: &[Listing], store: &Store, roster: &impl Roster) -> Reply {
     for (done, listing) in listings.iter().enumerate() {
         let owner = listing.owner;
         let floor = store.floor(owner);
-        let known = roster.key_of(owner).is_some();
+        let known = roster.public_key(owner).is_some();
         let mine: BTreeMap<u64, &Signed> = places
             .from(owner, listing.from)
             .iter()
-            .take_while(|listed| listed.place <= listing.to)
-            .map(|listed| (listed.place, listed.signed))
+            .take_while(|listed| listed.position <= listing.to)
+            .map(|listed| (listed.position, listed.signed))
             .collect();
         let theirs: BTreeMap<u64, Listed> = listing
             .entries

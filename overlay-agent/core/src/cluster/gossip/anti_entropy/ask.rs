@@ -8,7 +8,7 @@ use super::message::{
 };
 use super::places::Places;
 use crate::cluster::{
-    gossip::{record::Signed, store::Store},
+    gossip::{record::Signed, store::RecordStore},
     id::NodeId,
 };
 
@@ -56,7 +56,7 @@ pub struct Ask {
 impl Ask {
     /// Starts an exchange and returns the first message to `peer`. `fresh` is whether this node has
     /// just started.
-    pub fn start(peer: NodeId, fresh: bool, store: &Store) -> (Self, Vec<u8>) {
+    pub fn start(peer: NodeId, fresh: bool, store: &RecordStore) -> (Self, Vec<u8>) {
         let hash = root(store);
         let ask = Self {
             peer,
@@ -76,7 +76,7 @@ impl Ask {
     }
 
     /// Decodes an answer and notes what to ask next.
-    pub fn receive(&mut self, bytes: &[u8], store: &Store) -> Result<Learned, SyncError> {
+    pub fn receive(&mut self, bytes: &[u8], store: &RecordStore) -> Result<Learned, SyncError> {
         let mut learned = Learned::default();
         match (&self.asked, decode(bytes)?) {
             (Asked::Root, Reply::InSync { down }) => {
@@ -85,7 +85,7 @@ impl Ask {
             }
             (Asked::Root, Reply::Buckets { hashes, down }) => {
                 check_buckets(&hashes)?;
-                let mine = store.buckets();
+                let mine = store.bucket_hashes();
                 self.buckets = (0..=u8::MAX)
                     .filter(|bucket| mine[usize::from(*bucket)] != hashes[usize::from(*bucket)])
                     .collect();
@@ -137,7 +137,7 @@ impl Ask {
     }
 
     /// The next message, or `None` when both sides have the same records.
-    pub fn next(&mut self, store: &Store) -> Result<Option<Vec<u8>>, SyncError> {
+    pub fn next(&mut self, store: &RecordStore) -> Result<Option<Vec<u8>>, SyncError> {
         let nothing = self.buckets.is_empty() && self.ranges.is_empty() && self.wanted.is_empty();
         if self.done || nothing {
             self.done = true;
@@ -155,11 +155,11 @@ impl Ask {
         Ok(Some(encode(&question)))
     }
 
-    fn ask_owners(&mut self, store: &Store) -> Question {
+    fn ask_owners(&mut self, store: &RecordStore) -> Question {
         let mut buckets = Vec::new();
         let mut digests = Vec::new();
         while let Some(bucket) = self.buckets.front().copied() {
-            let of_bucket: Vec<_> = store.owners_in(bucket).collect();
+            let of_bucket: Vec<_> = store.bucket_digests(bucket).collect();
             if !buckets.is_empty() && (digests.len() + of_bucket.len()) * 32 > FULL {
                 break;
             }
@@ -173,7 +173,7 @@ impl Ask {
         Question::Owners { buckets, digests }
     }
 
-    fn ask_versions(&mut self, store: &Store) -> Question {
+    fn ask_versions(&mut self, store: &RecordStore) -> Question {
         let mut places = Places::of(store);
         let mut records = Vec::new();
         let mut size = 0;
@@ -199,19 +199,19 @@ impl Ask {
             let mut rest = places
                 .from(range.owner, range.from)
                 .iter()
-                .take_while(|listed| listed.place <= range.to);
+                .take_while(|listed| listed.position <= range.to);
             let entries: Vec<_> = rest
                 .by_ref()
                 .take(room)
-                .map(|listed| Listed::of(listed.place, listed.signed))
+                .map(|listed| Listed::of(listed.position, listed.signed))
                 .collect();
             room -= entries.len();
             if let Some(next) = rest.next() {
                 self.ranges.push_front(Range {
-                    from: next.place,
+                    from: next.position,
                     ..range
                 });
-                range.to = next.place - 1;
+                range.to = next.position - 1;
             }
             listings.push(Listing {
                 owner: range.owner,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::cluster::{
     gossip::{
         record::{MAX_RECORD, Signed, Version},
-        store::{BUCKETS, Store},
+        store::{BUCKETS, RecordStore},
     },
     id::NodeId,
 };
@@ -161,10 +161,10 @@ pub(super) fn records(bytes: &[Vec<u8>]) -> Result<Vec<Signed>, SyncError> {
 }
 
 /// One hash for a whole store.
-pub(super) fn root(store: &Store) -> u64 {
+pub(super) fn root(store: &RecordStore) -> u64 {
     use sha2::{Digest as _, Sha256};
     let mut hash = Sha256::new();
-    for bucket in store.buckets() {
+    for bucket in store.bucket_hashes() {
         hash.update(bucket.to_be_bytes());
     }
     let hash: [u8; 32] = hash.finalize().into();

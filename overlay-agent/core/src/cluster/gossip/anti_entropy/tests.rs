@@ -8,7 +8,7 @@ use super::*;
 use crate::cluster::{
     gossip::{
         record::{Body, Content, EndpointRecord, Record, Signed, Version},
-        store::Store,
+        store::RecordStore,
     },
     id::{ClusterId, Generation, NodeId},
 };
@@ -58,7 +58,11 @@ fn write(owner: u8, counter: u64, content: Content) -> Signed {
 }
 
 /// Runs one exchange to its end: bytes of all messages, and of the largest.
-fn exchange(asking: &mut Store, answering: &mut Store, roster: &Members) -> (usize, usize) {
+fn exchange(
+    asking: &mut RecordStore,
+    answering: &mut RecordStore,
+    roster: &Members,
+) -> (usize, usize) {
     let (mut ask, mut question) = Ask::start(id(2), false, asking);
     let (mut all, mut largest) = (0, 0);
     loop {
@@ -82,8 +86,8 @@ fn exchange(asking: &mut Store, answering: &mut Store, roster: &Members) -> (usi
     }
 }
 
-fn store(records: impl IntoIterator<Item = Signed>, roster: &Members) -> Store {
-    let mut store = Store::new(CLUSTER);
+fn store(records: impl IntoIterator<Item = Signed>, roster: &Members) -> RecordStore {
+    let mut store = RecordStore::new(CLUSTER);
     for record in records {
         store.apply(record, roster).expect("new");
     }
@@ -106,14 +110,14 @@ fn one_exchange_makes_both_sides_equal_however_much_it_is() {
     let many = (0..2000u16).map(|n| write(1, u64::from(n), endpoint(n)));
     let few = (2..=20).map(|n| write(n, 1, endpoint(1)));
     let mut full = store(many.chain(few), &roster);
-    let mut empty = Store::new(CLUSTER);
+    let mut empty = RecordStore::new(CLUSTER);
     let (_, largest) = exchange(&mut empty, &mut full, &roster);
-    assert_eq!(empty.buckets(), full.buckets());
+    assert_eq!(empty.bucket_hashes(), full.bucket_hashes());
     assert!(largest < MAX_MESSAGE / 2, "{largest} bytes");
 
-    let mut other = Store::new(CLUSTER);
+    let mut other = RecordStore::new(CLUSTER);
     exchange(&mut full, &mut other, &roster);
-    assert_eq!(other.buckets(), full.buckets());
+    assert_eq!(other.bucket_hashes(), full.bucket_hashes());
 }
 
 #[test]
@@ -126,7 +130,7 @@ fn one_change_among_many_costs_a_listing_of_one_owner() {
         .apply(write(1, 99, endpoint(3)), &roster)
         .expect("new");
     let (all, _) = exchange(one, other, &roster);
-    assert_eq!(one.buckets(), other.buckets());
+    assert_eq!(one.bucket_hashes(), other.bucket_hashes());
     assert!(all < 5000, "{all} bytes");
 }
 
@@ -144,14 +148,14 @@ fn a_floor_that_one_side_missed_voids_there_too() {
     let mut current = store(kept, &roster);
     exchange(&mut current, &mut stale, &roster);
     assert_eq!((current.len(), stale.len()), (2, 2));
-    assert_eq!(current.buckets(), stale.buckets());
+    assert_eq!(current.bucket_hashes(), stale.bucket_hashes());
 }
 
 #[test]
 fn records_of_who_left_the_roster_are_neither_wanted_nor_taken() {
     let both = roster(2);
     let mut one = store([write(1, 1, endpoint(1)), write(2, 1, endpoint(1))], &both);
-    let mut other = Store::new(CLUSTER);
+    let mut other = RecordStore::new(CLUSTER);
     exchange(&mut one, &mut other, &roster(1));
     assert_eq!(other.len(), 1);
 }

@@ -27,11 +27,11 @@ use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
     envelope::{BootNonce, EpochId, OpenError, Opener, Sealer, Senders},
-    limits::{HINTS, Limiter, TokenBucket},
+    limits::{DatagramLimiter, HINT_RATE, TokenBucket},
+    member_keys::MemberKeyLookup,
     membership::{self, Effects, GossipIdentity, GossipMembership, Hint},
     record::{RecordKey, Signed},
-    roster::Roster,
-    store::{Refused, Store},
+    store::{RecordStore, RecordStoreError},
 };
 use crate::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
@@ -119,11 +119,11 @@ pub struct Gossip<R> {
     counter: u64,
     roster: R,
     managers: Vec<NodeId>,
-    store: Store,
+    store: RecordStore,
     sealer: Sealer,
     opener: Opener,
     membership: GossipMembership,
-    limiter: Limiter,
+    limiter: DatagramLimiter,
     epoch_hints: TokenBucket,
     raises: TokenBucket,
     /// One bucket for each member that sends questions of anti-entropy.
@@ -154,20 +154,20 @@ enum Taken {
 struct View<'a, R> {
     me: NodeId,
     roster: &'a R,
-    store: &'a Store,
+    store: &'a RecordStore,
 }
 
-impl<R: Roster> Senders for View<'_, R> {
+impl<R: MemberKeyLookup> Senders for View<'_, R> {
     fn is_member(&self, node: NodeId) -> bool {
-        node != self.me && self.roster.key_of(node).is_some()
+        node != self.me && self.roster.public_key(node).is_some()
     }
 
     fn boot_of(&self, node: NodeId) -> Option<BootNonce> {
-        Some(self.store.node(node)?.1.boot)
+        Some(self.store.node_record(node)?.1.boot)
     }
 }
 
-impl<R: Roster> Gossip<R> {
+impl<R: MemberKeyLookup> Gossip<R> {
     pub fn new(now: Instant, settings: GossipSettings, roster: R) -> Self {
         let GossipSettings {
             cluster,
@@ -191,13 +191,13 @@ impl<R: Roster> Gossip<R> {
             key,
             generation,
             counter: 0,
-            store: Store::new(cluster),
+            store: RecordStore::new(cluster),
             sealer: Sealer::new(me, boot),
             opener: Opener::default(),
             membership: GossipMembership::new(identity, roster.len(), seed, now),
-            limiter: Limiter::new(now),
-            epoch_hints: TokenBucket::full(HINTS, now),
-            raises: TokenBucket::full(HINTS, now),
+            limiter: DatagramLimiter::new(now),
+            epoch_hints: TokenBucket::full(HINT_RATE, now),
+            raises: TokenBucket::full(HINT_RATE, now),
             answers: BTreeMap::new(),
             addresses: BTreeMap::new(),
             started: now,
@@ -216,7 +216,7 @@ impl<R: Roster> Gossip<R> {
     }
 
     /// All records, including those of this node.
-    pub const fn store(&self) -> &Store {
+    pub const fn store(&self) -> &RecordStore {
         &self.store
     }
 
@@ -251,7 +251,7 @@ impl<R: Roster> Gossip<R> {
         let gone: Vec<_> = self
             .roster
             .members()
-            .filter(|node| roster.key_of(*node).is_none())
+            .filter(|node| roster.public_key(*node).is_none())
             .collect();
         self.departed
             .retain(|_, since| now.since(*since) < DEPARTED);
@@ -259,7 +259,7 @@ impl<R: Roster> Gossip<R> {
             if self.departed.len() < MAX_DEPARTED {
                 self.departed.insert(node, now);
             }
-            if let Some((_, record)) = self.store.node(node) {
+            if let Some((_, record)) = self.store.node_record(node) {
                 let address = record.control.ip();
                 self.forget_address(address);
             }
@@ -335,7 +335,7 @@ impl<R: Roster> Gossip<R> {
             }
         }
         let store = &self.store;
-        let generation_of = |node| Some(store.node(node)?.0.generation);
+        let generation_of = |node| Some(store.node_record(node)?.0.generation);
         let effects = self
             .membership
             .receive(now, opened.sender, message, generation_of);
@@ -351,7 +351,7 @@ impl<R: Roster> Gossip<R> {
                     .opener
                     .newest_epoch()
                     .is_none_or(|newest| epoch > newest);
-                if newer && self.epoch_hints.take(now) {
+                if newer && self.epoch_hints.try_acquire(now) {
                     actions.push(GossipAction::EpochHint {
                         epoch,
                         from: sender,
@@ -381,21 +381,25 @@ impl<R: Roster> Gossip<R> {
         if owner == self.me {
             return self.see_own(now, &signed, actions);
         }
-        let address = |store: &Store| Some(store.node(owner)?.1.control.ip());
+        let address = |store: &RecordStore| Some(store.node_record(owner)?.1.control.ip());
         let before = address(&self.store);
         let change = match self.store.apply(signed, &self.roster) {
             Ok(change) => change,
-            Err(Refused::Known | Refused::Void) => return Taken::Nothing,
-            Err(Refused::Stranger(_)) if self.may_have_left(owner, now) => return Taken::Nothing,
-            Err(Refused::Stranger(_)) => {
+            Err(RecordStoreError::AlreadyKnown | RecordStoreError::BelowFloor) => {
+                return Taken::Nothing;
+            }
+            Err(RecordStoreError::NotMember(_)) if self.may_have_left(owner, now) => {
+                return Taken::Nothing;
+            }
+            Err(RecordStoreError::NotMember(_)) => {
                 self.counters.lies += 1;
                 return Taken::Nothing;
             }
-            Err(Refused::Signature(_)) => {
+            Err(RecordStoreError::Signature(_)) => {
                 self.counters.lies += 1;
                 return Taken::Forged;
             }
-            Err(Refused::Quota(_)) => {
+            Err(RecordStoreError::Quota(_)) => {
                 self.counters.quota += 1;
                 return Taken::Nothing;
             }
@@ -409,12 +413,12 @@ impl<R: Roster> Gossip<R> {
                 *self.addresses.entry(after).or_default() += 1;
             }
         }
-        if let (RecordKey::Node, Some((version, _))) = (key, self.store.node(owner)) {
+        if let (RecordKey::Node, Some((version, _))) = (key, self.store.node_record(owner)) {
             let effects = self.membership.learn(now, owner, version.generation);
             self.settle(now, effects, actions);
         }
         if spread
-            && let Some(signed) = self.store.signed(owner, &key)
+            && let Some(signed) = self.store.get_signed(owner, &key)
             && self.membership.spread(signed)
         {
             self.plan.sync_soon(now);
@@ -441,7 +445,7 @@ impl<R: Roster> Gossip<R> {
     /// Seals the payloads of membership and passes its hints on.
     fn settle(&mut self, now: Instant, effects: Effects, actions: &mut Vec<GossipAction>) {
         for (node, payload) in effects.sends {
-            let to = self.store.node(node).map(|(_, node)| node.control);
+            let to = self.store.node_record(node).map(|(_, node)| node.control);
             match (to, self.sealer.seal(&payload)) {
                 (Some(to), Ok(bytes)) => {
                     self.counters.sent += 1;

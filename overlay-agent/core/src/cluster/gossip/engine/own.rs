@@ -6,9 +6,9 @@ use super::{Gossip, GossipAction, Taken};
 use crate::{
     cluster::{
         gossip::{
+            member_keys::MemberKeyLookup,
             record::{Body, Content, Record, RecordError, RecordKey, Signed, Version},
-            roster::Roster,
-            store::Refused,
+            store::RecordStoreError,
         },
         id::Generation,
     },
@@ -29,7 +29,7 @@ pub enum PublishError {
     Record(#[from] RecordError),
     /// This node is not in the roster, or has too many records.
     #[error("cannot publish the gossip record: {0}")]
-    Refused(#[from] Refused),
+    Refused(#[from] RecordStoreError),
     /// The floor is raised by [`Gossip::complete`] and never deleted.
     #[error(
         "cannot withdraw the floor record: other nodes need it to recognize which of this node's \
@@ -38,7 +38,7 @@ pub enum PublishError {
     Floor,
 }
 
-impl<R: Roster> Gossip<R> {
+impl<R: MemberKeyLookup> Gossip<R> {
     /// Publishes a record of this node, unless it is published already. The boot nonce of a node
     /// record is replaced by the one of this start, with which the datagrams are sealed.
     pub fn publish(
@@ -68,8 +68,8 @@ impl<R: Roster> Gossip<R> {
             return Ok(Vec::new());
         }
         let actions = self.write(now, Content::Deleted(key))?;
-        let tombstones = self.store.tombstones(self.me);
-        let live = self.store.of(self.me).count() - tombstones;
+        let tombstones = self.store.tombstone_count(self.me);
+        let live = self.store.records_of(self.me).count() - tombstones;
         if tombstones >= MANY_TOMBSTONES.max(live) {
             self.end_tombstones(now);
         }
@@ -78,7 +78,7 @@ impl<R: Roster> Gossip<R> {
 
     /// Writes all live records again, so that a floor can soon replace the tombstones.
     pub fn end_tombstones(&mut self, now: Instant) {
-        if self.store.tombstones(self.me) > 0 && !self.plan.floor_is_due() {
+        if self.store.tombstone_count(self.me) > 0 && !self.plan.floor_is_due() {
             let below = self.rewrite(now);
             self.plan.raise_floor(now + SETTLE, below);
         }
@@ -140,7 +140,7 @@ impl<R: Roster> Gossip<R> {
         };
         let live: Vec<_> = self
             .store
-            .of(self.me)
+            .records_of(self.me)
             .map(|signed| signed.record().content)
             .filter(|content| content.body().is_some())
             .collect();
@@ -155,7 +155,7 @@ impl<R: Roster> Gossip<R> {
     /// endpoints.
     pub(super) fn refill(&mut self) {
         while let Some(key) = self.unsent.first().copied() {
-            let signed = self.store.signed(self.me, &key);
+            let signed = self.store.get_signed(self.me, &key);
             if signed.is_some_and(|signed| !self.membership.spread(signed)) {
                 break;
             }
@@ -188,7 +188,7 @@ impl<R: Roster> Gossip<R> {
         if !signed.verify(self.cluster, &key) {
             return Taken::Forged;
         }
-        if !self.raises.take(now) {
+        if !self.raises.try_acquire(now) {
             return Taken::Nothing;
         }
         self.plan.remains = true;

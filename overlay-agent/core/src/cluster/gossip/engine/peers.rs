@@ -3,12 +3,12 @@
 use rand::{RngExt as _, seq::IteratorRandom as _};
 
 use super::Gossip;
-use crate::cluster::{gossip::roster::Roster, id::NodeId};
+use crate::cluster::{gossip::member_keys::MemberKeyLookup, id::NodeId};
 
 /// One in this many exchanges is with a manager, so that no two halves of a cluster stay separated.
 const TO_MANAGERS: u32 = 8;
 
-impl<R: Roster> Gossip<R> {
+impl<R: MemberKeyLookup> Gossip<R> {
     /// Chooses any member whose address is known, even one that is considered down, because that
     /// reunites a partitioned cluster. It chooses a manager while no other address is known.
     pub(super) fn choose_partner(&mut self) -> Option<NodeId> {
@@ -17,7 +17,7 @@ impl<R: Roster> Gossip<R> {
             .managers
             .iter()
             .copied()
-            .filter(|node| *node != me && self.roster.key_of(*node).is_some())
+            .filter(|node| *node != me && self.roster.public_key(*node).is_some())
             .choose(&mut self.rng);
         if manager.is_some() && self.rng.random_ratio(1, TO_MANAGERS) {
             return manager;
@@ -25,7 +25,7 @@ impl<R: Roster> Gossip<R> {
         let store = &self.store;
         self.roster
             .members()
-            .filter(|node| *node != me && store.node(*node).is_some())
+            .filter(|node| *node != me && store.node_record(*node).is_some())
             .choose(&mut self.rng)
             .or(manager)
     }

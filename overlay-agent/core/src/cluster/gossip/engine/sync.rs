@@ -5,9 +5,9 @@ use crate::{
     cluster::{
         gossip::{
             anti_entropy::{self, Ask, SyncError},
-            limits::{ANSWERS, TokenBucket},
+            limits::{SYNC_REQUEST_RATE, TokenBucket},
+            member_keys::MemberKeyLookup,
             record::Signed,
-            roster::Roster,
         },
         id::NodeId,
     },
@@ -33,7 +33,7 @@ impl Sync {
     }
 }
 
-impl<R: Roster> Gossip<R> {
+impl<R: MemberKeyLookup> Gossip<R> {
     /// Begins an exchange, and returns the first message for the peer.
     pub fn start_sync(&mut self, peer: NodeId) -> (Sync, Vec<u8>) {
         let (ask, message) = Ask::start(peer, !self.plan.synced, &self.store);
@@ -67,11 +67,16 @@ impl<R: Roster> Gossip<R> {
         peer: NodeId,
         message: &[u8],
     ) -> Result<(Vec<u8>, Vec<GossipAction>), SyncError> {
-        if self.roster.key_of(peer).is_none() {
+        if self.roster.public_key(peer).is_none() {
             return Err(SyncError::Stranger(peer));
         }
-        let full = || TokenBucket::full(ANSWERS, now);
-        if !self.answers.entry(peer).or_insert_with(full).take(now) {
+        let full = || TokenBucket::full(SYNC_REQUEST_RATE, now);
+        if !self
+            .answers
+            .entry(peer)
+            .or_insert_with(full)
+            .try_acquire(now)
+        {
             return Err(SyncError::Busy);
         }
         let mut actions = Vec::new();

@@ -7,7 +7,7 @@ use super::*;
 use crate::cluster::gossip::{
     anti_entropy::SyncError,
     envelope::Header,
-    limits::{ANSWERS, PER_SOURCE},
+    limits::{PER_SOURCE_RATE, SYNC_REQUEST_RATE},
     record::{Body, EndpointRecord, NodeRecord},
 };
 
@@ -208,7 +208,7 @@ fn only_authentic_datagrams_count_against_the_limit_of_a_members_address() {
         (counters.replayed, counters.forged, counters.unopened),
         (999, 1000, 1000)
     );
-    for _ in 1..PER_SOURCE.burst {
+    for _ in 1..PER_SOURCE_RATE.burst {
         two.handle_datagram(at(20), address(1), &authentic());
     }
     assert_eq!(two.counters().limited, 0);
@@ -232,7 +232,7 @@ fn an_unknown_epoch_is_hinted_at_a_few_times_and_only_if_newer() {
         all.count()
     };
     assert_eq!(hints(0), 0);
-    assert_eq!(hints(2), HINTS.burst as usize);
+    assert_eq!(hints(2), HINT_RATE.burst as usize);
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn who_leaves_the_roster_leaves_records_peers_and_hints() {
     for datagram in datagrams(run(&mut two, at(2_000))) {
         assert_eq!(one.handle_datagram(at(2_000), address(2), &datagram), []);
     }
-    assert_eq!(one.store().of(id(2)).count(), 0);
+    assert_eq!(one.store().records_of(id(2)).count(), 0);
 }
 
 #[test]
@@ -312,8 +312,8 @@ fn anti_entropy_answers_members_and_each_of_them_only_so_often() {
             .filter(|_| one.answer_sync(at(0), peer, &question).is_ok())
             .count()
     };
-    assert_eq!(asked(id(2)), ANSWERS.burst as usize);
-    assert_eq!(asked(id(3)), ANSWERS.burst as usize);
+    assert_eq!(asked(id(2)), SYNC_REQUEST_RATE.burst as usize);
+    assert_eq!(asked(id(3)), SYNC_REQUEST_RATE.burst as usize);
 }
 
 #[test]

@@ -9,8 +9,8 @@ use crate::{
     cluster::{
         gossip::{
             envelope::BootNonce,
+            member_keys::MemberKeyLookup,
             record::{Content, Version},
-            roster::Roster,
         },
         id::NodeId,
     },
@@ -129,7 +129,7 @@ fn due<T>(slot: &mut Option<T>, at: impl Fn(&T) -> Instant, now: Instant) -> Opt
     slot.take_if(|value| at(value) <= now)
 }
 
-impl<R: Roster> Gossip<R> {
+impl<R: MemberKeyLookup> Gossip<R> {
     /// The latest time at which [`Gossip::handle_timeout`] must be called.
     pub fn next_timeout(&self) -> Instant {
         let plan = self.plan.next();
@@ -163,16 +163,16 @@ impl<R: Roster> Gossip<R> {
         if let Some((_, sender, boot)) = due(&mut self.plan.missing, |(at, ..)| *at, now)
             && self
                 .store
-                .node(sender)
+                .node_record(sender)
                 .is_none_or(|(_, node)| node.boot != boot)
-            && self.roster.key_of(sender).is_some()
+            && self.roster.public_key(sender).is_some()
         {
             self.plan.sync_by(now, Some(sender));
         }
         if self.plan.sync <= now {
             let partner = self.plan.partner.take();
             self.plan.sync = now + self.jittered(CALM);
-            let up = |node: &NodeId| self.roster.key_of(*node).is_some() && *node != self.me;
+            let up = |node: &NodeId| self.roster.public_key(*node).is_some() && *node != self.me;
             if let Some(peer) = partner.filter(up).or_else(|| self.choose_partner()) {
                 actions.push(GossipAction::RequestSync { peer });
             }

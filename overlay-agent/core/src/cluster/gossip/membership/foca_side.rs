@@ -15,7 +15,7 @@ use super::{GossipIdentity, Message, config, wire::Wire};
 use crate::{
     cluster::{
         gossip::{
-            limits::{HINTS, TokenBucket},
+            limits::{HINT_RATE, TokenBucket},
             record::{RecordError, RecordKey, Signed, Version},
         },
         id::{Generation, NodeId},
@@ -108,7 +108,7 @@ impl GossipMembership {
             sequence: 0,
             known: BTreeMap::new(),
             up: BTreeSet::new(),
-            returns: TokenBucket::full(HINTS, now),
+            returns: TokenBucket::full(HINT_RATE, now),
         }
     }
 
@@ -196,7 +196,7 @@ impl GossipMembership {
         // The sender considered this node down, so it is sent the new identity. It answers in the
         // same way if this node considers it down, so a partition heals in a few round trips.
         let told = message.header.message == Kind::TurnUndead;
-        if told && *self.foca.identity() != me && self.returns.take(now) {
+        if told && *self.foca.identity() != me && self.returns.try_acquire(now) {
             self.with(now, &mut effects, |foca, runtime| {
                 foca.announce(source, runtime)
             });

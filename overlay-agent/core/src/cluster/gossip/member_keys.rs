@@ -8,9 +8,9 @@ use crate::cluster::id::NodeId;
 
 /// The members and their keys. Gossip only reads them, because the managers' log decides who is a
 /// member.
-pub trait Roster {
+pub trait MemberKeyLookup {
     /// The public key of a member; `None` for every other node.
-    fn key_of(&self, node: NodeId) -> Option<&VerifyingKey>;
+    fn public_key(&self, node: NodeId) -> Option<&VerifyingKey>;
 
     fn members(&self) -> impl Iterator<Item = NodeId>;
 
@@ -23,8 +23,8 @@ pub trait Roster {
     }
 }
 
-impl Roster for BTreeMap<NodeId, VerifyingKey> {
-    fn key_of(&self, node: NodeId) -> Option<&VerifyingKey> {
+impl MemberKeyLookup for BTreeMap<NodeId, VerifyingKey> {
+    fn public_key(&self, node: NodeId) -> Option<&VerifyingKey> {
         self.get(&node)
     }
 
@@ -37,9 +37,9 @@ impl Roster for BTreeMap<NodeId, VerifyingKey> {
     }
 }
 
-impl<R: Roster> Roster for Arc<R> {
-    fn key_of(&self, node: NodeId) -> Option<&VerifyingKey> {
-        R::key_of(self, node)
+impl<R: MemberKeyLookup> MemberKeyLookup for Arc<R> {
+    fn public_key(&self, node: NodeId) -> Option<&VerifyingKey> {
+        R::public_key(self, node)
     }
 
     fn members(&self) -> impl Iterator<Item = NodeId> {
