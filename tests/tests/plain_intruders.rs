@@ -18,7 +18,7 @@ use overlay_agent::{
 use overlay_core::{
     cluster::{
         gossip::{
-            anti_entropy::MAX_MESSAGE,
+            anti_entropy::MAX_MESSAGE_LEN,
             record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Version},
             store::MAX_RECORDS_PER_OWNER,
         },
@@ -610,7 +610,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
         liar.bring(wire, whom, &own)?;
     }
     // What no message may be.
-    let malformed = [vec![], vec![1], vec![9; 1000], vec![1; MAX_MESSAGE]];
+    let malformed = [vec![], vec![1], vec![9; 1000], vec![1; MAX_MESSAGE_LEN]];
     let requests: Vec<_> = malformed.into_iter().map(MemberRequest::Sync).collect();
     for answer in liar.ask(wire, "node-1", &requests)? {
         let MemberResponse::Refused(refused) = &answer else {

@@ -186,7 +186,7 @@ impl Fixture {
 
     fn send_sync_request(&mut self, request: &[u8]) {
         if let Ok((reply, actions)) = self.gossip.answer_sync(self.now, id(ATTACKER), request) {
-            assert!(reply.len() <= anti_entropy::MAX_MESSAGE);
+            assert!(reply.len() <= anti_entropy::MAX_MESSAGE_LEN);
             self.check_actions(actions);
         }
     }
@@ -199,7 +199,7 @@ impl Fixture {
         let next = self.gossip.continue_sync(self.now, &mut sync, response);
         let (sync, actions) = match next {
             Ok((Some(request), actions)) => {
-                assert!(request.len() <= anti_entropy::MAX_MESSAGE);
+                assert!(request.len() <= anti_entropy::MAX_MESSAGE_LEN);
                 self.sync = Some(sync);
                 return self.check_actions(actions);
             }

@@ -6,7 +6,7 @@ use ed25519_dalek::{SigningKey, VerifyingKey};
 use overlay_core::{
     cluster::{
         gossip::{
-            anti_entropy::{self, Ask},
+            anti_entropy::{self, SyncInitiator},
             envelope::{BootNonce, Header, Opener, Sealer, Senders},
             membership,
             record::{
@@ -148,14 +148,17 @@ type Messages = Vec<Vec<u8>>;
 /// Runs three rounds of anti-entropy, and returns the requests and the responses.
 fn exchange() -> (Messages, Messages) {
     let [requester, responder] = &*STORES;
-    let (mut ask, first) = Ask::start(id(2), true, requester);
+    let (mut ask, first) = SyncInitiator::start(id(2), true, requester);
     let (mut requests, mut responses) = (vec![first], Vec::new());
     for round in 0..3 {
-        let parsed = anti_entropy::answer(&requests[round]).expect("well formed");
+        let parsed = anti_entropy::decode_request(&requests[round]).expect("well formed");
         let reply = parsed.reply(responder, &member_keys(), iter::once(id(9)));
         ask.receive(&reply, requester).expect("well formed");
         responses.push(reply);
-        if let Some(next) = ask.next(requester).expect("the exchange terminates") {
+        if let Some(next) = ask
+            .next_request(requester)
+            .expect("the exchange terminates")
+        {
             requests.push(next);
         }
     }
@@ -166,12 +169,12 @@ static EXCHANGE: LazyLock<(Messages, Messages)> = LazyLock::new(exchange);
 
 /// Checks that the response to an anti-entropy request is within the size limit.
 pub fn sync_request(bytes: &[u8]) -> bool {
-    let Ok(parsed) = anti_entropy::answer(bytes) else {
+    let Ok(parsed) = anti_entropy::decode_request(bytes) else {
         return false;
     };
     for store in [&STORES[1], &*LARGE_STORE] {
         let reply = parsed.reply(store, &member_keys(), iter::empty());
-        assert!(reply.len() <= anti_entropy::MAX_MESSAGE);
+        assert!(reply.len() <= anti_entropy::MAX_MESSAGE_LEN);
     }
     true
 }
@@ -181,15 +184,19 @@ pub fn sync_response(bytes: &[u8]) -> bool {
     let [requester, _] = &*STORES;
     let mut accepted = false;
     for stage in 0..3 {
-        let (mut ask, _) = Ask::start(id(2), true, requester);
+        let (mut ask, _) = SyncInitiator::start(id(2), true, requester);
         for genuine in &EXCHANGE.1[..stage] {
             ask.receive(genuine, requester).expect("genuine");
-            ask.next(requester).expect("the exchange terminates");
+            ask.next_request(requester)
+                .expect("the exchange terminates");
         }
         if ask.receive(bytes, requester).is_ok() {
             accepted = true;
-            if let Some(next) = ask.next(requester).expect("the exchange terminates") {
-                anti_entropy::answer(&next).expect("the next request is well formed");
+            if let Some(next) = ask
+                .next_request(requester)
+                .expect("the exchange terminates")
+            {
+                anti_entropy::decode_request(&next).expect("the next request is well formed");
             }
         }
     }

@@ -11,13 +11,13 @@ use crate::cluster::{
 };
 
 /// Longest message in bytes.
-pub const MAX_MESSAGE: usize = 1 << 18;
+pub const MAX_MESSAGE_LEN: usize = 1 << 18;
 /// Bytes of records or listings from which on a message takes no more of them.
-pub(super) const FULL: usize = 48 << 10;
+pub(super) const BATCH_BYTES: usize = 48 << 10;
 /// Most nodes that one message can report as down.
-pub const MAX_DOWN: usize = 1024;
+pub const MAX_DOWN_NODES: usize = 1024;
 /// Most records that one message lists.
-pub(super) const MAX_LISTED: usize = 1500;
+pub(super) const MAX_LISTED_RECORDS: usize = 1500;
 
 /// Most messages of one exchange, which is given up beyond them: 50,000 endpoints take about 300.
 pub(super) const MAX_ROUNDS: u32 = 4096;
@@ -28,8 +28,8 @@ const VERSION: u8 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SyncError {
     /// The message is longer than any valid one.
-    #[error("the gossip sync message is too large: {0} bytes, and the limit is {MAX_MESSAGE}")]
-    Long(usize),
+    #[error("the gossip sync message is too large: {0} bytes, and the limit is {MAX_MESSAGE_LEN}")]
+    TooLong(usize),
     /// The sender runs another release.
     #[error(
         "the gossip sync message does not have protocol version {VERSION}: upgrade the older \
@@ -47,17 +47,17 @@ pub enum SyncError {
         "the gossip sync was aborted because it took more than {} messages",
         MAX_ROUNDS
     )]
-    Endless,
+    TooManyRounds,
     /// The peer sends too many messages.
     #[error("too many gossip sync messages in a short time: try again later")]
     Busy,
     /// The sender is not a member of the cluster.
     #[error("node {0} is not in the member list, and only members can sync gossip records")]
-    Stranger(NodeId),
+    NotMember(NodeId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Question {
+pub(super) enum SyncRequest {
     Root {
         hash: u64,
         /// Whether the sender has just started, so that the answer also names the nodes that are
@@ -76,7 +76,7 @@ pub(super) enum Question {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Reply {
+pub(super) enum SyncResponse {
     InSync {
         down: Vec<NodeId>,
     },
@@ -106,21 +106,21 @@ pub(super) struct Listing {
     /// The last place, which is included.
     pub to: u64,
     /// Ascending by place.
-    pub entries: Vec<Listed>,
+    pub entries: Vec<ListingEntry>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Listed {
-    pub place: u64,
+pub(super) struct ListingEntry {
+    pub position: u64,
     pub version: Version,
     /// The first bits of the record's hash, which distinguish two records with one version.
     pub tag: u32,
 }
 
-impl Listed {
-    pub fn of(place: u64, signed: &Signed) -> Self {
+impl ListingEntry {
+    pub fn new(position: u64, signed: &Signed) -> Self {
         Self {
-            place,
+            position,
             version: signed.version(),
             tag: (signed.hash() >> 96) as u32,
         }
@@ -132,8 +132,8 @@ pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
 }
 
 pub(super) fn decode<M: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<M, SyncError> {
-    if bytes.len() > MAX_MESSAGE {
-        return Err(SyncError::Long(bytes.len()));
+    if bytes.len() > MAX_MESSAGE_LEN {
+        return Err(SyncError::TooLong(bytes.len()));
     }
     let (version, body) = bytes.split_first().ok_or(SyncError::Malformed)?;
     if *version != VERSION {
@@ -149,8 +149,8 @@ pub(super) fn decode<M: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<M,
 /// Decodes the records of a message. A record that this agent cannot read is skipped, because a
 /// newer release may have written it. More than a message takes are refused, because each costs a
 /// check of its signature.
-pub(super) fn records(bytes: &[Vec<u8>]) -> Result<Vec<Signed>, SyncError> {
-    if bytes.iter().map(Vec::len).sum::<usize>() >= FULL + MAX_RECORD {
+pub(super) fn decode_records(bytes: &[Vec<u8>]) -> Result<Vec<Signed>, SyncError> {
+    if bytes.iter().map(Vec::len).sum::<usize>() >= BATCH_BYTES + MAX_RECORD {
         return Err(SyncError::Malformed);
     }
     Ok(bytes
@@ -161,7 +161,7 @@ pub(super) fn records(bytes: &[Vec<u8>]) -> Result<Vec<Signed>, SyncError> {
 }
 
 /// One hash for a whole store.
-pub(super) fn root(store: &RecordStore) -> u64 {
+pub(super) fn root_hash(store: &RecordStore) -> u64 {
     use sha2::{Digest as _, Sha256};
     let mut hash = Sha256::new();
     for bucket in store.bucket_hashes() {

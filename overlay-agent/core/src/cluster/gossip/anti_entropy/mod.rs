@@ -13,26 +13,26 @@
 //!   Versions those records, and further    →   …                               (until nothing is left)
 //! ```
 //!
-//! Two equal stores cost two messages of a few bytes. A message has at most [`MAX_MESSAGE`] bytes;
+//! Two equal stores cost two messages of a few bytes. A message has at most [`MAX_MESSAGE_LEN`] bytes;
 //! what does not fit is asked for again from where the message stopped. Records are applied as they
 //! arrive, so the exchange after an interrupted one finds fewer differences.
 
-mod answer;
-mod ask;
+mod initiator;
 mod message;
-mod places;
+mod position_index;
+mod responder;
 
-pub use answer::{Answer, answer};
-pub use ask::{Ask, Learned};
-pub use message::{MAX_DOWN, MAX_MESSAGE, SyncError};
+pub use initiator::{SyncInitiator, SyncProgress};
+pub use message::{MAX_DOWN_NODES, MAX_MESSAGE_LEN, SyncError};
+pub use responder::{SyncResponder, decode_request};
 
 #[cfg(test)]
 mod tests;
 
 /// A question that carries records, for tests with forged ones.
 #[cfg(test)]
-pub(crate) fn brought(records: Vec<Vec<u8>>) -> Vec<u8> {
-    message::encode(&message::Question::Versions {
+pub(crate) fn request_with_records(records: Vec<Vec<u8>>) -> Vec<u8> {
+    message::encode(&message::SyncRequest::Versions {
         records,
         listings: Vec::new(),
     })

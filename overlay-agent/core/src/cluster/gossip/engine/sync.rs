@@ -4,7 +4,7 @@ use super::{Gossip, GossipAction, Taken};
 use crate::{
     cluster::{
         gossip::{
-            anti_entropy::{self, Ask, SyncError},
+            anti_entropy::{self, SyncError, SyncInitiator},
             limits::{SYNC_REQUEST_RATE, TokenBucket},
             member_keys::MemberKeyLookup,
             record::Signed,
@@ -21,7 +21,7 @@ const MAX_FORGED: u32 = 16;
 /// An exchange that this node has started.
 #[derive(Debug)]
 pub struct Sync {
-    ask: Ask,
+    ask: SyncInitiator,
     /// Whether the exchange has brought a new record.
     learned: bool,
     down: Vec<NodeId>,
@@ -36,7 +36,7 @@ impl Sync {
 impl<R: MemberKeyLookup> Gossip<R> {
     /// Begins an exchange, and returns the first message for the peer.
     pub fn start_sync(&mut self, peer: NodeId) -> (Sync, Vec<u8>) {
-        let (ask, message) = Ask::start(peer, !self.plan.synced, &self.store);
+        let (ask, message) = SyncInitiator::start(peer, !self.plan.synced, &self.store);
         let sync = Sync {
             ask,
             learned: false,
@@ -57,7 +57,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         let learned = sync.ask.receive(answer, &self.store)?;
         sync.down.extend(learned.down);
         sync.learned |= self.take_all(now, sync.peer(), learned.records, &mut actions);
-        Ok((sync.ask.next(&self.store)?, actions))
+        Ok((sync.ask.next_request(&self.store)?, actions))
     }
 
     /// Answers a message of `peer`, whose certificate the caller has checked.
@@ -68,7 +68,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         message: &[u8],
     ) -> Result<(Vec<u8>, Vec<GossipAction>), SyncError> {
         if self.roster.public_key(peer).is_none() {
-            return Err(SyncError::Stranger(peer));
+            return Err(SyncError::NotMember(peer));
         }
         let full = || TokenBucket::full(SYNC_REQUEST_RATE, now);
         if !self
@@ -80,7 +80,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             return Err(SyncError::Busy);
         }
         let mut actions = Vec::new();
-        let mut answer = anti_entropy::answer(message)?;
+        let mut answer = anti_entropy::decode_request(message)?;
         let records = std::mem::take(&mut answer.records);
         self.take_all(now, peer, records, &mut actions);
         let reply = answer.reply(&self.store, &self.roster, self.membership.down());

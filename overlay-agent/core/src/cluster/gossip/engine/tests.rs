@@ -306,7 +306,7 @@ fn anti_entropy_answers_members_and_each_of_them_only_so_often() {
     let refused = one
         .answer_sync(at(0), stranger, &question)
         .expect_err("a stranger");
-    assert_eq!(refused, SyncError::Stranger(stranger));
+    assert_eq!(refused, SyncError::NotMember(stranger));
     let mut asked = |peer| {
         (0..1000)
             .filter(|_| one.answer_sync(at(0), peer, &question).is_ok())

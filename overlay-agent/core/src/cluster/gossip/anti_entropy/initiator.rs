@@ -3,10 +3,10 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::message::{
-    FULL, Listed, Listing, MAX_DOWN, MAX_LISTED, MAX_ROUNDS, Question, Reply, SyncError,
-    check_buckets, decode, encode, records, root,
+    BATCH_BYTES, Listing, ListingEntry, MAX_DOWN_NODES, MAX_LISTED_RECORDS, MAX_ROUNDS, SyncError,
+    SyncRequest, SyncResponse, check_buckets, decode, decode_records, encode, root_hash,
 };
-use super::places::Places;
+use super::position_index::PositionIndex;
 use crate::cluster::{
     gossip::{record::Signed, store::RecordStore},
     id::NodeId,
@@ -14,8 +14,8 @@ use crate::cluster::{
 
 /// The content of an answer.
 #[derive(Debug, Default)]
-pub struct Learned {
-    /// Records that must be applied before [`Ask::next`] is called.
+pub struct SyncProgress {
+    /// Records that must be applied before [`SyncInitiator::next_request`] is called.
     pub records: Vec<Signed>,
     /// Nodes that the peer considers down. It is empty unless this node asked as one that has just
     /// started.
@@ -23,15 +23,15 @@ pub struct Learned {
 }
 
 #[derive(Debug)]
-enum Asked {
+enum PendingRequest {
     Root,
     Owners { buckets: Vec<u8> },
-    Versions { ranges: Vec<Range> },
+    Versions { ranges: Vec<OwnerRange> },
 }
 
 /// A range of places of one owner, both ends included.
 #[derive(Debug, Clone, Copy)]
-struct Range {
+struct OwnerRange {
     owner: NodeId,
     from: u64,
     to: u64,
@@ -39,36 +39,42 @@ struct Range {
 
 /// One exchange with one peer.
 #[derive(Debug)]
-pub struct Ask {
+pub struct SyncInitiator {
     peer: NodeId,
-    fresh: bool,
-    asked: Asked,
+    just_started: bool,
+    pending: PendingRequest,
     rounds: u32,
     /// Buckets that differ, and whose owners have not been asked for.
     buckets: VecDeque<u8>,
     /// Ranges that differ, and that have not been listed.
-    ranges: VecDeque<Range>,
+    ranges: VecDeque<OwnerRange>,
     /// Records that the peer has asked for.
-    wanted: VecDeque<(NodeId, u64)>,
+    requested_by_peer: VecDeque<(NodeId, u64)>,
     done: bool,
 }
 
-impl Ask {
+impl SyncInitiator {
     /// Starts an exchange and returns the first message to `peer`. `fresh` is whether this node has
     /// just started.
-    pub fn start(peer: NodeId, fresh: bool, store: &RecordStore) -> (Self, Vec<u8>) {
-        let hash = root(store);
-        let ask = Self {
+    pub fn start(peer: NodeId, just_started: bool, store: &RecordStore) -> (Self, Vec<u8>) {
+        let hash = root_hash(store);
+        let initiator = Self {
             peer,
-            fresh,
-            asked: Asked::Root,
+            just_started,
+            pending: PendingRequest::Root,
             rounds: 1,
             buckets: VecDeque::new(),
             ranges: VecDeque::new(),
-            wanted: VecDeque::new(),
+            requested_by_peer: VecDeque::new(),
             done: false,
         };
-        (ask, encode(&Question::Root { hash, fresh }))
+        (
+            initiator,
+            encode(&SyncRequest::Root {
+                hash,
+                fresh: just_started,
+            }),
+        )
     }
 
     pub const fn peer(&self) -> NodeId {
@@ -76,45 +82,50 @@ impl Ask {
     }
 
     /// Decodes an answer and notes what to ask next.
-    pub fn receive(&mut self, bytes: &[u8], store: &RecordStore) -> Result<Learned, SyncError> {
-        let mut learned = Learned::default();
-        match (&self.asked, decode(bytes)?) {
-            (Asked::Root, Reply::InSync { down }) => {
+    pub fn receive(
+        &mut self,
+        bytes: &[u8],
+        store: &RecordStore,
+    ) -> Result<SyncProgress, SyncError> {
+        let mut progress = SyncProgress::default();
+        match (&self.pending, decode(bytes)?) {
+            (PendingRequest::Root, SyncResponse::InSync { down }) => {
                 self.done = true;
-                learned.down = down;
+                progress.down = down;
             }
-            (Asked::Root, Reply::Buckets { hashes, down }) => {
+            (PendingRequest::Root, SyncResponse::Buckets { hashes, down }) => {
                 check_buckets(&hashes)?;
-                let mine = store.bucket_hashes();
+                let local = store.bucket_hashes();
                 self.buckets = (0..=u8::MAX)
-                    .filter(|bucket| mine[usize::from(*bucket)] != hashes[usize::from(*bucket)])
+                    .filter(|bucket| local[usize::from(*bucket)] != hashes[usize::from(*bucket)])
                     .collect();
-                learned.down = down;
+                progress.down = down;
             }
-            (Asked::Owners { buckets }, Reply::Differ { owners }) => {
+            (PendingRequest::Owners { buckets }, SyncResponse::Differ { owners }) => {
                 if owners.iter().any(|id| !buckets.contains(&id.as_bytes()[0])) {
                     return Err(SyncError::Unexpected);
                 }
                 // The peer may name an owner more than once, which must not repeat the questions
                 // about it.
                 let owners: BTreeSet<_> = owners.into_iter().collect();
-                self.ranges.extend(owners.into_iter().map(|owner| Range {
-                    owner,
-                    from: 0,
-                    to: u64::MAX,
-                }));
+                self.ranges
+                    .extend(owners.into_iter().map(|owner| OwnerRange {
+                        owner,
+                        from: 0,
+                        to: u64::MAX,
+                    }));
             }
             (
-                Asked::Versions { ranges },
-                Reply::Delta {
-                    records: brought,
-                    wanted,
+                PendingRequest::Versions { ranges },
+                SyncResponse::Delta {
+                    records: received,
+                    wanted: requested,
                     done,
                     resume,
                 },
             ) => {
                 let left = ranges.get(done as usize..).ok_or(SyncError::Malformed)?;
-                if wanted.len() > MAX_LISTED {
+                if requested.len() > MAX_LISTED_RECORDS {
                     return Err(SyncError::Malformed);
                 }
                 for (index, range) in left.iter().enumerate().rev() {
@@ -124,63 +135,64 @@ impl Ask {
                     }
                     self.ranges.push_front(range);
                 }
-                self.wanted.extend(wanted);
-                learned.records = records(&brought)?;
+                self.requested_by_peer.extend(requested);
+                progress.records = decode_records(&received)?;
             }
             _ => return Err(SyncError::Unexpected),
         }
-        if !self.fresh {
-            learned.down.clear();
+        if !self.just_started {
+            progress.down.clear();
         }
-        learned.down.truncate(MAX_DOWN);
-        Ok(learned)
+        progress.down.truncate(MAX_DOWN_NODES);
+        Ok(progress)
     }
 
     /// The next message, or `None` when both sides have the same records.
-    pub fn next(&mut self, store: &RecordStore) -> Result<Option<Vec<u8>>, SyncError> {
-        let nothing = self.buckets.is_empty() && self.ranges.is_empty() && self.wanted.is_empty();
-        if self.done || nothing {
+    pub fn next_request(&mut self, store: &RecordStore) -> Result<Option<Vec<u8>>, SyncError> {
+        let is_drained =
+            self.buckets.is_empty() && self.ranges.is_empty() && self.requested_by_peer.is_empty();
+        if self.done || is_drained {
             self.done = true;
             return Ok(None);
         }
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
-            return Err(SyncError::Endless);
+            return Err(SyncError::TooManyRounds);
         }
-        let question = if self.buckets.is_empty() {
-            self.ask_versions(store)
+        let request = if self.buckets.is_empty() {
+            self.versions_request(store)
         } else {
-            self.ask_owners(store)
+            self.owners_request(store)
         };
-        Ok(Some(encode(&question)))
+        Ok(Some(encode(&request)))
     }
 
-    fn ask_owners(&mut self, store: &RecordStore) -> Question {
+    fn owners_request(&mut self, store: &RecordStore) -> SyncRequest {
         let mut buckets = Vec::new();
         let mut digests = Vec::new();
         while let Some(bucket) = self.buckets.front().copied() {
-            let of_bucket: Vec<_> = store.bucket_digests(bucket).collect();
-            if !buckets.is_empty() && (digests.len() + of_bucket.len()) * 32 > FULL {
+            let owners: Vec<_> = store.bucket_digests(bucket).collect();
+            if !buckets.is_empty() && (digests.len() + owners.len()) * 32 > BATCH_BYTES {
                 break;
             }
             buckets.push(bucket);
-            digests.extend(of_bucket);
+            digests.extend(owners);
             self.buckets.pop_front();
         }
-        self.asked = Asked::Owners {
+        self.pending = PendingRequest::Owners {
             buckets: buckets.clone(),
         };
-        Question::Owners { buckets, digests }
+        SyncRequest::Owners { buckets, digests }
     }
 
-    fn ask_versions(&mut self, store: &RecordStore) -> Question {
-        let mut places = Places::of(store);
+    fn versions_request(&mut self, store: &RecordStore) -> SyncRequest {
+        let mut index = PositionIndex::new(store);
         let mut records = Vec::new();
         let mut size = 0;
-        while size < FULL
-            && let Some((owner, place)) = self.wanted.pop_front()
+        while size < BATCH_BYTES
+            && let Some((owner, position)) = self.requested_by_peer.pop_front()
         {
-            if let Some(signed) = places.at(owner, place) {
+            if let Some(signed) = index.get(owner, position) {
                 size += signed.bytes().len();
                 records.push(signed.bytes().to_vec());
             }
@@ -188,26 +200,26 @@ impl Ask {
         let mut listings = Vec::new();
         let mut ranges = Vec::new();
         // Records that the peer has asked for go first, which keeps their list short.
-        let mut room = match self.wanted.len() < MAX_LISTED {
-            true => MAX_LISTED,
+        let mut room = match self.requested_by_peer.len() < MAX_LISTED_RECORDS {
+            true => MAX_LISTED_RECORDS,
             false => 0,
         };
         while room > 0
-            && listings.len() < MAX_LISTED / 2
+            && listings.len() < MAX_LISTED_RECORDS / 2
             && let Some(mut range) = self.ranges.pop_front()
         {
-            let mut rest = places
-                .from(range.owner, range.from)
+            let mut rest = index
+                .records_from(range.owner, range.from)
                 .iter()
                 .take_while(|listed| listed.position <= range.to);
             let entries: Vec<_> = rest
                 .by_ref()
                 .take(room)
-                .map(|listed| Listed::of(listed.position, listed.signed))
+                .map(|listed| ListingEntry::new(listed.position, listed.signed))
                 .collect();
             room -= entries.len();
             if let Some(next) = rest.next() {
-                self.ranges.push_front(Range {
+                self.ranges.push_front(OwnerRange {
                     from: next.position,
                     ..range
                 });
@@ -221,7 +233,7 @@ impl Ask {
             });
             ranges.push(range);
         }
-        self.asked = Asked::Versions { ranges };
-        Question::Versions { records, listings }
+        self.pending = PendingRequest::Versions { ranges };
+        SyncRequest::Versions { records, listings }
     }
 }

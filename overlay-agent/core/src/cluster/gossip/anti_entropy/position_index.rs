@@ -11,13 +11,13 @@ use crate::cluster::{
 };
 
 /// The records of the owners in one message. A message may name an owner often, and the owner is sorted once.
-pub struct Places<'a> {
+pub struct PositionIndex<'a> {
     store: &'a RecordStore,
     owners: BTreeMap<NodeId, Vec<PositionedRecord<'a>>>,
 }
 
-impl<'a> Places<'a> {
-    pub const fn of(store: &'a RecordStore) -> Self {
+impl<'a> PositionIndex<'a> {
+    pub const fn new(store: &'a RecordStore) -> Self {
         Self {
             store,
             owners: BTreeMap::new(),
@@ -25,7 +25,7 @@ impl<'a> Places<'a> {
     }
 
     /// An owner's records at a place or after, in the order of places.
-    pub fn from(&mut self, owner: NodeId, from: u64) -> &[PositionedRecord<'a>] {
+    pub fn records_from(&mut self, owner: NodeId, from: u64) -> &[PositionedRecord<'a>] {
         let list = self
             .owners
             .entry(owner)
@@ -34,8 +34,8 @@ impl<'a> Places<'a> {
     }
 
     /// An owner's record at a place.
-    pub fn at(&mut self, owner: NodeId, place: u64) -> Option<&'a Signed> {
-        let first = self.from(owner, place).first()?;
-        (first.position == place).then_some(first.signed)
+    pub fn get(&mut self, owner: NodeId, position: u64) -> Option<&'a Signed> {
+        let first = self.records_from(owner, position).first()?;
+        (first.position == position).then_some(first.signed)
     }
 }
