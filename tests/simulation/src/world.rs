@@ -11,7 +11,7 @@ use ed25519_dalek::SigningKey;
 use overlay_core::{
     address::subnet::SubnetRequest,
     cluster::{
-        gossip::{engine::Sync, envelope::BootNonce},
+        gossip::{engine::SyncSession, envelope::BootNonce},
         id::{ClusterId, EpochName, NodeId},
         identity::authority::{Authority, Validity},
         log::{
@@ -117,7 +117,7 @@ pub(crate) struct Exchange {
     /// Of the asking agent when it began: a restart ends it.
     pub(crate) generation: u64,
     pub(crate) answering: usize,
-    pub(crate) sync: Sync,
+    pub(crate) sync: SyncSession,
 }
 
 /// A command on its way to the managers, and what its answer is for.

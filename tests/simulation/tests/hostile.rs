@@ -184,7 +184,10 @@ fn forged_records_change_nothing_whoever_sends_them() {
         }
         let counters = gossip_of(&world, to).counters();
         // Six of them are refused by each; the victim has its own way with those in its name.
-        assert!(counters.lies + counters.malformed >= 4, "{counters:?}");
+        assert!(
+            counters.unverified_records + counters.malformed >= 4,
+            "{counters:?}"
+        );
     }
     let liar = world.hosts[LIAR].id;
     for to in [0, 1, 2] {
@@ -271,7 +274,7 @@ fn an_oversized_state_stays_its_owners_problem() {
         gossip.store().records_of(liar).count(),
         MAX_RECORDS_PER_OWNER
     );
-    assert!(gossip.counters().quota > 0);
+    assert!(gossip.counters().over_quota > 0);
     assert!(gossip.membership().waiting_records() <= 256);
     world.attach(1, container("new"));
     world.run(seconds(1));

@@ -184,7 +184,7 @@ impl Member {
         }
         if held_back {
             // The earlier release reads no tombstones of rows either.
-            self.gossip.end_tombstones(now);
+            self.gossip.compact_tombstones(now);
         }
     }
 

@@ -10,7 +10,7 @@ use crate::{
         gossip::{
             self,
             anti_entropy::SyncError,
-            engine::{PublishError, Sync},
+            engine::{PublishError, SyncSession},
             envelope::BootNonce,
             record::{Body, NodeRecord, RecordKey},
         },
@@ -25,7 +25,7 @@ impl Member {
     /// so the endpoints of an earlier agent must have been adopted before.
     pub fn announce(&mut self, now: Instant, rng: &mut impl CryptoRng) -> Result<(), PublishError> {
         self.publish_node(now)?;
-        self.gossip.complete(now);
+        self.gossip.finish_publishing(now);
         self.follow(now, rng);
         Ok(())
     }
@@ -67,7 +67,7 @@ impl Member {
 
     /// Begins an anti-entropy exchange with a member. It returns the exchange, which
     /// [`Self::continue_sync`] takes together with the peer's answer, and the first message.
-    pub fn start_sync(&mut self, peer: NodeId) -> (Sync, Vec<u8>) {
+    pub fn start_sync(&mut self, peer: NodeId) -> (SyncSession, Vec<u8>) {
         self.gossip.start_sync(peer)
     }
 
@@ -75,7 +75,7 @@ impl Member {
     /// complete.
     pub fn continue_sync(
         &mut self,
-        sync: &mut Sync,
+        sync: &mut SyncSession,
         answer: &[u8],
         now: Instant,
         rng: &mut impl CryptoRng,
@@ -94,7 +94,7 @@ impl Member {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, SyncError> {
-        let (answer, actions) = self.gossip.answer_sync(now, peer, message)?;
+        let (answer, actions) = self.gossip.handle_sync_request(now, peer, message)?;
         self.gossiped(actions, now);
         self.settle(now, rng);
         Ok(answer)
@@ -104,7 +104,7 @@ impl Member {
     pub fn end_sync(
         &mut self,
         peer: NodeId,
-        sync: Option<Sync>,
+        sync: Option<SyncSession>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
@@ -112,7 +112,7 @@ impl Member {
             self.informed = true;
             self.judge_soon(now);
         }
-        let actions = self.gossip.end_sync(now, peer, sync);
+        let actions = self.gossip.finish_sync(now, peer, sync);
         self.gossiped(actions, now);
         self.settle(now, rng);
     }

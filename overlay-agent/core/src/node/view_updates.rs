@@ -52,7 +52,7 @@ impl Member {
 
     /// Updates what depends on the nodes, networks and leases of the view.
     pub(super) fn follow_members(&mut self, now: Instant) {
-        let actions = self.gossip.set_roster(now, roster(&self.view));
+        let actions = self.gossip.set_member_list(now, roster(&self.view));
         self.gossiped(actions, now);
         self.endpoints.follow(&self.view, now);
         if let Some(own) = self.view.peers.get(&self.view.node) {

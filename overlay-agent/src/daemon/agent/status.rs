@@ -9,7 +9,7 @@ use std::{
 
 use futures_util::{Stream, StreamExt as _, stream};
 use overlay_core::{
-    cluster::{gossip::engine::Counters, id::NodeId, member::Availability},
+    cluster::{gossip::engine::GossipCounters, id::NodeId, member::Availability},
     dataplane::step::address_of,
     diagnostic::ProblemCode,
     key::{epochs::Phase as LogPhase, rotation::status::PeerStatus},
@@ -382,16 +382,16 @@ fn closed(peer: &PeerStatus) -> Option<String> {
 /// The messages of gossip that were refused since the agent's start: how many, the reason, and what it means.
 pub fn refusals(gossip: &node::status::GossipStatus) -> [(u64, &'static str, &'static str); 8] {
     // A datagram that was not sent was not refused.
-    let Counters {
+    let GossipCounters {
         sent: _,
         received: _,
-        limited,
+        rate_limited: limited,
         unopened,
         replayed,
         forged,
         malformed,
-        lies,
-        quota,
+        unverified_records: lies,
+        over_quota: quota,
         unsent: _,
     } = gossip.counters;
     [

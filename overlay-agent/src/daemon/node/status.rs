@@ -6,7 +6,7 @@ use std::{
 };
 
 use overlay_core::{
-    cluster::{gossip::engine::Counters, id::NodeId},
+    cluster::{gossip::engine::GossipCounters, id::NodeId},
     diagnostic::{Message, ProblemCode},
     key::rotation::{
         Direction, SlotKey,
@@ -58,7 +58,7 @@ pub struct GossipStatus {
     pub answering: BTreeSet<NodeId>,
     /// The number of records of all members.
     pub records: usize,
-    pub counters: Counters,
+    pub counters: GossipCounters,
     /// The number of datagrams that the socket did not take.
     pub unsent: u64,
     /// The number of received datagrams that the kernel dropped because the socket's buffer was full.
@@ -133,7 +133,7 @@ impl Node {
                 up: membership.up().clone(),
                 down: membership.down().collect(),
                 answering: self.peers.answering(),
-                records: member.gossip().held(),
+                records: member.gossip().tracked_objects(),
                 counters: member.gossip().counters(),
                 unsent: self.gossip.unsent(),
                 overflowed: self.gossip.overflowed(),

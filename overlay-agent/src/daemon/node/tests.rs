@@ -737,7 +737,7 @@ fn a_backlog_of_datagrams_is_counted_in_full_and_does_not_delay_the_timers() {
     const BACKLOG: u64 = 2000;
     let refused = |member: &Member| {
         let counters = member.gossip().counters();
-        counters.limited + counters.unopened
+        counters.rate_limited + counters.unopened
     };
     in_namespace(async move {
         let world = World::new(2).await;

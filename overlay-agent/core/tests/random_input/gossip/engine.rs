@@ -10,7 +10,7 @@ use overlay_core::{
     cluster::{
         gossip::{
             anti_entropy,
-            engine::{Gossip, GossipAction, GossipSettings, Sync},
+            engine::{Gossip, GossipAction, GossipSettings, SyncSession},
             envelope::{BootNonce, Sealer},
             record::{
                 Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version,
@@ -86,7 +86,7 @@ struct Fixture {
     local_endpoints: BTreeMap<u8, Body>,
     sealer: Sealer,
     counter: u64,
-    sync: Option<Sync>,
+    sync: Option<SyncSession>,
     accepted_record: bool,
 }
 
@@ -185,7 +185,10 @@ impl Fixture {
     }
 
     fn send_sync_request(&mut self, request: &[u8]) {
-        if let Ok((reply, actions)) = self.gossip.answer_sync(self.now, id(ATTACKER), request) {
+        if let Ok((reply, actions)) =
+            self.gossip
+                .handle_sync_request(self.now, id(ATTACKER), request)
+        {
             assert!(reply.len() <= anti_entropy::MAX_MESSAGE_LEN);
             self.check_actions(actions);
         }
@@ -207,7 +210,7 @@ impl Fixture {
             Err(_) => (None, Vec::new()),
         };
         self.check_actions(actions);
-        let actions = self.gossip.end_sync(self.now, id(ATTACKER), sync);
+        let actions = self.gossip.finish_sync(self.now, id(ATTACKER), sync);
         self.check_actions(actions);
     }
 
@@ -281,7 +284,7 @@ impl Fixture {
             _ => {
                 self.sync = None;
                 for member_list in [&[LOCAL, BYSTANDER][..], &[LOCAL, ATTACKER, BYSTANDER]] {
-                    let actions = self.gossip.set_roster(self.now, members(member_list));
+                    let actions = self.gossip.set_member_list(self.now, members(member_list));
                     self.check_actions(actions);
                 }
             }
@@ -311,7 +314,11 @@ pub fn malicious_member(bytes: &[u8]) -> bool {
             .flatten()
             .eq(fixture.local_endpoints.into_values())
     );
-    assert!(fixture.gossip.held() < 10_000, "{}", fixture.gossip.held());
+    assert!(
+        fixture.gossip.tracked_objects() < 10_000,
+        "{}",
+        fixture.gossip.tracked_objects()
+    );
     fixture.accepted_record
 }
 

@@ -4,17 +4,17 @@
 //!
 //! - hands every datagram to [`Gossip::handle_datagram`] and sends what comes back,
 //! - calls [`Gossip::handle_timeout`] at [`Gossip::next_timeout`],
-//! - publishes the node's records and calls [`Gossip::complete`] once all of them are published,
+//! - publishes the node's records and calls [`Gossip::finish_publishing`] once all of them are published,
 //! - carries anti-entropy over mutual TLS when [`GossipAction::RequestSync`] asks for it,
 //! - reports when an epoch is staged, activated and retired, and who is in the roster.
 
-mod own;
 mod peers;
+mod publish;
 mod sync;
 mod timers;
 
-pub use own::PublishError;
-pub use sync::Sync;
+pub use publish::PublishError;
+pub use sync::SyncSession;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -76,24 +76,24 @@ pub struct GossipSettings {
 }
 
 /// Time from a member's return to the anti-entropy exchange with it.
-const REUNION: Duration = Duration::from_secs(2);
+const REJOIN_SYNC_DELAY: Duration = Duration::from_secs(2);
 
 /// How long the records of a node that left are expected from others.
-const DEPARTED: Duration = Duration::from_secs(600);
+const DEPARTED_RETENTION: Duration = Duration::from_secs(600);
 /// How long after its start a node may hear of some that left just before.
-const LATELY: Duration = Duration::from_secs(15);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// The most nodes that are remembered for that.
 const MAX_DEPARTED: usize = 1024;
 
 /// Counts of datagrams, and of what was refused in them, for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct GossipCounters {
     /// Datagrams to members.
     pub sent: u64,
     /// Datagrams that members have made.
     pub received: u64,
     /// Datagrams that were dropped because they exceeded a rate limit.
-    pub limited: u64,
+    pub rate_limited: u64,
     /// Datagrams that were not opened for any other reason than the next two.
     pub unopened: u64,
     /// Datagrams that were received before or are too old.
@@ -103,31 +103,31 @@ pub struct Counters {
     /// Payloads or records that no valid agent writes.
     pub malformed: u64,
     /// Records without a valid signature of their owner, or of a node that is not a member.
-    pub lies: u64,
+    pub unverified_records: u64,
     /// Records beyond the quota of their owner.
-    pub quota: u64,
+    pub over_quota: u64,
     /// Datagrams that were not sent, because a key, an address or a counter was missing.
     pub unsent: u64,
 }
 
 pub struct Gossip<R> {
-    me: NodeId,
+    local_node: NodeId,
     cluster: ClusterId,
     key: SigningKey,
     generation: Generation,
     /// The counter in the version of this node's next record.
     counter: u64,
-    roster: R,
+    member_list: R,
     managers: Vec<NodeId>,
     store: RecordStore,
     sealer: Sealer,
     opener: Opener,
     membership: GossipMembership,
     limiter: DatagramLimiter,
-    epoch_hints: TokenBucket,
-    raises: TokenBucket,
+    epoch_hint_limit: TokenBucket,
+    generation_raise_limit: TokenBucket,
     /// One bucket for each member that sends questions of anti-entropy.
-    answers: BTreeMap<NodeId, TokenBucket>,
+    sync_request_limits: BTreeMap<NodeId, TokenBucket>,
     /// The addresses in the signed records of members, with the number of members that have each.
     addresses: BTreeMap<IpAddr, u32>,
     started: Instant,
@@ -135,31 +135,31 @@ pub struct Gossip<R> {
     departed: BTreeMap<NodeId, Instant>,
     /// Own records for which dissemination had no room.
     unsent: BTreeSet<RecordKey>,
-    plan: timers::Plan,
-    counters: Counters,
+    timers: timers::GossipTimers,
+    counters: GossipCounters,
     rng: StdRng,
 }
 
 /// What became of a record that another node sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Taken {
+enum RecordOutcome {
     New,
     /// It was known, or is refused without a look at its signature.
-    Nothing,
+    Ignored,
     /// It has not the signature of its owner.
     Forged,
 }
 
 /// The senders from which the envelope accepts datagrams.
-struct View<'a, R> {
-    me: NodeId,
-    roster: &'a R,
+struct KnownSenders<'a, R> {
+    local_node: NodeId,
+    member_list: &'a R,
     store: &'a RecordStore,
 }
 
-impl<R: MemberKeyLookup> Senders for View<'_, R> {
+impl<R: MemberKeyLookup> Senders for KnownSenders<'_, R> {
     fn is_member(&self, node: NodeId) -> bool {
-        node != self.me && self.roster.public_key(node).is_some()
+        node != self.local_node && self.member_list.public_key(node).is_some()
     }
 
     fn boot_of(&self, node: NodeId) -> Option<BootNonce> {
@@ -168,7 +168,7 @@ impl<R: MemberKeyLookup> Senders for View<'_, R> {
 }
 
 impl<R: MemberKeyLookup> Gossip<R> {
-    pub fn new(now: Instant, settings: GossipSettings, roster: R) -> Self {
+    pub fn new(now: Instant, settings: GossipSettings, member_list: R) -> Self {
         let GossipSettings {
             cluster,
             key,
@@ -177,42 +177,42 @@ impl<R: MemberKeyLookup> Gossip<R> {
             seed,
             managers,
         } = settings;
-        let me = NodeId::of(&key.verifying_key());
+        let local_node = NodeId::of(&key.verifying_key());
         let mut rng = StdRng::from_seed(seed);
         let identity = GossipIdentity {
-            node: me,
+            node: local_node,
             generation,
             rejoined: 0,
         };
         let seed = rand::RngExt::random(&mut rng);
         Self {
-            me,
+            local_node,
             cluster,
             key,
             generation,
             counter: 0,
             store: RecordStore::new(cluster),
-            sealer: Sealer::new(me, boot),
+            sealer: Sealer::new(local_node, boot),
             opener: Opener::default(),
-            membership: GossipMembership::new(identity, roster.len(), seed, now),
+            membership: GossipMembership::new(identity, member_list.len(), seed, now),
             limiter: DatagramLimiter::new(now),
-            epoch_hints: TokenBucket::full(HINT_RATE, now),
-            raises: TokenBucket::full(HINT_RATE, now),
-            answers: BTreeMap::new(),
+            epoch_hint_limit: TokenBucket::full(HINT_RATE, now),
+            generation_raise_limit: TokenBucket::full(HINT_RATE, now),
+            sync_request_limits: BTreeMap::new(),
             addresses: BTreeMap::new(),
             started: now,
             departed: BTreeMap::new(),
             unsent: BTreeSet::new(),
-            plan: timers::Plan::new(now),
-            counters: Counters::default(),
-            roster,
+            timers: timers::GossipTimers::new(now),
+            counters: GossipCounters::default(),
+            member_list,
             managers,
             rng,
         }
     }
 
     pub const fn id(&self) -> NodeId {
-        self.me
+        self.local_node
     }
 
     /// All records, including those of this node.
@@ -224,7 +224,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         &self.membership
     }
 
-    pub const fn counters(&self) -> Counters {
+    pub const fn counters(&self) -> GossipCounters {
         self.counters
     }
 
@@ -246,36 +246,36 @@ impl<R: MemberKeyLookup> Gossip<R> {
     }
 
     /// Replaces the roster, and removes everything of nodes that are not in it.
-    pub fn set_roster(&mut self, now: Instant, roster: R) -> Vec<GossipAction> {
+    pub fn set_member_list(&mut self, now: Instant, member_list: R) -> Vec<GossipAction> {
         let mut actions = Vec::new();
-        let gone: Vec<_> = self
-            .roster
+        let removed: Vec<_> = self
+            .member_list
             .members()
-            .filter(|node| roster.public_key(*node).is_none())
+            .filter(|node| member_list.public_key(*node).is_none())
             .collect();
         self.departed
-            .retain(|_, since| now.since(*since) < DEPARTED);
-        for node in gone {
+            .retain(|_, since| now.since(*since) < DEPARTED_RETENTION);
+        for node in removed {
             if self.departed.len() < MAX_DEPARTED {
                 self.departed.insert(node, now);
             }
             if let Some((_, record)) = self.store.node_record(node) {
                 let address = record.control.ip();
-                self.forget_address(address);
+                self.release_address(address);
             }
             self.opener.forget(node);
-            self.plan.down.remove(&node);
-            self.answers.remove(&node);
+            self.timers.down.remove(&node);
+            self.sync_request_limits.remove(&node);
             let effects = self.membership.remove(now, node);
-            self.settle(now, effects, &mut actions);
+            self.apply_effects(now, effects, &mut actions);
         }
-        self.roster = roster;
-        for change in self.store.retain_members(&self.roster) {
+        self.member_list = member_list;
+        for change in self.store.retain_members(&self.member_list) {
             let owner = change.owner;
             let keys = change.keys.into_iter();
             actions.extend(keys.map(|key| GossipAction::RecordChanged { owner, key }));
         }
-        self.membership.resize(self.roster.len());
+        self.membership.resize(self.member_list.len());
         actions
     }
 
@@ -284,7 +284,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
     pub fn leave(&mut self, now: Instant) -> Vec<GossipAction> {
         let mut actions = Vec::new();
         let effects = self.membership.leave(now);
-        self.settle(now, effects, &mut actions);
+        self.apply_effects(now, effects, &mut actions);
         actions
     }
 
@@ -298,25 +298,25 @@ impl<R: MemberKeyLookup> Gossip<R> {
         let mut actions = Vec::new();
         let is_member = self.addresses.contains_key(&from.ip());
         if !is_member && !self.limiter.admit(now, from.ip(), false) {
-            self.counters.limited += 1;
+            self.counters.rate_limited += 1;
             return actions;
         }
-        let view = View {
-            me: self.me,
-            roster: &self.roster,
+        let senders = KnownSenders {
+            local_node: self.local_node,
+            member_list: &self.member_list,
             store: &self.store,
         };
-        let opened = match self.opener.open(bytes, &view) {
+        let opened = match self.opener.open(bytes, &senders) {
             Ok(opened) => opened,
             Err(error) => {
-                self.refuse(now, error, &mut actions);
+                self.handle_open_error(now, error, &mut actions);
                 return actions;
             }
         };
         // Anybody can send from a member's address. If forged datagrams counted against that address's
         // limit, they would displace the member's own, and the member would be declared down.
         if is_member && !self.limiter.admit(now, from.ip(), true) {
-            self.counters.limited += 1;
+            self.counters.rate_limited += 1;
             return actions;
         }
         let Ok(mut message) = membership::parse(&opened.payload) else {
@@ -329,7 +329,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         for record in std::mem::take(&mut message.records) {
             match Signed::decode(record) {
                 Ok(signed) => {
-                    self.take(now, signed, true, &mut actions);
+                    self.apply_record(now, signed, true, &mut actions);
                 }
                 Err(_) => self.counters.malformed += 1,
             }
@@ -339,11 +339,16 @@ impl<R: MemberKeyLookup> Gossip<R> {
         let effects = self
             .membership
             .receive(now, opened.sender, message, generation_of);
-        self.settle(now, effects, &mut actions);
+        self.apply_effects(now, effects, &mut actions);
         actions
     }
 
-    fn refuse(&mut self, now: Instant, error: OpenError, actions: &mut Vec<GossipAction>) {
+    fn handle_open_error(
+        &mut self,
+        now: Instant,
+        error: OpenError,
+        actions: &mut Vec<GossipAction>,
+    ) {
         match error {
             OpenError::Epoch { sender, epoch } => {
                 self.counters.unopened += 1;
@@ -351,7 +356,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
                     .opener
                     .newest_epoch()
                     .is_none_or(|newest| epoch > newest);
-                if newer && self.epoch_hints.try_acquire(now) {
+                if newer && self.epoch_hint_limit.try_acquire(now) {
                     actions.push(GossipAction::EpochHint {
                         epoch,
                         from: sender,
@@ -360,7 +365,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             }
             OpenError::Boot { sender, boot } => {
                 self.counters.unopened += 1;
-                self.plan.miss(now, sender, boot);
+                self.timers.await_node_record(now, sender, boot);
             }
             OpenError::Replayed { .. } => self.counters.replayed += 1,
             OpenError::Forged { .. } => self.counters.forged += 1,
@@ -369,45 +374,45 @@ impl<R: MemberKeyLookup> Gossip<R> {
     }
 
     /// Applies a record. With `spread` it is also passed on if there is room.
-    fn take(
+    fn apply_record(
         &mut self,
         now: Instant,
         signed: Signed,
-        spread: bool,
+        rebroadcast: bool,
         actions: &mut Vec<GossipAction>,
-    ) -> Taken {
+    ) -> RecordOutcome {
         let owner = signed.owner();
         let key = signed.record().content.key();
-        if owner == self.me {
-            return self.see_own(now, &signed, actions);
+        if owner == self.local_node {
+            return self.handle_own_record(now, &signed, actions);
         }
         let address = |store: &RecordStore| Some(store.node_record(owner)?.1.control.ip());
         let before = address(&self.store);
-        let change = match self.store.apply(signed, &self.roster) {
+        let change = match self.store.apply(signed, &self.member_list) {
             Ok(change) => change,
             Err(RecordStoreError::AlreadyKnown | RecordStoreError::BelowFloor) => {
-                return Taken::Nothing;
+                return RecordOutcome::Ignored;
             }
             Err(RecordStoreError::NotMember(_)) if self.may_have_left(owner, now) => {
-                return Taken::Nothing;
+                return RecordOutcome::Ignored;
             }
             Err(RecordStoreError::NotMember(_)) => {
-                self.counters.lies += 1;
-                return Taken::Nothing;
+                self.counters.unverified_records += 1;
+                return RecordOutcome::Ignored;
             }
             Err(RecordStoreError::Signature(_)) => {
-                self.counters.lies += 1;
-                return Taken::Forged;
+                self.counters.unverified_records += 1;
+                return RecordOutcome::Forged;
             }
             Err(RecordStoreError::Quota(_)) => {
-                self.counters.quota += 1;
-                return Taken::Nothing;
+                self.counters.over_quota += 1;
+                return RecordOutcome::Ignored;
             }
         };
         let after = address(&self.store);
         if before != after {
             if let Some(before) = before {
-                self.forget_address(before);
+                self.release_address(before);
             }
             if let Some(after) = after {
                 *self.addresses.entry(after).or_default() += 1;
@@ -415,25 +420,25 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
         if let (RecordKey::Node, Some((version, _))) = (key, self.store.node_record(owner)) {
             let effects = self.membership.learn(now, owner, version.generation);
-            self.settle(now, effects, actions);
+            self.apply_effects(now, effects, actions);
         }
-        if spread
+        if rebroadcast
             && let Some(signed) = self.store.get_signed(owner, &key)
             && self.membership.spread(signed)
         {
-            self.plan.sync_soon(now);
+            self.timers.schedule_gossip(now);
         }
         let keys = change.keys.into_iter();
         actions.extend(keys.map(|key| GossipAction::RecordChanged { owner, key }));
-        Taken::New
+        RecordOutcome::New
     }
 
     /// Whether the node was a member until lately, also before this one has started.
     fn may_have_left(&self, node: NodeId, now: Instant) -> bool {
-        self.departed.contains_key(&node) || now.since(self.started) < LATELY
+        self.departed.contains_key(&node) || now.since(self.started) < STARTUP_GRACE_PERIOD
     }
 
-    fn forget_address(&mut self, address: IpAddr) {
+    fn release_address(&mut self, address: IpAddr) {
         if let Some(members) = self.addresses.get_mut(&address) {
             *members -= 1;
             if *members == 0 {
@@ -443,7 +448,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
     }
 
     /// Seals the payloads of membership and passes its hints on.
-    fn settle(&mut self, now: Instant, effects: Effects, actions: &mut Vec<GossipAction>) {
+    fn apply_effects(&mut self, now: Instant, effects: Effects, actions: &mut Vec<GossipAction>) {
         for (node, payload) in effects.sends {
             let to = self.store.node_record(node).map(|(_, node)| node.control);
             match (to, self.sealer.seal(&payload)) {
@@ -459,15 +464,15 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 Hint::Up(node) => (node, true),
                 Hint::Down(node) => (node, false),
             };
-            let after = self.jittered(REUNION);
-            self.plan.node_changed(now, after, node, up);
+            let after = self.jittered(REJOIN_SYNC_DELAY);
+            self.timers.node_changed(now, after, node, up);
             actions.push(GossipAction::MemberHint { node, up });
         }
     }
 
     /// The number of objects in memory that grow with what others send, for which the simulation
     /// checks a bound.
-    pub fn held(&self) -> usize {
+    pub fn tracked_objects(&self) -> usize {
         let Self {
             unsent,
             addresses,

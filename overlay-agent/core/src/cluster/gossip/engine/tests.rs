@@ -22,7 +22,7 @@ fn id(n: u8) -> NodeId {
     NodeId::of(&key(n).verifying_key())
 }
 
-fn roster(nodes: u8) -> Members {
+fn member_list(nodes: u8) -> Members {
     Arc::new(
         (1..=nodes)
             .map(|n| (id(n), key(n).verifying_key()))
@@ -64,7 +64,7 @@ fn endpoint(n: u8) -> Body {
     })
 }
 
-fn started(n: u8, generation: u64) -> Gossip<Members> {
+fn start_node(n: u8, generation: u64) -> Gossip<Members> {
     let settings = GossipSettings {
         cluster: CLUSTER,
         key: key(n),
@@ -73,7 +73,7 @@ fn started(n: u8, generation: u64) -> Gossip<Members> {
         seed: [n; 32],
         managers: vec![id(1), id(2)],
     };
-    let mut gossip = Gossip::new(at(0), settings, roster(3));
+    let mut gossip = Gossip::new(at(0), settings, member_list(3));
     gossip.activate_epoch(epoch(1), &Secret::new([1; 32]));
     gossip.publish(at(0), node_body(n)).expect("valid");
     gossip
@@ -86,24 +86,24 @@ fn exchange(
     now: Instant,
 ) -> Vec<GossipAction> {
     let mut actions = Vec::new();
-    let (mut sync, mut question) = one.start_sync(other.id());
+    let (mut sync, mut request) = one.start_sync(other.id());
     loop {
         let (reply, _) = other
-            .answer_sync(now, one.id(), &question)
+            .handle_sync_request(now, one.id(), &request)
             .expect("answers");
         let (next, acts) = one.continue_sync(now, &mut sync, &reply).expect("goes on");
         actions.extend(acts);
         match next {
-            Some(next) => question = next,
+            Some(next) => request = next,
             None => break,
         }
     }
-    actions.extend(one.end_sync(now, other.id(), Some(sync)));
+    actions.extend(one.finish_sync(now, other.id(), Some(sync)));
     actions
 }
 
 /// Everything that a node sends until then.
-fn run(gossip: &mut Gossip<Members>, until: Instant) -> Vec<GossipAction> {
+fn run_until(gossip: &mut Gossip<Members>, until: Instant) -> Vec<GossipAction> {
     let mut actions = Vec::new();
     while gossip.next_timeout() <= until {
         let next = gossip.next_timeout();
@@ -121,9 +121,9 @@ fn datagrams(actions: Vec<GossipAction>) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_node_asks_for_a_sync_first_and_then_gossips() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
-    let first = run(&mut one, at(0));
+fn node_syncs_first_and_then_gossips() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
+    let first = run_until(&mut one, at(0));
     assert_eq!(first, [GossipAction::RequestSync { peer: id(2) }]);
     let actions = exchange(&mut one, &mut two, at(10));
     let key = RecordKey::Node;
@@ -140,7 +140,7 @@ fn a_node_asks_for_a_sync_first_and_then_gossips() {
         [GossipAction::RecordChanged { owner: id(1), key }]
     );
     let before = one.counters().sent;
-    let sent = datagrams(run(&mut one, at(300)));
+    let sent = datagrams(run_until(&mut one, at(300)));
     assert_eq!(one.counters().sent - before, sent.len() as u64);
     let mut changed = Vec::new();
     for datagram in &sent {
@@ -157,8 +157,8 @@ fn a_node_asks_for_a_sync_first_and_then_gossips() {
 }
 
 #[test]
-fn what_is_published_already_costs_nothing() {
-    let mut one = started(1, 1);
+fn republishing_an_unchanged_record_is_a_no_op() {
+    let mut one = start_node(1, 1);
     one.publish(at(0), endpoint(1)).expect("valid");
     let digest = one.store().digest(id(1));
     assert_eq!(one.publish(at(1), endpoint(1)), Ok(Vec::new()));
@@ -172,8 +172,8 @@ fn what_is_published_already_costs_nothing() {
 }
 
 #[test]
-fn a_flood_of_garbage_costs_no_more_mac_checks_than_the_rate_limit_admits() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
+fn rate_limit_bounds_mac_checks_under_flood() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
     let header = Header {
         epoch: epoch(1).into(),
@@ -187,12 +187,12 @@ fn a_flood_of_garbage_costs_no_more_mac_checks_than_the_rate_limit_admits() {
     }
     let counters = two.counters();
     assert!(counters.forged <= 400, "{counters:?}");
-    assert_eq!(counters.forged + counters.limited, 100_000);
+    assert_eq!(counters.forged + counters.rate_limited, 100_000);
 }
 
 #[test]
 fn only_authentic_datagrams_count_against_the_limit_of_a_members_address() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut two, &mut one, at(10));
     let mut authentic = || one.sealer.seal(b"payload").expect("sealed");
     let replayed = authentic();
@@ -211,14 +211,14 @@ fn only_authentic_datagrams_count_against_the_limit_of_a_members_address() {
     for _ in 1..PER_SOURCE_RATE.burst {
         two.handle_datagram(at(20), address(1), &authentic());
     }
-    assert_eq!(two.counters().limited, 0);
+    assert_eq!(two.counters().rate_limited, 0);
     two.handle_datagram(at(20), address(1), &authentic());
-    assert_eq!(two.counters().limited, 1);
+    assert_eq!(two.counters().rate_limited, 1);
 }
 
 #[test]
-fn an_unknown_epoch_is_hinted_at_a_few_times_and_only_if_newer() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
+fn epoch_hints_are_rate_limited_and_only_for_newer_epochs() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
     let mut hints = |number| {
         let header = Header {
@@ -236,10 +236,10 @@ fn an_unknown_epoch_is_hinted_at_a_few_times_and_only_if_newer() {
 }
 
 #[test]
-fn a_start_without_a_record_is_asked_after_once() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
+fn unknown_boot_nonce_triggers_a_sync() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
-    run(&mut two, at(9_000));
+    run_until(&mut two, at(9_000));
     let header = Header {
         epoch: epoch(1).into(),
         sender: id(1),
@@ -250,19 +250,19 @@ fn a_start_without_a_record_is_asked_after_once() {
     for _ in 0..50 {
         assert_eq!(two.handle_datagram(at(9_000), address(1), &datagram), []);
     }
-    let asked = run(&mut two, at(11_001));
-    let requests = asked
+    let actions = run_until(&mut two, at(11_001));
+    let requests = actions
         .iter()
         .filter(|action| matches!(action, GossipAction::RequestSync { .. }));
     assert!(requests.count() >= 1);
 }
 
 #[test]
-fn who_leaves_the_roster_leaves_records_peers_and_hints() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
+fn removing_a_member_drops_its_records_and_address() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
-    let members = roster(1);
-    let actions = one.set_roster(at(20), members);
+    let members = member_list(1);
+    let actions = one.set_member_list(at(20), members);
     let key = RecordKey::Node;
     assert!(actions.contains(&GossipAction::RecordChanged { owner: id(2), key }));
     assert!(actions.contains(&GossipAction::MemberHint {
@@ -272,24 +272,24 @@ fn who_leaves_the_roster_leaves_records_peers_and_hints() {
     assert_eq!(one.store().get(id(2), &key), None);
     assert!(one.addresses.is_empty());
     two.publish(at(30), endpoint(1)).expect("valid");
-    for datagram in datagrams(run(&mut two, at(2_000))) {
+    for datagram in datagrams(run_until(&mut two, at(2_000))) {
         assert_eq!(one.handle_datagram(at(2_000), address(2), &datagram), []);
     }
     assert_eq!(one.store().records_of(id(2)).count(), 0);
 }
 
 #[test]
-fn a_node_that_lost_its_generation_goes_above_its_own_old_records() {
-    let (mut old, mut other) = (started(1, 5), started(2, 1));
+fn lost_generation_is_raised_above_own_old_records() {
+    let (mut old, mut other) = (start_node(1, 5), start_node(2, 1));
     old.publish(at(0), endpoint(1)).expect("valid");
     exchange(&mut old, &mut other, at(10));
-    let mut new = started(1, 1);
+    let mut new = start_node(1, 1);
     new.publish(at(0), endpoint(2)).expect("valid");
     let actions = exchange(&mut new, &mut other, at(20));
     let generation = Generation(6);
     assert!(actions.contains(&GossipAction::GenerationRaised { generation }));
-    new.complete(at(30));
-    run(&mut new, at(120_000));
+    new.finish_publishing(at(30));
+    run_until(&mut new, at(120_000));
     exchange(&mut new, &mut other, at(120_000));
     assert_eq!(other.store().get(id(1), &endpoint(1).key()), None);
     assert_eq!(
@@ -299,35 +299,35 @@ fn a_node_that_lost_its_generation_goes_above_its_own_old_records() {
 }
 
 #[test]
-fn anti_entropy_answers_members_and_each_of_them_only_so_often() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
-    let (_, question) = two.start_sync(id(1));
-    let stranger = id(9);
-    let refused = one
-        .answer_sync(at(0), stranger, &question)
+fn sync_is_members_only_and_rate_limited_per_member() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
+    let (_, request) = two.start_sync(id(1));
+    let non_member = id(9);
+    let error = one
+        .handle_sync_request(at(0), non_member, &request)
         .expect_err("a stranger");
-    assert_eq!(refused, SyncError::NotMember(stranger));
-    let mut asked = |peer| {
+    assert_eq!(error, SyncError::NotMember(non_member));
+    let mut count_accepted = |peer| {
         (0..1000)
-            .filter(|_| one.answer_sync(at(0), peer, &question).is_ok())
+            .filter(|_| one.handle_sync_request(at(0), peer, &request).is_ok())
             .count()
     };
-    assert_eq!(asked(id(2)), SYNC_REQUEST_RATE.burst as usize);
-    assert_eq!(asked(id(3)), SYNC_REQUEST_RATE.burst as usize);
+    assert_eq!(count_accepted(id(2)), SYNC_REQUEST_RATE.burst as usize);
+    assert_eq!(count_accepted(id(3)), SYNC_REQUEST_RATE.burst as usize);
 }
 
 #[test]
 fn nothing_is_sent_after_the_key_is_retired() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
     one.retire_epoch(epoch(1));
-    assert_eq!(datagrams(run(&mut one, at(10_000))).len(), 0);
+    assert_eq!(datagrams(run_until(&mut one, at(10_000))).len(), 0);
     assert!(one.counters().unsent > 0);
 }
 
 #[test]
-fn who_leaves_says_so() {
-    let (mut one, mut two) = (started(1, 1), started(2, 1));
+fn leave_is_announced_to_peers() {
+    let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
     let mut hints = Vec::new();
     for datagram in datagrams(one.leave(at(20))) {

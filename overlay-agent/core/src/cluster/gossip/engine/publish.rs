@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Gossip, GossipAction, Taken};
+use super::{Gossip, GossipAction, RecordOutcome};
 use crate::{
     cluster::{
         gossip::{
@@ -17,9 +17,9 @@ use crate::{
 
 /// Time that rewritten records have to spread before the floor voids the old ones. A node that
 /// missed them would drop the old ones and lack both until its next anti-entropy exchange.
-const SETTLE: Duration = Duration::from_secs(30);
+const FLOOR_DELAY: Duration = Duration::from_secs(30);
 /// Tombstones, beyond the number of live records, from which on the floor is raised.
-const MANY_TOMBSTONES: usize = 64;
+const COMPACTION_THRESHOLD: usize = 64;
 
 /// Why a record of this node cannot be published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,8 +29,8 @@ pub enum PublishError {
     Record(#[from] RecordError),
     /// This node is not in the roster, or has too many records.
     #[error("cannot publish the gossip record: {0}")]
-    Refused(#[from] RecordStoreError),
-    /// The floor is raised by [`Gossip::complete`] and never deleted.
+    Rejected(#[from] RecordStoreError),
+    /// The floor is raised by [`Gossip::finish_publishing`] and never deleted.
     #[error(
         "cannot withdraw the floor record: other nodes need it to recognize which of this node's \
          gossip announcements are outdated"
@@ -49,10 +49,10 @@ impl<R: MemberKeyLookup> Gossip<R> {
         if let Body::Node(node) = &mut body {
             node.boot = self.sealer.boot();
         }
-        if self.store.get(self.me, &body.key()).as_ref() == Some(&body) {
+        if self.store.get(self.local_node, &body.key()).as_ref() == Some(&body) {
             return Ok(Vec::new());
         }
-        self.write(now, Content::Live(body))
+        self.write_record(now, Content::Live(body))
     }
 
     /// Withdraws a record of this node from all nodes. A record that does not exist is ignored.
@@ -64,55 +64,57 @@ impl<R: MemberKeyLookup> Gossip<R> {
         if key == RecordKey::Floor {
             return Err(PublishError::Floor);
         }
-        if self.store.get(self.me, &key).is_none() {
+        if self.store.get(self.local_node, &key).is_none() {
             return Ok(Vec::new());
         }
-        let actions = self.write(now, Content::Deleted(key))?;
-        let tombstones = self.store.tombstone_count(self.me);
-        let live = self.store.records_of(self.me).count() - tombstones;
-        if tombstones >= MANY_TOMBSTONES.max(live) {
-            self.end_tombstones(now);
+        let actions = self.write_record(now, Content::Deleted(key))?;
+        let tombstones = self.store.tombstone_count(self.local_node);
+        let live = self.store.records_of(self.local_node).count() - tombstones;
+        if tombstones >= COMPACTION_THRESHOLD.max(live) {
+            self.compact_tombstones(now);
         }
         Ok(actions)
     }
 
     /// Writes all live records again, so that a floor can soon replace the tombstones.
-    pub fn end_tombstones(&mut self, now: Instant) {
-        if self.store.tombstone_count(self.me) > 0 && !self.plan.floor_is_due() {
-            let below = self.rewrite(now);
-            self.plan.raise_floor(now + SETTLE, below);
+    pub fn compact_tombstones(&mut self, now: Instant) {
+        if self.store.tombstone_count(self.local_node) > 0 && !self.timers.has_pending_floor() {
+            let below = self.rewrite_live_records(now);
+            self.timers.schedule_floor(now + FLOOR_DELAY, below);
         }
     }
 
     /// Declares that this node has published all its records. A record of an earlier start that was
     /// not published again is voided soon after one of that start is received; until then other
     /// nodes keep it.
-    pub fn complete(&mut self, now: Instant) {
-        self.plan.complete = true;
-        self.end_remains(now);
+    pub fn finish_publishing(&mut self, now: Instant) {
+        self.timers.publishing_finished = true;
+        self.expire_stale_records(now);
     }
 
-    fn end_remains(&mut self, now: Instant) {
+    fn expire_stale_records(&mut self, now: Instant) {
         let below = Version {
             generation: self.generation,
             counter: 0,
         };
-        let due = self.plan.complete && self.plan.remains && !self.plan.floor_is_due();
-        if due && self.store.floor(self.me) < below {
-            self.plan.remains = false;
-            let settled = now + SETTLE + self.jittered(SETTLE);
-            self.plan.raise_floor(settled, below);
+        let due = self.timers.publishing_finished
+            && self.timers.has_stale_records
+            && !self.timers.has_pending_floor();
+        if due && self.store.floor(self.local_node) < below {
+            self.timers.has_stale_records = false;
+            let raise_at = now + FLOOR_DELAY + self.jittered(FLOOR_DELAY);
+            self.timers.schedule_floor(raise_at, below);
         }
     }
 
-    pub(super) fn write(
+    pub(super) fn write_record(
         &mut self,
         now: Instant,
         content: Content,
     ) -> Result<Vec<GossipAction>, PublishError> {
         let key = content.key();
         let record = Record {
-            owner: self.me,
+            owner: self.local_node,
             version: Version {
                 generation: self.generation,
                 counter: self.counter,
@@ -120,12 +122,12 @@ impl<R: MemberKeyLookup> Gossip<R> {
             content,
         };
         let signed = Signed::new(record, self.cluster, &self.key)?;
-        let change = self.store.apply(signed, &self.roster)?;
+        let change = self.store.apply(signed, &self.member_list)?;
         self.counter += 1;
         self.unsent.insert(key);
-        self.refill();
-        self.plan.sync_soon(now);
-        let owner = self.me;
+        self.queue_unsent_records();
+        self.timers.schedule_gossip(now);
+        let owner = self.local_node;
         let keys = change.keys.into_iter();
         Ok(keys
             .map(|key| GossipAction::RecordChanged { owner, key })
@@ -133,19 +135,19 @@ impl<R: MemberKeyLookup> Gossip<R> {
     }
 
     /// Writes every live record again, and returns a version that all of them reach.
-    fn rewrite(&mut self, now: Instant) -> Version {
+    fn rewrite_live_records(&mut self, now: Instant) -> Version {
         let below = Version {
             generation: self.generation,
             counter: self.counter,
         };
         let live: Vec<_> = self
             .store
-            .records_of(self.me)
+            .records_of(self.local_node)
             .map(|signed| signed.record().content)
             .filter(|content| content.body().is_some())
             .collect();
         for content in live {
-            let written = self.write(now, content);
+            let written = self.write_record(now, content);
             debug_assert_eq!(written, Ok(Vec::new()), "the same content in a known key");
         }
         below
@@ -153,9 +155,9 @@ impl<R: MemberKeyLookup> Gossip<R> {
 
     /// Queues own records for dissemination while there is room: the node record first, then
     /// endpoints.
-    pub(super) fn refill(&mut self) {
+    pub(super) fn queue_unsent_records(&mut self) {
         while let Some(key) = self.unsent.first().copied() {
-            let signed = self.store.get_signed(self.me, &key);
+            let signed = self.store.get_signed(self.local_node, &key);
             if signed.is_some_and(|signed| !self.membership.spread(signed)) {
                 break;
             }
@@ -166,32 +168,32 @@ impl<R: MemberKeyLookup> Gossip<R> {
     /// Handles a record of this node that another node sent. It is mostly one of an earlier start.
     /// A higher version than this start has written means that the stored generation was lost or
     /// that a second node has this key, so this node continues with a higher generation.
-    pub(super) fn see_own(
+    pub(super) fn handle_own_record(
         &mut self,
         now: Instant,
         signed: &Signed,
         actions: &mut Vec<GossipAction>,
-    ) -> Taken {
+    ) -> RecordOutcome {
         let version = signed.version();
         let next = Version {
             generation: self.generation,
             counter: self.counter,
         };
-        let is_remains = version.generation < self.generation
-            && version >= self.store.floor(self.me)
-            && !self.plan.remains;
-        let is_news = is_remains || version >= next;
+        let is_stale = version.generation < self.generation
+            && version >= self.store.floor(self.local_node)
+            && !self.timers.has_stale_records;
+        let is_relevant = is_stale || version >= next;
         let key = self.key.verifying_key();
-        if !is_news {
-            return Taken::Nothing;
+        if !is_relevant {
+            return RecordOutcome::Ignored;
         }
         if !signed.verify(self.cluster, &key) {
-            return Taken::Forged;
+            return RecordOutcome::Forged;
         }
-        if !self.raises.try_acquire(now) {
-            return Taken::Nothing;
+        if !self.generation_raise_limit.try_acquire(now) {
+            return RecordOutcome::Ignored;
         }
-        self.plan.remains = true;
+        self.timers.has_stale_records = true;
         if version >= next {
             let generation = Generation(version.generation.0 + 1);
             let first = Version {
@@ -199,16 +201,16 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 counter: 0,
             };
             if first.is_absurd() {
-                return Taken::Nothing;
+                return RecordOutcome::Ignored;
             }
             self.generation = generation;
             self.counter = 0;
-            self.rewrite(now);
+            self.rewrite_live_records(now);
             let effects = self.membership.renew(now, generation);
-            self.settle(now, effects, actions);
+            self.apply_effects(now, effects, actions);
             actions.push(GossipAction::GenerationRaised { generation });
         }
-        self.end_remains(now);
-        Taken::Nothing
+        self.expire_stale_records(now);
+        RecordOutcome::Ignored
     }
 }
