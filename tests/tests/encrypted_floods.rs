@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use etherparse::{SlicedPacket, TransportSlice};
-use overlay_core::cluster::gossip::envelope::Header;
+use overlay_core::cluster::gossip::envelope::EnvelopeHeader;
 use overlay_tests::{
     cluster::{Cluster, SETTLE, nodes},
     hostile::{
@@ -227,9 +227,9 @@ impl Flooder {
             payload: vec![7; 1000],
         };
         let replayed = eventually(SETTLE, || overhear_gossip(cluster))?;
-        let header = Header {
+        let header = EnvelopeHeader {
             counter: 1 << 40,
-            ..Header::split(&replayed)?.0
+            ..EnvelopeHeader::split(&replayed)?.0
         };
         Ok(Self {
             host: Attacker::plug_in(lab)?,

@@ -7,7 +7,7 @@ use foca::{Header, Member, Message as Kind, State};
 use overlay_core::cluster::{
     gossip::{
         engine::Gossip,
-        envelope::{BootNonce, Sealer},
+        envelope::{BootNonce, EnvelopeSealer},
         membership::{GossipIdentity, Message},
         record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version},
         store::{MAX_RECORDS_PER_OWNER, RecordStore},
@@ -61,7 +61,7 @@ fn forge(
         payload.extend_from_slice(&(record.len() as u16).to_be_bytes());
         payload.extend_from_slice(record);
     }
-    let mut sealer = Sealer::new(world.hosts[from].id, boot_of(world, from));
+    let mut sealer = EnvelopeSealer::new(world.hosts[from].id, boot_of(world, from));
     let epoch = world.cluster().epochs().current();
     let secrets = world.cluster().epochs().secrets(epoch).expect("kept");
     sealer.activate(epoch, &secrets.gossip);

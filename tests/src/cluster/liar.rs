@@ -18,7 +18,7 @@ use overlay_core::{
     cluster::{
         gossip::{
             engine::{Gossip, GossipSettings},
-            envelope::{BootNonce, Sealer},
+            envelope::{BootNonce, EnvelopeSealer},
             record::{Body, Content, Record, Signed, Version},
             store::RecordStore,
         },
@@ -222,8 +222,13 @@ impl Liar {
     }
 
     /// What seals datagrams in the name of any member with the group's key: `boot` is of its newest start.
-    pub fn sealer(&self, sender: NodeId, boot: BootNonce, secrets: &EpochSecrets) -> Sealer {
-        let mut sealer = Sealer::new(sender, boot);
+    pub fn sealer(
+        &self,
+        sender: NodeId,
+        boot: BootNonce,
+        secrets: &EpochSecrets,
+    ) -> EnvelopeSealer {
+        let mut sealer = EnvelopeSealer::new(sender, boot);
         sealer.activate(self.stored.view.epochs.current, &secrets.gossip);
         sealer
     }

@@ -11,7 +11,7 @@ use overlay_core::{
         gossip::{
             anti_entropy,
             engine::{Gossip, GossipAction, GossipSettings, SyncSession},
-            envelope::{BootNonce, Sealer},
+            envelope::{BootNonce, EnvelopeSealer},
             record::{
                 Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version,
             },
@@ -84,7 +84,7 @@ struct Fixture {
     now: Instant,
     /// The endpoints that the node under test has published, by number.
     local_endpoints: BTreeMap<u8, Body>,
-    sealer: Sealer,
+    sealer: EnvelopeSealer,
     counter: u64,
     sync: Option<SyncSession>,
     accepted_record: bool,
@@ -105,7 +105,7 @@ impl Fixture {
         let mut gossip = Gossip::new(now, settings, members(&[LOCAL, ATTACKER, BYSTANDER]));
         gossip.activate_epoch(EPOCH, &secret);
         gossip.publish(now, node(LOCAL)).expect("valid");
-        let mut sealer = Sealer::new(id(ATTACKER), BootNonce::from_bytes([ATTACKER; 16]));
+        let mut sealer = EnvelopeSealer::new(id(ATTACKER), BootNonce::from_bytes([ATTACKER; 16]));
         sealer.activate(EPOCH, &secret);
         let mut fixture = Self {
             gossip,

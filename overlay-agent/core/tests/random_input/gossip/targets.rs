@@ -7,7 +7,7 @@ use overlay_core::{
     cluster::{
         gossip::{
             anti_entropy::{self, SyncInitiator},
-            envelope::{BootNonce, Header, Opener, Sealer, Senders},
+            envelope::{BootNonce, EnvelopeHeader, EnvelopeOpener, EnvelopeSealer, SenderLookup},
             membership,
             record::{
                 Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version,
@@ -56,23 +56,23 @@ fn member_keys() -> BTreeMap<NodeId, VerifyingKey> {
 
 struct SingleSender;
 
-impl Senders for SingleSender {
+impl SenderLookup for SingleSender {
     fn is_member(&self, node: NodeId) -> bool {
         node == id(1)
     }
 
-    fn boot_of(&self, _node: NodeId) -> Option<BootNonce> {
+    fn boot_nonce(&self, _node: NodeId) -> Option<BootNonce> {
         Some(BOOT)
     }
 }
 
 /// Checks that a datagram's header round-trips and that a replay is rejected.
 pub fn envelope(bytes: &[u8]) -> bool {
-    if let Ok((header, aad, sealed)) = Header::split(bytes) {
+    if let Ok((header, aad, sealed)) = EnvelopeHeader::split(bytes) {
         assert_eq!(&header.encode(), aad);
         assert_eq!([aad, sealed].concat(), bytes);
     }
-    let mut opener = Opener::default();
+    let mut opener = EnvelopeOpener::default();
     opener.accept(EPOCH, &Secret::new([1; 32]));
     let Ok(opened) = opener.open(bytes, &SingleSender) else {
         return false;
@@ -248,7 +248,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         &endpoint,
     ]
     .concat();
-    let mut sealer = Sealer::new(id(1), BOOT);
+    let mut sealer = EnvelopeSealer::new(id(1), BOOT);
     sealer.activate(EPOCH, &Secret::new([1; 32]));
     let datagram = sealer.seal(&payload).expect("fits");
 

@@ -26,7 +26,7 @@ use ed25519_dalek::SigningKey;
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
-    envelope::{BootNonce, EpochId, OpenError, Opener, Sealer, Senders},
+    envelope::{BootNonce, EnvelopeOpener, EnvelopeSealer, EpochId, OpenError, SenderLookup},
     limits::{DatagramLimiter, HINT_RATE, TokenBucket},
     member_keys::MemberKeyLookup,
     membership::{self, Effects, GossipIdentity, GossipMembership, Hint},
@@ -120,8 +120,8 @@ pub struct Gossip<R> {
     member_list: R,
     managers: Vec<NodeId>,
     store: RecordStore,
-    sealer: Sealer,
-    opener: Opener,
+    sealer: EnvelopeSealer,
+    opener: EnvelopeOpener,
     membership: GossipMembership,
     limiter: DatagramLimiter,
     epoch_hint_limit: TokenBucket,
@@ -157,12 +157,12 @@ struct KnownSenders<'a, R> {
     store: &'a RecordStore,
 }
 
-impl<R: MemberKeyLookup> Senders for KnownSenders<'_, R> {
+impl<R: MemberKeyLookup> SenderLookup for KnownSenders<'_, R> {
     fn is_member(&self, node: NodeId) -> bool {
         node != self.local_node && self.member_list.public_key(node).is_some()
     }
 
-    fn boot_of(&self, node: NodeId) -> Option<BootNonce> {
+    fn boot_nonce(&self, node: NodeId) -> Option<BootNonce> {
         Some(self.store.node_record(node)?.1.boot)
     }
 }
@@ -192,8 +192,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
             generation,
             counter: 0,
             store: RecordStore::new(cluster),
-            sealer: Sealer::new(local_node, boot),
-            opener: Opener::default(),
+            sealer: EnvelopeSealer::new(local_node, boot),
+            opener: EnvelopeOpener::default(),
             membership: GossipMembership::new(identity, member_list.len(), seed, now),
             limiter: DatagramLimiter::new(now),
             epoch_hint_limit: TokenBucket::full(HINT_RATE, now),
@@ -263,7 +263,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
                 let address = record.control.ip();
                 self.release_address(address);
             }
-            self.opener.forget(node);
+            self.opener.remove_node(node);
             self.timers.down.remove(&node);
             self.sync_request_limits.remove(&node);
             let effects = self.membership.remove(now, node);
@@ -350,7 +350,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions: &mut Vec<GossipAction>,
     ) {
         match error {
-            OpenError::Epoch { sender, epoch } => {
+            OpenError::UnknownEpoch { sender, epoch } => {
                 self.counters.unopened += 1;
                 let newer = self
                     .opener
@@ -363,13 +363,13 @@ impl<R: MemberKeyLookup> Gossip<R> {
                     });
                 }
             }
-            OpenError::Boot { sender, boot } => {
+            OpenError::UnknownBootNonce { sender, boot } => {
                 self.counters.unopened += 1;
                 self.timers.await_node_record(now, sender, boot);
             }
             OpenError::Replayed { .. } => self.counters.replayed += 1,
             OpenError::Forged { .. } => self.counters.forged += 1,
-            OpenError::Header(_) | OpenError::Stranger(_) => self.counters.unopened += 1,
+            OpenError::Header(_) | OpenError::NotMember(_) => self.counters.unopened += 1,
         }
     }
 

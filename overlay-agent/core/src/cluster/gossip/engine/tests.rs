@@ -6,7 +6,7 @@ use overlay_ebpf::abi::{MacAddr, Vni};
 use super::*;
 use crate::cluster::gossip::{
     anti_entropy::SyncError,
-    envelope::Header,
+    envelope::EnvelopeHeader,
     limits::{PER_SOURCE_RATE, SYNC_REQUEST_RATE},
     record::{Body, EndpointRecord, NodeRecord},
 };
@@ -175,7 +175,7 @@ fn republishing_an_unchanged_record_is_a_no_op() {
 fn rate_limit_bounds_mac_checks_under_flood() {
     let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
-    let header = Header {
+    let header = EnvelopeHeader {
         epoch: epoch(1).into(),
         sender: id(1),
         boot: BootNonce::from_bytes([1; 16]),
@@ -221,7 +221,7 @@ fn epoch_hints_are_rate_limited_and_only_for_newer_epochs() {
     let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
     let mut hints = |number| {
-        let header = Header {
+        let header = EnvelopeHeader {
             epoch: epoch(number).into(),
             sender: id(1),
             boot: BootNonce::from_bytes([1; 16]),
@@ -240,7 +240,7 @@ fn unknown_boot_nonce_triggers_a_sync() {
     let (mut one, mut two) = (start_node(1, 1), start_node(2, 1));
     exchange(&mut one, &mut two, at(10));
     run_until(&mut two, at(9_000));
-    let header = Header {
+    let header = EnvelopeHeader {
         epoch: epoch(1).into(),
         sender: id(1),
         boot: BootNonce::from_bytes([99; 16]),

@@ -57,7 +57,7 @@ impl fmt::Display for EpochId {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub struct EnvelopeHeader {
     pub epoch: EpochId,
     pub sender: NodeId,
     pub boot: BootNonce,
@@ -72,10 +72,10 @@ pub enum HeaderError {
         "the gossip datagram is too short ({0} bytes): another program may be sending to this \
          port"
     )]
-    Short(usize),
+    TooShort(usize),
     /// The datagram is longer than any node sends.
-    #[error("the gossip datagram is too large: {0} bytes, and the limit is {limit}", limit = super::MAX_DATAGRAM)]
-    Long(usize),
+    #[error("the gossip datagram is too large: {0} bytes, and the limit is {limit}", limit = super::MAX_DATAGRAM_LEN)]
+    TooLong(usize),
     /// The datagram has a version that this agent does not read.
     #[error(
         "the gossip datagram has protocol version {0}, but this agent supports version \
@@ -84,7 +84,7 @@ pub enum HeaderError {
     Version(u8),
 }
 
-impl Header {
+impl EnvelopeHeader {
     pub fn encode(&self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];
         bytes[0] = VERSION;
@@ -99,33 +99,33 @@ impl Header {
     /// Splits a datagram into the decoded header, its bytes as associated data, and the sealed
     /// part.
     pub fn split(datagram: &[u8]) -> Result<(Self, &[u8; HEADER_LEN], &[u8]), HeaderError> {
-        if datagram.len() > super::MAX_DATAGRAM {
-            return Err(HeaderError::Long(datagram.len()));
+        if datagram.len() > super::MAX_DATAGRAM_LEN {
+            return Err(HeaderError::TooLong(datagram.len()));
         }
         let Some((bytes, sealed)) = datagram.split_first_chunk::<HEADER_LEN>() else {
-            return Err(HeaderError::Short(datagram.len()));
+            return Err(HeaderError::TooShort(datagram.len()));
         };
         if sealed.len() <= super::TAG_LEN {
-            return Err(HeaderError::Short(datagram.len()));
+            return Err(HeaderError::TooShort(datagram.len()));
         }
         if bytes[0] != VERSION {
             return Err(HeaderError::Version(bytes[0]));
         }
         let header = Self {
             epoch: EpochId {
-                incarnation: u32::from_be_bytes(array(&bytes[1..5])),
-                number: u32::from_be_bytes(array(&bytes[5..9])),
+                incarnation: u32::from_be_bytes(to_array(&bytes[1..5])),
+                number: u32::from_be_bytes(to_array(&bytes[5..9])),
             },
-            sender: NodeId::from_bytes(array(&bytes[9..25])),
-            boot: BootNonce(array(&bytes[25..41])),
-            counter: u64::from_be_bytes(array(&bytes[41..])),
+            sender: NodeId::from_bytes(to_array(&bytes[9..25])),
+            boot: BootNonce(to_array(&bytes[25..41])),
+            counter: u64::from_be_bytes(to_array(&bytes[41..])),
         };
         Ok((header, bytes, sealed))
     }
 }
 
 /// Copies a field of the header, whose length is that of the result.
-fn array<const N: usize>(bytes: &[u8]) -> [u8; N] {
+fn to_array<const N: usize>(bytes: &[u8]) -> [u8; N] {
     let mut array = [0; N];
     array.copy_from_slice(bytes);
     array

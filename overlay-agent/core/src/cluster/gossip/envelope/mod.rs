@@ -23,10 +23,12 @@ mod open;
 mod replay;
 mod seal;
 
-pub use header::{BootNonce, EpochId, HEADER_LEN, Header, HeaderError};
-pub use open::{MAX_EPOCHS, MAX_KEYS, OpenError, OpenedEnvelope, Opener, Senders};
-pub use replay::Window;
-pub use seal::{EnvelopeSealError, Sealer};
+pub use header::{BootNonce, EnvelopeHeader, EpochId, HEADER_LEN, HeaderError};
+pub use open::{
+    EnvelopeOpener, MAX_CACHED_KEYS, MAX_EPOCHS, OpenError, OpenedEnvelope, SenderLookup,
+};
+pub use replay::ReplayWindow;
+pub use seal::{EnvelopeSealError, EnvelopeSealer};
 
 use aes_gcm::{Aes256Gcm, KeyInit as _};
 use hkdf::Hkdf;
@@ -37,18 +39,18 @@ use crate::{cluster::id::NodeId, secret::Secret};
 
 /// Longest datagram in bytes, header and tag included. With IPv6 and UDP header it has the 1280 bytes that every path
 /// takes (RFC 8200 section 5).
-pub const MAX_DATAGRAM: usize = 1280 - 40 - 8;
+pub const MAX_DATAGRAM_LEN: usize = 1280 - 40 - 8;
 pub const TAG_LEN: usize = 16;
 /// Longest payload in bytes of a datagram.
-pub const MAX_PAYLOAD: usize = MAX_DATAGRAM - HEADER_LEN - TAG_LEN;
+pub const MAX_PAYLOAD_LEN: usize = MAX_DATAGRAM_LEN - HEADER_LEN - TAG_LEN;
 
-const LABEL: &[u8] = b"overlay gossip datagram v1";
+const KEY_LABEL: &[u8] = b"overlay gossip datagram v1";
 
 /// Derives the key of all datagrams of one sender's start in one epoch.
 fn datagram_key(secret: &Secret, sender: NodeId, boot: BootNonce) -> Box<Secret> {
     let mut key = Zeroizing::new([0; Secret::LEN]);
     Hkdf::<Sha256>::new(None, secret.expose())
-        .expand_multi_info(&[LABEL, sender.as_bytes(), boot.as_bytes()], &mut *key)
+        .expand_multi_info(&[KEY_LABEL, sender.as_bytes(), boot.as_bytes()], &mut *key)
         .expect("one block is no longer than 255 blocks");
     Box::new(Secret::new(*key))
 }

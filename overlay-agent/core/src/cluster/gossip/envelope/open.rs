@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use aes_gcm::aead::{Aead as _, Payload};
 
-use super::{BootNonce, EpochId, Header, HeaderError, Window, cipher, datagram_key, nonce};
+use super::{
+    BootNonce, EnvelopeHeader, EpochId, HeaderError, ReplayWindow, cipher, datagram_key, nonce,
+};
 use crate::{
     cluster::id::{EpochName, NodeId},
     secret::Secret,
@@ -21,15 +23,15 @@ use crate::{
 pub const MAX_EPOCHS: usize = 3;
 /// Most derived keys that are kept at once. A dropped key must be derived again, and its replay
 /// window stays.
-pub const MAX_KEYS: usize = 8192;
+pub const MAX_CACHED_KEYS: usize = 8192;
 
 /// The senders from which datagrams are accepted.
-pub trait Senders {
+pub trait SenderLookup {
     /// Whether the node is in the roster and is not this node.
     fn is_member(&self, node: NodeId) -> bool;
 
     /// The boot nonce of the node's newest signed record.
-    fn boot_of(&self, node: NodeId) -> Option<BootNonce>;
+    fn boot_nonce(&self, node: NodeId) -> Option<BootNonce>;
 }
 
 /// The content of an authentic datagram, which only a node with the epoch's gossip secret can make.
@@ -50,19 +52,19 @@ pub enum OpenError {
         "the sender of the gossip datagram, {0}, is not in the member list of this cluster, so \
          the datagram is ignored"
     )]
-    Stranger(NodeId),
+    NotMember(NodeId),
     /// The datagram is sealed with an epoch whose secret this node does not have.
     #[error(
         "cannot decrypt the gossip datagram from {sender}: this node does not have the key \
          version (epoch {epoch}) that it is encrypted with"
     )]
-    Epoch { sender: NodeId, epoch: EpochId },
+    UnknownEpoch { sender: NodeId, epoch: EpochId },
     /// No signed record of the sender names this boot nonce.
     #[error(
         "cannot verify the gossip datagram from {sender}: that node's agent has started or \
          restarted, and this node has not received the signed announcement of that start yet"
     )]
-    Boot { sender: NodeId, boot: BootNonce },
+    UnknownBootNonce { sender: NodeId, boot: BootNonce },
     /// The datagram was received before, or is older than the replay window.
     #[error(
         "the gossip datagram from {sender} with counter {counter} is a duplicate or is too old, \
@@ -79,18 +81,18 @@ pub enum OpenError {
 
 /// The receiving side of a node's envelopes.
 #[derive(Debug, Default)]
-pub struct Opener {
+pub struct EnvelopeOpener {
     /// The secrets are boxed, as the keys are, so that no copy of a secret stays behind when the
     /// container moves its elements.
     epochs: Vec<(EpochId, Box<Secret>)>,
     keys: BTreeMap<(NodeId, EpochId), (BootNonce, Box<Secret>)>,
     /// The keys in the order in which they were derived, because the oldest is dropped first.
-    made: VecDeque<(NodeId, EpochId)>,
+    key_order: VecDeque<(NodeId, EpochId)>,
     /// One replay window per member, kept as long as the member's boot nonce stays the same.
-    windows: BTreeMap<NodeId, (BootNonce, Window)>,
+    windows: BTreeMap<NodeId, (BootNonce, ReplayWindow)>,
 }
 
-impl Opener {
+impl EnvelopeOpener {
     /// Accepts an epoch until it is retired. Beyond [`MAX_EPOCHS`] the oldest epoch is retired.
     pub fn accept(&mut self, epoch: EpochName, secret: &Secret) {
         let epoch = EpochId::from(epoch);
@@ -106,8 +108,8 @@ impl Opener {
     /// Forgets the secret of an epoch and every key derived from it; both are zeroized.
     pub fn retire(&mut self, epoch: EpochId) {
         self.epochs.retain(|(accepted, _)| *accepted != epoch);
-        self.keys.retain(|(_, of), _| *of != epoch);
-        self.made.retain(|(_, of)| *of != epoch);
+        self.keys.retain(|(_, key_epoch), _| *key_epoch != epoch);
+        self.key_order.retain(|(_, key_epoch)| *key_epoch != epoch);
     }
 
     pub fn newest_epoch(&self) -> Option<EpochId> {
@@ -115,34 +117,34 @@ impl Opener {
     }
 
     /// Forgets the key and the window of a node that left the roster.
-    pub fn forget(&mut self, node: NodeId) {
+    pub fn remove_node(&mut self, node: NodeId) {
         self.windows.remove(&node);
-        self.keys.retain(|(of, _), _| *of != node);
-        self.made.retain(|(of, _)| *of != node);
+        self.keys.retain(|(owner, _), _| *owner != node);
+        self.key_order.retain(|(owner, _)| *owner != node);
     }
 
     pub fn open(
         &mut self,
         datagram: &[u8],
-        senders: &impl Senders,
+        senders: &impl SenderLookup,
     ) -> Result<OpenedEnvelope, OpenError> {
-        let (header, aad, sealed) = Header::split(datagram)?;
-        let Header {
+        let (header, aad, sealed) = EnvelopeHeader::split(datagram)?;
+        let EnvelopeHeader {
             epoch,
             sender,
             boot,
             counter,
         } = header;
         if !senders.is_member(sender) {
-            return Err(OpenError::Stranger(sender));
+            return Err(OpenError::NotMember(sender));
         }
         let Some((_, secret)) = self.epochs.iter().find(|(accepted, _)| *accepted == epoch) else {
-            return Err(OpenError::Epoch { sender, epoch });
+            return Err(OpenError::UnknownEpoch { sender, epoch });
         };
-        if senders.boot_of(sender) != Some(boot) {
-            return Err(OpenError::Boot { sender, boot });
+        if senders.boot_nonce(sender) != Some(boot) {
+            return Err(OpenError::UnknownBootNonce { sender, boot });
         }
-        let fresh = (boot, Window::default());
+        let fresh = (boot, ReplayWindow::default());
         let (_, window) = self
             .windows
             .entry(sender)
@@ -156,22 +158,26 @@ impl Opener {
             return Err(OpenError::Replayed { sender, counter });
         }
         let name = (sender, epoch);
-        if self.keys.get(&name).is_none_or(|(of, _)| *of != boot) {
-            if self.keys.len() == MAX_KEYS
-                && let Some(first) = self.made.pop_front()
+        if self
+            .keys
+            .get(&name)
+            .is_none_or(|(key_boot, _)| *key_boot != boot)
+        {
+            if self.keys.len() == MAX_CACHED_KEYS
+                && let Some(first) = self.key_order.pop_front()
             {
                 self.keys.remove(&first);
             }
             let key = datagram_key(secret, sender, boot);
             if self.keys.insert(name, (boot, key)).is_none() {
-                self.made.push_back(name);
+                self.key_order.push_back(name);
             }
         }
         let (_, key) = &self.keys[&name];
         let payload = cipher(key)
             .decrypt(&nonce(counter).into(), Payload { msg: sealed, aad })
             .map_err(|_| OpenError::Forged { sender })?;
-        window.mark(counter);
+        window.mark_received(counter);
         Ok(OpenedEnvelope { sender, payload })
     }
 
@@ -181,8 +187,8 @@ impl Opener {
     }
 
     #[cfg(test)]
-    pub(super) fn keys(&self) -> usize {
-        assert_eq!(self.keys.len(), self.made.len());
+    pub(super) fn key_count(&self) -> usize {
+        assert_eq!(self.keys.len(), self.key_order.len());
         self.keys.len()
     }
 }

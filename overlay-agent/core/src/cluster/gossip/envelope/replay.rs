@@ -4,14 +4,14 @@ const WORDS: usize = 17;
 
 /// The newest counter and the 1,024 or more before it. An older counter counts as received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Window {
+pub struct ReplayWindow {
     /// One more than the newest counter; zero before the first.
     next: u64,
     /// A ring of words; the newest may be partly filled, so one word is not counted in [`Self::SPAN`].
     seen: [u64; WORDS],
 }
 
-impl Window {
+impl ReplayWindow {
     /// Least number of counters below the newest that are distinguished.
     pub const SPAN: u64 = 64 * (WORDS as u64 - 1);
 
@@ -24,12 +24,12 @@ impl Window {
         if counter / 64 < oldest_word {
             return false;
         }
-        self.seen[word(counter)] & bit(counter) == 0
+        self.seen[word_index(counter)] & bit_mask(counter) == 0
     }
 
     /// Marks a counter as received. It is called only after the tag was checked, so that a forged
     /// datagram cannot move the window.
-    pub fn mark(&mut self, counter: u64) {
+    pub fn mark_received(&mut self, counter: u64) {
         if counter >= self.next {
             // The words in between hold counters that have left the window.
             let newest = match self.next {
@@ -45,17 +45,17 @@ impl Window {
             }
             self.next = counter.saturating_add(1);
         }
-        self.seen[word(counter)] |= bit(counter);
+        self.seen[word_index(counter)] |= bit_mask(counter);
     }
 }
 
-const _: () = assert!(Window::SPAN >= 1024);
+const _: () = assert!(ReplayWindow::SPAN >= 1024);
 
-const fn word(counter: u64) -> usize {
+const fn word_index(counter: u64) -> usize {
     ((counter / 64) % WORDS as u64) as usize
 }
 
-const fn bit(counter: u64) -> u64 {
+const fn bit_mask(counter: u64) -> u64 {
     1 << (counter % 64)
 }
 
@@ -69,37 +69,37 @@ mod tests {
 
     #[test]
     fn each_counter_is_new_once() {
-        let mut window = Window::default();
+        let mut window = ReplayWindow::default();
         for counter in 0..5000 {
             assert!(window.is_new(counter));
-            window.mark(counter);
+            window.mark_received(counter);
             assert!(!window.is_new(counter));
         }
         assert!(!window.is_new(0), "older than the window counts as seen");
     }
 
     #[test]
-    fn late_datagrams_within_the_span_are_still_new() {
-        let mut window = Window::default();
-        window.mark(10_000);
-        assert!(window.is_new(10_000 - Window::SPAN));
-        assert!(!window.is_new(10_000 - Window::SPAN - 64));
+    fn late_counters_within_the_window_are_accepted() {
+        let mut window = ReplayWindow::default();
+        window.mark_received(10_000);
+        assert!(window.is_new(10_000 - ReplayWindow::SPAN));
+        assert!(!window.is_new(10_000 - ReplayWindow::SPAN - 64));
     }
 
     #[test]
-    fn the_last_counter_leaves_a_window_that_still_refuses() {
-        let mut window = Window::default();
-        window.mark(u64::MAX - 1);
+    fn replay_is_detected_at_the_maximum_counter() {
+        let mut window = ReplayWindow::default();
+        window.mark_received(u64::MAX - 1);
         assert!(!window.is_new(u64::MAX - 1));
         assert!(window.is_new(u64::MAX - 2));
     }
 
     proptest! {
         #[test]
-        fn nothing_is_new_twice_and_nothing_recent_is_lost(
+        fn window_rejects_duplicates_and_accepts_recent_counters(
             steps in prop::collection::vec((0u64..3000, any::<bool>()), 1..400)
         ) {
-            let mut window = Window::default();
+            let mut window = ReplayWindow::default();
             let mut seen = BTreeSet::new();
             let mut newest = 0;
             for (step, forward) in steps {
@@ -107,11 +107,11 @@ mod tests {
                 let new = window.is_new(counter);
                 if seen.contains(&counter) {
                     prop_assert!(!new);
-                } else if seen.is_empty() || counter + Window::SPAN >= newest {
+                } else if seen.is_empty() || counter + ReplayWindow::SPAN >= newest {
                     prop_assert!(new);
                 }
                 if new {
-                    window.mark(counter);
+                    window.mark_received(counter);
                     seen.insert(counter);
                     newest = newest.max(counter);
                 }

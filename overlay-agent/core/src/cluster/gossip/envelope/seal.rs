@@ -2,7 +2,10 @@
 
 use aes_gcm::aead::{Aead as _, Payload};
 
-use super::{BootNonce, EpochId, Header, MAX_DATAGRAM, MAX_PAYLOAD, cipher, datagram_key, nonce};
+use super::{
+    BootNonce, EnvelopeHeader, EpochId, MAX_DATAGRAM_LEN, MAX_PAYLOAD_LEN, cipher, datagram_key,
+    nonce,
+};
 use crate::{
     cluster::id::{EpochName, NodeId},
     secret::Secret,
@@ -26,21 +29,21 @@ pub enum EnvelopeSealError {
     /// The payload is empty or too long.
     #[error(
         "a payload of {0} bytes does not fit in a gossip datagram, which holds 1 to \
-         {MAX_PAYLOAD} bytes"
+         {MAX_PAYLOAD_LEN} bytes"
     )]
     Length(usize),
 }
 
 /// The sending side of one start of a node.
 #[derive(Debug)]
-pub struct Sealer {
+pub struct EnvelopeSealer {
     sender: NodeId,
     boot: BootNonce,
     epoch: Option<(EpochId, Box<Secret>)>,
     counter: u64,
 }
 
-impl Sealer {
+impl EnvelopeSealer {
     /// `boot` must be new: two sealers with one boot nonce would repeat nonces.
     pub const fn new(sender: NodeId, boot: BootNonce) -> Self {
         Self {
@@ -75,14 +78,14 @@ impl Sealer {
 
     pub fn seal(&mut self, payload: &[u8]) -> Result<Vec<u8>, EnvelopeSealError> {
         let (epoch, key) = self.epoch.as_ref().ok_or(EnvelopeSealError::NoEpoch)?;
-        if payload.is_empty() || payload.len() > MAX_PAYLOAD {
+        if payload.is_empty() || payload.len() > MAX_PAYLOAD_LEN {
             return Err(EnvelopeSealError::Length(payload.len()));
         }
         // The last value is never used, because it marks the end of the counter.
         if self.counter == u64::MAX {
             return Err(EnvelopeSealError::Exhausted);
         }
-        let header = Header {
+        let header = EnvelopeHeader {
             epoch: *epoch,
             sender: self.sender,
             boot: self.boot,
@@ -99,7 +102,7 @@ impl Sealer {
                 },
             )
             .expect("a payload of one datagram is below the limit of GCM");
-        let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
+        let mut datagram = Vec::with_capacity(MAX_DATAGRAM_LEN);
         datagram.extend_from_slice(&aad);
         datagram.extend_from_slice(&sealed);
         Ok(datagram)

@@ -6,14 +6,14 @@ use proptest::prelude::*;
 use super::*;
 use crate::cluster::id::EpochName;
 
-struct Known(BTreeMap<NodeId, BootNonce>);
+struct TestSenders(BTreeMap<NodeId, BootNonce>);
 
-impl Senders for Known {
+impl SenderLookup for TestSenders {
     fn is_member(&self, node: NodeId) -> bool {
         self.0.contains_key(&node)
     }
 
-    fn boot_of(&self, node: NodeId) -> Option<BootNonce> {
+    fn boot_nonce(&self, node: NodeId) -> Option<BootNonce> {
         self.0.get(&node).copied()
     }
 }
@@ -39,26 +39,26 @@ fn secret(n: u8) -> Secret {
 }
 
 /// Node 1 sends in epoch 7, and who receives knows it.
-fn pair() -> (Sealer, Opener, Known) {
-    let mut sealer = Sealer::new(node(1), boot(1));
+fn pair() -> (EnvelopeSealer, EnvelopeOpener, TestSenders) {
+    let mut sealer = EnvelopeSealer::new(node(1), boot(1));
     sealer.activate(epoch(7), &secret(7));
-    let mut opener = Opener::default();
+    let mut opener = EnvelopeOpener::default();
     opener.accept(epoch(7), &secret(7));
-    (sealer, opener, Known([(node(1), boot(1))].into()))
+    (sealer, opener, TestSenders([(node(1), boot(1))].into()))
 }
 
 #[test]
-fn what_was_sealed_opens_once() {
-    let (mut sealer, mut opener, known) = pair();
+fn sealed_datagram_opens_only_once() {
+    let (mut sealer, mut opener, senders) = pair();
     let datagram = sealer.seal(b"hello").expect("seals");
     assert_eq!(datagram.len(), HEADER_LEN + 5 + TAG_LEN);
-    let opened = opener.open(&datagram, &known).expect("opens");
+    let opened = opener.open(&datagram, &senders).expect("opens");
     assert_eq!(
         (opened.sender, opened.payload.as_slice()),
         (node(1), &b"hello"[..])
     );
     assert_eq!(
-        opener.open(&datagram, &known),
+        opener.open(&datagram, &senders),
         Err(OpenError::Replayed {
             sender: node(1),
             counter: 0
@@ -67,95 +67,96 @@ fn what_was_sealed_opens_once() {
 }
 
 #[test]
-fn each_flipped_bit_is_refused_and_moves_no_window() {
-    let (mut sealer, mut opener, known) = pair();
+fn bit_flips_are_rejected_without_moving_the_window() {
+    let (mut sealer, mut opener, senders) = pair();
     let datagram = sealer.seal(b"hello").expect("seals");
     for bit in 0..datagram.len() * 8 {
         let mut damaged = datagram.clone();
         damaged[bit / 8] ^= 1 << (bit % 8);
-        opener.open(&damaged, &known).expect_err("damaged");
+        opener.open(&damaged, &senders).expect_err("damaged");
     }
-    opener.open(&datagram, &known).expect("untouched");
+    opener.open(&datagram, &senders).expect("untouched");
 }
 
 #[test]
-fn a_stranger_an_unknown_start_and_an_unknown_epoch_cost_no_key() {
-    let (mut sealer, mut opener, known) = pair();
-    let mut stranger = Sealer::new(node(2), boot(1));
-    stranger.activate(epoch(7), &secret(7));
-    let mut restarted = Sealer::new(node(1), boot(2));
+fn unknown_sender_boot_or_epoch_derives_no_key() {
+    let (mut sealer, mut opener, senders) = pair();
+    let mut non_member = EnvelopeSealer::new(node(2), boot(1));
+    non_member.activate(epoch(7), &secret(7));
+    let mut restarted = EnvelopeSealer::new(node(1), boot(2));
     restarted.activate(epoch(7), &secret(7));
     sealer.activate(epoch(8), &secret(8));
-    let mut open = |sealer: &mut Sealer| opener.open(&sealer.seal(b"x").expect("seals"), &known);
-    assert_eq!(open(&mut stranger), Err(OpenError::Stranger(node(2))));
+    let mut open =
+        |sealer: &mut EnvelopeSealer| opener.open(&sealer.seal(b"x").expect("seals"), &senders);
+    assert_eq!(open(&mut non_member), Err(OpenError::NotMember(node(2))));
     assert_eq!(
         open(&mut restarted),
-        Err(OpenError::Boot {
+        Err(OpenError::UnknownBootNonce {
             sender: node(1),
             boot: boot(2)
         })
     );
     assert_eq!(
         open(&mut sealer),
-        Err(OpenError::Epoch {
+        Err(OpenError::UnknownEpoch {
             sender: node(1),
             epoch: epoch(8).into()
         })
     );
-    assert_eq!(opener.keys(), 0);
+    assert_eq!(opener.key_count(), 0);
 }
 
 #[test]
-fn a_restart_begins_a_window_and_ends_the_old_one() {
-    let (mut sealer, mut opener, mut known) = pair();
+fn restart_resets_the_replay_window() {
+    let (mut sealer, mut opener, mut senders) = pair();
     let old = sealer.seal(b"old").expect("seals");
-    opener.open(&old, &known).expect("opens");
-    let mut restarted = Sealer::new(node(1), boot(2));
+    opener.open(&old, &senders).expect("opens");
+    let mut restarted = EnvelopeSealer::new(node(1), boot(2));
     restarted.activate(epoch(7), &secret(7));
-    known.0.insert(node(1), boot(2));
+    senders.0.insert(node(1), boot(2));
     let new = restarted.seal(b"new").expect("seals");
-    opener.open(&new, &known).expect("a window of its own");
+    opener.open(&new, &senders).expect("a window of its own");
     assert_eq!(
-        opener.open(&old, &known),
-        Err(OpenError::Boot {
+        opener.open(&old, &senders),
+        Err(OpenError::UnknownBootNonce {
             sender: node(1),
             boot: boot(1)
         })
     );
-    assert_eq!(opener.keys(), 1);
+    assert_eq!(opener.key_count(), 1);
 }
 
 #[test]
-fn the_grace_period_ends_with_retire() {
-    let (mut sealer, mut opener, known) = pair();
+fn retired_epoch_is_rejected() {
+    let (mut sealer, mut opener, senders) = pair();
     let early = sealer.seal(b"early").expect("seals");
     let late = sealer.seal(b"late").expect("seals");
     opener.accept(epoch(8), &secret(8));
-    opener.open(&early, &known).expect("in grace");
+    opener.open(&early, &senders).expect("in grace");
     opener.retire(epoch(7).into());
     assert!(matches!(
-        opener.open(&late, &known),
-        Err(OpenError::Epoch { .. })
+        opener.open(&late, &senders),
+        Err(OpenError::UnknownEpoch { .. })
     ));
-    assert_eq!(opener.keys(), 0);
+    assert_eq!(opener.key_count(), 0);
     assert_eq!(opener.newest_epoch(), Some(epoch(8).into()));
 }
 
 #[test]
-fn a_key_of_the_same_number_and_another_secret_is_not_tried() {
-    let (_, mut opener, known) = pair();
-    let mut forger = Sealer::new(node(1), boot(1));
+fn wrong_epoch_secret_fails_authentication() {
+    let (_, mut opener, senders) = pair();
+    let mut forger = EnvelopeSealer::new(node(1), boot(1));
     forger.activate(epoch(7), &secret(8));
     let datagram = forger.seal(b"x").expect("seals");
     assert_eq!(
-        opener.open(&datagram, &known),
+        opener.open(&datagram, &senders),
         Err(OpenError::Forged { sender: node(1) })
     );
 }
 
 #[test]
-fn no_more_epochs_than_a_rotation_has_are_kept() {
-    let mut opener = Opener::default();
+fn opener_keeps_only_the_newest_epochs() {
+    let mut opener = EnvelopeOpener::default();
     for number in [3, 1, 2, 4] {
         opener.accept(epoch(number), &secret(1));
     }
@@ -163,30 +164,33 @@ fn no_more_epochs_than_a_rotation_has_are_kept() {
 }
 
 #[test]
-fn the_counter_stops_at_its_end_and_goes_on_through_epochs() {
+fn counter_exhaustion_persists_across_epochs() {
     let (mut sealer, ..) = pair();
     sealer.skip_to(u64::MAX - 1);
     let last = sealer.seal(b"x").expect("the last");
-    assert_eq!(Header::split(&last).expect("ours").0.counter, u64::MAX - 1);
+    assert_eq!(
+        EnvelopeHeader::split(&last).expect("ours").0.counter,
+        u64::MAX - 1
+    );
     assert_eq!(sealer.seal(b"x"), Err(EnvelopeSealError::Exhausted));
     sealer.activate(epoch(8), &secret(8));
     assert_eq!(sealer.seal(b"x"), Err(EnvelopeSealError::Exhausted));
 }
 
 #[test]
-fn payloads_fill_a_datagram_and_no_more() {
-    let (mut sealer, mut opener, known) = pair();
+fn payload_size_limits_are_enforced() {
+    let (mut sealer, mut opener, senders) = pair();
     // 1232 bytes fit an IPv6 packet of 1280.
-    let longest = sealer.seal(&[0; MAX_PAYLOAD]).expect("fits");
+    let longest = sealer.seal(&[0; MAX_PAYLOAD_LEN]).expect("fits");
     assert_eq!(longest.len(), 1232);
-    opener.open(&longest, &known).expect("opens");
+    opener.open(&longest, &senders).expect("opens");
     assert_eq!(
-        opener.open(&[0; 1233], &known),
-        Err(OpenError::Header(HeaderError::Long(1233)))
+        opener.open(&[0; 1233], &senders),
+        Err(OpenError::Header(HeaderError::TooLong(1233)))
     );
     assert_eq!(
-        sealer.seal(&[0; MAX_PAYLOAD + 1]),
-        Err(EnvelopeSealError::Length(MAX_PAYLOAD + 1))
+        sealer.seal(&[0; MAX_PAYLOAD_LEN + 1]),
+        Err(EnvelopeSealError::Length(MAX_PAYLOAD_LEN + 1))
     );
     assert_eq!(sealer.seal(&[]), Err(EnvelopeSealError::Length(0)));
     sealer.retire(epoch(7).into());
@@ -194,7 +198,7 @@ fn payloads_fill_a_datagram_and_no_more() {
 }
 
 #[test]
-fn the_published_vectors_hold() {
+fn matches_published_test_vectors() {
     let mut fields = BTreeMap::new();
     let mut checked = 0;
     for line in include_str!("vectors.txt")
@@ -220,7 +224,7 @@ fn the_published_vectors_hold() {
         let sender = NodeId::from_bytes(bytes("sender").try_into().expect("16 bytes"));
         let boot = BootNonce::from_bytes(bytes("boot").try_into().expect("16 bytes"));
         assert_eq!(datagram_key(&secret, sender, boot).expose(), bytes("key"));
-        let mut sealer = Sealer::new(sender, boot);
+        let mut sealer = EnvelopeSealer::new(sender, boot);
         sealer.activate(name, &secret);
         sealer.skip_to(u64::from_be_bytes(
             bytes("counter").try_into().expect("8 bytes"),
@@ -230,10 +234,10 @@ fn the_published_vectors_hold() {
             HEXLOWER.encode(&datagram),
             HEXLOWER.encode(bytes("datagram"))
         );
-        let mut opener = Opener::default();
+        let mut opener = EnvelopeOpener::default();
         opener.accept(name, &secret);
         let opened = opener
-            .open(bytes("datagram"), &Known([(sender, boot)].into()))
+            .open(bytes("datagram"), &TestSenders([(sender, boot)].into()))
             .expect("opens");
         assert_eq!(opened.payload, bytes("payload"));
         fields.clear();
@@ -244,18 +248,18 @@ fn the_published_vectors_hold() {
 
 proptest! {
     #[test]
-    fn headers_are_read_as_they_are_written(
+    fn headers_round_trip(
         incarnation: u32, number: u32, sender: [u8; 16], boot: [u8; 16], counter: u64,
         sealed in prop::collection::vec(any::<u8>(), TAG_LEN + 1..100),
     ) {
-        let header = Header {
+        let header = EnvelopeHeader {
             epoch: EpochId { incarnation, number },
             sender: NodeId::from_bytes(sender),
             boot: BootNonce::from_bytes(boot),
             counter,
         };
         let datagram = [&header.encode()[..], &sealed].concat();
-        let (read, aad, rest) = Header::split(&datagram).expect("ours");
+        let (read, aad, rest) = EnvelopeHeader::split(&datagram).expect("ours");
         prop_assert_eq!(read, header);
         prop_assert_eq!(aad, &header.encode());
         prop_assert_eq!(rest, sealed);
@@ -263,7 +267,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_never_open(bytes in prop::collection::vec(any::<u8>(), 0..1500)) {
-        let (_, mut opener, known) = pair();
-        prop_assert!(opener.open(&bytes, &known).is_err());
+        let (_, mut opener, senders) = pair();
+        prop_assert!(opener.open(&bytes, &senders).is_err());
     }
 }

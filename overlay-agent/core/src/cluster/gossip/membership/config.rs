@@ -7,7 +7,7 @@ use std::{
 
 use foca::{Config, PeriodicParams};
 
-use crate::cluster::gossip::envelope::MAX_PAYLOAD;
+use crate::cluster::gossip::envelope::MAX_PAYLOAD_LEN;
 
 const ONE: NonZeroUsize = NonZeroUsize::MIN;
 
@@ -31,7 +31,7 @@ pub fn config(nodes: usize) -> Config {
         max_transmissions: NonZeroU8::new(transmissions).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: Duration::from_secs_f64(3.0 * magnitude),
         remove_down_after: None,
-        max_packet_size: ONE.saturating_add(MAX_PAYLOAD - 1),
+        max_packet_size: ONE.saturating_add(MAX_PAYLOAD_LEN - 1),
         notify_down_members: true,
         periodic_announce: None,
         periodic_announce_to_down_members: Some(PeriodicParams {
