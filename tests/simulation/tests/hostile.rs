@@ -53,7 +53,7 @@ fn forge(
         members,
         records: Vec::new(),
     };
-    let mut payload = message.without_records().expect("fits");
+    let mut payload = message.encode_without_records().expect("fits");
     if message.members.is_empty() && !records.is_empty() {
         payload.extend_from_slice(&[0, 0]);
     }
@@ -275,7 +275,7 @@ fn an_oversized_state_stays_its_owners_problem() {
         MAX_RECORDS_PER_OWNER
     );
     assert!(gossip.counters().over_quota > 0);
-    assert!(gossip.membership().waiting_records() <= 256);
+    assert!(gossip.membership().record_backlog() <= 256);
     world.attach(1, container("new"));
     world.run(seconds(1));
     assert_eq!(world.hosts[1].containers.len(), 2);

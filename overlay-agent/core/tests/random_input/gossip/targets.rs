@@ -89,7 +89,7 @@ pub fn payload(bytes: &[u8]) -> bool {
     let Ok(message) = membership::parse(bytes) else {
         return false;
     };
-    let encoded = message.without_records().expect("fits");
+    let encoded = message.encode_without_records().expect("fits");
     assert!(bytes.starts_with(&encoded) || message.members.is_empty());
     let parsed = membership::parse(&encoded).expect("the encoded payload parses");
     assert_eq!(

@@ -29,7 +29,7 @@ use super::{
     envelope::{BootNonce, EnvelopeOpener, EnvelopeSealer, EpochId, OpenError, SenderLookup},
     limits::{DatagramLimiter, HINT_RATE, TokenBucket},
     member_keys::MemberKeyLookup,
-    membership::{self, Effects, GossipIdentity, GossipMembership, Hint},
+    membership::{self, GossipIdentity, GossipMembership, LivenessHint, MembershipEffects},
     record::{RecordKey, Signed},
     store::{RecordStore, RecordStoreError},
 };
@@ -419,12 +419,12 @@ impl<R: MemberKeyLookup> Gossip<R> {
             }
         }
         if let (RecordKey::Node, Some((version, _))) = (key, self.store.node_record(owner)) {
-            let effects = self.membership.learn(now, owner, version.generation);
+            let effects = self.membership.add_member(now, owner, version.generation);
             self.apply_effects(now, effects, actions);
         }
         if rebroadcast
             && let Some(signed) = self.store.get_signed(owner, &key)
-            && self.membership.spread(signed)
+            && self.membership.broadcast(signed)
         {
             self.timers.schedule_gossip(now);
         }
@@ -448,7 +448,12 @@ impl<R: MemberKeyLookup> Gossip<R> {
     }
 
     /// Seals the payloads of membership and passes its hints on.
-    fn apply_effects(&mut self, now: Instant, effects: Effects, actions: &mut Vec<GossipAction>) {
+    fn apply_effects(
+        &mut self,
+        now: Instant,
+        effects: MembershipEffects,
+        actions: &mut Vec<GossipAction>,
+    ) {
         for (node, payload) in effects.sends {
             let to = self.store.node_record(node).map(|(_, node)| node.control);
             match (to, self.sealer.seal(&payload)) {
@@ -461,8 +466,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
         for hint in effects.hints {
             let (node, up) = match hint {
-                Hint::Up(node) => (node, true),
-                Hint::Down(node) => (node, false),
+                LivenessHint::Up(node) => (node, true),
+                LivenessHint::Down(node) => (node, false),
             };
             let after = self.jittered(REJOIN_SYNC_DELAY);
             self.timers.node_changed(now, after, node, up);
@@ -479,7 +484,11 @@ impl<R: MemberKeyLookup> Gossip<R> {
             departed,
             ..
         } = self;
-        self.store.len() + self.membership.held() + unsent.len() + addresses.len() + departed.len()
+        self.store.len()
+            + self.membership.tracked_objects()
+            + unsent.len()
+            + addresses.len()
+            + departed.len()
     }
 }
 

@@ -158,7 +158,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
     pub(super) fn queue_unsent_records(&mut self) {
         while let Some(key) = self.unsent.first().copied() {
             let signed = self.store.get_signed(self.local_node, &key);
-            if signed.is_some_and(|signed| !self.membership.spread(signed)) {
+            if signed.is_some_and(|signed| !self.membership.broadcast(signed)) {
                 break;
             }
             self.unsent.pop_first();
@@ -206,7 +206,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             self.generation = generation;
             self.counter = 0;
             self.rewrite_live_records(now);
-            let effects = self.membership.renew(now, generation);
+            let effects = self.membership.set_generation(now, generation);
             self.apply_effects(now, effects, actions);
             actions.push(GossipAction::GenerationRaised { generation });
         }

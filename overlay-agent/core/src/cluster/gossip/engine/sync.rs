@@ -106,7 +106,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             let effects = self.membership.mark_down(now, &sync.down);
             self.apply_effects(now, effects, &mut actions);
             if !self.membership.is_up(peer) {
-                let effects = self.membership.ask(now, peer);
+                let effects = self.membership.announce_to(now, peer);
                 self.apply_effects(now, effects, &mut actions);
             }
         }
@@ -144,6 +144,6 @@ impl<R: MemberKeyLookup> Gossip<R> {
     /// because a node that was away lacks records that all others have.
     fn should_rebroadcast(&self, peer: NodeId, owner: NodeId) -> bool {
         const MAX_BACKLOG: usize = 32;
-        peer == owner || self.membership.waiting_records() < MAX_BACKLOG
+        peer == owner || self.membership.record_backlog() < MAX_BACKLOG
     }
 }

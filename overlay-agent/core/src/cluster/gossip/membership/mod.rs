@@ -8,9 +8,9 @@
 //! [`GossipMembership::receive`].
 
 mod config;
-mod foca_side;
+mod driver;
 mod wire;
 
 pub use config::config;
-pub use foca_side::{Effects, GossipMembership, Hint, MAX_BROADCASTS};
-pub use wire::{GossipIdentity, MAX_RECORDS_IN_DATAGRAM, Malformed, Message, parse};
+pub use driver::{GossipMembership, LivenessHint, MAX_BROADCASTS, MembershipEffects};
+pub use wire::{GossipIdentity, MAX_RECORDS_IN_DATAGRAM, Message, PayloadError, parse};

@@ -47,27 +47,27 @@ impl foca::Identity for GossipIdentity {
 
 /// Why a payload is invalid or cannot be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum PayloadError {
     /// The payload ends within a field.
     #[error("the gossip payload is truncated in the middle of a field")]
-    Short,
+    Truncated,
     /// A kind or a state does not exist.
     #[error("the gossip payload has a field with the invalid value {0}")]
-    Value(u8),
+    InvalidValue(u8),
     /// Bytes follow a message whose kind ends before them, or a record is empty.
     #[error("the gossip payload has unexpected trailing bytes or an empty record")]
     Trailing,
     /// There are more records than fit into a datagram.
     #[error("the gossip payload has more than {MAX_RECORDS_IN_DATAGRAM} records")]
-    Records,
+    TooManyRecords,
     /// The message has no room for another member. foca then sends it without the rest.
     #[error("the gossip payload has no room for another member")]
     Full,
 }
 
-fn get_identity(buf: &mut impl Buf) -> Result<GossipIdentity, Malformed> {
+fn get_identity(buf: &mut impl Buf) -> Result<GossipIdentity, PayloadError> {
     if buf.remaining() < IDENTITY_LEN {
-        return Err(Malformed::Short);
+        return Err(PayloadError::Truncated);
     }
     let mut node = [0; 16];
     buf.copy_to_slice(&mut node);
@@ -84,26 +84,26 @@ fn put_identity(identity: &GossipIdentity, buf: &mut impl BufMut) {
     buf.put_u32(identity.rejoined);
 }
 
-fn get_u8(buf: &mut impl Buf) -> Result<u8, Malformed> {
-    buf.try_get_u8().map_err(|_| Malformed::Short)
+fn get_u8(buf: &mut impl Buf) -> Result<u8, PayloadError> {
+    buf.try_get_u8().map_err(|_| PayloadError::Truncated)
 }
 
-fn get_u16(buf: &mut impl Buf) -> Result<u16, Malformed> {
-    buf.try_get_u16().map_err(|_| Malformed::Short)
+fn get_u16(buf: &mut impl Buf) -> Result<u16, PayloadError> {
+    buf.try_get_u16().map_err(|_| PayloadError::Truncated)
 }
 
 /// The codec that foca uses for its messages.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Wire;
+pub struct FocaCodec;
 
-impl Codec<GossipIdentity> for Wire {
-    type Error = Malformed;
+impl Codec<GossipIdentity> for FocaCodec {
+    type Error = PayloadError;
 
     fn encode_header(
         &mut self,
         header: &Header<GossipIdentity>,
         mut buf: impl BufMut,
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), PayloadError> {
         let Header {
             src,
             src_incarnation,
@@ -111,7 +111,7 @@ impl Codec<GossipIdentity> for Wire {
             message,
         } = header;
         if buf.remaining_mut() < 3 * IDENTITY_LEN + 4 {
-            return Err(Malformed::Full);
+            return Err(PayloadError::Full);
         }
         put_identity(src, &mut buf);
         buf.put_u16(*src_incarnation);
@@ -159,7 +159,7 @@ impl Codec<GossipIdentity> for Wire {
         Ok(())
     }
 
-    fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<GossipIdentity>, Malformed> {
+    fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<GossipIdentity>, PayloadError> {
         let src = get_identity(&mut buf)?;
         let src_incarnation = get_u16(&mut buf)?;
         let dst = get_identity(&mut buf)?;
@@ -193,7 +193,7 @@ impl Codec<GossipIdentity> for Wire {
             8 => Kind::Gossip,
             9 => Kind::Broadcast,
             10 => Kind::TurnUndead,
-            other => return Err(Malformed::Value(other)),
+            other => return Err(PayloadError::InvalidValue(other)),
         };
         Ok(Header {
             src,
@@ -207,9 +207,9 @@ impl Codec<GossipIdentity> for Wire {
         &mut self,
         member: &Member<GossipIdentity>,
         mut buf: impl BufMut,
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), PayloadError> {
         if buf.remaining_mut() < IDENTITY_LEN + 3 {
-            return Err(Malformed::Full);
+            return Err(PayloadError::Full);
         }
         put_identity(member.id(), &mut buf);
         buf.put_u16(member.incarnation());
@@ -221,14 +221,14 @@ impl Codec<GossipIdentity> for Wire {
         Ok(())
     }
 
-    fn decode_member(&mut self, mut buf: impl Buf) -> Result<Member<GossipIdentity>, Malformed> {
+    fn decode_member(&mut self, mut buf: impl Buf) -> Result<Member<GossipIdentity>, PayloadError> {
         let identity = get_identity(&mut buf)?;
         let incarnation: Incarnation = get_u16(&mut buf)?;
         let state = match get_u8(&mut buf)? {
             0 => State::Alive,
             1 => State::Suspect,
             2 => State::Down,
-            other => return Err(Malformed::Value(other)),
+            other => return Err(PayloadError::InvalidValue(other)),
         };
         Ok(Member::new(identity, incarnation, state))
     }
@@ -246,27 +246,29 @@ pub struct Message<'a> {
 }
 
 /// Decodes a payload. One invalid part makes the whole payload invalid.
-pub fn parse(mut payload: &[u8]) -> Result<Message<'_>, Malformed> {
-    let header = Wire.decode_header(&mut payload)?;
+pub fn parse(mut payload: &[u8]) -> Result<Message<'_>, PayloadError> {
+    let header = FocaCodec.decode_header(&mut payload)?;
     let mut members = Vec::new();
     if header.message == Kind::Announce && !payload.is_empty() {
-        return Err(Malformed::Trailing);
+        return Err(PayloadError::Trailing);
     }
     if header.message != Kind::Broadcast && !payload.is_empty() {
         for _ in 0..get_u16(&mut payload)? {
-            members.push(Wire.decode_member(&mut payload)?);
+            members.push(FocaCodec.decode_member(&mut payload)?);
         }
     }
     let mut records = Vec::new();
     while !payload.is_empty() {
         let length = usize::from(get_u16(&mut payload)?);
         if length == 0 {
-            return Err(Malformed::Trailing);
+            return Err(PayloadError::Trailing);
         }
         if records.len() == MAX_RECORDS_IN_DATAGRAM {
-            return Err(Malformed::Records);
+            return Err(PayloadError::TooManyRecords);
         }
-        let (record, rest) = payload.split_at_checked(length).ok_or(Malformed::Short)?;
+        let (record, rest) = payload
+            .split_at_checked(length)
+            .ok_or(PayloadError::Truncated)?;
         records.push(record);
         payload = rest;
     }
@@ -279,13 +281,13 @@ pub fn parse(mut payload: &[u8]) -> Result<Message<'_>, Malformed> {
 
 impl Message<'_> {
     /// Encodes the payload for foca, with the members that are left and without the records.
-    pub fn without_records(&self) -> Result<Vec<u8>, Malformed> {
+    pub fn encode_without_records(&self) -> Result<Vec<u8>, PayloadError> {
         let mut payload = Vec::with_capacity(128 + 31 * self.members.len());
-        Wire.encode_header(&self.header, &mut payload)?;
+        FocaCodec.encode_header(&self.header, &mut payload)?;
         if !self.members.is_empty() {
             payload.put_u16(self.members.len() as u16);
             for member in &self.members {
-                Wire.encode_member(member, &mut payload)?;
+                FocaCodec.encode_member(member, &mut payload)?;
             }
         }
         Ok(payload)
@@ -337,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn payloads_are_read_as_they_are_written(
+        fn payloads_round_trip(
             src in identity(), src_incarnation: u16, dst in identity(), message in kind(),
             members in prop::collection::vec((identity(), any::<u16>(), 0..3), 0..10),
         ) {
@@ -350,14 +352,14 @@ mod tests {
                 .collect();
             let header = Header { src, src_incarnation, dst, message };
             let written = Message { header, members, records: Vec::new() };
-            let payload = written.without_records().expect("fits");
+            let payload = written.encode_without_records().expect("fits");
             prop_assert_eq!(parse(&payload).expect("reads"), written);
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..1400)) {
             if let Ok(message) = parse(&bytes) {
-                message.without_records().expect("fits");
+                message.encode_without_records().expect("fits");
             }
         }
     }
@@ -379,7 +381,7 @@ mod tests {
             members: vec![Member::alive(identity)],
             records: Vec::new(),
         };
-        let mut payload = message.without_records().expect("fits");
+        let mut payload = message.encode_without_records().expect("fits");
         payload.extend_from_slice(&[0, 2, b'h', b'i', 0, 1, b'!']);
         assert_eq!(parse(&payload).expect("reads").records, [&b"hi"[..], b"!"]);
         for cut in 1..7 {
@@ -389,6 +391,6 @@ mod tests {
             }
         }
         payload.extend_from_slice(&[0, 0]);
-        assert_eq!(parse(&payload), Err(Malformed::Trailing));
+        assert_eq!(parse(&payload), Err(PayloadError::Trailing));
     }
 }

@@ -11,7 +11,7 @@ use foca::{
 };
 use rand::{SeedableRng as _, rngs::StdRng};
 
-use super::{GossipIdentity, Message, config, wire::Wire};
+use super::{GossipIdentity, Message, config, wire::FocaCodec};
 use crate::{
     cluster::{
         gossip::{
@@ -28,56 +28,56 @@ pub const MAX_BROADCASTS: usize = 256;
 
 /// By how much the statements of others may advance a member's rejoin counter. The member may
 /// advance it further in a datagram of its own.
-const REJOINS_ACCEPTED: u32 = 4;
+const MAX_REJOIN_ADVANCE: u32 = 4;
 
 /// A change of what foca considers a member's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hint {
+pub enum LivenessHint {
     Up(NodeId),
     Down(NodeId),
 }
 
 /// The effects of a call to foca.
 #[derive(Debug, Default)]
-pub struct Effects {
+pub struct MembershipEffects {
     /// Payloads to seal and send.
     pub sends: Vec<(NodeId, Vec<u8>)>,
-    pub hints: Vec<Hint>,
+    pub hints: Vec<LivenessHint>,
 }
 
 type Timers = BTreeMap<(Instant, u64), Timer<GossipIdentity>>;
 
 pub struct GossipMembership {
-    foca: Foca<GossipIdentity, Wire, StdRng, Records>,
+    foca: Foca<GossipIdentity, FocaCodec, StdRng, RecordBroadcastHandler>,
     timers: Timers,
     /// Gives timers of one instant an order.
     sequence: u64,
     /// The newest identity of each member.
-    known: BTreeMap<NodeId, GossipIdentity>,
+    identities: BTreeMap<NodeId, GossipIdentity>,
     up: BTreeSet<NodeId>,
     /// Limits the announcements to members that considered this node down.
-    returns: TokenBucket,
+    reannounce_limit: TokenBucket,
 }
 
-struct Collect<'a> {
+struct FocaRuntime<'a> {
     now: Instant,
     timers: &'a mut Timers,
     sequence: &'a mut u64,
     up: &'a mut BTreeSet<NodeId>,
-    effects: &'a mut Effects,
+    effects: &'a mut MembershipEffects,
 }
 
-impl Runtime<GossipIdentity> for Collect<'_> {
+impl Runtime<GossipIdentity> for FocaRuntime<'_> {
     fn notify(&mut self, notification: Notification<'_, GossipIdentity>) {
         match notification {
             Notification::MemberUp(id) => {
                 if self.up.insert(id.node) {
-                    self.effects.hints.push(Hint::Up(id.node));
+                    self.effects.hints.push(LivenessHint::Up(id.node));
                 }
             }
             Notification::MemberDown(id) => {
                 if self.up.remove(&id.node) {
-                    self.effects.hints.push(Hint::Down(id.node));
+                    self.effects.hints.push(LivenessHint::Down(id.node));
                 }
             }
             Notification::Rename(..)
@@ -100,52 +100,63 @@ impl Runtime<GossipIdentity> for Collect<'_> {
 }
 
 impl GossipMembership {
-    pub fn new(me: GossipIdentity, nodes: usize, seed: [u8; 32], now: Instant) -> Self {
+    pub fn new(local: GossipIdentity, nodes: usize, seed: [u8; 32], now: Instant) -> Self {
         let rng = StdRng::from_seed(seed);
         Self {
-            foca: Foca::with_custom_broadcast(me, config(nodes), rng, Wire, Records),
+            foca: Foca::with_custom_broadcast(
+                local,
+                config(nodes),
+                rng,
+                FocaCodec,
+                RecordBroadcastHandler,
+            ),
             timers: BTreeMap::new(),
             sequence: 0,
-            known: BTreeMap::new(),
+            identities: BTreeMap::new(),
             up: BTreeSet::new(),
-            returns: TokenBucket::full(HINT_RATE, now),
+            reannounce_limit: TokenBucket::full(HINT_RATE, now),
         }
     }
 
     /// Calls foca and gathers the effects. An error is ignored: it reports invalid input of a peer
     /// or a timer that events have overtaken, and leaves foca's state valid.
-    fn with(
+    fn with_foca(
         &mut self,
         now: Instant,
-        effects: &mut Effects,
+        effects: &mut MembershipEffects,
         call: impl FnOnce(
-            &mut Foca<GossipIdentity, Wire, StdRng, Records>,
-            &mut Collect<'_>,
+            &mut Foca<GossipIdentity, FocaCodec, StdRng, RecordBroadcastHandler>,
+            &mut FocaRuntime<'_>,
         ) -> Result<(), foca::Error>,
     ) -> bool {
-        let mut collect = Collect {
+        let mut runtime = FocaRuntime {
             now,
             timers: &mut self.timers,
             sequence: &mut self.sequence,
             up: &mut self.up,
             effects,
         };
-        call(&mut self.foca, &mut collect).is_ok()
+        call(&mut self.foca, &mut runtime).is_ok()
     }
 
     /// Adds a member with a signed node record, so that foca probes it.
-    pub fn learn(&mut self, now: Instant, node: NodeId, generation: Generation) -> Effects {
-        let mut effects = Effects::default();
+    pub fn add_member(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        generation: Generation,
+    ) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
         let identity = GossipIdentity {
             node,
             generation,
             rejoined: 0,
         };
         let newer = |known: &GossipIdentity| identity.win_addr_conflict(known);
-        if node != self.foca.identity().node && self.known.get(&node).is_none_or(newer) {
-            self.known.insert(node, identity);
+        if node != self.foca.identity().node && self.identities.get(&node).is_none_or(newer) {
+            self.identities.insert(node, identity);
             let member = std::iter::once(Member::alive(identity));
-            self.with(now, &mut effects, |foca, runtime| {
+            self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.apply_many(member, false, runtime)
             });
         }
@@ -165,48 +176,49 @@ impl GossipMembership {
         sender: NodeId,
         mut message: Message<'_>,
         generation_of: impl Fn(NodeId) -> Option<Generation>,
-    ) -> Effects {
-        let mut effects = Effects::default();
+    ) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
         let source = message.header.src;
         if source.node != sender || generation_of(sender) != Some(source.generation) {
             return effects;
         }
-        self.note(source);
-        let me = *self.foca.identity();
-        let known = &self.known;
+        self.update_identity(source);
+        let local = *self.foca.identity();
+        let known = &self.identities;
         message.members.retain(|member| {
             let id = member.id();
-            if id.node == me.node {
-                return id.generation == me.generation && id.rejoined <= me.rejoined;
+            if id.node == local.node {
+                return id.generation == local.generation && id.rejoined <= local.rejoined;
             }
-            let believed = known
+            let max_rejoined = known
                 .get(&id.node)
-                .map_or(0, |known| known.rejoined.saturating_add(REJOINS_ACCEPTED));
-            id.rejoined <= believed && generation_of(id.node) == Some(id.generation)
+                .map_or(0, |known| known.rejoined.saturating_add(MAX_REJOIN_ADVANCE));
+            id.rejoined <= max_rejoined && generation_of(id.node) == Some(id.generation)
         });
         for member in &message.members {
-            self.note(*member.id());
+            self.update_identity(*member.id());
         }
-        let Ok(payload) = message.without_records() else {
+        let Ok(payload) = message.encode_without_records() else {
             return effects;
         };
-        self.with(now, &mut effects, |foca, runtime| {
+        self.with_foca(now, &mut effects, |foca, runtime| {
             foca.handle_data(&payload, runtime)
         });
         // The sender considered this node down, so it is sent the new identity. It answers in the
         // same way if this node considers it down, so a partition heals in a few round trips.
-        let told = message.header.message == Kind::TurnUndead;
-        if told && *self.foca.identity() != me && self.returns.try_acquire(now) {
-            self.with(now, &mut effects, |foca, runtime| {
+        let declared_down = message.header.message == Kind::TurnUndead;
+        if declared_down && *self.foca.identity() != local && self.reannounce_limit.try_acquire(now)
+        {
+            self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.announce(source, runtime)
             });
         }
         effects
     }
 
-    fn note(&mut self, identity: GossipIdentity) {
+    fn update_identity(&mut self, identity: GossipIdentity) {
         if identity.node != self.foca.identity().node {
-            let known = self.known.entry(identity.node).or_insert(identity);
+            let known = self.identities.entry(identity.node).or_insert(identity);
             if identity.win_addr_conflict(known) {
                 *known = identity;
             }
@@ -214,12 +226,12 @@ impl GossipMembership {
     }
 
     /// Takes the nodes that a peer reports as down, on a node that has just started.
-    pub fn mark_down(&mut self, now: Instant, down: &[NodeId]) -> Effects {
-        let mut effects = Effects::default();
+    pub fn mark_down(&mut self, now: Instant, down: &[NodeId]) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
         for node in down {
-            if let Some(identity) = self.known.get(node) {
+            if let Some(identity) = self.identities.get(node) {
                 let member = std::iter::once(Member::down(*identity));
-                self.with(now, &mut effects, |foca, runtime| {
+                self.with_foca(now, &mut effects, |foca, runtime| {
                     foca.apply_many(member, false, runtime)
                 });
             }
@@ -228,14 +240,14 @@ impl GossipMembership {
     }
 
     /// Removes a node that has left the roster.
-    pub fn remove(&mut self, now: Instant, node: NodeId) -> Effects {
-        let mut effects = Effects::default();
-        if let Some(identity) = self.known.remove(&node) {
+    pub fn remove(&mut self, now: Instant, node: NodeId) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
+        if let Some(identity) = self.identities.remove(&node) {
             let member = std::iter::once(Member::down(identity));
-            self.with(now, &mut effects, |foca, runtime| {
+            self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.apply_many(member, false, runtime)
             });
-            self.with(now, &mut effects, |foca, runtime| {
+            self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.handle_timer(Timer::RemoveDown(identity), runtime)
             });
             self.timers.retain(|_, timer| match timer {
@@ -255,39 +267,39 @@ impl GossipMembership {
     }
 
     /// Continues under a later generation of this node.
-    pub fn renew(&mut self, now: Instant, generation: Generation) -> Effects {
-        let mut effects = Effects::default();
+    pub fn set_generation(&mut self, now: Instant, generation: Generation) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
         let identity = GossipIdentity {
             generation,
             rejoined: 0,
             ..*self.foca.identity()
         };
-        self.with(now, &mut effects, |foca, runtime| {
+        self.with_foca(now, &mut effects, |foca, runtime| {
             foca.change_identity(identity, runtime)
         });
         effects
     }
 
     /// Queues a record for dissemination, and returns whether there was room.
-    pub fn spread(&mut self, record: &Signed) -> bool {
+    pub fn broadcast(&mut self, record: &Signed) -> bool {
         self.foca.custom_broadcast_backlog() < MAX_BROADCASTS
             && self.foca.add_broadcast(record.bytes()).is_ok()
     }
 
     /// Sends the queued records to a few members at once, without waiting for the next period.
-    pub fn gossip(&mut self, now: Instant) -> Effects {
-        let mut effects = Effects::default();
+    pub fn gossip(&mut self, now: Instant) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
         if self.backlog() > 0 {
-            self.with(now, &mut effects, |foca, runtime| foca.gossip(runtime));
+            self.with_foca(now, &mut effects, |foca, runtime| foca.gossip(runtime));
         }
         effects
     }
 
     /// Probes a member that is considered down.
-    pub fn ask(&mut self, now: Instant, node: NodeId) -> Effects {
-        let mut effects = Effects::default();
-        if let Some(identity) = self.known.get(&node).copied() {
-            self.with(now, &mut effects, |foca, runtime| {
+    pub fn announce_to(&mut self, now: Instant, node: NodeId) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
+        if let Some(identity) = self.identities.get(&node).copied() {
+            self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.announce(identity, runtime)
             });
         }
@@ -295,9 +307,9 @@ impl GossipMembership {
     }
 
     /// Announces to a few members that this node stops, so that no member has to detect it.
-    pub fn leave(&mut self, now: Instant) -> Effects {
-        let mut effects = Effects::default();
-        self.with(now, &mut effects, |foca, runtime| {
+    pub fn leave(&mut self, now: Instant) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
+        self.with_foca(now, &mut effects, |foca, runtime| {
             foca.leave_cluster(runtime)
         });
         effects
@@ -307,13 +319,13 @@ impl GossipMembership {
         self.timers.first_key_value().map(|((at, _), _)| *at)
     }
 
-    pub fn handle_timeout(&mut self, now: Instant) -> Effects {
-        let mut effects = Effects::default();
+    pub fn handle_timeout(&mut self, now: Instant) -> MembershipEffects {
+        let mut effects = MembershipEffects::default();
         while let Some(entry) = self.timers.first_entry()
             && entry.key().0 <= now
         {
             let timer = entry.remove();
-            self.with(now, &mut effects, |foca, runtime| {
+            self.with_foca(now, &mut effects, |foca, runtime| {
                 foca.handle_timer(timer, runtime)
             });
         }
@@ -331,7 +343,7 @@ impl GossipMembership {
 
     /// The known members that are considered down.
     pub fn down(&self) -> impl Iterator<Item = NodeId> {
-        self.known
+        self.identities
             .keys()
             .copied()
             .filter(|node| !self.up.contains(node))
@@ -342,44 +354,44 @@ impl GossipMembership {
         self.foca.updates_backlog() + self.foca.custom_broadcast_backlog()
     }
 
-    pub fn waiting_records(&self) -> usize {
+    pub fn record_backlog(&self) -> usize {
         self.foca.custom_broadcast_backlog()
     }
 
     /// The number of objects in memory, for which the simulation checks a bound.
-    pub fn held(&self) -> usize {
-        self.timers.len() + self.known.len() + self.backlog()
+    pub fn tracked_objects(&self) -> usize {
+        self.timers.len() + self.identities.len() + self.backlog()
     }
 }
 
 /// foca's handler for records. Each record was checked before it reaches foca: see
-/// [`GossipMembership::spread`].
-struct Records;
+/// [`GossipMembership::broadcast`].
+struct RecordBroadcastHandler;
 
-struct Waiting {
+struct BroadcastKey {
     owner: NodeId,
     key: RecordKey,
     version: Version,
 }
 
-impl Invalidates for Waiting {
+impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
         (self.owner, self.key) == (other.owner, other.key) && self.version >= other.version
     }
 }
 
-impl BroadcastHandler<GossipIdentity> for Records {
-    type Key = Waiting;
+impl BroadcastHandler<GossipIdentity> for RecordBroadcastHandler {
+    type Key = BroadcastKey;
     type Error = RecordError;
 
     fn receive_item(
         &mut self,
         data: &[u8],
         _sender: Option<&GossipIdentity>,
-    ) -> Result<Option<Waiting>, RecordError> {
+    ) -> Result<Option<BroadcastKey>, RecordError> {
         let signed = Signed::decode(data)?;
         let record = signed.record();
-        Ok(Some(Waiting {
+        Ok(Some(BroadcastKey {
             owner: record.owner,
             key: record.content.key(),
             version: record.version,
