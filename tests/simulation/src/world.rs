@@ -231,7 +231,7 @@ impl World {
         subnet: &str,
         encrypted: bool,
     ) -> Self {
-        overlay_core::cluster::gossip::record::check_once();
+        overlay_core::cluster::gossip::record::enable_verification_cache();
         let mut rng = StdRng::seed_from_u64(seed);
         let now = Instant::default();
         let first = Host::new(SigningKey::from_bytes(&rng.random()), 0, now);

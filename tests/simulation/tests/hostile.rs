@@ -9,7 +9,9 @@ use overlay_core::cluster::{
         engine::Gossip,
         envelope::{BootNonce, EnvelopeSealer},
         membership::{GossipIdentity, Message},
-        record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version},
+        record::{
+            Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, SignedRecord, Version,
+        },
         store::{MAX_RECORDS_PER_OWNER, RecordStore},
     },
     id::{Generation, NodeId},
@@ -167,7 +169,7 @@ fn bring(world: &mut World, to: usize, liar: NodeId, records: Vec<Vec<u8>>) {
 fn forged_records_change_nothing_whoever_sends_them() {
     let mut world = plain(21, 6, Weather::default());
     for record in lies(&world) {
-        if let Ok(signed) = Signed::decode(&record) {
+        if let Ok(signed) = SignedRecord::decode(&record) {
             let victim = world.hosts[VICTIM].key.verifying_key();
             assert!(!signed.verify(world.cluster().id(), &victim));
         }

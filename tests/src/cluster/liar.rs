@@ -19,7 +19,7 @@ use overlay_core::{
         gossip::{
             engine::{Gossip, GossipSettings},
             envelope::{BootNonce, EnvelopeSealer},
-            record::{Body, Content, Record, Signed, Version},
+            record::{Body, Content, Record, SignedRecord, Version},
             store::RecordStore,
         },
         id::{ClusterId, Generation, NodeId},
@@ -255,7 +255,7 @@ pub fn signed(key: &NodeKey, cluster: ClusterId, counter: u64, body: Body) -> Re
         },
         content: Content::Live(body),
     };
-    let signed = Signed::new(record, cluster, key.signing_key())?;
+    let signed = SignedRecord::new(record, cluster, key.signing_key())?;
     Ok(signed.bytes().to_vec())
 }
 
@@ -322,7 +322,7 @@ pub fn bodies(answer: &[u8]) -> Result<Vec<Body>> {
     ensure!((version, kind) == (1, DELTA), "no records, but kind {kind}");
     let mut found = Vec::new();
     for bytes in records {
-        found.extend(Signed::decode(&bytes)?.record().content.into_body());
+        found.extend(SignedRecord::decode(&bytes)?.record().content.into_body());
     }
     Ok(found)
 }

@@ -26,7 +26,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     member_keys::MemberKeyLookup,
-    record::{Body, Content, NodeRecord, Record, RecordKey, Signed, Version},
+    record::{Body, Content, NodeRecord, Record, RecordKey, SignedRecord, Version},
 };
 use crate::cluster::id::{ClusterId, NodeId};
 
@@ -108,7 +108,7 @@ impl OwnerRecords {
 
 #[derive(Debug)]
 struct StoredRecord {
-    signed: Signed,
+    signed: SignedRecord,
     /// The result of [`RecordKey::place`], which is kept because it costs a hash.
     position: u64,
 }
@@ -117,7 +117,7 @@ struct StoredRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PositionedRecord<'a> {
     pub position: u64,
-    pub signed: &'a Signed,
+    pub signed: &'a SignedRecord,
 }
 
 #[derive(Debug)]
@@ -140,7 +140,7 @@ impl RecordStore {
     /// first.
     pub fn apply(
         &mut self,
-        signed: Signed,
+        signed: SignedRecord,
         member_list: &impl MemberKeyLookup,
     ) -> Result<RecordChange, RecordStoreError> {
         let record = signed.record();
@@ -174,7 +174,7 @@ impl RecordStore {
     }
 
     /// Stores a record. `record` is the decoded form of `signed`.
-    fn insert(&mut self, signed: Signed, record: Record) -> RecordChange {
+    fn insert(&mut self, signed: SignedRecord, record: Record) -> RecordChange {
         let Record {
             owner: name,
             version,
@@ -251,7 +251,7 @@ impl RecordStore {
     }
 
     /// The record of a key, tombstones and floors included.
-    pub fn get_signed(&self, owner: NodeId, key: &RecordKey) -> Option<&Signed> {
+    pub fn get_signed(&self, owner: NodeId, key: &RecordKey) -> Option<&SignedRecord> {
         let stored = self.owners.get(&owner)?.get(key)?;
         Some(&stored.signed)
     }
@@ -285,7 +285,7 @@ impl RecordStore {
     }
 
     /// All records of one owner, including tombstones and the floor.
-    pub fn records_of(&self, owner: NodeId) -> impl Iterator<Item = &Signed> {
+    pub fn records_of(&self, owner: NodeId) -> impl Iterator<Item = &SignedRecord> {
         self.owners
             .get(&owner)
             .into_iter()
@@ -422,16 +422,16 @@ mod tests {
         }
     }
 
-    fn signed_by(n: u8, counter: u64, content: Content) -> Signed {
+    fn signed_by(n: u8, counter: u64, content: Content) -> SignedRecord {
         let record = Record {
             owner: id(1),
             version: version(counter),
             content,
         };
-        Signed::new(record, CLUSTER, &signing_key(n)).expect("valid")
+        SignedRecord::new(record, CLUSTER, &signing_key(n)).expect("valid")
     }
 
-    fn signed(counter: u64, content: Content) -> Signed {
+    fn signed(counter: u64, content: Content) -> SignedRecord {
         signed_by(1, counter, content)
     }
 

@@ -13,7 +13,7 @@ use overlay_core::{
             engine::{Gossip, GossipAction, GossipSettings, SyncSession},
             envelope::{BootNonce, EnvelopeSealer},
             record::{
-                Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version,
+                Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, SignedRecord, Version,
             },
         },
         id::{ClusterId, EpochName, Generation, NodeId},
@@ -134,7 +134,7 @@ impl Fixture {
             content,
         };
         // Invalid content cannot be signed, so the attacker sends an empty record.
-        let signed = Signed::new(record, CLUSTER, &key(ATTACKER));
+        let signed = SignedRecord::new(record, CLUSTER, &key(ATTACKER));
         signed.map_or_else(|_| Vec::new(), |signed| signed.bytes().to_vec())
     }
 

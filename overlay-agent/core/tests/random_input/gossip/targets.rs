@@ -10,7 +10,7 @@ use overlay_core::{
             envelope::{BootNonce, EnvelopeHeader, EnvelopeOpener, EnvelopeSealer, SenderLookup},
             membership,
             record::{
-                Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Signed, Version,
+                Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, SignedRecord, Version,
             },
             store::RecordStore,
         },
@@ -101,7 +101,7 @@ pub fn payload(bytes: &[u8]) -> bool {
 
 /// Checks that a record has one encoding, has valid content, and does not verify with another key.
 pub fn record(bytes: &[u8]) -> bool {
-    let Ok(signed) = Signed::decode(bytes) else {
+    let Ok(signed) = SignedRecord::decode(bytes) else {
         return false;
     };
     assert_eq!(signed.bytes(), bytes);
@@ -126,7 +126,7 @@ fn store(owner: u8, records: u8) -> RecordStore {
     store
 }
 
-fn sign(owner: u8, counter: u8, content: Content) -> Signed {
+fn sign(owner: u8, counter: u8, content: Content) -> SignedRecord {
     let record = Record {
         owner: id(owner),
         version: Version {
@@ -135,7 +135,7 @@ fn sign(owner: u8, counter: u8, content: Content) -> Signed {
         },
         content,
     };
-    Signed::new(record, CLUSTER, &signing_key(owner)).expect("valid")
+    SignedRecord::new(record, CLUSTER, &signing_key(owner)).expect("valid")
 }
 
 /// The stores of the requester and the responder. They are built once, because signing is slow.

@@ -8,7 +8,7 @@ use super::message::{
 };
 use super::position_index::PositionIndex;
 use crate::cluster::{
-    gossip::{record::Signed, store::RecordStore},
+    gossip::{record::SignedRecord, store::RecordStore},
     id::NodeId,
 };
 
@@ -16,7 +16,7 @@ use crate::cluster::{
 #[derive(Debug, Default)]
 pub struct SyncProgress {
     /// Records that must be applied before [`SyncInitiator::next_request`] is called.
-    pub records: Vec<Signed>,
+    pub records: Vec<SignedRecord>,
     /// Nodes that the peer considers down. It is empty unless this node asked as one that has just
     /// started.
     pub down: Vec<NodeId>,

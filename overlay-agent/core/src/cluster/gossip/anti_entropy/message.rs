@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::cluster::{
     gossip::{
-        record::{MAX_RECORD, Signed, Version},
+        record::{MAX_RECORD, SignedRecord, Version},
         store::{BUCKETS, RecordStore},
     },
     id::NodeId,
@@ -118,7 +118,7 @@ pub(super) struct ListingEntry {
 }
 
 impl ListingEntry {
-    pub fn new(position: u64, signed: &Signed) -> Self {
+    pub fn new(position: u64, signed: &SignedRecord) -> Self {
         Self {
             position,
             version: signed.version(),
@@ -149,14 +149,14 @@ pub(super) fn decode<M: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<M,
 /// Decodes the records of a message. A record that this agent cannot read is skipped, because a
 /// newer release may have written it. More than a message takes are refused, because each costs a
 /// check of its signature.
-pub(super) fn decode_records(bytes: &[Vec<u8>]) -> Result<Vec<Signed>, SyncError> {
+pub(super) fn decode_records(bytes: &[Vec<u8>]) -> Result<Vec<SignedRecord>, SyncError> {
     if bytes.iter().map(Vec::len).sum::<usize>() >= BATCH_BYTES + MAX_RECORD {
         return Err(SyncError::Malformed);
     }
     Ok(bytes
         .iter()
         .filter(|record| record.len() <= MAX_RECORD)
-        .filter_map(|record| Signed::decode(record).ok())
+        .filter_map(|record| SignedRecord::decode(record).ok())
         .collect())
 }
 

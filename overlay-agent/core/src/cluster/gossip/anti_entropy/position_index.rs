@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::cluster::{
     gossip::{
-        record::Signed,
+        record::SignedRecord,
         store::{PositionedRecord, RecordStore},
     },
     id::NodeId,
@@ -34,7 +34,7 @@ impl<'a> PositionIndex<'a> {
     }
 
     /// An owner's record at a place.
-    pub fn get(&mut self, owner: NodeId, position: u64) -> Option<&'a Signed> {
+    pub fn get(&mut self, owner: NodeId, position: u64) -> Option<&'a SignedRecord> {
         let first = self.records_from(owner, position).first()?;
         (first.position == position).then_some(first.signed)
     }

@@ -10,7 +10,7 @@ use super::position_index::PositionIndex;
 use crate::cluster::{
     gossip::{
         member_keys::MemberKeyLookup,
-        record::{RecordKey, Signed},
+        record::{RecordKey, SignedRecord},
         store::RecordStore,
     },
     id::NodeId,
@@ -21,7 +21,7 @@ use crate::cluster::{
 pub struct SyncResponder {
     request: SyncRequest,
     /// The records that the peer sent with the question.
-    pub records: Vec<Signed>,
+    pub records: Vec<SignedRecord>,
 }
 
 /// Decodes a question.
@@ -119,7 +119,7 @@ fn build_delta(
         let owner = listing.owner;
         let floor = store.floor(owner);
         let known = member_list.public_key(owner).is_some();
-        let local: BTreeMap<u64, &Signed> = index
+        let local: BTreeMap<u64, &SignedRecord> = index
             .records_from(owner, listing.from)
             .iter()
             .take_while(|listed| listed.position <= listing.to)

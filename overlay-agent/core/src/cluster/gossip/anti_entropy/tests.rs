@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::cluster::{
     gossip::{
-        record::{Body, Content, EndpointRecord, Record, Signed, Version},
+        record::{Body, Content, EndpointRecord, Record, SignedRecord, Version},
         store::RecordStore,
     },
     id::{ClusterId, Generation, NodeId},
@@ -48,13 +48,13 @@ fn endpoint(n: u16) -> Content {
     }))
 }
 
-fn signed_record(owner: u8, counter: u64, content: Content) -> Signed {
+fn signed_record(owner: u8, counter: u64, content: Content) -> SignedRecord {
     let record = Record {
         owner: id(owner),
         version: version(counter),
         content,
     };
-    Signed::new(record, CLUSTER, &signing_key(owner)).expect("valid")
+    SignedRecord::new(record, CLUSTER, &signing_key(owner)).expect("valid")
 }
 
 /// Runs one exchange to its end: bytes of all messages, and of the largest.
@@ -86,7 +86,7 @@ fn exchange(
     }
 }
 
-fn store(records: impl IntoIterator<Item = Signed>, member_list: &Members) -> RecordStore {
+fn store(records: impl IntoIterator<Item = SignedRecord>, member_list: &Members) -> RecordStore {
     let mut store = RecordStore::new(CLUSTER);
     for record in records {
         store.apply(record, member_list).expect("new");

@@ -30,7 +30,7 @@ use super::{
     limits::{DatagramLimiter, HINT_RATE, TokenBucket},
     member_keys::MemberKeyLookup,
     membership::{self, GossipIdentity, GossipMembership, LivenessHint, MembershipEffects},
-    record::{RecordKey, Signed},
+    record::{RecordKey, SignedRecord},
     store::{RecordStore, RecordStoreError},
 };
 use crate::{
@@ -327,7 +327,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         // Records are applied first, because the message may refer to a start that one of them
         // announces.
         for record in std::mem::take(&mut message.records) {
-            match Signed::decode(record) {
+            match SignedRecord::decode(record) {
                 Ok(signed) => {
                     self.apply_record(now, signed, true, &mut actions);
                 }
@@ -377,7 +377,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
     fn apply_record(
         &mut self,
         now: Instant,
-        signed: Signed,
+        signed: SignedRecord,
         rebroadcast: bool,
         actions: &mut Vec<GossipAction>,
     ) -> RecordOutcome {

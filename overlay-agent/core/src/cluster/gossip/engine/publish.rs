@@ -7,7 +7,7 @@ use crate::{
     cluster::{
         gossip::{
             member_keys::MemberKeyLookup,
-            record::{Body, Content, Record, RecordError, RecordKey, Signed, Version},
+            record::{Body, Content, Record, RecordError, RecordKey, SignedRecord, Version},
             store::RecordStoreError,
         },
         id::Generation,
@@ -121,7 +121,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
             },
             content,
         };
-        let signed = Signed::new(record, self.cluster, &self.key)?;
+        let signed = SignedRecord::new(record, self.cluster, &self.key)?;
         let change = self.store.apply(signed, &self.member_list)?;
         self.counter += 1;
         self.unsent.insert(key);
@@ -171,7 +171,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
     pub(super) fn handle_own_record(
         &mut self,
         now: Instant,
-        signed: &Signed,
+        signed: &SignedRecord,
         actions: &mut Vec<GossipAction>,
     ) -> RecordOutcome {
         let version = signed.version();

@@ -7,7 +7,7 @@ use crate::{
             anti_entropy::{self, SyncError, SyncInitiator},
             limits::{SYNC_REQUEST_RATE, TokenBucket},
             member_keys::MemberKeyLookup,
-            record::Signed,
+            record::SignedRecord,
         },
         id::NodeId,
     },
@@ -121,7 +121,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         &mut self,
         now: Instant,
         peer: NodeId,
-        records: Vec<Signed>,
+        records: Vec<SignedRecord>,
         actions: &mut Vec<GossipAction>,
     ) -> bool {
         let (mut has_new_records, mut forged) = (false, 0);

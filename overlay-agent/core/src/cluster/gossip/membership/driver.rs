@@ -16,7 +16,7 @@ use crate::{
     cluster::{
         gossip::{
             limits::{HINT_RATE, TokenBucket},
-            record::{RecordError, RecordKey, Signed, Version},
+            record::{RecordError, RecordKey, SignedRecord, Version},
         },
         id::{Generation, NodeId},
     },
@@ -281,7 +281,7 @@ impl GossipMembership {
     }
 
     /// Queues a record for dissemination, and returns whether there was room.
-    pub fn broadcast(&mut self, record: &Signed) -> bool {
+    pub fn broadcast(&mut self, record: &SignedRecord) -> bool {
         self.foca.custom_broadcast_backlog() < MAX_BROADCASTS
             && self.foca.add_broadcast(record.bytes()).is_ok()
     }
@@ -389,7 +389,7 @@ impl BroadcastHandler<GossipIdentity> for RecordBroadcastHandler {
         data: &[u8],
         _sender: Option<&GossipIdentity>,
     ) -> Result<Option<BroadcastKey>, RecordError> {
-        let signed = Signed::decode(data)?;
+        let signed = SignedRecord::decode(data)?;
         let record = signed.record();
         Ok(Some(BroadcastKey {
             owner: record.owner,

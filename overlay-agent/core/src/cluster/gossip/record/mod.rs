@@ -19,4 +19,4 @@ pub use body::{
     Addresses, Body, Content, EndpointRecord, Invalid, MAX_ADDRESSES, MAX_NAME, MAX_SOFTWARE,
     NodeRecord, Record, RecordKey, Version, is_label,
 };
-pub use signed::{MAX_RECORD, RecordError, Signed, check_once};
+pub use signed::{MAX_RECORD, RecordError, SignedRecord, enable_verification_cache};

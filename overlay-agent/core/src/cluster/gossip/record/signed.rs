@@ -38,33 +38,33 @@ pub enum RecordError {
 }
 
 /// A record in its encoded form, which saves memory: a node holds tens of thousands and reads few
-/// of them at a time. Decoding checks everything but the signature. [`Signed::verify`] checks that
+/// of them at a time. Decoding checks everything but the signature. [`SignedRecord::verify`] checks that
 /// separately, because most records that arrive are known already.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Signed {
+pub struct SignedRecord {
     /// The version byte, the body and the signature.
     bytes: Box<[u8]>,
     hash: [u8; 16],
 }
 
-/// The message of a panic that cannot happen, because [`Signed`] checks its bytes when it is made.
+/// The message of a panic that cannot happen, because [`SignedRecord`] checks its bytes when it is made.
 const CHECKED: &str = "the bytes were read when the record was made";
 
 /// Hashes of records with a good signature, each with its cluster.
 type Good = HashSet<(ClusterId, [u8; 16])>;
 
 thread_local! {
-    /// What was checked since [`check_once`].
+    /// What was checked since [`enable_verification_cache`].
     static GOOD: RefCell<Option<Good>> = const { RefCell::new(None) };
 }
 
 /// From now on this thread checks the signature of each record once. A simulated cluster needs this, in which every node
 /// gets the same records.
-pub fn check_once() {
+pub fn enable_verification_cache() {
     GOOD.set(Some(HashSet::new()));
 }
 
-impl Signed {
+impl SignedRecord {
     /// Signs a record with the owner's key. It fails for a record that every other node would
     /// refuse.
     pub fn new(record: Record, cluster: ClusterId, key: &SigningKey) -> Result<Self, RecordError> {
@@ -73,15 +73,15 @@ impl Signed {
             reason,
         })?;
         let mut bytes = encode(&record);
-        let signature = key.sign(&message(cluster, &bytes));
+        let signature = key.sign(&signing_input(cluster, &bytes));
         bytes.extend_from_slice(&signature.to_bytes());
         if bytes.len() > MAX_RECORD {
             return Err(RecordError::Length(bytes.len()));
         }
-        Ok(Self::of(&bytes))
+        Ok(Self::from_validated_bytes(&bytes))
     }
 
-    /// Decodes the bytes of [`Signed::bytes`], without checking the signature.
+    /// Decodes the bytes of [`SignedRecord::bytes`], without checking the signature.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let Some((signed, _)) = bytes.split_last_chunk::<{ Signature::BYTE_SIZE }>() else {
             return Err(RecordError::Length(bytes.len()));
@@ -103,7 +103,7 @@ impl Signed {
             owner: record.owner,
             reason,
         })?;
-        Ok(Self::of(bytes))
+        Ok(Self::from_validated_bytes(bytes))
     }
 
     /// Whether the owner has signed the record for this cluster. `key` is the owner's key in the
@@ -117,7 +117,7 @@ impl Signed {
                 .split_last_chunk::<{ Signature::BYTE_SIZE }>()
                 .is_some_and(|(signed, signature)| {
                     let signature = Signature::from_bytes(signature);
-                    key.verify_strict(&message(cluster, signed), &signature)
+                    key.verify_strict(&signing_input(cluster, signed), &signature)
                         .is_ok()
                 })
         };
@@ -130,7 +130,7 @@ impl Signed {
         })
     }
 
-    fn of(bytes: &[u8]) -> Self {
+    fn from_validated_bytes(bytes: &[u8]) -> Self {
         let digest: [u8; 32] = Sha256::digest(bytes).into();
         let mut hash = [0; 16];
         hash.copy_from_slice(&digest[..16]);
@@ -146,16 +146,16 @@ impl Signed {
 
     /// Reads the owner without decoding the rest.
     pub fn owner(&self) -> NodeId {
-        self.head().0
+        self.owner_and_version().0
     }
 
     /// Reads the version without decoding the rest.
     pub fn version(&self) -> Version {
-        self.head().1
+        self.owner_and_version().1
     }
 
     /// Decodes the first fields of [`Record`].
-    fn head(&self) -> (NodeId, Version) {
+    fn owner_and_version(&self) -> (NodeId, Version) {
         let (head, _content) = postcard::take_from_bytes(self.body()).expect(CHECKED);
         head
     }
@@ -185,7 +185,7 @@ fn encode(record: &Record) -> Vec<u8> {
     postcard::to_extend(record, vec![VERSION]).expect("a record has an encoding")
 }
 
-fn message(cluster: ClusterId, signed: &[u8]) -> Vec<u8> {
+fn signing_input(cluster: ClusterId, signed: &[u8]) -> Vec<u8> {
     [LABEL, cluster.as_bytes(), signed].concat()
 }
 
@@ -244,42 +244,42 @@ mod tests {
     }
 
     #[test]
-    fn only_the_owner_signs_and_only_for_its_cluster() {
-        let signed = Signed::new(record(endpoint("web")), CLUSTER, &key(1)).expect("valid");
+    fn signature_is_bound_to_owner_and_cluster() {
+        let signed = SignedRecord::new(record(endpoint("web")), CLUSTER, &key(1)).expect("valid");
         assert!(signed.verify(CLUSTER, &key(1).verifying_key()));
         assert!(!signed.verify(ClusterId::from_bytes([8; 16]), &key(1).verifying_key()));
         assert!(!signed.verify(CLUSTER, &key(2).verifying_key()));
-        let forged = Signed::new(record(endpoint("web")), CLUSTER, &key(2)).expect("valid");
+        let forged = SignedRecord::new(record(endpoint("web")), CLUSTER, &key(2)).expect("valid");
         assert!(!forged.verify(CLUSTER, &key(1).verifying_key()));
         assert!(!forged.verify(CLUSTER, &key(2).verifying_key()));
     }
 
     #[test]
-    fn each_flipped_bit_is_refused() {
-        let signed = Signed::new(record(node(1)), CLUSTER, &key(1)).expect("valid");
+    fn bit_flips_are_rejected() {
+        let signed = SignedRecord::new(record(node(1)), CLUSTER, &key(1)).expect("valid");
         for bit in 0..signed.bytes().len() * 8 {
             let mut bytes = signed.bytes().to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
-            if let Ok(damaged) = Signed::decode(&bytes) {
+            if let Ok(damaged) = SignedRecord::decode(&bytes) {
                 assert!(!damaged.verify(CLUSTER, &key(1).verifying_key()));
             }
         }
     }
 
     #[test]
-    fn a_second_encoding_of_a_record_is_refused() {
-        let signed = Signed::new(record(endpoint("")), CLUSTER, &key(1)).expect("valid");
+    fn non_canonical_encoding_is_rejected() {
+        let signed = SignedRecord::new(record(endpoint("")), CLUSTER, &key(1)).expect("valid");
         // The counter 9, a varint of one byte, written in two.
         let at = 1 + 16 + 1;
         let mut bytes = signed.bytes().to_vec();
         assert_eq!(bytes[at], 9);
         bytes.splice(at..=at, [0x89, 0]);
-        assert_eq!(Signed::decode(&bytes), Err(RecordError::Encoding));
+        assert_eq!(SignedRecord::decode(&bytes), Err(RecordError::Encoding));
     }
 
     #[test]
-    fn what_no_honest_node_writes_is_refused() {
-        let refused = |record: Record| match Signed::new(record, CLUSTER, &key(1)) {
+    fn invalid_records_are_rejected() {
+        let refused = |record: Record| match SignedRecord::new(record, CLUSTER, &key(1)) {
             Err(RecordError::Invalid { reason, .. }) => reason,
             other => panic!("{other:?}"),
         };
@@ -314,12 +314,12 @@ mod tests {
             software: "x".repeat(super::super::MAX_SOFTWARE),
             boot: BootNonce::from_bytes([0xff; 16]),
         })));
-        let signed = Signed::new(largest, CLUSTER, &key(1)).expect("fits");
+        let signed = SignedRecord::new(largest, CLUSTER, &key(1)).expect("fits");
         assert!(signed.bytes().len() < 400, "{}", signed.bytes().len());
     }
 
     #[test]
-    fn the_floor_comes_last() {
+    fn floor_is_last_in_sync_order() {
         let vni = Vni::new(4096).expect("a VNI");
         for last in 0..100 {
             let mac = MacAddr([2, 0, 0, 0, 0, last]);
@@ -330,13 +330,13 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
-            if let Ok(signed) = Signed::decode(&bytes) {
+            if let Ok(signed) = SignedRecord::decode(&bytes) {
                 prop_assert!(!signed.verify(CLUSTER, &key(1).verifying_key()));
             }
         }
 
         #[test]
-        fn records_are_read_as_they_are_written(
+        fn records_round_trip(
             generation in 0..=Version::LIMIT, counter in 0..=Version::LIMIT,
             public in prop::array::uniform32(1u8..), number: u32, incarnation: u32, hash: [u8; 8],
             lanes in 1u8..=16, deleted: bool,
@@ -354,8 +354,8 @@ mod tests {
             };
             let mut written = record(content);
             written.version = Version { generation: Generation(generation), counter };
-            let signed = Signed::new(written, CLUSTER, &key(1)).expect("valid");
-            let read = Signed::decode(signed.bytes()).expect("reads");
+            let signed = SignedRecord::new(written, CLUSTER, &key(1)).expect("valid");
+            let read = SignedRecord::decode(signed.bytes()).expect("reads");
             prop_assert!(read.verify(CLUSTER, &key(1).verifying_key()));
             prop_assert_eq!(read, signed);
         }
