@@ -19,7 +19,7 @@ use overlay_core::{
     cluster::{
         gossip::{
             envelope::BootNonce,
-            record::{Body, EndpointRecord, NodeRecord},
+            record::{EndpointRecord, NodeRecord, RecordBody},
         },
         id::{ClusterId, EpochName, Generation},
         identity::{authority::Validity, node_key::NodeKey},
@@ -256,7 +256,7 @@ impl Other {
 
     fn sign(&mut self, record: EphemeralRecord) -> Result<Vec<u8>> {
         self.signed += 1;
-        let body = Body::Ephemeral(record);
+        let body = RecordBody::Ephemeral(record);
         signed(&self.key, self.cluster, self.signed, body)
     }
 }
@@ -489,8 +489,8 @@ fn new_member(view: ClusterView) -> Result<Member> {
 }
 
 /// All that a node tells of itself, with the counters of the records' versions.
-fn bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, Body)> {
-    let node = Body::Node(NodeRecord {
+fn bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, RecordBody)> {
+    let node = RecordBody::Node(NodeRecord {
         vteps: vec![address(number).ip()],
         control: address(number),
         software: "0.1.0".to_owned(),
@@ -498,7 +498,7 @@ fn bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, Bod
     });
     let endpoints = (1..).zip(block.hosts().skip(1).take(count as usize));
     let endpoints = endpoints.map(|(n, address)| {
-        Body::Endpoint(EndpointRecord {
+        RecordBody::Endpoint(EndpointRecord {
             vni,
             mac: match address {
                 IpAddr::V4(v4) => MacAddr::from_ipv4(v4.octets()),

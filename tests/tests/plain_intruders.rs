@@ -19,7 +19,10 @@ use overlay_core::{
     cluster::{
         gossip::{
             anti_entropy::MAX_MESSAGE_LEN,
-            record::{Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, Version},
+            record::{
+                EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
+                RecordVersion,
+            },
             store::MAX_RECORDS_PER_OWNER,
         },
         id::{Generation, NodeId},
@@ -488,8 +491,8 @@ fn a_join_that_was_overheard_lets_nobody_in() -> Result<()> {
 }
 
 /// An endpoint's record.
-fn endpoint(vni: Vni, mac: MacAddr, ips: &[IpAddr], name: &str) -> Content {
-    Content::Live(Body::Endpoint(EndpointRecord {
+fn endpoint(vni: Vni, mac: MacAddr, ips: &[IpAddr], name: &str) -> RecordContent {
+    RecordContent::Live(RecordBody::Endpoint(EndpointRecord {
         vni,
         mac,
         ips: ips.into(),
@@ -541,24 +544,24 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
 
     // Records of others, of nobody, and beyond all bounds.
     let stranger = NodeKey::generate(&mut rand::rng());
-    let high = Version {
-        generation: Generation(Version::LIMIT),
-        counter: Version::LIMIT,
+    let high = RecordVersion {
+        generation: Generation(RecordVersion::LIMIT),
+        counter: RecordVersion::LIMIT,
     };
-    let absurd = Version {
+    let absurd = RecordVersion {
         generation: Generation(u64::MAX),
         counter: u64::MAX,
     };
     let moved = || endpoint(vni, mac_b, &ips_c, "moved");
     let node_at = |control: SocketAddr| {
-        Content::Live(Body::Node(NodeRecord {
+        RecordContent::Live(RecordBody::Node(NodeRecord {
             vteps: vec![control.ip()],
             control,
             software: "9.9.9".to_owned(),
             boot: liar.boot(),
         }))
     };
-    let of = |owner: NodeId, version: Version, content: Content| Record {
+    let of = |owner: NodeId, version: RecordVersion, content: RecordContent| Record {
         owner,
         version,
         content,
@@ -567,9 +570,9 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     let evil = SocketAddr::new(cluster.address(LIAR)?, PORT);
     let forged: Vec<Vec<u8>> = [
         of(victim, high, moved()),
-        of(victim, high, Content::Deleted(b)),
-        of(victim, high, Content::Deleted(RecordKey::Node)),
-        of(victim, high, Content::Floor(high)),
+        of(victim, high, RecordContent::Deleted(b)),
+        of(victim, high, RecordContent::Deleted(RecordKey::Node)),
+        of(victim, high, RecordContent::Floor(high)),
         of(victim, high, node_at(evil)),
         of(boss, high, node_at(evil)),
         of(victim, absurd, moved()),
@@ -577,7 +580,7 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
         of(
             me,
             absurd,
-            Content::Deleted(RecordKey::Endpoint { vni, mac: mac_c }),
+            RecordContent::Deleted(RecordKey::Endpoint { vni, mac: mac_c }),
         ),
     ]
     .iter()

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_core::{
     cluster::{
-        gossip::record::{Body, Content},
+        gossip::record::{RecordBody, RecordContent},
         rows::{
             Facts, Fields, ManagersFacts, NodeFacts, NodeRow, Readers, RowKey, Subject,
             log::{RowWrite, Rows, read},
@@ -282,7 +282,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     ];
     let mut records = Vec::new();
     for (counter, row) in (0..).zip(rows) {
-        records.push(later.own(counter, Content::Live(Body::Row(row)))?);
+        records.push(later.own(counter, RecordContent::Live(RecordBody::Row(row)))?);
     }
     later.bring(wire, "node-1", &records)?;
     eventually(SETTLE, || {
@@ -293,7 +293,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
             bail!("node 2 does not answer");
         };
         let row = |body| match body {
-            Body::Row(row) => Some(row),
+            RecordBody::Row(row) => Some(row),
             _ => None,
         };
         let passed_on: Vec<NodeRow> = bodies(&answer)?.into_iter().filter_map(row).collect();

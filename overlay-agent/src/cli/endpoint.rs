@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use clap::Subcommand;
 use overlay_core::{
     address::port::PublishedPort,
-    cluster::gossip::record::is_label,
+    cluster::gossip::record::is_dns_label,
     text::subnet::{self, NoSubnet},
 };
 use overlay_ebpf::abi::MacAddr;
@@ -231,7 +231,7 @@ pub async fn attach(
     };
     // Its refusals need no agent.
     let checked = request.clone().into_request().map_err(Failure::input)?;
-    if request.name.is_none() && !is_label(&checked.name, b"-") {
+    if request.name.is_none() && !is_dns_label(&checked.name, b"-") {
         return Err(Failure::Input(anyhow!(
             "the network namespace name `{}` is not a valid DNS label, so it cannot be the \
              endpoint name: specify a name with `--name`",

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use overlay_core::{
     address::family::Family,
     cluster::{
-        gossip::record::{Body, RecordKey},
+        gossip::record::{RecordBody, RecordKey},
         id::NodeId,
     },
     dataplane::desired::DataPlane,
@@ -122,7 +122,7 @@ impl World {
     }
 
     /// The endpoints that there are: those of members, by network and MAC.
-    fn living(&self) -> BTreeMap<(NodeId, RecordKey), Body> {
+    fn living(&self) -> BTreeMap<(NodeId, RecordKey), RecordBody> {
         let roster = self.cluster().roster();
         let members = self
             .hosts
@@ -132,7 +132,7 @@ impl World {
         let records = own.flat_map(|(id, member)| {
             let signed = member.gossip().store().records_of(id);
             let bodies = signed.filter_map(|signed| signed.record().content.body().cloned());
-            let endpoints = bodies.filter(|body| matches!(body, Body::Endpoint(_)));
+            let endpoints = bodies.filter(|body| matches!(body, RecordBody::Endpoint(_)));
             endpoints.map(move |body| ((id, body.key()), body))
         });
         records.collect()
@@ -150,7 +150,7 @@ impl World {
             let accepted = member.accepted_endpoints();
             let mut known = 0;
             for (owner, endpoint) in accepted.endpoints() {
-                let body = Body::Endpoint(endpoint.clone());
+                let body = RecordBody::Endpoint(endpoint.clone());
                 let up = self
                     .number_of(owner)
                     .is_some_and(|of| self.hosts[of].member.is_some());

@@ -10,7 +10,8 @@ use overlay_core::cluster::{
         envelope::{BootNonce, EnvelopeSealer},
         membership::{GossipIdentity, Message},
         record::{
-            Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, SignedRecord, Version,
+            EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
+            RecordVersion, SignedRecord,
         },
         store::{MAX_RECORDS_PER_OWNER, RecordStore},
     },
@@ -104,7 +105,7 @@ fn sign(world: &World, key: &SigningKey, record: &Record) -> Vec<u8> {
 fn lies(world: &World) -> Vec<Vec<u8>> {
     let liar = &world.hosts[LIAR];
     let victim = &world.hosts[VICTIM];
-    let version = Version {
+    let version = RecordVersion {
         generation: Generation(9),
         counter: 9,
     };
@@ -120,23 +121,23 @@ fn lies(world: &World) -> Vec<Vec<u8>> {
         .find(|key| matches!(key, RecordKey::Endpoint { .. }))
         .expect("has one");
     let node = |address| {
-        Content::Live(Body::Node(NodeRecord {
+        RecordContent::Live(RecordBody::Node(NodeRecord {
             vteps: vec![address],
             control: (address, 7946).into(),
             software: "evil".to_owned(),
             boot: BootNonce::from_bytes([6; 16]),
         }))
     };
-    let absurd = Version {
+    let absurd = RecordVersion {
         generation: Generation(u64::MAX),
         counter: u64::MAX,
     };
     [
         of(victim.id, version, node(liar.address.ip())),
-        of(victim.id, version, Content::Deleted(endpoint)),
-        of(victim.id, version, Content::Deleted(RecordKey::Node)),
-        of(victim.id, version, Content::Floor(version)),
-        of(victim.id, absurd, Content::Deleted(endpoint)),
+        of(victim.id, version, RecordContent::Deleted(endpoint)),
+        of(victim.id, version, RecordContent::Deleted(RecordKey::Node)),
+        of(victim.id, version, RecordContent::Floor(version)),
+        of(victim.id, absurd, RecordContent::Deleted(endpoint)),
         of(liar.id, absurd, node(liar.address.ip())),
         of(
             NodeId::from_bytes([9; 16]),
@@ -255,11 +256,11 @@ fn an_oversized_state_stays_its_owners_problem() {
             let [high, low] = n.to_be_bytes();
             let record = Record {
                 owner: liar,
-                version: Version {
+                version: RecordVersion {
                     generation: Generation(1),
                     counter,
                 },
-                content: Content::Live(Body::Endpoint(EndpointRecord {
+                content: RecordContent::Live(RecordBody::Endpoint(EndpointRecord {
                     vni: Vni::new(5000).expect("a VNI"),
                     mac: MacAddr([2, 0, 0, batch, high, low]),
                     ips: [[10, batch, high, low].into()].into(),

@@ -19,7 +19,7 @@ use overlay_core::{
         gossip::{
             engine::{Gossip, GossipSettings},
             envelope::{BootNonce, EnvelopeSealer},
-            record::{Body, Content, Record, SignedRecord, Version},
+            record::{Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
             store::RecordStore,
         },
         id::{ClusterId, Generation, NodeId},
@@ -208,8 +208,8 @@ impl Liar {
     }
 
     /// A record of its own, with the n-th version of this start.
-    pub fn own(&self, counter: u64, content: Content) -> Result<Vec<u8>> {
-        let version = Version {
+    pub fn own(&self, counter: u64, content: RecordContent) -> Result<Vec<u8>> {
+        let version = RecordVersion {
             generation: self.generation,
             counter,
         };
@@ -246,14 +246,19 @@ pub async fn say(connection: &mut Connection, message: Vec<u8>) -> Result<Vec<u8
 }
 
 /// Bytes of a record of a node's first start, as the node itself signs it.
-pub fn signed(key: &NodeKey, cluster: ClusterId, counter: u64, body: Body) -> Result<Vec<u8>> {
+pub fn signed(
+    key: &NodeKey,
+    cluster: ClusterId,
+    counter: u64,
+    body: RecordBody,
+) -> Result<Vec<u8>> {
     let record = Record {
         owner: key.node_id(),
-        version: Version {
+        version: RecordVersion {
             generation: Generation(1),
             counter,
         },
-        content: Content::Live(body),
+        content: RecordContent::Live(body),
     };
     let signed = SignedRecord::new(record, cluster, key.signing_key())?;
     Ok(signed.bytes().to_vec())
@@ -308,14 +313,14 @@ pub fn lacking(owner: NodeId) -> Vec<u8> {
 /// The ephemeral keys among the records of an answer to [`lacking`].
 pub fn ephemerals(answer: &[u8]) -> Result<Vec<EphemeralRecord>> {
     let ephemeral = |body| match body {
-        Body::Ephemeral(record) => Some(record),
+        RecordBody::Ephemeral(record) => Some(record),
         _ => None,
     };
     Ok(bodies(answer)?.into_iter().filter_map(ephemeral).collect())
 }
 
 /// What is told in the records of an answer to [`lacking`].
-pub fn bodies(answer: &[u8]) -> Result<Vec<Body>> {
+pub fn bodies(answer: &[u8]) -> Result<Vec<RecordBody>> {
     const DELTA: u8 = 3;
     let (head, _): ((u8, u8, Vec<Vec<u8>>), _) = postcard::take_from_bytes(answer)?;
     let (version, kind, records) = head;

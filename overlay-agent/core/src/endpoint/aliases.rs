@@ -19,7 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use compact_str::CompactString;
 use overlay_ebpf::abi::{MacAddr, Vni};
 
-use crate::cluster::gossip::record::{Addresses, EndpointRecord, MAX_NAME, RecordKey, is_label};
+use crate::cluster::gossip::record::{
+    Addresses, EndpointRecord, MAX_NAME_LEN, RecordKey, is_dns_label,
+};
 
 /// The network of the records. A cluster that has a network with this number has no further names while a member reads no rows.
 pub const ALIASES: Vni = match Vni::new(Vni::MAX) {
@@ -103,8 +105,8 @@ fn with_dots(name: &str) -> CompactString {
 /// Whether a record can hold the name, with dots or without.
 pub fn is_name(name: &str) -> bool {
     let mut labels = name.split('.');
-    labels.all(|label| is_label(label, b"-_"))
-        && (!name.contains('.') || without_dots(name).len() <= MAX_NAME)
+    labels.all(|label| is_dns_label(label, b"-_"))
+        && (!name.contains('.') || without_dots(name).len() <= MAX_NAME_LEN)
 }
 
 /// What changes with the further names of an endpoint.
@@ -305,7 +307,7 @@ mod tests {
     #[test]
     fn a_name_that_no_record_holds_is_left_out() {
         let mut own = OwnAliases::default();
-        let long = "a".repeat(MAX_NAME + 1);
+        let long = "a".repeat(MAX_NAME_LEN + 1);
         let bad = names(&["", "a..b", ".", "-a", "a.-b", "ä", &long, &"a.".repeat(40)]);
         assert_eq!(
             own.set(BLUE, "web", &addresses(2), &bad),

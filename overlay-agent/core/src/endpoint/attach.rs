@@ -18,7 +18,7 @@ use reservation::Reservation;
 use crate::{
     address::{family::Family, subnet::Subnet},
     cluster::{
-        gossip::record::{MAX_ADDRESSES, MAX_NAME, is_label},
+        gossip::record::{MAX_ADDRESSES, MAX_NAME_LEN, is_dns_label},
         member::Availability,
         names::Labels,
     },
@@ -89,7 +89,7 @@ pub enum EndpointError {
     Exposed(#[from] exposed::ExposedError),
     /// The name is not a DNS label.
     #[error(
-        "endpoint name `{0}` is not a valid DNS label{REMEDY}use 1 to {MAX_NAME} letters, digits \
+        "endpoint name `{0}` is not a valid DNS label{REMEDY}use 1 to {MAX_NAME_LEN} letters, digits \
          and hyphens, with no hyphen at either end"
     )]
     Name(String),
@@ -324,7 +324,7 @@ impl Endpoints {
     /// Gives an endpoint another name, if that is a DNS label and free.
     pub fn rename(&mut self, vni: Vni, from: &str, to: &str) -> Option<&LocalEndpoint> {
         let key = (vni, to.to_owned());
-        if !is_label(to, b"-") || self.endpoints.contains_key(&key) {
+        if !is_dns_label(to, b"-") || self.endpoints.contains_key(&key) {
             return None;
         }
         let mut endpoint = self.endpoints.remove(&(vni, from.to_owned()))?;
@@ -370,7 +370,7 @@ impl Endpoints {
     }
 
     fn check(&self, network: &ClusterNetwork, request: &Request) -> Result<(), EndpointError> {
-        if !is_label(&request.name, b"-") {
+        if !is_dns_label(&request.name, b"-") {
             return Err(EndpointError::Name(request.name.clone()));
         }
         let named = self.endpoints.get(&(network.vni, request.name.clone()));

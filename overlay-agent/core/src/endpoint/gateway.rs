@@ -10,7 +10,7 @@ use crate::{
         family::{self, bounds},
         subnet::Subnet,
     },
-    cluster::{gossip::record::MAX_NAME, id::NodeId, names::Labels},
+    cluster::{gossip::record::MAX_NAME_LEN, id::NodeId, names::Labels},
     dataplane::{
         desired::{Exposed, LocalEndpoint, NetnsRef},
         endpoint_name::gateway_name,
@@ -101,7 +101,7 @@ impl Endpoints {
             })
         };
         let mut name = format!("host-{}", own.name);
-        name.truncate(MAX_NAME);
+        name.truncate(MAX_NAME_LEN);
         Some(Request {
             network: network.name.to_string(),
             name: name.trim_end_matches('-').to_owned(),

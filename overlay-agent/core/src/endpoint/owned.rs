@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     address::{family::nets_overlap, subnet::special_use},
     cluster::{
-        gossip::record::is_label,
+        gossip::record::is_dns_label,
         id::NodeId,
         rows::{
             Facts, Fields, Readers, RowKey, Subject,
@@ -143,7 +143,7 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
     };
     for (key, row) in write.rows.iter().filter(|(key, _)| node_of(key).is_some()) {
         let Some((_, fields)) = row else { continue };
-        let sound = read(key, fields).filter(|(_, new)| is_label(&new.endpoint, b"-"));
+        let sound = read(key, fields).filter(|(_, new)| is_dns_label(&new.endpoint, b"-"));
         let (node, new) = sound.ok_or_else(|| RowRefusal::Malformed(Box::new(key.clone())))?;
         let network = log.networks().get(new.network).ok();
         let hosted = network

@@ -10,7 +10,7 @@ use crate::{
     cluster::{
         gossip::{
             engine::PublishError,
-            record::{Addresses, Body, EndpointRecord, RecordKey},
+            record::{Addresses, EndpointRecord, RecordBody, RecordKey},
         },
         id::NodeId,
         names::Labels,
@@ -101,7 +101,7 @@ impl Member {
         for record in records {
             let (vni, mac) = (record.vni, record.mac);
             let actions = match told {
-                true => self.gossip.publish(now, Body::Endpoint(record))?,
+                true => self.gossip.publish(now, RecordBody::Endpoint(record))?,
                 false => self
                     .gossip
                     .withdraw(now, RecordKey::Endpoint { vni, mac })?,
@@ -130,7 +130,7 @@ impl Member {
             let rows = facts.rows(endpoint.vni, endpoint.mac, what);
             let told = rows.len();
             for row in rows {
-                let actions = self.gossip.publish(now, Body::Row(row))?;
+                let actions = self.gossip.publish(now, RecordBody::Row(row))?;
                 self.gossiped(actions, now);
             }
             self.withdraw_rows(endpoint, what, told, now)?;
@@ -195,7 +195,7 @@ impl Member {
     ) -> BTreeMap<(NodeId, Vni, MacAddr), EndpointFacts> {
         let mut all: BTreeMap<_, EndpointFacts> = BTreeMap::new();
         for (owner, body) in self.gossip.store().live_records() {
-            if let Body::Row(row) = body
+            if let RecordBody::Row(row) = body
                 && let Subject::Endpoint { vni, .. } = row.key.of
                 && network.is_none_or(|network| network == vni)
                 && let Some((vni, mac, facts)) = facts_of(&row)
@@ -304,8 +304,8 @@ mod tests {
         let (mut names, mut rows) = (Vec::new(), Vec::new());
         for body in bodies {
             match body {
-                Body::Endpoint(endpoint) => names.extend(Alias::of(&endpoint)),
-                Body::Row(row) => rows.push(row),
+                RecordBody::Endpoint(endpoint) => names.extend(Alias::of(&endpoint)),
+                RecordBody::Row(row) => rows.push(row),
                 _ => {}
             }
         }

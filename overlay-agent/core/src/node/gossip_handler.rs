@@ -12,7 +12,7 @@ use crate::{
             anti_entropy::SyncError,
             engine::{PublishError, SyncSession},
             envelope::BootNonce,
-            record::{Body, NodeRecord, RecordKey},
+            record::{NodeRecord, RecordBody, RecordKey},
         },
         id::NodeId,
         identity::Role,
@@ -34,7 +34,7 @@ impl Member {
         let Some(own) = self.view.peers.get(&self.view.node) else {
             return Ok(());
         };
-        let body = Body::Node(NodeRecord {
+        let body = RecordBody::Node(NodeRecord {
             vteps: own.contact.vteps.iter().collect(),
             control: own.contact.control,
             software: own.contact.software.to_string(),
@@ -146,7 +146,7 @@ impl Member {
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
             RecordKey::Endpoint { .. } | RecordKey::Row(_) => self.judge_soon(now),
             RecordKey::Ephemeral { .. } => {
-                if let Some(Body::Ephemeral(record)) = self.gossip.store().get(owner, &key) {
+                if let Some(RecordBody::Ephemeral(record)) = self.gossip.store().get(owner, &key) {
                     // The rotation refuses the record of a node that shares no encrypted network
                     // with this one. [`Self::pair`] passes it again if that changes.
                     let _unpaired = self.rotation.record(owner, &record, now);

@@ -8,7 +8,7 @@ use rand::CryptoRng;
 use super::{Member, MemberAction, plan::epochs};
 use crate::{
     cluster::{
-        gossip::record::{Body, RecordKey},
+        gossip::record::{RecordBody, RecordKey},
         id::{EpochName, NodeId},
     },
     key::{
@@ -104,7 +104,7 @@ impl Member {
                 continue;
             }
             for signed in self.gossip.store().records_of(member.node) {
-                if let Some(Body::Ephemeral(record)) = signed.record().content.body() {
+                if let Some(RecordBody::Ephemeral(record)) = signed.record().content.body() {
                     let _known = self.rotation.record(member.node, record, now);
                 }
             }
@@ -125,7 +125,7 @@ impl Member {
                 rotation::RotationAction::Publish(record) => {
                     // An error is ignored: a node that was removed is in no roster, so the others
                     // would refuse its record too.
-                    if let Ok(actions) = self.gossip.publish(now, Body::Ephemeral(record)) {
+                    if let Ok(actions) = self.gossip.publish(now, RecordBody::Ephemeral(record)) {
                         self.gossiped(actions, now);
                     }
                 }
@@ -157,7 +157,7 @@ impl Member {
             .store()
             .records_of(self.view.node)
             .filter_map(|signed| match signed.record().content.body() {
-                Some(Body::Ephemeral(record)) if !live.contains(&record.epoch) => {
+                Some(RecordBody::Ephemeral(record)) if !live.contains(&record.epoch) => {
                     Some(record.epoch)
                 }
                 _ => None,

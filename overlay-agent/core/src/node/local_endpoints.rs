@@ -9,7 +9,7 @@ use super::Member;
 use crate::{
     cluster::gossip::{
         engine::PublishError,
-        record::{Body, EndpointRecord, RecordKey},
+        record::{EndpointRecord, RecordBody, RecordKey},
     },
     dataplane::desired::{LocalEndpoint, NetnsRef},
     endpoint::attach::{
@@ -179,7 +179,7 @@ impl Member {
         endpoint: &LocalEndpoint,
         now: Instant,
     ) -> Result<(), PublishError> {
-        let body = Body::Endpoint(EndpointRecord {
+        let body = RecordBody::Endpoint(EndpointRecord {
             vni: endpoint.vni,
             mac: endpoint.mac,
             ips: endpoint.addresses.iter().map(|(ip, _)| *ip).collect(),

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{Member, facts};
 use crate::{
-    cluster::gossip::record::{Body, RecordKey},
+    cluster::gossip::record::{RecordBody, RecordKey},
     endpoint::{
         aliases::Alias,
         claims::{self, AcceptedEndpoints, RejectedEndpoint},
@@ -69,11 +69,11 @@ impl Member {
         let told = store
             .live_records()
             .filter_map(|(owner, body)| match body {
-                Body::Row(row) if owner != me => {
+                RecordBody::Row(row) if owner != me => {
                     rows.push((owner, row));
                     None
                 }
-                Body::Endpoint(endpoint) if owner != me => {
+                RecordBody::Endpoint(endpoint) if owner != me => {
                     aliases.extend(Alias::of(&endpoint).map(|alias| (owner, alias)));
                     Some((owner, endpoint))
                 }

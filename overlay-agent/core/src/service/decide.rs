@@ -10,7 +10,7 @@ use overlay_ebpf::abi::{ServiceKey, Vni};
 use super::row::{self, ClusterService, ServiceFacts};
 use crate::{
     address::family::Family,
-    cluster::{gossip::record::is_label, names::sanitize_for_error, rows::log::RowWrite},
+    cluster::{gossip::record::is_dns_label, names::sanitize_for_error, rows::log::RowWrite},
     network::networks::ClusterNetwork,
     replicated::{
         row_error::{MAX_PORTS, ServiceRefusal},
@@ -20,7 +20,7 @@ use crate::{
 
 /// The name that a service has if somebody calls it so.
 pub fn name(text: &str) -> Result<String, ServiceRefusal> {
-    match is_label(text, b"-_") {
+    match is_dns_label(text, b"-_") {
         true => Ok(text.to_ascii_lowercase()),
         false => Err(ServiceRefusal::Name(sanitize_for_error(text))),
     }

@@ -12,7 +12,7 @@ use std::{
 use ipnet::IpNet;
 use overlay_core::{
     address::port::PublishedPort,
-    cluster::{gossip::record::MAX_NAME, names::Labels},
+    cluster::{gossip::record::MAX_NAME_LEN, names::Labels},
     dataplane::desired::{Exposed, LocalEndpoint, NetnsRef},
     endpoint::{
         aliases::is_name,
@@ -171,7 +171,7 @@ impl Add {
         if name.is_empty() || is_taken(&name) {
             name = label(&format!(
                 "{name:.0$}-{container:.SHORT_ID$}",
-                MAX_NAME - SHORT_ID - 1
+                MAX_NAME_LEN - SHORT_ID - 1
             ));
         }
         let aliases = self.aliases.iter().chain([&self.name]);

@@ -10,7 +10,7 @@ use std::{
 
 use overlay_core::{
     cluster::{
-        gossip::record::{Body, EndpointRecord},
+        gossip::record::{EndpointRecord, RecordBody},
         id::NodeId,
     },
     dataplane::desired::LocalEndpoint,
@@ -339,7 +339,9 @@ impl SharedMachine {
             let others = member.accepted_endpoints().endpoints();
             let mine = member.gossip().store().records_of(own);
             let mine = mine.filter_map(|signed| match signed.record().content.into_body() {
-                Some(Body::Endpoint(endpoint)) if endpoint.vni != ALIASES => Some((own, endpoint)),
+                Some(RecordBody::Endpoint(endpoint)) if endpoint.vni != ALIASES => {
+                    Some((own, endpoint))
+                }
                 _ => None,
             });
             mine.chain(others.map(|(node, endpoint)| (*node, endpoint.clone())))

@@ -23,7 +23,7 @@ use overlay_core::{
     cluster::{
         gossip::{
             envelope::BootNonce,
-            record::{Body, EndpointRecord, NodeRecord},
+            record::{EndpointRecord, NodeRecord, RecordBody},
         },
         id::{EpochName, Generation, NodeId},
         identity::node_key::NodeKey,
@@ -246,16 +246,16 @@ impl Member {
 
     /// All that it would tell of itself.
     fn records(&self) -> Result<Vec<Vec<u8>>> {
-        let node = Body::Node(NodeRecord {
+        let node = RecordBody::Node(NodeRecord {
             vteps: vec![address(self.number).ip()],
             control: address(self.number),
             software: env!("CARGO_PKG_VERSION").to_owned(),
             boot: BootNonce::from_bytes(rand::random()),
         });
-        let keys = self.ephemerals.iter().copied().map(Body::Ephemeral);
+        let keys = self.ephemerals.iter().copied().map(RecordBody::Ephemeral);
         let addresses = self.addresses();
         let endpoints = (0..).zip(addresses).map(|(number, address)| {
-            Body::Endpoint(EndpointRecord {
+            RecordBody::Endpoint(EndpointRecord {
                 vni: self.vni,
                 mac: mac(address),
                 ips: [address].into(),
@@ -277,7 +277,7 @@ impl Member {
             let labels = Labels::new(labels.map(|(key, it)| (key.into(), it.into())).into())?;
             let facts = EndpointFacts::new(labels, Default::default());
             let rows = facts.rows(self.vni, mac(address), "labels");
-            all.extend(rows.into_iter().map(Body::Row));
+            all.extend(rows.into_iter().map(RecordBody::Row));
         }
         (1..)
             .zip(all)
@@ -289,10 +289,10 @@ impl Member {
     fn newest_key(&self) -> Result<Vec<u8>> {
         let newest = *self.ephemerals.last().context("the key is missing")?;
         let counter = u64::from(newest.epoch.number) << 32;
-        self.sign(counter, Body::Ephemeral(newest))
+        self.sign(counter, RecordBody::Ephemeral(newest))
     }
 
-    fn sign(&self, counter: u64, body: Body) -> Result<Vec<u8>> {
+    fn sign(&self, counter: u64, body: RecordBody) -> Result<Vec<u8>> {
         signed(&self.key, self.joined.cluster, counter, body)
     }
 

@@ -26,7 +26,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     member_keys::MemberKeyLookup,
-    record::{Body, Content, NodeRecord, Record, RecordKey, SignedRecord, Version},
+    record::{
+        NodeRecord, Record, RecordBody, RecordContent, RecordKey, RecordVersion, SignedRecord,
+    },
 };
 use crate::cluster::id::{ClusterId, NodeId};
 
@@ -85,8 +87,8 @@ struct OwnerRecords {
     records: Vec<(RecordKey, StoredRecord)>,
     /// The exclusive or of the hashes of all records.
     digest: u128,
-    floor: Version,
-    newest: Version,
+    floor: RecordVersion,
+    newest: RecordVersion,
     tombstones: usize,
 }
 
@@ -109,7 +111,7 @@ impl OwnerRecords {
 #[derive(Debug)]
 struct StoredRecord {
     signed: SignedRecord,
-    /// The result of [`RecordKey::place`], which is kept because it costs a hash.
+    /// The result of [`RecordKey::sync_position`], which is kept because it costs a hash.
     position: u64,
 }
 
@@ -184,7 +186,7 @@ impl RecordStore {
         let owner = self.owners.entry(name).or_default();
         owner.newest = owner.newest.max(version);
         owner.digest ^= signed.hash();
-        owner.tombstones += usize::from(matches!(content, Content::Deleted(_)));
+        owner.tombstones += usize::from(matches!(content, RecordContent::Deleted(_)));
         let mut keys = Vec::new();
         match owner.find(&key) {
             Err(at) => {
@@ -192,7 +194,7 @@ impl RecordStore {
                 if owner.records.len() == owner.records.capacity() {
                     owner.records.reserve_exact(4 + owner.records.len() / 8);
                 }
-                let position = key.place();
+                let position = key.sync_position();
                 owner
                     .records
                     .insert(at, (key, StoredRecord { signed, position }));
@@ -206,13 +208,13 @@ impl RecordStore {
                 let old = std::mem::replace(&mut owner.records[at].1.signed, signed);
                 owner.digest ^= old.hash();
                 let old = old.record().content;
-                owner.tombstones -= usize::from(matches!(old, Content::Deleted(_)));
+                owner.tombstones -= usize::from(matches!(old, RecordContent::Deleted(_)));
                 if old.body() != content.body() {
                     keys.push(key);
                 }
             }
         }
-        if let Content::Floor(floor) = content {
+        if let RecordContent::Floor(floor) = content {
             // A lower floor is ignored, because only a hostile owner signs one.
             owner.floor = owner.floor.max(floor);
             let is_below_floor = |stored: &mut StoredRecord| stored.signed.version() < floor;
@@ -222,7 +224,7 @@ impl RecordStore {
                 owner.digest ^= stored.signed.hash();
                 self.record_count -= 1;
                 match stored.signed.record().content {
-                    Content::Deleted(_) => owner.tombstones -= 1,
+                    RecordContent::Deleted(_) => owner.tombstones -= 1,
                     _ => keys.push(key),
                 }
             }
@@ -257,7 +259,7 @@ impl RecordStore {
     }
 
     /// The live record of a key.
-    pub fn get(&self, owner: NodeId, key: &RecordKey) -> Option<Body> {
+    pub fn get(&self, owner: NodeId, key: &RecordKey) -> Option<RecordBody> {
         self.get_signed(owner, key)?.record().content.into_body()
     }
 
@@ -267,16 +269,16 @@ impl RecordStore {
     }
 
     /// The node record of an owner, with the version whose generation is the owner's start.
-    pub fn node_record(&self, owner: NodeId) -> Option<(Version, NodeRecord)> {
+    pub fn node_record(&self, owner: NodeId) -> Option<(RecordVersion, NodeRecord)> {
         let record = self.get_signed(owner, &RecordKey::Node)?.record();
         match record.content.into_body()? {
-            Body::Node(node) => Some((record.version, node)),
-            Body::Endpoint(_) | Body::Ephemeral(_) | Body::Row(_) => None,
+            RecordBody::Node(node) => Some((record.version, node)),
+            RecordBody::Endpoint(_) | RecordBody::Ephemeral(_) | RecordBody::Row(_) => None,
         }
     }
 
     /// All live records.
-    pub fn live_records(&self) -> impl Iterator<Item = (NodeId, Body)> {
+    pub fn live_records(&self) -> impl Iterator<Item = (NodeId, RecordBody)> {
         self.owners.iter().flat_map(|(name, owner)| {
             owner
                 .entries()
@@ -305,16 +307,16 @@ impl RecordStore {
         self.owners.get(&owner).map_or(0, |owner| owner.tombstones)
     }
 
-    pub fn newest_version(&self, owner: NodeId) -> Version {
+    pub fn newest_version(&self, owner: NodeId) -> RecordVersion {
         self.owners
             .get(&owner)
-            .map_or(Version::default(), |owner| owner.newest)
+            .map_or(RecordVersion::default(), |owner| owner.newest)
     }
 
-    pub fn floor(&self, owner: NodeId) -> Version {
+    pub fn floor(&self, owner: NodeId) -> RecordVersion {
         self.owners
             .get(&owner)
-            .map_or(Version::default(), |owner| owner.floor)
+            .map_or(RecordVersion::default(), |owner| owner.floor)
     }
 
     /// The digest of an owner's records, which is equal on two nodes that hold the same. It covers
@@ -406,8 +408,8 @@ mod tests {
         MacAddr([2, 1, n[4], n[5], n[6], n[7]])
     }
 
-    fn endpoint(n: u64) -> Content {
-        Content::Live(Body::Endpoint(EndpointRecord {
+    fn endpoint(n: u64) -> RecordContent {
+        RecordContent::Live(RecordBody::Endpoint(EndpointRecord {
             vni: Vni::new(4096).expect("a VNI"),
             mac: mac(n),
             ips: [[10, 0, 0, 1].into()].into(),
@@ -415,14 +417,14 @@ mod tests {
         }))
     }
 
-    fn version(counter: u64) -> Version {
-        Version {
+    fn version(counter: u64) -> RecordVersion {
+        RecordVersion {
             generation: Generation(1),
             counter,
         }
     }
 
-    fn signed_by(n: u8, counter: u64, content: Content) -> SignedRecord {
+    fn signed_by(n: u8, counter: u64, content: RecordContent) -> SignedRecord {
         let record = Record {
             owner: id(1),
             version: version(counter),
@@ -431,7 +433,7 @@ mod tests {
         SignedRecord::new(record, CLUSTER, &signing_key(n)).expect("valid")
     }
 
-    fn signed(counter: u64, content: Content) -> SignedRecord {
+    fn signed(counter: u64, content: RecordContent) -> SignedRecord {
         signed_by(1, counter, content)
     }
 
@@ -455,7 +457,7 @@ mod tests {
     #[test]
     fn equal_versions_resolve_deterministically() {
         let mut second = endpoint(1);
-        if let Content::Live(Body::Endpoint(endpoint)) = &mut second {
+        if let RecordContent::Live(RecordBody::Endpoint(endpoint)) = &mut second {
             endpoint.name = "other".into();
         }
         let both = [signed(1, endpoint(1)), signed(1, second)];
@@ -492,7 +494,7 @@ mod tests {
         let key = endpoint(1).key();
         let old = signed(1, endpoint(1));
         store.apply(old.clone(), &member_list()).expect("new");
-        let change = store.apply(signed(2, Content::Deleted(key)), &member_list());
+        let change = store.apply(signed(2, RecordContent::Deleted(key)), &member_list());
         assert_eq!(change.expect("newer").keys, [key]);
         assert_eq!(store.get(id(1), &key), None);
         assert_eq!(
@@ -501,7 +503,7 @@ mod tests {
         );
         assert_eq!((store.len(), store.tombstone_count(id(1))), (1, 1));
 
-        let change = store.apply(signed(4, Content::Floor(version(3))), &member_list());
+        let change = store.apply(signed(4, RecordContent::Floor(version(3))), &member_list());
         assert_eq!(
             change.expect("newer").keys,
             [],
@@ -521,10 +523,10 @@ mod tests {
     fn floor_never_decreases() {
         let mut store = RecordStore::new(CLUSTER);
         store
-            .apply(signed(9, Content::Floor(version(8))), &member_list())
+            .apply(signed(9, RecordContent::Floor(version(8))), &member_list())
             .expect("new");
         store
-            .apply(signed(10, Content::Floor(version(2))), &member_list())
+            .apply(signed(10, RecordContent::Floor(version(2))), &member_list())
             .expect("a newer record, if a lying one");
         assert_eq!(store.floor(id(1)), version(8));
         assert_eq!(
@@ -566,7 +568,7 @@ mod tests {
             .apply(signed(more, endpoint(0)), &member_list())
             .expect("a key it has");
         let change = store.apply(
-            signed(more + 1, Content::Floor(version(more))),
+            signed(more + 1, RecordContent::Floor(version(more))),
             &member_list(),
         );
         assert_eq!(
@@ -599,7 +601,7 @@ mod tests {
                         alive.insert(endpoint(n).key());
                     }
                     3 => {
-                        write(Content::Deleted(endpoint(n).key()));
+                        write(RecordContent::Deleted(endpoint(n).key()));
                         alive.remove(&endpoint(n).key());
                     }
                     _ => {
@@ -610,7 +612,7 @@ mod tests {
                                 write(endpoint(n));
                             }
                         }
-                        write(Content::Floor(version(from)));
+                        write(RecordContent::Floor(version(from)));
                     }
                 }
             }

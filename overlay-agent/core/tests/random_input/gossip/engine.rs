@@ -13,7 +13,8 @@ use overlay_core::{
             engine::{Gossip, GossipAction, GossipSettings, SyncSession},
             envelope::{BootNonce, EnvelopeSealer},
             record::{
-                Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, SignedRecord, Version,
+                EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
+                RecordVersion, SignedRecord,
             },
         },
         id::{ClusterId, EpochName, Generation, NodeId},
@@ -56,8 +57,8 @@ fn members(numbers: &[u8]) -> Members {
     Arc::new(numbers.iter().map(member).collect())
 }
 
-fn node(n: u8) -> Body {
-    Body::Node(NodeRecord {
+fn node(n: u8) -> RecordBody {
+    RecordBody::Node(NodeRecord {
         vteps: vec![address(n).ip()],
         control: address(n),
         software: "0.3.0".to_owned(),
@@ -65,8 +66,8 @@ fn node(n: u8) -> Body {
     })
 }
 
-fn endpoint(n: u8) -> Body {
-    Body::Endpoint(EndpointRecord {
+fn endpoint(n: u8) -> RecordBody {
+    RecordBody::Endpoint(EndpointRecord {
         vni: Vni::new(4096).expect("a VNI"),
         mac: MacAddr([2, 0, 0, 0, 0, n]),
         ips: [[10, 0, 0, n].into()].into(),
@@ -83,7 +84,7 @@ struct Fixture {
     gossip: Gossip<Members>,
     now: Instant,
     /// The endpoints that the node under test has published, by number.
-    local_endpoints: BTreeMap<u8, Body>,
+    local_endpoints: BTreeMap<u8, RecordBody>,
     sealer: EnvelopeSealer,
     counter: u64,
     sync: Option<SyncSession>,
@@ -116,18 +117,18 @@ impl Fixture {
             sync: None,
             accepted_record: false,
         };
-        let record = fixture.sign(ATTACKER, Content::Live(node(ATTACKER)));
+        let record = fixture.sign(ATTACKER, RecordContent::Live(node(ATTACKER)));
         fixture.send_sync_request(&push_request(&[record]));
         fixture.accepted_record = false;
         fixture
     }
 
     /// Returns a record for `owner`, signed with the attacker's key.
-    fn sign(&mut self, owner: u8, content: Content) -> Vec<u8> {
+    fn sign(&mut self, owner: u8, content: RecordContent) -> Vec<u8> {
         self.counter += 1;
         let record = Record {
             owner: id(owner),
-            version: Version {
+            version: RecordVersion {
                 generation: Generation(1),
                 counter: self.counter,
             },
@@ -141,20 +142,20 @@ impl Fixture {
     /// Builds a signed record from five input bytes.
     fn record(&mut self, [kind, owner, n, high, low]: [u8; 5]) -> Vec<u8> {
         let content = match kind % 8 {
-            0 => Content::Live(node(n)),
-            1 => Content::Deleted(endpoint(n).key()),
-            2 => Content::Deleted(RecordKey::Node),
-            3 => Content::Floor(Version {
+            0 => RecordContent::Live(node(n)),
+            1 => RecordContent::Deleted(endpoint(n).key()),
+            2 => RecordContent::Deleted(RecordKey::Node),
+            3 => RecordContent::Floor(RecordVersion {
                 generation: Generation(high.into()),
                 counter: low.into(),
             }),
-            4 => Content::Live(Body::Ephemeral(EphemeralRecord {
+            4 => RecordContent::Live(RecordBody::Ephemeral(EphemeralRecord {
                 epoch: EPOCH,
                 generation: Generation(high.into()),
                 public: PublicKey::from_bytes([n; 32]),
                 lanes: 1 + low % 16,
             })),
-            _ => Content::Live(endpoint(n)),
+            _ => RecordContent::Live(endpoint(n)),
         };
         let owner = match owner {
             0 => LOCAL,

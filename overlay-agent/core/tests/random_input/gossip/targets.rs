@@ -10,7 +10,8 @@ use overlay_core::{
             envelope::{BootNonce, EnvelopeHeader, EnvelopeOpener, EnvelopeSealer, SenderLookup},
             membership,
             record::{
-                Body, Content, EndpointRecord, NodeRecord, Record, RecordKey, SignedRecord, Version,
+                EndpointRecord, NodeRecord, Record, RecordBody, RecordContent, RecordKey,
+                RecordVersion, SignedRecord,
             },
             store::RecordStore,
         },
@@ -106,7 +107,7 @@ pub fn record(bytes: &[u8]) -> bool {
     };
     assert_eq!(signed.bytes(), bytes);
     signed.record().validate().expect("valid");
-    assert!(!signed.record().version.is_absurd());
+    assert!(!signed.record().version.is_out_of_range());
     assert!(!signed.verify(CLUSTER, &signing_key(9).verifying_key()));
     true
 }
@@ -114,7 +115,7 @@ pub fn record(bytes: &[u8]) -> bool {
 fn store(owner: u8, records: u8) -> RecordStore {
     let mut store = RecordStore::new(CLUSTER);
     for n in 0..records {
-        let content = Content::Live(Body::Endpoint(EndpointRecord {
+        let content = RecordContent::Live(RecordBody::Endpoint(EndpointRecord {
             vni: Vni::new(4096).expect("a VNI"),
             mac: MacAddr([2, 0, 0, 0, 0, n]),
             ips: [[10, 0, 0, n].into()].into(),
@@ -126,10 +127,10 @@ fn store(owner: u8, records: u8) -> RecordStore {
     store
 }
 
-fn sign(owner: u8, counter: u8, content: Content) -> SignedRecord {
+fn sign(owner: u8, counter: u8, content: RecordContent) -> SignedRecord {
     let record = Record {
         owner: id(owner),
-        version: Version {
+        version: RecordVersion {
             generation: Generation(1),
             counter: u64::from(counter),
         },
@@ -205,13 +206,13 @@ pub fn sync_response(bytes: &[u8]) -> bool {
 
 /// Returns valid messages in the current encoding, each with its file name.
 pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
-    let node = Content::Live(Body::Node(NodeRecord {
+    let node = RecordContent::Live(RecordBody::Node(NodeRecord {
         vteps: vec![[192, 0, 2, 1].into()],
         control: "192.0.2.1:7946".parse().expect("an address"),
         software: "0.1.0".to_owned(),
         boot: BOOT,
     }));
-    let ephemeral = Content::Live(Body::Ephemeral(EphemeralRecord {
+    let ephemeral = RecordContent::Live(RecordBody::Ephemeral(EphemeralRecord {
         epoch: EPOCH,
         generation: Generation(1),
         public: PublicKey::from_bytes([3; 32]),
@@ -220,8 +221,8 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     let attributes = EndpointFacts::new(Default::default(), ["web".to_owned()].into());
     let vni = Vni::new(4096).expect("a VNI");
     let mut rows = attributes.rows(vni, MacAddr([2; 6]), "names");
-    let row = Content::Live(Body::Row(rows.remove(0)));
-    let floor = Content::Floor(Version::default());
+    let row = RecordContent::Live(RecordBody::Row(rows.remove(0)));
+    let floor = RecordContent::Floor(RecordVersion::default());
     let record = |content| sign(1, 7, content).bytes().to_vec();
     let key = RecordKey::Ephemeral { epoch: EPOCH };
     let [endpoints, _] = &*STORES;
@@ -257,7 +258,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         ("gossip_payload".to_owned(), payload),
         (
             "gossip_record_deleted".to_owned(),
-            record(Content::Deleted(key)),
+            record(RecordContent::Deleted(key)),
         ),
         ("gossip_record_endpoint".to_owned(), endpoint),
         ("gossip_record_ephemeral".to_owned(), record(ephemeral)),

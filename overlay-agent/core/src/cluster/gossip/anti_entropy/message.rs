@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::cluster::{
     gossip::{
-        record::{MAX_RECORD, SignedRecord, Version},
+        record::{MAX_RECORD_LEN, RecordVersion, SignedRecord},
         store::{BUCKETS, RecordStore},
     },
     id::NodeId,
@@ -112,7 +112,7 @@ pub(super) struct Listing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ListingEntry {
     pub position: u64,
-    pub version: Version,
+    pub version: RecordVersion,
     /// The first bits of the record's hash, which distinguish two records with one version.
     pub tag: u32,
 }
@@ -150,12 +150,12 @@ pub(super) fn decode<M: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<M,
 /// newer release may have written it. More than a message takes are refused, because each costs a
 /// check of its signature.
 pub(super) fn decode_records(bytes: &[Vec<u8>]) -> Result<Vec<SignedRecord>, SyncError> {
-    if bytes.iter().map(Vec::len).sum::<usize>() >= BATCH_BYTES + MAX_RECORD {
+    if bytes.iter().map(Vec::len).sum::<usize>() >= BATCH_BYTES + MAX_RECORD_LEN {
         return Err(SyncError::Malformed);
     }
     Ok(bytes
         .iter()
-        .filter(|record| record.len() <= MAX_RECORD)
+        .filter(|record| record.len() <= MAX_RECORD_LEN)
         .filter_map(|record| SignedRecord::decode(record).ok())
         .collect())
 }

@@ -160,7 +160,7 @@ fn build_delta(
             if order.is_le()
                 && let Some(remote) = remote
                 && known
-                && (remote.version >= floor || position == RecordKey::Floor.place())
+                && (remote.version >= floor || position == RecordKey::Floor.sync_position())
             {
                 size += 24;
                 requested.push((owner, position));

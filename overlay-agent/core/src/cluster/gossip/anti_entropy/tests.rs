@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::cluster::{
     gossip::{
-        record::{Body, Content, EndpointRecord, Record, SignedRecord, Version},
+        record::{EndpointRecord, Record, RecordBody, RecordContent, RecordVersion, SignedRecord},
         store::RecordStore,
     },
     id::{ClusterId, Generation, NodeId},
@@ -31,16 +31,16 @@ fn member_list(nodes: u8) -> Members {
         .collect()
 }
 
-fn version(counter: u64) -> Version {
-    Version {
+fn version(counter: u64) -> RecordVersion {
+    RecordVersion {
         generation: Generation(1),
         counter,
     }
 }
 
-fn endpoint(n: u16) -> Content {
+fn endpoint(n: u16) -> RecordContent {
     let [high, low] = n.to_be_bytes();
-    Content::Live(Body::Endpoint(EndpointRecord {
+    RecordContent::Live(RecordBody::Endpoint(EndpointRecord {
         vni: Vni::new(4096).expect("a VNI"),
         mac: MacAddr([2, 0, 0, 0, high, low]),
         ips: [[10, 0, high, low].into()].into(),
@@ -48,7 +48,7 @@ fn endpoint(n: u16) -> Content {
     }))
 }
 
-fn signed_record(owner: u8, counter: u64, content: Content) -> SignedRecord {
+fn signed_record(owner: u8, counter: u64, content: RecordContent) -> SignedRecord {
     let record = Record {
         owner: id(owner),
         version: version(counter),
@@ -144,7 +144,7 @@ fn synced_floor_drops_stale_records() {
     );
     let kept = [
         signed_record(1, 10, endpoint(0)),
-        signed_record(1, 11, Content::Floor(version(10))),
+        signed_record(1, 11, RecordContent::Floor(version(10))),
     ];
     let mut current = store(kept, &roster);
     exchange(&mut current, &mut stale, &roster);

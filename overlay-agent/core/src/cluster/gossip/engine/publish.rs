@@ -7,7 +7,10 @@ use crate::{
     cluster::{
         gossip::{
             member_keys::MemberKeyLookup,
-            record::{Body, Content, Record, RecordError, RecordKey, SignedRecord, Version},
+            record::{
+                Record, RecordBody, RecordContent, RecordError, RecordKey, RecordVersion,
+                SignedRecord,
+            },
             store::RecordStoreError,
         },
         id::Generation,
@@ -44,15 +47,15 @@ impl<R: MemberKeyLookup> Gossip<R> {
     pub fn publish(
         &mut self,
         now: Instant,
-        mut body: Body,
+        mut body: RecordBody,
     ) -> Result<Vec<GossipAction>, PublishError> {
-        if let Body::Node(node) = &mut body {
+        if let RecordBody::Node(node) = &mut body {
             node.boot = self.sealer.boot();
         }
         if self.store.get(self.local_node, &body.key()).as_ref() == Some(&body) {
             return Ok(Vec::new());
         }
-        self.write_record(now, Content::Live(body))
+        self.write_record(now, RecordContent::Live(body))
     }
 
     /// Withdraws a record of this node from all nodes. A record that does not exist is ignored.
@@ -67,7 +70,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         if self.store.get(self.local_node, &key).is_none() {
             return Ok(Vec::new());
         }
-        let actions = self.write_record(now, Content::Deleted(key))?;
+        let actions = self.write_record(now, RecordContent::Deleted(key))?;
         let tombstones = self.store.tombstone_count(self.local_node);
         let live = self.store.records_of(self.local_node).count() - tombstones;
         if tombstones >= COMPACTION_THRESHOLD.max(live) {
@@ -93,7 +96,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
     }
 
     fn expire_stale_records(&mut self, now: Instant) {
-        let below = Version {
+        let below = RecordVersion {
             generation: self.generation,
             counter: 0,
         };
@@ -110,12 +113,12 @@ impl<R: MemberKeyLookup> Gossip<R> {
     pub(super) fn write_record(
         &mut self,
         now: Instant,
-        content: Content,
+        content: RecordContent,
     ) -> Result<Vec<GossipAction>, PublishError> {
         let key = content.key();
         let record = Record {
             owner: self.local_node,
-            version: Version {
+            version: RecordVersion {
                 generation: self.generation,
                 counter: self.counter,
             },
@@ -135,8 +138,8 @@ impl<R: MemberKeyLookup> Gossip<R> {
     }
 
     /// Writes every live record again, and returns a version that all of them reach.
-    fn rewrite_live_records(&mut self, now: Instant) -> Version {
-        let below = Version {
+    fn rewrite_live_records(&mut self, now: Instant) -> RecordVersion {
+        let below = RecordVersion {
             generation: self.generation,
             counter: self.counter,
         };
@@ -175,7 +178,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         actions: &mut Vec<GossipAction>,
     ) -> RecordOutcome {
         let version = signed.version();
-        let next = Version {
+        let next = RecordVersion {
             generation: self.generation,
             counter: self.counter,
         };
@@ -196,11 +199,11 @@ impl<R: MemberKeyLookup> Gossip<R> {
         self.timers.has_stale_records = true;
         if version >= next {
             let generation = Generation(version.generation.0 + 1);
-            let first = Version {
+            let first = RecordVersion {
                 generation,
                 counter: 0,
             };
-            if first.is_absurd() {
+            if first.is_out_of_range() {
                 return RecordOutcome::Ignored;
             }
             self.generation = generation;

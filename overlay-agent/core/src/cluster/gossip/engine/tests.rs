@@ -8,7 +8,7 @@ use crate::cluster::gossip::{
     anti_entropy::SyncError,
     envelope::EnvelopeHeader,
     limits::{PER_SOURCE_RATE, SYNC_REQUEST_RATE},
-    record::{Body, EndpointRecord, NodeRecord},
+    record::{EndpointRecord, NodeRecord, RecordBody},
 };
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -46,8 +46,8 @@ fn address(n: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, n], 7946))
 }
 
-fn node_body(n: u8) -> Body {
-    Body::Node(NodeRecord {
+fn node_body(n: u8) -> RecordBody {
+    RecordBody::Node(NodeRecord {
         vteps: vec![address(n).ip()],
         control: address(n),
         software: "0.1.0".to_owned(),
@@ -55,8 +55,8 @@ fn node_body(n: u8) -> Body {
     })
 }
 
-fn endpoint(n: u8) -> Body {
-    Body::Endpoint(EndpointRecord {
+fn endpoint(n: u8) -> RecordBody {
+    RecordBody::Endpoint(EndpointRecord {
         vni: Vni::new(4096).expect("a VNI"),
         mac: MacAddr([2, 0, 0, 0, 0, n]),
         ips: [IpAddr::from([10, 0, 0, n])].into(),

@@ -10,7 +10,7 @@ use crate::{
         gossip::{
             envelope::BootNonce,
             member_keys::MemberKeyLookup,
-            record::{Content, Version},
+            record::{RecordContent, RecordVersion},
         },
         id::NodeId,
     },
@@ -50,7 +50,7 @@ pub(super) struct GossipTimers {
     pub publishing_finished: bool,
     /// Whether other nodes still have records of an earlier start of this node.
     pub has_stale_records: bool,
-    pending_floor: Option<(Instant, Version)>,
+    pending_floor: Option<(Instant, RecordVersion)>,
     missing_record: Option<(Instant, NodeId, BootNonce)>,
 }
 
@@ -88,7 +88,7 @@ impl GossipTimers {
         self.pending_floor.is_some()
     }
 
-    pub const fn schedule_floor(&mut self, at: Instant, below: Version) {
+    pub const fn schedule_floor(&mut self, at: Instant, below: RecordVersion) {
         self.pending_floor = Some((at, below));
     }
 
@@ -160,7 +160,7 @@ impl<R: MemberKeyLookup> Gossip<R> {
         }
         if let Some((_, below)) = take_if_due(&mut self.timers.pending_floor, |(at, _)| *at, now)
             && self.store.floor(self.local_node) < below
-            && let Ok(changed) = self.write_record(now, Content::Floor(below))
+            && let Ok(changed) = self.write_record(now, RecordContent::Floor(below))
         {
             actions.extend(changed);
         }

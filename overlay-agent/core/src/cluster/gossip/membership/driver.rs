@@ -16,7 +16,7 @@ use crate::{
     cluster::{
         gossip::{
             limits::{HINT_RATE, TokenBucket},
-            record::{RecordError, RecordKey, SignedRecord, Version},
+            record::{RecordError, RecordKey, RecordVersion, SignedRecord},
         },
         id::{Generation, NodeId},
     },
@@ -371,7 +371,7 @@ struct RecordBroadcastHandler;
 struct BroadcastKey {
     owner: NodeId,
     key: RecordKey,
-    version: Version,
+    version: RecordVersion,
 }
 
 impl Invalidates for BroadcastKey {

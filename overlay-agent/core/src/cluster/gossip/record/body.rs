@@ -21,31 +21,31 @@ use crate::cluster::{
 /// Most addresses in one record.
 pub const MAX_ADDRESSES: usize = 8;
 /// Longest name of an endpoint in bytes, which is that of one DNS label.
-pub const MAX_NAME: usize = 63;
+pub const MAX_NAME_LEN: usize = 63;
 /// Longest name of a software version in bytes.
-pub const MAX_SOFTWARE: usize = 32;
+pub const MAX_SOFTWARE_LEN: usize = 32;
 
 /// The version of a record. One counter orders all records of an owner over all its starts.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
-pub struct Version {
+pub struct RecordVersion {
     pub generation: Generation,
     pub counter: u64,
 }
 
-impl Version {
+impl RecordVersion {
     /// The largest value of either part. It is far above what any node reaches (a start each
     /// millisecond for 8,900 years) and far below the end of the range: whatever version was
     /// published in the name of a node, the node can still publish a higher one.
     pub const LIMIT: u64 = 1 << 48;
 
-    pub const fn is_absurd(self) -> bool {
+    pub const fn is_out_of_range(self) -> bool {
         self.generation.0 > Self::LIMIT || self.counter > Self::LIMIT
     }
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for RecordVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.generation, self.counter)
     }
@@ -80,7 +80,7 @@ pub struct EndpointRecord {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Body {
+pub enum RecordBody {
     Node(NodeRecord),
     Endpoint(EndpointRecord),
     /// The public half of an ephemeral key.
@@ -108,15 +108,15 @@ pub enum RecordKey {
 impl RecordKey {
     /// The position in the order of anti-entropy. The floor is last, because it voids records whose
     /// replacements must arrive before it.
-    pub fn place(&self) -> u64 {
+    pub fn sync_position(&self) -> u64 {
         if *self == Self::Floor {
             return u64::MAX;
         }
         let bytes = postcard::to_stdvec(self).expect("a key has an encoding");
         let hash: [u8; 32] = Sha256::digest(bytes).into();
-        let mut place = [0; 8];
-        place.copy_from_slice(&hash[..8]);
-        u64::from_be_bytes(place) >> 1
+        let mut prefix = [0; 8];
+        prefix.copy_from_slice(&hash[..8]);
+        u64::from_be_bytes(prefix) >> 1
     }
 }
 
@@ -132,7 +132,7 @@ impl fmt::Display for RecordKey {
     }
 }
 
-impl Body {
+impl RecordBody {
     pub fn key(&self) -> RecordKey {
         match self {
             Self::Node(_) => RecordKey::Node,
@@ -149,16 +149,16 @@ impl Body {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Content {
-    Live(Body),
+pub enum RecordContent {
+    Live(RecordBody),
     /// A tombstone, which deletes the record of this key.
     Deleted(RecordKey),
     /// Voids everything that the owner wrote below this version and did not write again. It
     /// replaces the tombstones (see [`crate::cluster::gossip::store`]).
-    Floor(Version),
+    Floor(RecordVersion),
 }
 
-impl Content {
+impl RecordContent {
     pub fn key(&self) -> RecordKey {
         match self {
             Self::Live(body) => body.key(),
@@ -167,14 +167,14 @@ impl Content {
         }
     }
 
-    pub const fn body(&self) -> Option<&Body> {
+    pub const fn body(&self) -> Option<&RecordBody> {
         match self {
             Self::Live(body) => Some(body),
             Self::Deleted(_) | Self::Floor(_) => None,
         }
     }
 
-    pub fn into_body(self) -> Option<Body> {
+    pub fn into_body(self) -> Option<RecordBody> {
         match self {
             Self::Live(body) => Some(body),
             Self::Deleted(_) | Self::Floor(_) => None,
@@ -185,16 +185,16 @@ impl Content {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub owner: NodeId,
-    pub version: Version,
-    pub content: Content,
+    pub version: RecordVersion,
+    pub content: RecordContent,
 }
 
 /// Why the content of a record is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
+pub enum RecordValidationError {
     /// One part of the version is above [`Version::LIMIT`].
-    #[error("record version {0} is out of range: each part is limited to {limit}", limit = Version::LIMIT)]
-    Version(Version),
+    #[error("record version {0} is out of range: each part is limited to {limit}", limit = RecordVersion::LIMIT)]
+    Version(RecordVersion),
     /// The record has no address or too many.
     #[error("the record has {0} addresses, but must have 1 to {MAX_ADDRESSES}")]
     Addresses(usize),
@@ -206,12 +206,14 @@ pub enum Invalid {
     NoPort(SocketAddr),
     /// The name is not a DNS label.
     #[error(
-        "the endpoint name is not a valid DNS label: it must be empty or have 1 to {MAX_NAME} \
+        "the endpoint name is not a valid DNS label: it must be empty or have 1 to {MAX_NAME_LEN} \
          letters, digits, hyphens and underscores"
     )]
     Name,
     /// The software version is too long or not printable.
-    #[error("the software version is longer than {MAX_SOFTWARE} bytes or is not printable ASCII")]
+    #[error(
+        "the software version is longer than {MAX_SOFTWARE_LEN} bytes or is not printable ASCII"
+    )]
     Software,
     /// The MAC address is a group address or all zeros.
     #[error("MAC address {0} is a multicast address or all zeros")]
@@ -234,84 +236,91 @@ pub enum Invalid {
         "the record marks all versions below {floor} as outdated, which includes its own version \
          {version}"
     )]
-    HighFloor { floor: Version, version: Version },
+    FloorAboveVersion {
+        floor: RecordVersion,
+        version: RecordVersion,
+    },
 }
 
 impl Record {
-    pub fn validate(&self) -> Result<(), Invalid> {
-        if self.version.is_absurd() {
-            return Err(Invalid::Version(self.version));
+    pub fn validate(&self) -> Result<(), RecordValidationError> {
+        if self.version.is_out_of_range() {
+            return Err(RecordValidationError::Version(self.version));
         }
         match &self.content {
-            Content::Live(Body::Node(node)) => {
-                addresses(&node.vteps)?;
-                unicast(node.control.ip())?;
+            RecordContent::Live(RecordBody::Node(node)) => {
+                validate_addresses(&node.vteps)?;
+                validate_unicast(node.control.ip())?;
                 if node.control.port() == 0 {
-                    return Err(Invalid::NoPort(node.control));
+                    return Err(RecordValidationError::NoPort(node.control));
                 }
                 let printable = |byte: u8| byte.is_ascii_graphic() || byte == b' ';
-                if node.software.len() > MAX_SOFTWARE || !node.software.bytes().all(printable) {
-                    return Err(Invalid::Software);
+                if node.software.len() > MAX_SOFTWARE_LEN || !node.software.bytes().all(printable) {
+                    return Err(RecordValidationError::Software);
                 }
                 Ok(())
             }
-            Content::Live(Body::Endpoint(endpoint)) => {
-                addresses(&endpoint.ips)?;
+            RecordContent::Live(RecordBody::Endpoint(endpoint)) => {
+                validate_addresses(&endpoint.ips)?;
                 if endpoint.mac.is_multicast() || endpoint.mac.0 == [0; 6] {
-                    return Err(Invalid::Mac(endpoint.mac));
+                    return Err(RecordValidationError::Mac(endpoint.mac));
                 }
                 let name = endpoint.name.as_bytes();
                 let inner = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-                if name.len() > MAX_NAME
+                if name.len() > MAX_NAME_LEN
                     || !name.iter().all(inner)
                     || name.first() == Some(&b'-')
                     || name.last() == Some(&b'-')
                 {
-                    return Err(Invalid::Name);
+                    return Err(RecordValidationError::Name);
                 }
                 Ok(())
             }
-            Content::Live(Body::Ephemeral(ephemeral)) => {
+            RecordContent::Live(RecordBody::Ephemeral(ephemeral)) => {
                 if *ephemeral.public.as_bytes() == [0; 32] {
-                    return Err(Invalid::ZeroKey);
+                    return Err(RecordValidationError::ZeroKey);
                 }
                 match u32::from(ephemeral.lanes) {
                     1..=Lane::COUNT => Ok(()),
-                    _ => Err(Invalid::Lanes(ephemeral.lanes)),
+                    _ => Err(RecordValidationError::Lanes(ephemeral.lanes)),
                 }
             }
             // Its fields are for who reads them.
-            Content::Live(Body::Row(_)) => Ok(()),
-            Content::Deleted(RecordKey::Floor) => Err(Invalid::DeletedFloor),
-            Content::Deleted(_) => Ok(()),
-            Content::Floor(floor) if *floor > self.version => Err(Invalid::HighFloor {
-                floor: *floor,
-                version: self.version,
-            }),
-            Content::Floor(_) => Ok(()),
+            RecordContent::Live(RecordBody::Row(_)) => Ok(()),
+            RecordContent::Deleted(RecordKey::Floor) => Err(RecordValidationError::DeletedFloor),
+            RecordContent::Deleted(_) => Ok(()),
+            RecordContent::Floor(floor) if *floor > self.version => {
+                Err(RecordValidationError::FloorAboveVersion {
+                    floor: *floor,
+                    version: self.version,
+                })
+            }
+            RecordContent::Floor(_) => Ok(()),
         }
     }
 }
 
-fn addresses(addresses: &[IpAddr]) -> Result<(), Invalid> {
+fn validate_addresses(addresses: &[IpAddr]) -> Result<(), RecordValidationError> {
     if addresses.is_empty() || addresses.len() > MAX_ADDRESSES {
-        return Err(Invalid::Addresses(addresses.len()));
+        return Err(RecordValidationError::Addresses(addresses.len()));
     }
-    addresses.iter().try_for_each(|address| unicast(*address))
+    addresses
+        .iter()
+        .try_for_each(|address| validate_unicast(*address))
 }
 
-fn unicast(address: IpAddr) -> Result<(), Invalid> {
+fn validate_unicast(address: IpAddr) -> Result<(), RecordValidationError> {
     let broadcast = matches!(address, IpAddr::V4(v4) if v4.is_broadcast());
     if address.is_unspecified() || address.is_multicast() || broadcast {
-        return Err(Invalid::NotUnicast(address));
+        return Err(RecordValidationError::NotUnicast(address));
     }
     Ok(())
 }
 
 /// Whether a record can hold the name: a DNS label that has these characters besides letters and digits.
-pub fn is_label(name: &str, others: &[u8]) -> bool {
-    let inner = |byte: u8| byte.is_ascii_alphanumeric() || others.contains(&byte);
-    (1..=MAX_NAME).contains(&name.len())
+pub fn is_dns_label(name: &str, extra_chars: &[u8]) -> bool {
+    let inner = |byte: u8| byte.is_ascii_alphanumeric() || extra_chars.contains(&byte);
+    (1..=MAX_NAME_LEN).contains(&name.len())
         && name.bytes().all(inner)
         && !name.starts_with('-')
         && !name.ends_with('-')

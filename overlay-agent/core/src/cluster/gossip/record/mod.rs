@@ -16,7 +16,7 @@ mod body;
 mod signed;
 
 pub use body::{
-    Addresses, Body, Content, EndpointRecord, Invalid, MAX_ADDRESSES, MAX_NAME, MAX_SOFTWARE,
-    NodeRecord, Record, RecordKey, Version, is_label,
+    Addresses, EndpointRecord, MAX_ADDRESSES, MAX_NAME_LEN, MAX_SOFTWARE_LEN, NodeRecord, Record,
+    RecordBody, RecordContent, RecordKey, RecordValidationError, RecordVersion, is_dns_label,
 };
-pub use signed::{MAX_RECORD, RecordError, SignedRecord, enable_verification_cache};
+pub use signed::{MAX_RECORD_LEN, RecordError, SignedRecord, enable_verification_cache};

@@ -5,23 +5,23 @@ use std::{cell::RefCell, collections::HashSet};
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use sha2::{Digest as _, Sha256};
 
-use super::{Invalid, Record, Version};
+use super::{Record, RecordValidationError, RecordVersion};
 use crate::{
     cluster::id::{ClusterId, NodeId},
     diagnostic::REMEDY,
 };
 
 /// Longest signed record in bytes, which fits a datagram beside foca's own message.
-pub const MAX_RECORD: usize = 1024;
+pub const MAX_RECORD_LEN: usize = 1024;
 
 const VERSION: u8 = 1;
-const LABEL: &[u8] = b"overlay gossip record v1";
+const SIGNATURE_LABEL: &[u8] = b"overlay gossip record v1";
 
 /// Why bytes are not a valid signed record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The bytes are too few or too many.
-    #[error("the signed gossip record has {0} bytes, but must have 66 to {MAX_RECORD}")]
+    #[error("the signed gossip record has {0} bytes, but must have 66 to {MAX_RECORD_LEN}")]
     Length(usize),
     /// The record has a version that this agent does not read.
     #[error(
@@ -34,7 +34,10 @@ pub enum RecordError {
     Encoding,
     /// The content of the record is invalid.
     #[error("the gossip record of node {owner} is invalid: {reason}")]
-    Invalid { owner: NodeId, reason: Invalid },
+    Invalid {
+        owner: NodeId,
+        reason: RecordValidationError,
+    },
 }
 
 /// A record in its encoded form, which saves memory: a node holds tens of thousands and reads few
@@ -48,20 +51,20 @@ pub struct SignedRecord {
 }
 
 /// The message of a panic that cannot happen, because [`SignedRecord`] checks its bytes when it is made.
-const CHECKED: &str = "the bytes were read when the record was made";
+const ALREADY_VALIDATED: &str = "the bytes were read when the record was made";
 
 /// Hashes of records with a good signature, each with its cluster.
-type Good = HashSet<(ClusterId, [u8; 16])>;
+type VerificationCache = HashSet<(ClusterId, [u8; 16])>;
 
 thread_local! {
     /// What was checked since [`enable_verification_cache`].
-    static GOOD: RefCell<Option<Good>> = const { RefCell::new(None) };
+    static VERIFICATION_CACHE: RefCell<Option<VerificationCache>> = const { RefCell::new(None) };
 }
 
 /// From now on this thread checks the signature of each record once. A simulated cluster needs this, in which every node
 /// gets the same records.
 pub fn enable_verification_cache() {
-    GOOD.set(Some(HashSet::new()));
+    VERIFICATION_CACHE.set(Some(HashSet::new()));
 }
 
 impl SignedRecord {
@@ -75,7 +78,7 @@ impl SignedRecord {
         let mut bytes = encode(&record);
         let signature = key.sign(&signing_input(cluster, &bytes));
         bytes.extend_from_slice(&signature.to_bytes());
-        if bytes.len() > MAX_RECORD {
+        if bytes.len() > MAX_RECORD_LEN {
             return Err(RecordError::Length(bytes.len()));
         }
         Ok(Self::from_validated_bytes(&bytes))
@@ -86,7 +89,7 @@ impl SignedRecord {
         let Some((signed, _)) = bytes.split_last_chunk::<{ Signature::BYTE_SIZE }>() else {
             return Err(RecordError::Length(bytes.len()));
         };
-        if bytes.len() > MAX_RECORD {
+        if bytes.len() > MAX_RECORD_LEN {
             return Err(RecordError::Length(bytes.len()));
         }
         let Some((version, body)) = signed.split_first() else {
@@ -121,7 +124,7 @@ impl SignedRecord {
                         .is_ok()
                 })
         };
-        GOOD.with_borrow_mut(|checked| match checked {
+        VERIFICATION_CACHE.with_borrow_mut(|checked| match checked {
             None => check(),
             Some(checked) => {
                 let known = (cluster, self.hash);
@@ -141,7 +144,7 @@ impl SignedRecord {
     }
 
     pub fn record(&self) -> Record {
-        postcard::from_bytes(self.body()).expect(CHECKED)
+        postcard::from_bytes(self.body()).expect(ALREADY_VALIDATED)
     }
 
     /// Reads the owner without decoding the rest.
@@ -150,13 +153,13 @@ impl SignedRecord {
     }
 
     /// Reads the version without decoding the rest.
-    pub fn version(&self) -> Version {
+    pub fn version(&self) -> RecordVersion {
         self.owner_and_version().1
     }
 
     /// Decodes the first fields of [`Record`].
-    fn owner_and_version(&self) -> (NodeId, Version) {
-        let (head, _content) = postcard::take_from_bytes(self.body()).expect(CHECKED);
+    fn owner_and_version(&self) -> (NodeId, RecordVersion) {
+        let (head, _content) = postcard::take_from_bytes(self.body()).expect(ALREADY_VALIDATED);
         head
     }
 
@@ -186,7 +189,7 @@ fn encode(record: &Record) -> Vec<u8> {
 }
 
 fn signing_input(cluster: ClusterId, signed: &[u8]) -> Vec<u8> {
-    [LABEL, cluster.as_bytes(), signed].concat()
+    [SIGNATURE_LABEL, cluster.as_bytes(), signed].concat()
 }
 
 #[cfg(test)]
@@ -201,7 +204,9 @@ mod tests {
         cluster::{
             gossip::{
                 envelope::BootNonce,
-                record::{Body, Content, EndpointRecord, NodeRecord, RecordKey, Version},
+                record::{
+                    EndpointRecord, NodeRecord, RecordBody, RecordContent, RecordKey, RecordVersion,
+                },
             },
             id::{EpochName, Generation},
         },
@@ -214,10 +219,10 @@ mod tests {
         SigningKey::from_bytes(&[n; 32])
     }
 
-    fn record(content: Content) -> Record {
+    fn record(content: RecordContent) -> Record {
         Record {
             owner: NodeId::of(&key(1).verifying_key()),
-            version: Version {
+            version: RecordVersion {
                 generation: Generation(3),
                 counter: 9,
             },
@@ -225,8 +230,8 @@ mod tests {
         }
     }
 
-    fn endpoint(name: &str) -> Content {
-        Content::Live(Body::Endpoint(EndpointRecord {
+    fn endpoint(name: &str) -> RecordContent {
+        RecordContent::Live(RecordBody::Endpoint(EndpointRecord {
             vni: Vni::new(4097).expect("a VNI"),
             mac: MacAddr([2, 0, 0, 0, 0, 1]),
             ips: [IpAddr::from([10, 0, 9, 2])].into(),
@@ -234,8 +239,8 @@ mod tests {
         }))
     }
 
-    fn node(vteps: usize) -> Content {
-        Content::Live(Body::Node(NodeRecord {
+    fn node(vteps: usize) -> RecordContent {
+        RecordContent::Live(RecordBody::Node(NodeRecord {
             vteps: vec![IpAddr::from([192, 0, 2, 1]); vteps],
             control: "192.0.2.1:7946".parse().expect("an address"),
             software: "0.1.0".to_owned(),
@@ -279,39 +284,52 @@ mod tests {
 
     #[test]
     fn invalid_records_are_rejected() {
-        let refused = |record: Record| match SignedRecord::new(record, CLUSTER, &key(1)) {
+        let rejection = |record: Record| match SignedRecord::new(record, CLUSTER, &key(1)) {
             Err(RecordError::Invalid { reason, .. }) => reason,
             other => panic!("{other:?}"),
         };
-        let mut absurd = record(endpoint("web"));
-        absurd.version.counter = u64::MAX;
-        assert_eq!(refused(absurd.clone()), Invalid::Version(absurd.version));
-        assert_eq!(refused(record(node(0))), Invalid::Addresses(0));
-        assert_eq!(refused(record(node(9))), Invalid::Addresses(9));
+        let mut out_of_range = record(endpoint("web"));
+        out_of_range.version.counter = u64::MAX;
+        assert_eq!(
+            rejection(out_of_range.clone()),
+            RecordValidationError::Version(out_of_range.version)
+        );
+        assert_eq!(
+            rejection(record(node(0))),
+            RecordValidationError::Addresses(0)
+        );
+        assert_eq!(
+            rejection(record(node(9))),
+            RecordValidationError::Addresses(9)
+        );
         for name in ["-web", "web-", "web.one", "wéb", &"a".repeat(64)] {
-            assert_eq!(refused(record(endpoint(name))), Invalid::Name, "{name}");
+            assert_eq!(
+                rejection(record(endpoint(name))),
+                RecordValidationError::Name,
+                "{name}"
+            );
         }
         assert_eq!(
-            refused(record(Content::Deleted(RecordKey::Floor))),
-            Invalid::DeletedFloor
+            rejection(record(RecordContent::Deleted(RecordKey::Floor))),
+            RecordValidationError::DeletedFloor
         );
-        let floor = Version {
+        let floor = RecordVersion {
             generation: Generation(4),
             counter: 0,
         };
         assert!(matches!(
-            refused(record(Content::Floor(floor))),
-            Invalid::HighFloor { .. }
+            rejection(record(RecordContent::Floor(floor))),
+            RecordValidationError::FloorAboveVersion { .. }
         ));
     }
 
     #[test]
     fn the_largest_record_fits() {
         let ips = vec![IpAddr::from([0x20; 16]); super::super::MAX_ADDRESSES];
-        let largest = record(Content::Live(Body::Node(NodeRecord {
+        let largest = record(RecordContent::Live(RecordBody::Node(NodeRecord {
             vteps: ips,
             control: "[2001:db8::1]:65535".parse().expect("an address"),
-            software: "x".repeat(super::super::MAX_SOFTWARE),
+            software: "x".repeat(super::super::MAX_SOFTWARE_LEN),
             boot: BootNonce::from_bytes([0xff; 16]),
         })));
         let signed = SignedRecord::new(largest, CLUSTER, &key(1)).expect("fits");
@@ -323,7 +341,9 @@ mod tests {
         let vni = Vni::new(4096).expect("a VNI");
         for last in 0..100 {
             let mac = MacAddr([2, 0, 0, 0, 0, last]);
-            assert!(RecordKey::Endpoint { vni, mac }.place() < RecordKey::Floor.place());
+            assert!(
+                RecordKey::Endpoint { vni, mac }.sync_position() < RecordKey::Floor.sync_position()
+            );
         }
     }
 
@@ -337,15 +357,15 @@ mod tests {
 
         #[test]
         fn records_round_trip(
-            generation in 0..=Version::LIMIT, counter in 0..=Version::LIMIT,
+            generation in 0..=RecordVersion::LIMIT, counter in 0..=RecordVersion::LIMIT,
             public in prop::array::uniform32(1u8..), number: u32, incarnation: u32, hash: [u8; 8],
             lanes in 1u8..=16, deleted: bool,
         ) {
             let epoch = EpochName { incarnation, number, hash };
             let content = if deleted {
-                Content::Deleted(RecordKey::Ephemeral { epoch })
+                RecordContent::Deleted(RecordKey::Ephemeral { epoch })
             } else {
-                Content::Live(Body::Ephemeral(EphemeralRecord {
+                RecordContent::Live(RecordBody::Ephemeral(EphemeralRecord {
                     epoch,
                     generation: Generation(generation),
                     public: PublicKey::from_bytes(public),
@@ -353,7 +373,7 @@ mod tests {
                 }))
             };
             let mut written = record(content);
-            written.version = Version { generation: Generation(generation), counter };
+            written.version = RecordVersion { generation: Generation(generation), counter };
             let signed = SignedRecord::new(written, CLUSTER, &key(1)).expect("valid");
             let read = SignedRecord::decode(signed.bytes()).expect("reads");
             prop_assert!(read.verify(CLUSTER, &key(1).verifying_key()));
