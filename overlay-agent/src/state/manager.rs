@@ -20,7 +20,9 @@ use std::{
 use overlay_core::{
     cluster::{
         id::ClusterId,
-        identity::unlock::{DataKey, DiskKey, Lock, LockKey, LockedKey, UnlockError, UnlockKey},
+        identity::unlock::{
+            DataKey, DiskKey, LockKey, LockKind, LockedKey, UnlockError, UnlockKey,
+        },
     },
     diagnostic::REMEDY,
     secret::Secret,
@@ -128,12 +130,16 @@ impl ManagerFiles {
     }
 
     /// How the data key is locked.
-    pub fn lock(&self) -> Result<Lock, ManagerError> {
+    pub fn lock(&self) -> Result<LockKind, ManagerError> {
         Ok(self.present()?.lock())
     }
 
     /// Creates the data key of a new manager and locks it.
-    pub fn create(&self, lock: Lock, rng: &mut impl CryptoRng) -> Result<Created, ManagerError> {
+    pub fn create(
+        &self,
+        lock: LockKind,
+        rng: &mut impl CryptoRng,
+    ) -> Result<Created, ManagerError> {
         if self.exists()? {
             let path = self.path(LOCKED_KEY);
             return Err(ManagerError::Exists { path });
@@ -154,11 +160,11 @@ impl ManagerFiles {
         let locked = self.present()?;
         self.check_directory()?;
         match locked.lock() {
-            Lock::Unlock => {
+            LockKind::Unlock => {
                 atomic_file::remove(&self.path(DISK_KEY))?;
                 Ok(ManagerKey::Locked)
             }
-            Lock::Disk => {
+            LockKind::Disk => {
                 let key = self.disk_key()?;
                 Ok(ManagerKey::Open(
                     locked.unlock(LockKey::Disk(&key), self.cluster)?,
@@ -181,7 +187,7 @@ impl ManagerFiles {
         rng: &mut impl CryptoRng,
     ) -> Result<Option<UnlockKey>, ManagerError> {
         let _one = self.locking.lock().unwrap_or_else(PoisonError::into_inner);
-        let lock = if on { Lock::Unlock } else { Lock::Disk };
+        let lock = if on { LockKind::Unlock } else { LockKind::Disk };
         if self.lock()? == lock {
             return Ok(None);
         }
@@ -197,9 +203,9 @@ impl ManagerFiles {
     ) -> Result<UnlockKey, ManagerError> {
         let _one = self.locking.lock().unwrap_or_else(PoisonError::into_inner);
         match self.lock()? {
-            Lock::Disk => Err(ManagerError::NoAutolock),
-            Lock::Unlock => self
-                .relock(key, Lock::Unlock, rng)?
+            LockKind::Disk => Err(ManagerError::NoAutolock),
+            LockKind::Unlock => self
+                .relock(key, LockKind::Unlock, rng)?
                 .ok_or(ManagerError::NoAutolock),
         }
     }
@@ -250,7 +256,7 @@ impl ManagerFiles {
     fn relock(
         &self,
         data: &DataKey,
-        lock: Lock,
+        lock: LockKind,
         rng: &mut impl CryptoRng,
     ) -> Result<Option<UnlockKey>, ManagerError> {
         let write = |key: LockKey<'_>, rng: &mut _| {
@@ -258,14 +264,14 @@ impl ManagerFiles {
             atomic_file::replace(&self.path(LOCKED_KEY), &locked.to_bytes())
         };
         match lock {
-            Lock::Disk => {
+            LockKind::Disk => {
                 // The key is on disk before anything is locked with it.
                 let key = DiskKey::generate(rng);
                 atomic_file::replace(&self.path(DISK_KEY), key.secret().expose())?;
                 write(LockKey::Disk(&key), rng)?;
                 Ok(None)
             }
-            Lock::Unlock => {
+            LockKind::Unlock => {
                 let key = UnlockKey::generate(rng);
                 write(LockKey::Unlock(&key), rng)?;
                 atomic_file::remove(&self.path(DISK_KEY))?;
@@ -362,7 +368,7 @@ mod tests {
             manager.open(),
             Err(ManagerError::NotManager { .. })
         ));
-        let created = manager.create(Lock::Disk, &mut rng(1)).unwrap();
+        let created = manager.create(LockKind::Disk, &mut rng(1)).unwrap();
         assert_eq!(created.unlock_key, None);
         assert_eq!(open(&manager), created.key);
         for name in [LOCKED_KEY, DISK_KEY] {
@@ -380,7 +386,7 @@ mod tests {
     fn whoever_changes_the_lock_at_once_the_state_opens_afterwards() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        let created = manager.create(Lock::Unlock, &mut rng(1)).unwrap();
+        let created = manager.create(LockKind::Unlock, &mut rng(1)).unwrap();
         let keys = Mutex::new(Vec::from_iter(created.unlock_key));
         let change = |seed: u64| {
             let mut rng = rng(seed);
@@ -415,10 +421,10 @@ mod tests {
     fn the_keys_of_the_authority_are_gone_when_a_node_leaves() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        manager.create(Lock::Disk, &mut rng(1)).unwrap();
+        manager.create(LockKind::Disk, &mut rng(1)).unwrap();
         fs::write(manager.store(), "sealed").unwrap();
         manager.set_aside(0).unwrap();
-        manager.create(Lock::Disk, &mut rng(2)).unwrap();
+        manager.create(LockKind::Disk, &mut rng(2)).unwrap();
         ManagerFiles::remove(directory.path()).unwrap();
         assert!(!manager.directory.exists() && !manager.aside.exists());
     }
@@ -427,9 +433,9 @@ mod tests {
     fn a_state_that_was_set_aside_comes_back_in_its_incarnation_alone() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        let before = manager.create(Lock::Disk, &mut rng(1)).unwrap().key;
+        let before = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
         manager.set_aside(3).unwrap();
-        let after = manager.create(Lock::Disk, &mut rng(2)).unwrap().key;
+        let after = manager.create(LockKind::Disk, &mut rng(2)).unwrap().key;
         manager.take_back(4).unwrap();
         assert_eq!(open(&manager), after);
         manager.take_back(3).unwrap();
@@ -440,7 +446,7 @@ mod tests {
     fn autolock_needs_the_operators_key() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        let created = manager.create(Lock::Unlock, &mut rng(1)).unwrap();
+        let created = manager.create(LockKind::Unlock, &mut rng(1)).unwrap();
         let key = created.unlock_key.unwrap();
         assert!(is_locked(&manager));
         assert!(!manager.path(DISK_KEY).exists());
@@ -462,7 +468,7 @@ mod tests {
     fn autolock_is_turned_on_and_off_and_the_state_stays() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        let data = manager.create(Lock::Disk, &mut rng(1)).unwrap().key;
+        let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
         assert!(matches!(
             manager.rotate_unlock_key(&data, &mut rng(2)),
             Err(ManagerError::NoAutolock)
@@ -483,7 +489,7 @@ mod tests {
     fn a_crash_between_two_files_leaves_the_old_lock_or_the_new_one() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        let data = manager.create(Lock::Disk, &mut rng(1)).unwrap().key;
+        let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
         let disk = fs::read(manager.path(DISK_KEY)).unwrap();
         let key = manager.set_autolock(true, &data, &mut rng(2)).unwrap();
         // The old disk key, which a crash has left, opens nothing and is removed.
@@ -500,28 +506,28 @@ mod tests {
     fn a_key_is_never_replaced_and_no_store_is_left_without_one() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        let data = manager.create(Lock::Disk, &mut rng(1)).unwrap().key;
+        let data = manager.create(LockKind::Disk, &mut rng(1)).unwrap().key;
         assert!(matches!(
-            manager.create(Lock::Disk, &mut rng(2)),
+            manager.create(LockKind::Disk, &mut rng(2)),
             Err(ManagerError::Exists { .. })
         ));
         assert_eq!(open(&manager), data);
         atomic_file::replace(&manager.store(), b"sealed").unwrap();
         atomic_file::remove(&manager.path(LOCKED_KEY)).unwrap();
         assert!(matches!(
-            manager.create(Lock::Disk, &mut rng(2)),
+            manager.create(LockKind::Disk, &mut rng(2)),
             Err(ManagerError::StoreWithoutKey { .. })
         ));
         manager.forget().unwrap();
         manager.forget().unwrap();
-        manager.create(Lock::Disk, &mut rng(2)).unwrap();
+        manager.create(LockKind::Disk, &mut rng(2)).unwrap();
     }
 
     #[test]
     fn files_that_others_may_use_or_that_are_damaged_are_refused() {
         let directory = Directory::new();
         let manager = manager(&directory);
-        manager.create(Lock::Disk, &mut rng(1)).unwrap();
+        manager.create(LockKind::Disk, &mut rng(1)).unwrap();
         let set = |path: &Path, mode| {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         };

@@ -13,7 +13,7 @@ use crate::{
             authority::AuthorityError,
             csr::CertificateRequest,
             node_key::NodeKey,
-            token::{JoinToken, TokenError, TokenHash},
+            token::{JoinToken, TokenHash, TokenParseError},
             trust::{RootDigest, TrustBundle},
         },
         log::tokens::TokenRefusal,
@@ -55,7 +55,7 @@ pub struct Joiner<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
     #[error(transparent)]
-    Token(#[from] TokenError),
+    Token(#[from] TokenParseError),
     #[error(transparent)]
     Contact(#[from] ContactError),
     #[error(transparent)]

@@ -106,7 +106,7 @@ impl Cluster {
             return Some(RootDue::Introduce);
         }
         // Nodes may still have certificates of the oldest root until they have had time to renew.
-        let is_settled = now.since(self.trust().promoted()) >= Authorities::SETTLE;
+        let is_settled = now.since(self.trust().promoted_at()) >= Authorities::SETTLE;
         let oldest = self.oldest_spare_root().filter(|_| is_settled);
         oldest.map(RootDue::Retire)
     }

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use overlay_core::{
     cluster::{
         id::NodeId,
-        identity::{Role, authority::Validity, unlock::Lock},
+        identity::{Role, authority::Validity, unlock::LockKind},
         log::tokens::{Token, Tokens},
         member::{Contact, MemberKey},
         member_list::JoinCandidate,
@@ -179,7 +179,7 @@ impl NodeLifecycle {
             None => Tokens::random(now, None, &mut rng),
         };
         // The operator's unlock key does not open the new state, which has a key of its own.
-        if manager.lock().is_ok_and(|lock| lock == Lock::Unlock) {
+        if manager.lock().is_ok_and(|lock| lock == LockKind::Unlock) {
             tracing::warn!(
                 "restoring a backup disables autolock; enable it again with `overlay autolock on`"
             );
@@ -190,7 +190,7 @@ impl NodeLifecycle {
             .and_then(|()| manager.set_aside(incarnation))
             .map_err(|error| errors::host(&error))?;
         let created = manager
-            .create(Lock::Disk, &mut rng)
+            .create(LockKind::Disk, &mut rng)
             .map_err(|error| errors::host(&error))?;
         keep(&files, &stored.certificate, &stored.trust, listen)?;
         let beginning = ManagerStart::Restore(Box::new(state), tokens, created.key);

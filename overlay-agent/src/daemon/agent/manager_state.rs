@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_core::{
-    cluster::identity::unlock::{Lock, UnlockError, UnlockKey as Key},
+    cluster::identity::unlock::{LockKind, UnlockError, UnlockKey as Key},
     replicated::backup::{Backup as SealedBackup, BackupKey},
 };
 
@@ -103,7 +103,7 @@ impl ManagerStateApi {
             .lock()
             .map_err(|error| errors::host(&error))?;
         Ok(UnlockKey {
-            autolock: lock == Lock::Unlock,
+            autolock: lock == LockKind::Unlock,
             key: None,
         })
     }

@@ -10,7 +10,7 @@ use overlay_core::{
     cluster::{
         id::ClusterId,
         identity::{
-            Role, authority::Validity, node_key::NodeKey, trust::TrustBundle, unlock::Lock,
+            Role, authority::Validity, node_key::NodeKey, trust::TrustBundle, unlock::LockKind,
         },
         log::settings::ClusterSettings,
         member::Contact,
@@ -159,9 +159,9 @@ impl NodeLifecycle {
         // that cluster.
         manager.forget().map_err(|error| errors::host(&error))?;
         let lock = if request.autolock {
-            Lock::Unlock
+            LockKind::Unlock
         } else {
-            Lock::Disk
+            LockKind::Disk
         };
         let created = manager
             .create(lock, &mut rng)

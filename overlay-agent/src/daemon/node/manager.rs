@@ -17,7 +17,7 @@ use overlay_core::{
         identity::{
             Role,
             authority::Validity,
-            unlock::{DataKey, Lock},
+            unlock::{DataKey, LockKind},
         },
         log::tokens::Tokens,
         member_list::MemberListError,
@@ -203,7 +203,7 @@ impl ManagerPart {
             let path = files.store();
             return Err(ManagersError::NoStore { path }.into());
         } else {
-            ManagerKey::Open(files.create(Lock::Disk, &mut rng()?)?.key)
+            ManagerKey::Open(files.create(LockKind::Disk, &mut rng()?)?.key)
         };
         match opened {
             ManagerKey::Open(key) => self.run(view, key).await,

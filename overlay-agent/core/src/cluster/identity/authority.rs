@@ -15,8 +15,8 @@ use super::{
     Role,
     certificate::{CLOCK_TOLERANCE, CertificateError},
     der::{Signer, Subject},
-    trust::{Root, RootDigest},
-    x509::AUTHORITY,
+    trust::{RootCertificate, RootDigest},
+    x509::AUTHORITY_ROLE,
 };
 use crate::{
     cluster::id::{ClusterId, NodeId},
@@ -118,7 +118,7 @@ pub enum AuthorityError {
 #[serde(try_from = "Stored", into = "Stored")]
 pub struct Authority {
     key: SigningKey,
-    root: Root,
+    root: RootCertificate,
 }
 
 impl Authority {
@@ -131,7 +131,7 @@ impl Authority {
     ) -> Result<Self, AuthorityError> {
         let key = SigningKey::from_bytes(Secret::random(rng).expose());
         let mut params = params(
-            name(cluster, AUTHORITY, NodeId::of(&key.verifying_key())),
+            name(cluster, AUTHORITY_ROLE, NodeId::of(&key.verifying_key())),
             now.saturating_sub(validity.backdate),
             now.saturating_add(validity.root),
             rng,
@@ -139,12 +139,12 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let der = params.self_signed(&Signer(&key))?;
-        let root = Root::from_der(der.der())?;
+        let root = RootCertificate::from_der(der.der())?;
         Ok(Self { key, root })
     }
 
     /// Restores an authority from its stored key and root.
-    pub fn restore(key: &Secret, root: Root) -> Result<Self, AuthorityError> {
+    pub fn restore(key: &Secret, root: RootCertificate) -> Result<Self, AuthorityError> {
         let key = SigningKey::from_bytes(key.expose());
         if key.verifying_key() != *root.key() {
             return Err(AuthorityError::OtherKey {
@@ -154,7 +154,7 @@ impl Authority {
         Ok(Self { key, root })
     }
 
-    pub const fn root(&self) -> &Root {
+    pub const fn root(&self) -> &RootCertificate {
         &self.root
     }
 
@@ -217,7 +217,7 @@ impl Authority {
         ];
         params.use_authority_key_identifier_extension = true;
         let mut root = CertificateParams::default();
-        root.distinguished_name = name(cluster, AUTHORITY, NodeId::of(self.root.key()));
+        root.distinguished_name = name(cluster, AUTHORITY_ROLE, NodeId::of(self.root.key()));
         let issuer = Issuer::new(root, Signer(&self.key));
         Ok(params.signed_by(&Subject(node), &issuer)?.der().to_vec())
     }
@@ -267,7 +267,7 @@ impl TryFrom<Stored> for Authority {
     type Error = AuthorityError;
 
     fn try_from(stored: Stored) -> Result<Self, AuthorityError> {
-        Self::restore(&stored.key, Root::from_der(&stored.root)?)
+        Self::restore(&stored.key, RootCertificate::from_der(&stored.root)?)
     }
 }
 

@@ -16,8 +16,8 @@ use ed25519_dalek::{Signature, VerifyingKey};
 
 use super::{
     Role,
-    trust::{Root, RootDigest, TrustBundle},
-    x509::{Purpose, X509},
+    trust::{RootCertificate, RootDigest, TrustBundle},
+    x509::{CertificatePurpose, X509},
 };
 use crate::{
     cluster::id::{ClusterId, NodeId},
@@ -129,7 +129,7 @@ pub fn verify_pinned<'a>(
         .take(super::trust::MAX_ROOTS)
         .find(|root| RootDigest::of(root) == pin)
         .ok_or(CertificateError::Pin { pin })?;
-    let trust = TrustBundle::new(Root::from_der(root)?);
+    let trust = TrustBundle::new(RootCertificate::from_der(root)?);
     let manager = match verify(der, &trust, now) {
         Err(CertificateError::UnknownIssuer { .. }) => Err(CertificateError::OldPin { pin }),
         verified => verified?.expect_role(Role::Manager),
@@ -178,7 +178,7 @@ fn verify_issued(
     if !certificate.is_signed_by(root.key()) {
         return Err(CertificateError::Signature { root: digest });
     }
-    certificate.expect_purpose(Purpose::Node)?;
+    certificate.expect_purpose(CertificatePurpose::Node)?;
     let (named, actual) = (certificate.node()?, NodeId::of(&certificate.key));
     if named != actual {
         return Err(CertificateError::NodeId { named, actual });

@@ -5,7 +5,7 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-use super::text::{self, DigitsError};
+use super::base32::{self, Base32Error};
 use crate::{diagnostic::REMEDY, secret::Secret};
 
 /// Length of a key's text in bytes.
@@ -81,7 +81,7 @@ pub enum KeyTextError {
         /// The expected kind.
         kind: KeyKind,
         /// The mistake.
-        error: DigitsError,
+        error: Base32Error,
     },
     /// The checksum does not match the key.
     #[error("the checksum of this {kind} does not match{REMEDY}copy the key again")]
@@ -95,8 +95,8 @@ pub(crate) fn write(kind: KeyKind, key: &Secret) -> Zeroizing<String> {
     let mut text = Zeroizing::new(String::with_capacity(TEXT_LEN));
     text.push_str(kind.prefix());
     text.push_str("1-");
-    text::push(&mut text, key.expose());
-    text::push_checksum(&mut text);
+    base32::encode_into(&mut text, key.expose());
+    base32::push_checksum(&mut text);
     text
 }
 
@@ -114,9 +114,9 @@ pub(crate) fn read(kind: KeyKind, text: &str) -> Result<Secret, KeyTextError> {
             kind,
             found: 2 + rest.split('-').count(),
         })?;
-    let key = text::digits(digits).map_err(|error| KeyTextError::Key { kind, error })?;
+    let key = base32::decode(digits).map_err(|error| KeyTextError::Key { kind, error })?;
     let body = &text[..text.len() - checksum.len() - 1];
-    if !text::checksum_fits(body, checksum) {
+    if !base32::checksum_matches(body, checksum) {
         return Err(KeyTextError::Checksum { kind });
     }
     Ok(Secret::new(*key))

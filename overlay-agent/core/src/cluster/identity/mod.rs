@@ -9,6 +9,7 @@
 //! [`backup`](crate::replicated::backup) is sealed with a key of its own.
 
 pub mod authority;
+mod base32;
 pub mod certificate;
 mod certificate_error;
 pub mod csr;
@@ -23,7 +24,6 @@ mod root_digest;
 pub mod seal;
 #[cfg(test)]
 mod testing;
-mod text;
 pub mod token;
 pub mod trust;
 pub mod unlock;

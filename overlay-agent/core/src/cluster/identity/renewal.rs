@@ -7,7 +7,7 @@ use sha2::{Digest as _, Sha256};
 use super::{
     Role,
     certificate::{self, CertificateError, CertificateIdentity},
-    trust::{Root, TrustBundle},
+    trust::{RootCertificate, TrustBundle},
 };
 use crate::{cluster::id::NodeId, time::Timestamp};
 
@@ -73,13 +73,15 @@ pub fn renew_after(own: &CertificateIdentity, trust: &TrustBundle) -> Timestamp 
     if own.issuer == trust.issuer().digest() {
         return regular;
     }
-    let crossover = trust.promoted().saturating_add(share(CROSSOVER, own.node));
+    let crossover = trust
+        .promoted_at()
+        .saturating_add(share(CROSSOVER, own.node));
     regular.min(crossover)
 }
 
 /// The time from which managers should replace a root. It is after two thirds of the root's
 /// lifetime, long before the root would shorten the certificates that it issues.
-pub fn replace_after(root: &Root) -> Timestamp {
+pub fn replace_after(root: &RootCertificate) -> Timestamp {
     let lifetime = root.not_after().since(root.not_before());
     root.not_before().saturating_add(lifetime / 3 * 2)
 }

@@ -16,7 +16,7 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::{
     Role,
-    text::{self, DigitsError},
+    base32::{self, Base32Error},
     trust::RootDigest,
 };
 use crate::{cluster::id::ClusterId, diagnostic::REMEDY};
@@ -74,7 +74,7 @@ impl TokenHash {
         Self(hash)
     }
 
-    pub fn of(secret: &TokenSecret, cluster: ClusterId) -> Self {
+    pub fn from_secret(secret: &TokenSecret, cluster: ClusterId) -> Self {
         let hash = Sha256::new()
             .chain_update(b"overlay-cluster join token v1\0")
             .chain_update(cluster.as_bytes())
@@ -111,7 +111,7 @@ pub struct JoinToken {
 
 /// Why a text is not a join token. The errors do not quote the text, because it may have a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TokenError {
+pub enum TokenParseError {
     /// The text does not look like a join token.
     #[error(
         "this is not a valid join token: a token must start with OVL1-W- or OVL1-M-, with no \
@@ -147,13 +147,13 @@ pub enum TokenError {
         "the third hyphen-separated group of this join token is invalid ({0}){REMEDY}copy the \
          token again"
     )]
-    Root(DigitsError),
+    Root(Base32Error),
     /// The secret has a copying mistake.
     #[error(
         "the fourth hyphen-separated group of this join token is invalid ({0}){REMEDY}copy the \
          token again"
     )]
-    Secret(DigitsError),
+    Secret(Base32Error),
     /// The checksum does not match the other groups.
     #[error("the checksum of this join token does not match{REMEDY}copy the token again")]
     Checksum,
@@ -170,7 +170,7 @@ impl JoinToken {
 
     /// The hash by which a command of the managers' log names the token.
     pub fn hash(&self, cluster: ClusterId) -> TokenHash {
-        TokenHash::of(&self.secret, cluster)
+        TokenHash::from_secret(&self.secret, cluster)
     }
 
     /// The text of the token, which is zeroized when dropped because it has the secret.
@@ -179,28 +179,28 @@ impl JoinToken {
         text.push_str("OVL1-");
         text.push(self.role.letter());
         text.push('-');
-        text::push(&mut text, self.root.as_bytes());
+        base32::encode_into(&mut text, self.root.as_bytes());
         text.push('-');
-        text::push(&mut text, &self.secret.0);
-        text::push_checksum(&mut text);
+        base32::encode_into(&mut text, &self.secret.0);
+        base32::push_checksum(&mut text);
         text
     }
 }
 
 impl FromStr for JoinToken {
-    type Err = TokenError;
+    type Err = TokenParseError;
 
-    fn from_str(text: &str) -> Result<Self, TokenError> {
+    fn from_str(text: &str) -> Result<Self, TokenParseError> {
         let (version, rest) = text
             .strip_prefix("OVL")
             .and_then(|text| text.split_once('-'))
-            .ok_or(TokenError::NotAToken)?;
+            .ok_or(TokenParseError::NotAToken)?;
         if version != "1" {
             // Only versions of up to three digits are quoted, so that the error never has a part of
             // a secret.
             return Err(match version.parse() {
-                Ok(version @ 2..1000) => TokenError::Version { version },
-                _ => TokenError::NotAToken,
+                Ok(version @ 2..1000) => TokenParseError::Version { version },
+                _ => TokenParseError::NotAToken,
             });
         }
         let mut groups = rest.split('-');
@@ -211,19 +211,19 @@ impl FromStr for JoinToken {
             groups.next(),
             groups.next(),
         ) else {
-            return Err(TokenError::Groups {
+            return Err(TokenParseError::Groups {
                 found: 1 + rest.split('-').count(),
             });
         };
         let role = Role::ALL
             .into_iter()
             .find(|it| role.chars().eq([it.letter()]))
-            .ok_or(TokenError::Role)?;
-        let root = RootDigest::from_bytes(*text::digits(root).map_err(TokenError::Root)?);
-        let secret = TokenSecret::new(*text::digits(secret).map_err(TokenError::Secret)?);
+            .ok_or(TokenParseError::Role)?;
+        let root = RootDigest::from_bytes(*base32::decode(root).map_err(TokenParseError::Root)?);
+        let secret = TokenSecret::new(*base32::decode(secret).map_err(TokenParseError::Secret)?);
         let body = &text[..text.len() - checksum.len() - 1];
-        if !text::checksum_fits(body, checksum) {
-            return Err(TokenError::Checksum);
+        if !base32::checksum_matches(body, checksum) {
+            return Err(TokenParseError::Checksum);
         }
         Ok(Self { role, root, secret })
     }
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
     use crate::cluster::identity::testing::{flipped, mangled, rng};
 
-    fn counting() -> JoinToken {
+    fn sample_token() -> JoinToken {
         JoinToken {
             role: Role::Worker,
             root: RootDigest::from_bytes(std::array::from_fn(|i| i as u8)),
@@ -245,46 +245,49 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_this_one() {
+    fn text_format_is_stable() {
         let text = "OVL1-W-AAAQEAYEAUDAOCAJBIFQYDIOB4IBCEQTCQKRMFYYDENBWHA5DYPQ-UCQ2FI5EUWTKPKFJVKV2ZLNOV6YLDMVT-JLSG4UT3";
-        assert_eq!(counting().to_text().as_str(), text);
+        assert_eq!(sample_token().to_text().as_str(), text);
         assert_eq!(text.len(), TEXT_LEN);
-        assert_eq!(text.parse(), Ok(counting()));
+        assert_eq!(text.parse(), Ok(sample_token()));
     }
 
     #[test]
-    fn mistakes_in_copying_are_named_and_nothing_is_quoted() {
-        let token = counting();
+    fn typos_are_diagnosed_without_quoting_the_secret() {
+        let token = sample_token();
         let text = token.to_text();
         let (body, checksum) = text.split_at(TEXT_LEN - 9);
         let cases = [
-            (String::new(), TokenError::NotAToken),
-            (text.to_lowercase(), TokenError::NotAToken),
-            (format!(" {}", *text), TokenError::NotAToken),
-            (text.replace("OVL1", "OVL"), TokenError::NotAToken),
-            (text.replace("OVL1", "OVL1234"), TokenError::NotAToken),
+            (String::new(), TokenParseError::NotAToken),
+            (text.to_lowercase(), TokenParseError::NotAToken),
+            (format!(" {}", *text), TokenParseError::NotAToken),
+            (text.replace("OVL1", "OVL"), TokenParseError::NotAToken),
+            (text.replace("OVL1", "OVL1234"), TokenParseError::NotAToken),
             (
                 text.replace("OVL1", "OVL2"),
-                TokenError::Version { version: 2 },
+                TokenParseError::Version { version: 2 },
             ),
-            (text.replace("-W-", "-w-"), TokenError::Role),
-            (text.replace("-W-", "-WM-"), TokenError::Role),
-            (text.replace("-W-", "-M-"), TokenError::Checksum),
-            (body.to_owned(), TokenError::Groups { found: 4 }),
-            (format!("{}-", *text), TokenError::Groups { found: 6 }),
+            (text.replace("-W-", "-w-"), TokenParseError::Role),
+            (text.replace("-W-", "-WM-"), TokenParseError::Role),
+            (text.replace("-W-", "-M-"), TokenParseError::Checksum),
+            (body.to_owned(), TokenParseError::Groups { found: 4 }),
+            (format!("{}-", *text), TokenParseError::Groups { found: 6 }),
             (
                 text.replace("-AAAQ", "-AAQ"),
-                TokenError::Root(DigitsError::Length {
+                TokenParseError::Root(Base32Error::Length {
                     found: 51,
                     expected: 52,
                 }),
             ),
             (
                 text.replace("-UCQ2", "-UCQ1"),
-                TokenError::Secret(DigitsError::Digit { position: 4 }),
+                TokenParseError::Secret(Base32Error::Digit { position: 4 }),
             ),
-            (text.replace("-UCQ2", "-UCQ3"), TokenError::Checksum),
-            (format!("{body}{}", &checksum[..8]), TokenError::Checksum),
+            (text.replace("-UCQ2", "-UCQ3"), TokenParseError::Checksum),
+            (
+                format!("{body}{}", &checksum[..8]),
+                TokenParseError::Checksum,
+            ),
         ];
         for (text, expected) in cases {
             let error = text.parse::<JoinToken>().expect_err("damaged");
@@ -295,8 +298,8 @@ mod tests {
     }
 
     #[test]
-    fn it_prints_no_secret() {
-        let printed = format!("{:?}", counting());
+    fn debug_redacts_the_secret() {
+        let printed = format!("{:?}", sample_token());
         assert!(printed.contains("TokenSecret(…)"), "{printed}");
         assert!(
             !printed.contains("160") && !printed.contains("a0a1"),
@@ -305,8 +308,8 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_refused() {
-        let text = counting().to_text();
+    fn bit_flips_are_rejected() {
+        let text = sample_token().to_text();
         let read = |bytes: &[u8]| {
             str::from_utf8(bytes).is_ok_and(|text| text.parse::<JoinToken>().is_ok())
         };
@@ -320,7 +323,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(seed in any::<u64>(), manager: bool, root in any::<[u8; 32]>()) {
+        fn token_round_trips(seed in any::<u64>(), manager: bool, root in any::<[u8; 32]>()) {
             let role = if manager { Role::Manager } else { Role::Worker };
             let token = JoinToken::generate(role, RootDigest::from_bytes(root), &mut rng(seed));
             let text = token.to_text();
@@ -331,7 +334,7 @@ mod tests {
         }
 
         #[test]
-        fn parse_noise(text in ".{0,120}", groups in "OVL1(-[A-Z2-7WM]{0,53}){0,6}") {
+        fn random_input_is_rejected(text in ".{0,120}", groups in "OVL1(-[A-Z2-7WM]{0,53}){0,6}") {
             prop_assert!(text.parse::<JoinToken>().is_err());
             prop_assert!(groups.parse::<JoinToken>().is_err());
         }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     certificate_error::CertificateError,
-    x509::{Purpose, X509},
+    x509::{CertificatePurpose, X509},
 };
 use crate::{cluster::id::ClusterId, diagnostic::REMEDY, time::Timestamp};
 
@@ -30,7 +30,7 @@ pub const MAX_ROOTS: usize = 3;
 /// A root certificate in the valid form with its own signature. Only its digest proves that it is
 /// the cluster's.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Root {
+pub struct RootCertificate {
     der: Vec<u8>,
     digest: RootDigest,
     /// The encoded subject of the certificate.
@@ -41,10 +41,10 @@ pub struct Root {
     not_after: Timestamp,
 }
 
-impl Root {
+impl RootCertificate {
     pub fn from_der(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = X509::parse(der)?;
-        certificate.expect_purpose(Purpose::Authority)?;
+        certificate.expect_purpose(CertificatePurpose::Authority)?;
         let digest = RootDigest::of(der);
         if !certificate.is_signed_by(&certificate.key) {
             return Err(CertificateError::Signature { root: digest });
@@ -89,7 +89,7 @@ impl Root {
     }
 }
 
-impl fmt::Debug for Root {
+impl fmt::Debug for RootCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Root({} of cluster {})", self.digest, self.cluster)
     }
@@ -125,7 +125,7 @@ pub enum TrustError {
         "cannot retire root CA {root}, because it issues the certificates of this \
          cluster{REMEDY}promote another root CA first"
     )]
-    Issues {
+    ActiveIssuer {
         /// The root.
         root: RootDigest,
     },
@@ -137,7 +137,7 @@ pub enum TrustError {
         "the stored list of root CAs is corrupt: it has {roots} entries, and the index of the \
          issuing CA is {issuer}"
     )]
-    Stored {
+    CorruptBundle {
         /// How many there are.
         roots: usize,
         /// Index of the issuing one.
@@ -147,19 +147,19 @@ pub enum TrustError {
 
 /// The trusted roots of one cluster, at least one, of which one issues certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Stored", into = "Stored")]
+#[serde(try_from = "StoredTrustBundle", into = "StoredTrustBundle")]
 pub struct TrustBundle {
-    roots: Vec<Root>,
+    roots: Vec<RootCertificate>,
     issuer: usize,
     /// When the issuing root began to issue.
-    promoted: Timestamp,
+    promoted_at: Timestamp,
 }
 
 impl TrustBundle {
     /// Makes the bundle of a new cluster, or of a node that joins one.
-    pub fn new(root: Root) -> Self {
+    pub fn new(root: RootCertificate) -> Self {
         Self {
-            promoted: root.not_before,
+            promoted_at: root.not_before,
             roots: vec![root],
             issuer: 0,
         }
@@ -169,26 +169,26 @@ impl TrustBundle {
         self.issuer().cluster
     }
 
-    pub fn roots(&self) -> &[Root] {
+    pub fn roots(&self) -> &[RootCertificate] {
         &self.roots
     }
 
     /// The root that issues certificates.
-    pub fn issuer(&self) -> &Root {
+    pub fn issuer(&self) -> &RootCertificate {
         &self.roots[self.issuer]
     }
 
     /// Since when that root issues, by the clock of the managers' log.
-    pub const fn promoted(&self) -> Timestamp {
-        self.promoted
+    pub const fn promoted_at(&self) -> Timestamp {
+        self.promoted_at
     }
 
-    pub fn get(&self, root: RootDigest) -> Option<&Root> {
+    pub fn get(&self, root: RootDigest) -> Option<&RootCertificate> {
         self.roots.iter().find(|it| it.digest == root)
     }
 
     /// Adds a trusted root. Repeating it changes nothing.
-    pub fn introduce(&mut self, root: Root) -> Result<(), TrustError> {
+    pub fn introduce(&mut self, root: RootCertificate) -> Result<(), TrustError> {
         if root.cluster != self.cluster() {
             return Err(TrustError::ForeignRoot {
                 root: root.digest,
@@ -208,19 +208,19 @@ impl TrustBundle {
 
     /// Makes a trusted root issue from now on. Repeating it changes nothing.
     pub fn promote(&mut self, root: RootDigest, now: Timestamp) -> Result<(), TrustError> {
-        let issuer = self.index(root)?;
+        let issuer = self.index_of(root)?;
         if issuer != self.issuer {
             self.issuer = issuer;
-            self.promoted = now;
+            self.promoted_at = now;
         }
         Ok(())
     }
 
     /// Removes a trusted root. Certificates that it has issued are refused from now on.
     pub fn retire(&mut self, root: RootDigest) -> Result<(), TrustError> {
-        let index = self.index(root)?;
+        let index = self.index_of(root)?;
         if index == self.issuer {
-            return Err(TrustError::Issues { root });
+            return Err(TrustError::ActiveIssuer { root });
         }
         self.roots.remove(index);
         if index < self.issuer {
@@ -229,7 +229,7 @@ impl TrustBundle {
         Ok(())
     }
 
-    fn index(&self, root: RootDigest) -> Result<usize, TrustError> {
+    fn index_of(&self, root: RootDigest) -> Result<usize, TrustError> {
         self.roots
             .iter()
             .position(|it| it.digest == root)
@@ -239,48 +239,48 @@ impl TrustBundle {
 
 /// A bundle as it is stored and sent.
 #[derive(Clone, Serialize, Deserialize)]
-struct Stored {
+struct StoredTrustBundle {
     roots: Vec<Vec<u8>>,
     issuer: usize,
     promoted: Timestamp,
 }
 
-impl From<TrustBundle> for Stored {
+impl From<TrustBundle> for StoredTrustBundle {
     fn from(bundle: TrustBundle) -> Self {
         Self {
             roots: bundle.roots.into_iter().map(|root| root.der).collect(),
             issuer: bundle.issuer,
-            promoted: bundle.promoted,
+            promoted: bundle.promoted_at,
         }
     }
 }
 
-impl TryFrom<Stored> for TrustBundle {
+impl TryFrom<StoredTrustBundle> for TrustBundle {
     type Error = TrustError;
 
-    fn try_from(stored: Stored) -> Result<Self, TrustError> {
-        let Stored {
+    fn try_from(stored: StoredTrustBundle) -> Result<Self, TrustError> {
+        let StoredTrustBundle {
             roots,
             issuer,
             promoted,
         } = stored;
         if issuer >= roots.len() {
-            return Err(TrustError::Stored {
+            return Err(TrustError::CorruptBundle {
                 roots: roots.len(),
                 issuer,
             });
         }
-        let mut bundle = Self::new(Root::from_der(&roots[issuer])?);
-        bundle.promoted = promoted;
+        let mut bundle = Self::new(RootCertificate::from_der(&roots[issuer])?);
+        bundle.promoted_at = promoted;
         // The stored order is kept, so that decoding and encoding a bundle gives the same bytes.
         let mut ordered = Vec::new();
         for der in &roots {
-            let root = Root::from_der(der)?;
+            let root = RootCertificate::from_der(der)?;
             bundle.introduce(root.clone())?;
             ordered.push(root);
         }
         if bundle.roots.len() != ordered.len() {
-            return Err(TrustError::Stored {
+            return Err(TrustError::CorruptBundle {
                 roots: ordered.len(),
                 issuer,
             });
@@ -303,7 +303,7 @@ mod tests {
     };
 
     #[test]
-    fn a_root_is_known_by_the_hash_of_its_bytes() {
+    fn root_digest_is_the_hash_of_its_der() {
         let root = Pki::new(1).authority.root().clone();
         assert_eq!(RootDigest::of(root.der()), root.digest());
         assert_eq!(root.digest().to_string().parse(), Ok(root.digest()));
@@ -316,29 +316,29 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_root_is_refused() {
+    fn bit_flips_in_a_root_are_rejected() {
         // These include changes of the number of unused bits in the signature, which most parsers
         // ignore, and which would give the same root another digest.
         let root = Pki::new(1).authority.root().clone();
         for (bit, changed) in flipped(root.der()) {
-            assert!(Root::from_der(&changed).is_err(), "bit {bit}");
+            assert!(RootCertificate::from_der(&changed).is_err(), "bit {bit}");
         }
         for changed in mangled(root.der(), 1) {
-            assert!(changed == root.der() || Root::from_der(&changed).is_err());
+            assert!(changed == root.der() || RootCertificate::from_der(&changed).is_err());
         }
     }
 
     #[test]
-    fn a_certificate_of_a_node_is_no_root() {
+    fn node_certificate_is_rejected_as_root() {
         let pki = Pki::new(1);
-        let error = Root::from_der(&pki.issue(&pki.node_key(1), Role::Manager));
+        let error = RootCertificate::from_der(&pki.issue(&pki.node_key(1), Role::Manager));
         assert!(
             matches!(error, Err(CertificateError::Form { what }) if what.contains("not a root"))
         );
     }
 
     #[test]
-    fn certificates_of_both_roots_are_good_while_the_root_changes() {
+    fn both_roots_are_trusted_during_rotation() {
         let mut pki = Pki::new(1);
         let (key, later) = (pki.node_key(1), NOW.saturating_add(DAY));
         let (old, next) = (pki.trust.issuer().clone(), pki.next_authority(2));
@@ -356,10 +356,16 @@ mod tests {
         assert_eq!(pki.trust.issuer(), &old);
         assert!(good(&pki.trust, &by_old) && good(&pki.trust, &by_next));
         let premature = pki.trust.retire(old.digest());
-        assert_eq!(premature, Err(TrustError::Issues { root: old.digest() }));
+        assert_eq!(
+            premature,
+            Err(TrustError::ActiveIssuer { root: old.digest() })
+        );
 
         pki.trust.promote(next.digest(), later).expect("known");
-        assert_eq!((pki.trust.issuer(), pki.trust.promoted()), (&next, later));
+        assert_eq!(
+            (pki.trust.issuer(), pki.trust.promoted_at()),
+            (&next, later)
+        );
         assert!(good(&pki.trust, &by_old) && good(&pki.trust, &by_next));
 
         let with_both = pki.trust.clone();
@@ -375,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_made_once_and_within_bounds() {
+    fn bundle_changes_are_idempotent_and_bounded() {
         let mut pki = Pki::new(1);
         let first = pki.trust.issuer().digest();
         let roots: Vec<_> = (2..5)
@@ -395,7 +401,7 @@ mod tests {
         pki.trust
             .promote(first, NOW.saturating_add(DAY))
             .expect("known");
-        assert_ne!(pki.trust.promoted(), NOW.saturating_add(DAY));
+        assert_ne!(pki.trust.promoted_at(), NOW.saturating_add(DAY));
 
         let foreign = Pki::of(ClusterId::from_bytes([9; 16]), 1).authority;
         assert!(matches!(
@@ -405,20 +411,20 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_bundle_must_be_whole() {
+    fn corrupt_stored_bundle_is_rejected() {
         let mut pki = Pki::new(1);
         let second = pki.next_authority(2).root().clone();
         pki.trust.introduce(second.clone()).expect("trusted");
         pki.trust.promote(second.digest(), NOW).expect("known");
-        let stored = Stored::from(pki.trust.clone());
+        let stored = StoredTrustBundle::from(pki.trust.clone());
         assert_eq!(TrustBundle::try_from(stored.clone()), Ok(pki.trust.clone()));
 
-        let change = |change: &dyn Fn(&mut Stored)| {
+        let change = |change: &dyn Fn(&mut StoredTrustBundle)| {
             let mut stored = stored.clone();
             change(&mut stored);
             TrustBundle::try_from(stored).expect_err("damaged")
         };
-        let damaged = |roots, issuer| TrustError::Stored { roots, issuer };
+        let damaged = |roots, issuer| TrustError::CorruptBundle { roots, issuer };
         assert_eq!(change(&|it| it.roots.clear()), damaged(0, 1));
         assert_eq!(change(&|it| it.issuer = 2), damaged(2, 2));
         assert_eq!(
@@ -433,13 +439,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_noise(der in proptest::collection::vec(any::<u8>(), 0..700)) {
-            prop_assert!(Root::from_der(&der).is_err());
+        fn random_input_is_rejected(der in proptest::collection::vec(any::<u8>(), 0..700)) {
+            prop_assert!(RootCertificate::from_der(&der).is_err());
             _ = postcard::from_bytes::<TrustBundle>(&der);
         }
 
         #[test]
-        fn parse_back(seeds in proptest::collection::vec(10..20_u64, 0..3), issuer in 0..3_usize) {
+        fn bundle_round_trips(seeds in proptest::collection::vec(10..20_u64, 0..3), issuer in 0..3_usize) {
             let mut trust = Pki::new(1).trust;
             for seed in seeds {
                 let root = Pki::new(seed).authority.root().clone();

@@ -88,14 +88,14 @@ impl DataKey {
 /// The kind of key that locks a data key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
-pub enum Lock {
+pub enum LockKind {
     /// The key is on the same disk.
     Disk = 1,
     /// An operator has the key (autolock).
     Unlock = 2,
 }
 
-impl fmt::Display for Lock {
+impl fmt::Display for LockKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Disk => "disk key",
@@ -112,10 +112,10 @@ pub enum LockKey<'a> {
 }
 
 impl LockKey<'_> {
-    pub const fn lock(&self) -> Lock {
+    pub const fn lock(&self) -> LockKind {
         match self {
-            Self::Disk(_) => Lock::Disk,
-            Self::Unlock(_) => Lock::Unlock,
+            Self::Disk(_) => LockKind::Disk,
+            Self::Unlock(_) => LockKind::Unlock,
         }
     }
 
@@ -132,11 +132,11 @@ impl LockKey<'_> {
 pub enum UnlockError {
     /// The key is of the other kind.
     #[error("the manager's state is locked with the {needed}, not with the {given}")]
-    OtherLock {
+    WrongLockKind {
         /// What it is locked with.
-        needed: Lock,
+        needed: LockKind,
         /// What was given.
-        given: Lock,
+        given: LockKind,
     },
     /// The key is of the right kind, but is another one.
     #[error(
@@ -146,7 +146,7 @@ pub enum UnlockError {
     )]
     WrongKey {
         /// The kind of key.
-        lock: Lock,
+        lock: LockKind,
         /// Name of the key that locks the state.
         sealed: KeyId,
         /// Name of the key that was given.
@@ -157,7 +157,7 @@ pub enum UnlockError {
         "the file that holds the manager's encrypted data key is corrupt{REMEDY}restore it from \
          a backup, or remove this manager and join it again"
     )]
-    Damaged,
+    Corrupt,
     /// The file has a later version.
     #[error(
         "the file that holds the manager's encrypted data key has an unsupported format \
@@ -169,7 +169,7 @@ pub enum UnlockError {
 /// A locked data key, as it is stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockedKey {
-    lock: Lock,
+    lock: LockKind,
     blob: [u8; BLOB_LEN],
 }
 
@@ -189,7 +189,7 @@ impl LockedKey {
     ) -> Self {
         let lock = key.lock();
         let blob = Sealer::new(key.secret(), rng)
-            .seal(subject(lock, cluster), data.0.expose(), rng)
+            .seal(seal_subject(lock, cluster), data.0.expose(), rng)
             .ok()
             .and_then(|blob| blob.try_into().ok())
             .expect("32 bytes are sealed as 85");
@@ -197,30 +197,30 @@ impl LockedKey {
     }
 
     /// The kind of key that unlocks it.
-    pub const fn lock(&self) -> Lock {
+    pub const fn lock(&self) -> LockKind {
         self.lock
     }
 
     pub fn unlock(&self, key: LockKey<'_>, cluster: ClusterId) -> Result<DataKey, UnlockError> {
         if key.lock() != self.lock {
-            return Err(UnlockError::OtherLock {
+            return Err(UnlockError::WrongLockKind {
                 needed: self.lock,
                 given: key.lock(),
             });
         }
-        match seal::open(key.secret(), subject(self.lock, cluster), &self.blob) {
+        match seal::open(key.secret(), seal_subject(self.lock, cluster), &self.blob) {
             Ok(plain) => plain
                 .as_slice()
                 .try_into()
                 .map(|bytes| DataKey(Secret::new(bytes)))
-                .map_err(|_| UnlockError::Damaged),
+                .map_err(|_| UnlockError::Corrupt),
             Err(SealError::WrongKey { sealed, given }) => Err(UnlockError::WrongKey {
                 lock: self.lock,
                 sealed,
                 given,
             }),
             Err(SealError::Version { .. }) => Err(UnlockError::Version),
-            Err(_) => Err(UnlockError::Damaged),
+            Err(_) => Err(UnlockError::Corrupt),
         }
     }
 
@@ -247,20 +247,20 @@ impl LockedKey {
     }
 
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnlockError> {
-        let (&[version, lock], blob) = bytes.split_first_chunk().ok_or(UnlockError::Damaged)?;
+        let (&[version, lock], blob) = bytes.split_first_chunk().ok_or(UnlockError::Corrupt)?;
         if version != Self::VERSION {
             return Err(UnlockError::Version);
         }
-        let lock = [Lock::Disk, Lock::Unlock]
+        let lock = [LockKind::Disk, LockKind::Unlock]
             .into_iter()
             .find(|it| *it as u8 == lock)
-            .ok_or(UnlockError::Damaged)?;
-        let blob = blob.try_into().map_err(|_| UnlockError::Damaged)?;
+            .ok_or(UnlockError::Corrupt)?;
+        let blob = blob.try_into().map_err(|_| UnlockError::Corrupt)?;
         Ok(Self { lock, blob })
     }
 }
 
-const fn subject(lock: Lock, cluster: ClusterId) -> SealSubject {
+const fn seal_subject(lock: LockKind, cluster: ClusterId) -> SealSubject {
     SealSubject {
         cluster,
         kind: SealKind::DataKey,
@@ -274,8 +274,8 @@ mod tests {
 
     use super::*;
     use crate::cluster::identity::{
+        base32::Base32Error,
         testing::{CLUSTER, flipped, mangled, rng},
-        text::DigitsError,
     };
 
     fn unlock_key(seed: u64) -> UnlockKey {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_this_one() {
+    fn text_format_is_stable() {
         let key = UnlockKey(Secret::new(std::array::from_fn(|i| i as u8)));
         let text = "OVLKEY-1-AAAQEAYEAUDAOCAJBIFQYDIOB4IBCEQTCQKRMFYYDENBWHA5DYPQ-632BC4T2";
         assert_eq!(key.to_text().as_str(), text);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_in_copying_are_named_and_nothing_is_quoted() {
+    fn typos_are_diagnosed_without_quoting_the_secret() {
         let text = unlock_key(1).to_text();
         let secret = &text[9..61];
         let kind = KeyKind::Unlock;
@@ -316,7 +316,7 @@ mod tests {
                 text.replace(secret, &secret[1..]),
                 KeyTextError::Key {
                     kind,
-                    error: DigitsError::Length {
+                    error: Base32Error::Length {
                         found: 51,
                         expected: 52,
                     },
@@ -340,11 +340,11 @@ mod tests {
     }
 
     #[test]
-    fn a_locked_key_is_unlocked_by_its_key_alone() {
+    fn only_the_matching_key_unlocks() {
         let (key, other) = (unlock_key(1), unlock_key(2));
         let disk = DiskKey::generate(&mut rng(3));
         let locked = LockedKey::new(&data_key(), LockKey::Unlock(&key), CLUSTER, &mut rng(4));
-        assert_eq!(locked.lock(), Lock::Unlock);
+        assert_eq!(locked.lock(), LockKind::Unlock);
         assert_eq!(
             locked.unlock(LockKey::Unlock(&key), CLUSTER),
             Ok(data_key())
@@ -357,9 +357,9 @@ mod tests {
         );
         assert_eq!(
             locked.unlock(LockKey::Disk(&disk), CLUSTER),
-            Err(UnlockError::OtherLock {
-                needed: Lock::Unlock,
-                given: Lock::Disk
+            Err(UnlockError::WrongLockKind {
+                needed: LockKind::Unlock,
+                given: LockKind::Disk
             })
         );
         // A key with the same bytes is still of another kind.
@@ -368,12 +368,12 @@ mod tests {
         let elsewhere = ClusterId::from_bytes([2; 16]);
         assert_eq!(
             locked.unlock(LockKey::Unlock(&key), elsewhere),
-            Err(UnlockError::Damaged)
+            Err(UnlockError::Corrupt)
         );
     }
 
     #[test]
-    fn the_lock_changes_and_the_state_does_not() {
+    fn relock_keeps_sealed_state_readable() {
         let rng = &mut rng(1);
         let disk = DiskKey::generate(rng);
         let data = DataKey::generate(rng);
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_refused() {
+    fn bit_flips_are_rejected() {
         let key = unlock_key(1);
         let locked = LockedKey::new(&data_key(), LockKey::Unlock(&key), CLUSTER, &mut rng(4));
         let opens = |bytes: &[u8]| {
@@ -439,7 +439,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_noise(
+        fn random_input_never_panics(
             bytes in proptest::collection::vec(any::<u8>(), 0..100),
             text in "(OVLKEY-1-)?.{0,80}",
         ) {
@@ -450,7 +450,7 @@ mod tests {
         }
 
         #[test]
-        fn parse_back(seed: u64) {
+        fn keys_round_trip(seed: u64) {
             let key = unlock_key(seed);
             prop_assert_eq!(key.to_text().parse(), Ok(key.clone()));
             let locked = LockedKey::new(&data_key(), LockKey::Unlock(&key), CLUSTER, &mut rng(seed));

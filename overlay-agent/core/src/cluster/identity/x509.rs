@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Role of a root in its subject.
-pub(super) const AUTHORITY: &str = "authority";
+pub(super) const AUTHORITY_ROLE: &str = "authority";
 
 /// Bits of the extension KeyUsage, from the left (RFC 5280 section 4.2.1.3).
 const DIGITAL_SIGNATURE: u16 = 1 << 0;
@@ -37,7 +37,7 @@ const KEY_CERT_SIGN: u16 = 1 << 5;
 
 /// The purpose of a certificate's key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum CertificatePurpose {
     /// The key authenticates a node in mutual TLS, on both sides.
     Node,
     /// The key issues certificates of nodes, but not of other authorities.
@@ -50,13 +50,13 @@ pub(super) struct X509<'a> {
     body: &'a [u8],
     signature: Signature,
     subject: [&'a str; 3],
-    purpose: Purpose,
+    purpose: CertificatePurpose,
     pub(super) key: VerifyingKey,
     pub(super) not_before: Timestamp,
     pub(super) not_after: Timestamp,
 }
 
-const fn form(what: &'static str) -> CertificateError {
+const fn malformed(what: &'static str) -> CertificateError {
     CertificateError::Form { what }
 }
 
@@ -65,28 +65,28 @@ impl<'a> X509<'a> {
         if der.len() > MAX_LEN {
             return Err(CertificateError::TooLong { len: der.len() });
         }
-        let (body, signature) = der::split_signed(der).ok_or(form(
+        let (body, signature) = der::split_signed(der).ok_or(malformed(
             "it is not a single DER-encoded certificate with an Ed25519 signature",
         ))?;
         let tbs = match TbsCertificate::from_der(body) {
             Ok(([], tbs)) => tbs,
-            _ => return Err(form("its fields are not valid DER-encoded X.509")),
+            _ => return Err(malformed("its fields are not valid DER-encoded X.509")),
         };
         if tbs.version != X509Version::V3 {
-            return Err(form("it is not an X.509 version 3 certificate"));
+            return Err(malformed("it is not an X.509 version 3 certificate"));
         }
         if tbs.signature.algorithm != OID_SIG_ED25519 || tbs.signature.parameters.is_some() {
-            return Err(form("its signature algorithm is not Ed25519"));
+            return Err(malformed("its signature algorithm is not Ed25519"));
         }
         if tbs.issuer_uid.is_some() || tbs.subject_uid.is_some() {
-            return Err(form("it has unique identifiers, which are obsolete"));
+            return Err(malformed("it has unique identifiers, which are obsolete"));
         }
         let key = der::public_key(tbs.subject_pki.raw)
-            .ok_or(form("its key is not an Ed25519 key, or is a weak key"))?;
-        let subject = name(&tbs.subject).ok_or(form(
+            .ok_or(malformed("its key is not an Ed25519 key, or is a weak key"))?;
+        let subject = parse_name(&tbs.subject).ok_or(malformed(
             "its subject does not consist of a cluster id, a role and a node id",
         ))?;
-        let purpose = purpose(&tbs)?;
+        let purpose = parse_purpose(&tbs)?;
         Ok(Self {
             not_before: timestamp(&tbs.validity.not_before)?,
             not_after: timestamp(&tbs.validity.not_after)?,
@@ -103,19 +103,19 @@ impl<'a> X509<'a> {
         let [cluster, _, _] = self.subject;
         cluster
             .parse()
-            .map_err(|_| form("its subject has no valid cluster id"))
+            .map_err(|_| malformed("its subject has no valid cluster id"))
     }
 
     pub(super) fn role(&self) -> Result<Role, CertificateError> {
         let [_, role, _] = self.subject;
         role.parse()
-            .map_err(|_| form("its subject has no valid node role"))
+            .map_err(|_| malformed("its subject has no valid node role"))
     }
 
     pub(super) fn node(&self) -> Result<NodeId, CertificateError> {
         let [_, _, node] = self.subject;
         node.parse()
-            .map_err(|_| form("its subject has no valid node id"))
+            .map_err(|_| malformed("its subject has no valid node id"))
     }
 
     /// The encoded subject, which the certificates that it issues name as their issuer.
@@ -129,7 +129,7 @@ impl<'a> X509<'a> {
 
     /// The hash of the issuer's key that the certificate names.
     pub(super) fn issuer_key(&self) -> String {
-        name(&self.tbs.issuer).map_or_else(
+        parse_name(&self.tbs.issuer).map_or_else(
             || "(unrecognised issuer name)".to_owned(),
             |[_, _, key]| {
                 key.chars()
@@ -140,22 +140,25 @@ impl<'a> X509<'a> {
         )
     }
 
-    pub(super) fn expect_purpose(&self, purpose: Purpose) -> Result<(), CertificateError> {
+    pub(super) fn expect_purpose(
+        &self,
+        purpose: CertificatePurpose,
+    ) -> Result<(), CertificateError> {
         match (purpose, self.purpose) {
-            (Purpose::Node, Purpose::Node) => Ok(()),
-            (Purpose::Authority, Purpose::Authority)
-                if self.subject[1] == AUTHORITY
+            (CertificatePurpose::Node, CertificatePurpose::Node) => Ok(()),
+            (CertificatePurpose::Authority, CertificatePurpose::Authority)
+                if self.subject[1] == AUTHORITY_ROLE
                     && self.raw_subject() == self.raw_issuer()
                     && self.node() == Ok(NodeId::of(&self.key)) =>
             {
                 Ok(())
             }
-            (Purpose::Node, Purpose::Authority) => {
-                Err(form("it is a root CA certificate, not a node certificate"))
-            }
-            (Purpose::Authority, _) => {
-                Err(form("it is a node certificate, not a root CA certificate"))
-            }
+            (CertificatePurpose::Node, CertificatePurpose::Authority) => Err(malformed(
+                "it is a root CA certificate, not a node certificate",
+            )),
+            (CertificatePurpose::Authority, _) => Err(malformed(
+                "it is a node certificate, not a root CA certificate",
+            )),
         }
     }
 
@@ -165,7 +168,7 @@ impl<'a> X509<'a> {
 }
 
 /// The organization, organizational unit and common name, if the name has exactly these.
-fn name<'a>(name: &X509Name<'a>) -> Option<[&'a str; 3]> {
+fn parse_name<'a>(name: &X509Name<'a>) -> Option<[&'a str; 3]> {
     const ATTRIBUTES: [Oid<'static>; 3] = [
         OID_X509_ORGANIZATION_NAME,
         OID_X509_ORGANIZATIONAL_UNIT,
@@ -187,11 +190,11 @@ fn name<'a>(name: &X509Name<'a>) -> Option<[&'a str; 3]> {
 fn timestamp(time: &ASN1Time) -> Result<Timestamp, CertificateError> {
     u64::try_from(time.timestamp())
         .map(Timestamp::from_secs)
-        .map_err(|_| form("it is dated before 1970"))
+        .map_err(|_| malformed("it is dated before 1970"))
 }
 
 /// The purpose that the extensions allow. Each extension may occur once.
-fn purpose(tbs: &TbsCertificate<'_>) -> Result<Purpose, CertificateError> {
+fn parse_purpose(tbs: &TbsCertificate<'_>) -> Result<CertificatePurpose, CertificateError> {
     let (mut constraints, mut usage, mut extended) = (None, None, None);
     for extension in tbs.extensions() {
         let repeated = match extension.parsed_extension() {
@@ -199,7 +202,7 @@ fn purpose(tbs: &TbsCertificate<'_>) -> Result<Purpose, CertificateError> {
             ParsedExtension::KeyUsage(it) => usage.replace(it.flags).is_some(),
             ParsedExtension::ExtendedKeyUsage(it) => extended.replace(it).is_some(),
             ParsedExtension::ParseError { .. } => {
-                return Err(form("one of its extensions is malformed"));
+                return Err(malformed("one of its extensions is malformed"));
             }
             _ if extension.critical => {
                 return Err(CertificateError::CriticalExtension {
@@ -209,10 +212,10 @@ fn purpose(tbs: &TbsCertificate<'_>) -> Result<Purpose, CertificateError> {
             _ => false,
         };
         if repeated {
-            return Err(form("it has a duplicate extension"));
+            return Err(malformed("it has a duplicate extension"));
         }
     }
-    let both_sides = extended.is_some_and(|it| {
+    let is_mutual_tls = extended.is_some_and(|it| {
         it.server_auth
             && it.client_auth
             && it.other.is_empty()
@@ -226,13 +229,15 @@ fn purpose(tbs: &TbsCertificate<'_>) -> Result<Purpose, CertificateError> {
             .contains(&true)
     });
     match (constraints, usage) {
-        (Some(it), Some(DIGITAL_SIGNATURE)) if !it.ca && both_sides => Ok(Purpose::Node),
+        (Some(it), Some(DIGITAL_SIGNATURE)) if !it.ca && is_mutual_tls => {
+            Ok(CertificatePurpose::Node)
+        }
         (Some(it), Some(KEY_CERT_SIGN))
             if it.ca && it.path_len_constraint == Some(0) && extended.is_none() =>
         {
-            Ok(Purpose::Authority)
+            Ok(CertificatePurpose::Authority)
         }
-        _ => Err(form(
+        _ => Err(malformed(
             "its extensions do not match the key usage of a node certificate or a root CA \
              certificate",
         )),

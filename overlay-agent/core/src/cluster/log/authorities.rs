@@ -105,8 +105,8 @@ impl From<TrustError> for AuthorityRefusal {
         match error {
             TrustError::ForeignRoot { root, theirs, ours } => Self::Foreign { root, theirs, ours },
             TrustError::Unknown { root } => Self::Unknown { root },
-            TrustError::Issues { root } => Self::Issues { root },
-            TrustError::Full | TrustError::Root(_) | TrustError::Stored { .. } => Self::Full,
+            TrustError::ActiveIssuer { root } => Self::Issues { root },
+            TrustError::Full | TrustError::Root(_) | TrustError::CorruptBundle { .. } => Self::Full,
         }
     }
 }
@@ -239,7 +239,13 @@ impl Authorities {
         self.check_expected(expected)?;
         // A step that is never possible is refused for that reason, not with a time to wait.
         self.trust.clone().retire(root)?;
-        check_settled(root, RootStep::Retired, self.trust.promoted(), force, now)?;
+        check_settled(
+            root,
+            RootStep::Retired,
+            self.trust.promoted_at(),
+            force,
+            now,
+        )?;
         self.trust.retire(root)?;
         self.held.remove(&root);
         Ok(())
@@ -252,7 +258,7 @@ impl Authorities {
             .iter()
             .map(|(root, held)| (held.introduced, *root));
         let (introduced, root) = held.max()?;
-        let waits = root != self.trust.issuer().digest() && introduced >= self.trust.promoted();
+        let waits = root != self.trust.issuer().digest() && introduced >= self.trust.promoted_at();
         waits.then_some((root, introduced))
     }
 
@@ -266,7 +272,7 @@ impl Authorities {
             .filter_map(|root| Some((self.held.get(&root.digest())?.introduced, root.digest())))
             .max();
         let (introduced, newest) = newest?;
-        if newest != issuer.digest() && introduced >= self.trust.promoted() {
+        if newest != issuer.digest() && introduced >= self.trust.promoted_at() {
             let promote = now >= introduced.saturating_add(Self::PROMOTE_AFTER);
             return promote.then_some(RootDue::Promote(newest));
         }
@@ -280,7 +286,7 @@ impl Authorities {
             .roots()
             .iter()
             .find(|root| root.digest() != issuer.digest())?;
-        let retire = now >= self.trust.promoted().saturating_add(Self::RETIRE_AFTER);
+        let retire = now >= self.trust.promoted_at().saturating_add(Self::RETIRE_AFTER);
         retire.then_some(RootDue::Retire(old.digest()))
     }
 

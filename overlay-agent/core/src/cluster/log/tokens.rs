@@ -32,7 +32,7 @@ impl Token {
     }
 
     pub fn hash(&self, cluster: ClusterId) -> TokenHash {
-        TokenHash::of(&self.secret, cluster)
+        TokenHash::from_secret(&self.secret, cluster)
     }
 }
 

@@ -17,7 +17,7 @@ use overlay_core::{
             node_key::NodeKey,
             seal::{self, SealKind, SealSubject},
             token::JoinToken,
-            trust::{Root, TrustBundle},
+            trust::{RootCertificate, TrustBundle},
             unlock::{LockKey, LockedKey, UnlockKey},
         },
         log::settings::ClusterSettings,
@@ -164,7 +164,7 @@ pub fn certificate(der: &[u8]) -> bool {
         assert_eq!(identity.node, NodeId::of(&identity.key));
         assert!(matches!(ordinary, Err(CertificateError::Expired { .. })));
     }
-    _ = Root::from_der(der);
+    _ = RootCertificate::from_der(der);
     accepted
 }
 

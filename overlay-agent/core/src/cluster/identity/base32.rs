@@ -10,7 +10,7 @@ const CHECKSUM_LEN: usize = 5;
 
 /// Why a group of digits is not valid. The errors quote nothing of it, because it may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum DigitsError {
+pub enum Base32Error {
     /// Characters are missing or were added.
     #[error("it has {found} characters instead of {expected}")]
     Length {
@@ -32,15 +32,15 @@ pub enum DigitsError {
 
 /// Appends the digits of `bytes`. For a secret, the caller must have reserved enough room, because
 /// a text that grows leaves a copy behind.
-pub(super) fn push(text: &mut String, bytes: &[u8]) {
+pub(super) fn encode_into(text: &mut String, bytes: &[u8]) {
     BASE32_NOPAD.encode_append(bytes, text);
 }
 
 /// Decodes a group of digits.
-pub(super) fn digits<const N: usize>(text: &str) -> Result<Zeroizing<[u8; N]>, DigitsError> {
+pub(super) fn decode<const N: usize>(text: &str) -> Result<Zeroizing<[u8; N]>, Base32Error> {
     let expected = BASE32_NOPAD.encode_len(N);
     if text.len() != expected {
-        return Err(DigitsError::Length {
+        return Err(Base32Error::Length {
             found: text.len(),
             expected,
         });
@@ -49,12 +49,12 @@ pub(super) fn digits<const N: usize>(text: &str) -> Result<Zeroizing<[u8; N]>, D
         .bytes()
         .position(|digit| !matches!(digit, b'A'..=b'Z' | b'2'..=b'7'))
     {
-        return Err(DigitsError::Digit { position: at + 1 });
+        return Err(Base32Error::Digit { position: at + 1 });
     }
     let mut bytes = Zeroizing::new([0; N]);
     BASE32_NOPAD
         .decode_mut(text.as_bytes(), bytes.as_mut_slice())
-        .map_err(|_| DigitsError::SpareBits)?;
+        .map_err(|_| Base32Error::SpareBits)?;
     Ok(bytes)
 }
 
@@ -62,12 +62,12 @@ pub(super) fn digits<const N: usize>(text: &str) -> Result<Zeroizing<[u8; N]>, D
 pub(super) fn push_checksum(text: &mut String) {
     let checksum = checksum(text);
     text.push('-');
-    push(text, &checksum);
+    encode_into(text, &checksum);
 }
 
 /// Whether `written` is the checksum of `text`, the part before its `-`.
-pub(super) fn checksum_fits(text: &str, written: &str) -> bool {
-    digits::<CHECKSUM_LEN>(written).is_ok_and(|written| *written == checksum(text))
+pub(super) fn checksum_matches(text: &str, written: &str) -> bool {
+    decode::<CHECKSUM_LEN>(written).is_ok_and(|written| *written == checksum(text))
 }
 
 fn checksum(text: &str) -> [u8; CHECKSUM_LEN] {
@@ -88,34 +88,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_are_placed_and_not_quoted() {
-        let length = DigitsError::Length {
+    fn errors_give_the_position_without_quoting_input() {
+        let length = Base32Error::Length {
             found: 3,
             expected: 8,
         };
-        assert_eq!(digits::<5>("ABC"), Err(length));
-        let digit = DigitsError::Digit { position: 8 };
-        assert_eq!(digits::<5>("AAAAAAA1"), Err(digit));
-        assert_eq!(digits::<5>("AAAAAAAa"), Err(digit));
-        assert_eq!(digits::<4>("AAAAAAB"), Err(DigitsError::SpareBits));
-        assert!(digits::<4>("AAAAAAA").is_ok());
+        assert_eq!(decode::<5>("ABC"), Err(length));
+        let digit = Base32Error::Digit { position: 8 };
+        assert_eq!(decode::<5>("AAAAAAA1"), Err(digit));
+        assert_eq!(decode::<5>("AAAAAAAa"), Err(digit));
+        assert_eq!(decode::<4>("AAAAAAB"), Err(Base32Error::SpareBits));
+        assert!(decode::<4>("AAAAAAA").is_ok());
     }
 
     proptest! {
         #[test]
-        fn parse_back(bytes in any::<[u8; 32]>()) {
+        fn base32_round_trips(bytes in any::<[u8; 32]>()) {
             let mut text = String::new();
-            push(&mut text, &bytes);
-            prop_assert_eq!(*digits::<32>(&text).unwrap(), bytes);
+            encode_into(&mut text, &bytes);
+            prop_assert_eq!(*decode::<32>(&text).unwrap(), bytes);
             push_checksum(&mut text);
             let (body, checksum) = text.split_at(text.len() - 9);
-            prop_assert!(checksum_fits(body, &checksum[1..]));
+            prop_assert!(checksum_matches(body, &checksum[1..]));
         }
 
         #[test]
-        fn parse_noise(text in ".{0,60}") {
-            _ = digits::<32>(&text);
-            _ = checksum_fits(&text, &text);
+        fn random_input_never_panics(text in ".{0,60}") {
+            _ = decode::<32>(&text);
+            _ = checksum_matches(&text, &text);
         }
     }
 }
