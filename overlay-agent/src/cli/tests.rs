@@ -351,7 +351,7 @@ fn token() -> String {
     use overlay_core::cluster::identity::{Role, token::JoinToken, trust::RootDigest};
     use rand::SeedableRng as _;
     let mut rng = rand::rngs::StdRng::seed_from_u64(1);
-    JoinToken::generate(Role::Worker, RootDigest::of(b"a root"), &mut rng)
+    JoinToken::generate(Role::Worker, RootDigest::from_der(b"a root"), &mut rng)
         .to_text()
         .to_string()
 }

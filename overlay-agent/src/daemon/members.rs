@@ -11,7 +11,7 @@ use std::{
 use overlay_core::{
     cluster::{
         id::{ClusterId, NodeId},
-        identity::{Role, revocation::Standing, trust::TrustBundle},
+        identity::{Role, revocation::MemberStatus, trust::TrustBundle},
     },
     replicated::{
         state::Cluster,
@@ -28,7 +28,7 @@ struct Known {
     /// Whether this comes from the log, which says more than the view of the same version.
     of_log: bool,
     trust: Arc<TrustBundle>,
-    standings: HashMap<NodeId, Standing>,
+    standings: HashMap<NodeId, MemberStatus>,
 }
 
 /// The members of the cluster, as far as this node knows them at the moment.
@@ -61,8 +61,8 @@ impl LiveMembers {
     /// The role of a node; `None` if it is not a member.
     pub fn role(&self, node: &NodeId) -> Option<Role> {
         match self.standing(*node) {
-            Standing::Member { role, .. } => Some(role),
-            Standing::Left | Standing::Evicted | Standing::Unknown => None,
+            MemberStatus::Member { role, .. } => Some(role),
+            MemberStatus::Left | MemberStatus::Evicted | MemberStatus::Unknown => None,
         }
     }
 
@@ -95,16 +95,16 @@ impl Members for LiveMembers {
         self.read(|known| known.trust.clone())
     }
 
-    fn standing(&self, node: NodeId) -> Standing {
+    fn standing(&self, node: NodeId) -> MemberStatus {
         self.read(|known| known.standings.get(&node).copied())
-            .unwrap_or(Standing::Unknown)
+            .unwrap_or(MemberStatus::Unknown)
     }
 }
 
 fn of_view(view: &ClusterView) -> Known {
     let standing = |(node, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| {
         let (role, joined) = (peer.role, peer.joined);
-        (*node, Standing::Member { role, joined })
+        (*node, MemberStatus::Member { role, joined })
     };
     Known {
         version: view.version,
@@ -141,21 +141,21 @@ mod tests {
         let members = LiveMembers::new(&view);
         let (role, joined) = (Role::Worker, testing::TIME);
         let standing = |n| members.standing(testing::id(n));
-        assert_eq!(standing(2), Standing::Member { role, joined });
-        assert_eq!(standing(9), Standing::Unknown);
+        assert_eq!(standing(2), MemberStatus::Member { role, joined });
+        assert_eq!(standing(9), MemberStatus::Unknown);
         assert_eq!(*members.trust(), view.trust);
 
         view.version.revision += 1;
         view.peers.remove(&testing::id(2));
         assert!(members.take_view(&view));
-        assert_eq!(standing(2), Standing::Unknown);
+        assert_eq!(standing(2), MemberStatus::Unknown);
         // These views are older, or belong to another cluster.
         let mut older = testing::view();
         assert!(!members.take_view(&older));
         older.version.incarnation += 1;
         older.cluster = ClusterId::from_bytes([9; 16]);
         assert!(!members.take_view(&older));
-        assert_eq!(standing(2), Standing::Unknown);
+        assert_eq!(standing(2), MemberStatus::Unknown);
     }
 
     #[test]
@@ -174,11 +174,11 @@ mod tests {
         assert!(members.take_log(state.cluster().unwrap()));
         // The node's view of the same version says less and changes nothing.
         assert!(!members.take_view(&view(&state, 1)));
-        assert_eq!(members.standing(node(2)), Standing::Evicted);
-        assert_eq!(members.standing(node(3)), Standing::Left);
+        assert_eq!(members.standing(node(2)), MemberStatus::Evicted);
+        assert_eq!(members.standing(node(3)), MemberStatus::Left);
         assert!(matches!(
             members.standing(node(1)),
-            Standing::Member {
+            MemberStatus::Member {
                 role: Role::Manager,
                 ..
             }

@@ -16,7 +16,7 @@ use overlay_core::{
             certificate::CertificateError,
             csr::CertificateRequest,
             node_key::NodeKey,
-            renewal::{Renewal, decide, retry_after},
+            renewal::{RenewalDecision, decide, retry_after},
         },
     },
     control::renew::Renewed,
@@ -153,10 +153,10 @@ impl<R: Roster> CertificateRenewer<R> {
         let role = self.roster.role().ok_or(RenewalError::NoMember)?;
         let trust = self.client.tls().members().trust();
         let expired = match decide(&self.own.certificate(), role, &trust, now) {
-            Renewal::At(time) => return Ok(RenewalStep::Idle(time.since(now).min(NAP))),
-            Renewal::Due => false,
-            Renewal::Expired => true,
-            Renewal::Refused(error) => {
+            RenewalDecision::At(time) => return Ok(RenewalStep::Idle(time.since(now).min(NAP))),
+            RenewalDecision::Due => false,
+            RenewalDecision::Expired => true,
+            RenewalDecision::Invalid(error) => {
                 // A manager can issue its own certificate even if others would not accept the
                 // present one.
                 let issued = self.roster.issue(&self.key, role);

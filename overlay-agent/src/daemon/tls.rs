@@ -18,7 +18,7 @@ use overlay_core::{
     cluster::{
         id::NodeId,
         identity::{
-            revocation::Standing,
+            revocation::MemberStatus,
             trust::{RootDigest, TrustBundle},
         },
     },
@@ -44,7 +44,7 @@ pub trait Members: fmt::Debug + Send + Sync {
     /// The roots that are trusted.
     fn trust(&self) -> Arc<TrustBundle>;
     /// What the roster says of a node.
-    fn standing(&self, node: NodeId) -> Standing;
+    fn standing(&self, node: NodeId) -> MemberStatus;
 }
 
 /// What a connection is for.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::member::{
     Availability, ClusterMember, Contact, ContactError, MemberKey, Presence, Role,
 };
-pub use crate::cluster::identity::revocation::Standing;
+pub use crate::cluster::identity::revocation::MemberStatus;
 use crate::{
     cluster::{
         id::NodeId,
@@ -193,15 +193,15 @@ impl MemberList {
     }
 
     /// Whether certificates of this node are accepted.
-    pub fn membership_state(&self, node: &NodeId) -> Standing {
+    pub fn membership_state(&self, node: &NodeId) -> MemberStatus {
         match self.members.get(node) {
-            Some(member) if member.is_present() => Standing::Member {
+            Some(member) if member.is_present() => MemberStatus::Member {
                 role: member.role,
                 joined: member.joined,
             },
-            Some(_) => Standing::Left,
-            None if self.evicted.contains_key(node) => Standing::Evicted,
-            None => Standing::Unknown,
+            Some(_) => MemberStatus::Left,
+            None if self.evicted.contains_key(node) => MemberStatus::Evicted,
+            None => MemberStatus::Unknown,
         }
     }
 
@@ -563,7 +563,7 @@ mod tests {
     fn rejoining_node_keeps_its_index() {
         let (mut members, ids) = member_list(3);
         members.leave(now(1), &ids[1]).expect("leaves");
-        assert_eq!(members.membership_state(&ids[1]), Standing::Left);
+        assert_eq!(members.membership_state(&ids[1]), MemberStatus::Left);
         let (index, admission) = members
             .join(now(2), applicant(2), Role::Worker)
             .expect("joins");
@@ -572,7 +572,7 @@ mod tests {
         let role = Role::Worker;
         assert_eq!(
             members.membership_state(&ids[1]),
-            Standing::Member { role, joined }
+            MemberStatus::Member { role, joined }
         );
     }
 
@@ -589,7 +589,7 @@ mod tests {
             .join(now(2), back.clone(), Role::Worker)
             .expect("joins");
         assert_eq!((index.get(), admission), (4, Admission::New));
-        assert_eq!(members.membership_state(&ids[1]), Standing::Unknown);
+        assert_eq!(members.membership_state(&ids[1]), MemberStatus::Unknown);
         assert_eq!(members.find_inconsistency(), None);
         // The old key, if it still exists, belongs to a node that has no name any more.
         let error = members
@@ -605,7 +605,7 @@ mod tests {
     fn evicted_key_cannot_rejoin() {
         let (mut members, ids) = member_list(2);
         members.evict(now(1), &ids[1]).expect("evicted");
-        assert_eq!(members.membership_state(&ids[1]), Standing::Evicted);
+        assert_eq!(members.membership_state(&ids[1]), MemberStatus::Evicted);
         let error = members
             .join(now(2), applicant(2), Role::Worker)
             .expect_err("evicted");
@@ -667,7 +667,7 @@ mod tests {
         assert!(members.remove(&ids[1], false).is_err());
         members.leave(now(1), &ids[1]).expect("leaves");
         members.remove(&ids[1], false).expect("removed");
-        assert_eq!(members.membership_state(&ids[1]), Standing::Unknown);
+        assert_eq!(members.membership_state(&ids[1]), MemberStatus::Unknown);
     }
 
     #[test]

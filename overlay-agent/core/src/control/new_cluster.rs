@@ -79,7 +79,7 @@ pub fn new_cluster(
     let cluster = ClusterId::from_bytes(id);
     let authority = Authority::generate(cluster, &validity, now, rng)?;
     let role = Role::Manager;
-    let certificate = authority.issue_since(now, &key.public(), role, &validity, now, rng)?;
+    let certificate = authority.issue_for_member(now, &key.public(), role, &validity, now, rng)?;
     let epoch = NewEpoch::random(0, 1, rng);
     let genesis = Genesis {
         cluster,
@@ -156,7 +156,10 @@ mod tests {
         );
         let roster = |node| cluster.roster().membership_state(&node);
         let admission = revocation::admit(&identity, &roster).expect("admitted");
-        assert_eq!((admission.role, admission.renew), (Role::Manager, false));
+        assert_eq!(
+            (admission.role, admission.needs_renewal),
+            (Role::Manager, false)
+        );
         let secrets = &founded.genesis.epoch.secrets;
         assert!(secrets.check(cluster.epochs().current()).is_ok());
         assert_ne!(secrets.gossip, secrets.data);

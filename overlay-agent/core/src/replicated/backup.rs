@@ -43,7 +43,7 @@ impl BackupKey {
 
     /// `OVLBAK-1-<key>-<checksum>`: see [`key_text`].
     pub fn to_text(&self) -> Zeroizing<String> {
-        key_text::write(KeyKind::Backup, &self.0)
+        key_text::encode(KeyKind::Backup, &self.0)
     }
 }
 
@@ -51,7 +51,7 @@ impl FromStr for BackupKey {
     type Err = KeyTextError;
 
     fn from_str(text: &str) -> Result<Self, KeyTextError> {
-        key_text::read(KeyKind::Backup, text).map(Self)
+        key_text::decode(KeyKind::Backup, text).map(Self)
     }
 }
 

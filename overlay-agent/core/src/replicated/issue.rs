@@ -80,7 +80,7 @@ impl Cluster {
             });
         }
         let authority = self.authority()?;
-        Ok(authority.issue_since(member.joined, key, role, validity, now, rng)?)
+        Ok(authority.issue_for_member(member.joined, key, role, validity, now, rng)?)
     }
 
     /// The command that a leader proposes for the authority without an operator, if one is due. A

@@ -13,7 +13,7 @@ use overlay_core::{
         identity::{
             Role,
             certificate::{self, CertificateError, CertificateIdentity},
-            csr::{CertificateRequest, RequestError},
+            csr::{CertificateRequest, CsrError},
             trust::{RootDigest, TrustBundle},
         },
     },
@@ -121,7 +121,7 @@ pub enum ClientError {
     Refused(Box<MemberRefused>),
     /// This node's own request for a certificate is invalid.
     #[error(transparent)]
-    Request(#[from] RequestError),
+    Request(#[from] CsrError),
     /// The certificate that the manager issued is invalid.
     #[error("the manager issued an invalid certificate: {0}")]
     Issued(#[from] CertificateError),

@@ -18,7 +18,7 @@ use overlay_core::{
             authority::{Authority, Validity},
             csr::CertificateRequest,
             node_key::NodeKey,
-            revocation::Standing,
+            revocation::MemberStatus,
             token::JoinToken,
             trust::TrustBundle,
         },
@@ -89,7 +89,7 @@ impl TimeProvider for At {
 #[derive(Debug)]
 struct Known {
     trust: Arc<TrustBundle>,
-    roster: RwLock<BTreeMap<NodeId, Standing>>,
+    roster: RwLock<BTreeMap<NodeId, MemberStatus>>,
 }
 
 impl Members for Known {
@@ -97,16 +97,16 @@ impl Members for Known {
         self.trust.clone()
     }
 
-    fn standing(&self, node: NodeId) -> Standing {
+    fn standing(&self, node: NodeId) -> MemberStatus {
         let roster = self.roster.read().unwrap();
-        roster.get(&node).copied().unwrap_or(Standing::Unknown)
+        roster.get(&node).copied().unwrap_or(MemberStatus::Unknown)
     }
 }
 
 /// A member that joined an hour ago.
-fn member(role: Role) -> Standing {
+fn member(role: Role) -> MemberStatus {
     let joined = NOW.saturating_sub(Duration::from_secs(3600));
-    Standing::Member { role, joined }
+    MemberStatus::Member { role, joined }
 }
 
 /// A manager that leads.
@@ -299,7 +299,7 @@ impl World {
             .expect("a client")
     }
 
-    fn set_standing(&self, node: NodeId, standing: Standing) {
+    fn set_standing(&self, node: NodeId, standing: MemberStatus) {
         self.known.roster.write().unwrap().insert(node, standing);
     }
 }
@@ -482,7 +482,7 @@ async fn a_wrong_node_id_and_a_foreign_authority_are_refused() {
 async fn an_evicted_node_learns_why_also_when_the_server_has_closed_before_it_asks() {
     let world = World::new(1).await;
     let client = world.join(2).await;
-    world.set_standing(key(2).node_id(), Standing::Evicted);
+    world.set_standing(key(2).node_id(), MemberStatus::Evicted);
     for wait in [0, 500] {
         let refused = match client.connect(world.address, world.id).await {
             Ok(mut connection) => {
@@ -513,7 +513,7 @@ async fn the_connection_of_an_evicted_node_is_closed() {
         .connect(server_name(world.id), stream)
         .await
         .expect("a member");
-    world.set_standing(key(2).node_id(), Standing::Evicted);
+    world.set_standing(key(2).node_id(), MemberStatus::Evicted);
     let mut rest = Vec::new();
     let end = timeout(LONG, stream.read_to_end(&mut rest)).await;
     assert!(end.is_ok(), "it is still open");

@@ -433,7 +433,7 @@ impl World {
             };
             let certificate = log
                 .authority
-                .issue_since(
+                .issue_for_member(
                     NOW,
                     &key.public(),
                     role,

@@ -120,7 +120,7 @@ struct Key(NodeKey);
 
 impl Key {
     fn certified(self: Arc<Self>, certificate: &[u8]) -> Result<CertifiedKey, OwnError> {
-        if certificate::key(certificate)? != self.0.public() {
+        if certificate::unverified_key(certificate)? != self.0.public() {
             return Err(OwnError::OtherKey {
                 node: self.0.node_id(),
             });

@@ -8,7 +8,7 @@ use overlay_core::{
         identity::{
             Role,
             certificate::{self, CertificateError, CertificateIdentity},
-            revocation::{self, Admission, StandingRefusal},
+            revocation::{self, MemberStatusError, PeerAdmission},
             trust::{RootDigest, TrustBundle},
         },
     },
@@ -29,7 +29,7 @@ use super::{Members, Service, called};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsPeer {
     pub identity: CertificateIdentity,
-    pub admission: Admission,
+    pub admission: PeerAdmission,
 }
 
 /// Why a peer is not let in.
@@ -40,7 +40,7 @@ pub enum PeerError {
     Certificate(#[from] CertificateError),
     /// Its certificate is good, and the roster does not want it.
     #[error(transparent)]
-    Refused(#[from] StandingRefusal),
+    Refused(#[from] MemberStatusError),
     /// It shows no certificate.
     #[error("the peer did not present a certificate")]
     Nobody,
@@ -169,10 +169,10 @@ fn refuse_client(error: PeerError) -> Error {
     tracing::debug!(%error, "rejected the certificate of a connecting node");
     Error::InvalidCertificate(match error {
         PeerError::Certificate(CertificateError::Expired { .. }) => TlsCertificateError::Expired,
-        PeerError::Certificate(CertificateError::ClockBehind { .. }) => {
+        PeerError::Certificate(CertificateError::NotYetValid { .. }) => {
             TlsCertificateError::NotValidYet
         }
-        PeerError::Refused(StandingRefusal::Evicted { .. }) => TlsCertificateError::Revoked,
+        PeerError::Refused(MemberStatusError::Evicted { .. }) => TlsCertificateError::Revoked,
         error => other(error),
     })
 }

@@ -53,7 +53,7 @@ impl TimeProvider for At {
 struct Cluster {
     authority: Authority,
     trust: Mutex<Arc<TrustBundle>>,
-    roster: Mutex<BTreeMap<NodeId, Standing>>,
+    roster: Mutex<BTreeMap<NodeId, MemberStatus>>,
 }
 
 impl Members for Cluster {
@@ -62,9 +62,9 @@ impl Members for Cluster {
         trust.clone()
     }
 
-    fn standing(&self, node: NodeId) -> Standing {
+    fn standing(&self, node: NodeId) -> MemberStatus {
         let roster = self.roster.lock().unwrap_or_else(PoisonError::into_inner);
-        roster.get(&node).copied().unwrap_or(Standing::Unknown)
+        roster.get(&node).copied().unwrap_or(MemberStatus::Unknown)
     }
 }
 
@@ -84,7 +84,7 @@ impl Cluster {
         change(Arc::make_mut(&mut trust));
     }
 
-    fn set_standing(&self, node: NodeId, standing: Standing) {
+    fn set_standing(&self, node: NodeId, standing: MemberStatus) {
         self.roster.lock().unwrap().insert(node, standing);
     }
 
@@ -107,9 +107,9 @@ impl Cluster {
     }
 }
 
-const fn member(role: Role) -> Standing {
+const fn member(role: Role) -> MemberStatus {
     let joined = Timestamp::from_millis(0);
-    Standing::Member { role, joined }
+    MemberStatus::Member { role, joined }
 }
 
 fn authority(cluster: ClusterId, seed: u64) -> Authority {
@@ -338,7 +338,7 @@ fn an_evicted_or_unknown_node_is_refused_by_both_sides() {
             &mut server.server(Service::Member, NOW),
         )
     };
-    cluster.set_standing(a.id, Standing::Evicted);
+    cluster.set_standing(a.id, MemberStatus::Evicted);
     let (at_client, at_server) = meet(&a, &b);
     assert_eq!(
         at_server,
@@ -348,7 +348,7 @@ fn an_evicted_or_unknown_node_is_refused_by_both_sides() {
     let (at_client, _) = meet(&b, &a);
     assert!(refusal(at_client).contains("was evicted"));
 
-    cluster.set_standing(a.id, Standing::Unknown);
+    cluster.set_standing(a.id, MemberStatus::Unknown);
     let (_, at_server) = meet(&a, &b);
     assert!(refusal(at_server).contains("not in this node's member list"));
     let (at_client, _) = meet(&b, &a);
@@ -361,7 +361,7 @@ fn an_evicted_or_unknown_node_is_refused_by_both_sides() {
     assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
     let again = || peer(server.peer_certificates(), Service::Member, &*cluster, NOW);
     assert!(again().is_ok());
-    cluster.set_standing(a.id, Standing::Evicted);
+    cluster.set_standing(a.id, MemberStatus::Evicted);
     assert!(matches!(again(), Err(PeerError::Refused(_))));
 }
 
@@ -377,10 +377,10 @@ fn a_node_that_left_and_one_with_a_certificate_of_before_are_refused_by_both_sid
     };
     let role = Role::Worker;
     for (standing, words) in [
-        (Standing::Left, "has left"),
+        (MemberStatus::Left, "has left"),
         (
             // Its certificate begins an hour before.
-            Standing::Member { role, joined: NOW },
+            MemberStatus::Member { role, joined: NOW },
             "from an earlier membership",
         ),
     ] {
@@ -394,7 +394,7 @@ fn a_node_that_left_and_one_with_a_certificate_of_before_are_refused_by_both_sid
     let issued =
         cluster
             .authority
-            .issue_since(NOW, &a.key.public(), role, &validity, NOW, &mut rng(9));
+            .issue_for_member(NOW, &a.key.public(), role, &validity, NOW, &mut rng(9));
     a.own.renew(&issued.expect("issues")).expect("its own");
     assert_eq!(meet(&a, &b), (Ok(()), Ok(())));
 }

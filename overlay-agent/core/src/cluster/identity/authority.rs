@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Role,
     certificate::{CLOCK_TOLERANCE, CertificateError},
-    der::{Signer, Subject},
+    der::{RcgenPublicKey, RcgenSigner},
     trust::{RootCertificate, RootDigest},
     x509::AUTHORITY_ROLE,
 };
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The last second that a certificate can have: 9999-12-31 23:59:59 (RFC 5280 section 4.1.2.5).
-const LAST_SECOND: u64 = 253_402_300_799;
+const MAX_CERTIFICATE_TIME_SECS: u64 = 253_402_300_799;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -73,7 +73,7 @@ pub enum AuthorityError {
          if it is wrong, or replace the root CA",
         .ended, .now
     )]
-    Ended {
+    RootExpired {
         /// The root.
         root: RootDigest,
         /// When it ended.
@@ -102,7 +102,7 @@ pub enum AuthorityError {
         "the stored CA key does not belong to root CA {root}{REMEDY}restore the key and the \
          certificate from the same backup"
     )]
-    OtherKey {
+    KeyMismatch {
         /// The root.
         root: RootDigest,
     },
@@ -115,7 +115,7 @@ pub enum AuthorityError {
 /// serialized with the root, so the result may only go into encrypted places: TLS between managers,
 /// or their sealed state.
 #[derive(Clone, Serialize, Deserialize)]
-#[serde(try_from = "Stored", into = "Stored")]
+#[serde(try_from = "StoredAuthority", into = "StoredAuthority")]
 pub struct Authority {
     key: SigningKey,
     root: RootCertificate,
@@ -130,15 +130,15 @@ impl Authority {
         rng: &mut impl CryptoRng,
     ) -> Result<Self, AuthorityError> {
         let key = SigningKey::from_bytes(Secret::random(rng).expose());
-        let mut params = params(
-            name(cluster, AUTHORITY_ROLE, NodeId::of(&key.verifying_key())),
+        let mut params = certificate_params(
+            subject_name(cluster, AUTHORITY_ROLE, NodeId::of(&key.verifying_key())),
             now.saturating_sub(validity.backdate),
             now.saturating_add(validity.root),
             rng,
         )?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let der = params.self_signed(&Signer(&key))?;
+        let der = params.self_signed(&RcgenSigner(&key))?;
         let root = RootCertificate::from_der(der.der())?;
         Ok(Self { key, root })
     }
@@ -147,7 +147,7 @@ impl Authority {
     pub fn restore(key: &Secret, root: RootCertificate) -> Result<Self, AuthorityError> {
         let key = SigningKey::from_bytes(key.expose());
         if key.verifying_key() != *root.key() {
-            return Err(AuthorityError::OtherKey {
+            return Err(AuthorityError::KeyMismatch {
                 root: root.digest(),
             });
         }
@@ -174,12 +174,12 @@ impl Authority {
         now: Timestamp,
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, AuthorityError> {
-        self.issue_since(Timestamp::from_millis(0), node, role, validity, now, rng)
+        self.issue_for_member(Timestamp::from_millis(0), node, role, validity, now, rng)
     }
 
     /// Issues a certificate for a member that joined at `joined`. It does not begin before
-    /// [`member_since`], so that it differs from certificates of an earlier membership.
-    pub fn issue_since(
+    /// [`earliest_not_before`], so that it differs from certificates of an earlier membership.
+    pub fn issue_for_member(
         &self,
         joined: Timestamp,
         node: &VerifyingKey,
@@ -188,21 +188,21 @@ impl Authority {
         now: Timestamp,
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, AuthorityError> {
-        let since = member_since(joined);
+        let since = earliest_not_before(joined);
         if since > now.saturating_add(CLOCK_TOLERANCE) {
             return Err(AuthorityError::LogAhead { joined, now });
         }
         let ended = self.root.not_after();
         if now >= ended {
-            return Err(AuthorityError::Ended {
+            return Err(AuthorityError::RootExpired {
                 root: self.root.digest(),
                 ended,
                 now,
             });
         }
         let cluster = self.root.cluster();
-        let mut params = params(
-            name(cluster, role.name(), NodeId::of(node)),
+        let mut params = certificate_params(
+            subject_name(cluster, role.name(), NodeId::of(node)),
             now.saturating_sub(validity.backdate)
                 .max(since)
                 .max(self.root.not_before()),
@@ -217,24 +217,28 @@ impl Authority {
         ];
         params.use_authority_key_identifier_extension = true;
         let mut root = CertificateParams::default();
-        root.distinguished_name = name(cluster, AUTHORITY_ROLE, NodeId::of(self.root.key()));
-        let issuer = Issuer::new(root, Signer(&self.key));
-        Ok(params.signed_by(&Subject(node), &issuer)?.der().to_vec())
+        root.distinguished_name =
+            subject_name(cluster, AUTHORITY_ROLE, NodeId::of(self.root.key()));
+        let issuer = Issuer::new(root, RcgenSigner(&self.key));
+        Ok(params
+            .signed_by(&RcgenPublicKey(node), &issuer)?
+            .der()
+            .to_vec())
     }
 }
 
 /// The earliest beginning of a certificate for a node that joined at `joined`, in whole seconds as
 /// certificates have them. The node joined by the clock of the managers' log, which may be ahead of
 /// the clocks of the issuing manager and of others.
-pub fn member_since(joined: Timestamp) -> Timestamp {
+pub fn earliest_not_before(joined: Timestamp) -> Timestamp {
     Timestamp::from_secs(joined.saturating_sub(CLOCK_TOLERANCE).as_secs())
 }
 
 /// The time before which a certificate belongs to an earlier membership and is void. It is a little
-/// earlier than [`member_since`], because the first manager's certificate is issued before the log
+/// earlier than [`earliest_not_before`], because the first manager's certificate is issued before the log
 /// has its cluster.
-pub fn void_before(joined: Timestamp) -> Timestamp {
-    member_since(joined).saturating_sub(CLOCK_TOLERANCE)
+pub fn revocation_cutoff(joined: Timestamp) -> Timestamp {
+    earliest_not_before(joined).saturating_sub(CLOCK_TOLERANCE)
 }
 
 /// Compares the roots, because equal roots have equal keys.
@@ -248,13 +252,13 @@ impl Eq for Authority {}
 
 /// An authority as it is stored and sent between managers.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredAuthority {
     /// DER.
     root: Vec<u8>,
     key: Secret,
 }
 
-impl From<Authority> for Stored {
+impl From<Authority> for StoredAuthority {
     fn from(authority: Authority) -> Self {
         Self {
             key: authority.key(),
@@ -263,10 +267,10 @@ impl From<Authority> for Stored {
     }
 }
 
-impl TryFrom<Stored> for Authority {
+impl TryFrom<StoredAuthority> for Authority {
     type Error = AuthorityError;
 
-    fn try_from(stored: Stored) -> Result<Self, AuthorityError> {
+    fn try_from(stored: StoredAuthority) -> Result<Self, AuthorityError> {
         Self::restore(&stored.key, RootCertificate::from_der(&stored.root)?)
     }
 }
@@ -278,7 +282,7 @@ impl fmt::Debug for Authority {
 }
 
 /// The subject of a certificate: see [`super::x509`].
-fn name(cluster: ClusterId, role: &str, node: NodeId) -> DistinguishedName {
+fn subject_name(cluster: ClusterId, role: &str, node: NodeId) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::OrganizationName, cluster.to_string());
     name.push(DnType::OrganizationalUnitName, role);
@@ -288,14 +292,14 @@ fn name(cluster: ClusterId, role: &str, node: NodeId) -> DistinguishedName {
 
 /// The parameters of a certificate: name, times and a serial number of 16 random bytes (RFC 5280
 /// section 4.1.2.2).
-fn params(
+fn certificate_params(
     name: DistinguishedName,
     begins: Timestamp,
     ends: Timestamp,
     rng: &mut impl CryptoRng,
 ) -> Result<CertificateParams, AuthorityError> {
     let (first, last) = (begins.as_secs(), ends.as_secs());
-    if first >= last || last > LAST_SECOND {
+    if first >= last || last > MAX_CERTIFICATE_TIME_SECS {
         return Err(AuthorityError::Validity { begins, ends });
     }
     let mut serial = [0; 16];
@@ -380,26 +384,26 @@ mod tests {
             now,
             &mut rng(1),
         );
-        assert!(matches!(ended, Err(AuthorityError::Ended { .. })));
+        assert!(matches!(ended, Err(AuthorityError::RootExpired { .. })));
     }
 
     #[test]
-    fn a_certificate_begins_with_the_membership_at_the_earliest() {
+    fn certificate_is_not_valid_before_the_membership() {
         let pki = Pki::new(1);
         let key = pki.node_key(1);
         let issue = |joined, now| {
             let validity = Validity::default();
             let (key, role) = (key.public(), Role::Worker);
             pki.authority
-                .issue_since(joined, &key, role, &validity, now, &mut rng(1))
+                .issue_for_member(joined, &key, role, &validity, now, &mut rng(1))
                 .map(|der| verify(&der, &pki.trust, now).expect("issued").not_before)
         };
         let now = NOW.saturating_add(DAY);
-        assert_eq!(issue(now, now), Ok(member_since(now)));
+        assert_eq!(issue(now, now), Ok(earliest_not_before(now)));
         assert_eq!(issue(NOW, now), Ok(now.saturating_sub(DAY / 24)));
         // The log may be ahead of this clock by what verifiers tolerate.
         let ahead = now.saturating_add(2 * CLOCK_TOLERANCE);
-        assert_eq!(issue(ahead, now), Ok(member_since(ahead)));
+        assert_eq!(issue(ahead, now), Ok(earliest_not_before(ahead)));
         let joined = ahead.saturating_add(Duration::from_secs(1));
         assert_eq!(
             issue(joined, now),
@@ -408,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_is_written_with_its_key_and_read_only_with_the_right_one() {
+    fn authority_round_trips_and_rejects_a_wrong_key() {
         let pki = Pki::new(1);
         let bytes = postcard::to_stdvec(&pki.authority).expect("encodes");
         let read: Authority = postcard::from_bytes(&bytes).expect("decodes");
@@ -421,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn roots_may_outlive_the_two_digit_years_of_utc_time() {
+    fn root_may_expire_after_2050() {
         // RFC 5280 section 4.1.2.5: years from 2050 on are written in another type.
         let now = Timestamp::from_secs(2_500_000_000);
         let authority =
@@ -431,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn times_that_a_certificate_cannot_name_are_refused() {
+    fn unrepresentable_validity_is_rejected() {
         let generate = |validity: Validity, now| {
             Authority::generate(CLUSTER, &validity, now, &mut rng(1)).map(|_| ())
         };
@@ -449,7 +453,7 @@ mod tests {
             (never, NOW),
             (forever, NOW),
             (usual, Timestamp::from_millis(u64::MAX)),
-            (usual, Timestamp::from_secs(LAST_SECOND)),
+            (usual, Timestamp::from_secs(MAX_CERTIFICATE_TIME_SECS)),
         ] {
             assert!(matches!(
                 generate(validity, now),
@@ -469,7 +473,7 @@ mod tests {
         let other = Pki::new(2).authority.key();
         assert!(matches!(
             Authority::restore(&other, root.clone()),
-            Err(AuthorityError::OtherKey { root: it }) if it == root.digest()
+            Err(AuthorityError::KeyMismatch { root: it }) if it == root.digest()
         ));
         let printed = format!("{restored:?}");
         assert_eq!(
@@ -479,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_certificates_have_one_serial_number() {
+    fn serial_numbers_are_unique() {
         let pki = Pki::new(1);
         let key = pki.node_key(1);
         let serials: std::collections::HashSet<_> = (0..50)

@@ -50,7 +50,7 @@ impl CertificateIdentity {
         if self.node == expected {
             Ok(self)
         } else {
-            Err(CertificateError::OtherNode {
+            Err(CertificateError::UnexpectedNode {
                 expected,
                 actual: self.node,
             })
@@ -62,7 +62,7 @@ impl CertificateIdentity {
         if self.role == expected {
             Ok(self)
         } else {
-            Err(CertificateError::OtherRole {
+            Err(CertificateError::UnexpectedRole {
                 node: self.node,
                 expected,
                 actual: self.role,
@@ -70,7 +70,7 @@ impl CertificateIdentity {
         }
     }
 
-    fn is_over(&self, now: Timestamp) -> bool {
+    fn is_expired(&self, now: Timestamp) -> bool {
         now > self.not_after.saturating_add(CLOCK_TOLERANCE)
     }
 }
@@ -82,8 +82,8 @@ pub fn verify(
     trust: &TrustBundle,
     now: Timestamp,
 ) -> Result<CertificateIdentity, CertificateError> {
-    let identity = verify_issued(der, trust, now)?;
-    if identity.is_over(now) {
+    let identity = verify_ignoring_expiry(der, trust, now)?;
+    if identity.is_expired(now) {
         return Err(CertificateError::Expired {
             node: identity.node,
             ended: identity.not_after,
@@ -103,8 +103,8 @@ pub fn verify_for_renewal(
     trust: &TrustBundle,
     now: Timestamp,
 ) -> Result<CertificateIdentity, CertificateError> {
-    let identity = verify_issued(der, trust, now)?;
-    if identity.is_over(now) {
+    let identity = verify_ignoring_expiry(der, trust, now)?;
+    if identity.is_expired(now) {
         Ok(identity)
     } else {
         Err(CertificateError::NotExpired {
@@ -127,11 +127,11 @@ pub fn verify_pinned<'a>(
     let root = roots
         .into_iter()
         .take(super::trust::MAX_ROOTS)
-        .find(|root| RootDigest::of(root) == pin)
-        .ok_or(CertificateError::Pin { pin })?;
+        .find(|root| RootDigest::from_der(root) == pin)
+        .ok_or(CertificateError::PinMismatch { pin })?;
     let trust = TrustBundle::new(RootCertificate::from_der(root)?);
     let manager = match verify(der, &trust, now) {
-        Err(CertificateError::UnknownIssuer { .. }) => Err(CertificateError::OldPin { pin }),
+        Err(CertificateError::UnknownIssuer { .. }) => Err(CertificateError::StalePin { pin }),
         verified => verified?.expect_role(Role::Manager),
     }?;
     Ok((trust, manager))
@@ -144,19 +144,19 @@ pub fn verify_possession(
     message: &[u8],
     signature: &[u8],
 ) -> Result<(), CertificateError> {
-    let signature = Signature::from_slice(signature).map_err(|_| CertificateError::Possession)?;
-    key(der)?
+    let signature = Signature::from_slice(signature).map_err(|_| CertificateError::KeyNotProven)?;
+    unverified_key(der)?
         .verify_strict(message, &signature)
-        .map_err(|_| CertificateError::Possession)
+        .map_err(|_| CertificateError::KeyNotProven)
 }
 
 /// The key in a certificate, without any check of the certificate.
-pub fn key(der: &[u8]) -> Result<VerifyingKey, CertificateError> {
+pub fn unverified_key(der: &[u8]) -> Result<VerifyingKey, CertificateError> {
     X509::parse(der).map(|certificate| certificate.key)
 }
 
 /// Checks everything except for the end of the certificate.
-fn verify_issued(
+fn verify_ignoring_expiry(
     der: &[u8],
     trust: &TrustBundle,
     now: Timestamp,
@@ -181,12 +181,12 @@ fn verify_issued(
     certificate.expect_purpose(CertificatePurpose::Node)?;
     let (named, actual) = (certificate.node()?, NodeId::of(&certificate.key));
     if named != actual {
-        return Err(CertificateError::NodeId { named, actual });
+        return Err(CertificateError::NodeIdMismatch { named, actual });
     }
     let role = certificate.role()?;
     for begins in [root.not_before(), certificate.not_before] {
         if now.saturating_add(CLOCK_TOLERANCE) < begins {
-            return Err(CertificateError::ClockBehind { begins, now });
+            return Err(CertificateError::NotYetValid { begins, now });
         }
     }
     if now > root.not_after().saturating_add(CLOCK_TOLERANCE) {

@@ -22,7 +22,7 @@ pub enum CertificateError {
     /// The certificate does not have the one form in which certificates are issued: its algorithm,
     /// encoding, name or extensions differ.
     #[error("the certificate is not a valid overlay cluster certificate: {what}")]
-    Form {
+    Malformed {
         /// The part that differs from the issued form.
         what: &'static str,
     },
@@ -65,7 +65,7 @@ pub enum CertificateError {
     },
     /// The node id is not the hash of the key.
     #[error("the certificate is for node {named}, but contains the key of node {actual}")]
-    NodeId {
+    NodeIdMismatch {
         /// The node in the subject.
         named: NodeId,
         /// The node of the key.
@@ -94,7 +94,7 @@ pub enum CertificateError {
          certificate",
         .now, .begins
     )]
-    ClockBehind {
+    NotYetValid {
         /// When it begins.
         begins: Timestamp,
         /// This host's time.
@@ -131,7 +131,7 @@ pub enum CertificateError {
         "expected to reach node {expected}, but node {actual} responded: the address has moved \
          to a different node, or traffic is being redirected"
     )]
-    OtherNode {
+    UnexpectedNode {
         /// The node that was called.
         expected: NodeId,
         /// The node that answered.
@@ -139,7 +139,7 @@ pub enum CertificateError {
     },
     /// The peer has another role than the one that is needed.
     #[error("node {node} is a {actual}, but this operation requires a {expected}")]
-    OtherRole {
+    UnexpectedRole {
         /// The peer.
         node: NodeId,
         /// The role that is needed.
@@ -149,14 +149,14 @@ pub enum CertificateError {
     },
     /// The peer shows a certificate without having its key.
     #[error("the peer does not have the private key of the certificate that it presented")]
-    Possession,
+    KeyNotProven,
     /// The manager belongs to the cluster of the join token, but the root of that cluster has
     /// changed since.
     #[error(
         "the join token refers to root CA {pin}, which no longer issues the certificates of this \
          cluster's managers{REMEDY}get the current token with `overlay token show` on a manager"
     )]
-    OldPin {
+    StalePin {
         /// The digest in the token.
         pin: RootDigest,
     },
@@ -166,7 +166,7 @@ pub enum CertificateError {
          CA with the digest {pin}{REMEDY}check that the token is for this cluster, that it was \
          printed after the last CA rotation, and that the manager's address is correct"
     )]
-    Pin {
+    PinMismatch {
         /// The digest in the token.
         pin: RootDigest,
     },

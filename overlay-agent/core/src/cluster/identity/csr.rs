@@ -11,7 +11,7 @@ use rcgen::{CertificateParams, DistinguishedName};
 
 use super::{
     authority::AuthorityError,
-    der::{self, PUBLIC_KEY_LEN, Signer},
+    der::{self, PUBLIC_KEY_LEN, RcgenSigner},
     node_key::NodeKey,
 };
 use crate::{cluster::id::NodeId, diagnostic::REMEDY};
@@ -24,10 +24,10 @@ pub struct CertificateRequest {
 
 /// Why a request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RequestError {
+pub enum CsrError {
     /// The bytes are not exactly one request in DER with an Ed25519 signature.
     #[error("the certificate request ({len} bytes) is not valid DER with an Ed25519 signature")]
-    Form {
+    Malformed {
         /// The length of the request.
         len: usize,
     },
@@ -60,22 +60,22 @@ impl CertificateRequest {
     pub fn sign(key: &NodeKey) -> Result<Vec<u8>, AuthorityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        let request = params.serialize_request(&Signer(key.signing_key()))?;
+        let request = params.serialize_request(&RcgenSigner(key.signing_key()))?;
         Ok(request.der().to_vec())
     }
 
-    pub fn parse(der: &[u8]) -> Result<Self, RequestError> {
+    pub fn parse(der: &[u8]) -> Result<Self, CsrError> {
         let (body, signature) =
-            der::split_signed(der).ok_or(RequestError::Form { len: der.len() })?;
+            der::split_signed(der).ok_or(CsrError::Malformed { len: der.len() })?;
         let info = body
             .strip_prefix(&[0x30, CONTENT_LEN as u8])
             .and_then(|content| content.strip_prefix(&BEFORE_KEY))
             .and_then(|content| content.strip_suffix(&AFTER_KEY))
             .filter(|info| info.len() == PUBLIC_KEY_LEN)
-            .ok_or(RequestError::Content)?;
-        let key = der::public_key(info).ok_or(RequestError::Key)?;
+            .ok_or(CsrError::Content)?;
+        let key = der::parse_public_key(info).ok_or(CsrError::Key)?;
         key.verify_strict(body, &signature)
-            .map_err(|_| RequestError::Signature)?;
+            .map_err(|_| CsrError::Signature)?;
         Ok(Self { key })
     }
 
@@ -94,14 +94,14 @@ mod tests {
     use rcgen::DnType;
 
     use super::*;
-    use crate::cluster::identity::testing::{flipped, mangled, rng};
+    use crate::cluster::identity::testing::{bit_flips, mutations, rng};
 
     fn key(seed: u64) -> NodeKey {
         NodeKey::generate(&mut rng(seed))
     }
 
     #[test]
-    fn a_request_gives_the_key_and_the_node_of_its_sender() {
+    fn csr_yields_the_senders_key_and_node_id() {
         let key = key(1);
         let der = CertificateRequest::sign(&key).expect("signs");
         let request = CertificateRequest::parse(&der).expect("ours");
@@ -110,14 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn rcgen_reads_it_as_a_request() {
+    fn rcgen_parses_the_csr() {
         let der = CertificateRequest::sign(&key(2)).expect("signs");
         let read = rcgen::CertificateSigningRequestParams::from_der(&der.into()).expect("PKCS#10");
         assert_eq!(read.params.distinguished_name, DistinguishedName::new());
     }
 
     #[test]
-    fn names_and_attributes_are_refused_unread() {
+    fn names_and_attributes_are_rejected() {
         let key = key(3);
         let mut named = CertificateParams::default();
         named
@@ -127,17 +127,17 @@ mod tests {
         extended.distinguished_name = DistinguishedName::new();
         for params in [named, extended] {
             let request = params
-                .serialize_request(&Signer(key.signing_key()))
+                .serialize_request(&RcgenSigner(key.signing_key()))
                 .expect("signs");
             assert_eq!(
                 CertificateRequest::parse(request.der()),
-                Err(RequestError::Content)
+                Err(CsrError::Content)
             );
         }
     }
 
     #[test]
-    fn the_key_of_another_is_refused() {
+    fn substituted_key_is_rejected() {
         let (own, other) = (key(4), key(5));
         let der = CertificateRequest::sign(&own).expect("signs");
         let at = der
@@ -146,31 +146,28 @@ mod tests {
             .expect("the key");
         let mut stolen = der;
         stolen[at..at + 32].copy_from_slice(other.public().as_bytes());
-        assert_eq!(
-            CertificateRequest::parse(&stolen),
-            Err(RequestError::Signature)
-        );
+        assert_eq!(CertificateRequest::parse(&stolen), Err(CsrError::Signature));
     }
 
     #[test]
-    fn every_flipped_bit_and_every_change_is_refused() {
+    fn bit_flips_and_mutations_are_rejected() {
         let der = CertificateRequest::sign(&key(6)).expect("signs");
-        for (bit, changed) in flipped(&der) {
+        for (bit, changed) in bit_flips(&der) {
             assert!(CertificateRequest::parse(&changed).is_err(), "bit {bit}");
         }
-        for changed in mangled(&der, 7) {
+        for changed in mutations(&der, 7) {
             assert!(changed == der || CertificateRequest::parse(&changed).is_err());
         }
     }
 
     proptest! {
         #[test]
-        fn parse_noise(der in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn random_input_is_rejected(der in proptest::collection::vec(any::<u8>(), 0..300)) {
             prop_assert!(CertificateRequest::parse(&der).is_err());
         }
 
         #[test]
-        fn parse_back(seed in any::<u64>()) {
+        fn csr_round_trips(seed in any::<u64>()) {
             let key = key(seed);
             let der = CertificateRequest::sign(&key).expect("signs");
             let request = CertificateRequest::parse(&der).expect("ours");

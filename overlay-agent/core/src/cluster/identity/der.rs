@@ -22,7 +22,7 @@ pub(super) const PUBLIC_KEY_LEN: usize = PUBLIC_KEY_HEADER.len() + 32;
 
 /// The content of `der`, which must be one SEQUENCE with its length in the shortest form (X.690
 /// section 10.1).
-fn sequence(der: &[u8]) -> Option<&[u8]> {
+fn sequence_content(der: &[u8]) -> Option<&[u8]> {
     let (len, content) = match der {
         [0x30, len @ 0..=0x7f, content @ ..] => (usize::from(*len), content),
         [0x30, 0x81, len @ 0x80..=0xff, content @ ..] => (usize::from(*len), content),
@@ -37,16 +37,16 @@ fn sequence(der: &[u8]) -> Option<&[u8]> {
 /// Splits a signed structure into body and signature. It is `None` for any other form than the
 /// issued one.
 pub(super) fn split_signed(der: &[u8]) -> Option<(&[u8], Signature)> {
-    let (rest, signature) = sequence(der)?.split_last_chunk::<64>()?;
+    let (rest, signature) = sequence_content(der)?.split_last_chunk::<64>()?;
     let rest = rest.strip_suffix(&SIGNATURE_HEADER)?;
     let body = rest.strip_suffix(&ALGORITHM)?;
-    sequence(body)?;
+    sequence_content(body)?;
     Some((body, Signature::from_bytes(signature)))
 }
 
 /// The key of a `SubjectPublicKeyInfo`. It is `None` for another kind of key and for a weak key,
 /// which accepts signatures that nobody made.
-pub(super) fn public_key(info: &[u8]) -> Option<VerifyingKey> {
+pub(super) fn parse_public_key(info: &[u8]) -> Option<VerifyingKey> {
     let key = info.strip_prefix(&PUBLIC_KEY_HEADER)?.try_into().ok()?;
     VerifyingKey::from_bytes(key)
         .ok()
@@ -54,9 +54,9 @@ pub(super) fn public_key(info: &[u8]) -> Option<VerifyingKey> {
 }
 
 /// Signs for rcgen without copying the key.
-pub(super) struct Signer<'a>(pub(super) &'a SigningKey);
+pub(super) struct RcgenSigner<'a>(pub(super) &'a SigningKey);
 
-impl rcgen::PublicKeyData for Signer<'_> {
+impl rcgen::PublicKeyData for RcgenSigner<'_> {
     fn der_bytes(&self) -> &[u8] {
         AsRef::<VerifyingKey>::as_ref(self.0).as_bytes()
     }
@@ -66,16 +66,16 @@ impl rcgen::PublicKeyData for Signer<'_> {
     }
 }
 
-impl rcgen::SigningKey for Signer<'_> {
+impl rcgen::SigningKey for RcgenSigner<'_> {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
         Ok(self.0.sign(message).to_bytes().to_vec())
     }
 }
 
 /// A public key in the form that rcgen certifies.
-pub(super) struct Subject<'a>(pub(super) &'a VerifyingKey);
+pub(super) struct RcgenPublicKey<'a>(pub(super) &'a VerifyingKey);
 
-impl rcgen::PublicKeyData for Subject<'_> {
+impl rcgen::PublicKeyData for RcgenPublicKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     fn public_key_info(key: &VerifyingKey) -> Vec<u8> {
-        rcgen::PublicKeyData::subject_public_key_info(&Subject(key))
+        rcgen::PublicKeyData::subject_public_key_info(&RcgenPublicKey(key))
     }
 
     fn signed(body_content: usize) -> Vec<u8> {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_of_every_length_are_found() {
+    fn split_handles_every_length_encoding() {
         for len in [0, 1, 40, 50, 51, 52, 127, 128, 200, 255, 256, 300, 1000] {
             let der = signed(len);
             let (body, signature) = split_signed(&der).expect("ours");
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn every_other_frame_is_refused() {
+    fn modified_frame_is_rejected() {
         let der = signed(40);
         let (body, _) = split_signed(&der).expect("ours");
         let body_at = der.len() - 74 - body.len();
@@ -146,33 +146,33 @@ mod tests {
     }
 
     #[test]
-    fn lengths_in_a_longer_form_are_refused() {
-        assert!(sequence(&[0x30, 0x81, 1, 0]).is_none());
-        assert!(sequence(&[0x30, 0x82, 0, 1, 0]).is_none());
-        assert!(sequence(&[0x30, 0x80, 0, 0]).is_none());
-        assert_eq!(sequence(&[0x30, 1, 9]), Some([9].as_slice()));
+    fn non_minimal_lengths_are_rejected() {
+        assert!(sequence_content(&[0x30, 0x81, 1, 0]).is_none());
+        assert!(sequence_content(&[0x30, 0x82, 0, 1, 0]).is_none());
+        assert!(sequence_content(&[0x30, 0x80, 0, 0]).is_none());
+        assert_eq!(sequence_content(&[0x30, 1, 9]), Some([9].as_slice()));
     }
 
     #[test]
-    fn weak_keys_are_refused() {
+    fn weak_keys_are_rejected() {
         // The neutral element is a weak key: a signature of zeros is valid for every message.
         let mut neutral = [0; 32];
         neutral[0] = 1;
         let key = VerifyingKey::from_bytes(&neutral).expect("on the curve");
-        assert!(public_key(&public_key_info(&key)).is_none());
+        assert!(parse_public_key(&public_key_info(&key)).is_none());
     }
 
     proptest! {
         #[test]
-        fn parse_noise(der in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn random_input_never_panics(der in proptest::collection::vec(any::<u8>(), 0..300)) {
             _ = split_signed(&der);
-            _ = public_key(&der);
+            _ = parse_public_key(&der);
         }
 
         #[test]
-        fn parse_back(seed in any::<[u8; 32]>()) {
+        fn public_key_round_trips(seed in any::<[u8; 32]>()) {
             let key = SigningKey::from_bytes(&seed).verifying_key();
-            prop_assert_eq!(public_key(&public_key_info(&key)), Some(key));
+            prop_assert_eq!(parse_public_key(&public_key_info(&key)), Some(key));
         }
     }
 }

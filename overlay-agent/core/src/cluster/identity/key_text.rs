@@ -91,7 +91,7 @@ pub enum KeyTextError {
     },
 }
 
-pub(crate) fn write(kind: KeyKind, key: &Secret) -> Zeroizing<String> {
+pub(crate) fn encode(kind: KeyKind, key: &Secret) -> Zeroizing<String> {
     let mut text = Zeroizing::new(String::with_capacity(TEXT_LEN));
     text.push_str(kind.prefix());
     text.push_str("1-");
@@ -100,7 +100,7 @@ pub(crate) fn write(kind: KeyKind, key: &Secret) -> Zeroizing<String> {
     text
 }
 
-pub(crate) fn read(kind: KeyKind, text: &str) -> Result<Secret, KeyTextError> {
+pub(crate) fn decode(kind: KeyKind, text: &str) -> Result<Secret, KeyTextError> {
     let rest = text
         .strip_prefix(kind.prefix())
         .ok_or(KeyTextError::NotAKey { kind })?;

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_of_rfc_8410_is_read() {
+    fn rfc_8410_example_key_parses() {
         // The example of section 10.3.
         let text = "-----BEGIN PRIVATE KEY-----\n\
                     MC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp+K06/nwoy/HU++CXqI9EdVhC\n\
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn rcgen_reads_it_as_ring_does() {
+    fn rcgen_parses_the_pkcs8_key() {
         let key = NodeKey::generate(&mut StdRng::seed_from_u64(1));
         let pair = rcgen::KeyPair::try_from(key.to_pkcs8().as_slice()).expect("a key");
         assert_eq!(
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn it_prints_its_node_and_no_byte_of_itself() {
+    fn debug_shows_node_id_and_redacts_the_key() {
         let key = NodeKey::from_pkcs8(&{
             let mut der = [0xab; PKCS8_LEN];
             der[..16].copy_from_slice(&PKCS8_HEADER);
@@ -145,7 +145,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_noise(
+        fn random_input_never_panics(
             der in proptest::collection::vec(any::<u8>(), 0..80),
             text in "-----BEGIN PRIVATE KEY-----[A-Za-z0-9+/=\n]{0,80}-----END PRIVATE KEY-----",
         ) {
@@ -154,7 +154,7 @@ mod tests {
         }
 
         #[test]
-        fn parse_back(seed in any::<u64>()) {
+        fn pem_round_trips(seed in any::<u64>()) {
             let key = NodeKey::generate(&mut StdRng::seed_from_u64(seed));
             let read = NodeKey::from_pem(&key.to_pem()).expect("a key");
             prop_assert_eq!(read.public(), key.public());

@@ -9,7 +9,7 @@ pub const PRIVATE_KEY: &str = "PRIVATE KEY";
 pub const CERTIFICATE: &str = "CERTIFICATE";
 
 /// Base64 digits of a line.
-const LINE: usize = 64;
+const LINE_LEN: usize = 64;
 /// Longest text that is read. A node's certificate has about 1000 bytes.
 pub const MAX_LEN: usize = 16 * 1024;
 
@@ -44,14 +44,14 @@ pub fn encode(label: &'static str, der: &[u8]) -> Zeroizing<String> {
     let digits = Zeroizing::new(BASE64.encode(der));
     // The text has room for everything, because a string that grows leaves copies behind.
     let mut text = Zeroizing::new(String::with_capacity(
-        digits.len() + digits.len() / LINE + 2 * label.len() + 40,
+        digits.len() + digits.len() / LINE_LEN + 2 * label.len() + 40,
     ));
     text.push_str("-----BEGIN ");
     text.push_str(label);
     text.push_str("-----\n");
     let mut rest = digits.as_str();
     while !rest.is_empty() {
-        let (line, after) = rest.split_at(rest.len().min(LINE));
+        let (line, after) = rest.split_at(rest.len().min(LINE_LEN));
         text.push_str(line);
         text.push('\n');
         rest = after;
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn another_label_is_named() {
+    fn wrong_label_error_names_the_expected_label() {
         let text = encode(CERTIFICATE, b"der");
         let error = decode(PRIVATE_KEY, &text).expect_err("no key");
         assert_eq!(error, PemError::Frame { label: PRIVATE_KEY });
@@ -110,14 +110,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_back(der in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn pem_round_trips(der in proptest::collection::vec(any::<u8>(), 0..400)) {
             let text = encode(PRIVATE_KEY, &der);
             let read = decode(PRIVATE_KEY, &text).expect("ours");
             prop_assert_eq!(read.as_slice(), der.as_slice());
         }
 
         #[test]
-        fn parse_noise(text in ".{0,200}") {
+        fn random_input_never_panics(text in ".{0,200}") {
             _ = decode(PRIVATE_KEY, &text);
             _ = decode(CERTIFICATE, &format!("-----BEGIN CERTIFICATE-----{text}-----END CERTIFICATE-----"));
         }

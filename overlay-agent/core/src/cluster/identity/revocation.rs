@@ -7,12 +7,12 @@
 //! the roster: a manager that became a worker loses its rights at once, and a worker that became a
 //! manager must renew its certificate first.
 
-use super::{Role, authority::void_before, certificate::CertificateIdentity};
+use super::{Role, authority::revocation_cutoff, certificate::CertificateIdentity};
 use crate::{cluster::id::NodeId, diagnostic::REMEDY, time::Timestamp};
 
 /// The state of a node in the roster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberStatus {
     /// The node is a member.
     Member {
         role: Role,
@@ -29,28 +29,28 @@ pub enum Standing {
 }
 
 /// The members of the cluster, as far as this node knows them.
-pub trait Roster {
-    fn standing(&self, node: NodeId) -> Standing;
+pub trait MemberStatusLookup {
+    fn member_status(&self, node: NodeId) -> MemberStatus;
 }
 
-impl<F: Fn(NodeId) -> Standing> Roster for F {
-    fn standing(&self, node: NodeId) -> Standing {
+impl<F: Fn(NodeId) -> MemberStatus> MemberStatusLookup for F {
+    fn member_status(&self, node: NodeId) -> MemberStatus {
         self(node)
     }
 }
 
 /// The result for a peer that is accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Admission {
+pub struct PeerAdmission {
     /// The rights of the peer.
     pub role: Role,
     /// Whether its certificate names another role than the roster: its owner should renew it.
-    pub renew: bool,
+    pub needs_renewal: bool,
 }
 
 /// Why a peer with a good certificate is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum StandingRefusal {
+pub enum MemberStatusError {
     /// The node was evicted from the cluster.
     #[error(
         "node {node} was evicted from the cluster{REMEDY}to rejoin, the host needs a new node \
@@ -76,7 +76,7 @@ pub enum StandingRefusal {
          join",
         .begins, .joined
     )]
-    Earlier {
+    EarlierMembership {
         /// The peer.
         node: NodeId,
         /// When the certificate begins.
@@ -98,24 +98,24 @@ pub enum StandingRefusal {
 /// Whether the roster accepts this peer, and with which role.
 pub fn admit(
     peer: &CertificateIdentity,
-    roster: &impl Roster,
-) -> Result<Admission, StandingRefusal> {
+    member_list: &impl MemberStatusLookup,
+) -> Result<PeerAdmission, MemberStatusError> {
     let node = peer.node;
-    match roster.standing(node) {
-        Standing::Member { joined, .. } if peer.not_before < void_before(joined) => {
-            Err(StandingRefusal::Earlier {
+    match member_list.member_status(node) {
+        MemberStatus::Member { joined, .. } if peer.not_before < revocation_cutoff(joined) => {
+            Err(MemberStatusError::EarlierMembership {
                 node,
                 begins: peer.not_before,
                 joined,
             })
         }
-        Standing::Member { role, .. } => Ok(Admission {
+        MemberStatus::Member { role, .. } => Ok(PeerAdmission {
             role: role.min(peer.role),
-            renew: role != peer.role,
+            needs_renewal: role != peer.role,
         }),
-        Standing::Left => Err(StandingRefusal::Left { node }),
-        Standing::Evicted => Err(StandingRefusal::Evicted { node }),
-        Standing::Unknown => Err(StandingRefusal::Unknown { node }),
+        MemberStatus::Left => Err(MemberStatusError::Left { node }),
+        MemberStatus::Evicted => Err(MemberStatusError::Evicted { node }),
+        MemberStatus::Unknown => Err(MemberStatusError::Unknown { node }),
     }
 }
 
@@ -129,54 +129,63 @@ mod tests {
         testing::{NOW, Pki},
     };
 
-    fn says(peer: &CertificateIdentity, standing: Standing) -> Result<Admission, StandingRefusal> {
-        admit(peer, &move |_: NodeId| standing)
+    fn admit_with_status(
+        peer: &CertificateIdentity,
+        status: MemberStatus,
+    ) -> Result<PeerAdmission, MemberStatusError> {
+        admit(peer, &move |_: NodeId| status)
     }
 
     #[test]
-    fn the_roster_overrules_the_certificate() {
+    fn member_list_overrides_the_certificate() {
         let pki = Pki::new(1);
         let mut peer = pki.identity(&pki.node_key(1));
         let node = peer.node;
-        for (standing, refusal) in [
-            (Standing::Evicted, StandingRefusal::Evicted { node }),
-            (Standing::Unknown, StandingRefusal::Unknown { node }),
-            (Standing::Left, StandingRefusal::Left { node }),
+        for (status, error) in [
+            (MemberStatus::Evicted, MemberStatusError::Evicted { node }),
+            (MemberStatus::Unknown, MemberStatusError::Unknown { node }),
+            (MemberStatus::Left, MemberStatusError::Left { node }),
         ] {
-            assert_eq!(says(&peer, standing), Err(refusal));
+            assert_eq!(admit_with_status(&peer, status), Err(error));
         }
         let joined = peer.not_before;
         let (worker, manager) = (Role::Worker, Role::Manager);
-        for (certificate, roster, role) in [
+        for (certificate, listed_role, role) in [
             (worker, worker, worker),
             (worker, manager, worker),
             (manager, worker, worker),
             (manager, manager, manager),
         ] {
             peer.role = certificate;
-            let renew = certificate != roster;
-            let standing = Standing::Member {
-                role: roster,
+            let needs_renewal = certificate != listed_role;
+            let status = MemberStatus::Member {
+                role: listed_role,
                 joined,
             };
-            assert_eq!(says(&peer, standing), Ok(Admission { role, renew }));
+            assert_eq!(
+                admit_with_status(&peer, status),
+                Ok(PeerAdmission {
+                    role,
+                    needs_renewal
+                })
+            );
         }
     }
 
     #[test]
-    fn a_certificate_of_an_earlier_membership_is_void() {
+    fn certificate_from_an_earlier_membership_is_rejected() {
         let pki = Pki::new(1);
         let peer = pki.identity(&pki.node_key(1));
         let admitted = |joined| {
             let role = Role::Worker;
-            says(&peer, Standing::Member { role, joined })
+            admit_with_status(&peer, MemberStatus::Member { role, joined })
         };
         let latest = peer.not_before.saturating_add(2 * CLOCK_TOLERANCE);
         // Certificates have times in seconds, the log in milliseconds.
         assert!(admitted(latest.saturating_add(Duration::from_millis(999))).is_ok());
         let joined = latest.saturating_add(Duration::from_secs(1));
         let (node, begins) = (peer.node, peer.not_before);
-        let earlier = StandingRefusal::Earlier {
+        let earlier = MemberStatusError::EarlierMembership {
             node,
             begins,
             joined,

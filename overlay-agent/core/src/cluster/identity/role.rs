@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_are_read_as_they_are_written() {
+    fn roles_round_trip() {
         for role in Role::ALL {
             assert_eq!(role.to_string().parse(), Ok(role));
         }

@@ -13,7 +13,7 @@ pub struct RootDigest([u8; Self::LEN]);
 impl RootDigest {
     pub const LEN: usize = 32;
 
-    pub fn of(der: &[u8]) -> Self {
+    pub fn from_der(der: &[u8]) -> Self {
         Self(Sha256::digest(der).into())
     }
 

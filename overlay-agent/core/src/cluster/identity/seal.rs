@@ -84,7 +84,7 @@ impl fmt::Display for SealSubject {
 pub struct KeyId([u8; KEY_ID_LEN]);
 
 impl KeyId {
-    pub fn of(key: &Secret) -> Self {
+    pub fn from_key(key: &Secret) -> Self {
         let hash: [u8; 32] = Sha256::new()
             .chain_update(b"overlay-cluster seal key id v1\0")
             .chain_update(key.expose())
@@ -142,7 +142,7 @@ pub enum SealError {
         "the stored data ({subject}) was corrupted or replaced after it was \
          encrypted{REMEDY}restore a backup, or remove this manager and join it again"
     )]
-    Damaged {
+    Corrupt {
         /// The expected subject.
         subject: SealSubject,
     },
@@ -162,8 +162,8 @@ pub struct Sealer {
     id: KeyId,
     session: [u8; SESSION_LEN],
     cipher: Aes256Gcm,
-    left: u64,
-    per_session: u64,
+    remaining_seals: u64,
+    seals_per_session: u64,
 }
 
 impl Sealer {
@@ -171,15 +171,15 @@ impl Sealer {
         Self::with_limit(key, SEALS_PER_SESSION, rng)
     }
 
-    fn with_limit(key: &Secret, per_session: u64, rng: &mut impl CryptoRng) -> Self {
-        let session = random(rng);
+    fn with_limit(key: &Secret, seals_per_session: u64, rng: &mut impl CryptoRng) -> Self {
+        let session = random_bytes(rng);
         Self {
-            cipher: cipher(key, &session),
-            id: KeyId::of(key),
+            cipher: session_cipher(key, &session),
+            id: KeyId::from_key(key),
             key: key.clone(),
             session,
-            left: per_session,
-            per_session,
+            remaining_seals: seals_per_session,
+            seals_per_session,
         }
     }
 
@@ -191,17 +191,17 @@ impl Sealer {
     pub fn seal(
         &mut self,
         subject: SealSubject,
-        plain: &[u8],
+        plaintext: &[u8],
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, SealError> {
-        if self.left == 0 {
-            self.session = random(rng);
-            self.cipher = cipher(&self.key, &self.session);
-            self.left = self.per_session;
+        if self.remaining_seals == 0 {
+            self.session = random_bytes(rng);
+            self.cipher = session_cipher(&self.key, &self.session);
+            self.remaining_seals = self.seals_per_session;
         }
-        self.left -= 1;
-        let nonce: [u8; NONCE_LEN] = random(rng);
-        let mut blob = Vec::with_capacity(plain.len() + OVERHEAD);
+        self.remaining_seals -= 1;
+        let nonce: [u8; NONCE_LEN] = random_bytes(rng);
+        let mut blob = Vec::with_capacity(plaintext.len() + OVERHEAD);
         blob.push(VERSION);
         blob.extend(self.id.0);
         blob.extend(self.session);
@@ -211,13 +211,13 @@ impl Sealer {
             .encrypt(
                 &nonce.into(),
                 Payload {
-                    msg: plain,
-                    aad: &associated(&blob, subject),
+                    msg: plaintext,
+                    aad: &associated_data(&blob, subject),
                 },
             )
             .map_err(|_| SealError::TooLong {
                 subject,
-                len: plain.len(),
+                len: plaintext.len(),
             })?;
         blob.extend(sealed);
         Ok(blob)
@@ -247,7 +247,7 @@ pub fn open(
     if *version != VERSION {
         return Err(SealError::Version { version: *version });
     }
-    let (sealed_with, given) = (KeyId(*key_id), KeyId::of(key));
+    let (sealed_with, given) = (KeyId(*key_id), KeyId::from_key(key));
     if sealed_with != given {
         return Err(SealError::WrongKey {
             sealed: sealed_with,
@@ -256,12 +256,12 @@ pub fn open(
     }
     let payload = Payload {
         msg: sealed,
-        aad: &associated(header, subject),
+        aad: &associated_data(header, subject),
     };
-    cipher(key, session)
+    session_cipher(key, session)
         .decrypt(&(*nonce).into(), payload)
         .map(Zeroizing::new)
-        .map_err(|_| SealError::Damaged { subject })
+        .map_err(|_| SealError::Corrupt { subject })
 }
 
 impl fmt::Debug for Sealer {
@@ -270,13 +270,13 @@ impl fmt::Debug for Sealer {
     }
 }
 
-fn random<const N: usize>(rng: &mut impl CryptoRng) -> [u8; N] {
+fn random_bytes<const N: usize>(rng: &mut impl CryptoRng) -> [u8; N] {
     let mut bytes = [0; N];
     rng.fill_bytes(&mut bytes);
     bytes
 }
 
-fn cipher(key: &Secret, session: &[u8; SESSION_LEN]) -> Aes256Gcm {
+fn session_cipher(key: &Secret, session: &[u8; SESSION_LEN]) -> Aes256Gcm {
     let mut derived = Zeroizing::new([0; 32]);
     // Random keys need no salt (RFC 5869 section 3.3).
     Hkdf::<Sha256>::new(None, key.expose())
@@ -289,7 +289,7 @@ fn cipher(key: &Secret, session: &[u8; SESSION_LEN]) -> Aes256Gcm {
 }
 
 /// The authenticated data beside the ciphertext, in which every part has a fixed length.
-fn associated(header: &[u8], subject: SealSubject) -> Vec<u8> {
+fn associated_data(header: &[u8], subject: SealSubject) -> Vec<u8> {
     let SealSubject {
         cluster,
         kind,
@@ -312,7 +312,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::identity::testing::{CLUSTER, flipped, mangled, rng};
+    use crate::cluster::identity::testing::{CLUSTER, bit_flips, mutations, rng};
 
     const ENTRY: SealSubject = SealSubject {
         cluster: CLUSTER,
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_process_opens_what_an_earlier_one_sealed() {
+    fn another_sealer_with_the_same_key_opens_the_blob() {
         let blob = sealer(1, 1)
             .seal(ENTRY, b"state", &mut rng(2))
             .expect("seals");
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn another_key_is_named() {
+    fn wrong_key_error_names_both_keys() {
         let blob = sealer(1, 1)
             .seal(ENTRY, b"state", &mut rng(2))
             .expect("seals");
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_is_opened_only_in_its_own_place() {
+    fn blob_is_bound_to_its_subject() {
         let sealer = &mut sealer(1, 1);
         let blob = sealer.seal(ENTRY, b"state", &mut rng(2)).expect("seals");
         let elsewhere = [
@@ -368,21 +368,21 @@ mod tests {
         for subject in elsewhere {
             assert_eq!(
                 sealer.open(subject, &blob).expect_err("exchanged"),
-                SealError::Damaged { subject }
+                SealError::Corrupt { subject }
             );
         }
     }
 
     #[test]
-    fn every_flipped_bit_is_refused() {
+    fn bit_flips_are_rejected() {
         let sealer = &mut sealer(1, 1);
         let blob = sealer
             .seal(ENTRY, b"some state", &mut rng(2))
             .expect("seals");
-        for (bit, changed) in flipped(&blob) {
+        for (bit, changed) in bit_flips(&blob) {
             assert!(sealer.open(ENTRY, &changed).is_err(), "bit {bit}");
         }
-        for changed in mangled(&blob, 1) {
+        for changed in mutations(&blob, 1) {
             assert!(changed == blob || sealer.open(ENTRY, &changed).is_err());
         }
         for cut in 0..OVERHEAD {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn the_aes_key_changes_before_it_wears_out() {
+    fn session_key_rotates_at_the_seal_limit() {
         let (key, rng) = (Secret::new([1; 32]), &mut rng(1));
         let mut sealer = Sealer::with_limit(&key, 3, rng);
         let blobs: Vec<_> = (0..10)
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn it_prints_no_key() {
+    fn debug_redacts_the_key() {
         let sealer = sealer(0xab, 1);
         assert_eq!(
             format!("{sealer:?}"),
@@ -418,17 +418,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_noise(blob in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn random_input_is_rejected(blob in proptest::collection::vec(any::<u8>(), 0..200)) {
             prop_assert!(sealer(1, 1).open(ENTRY, &blob).is_err());
         }
 
         #[test]
-        fn parse_back(plain in proptest::collection::vec(any::<u8>(), 0..200), number: u64, seed: u64) {
+        fn seal_round_trips(plaintext in proptest::collection::vec(any::<u8>(), 0..200), number: u64, seed: u64) {
             let subject = SealSubject { number, ..ENTRY };
             let mut sealer = sealer(1, seed);
-            let blob = sealer.seal(subject, &plain, &mut rng(seed)).expect("seals");
+            let blob = sealer.seal(subject, &plaintext, &mut rng(seed)).expect("seals");
             let opened = sealer.open(subject, &blob).unwrap();
-            prop_assert_eq!(opened.as_slice(), plain.as_slice());
+            prop_assert_eq!(opened.as_slice(), plaintext.as_slice());
         }
     }
 }

@@ -28,10 +28,10 @@ pub(super) struct Pki {
 
 impl Pki {
     pub(super) fn new(seed: u64) -> Self {
-        Self::of(CLUSTER, seed)
+        Self::for_cluster(CLUSTER, seed)
     }
 
-    pub(super) fn of(cluster: ClusterId, seed: u64) -> Self {
+    pub(super) fn for_cluster(cluster: ClusterId, seed: u64) -> Self {
         let authority = Authority::generate(cluster, &Validity::default(), NOW, &mut rng(seed))
             .expect("an authority");
         let trust = TrustBundle::new(authority.root().clone());
@@ -39,7 +39,7 @@ impl Pki {
     }
 
     pub(super) fn next_authority(&self, seed: u64) -> Authority {
-        Self::of(self.trust.cluster(), seed).authority
+        Self::for_cluster(self.trust.cluster(), seed).authority
     }
 
     pub(super) fn node_key(&self, seed: u64) -> NodeKey {
@@ -69,7 +69,7 @@ pub(super) fn issue(authority: &Authority, key: &NodeKey, role: Role, now: Times
 }
 
 /// Each copy of `bytes` with one bit flipped.
-pub(super) fn flipped(bytes: &[u8]) -> impl Iterator<Item = (usize, Vec<u8>)> + '_ {
+pub(super) fn bit_flips(bytes: &[u8]) -> impl Iterator<Item = (usize, Vec<u8>)> + '_ {
     (0..bytes.len() * 8).map(|bit| {
         let mut changed = bytes.to_vec();
         changed[bit / 8] ^= 1 << (bit % 8);
@@ -78,7 +78,7 @@ pub(super) fn flipped(bytes: &[u8]) -> impl Iterator<Item = (usize, Vec<u8>)> + 
 }
 
 /// A few copies of `bytes` with several bytes changed, and shorter ones.
-pub(super) fn mangled(bytes: &[u8], seed: u64) -> impl Iterator<Item = Vec<u8>> + '_ {
+pub(super) fn mutations(bytes: &[u8], seed: u64) -> impl Iterator<Item = Vec<u8>> + '_ {
     let mut rng = rng(seed);
     (0..2000).map(move |_| {
         let mut changed = bytes.to_vec();

@@ -234,7 +234,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::identity::testing::{flipped, mangled, rng};
+    use crate::cluster::identity::testing::{bit_flips, mutations, rng};
 
     fn sample_token() -> JoinToken {
         JoinToken {
@@ -313,10 +313,10 @@ mod tests {
         let read = |bytes: &[u8]| {
             str::from_utf8(bytes).is_ok_and(|text| text.parse::<JoinToken>().is_ok())
         };
-        for (bit, changed) in flipped(text.as_bytes()) {
+        for (bit, changed) in bit_flips(text.as_bytes()) {
             assert!(!read(&changed), "bit {bit}");
         }
-        for changed in mangled(text.as_bytes(), 1) {
+        for changed in mutations(text.as_bytes(), 1) {
             assert!(changed == text.as_bytes() || !read(&changed));
         }
     }

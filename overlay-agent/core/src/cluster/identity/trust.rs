@@ -45,7 +45,7 @@ impl RootCertificate {
     pub fn from_der(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = X509::parse(der)?;
         certificate.expect_purpose(CertificatePurpose::Authority)?;
-        let digest = RootDigest::of(der);
+        let digest = RootDigest::from_der(der);
         if !certificate.is_signed_by(&certificate.key) {
             return Err(CertificateError::Signature { root: digest });
         }
@@ -299,13 +299,13 @@ mod tests {
     use crate::cluster::identity::{
         Role,
         certificate::{self, verify},
-        testing::{DAY, NOW, Pki, flipped, issue, mangled},
+        testing::{DAY, NOW, Pki, bit_flips, issue, mutations},
     };
 
     #[test]
     fn root_digest_is_the_hash_of_its_der() {
         let root = Pki::new(1).authority.root().clone();
-        assert_eq!(RootDigest::of(root.der()), root.digest());
+        assert_eq!(RootDigest::from_der(root.der()), root.digest());
         assert_eq!(root.digest().to_string().parse(), Ok(root.digest()));
         let error = "00".parse::<RootDigest>().expect_err("no digest");
         assert!(
@@ -320,10 +320,10 @@ mod tests {
         // These include changes of the number of unused bits in the signature, which most parsers
         // ignore, and which would give the same root another digest.
         let root = Pki::new(1).authority.root().clone();
-        for (bit, changed) in flipped(root.der()) {
+        for (bit, changed) in bit_flips(root.der()) {
             assert!(RootCertificate::from_der(&changed).is_err(), "bit {bit}");
         }
-        for changed in mangled(root.der(), 1) {
+        for changed in mutations(root.der(), 1) {
             assert!(changed == root.der() || RootCertificate::from_der(&changed).is_err());
         }
     }
@@ -333,7 +333,7 @@ mod tests {
         let pki = Pki::new(1);
         let error = RootCertificate::from_der(&pki.issue(&pki.node_key(1), Role::Manager));
         assert!(
-            matches!(error, Err(CertificateError::Form { what }) if what.contains("not a root"))
+            matches!(error, Err(CertificateError::Malformed { what }) if what.contains("not a root"))
         );
     }
 
@@ -403,7 +403,7 @@ mod tests {
             .expect("known");
         assert_ne!(pki.trust.promoted_at(), NOW.saturating_add(DAY));
 
-        let foreign = Pki::of(ClusterId::from_bytes([9; 16]), 1).authority;
+        let foreign = Pki::for_cluster(ClusterId::from_bytes([9; 16]), 1).authority;
         assert!(matches!(
             pki.trust.introduce(foreign.root().clone()),
             Err(TrustError::ForeignRoot { .. })

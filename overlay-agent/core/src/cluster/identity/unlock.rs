@@ -38,7 +38,7 @@ impl UnlockKey {
 
     /// `OVLKEY-1-<key>-<checksum>`: see [`key_text`].
     pub fn to_text(&self) -> Zeroizing<String> {
-        key_text::write(KeyKind::Unlock, &self.0)
+        key_text::encode(KeyKind::Unlock, &self.0)
     }
 }
 
@@ -46,7 +46,7 @@ impl FromStr for UnlockKey {
     type Err = KeyTextError;
 
     fn from_str(text: &str) -> Result<Self, KeyTextError> {
-        key_text::read(KeyKind::Unlock, text).map(Self)
+        key_text::decode(KeyKind::Unlock, text).map(Self)
     }
 }
 
@@ -275,7 +275,7 @@ mod tests {
     use super::*;
     use crate::cluster::identity::{
         base32::Base32Error,
-        testing::{CLUSTER, flipped, mangled, rng},
+        testing::{CLUSTER, bit_flips, mutations, rng},
     };
 
     fn unlock_key(seed: u64) -> UnlockKey {
@@ -352,7 +352,7 @@ mod tests {
         let wrong = locked.unlock(LockKey::Unlock(&other), CLUSTER);
         let error = wrong.expect_err("another key");
         assert!(
-            matches!(error, UnlockError::WrongKey { sealed, .. } if sealed == KeyId::of(&key.0)),
+            matches!(error, UnlockError::WrongKey { sealed, .. } if sealed == KeyId::from_key(&key.0)),
             "{error}"
         );
         assert_eq!(
@@ -423,14 +423,14 @@ mod tests {
         };
         let bytes = locked.to_bytes();
         assert!(opens(&bytes));
-        for (bit, changed) in flipped(&bytes) {
+        for (bit, changed) in bit_flips(&bytes) {
             assert!(!opens(&changed), "bit {bit}");
         }
-        for changed in mangled(&bytes, 1) {
+        for changed in mutations(&bytes, 1) {
             assert!(changed == bytes || !opens(&changed));
         }
         let text = key.to_text();
-        for (bit, changed) in flipped(text.as_bytes()) {
+        for (bit, changed) in bit_flips(text.as_bytes()) {
             let read =
                 String::from_utf8(changed).is_ok_and(|text| text.parse::<UnlockKey>().is_ok());
             assert!(!read, "bit {bit}");

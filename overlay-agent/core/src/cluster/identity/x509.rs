@@ -57,7 +57,7 @@ pub(super) struct X509<'a> {
 }
 
 const fn malformed(what: &'static str) -> CertificateError {
-    CertificateError::Form { what }
+    CertificateError::Malformed { what }
 }
 
 impl<'a> X509<'a> {
@@ -81,7 +81,7 @@ impl<'a> X509<'a> {
         if tbs.issuer_uid.is_some() || tbs.subject_uid.is_some() {
             return Err(malformed("it has unique identifiers, which are obsolete"));
         }
-        let key = der::public_key(tbs.subject_pki.raw)
+        let key = der::parse_public_key(tbs.subject_pki.raw)
             .ok_or(malformed("its key is not an Ed25519 key, or is a weak key"))?;
         let subject = parse_name(&tbs.subject).ok_or(malformed(
             "its subject does not consist of a cluster id, a role and a node id",

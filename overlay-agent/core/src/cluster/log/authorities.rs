@@ -14,7 +14,7 @@ use crate::{
         id::ClusterId,
         identity::{
             authority::{Authority, AuthorityError},
-            renewal::CROSSOVER,
+            renewal::ROOT_CHANGE_RENEWAL_WINDOW,
             trust::{MAX_ROOTS, RootDigest, TrustBundle, TrustError},
         },
     },
@@ -139,7 +139,7 @@ pub struct Authorities {
 
 impl Authorities {
     /// The time that nodes have to follow one step before the next, unless it is forced.
-    pub const SETTLE: Duration = CROSSOVER;
+    pub const SETTLE: Duration = ROOT_CHANGE_RENEWAL_WINDOW;
     /// The time from the introduction to the promotion when no operator changes the root.
     pub const PROMOTE_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
     /// The time from the promotion to the retirement when no operator changes the root. With the
@@ -179,7 +179,7 @@ impl Authorities {
     fn authority(&self, root: RootDigest) -> Result<Authority, AuthorityError> {
         match (self.held.get(&root), self.trust.get(root)) {
             (Some(held), Some(trusted)) => Authority::restore(&held.key, trusted.clone()),
-            _ => Err(AuthorityError::OtherKey { root }),
+            _ => Err(AuthorityError::KeyMismatch { root }),
         }
     }
 
@@ -608,7 +608,7 @@ mod tests {
         let refused = admit(&old).expect_err("of the membership before");
         assert!(matches!(
             refused,
-            revocation::StandingRefusal::Earlier { .. }
+            revocation::MemberStatusError::EarlierMembership { .. }
         ));
         assert!(admit(&new).is_ok());
     }

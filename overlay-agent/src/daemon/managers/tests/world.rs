@@ -20,7 +20,7 @@ use overlay_core::{
             Role,
             authority::{Authority, Validity},
             node_key::NodeKey,
-            revocation::Standing,
+            revocation::MemberStatus,
             trust::TrustBundle,
         },
         log::{
@@ -209,7 +209,7 @@ impl Random for Seeds {
 /// What one node is: its log says who is a member, and before it has one the others do.
 pub struct TestBackend {
     trust: Arc<TrustBundle>,
-    told: Arc<RwLock<BTreeMap<NodeId, Standing>>>,
+    told: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
     pub managers: RwLock<Option<Managers>>,
 }
 
@@ -226,9 +226,9 @@ impl TestBackend {
 }
 
 /// Of a node that the log does not have yet.
-fn told_as(role: Role) -> Standing {
+fn told_as(role: Role) -> MemberStatus {
     let joined = Timestamp::from_millis(0);
-    Standing::Member { role, joined }
+    MemberStatus::Member { role, joined }
 }
 
 impl Members for TestBackend {
@@ -236,13 +236,13 @@ impl Members for TestBackend {
         self.trust.clone()
     }
 
-    fn standing(&self, node: NodeId) -> Standing {
+    fn standing(&self, node: NodeId) -> MemberStatus {
         let told = self.told.read().unwrap().get(&node).copied();
         let in_log = self.managers().and_then(|managers| {
             managers.with_log(|log| Some(log?.roster().membership_state(&node)))
         });
         match in_log {
-            None | Some(Standing::Unknown) => told.unwrap_or(Standing::Unknown),
+            None | Some(MemberStatus::Unknown) => told.unwrap_or(MemberStatus::Unknown),
             Some(standing) => standing,
         }
     }
@@ -358,7 +358,7 @@ pub struct World {
     pub authority: Authority,
     pub time: Arc<Time>,
     pub alive: Arc<Alive>,
-    told: Arc<RwLock<BTreeMap<NodeId, Standing>>>,
+    told: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
     detours: Detours,
     pub nodes: BTreeMap<u8, Node>,
 }
@@ -449,7 +449,7 @@ impl World {
         let now = Clock::now(&*self.time).expect("a time");
         let key = key(n).public();
         self.authority
-            .issue_since(
+            .issue_for_member(
                 now,
                 &key,
                 role,

@@ -6,9 +6,9 @@ use rcgen::{
 
 use super::*;
 use crate::cluster::identity::{
-    der::{Signer, Subject},
+    der::{RcgenPublicKey, RcgenSigner},
     node_key::NodeKey,
-    testing::{CLUSTER, DAY, NOW, Pki, flipped, issue, mangled},
+    testing::{CLUSTER, DAY, NOW, Pki, bit_flips, issue, mutations},
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -41,8 +41,8 @@ fn sign(pki: &Pki, key: &NodeKey, params: &CertificateParams) -> Vec<u8> {
     let root = pki.authority.root();
     let secret = pki.authority.key();
     let signing = ed25519_dalek::SigningKey::from_bytes(secret.expose());
-    let issuer = Issuer::from_ca_cert_der(&root.der().into(), Signer(&signing)).expect("root");
-    let signed = params.signed_by(&Subject(&key.public()), &issuer);
+    let issuer = Issuer::from_ca_cert_der(&root.der().into(), RcgenSigner(&signing)).expect("root");
+    let signed = params.signed_by(&RcgenPublicKey(&key.public()), &issuer);
     signed.expect("signs").der().to_vec()
 }
 
@@ -72,10 +72,10 @@ fn every_flipped_bit_and_every_change_is_refused() {
     let pki = Pki::new(1);
     let der = pki.issue(&pki.node_key(1), Role::Worker);
     assert!(der.len() < 700, "{}", der.len());
-    for (bit, changed) in flipped(&der) {
+    for (bit, changed) in bit_flips(&der) {
         assert!(verify(&changed, &pki.trust, NOW).is_err(), "bit {bit}");
     }
-    for changed in mangled(&der, 1) {
+    for changed in mutations(&der, 1) {
         assert!(changed == der || verify(&changed, &pki.trust, NOW).is_err());
     }
     let long = vec![0x30; MAX_LEN + 1];
@@ -95,7 +95,7 @@ fn spare_bits_of_the_signature_are_refused() {
         der[unused_bits] = unused;
         assert!(matches!(
             verify(&der, &pki.trust, NOW),
-            Err(CertificateError::Form { .. })
+            Err(CertificateError::Malformed { .. })
         ));
     }
 }
@@ -112,7 +112,7 @@ fn an_expired_certificate_is_told_from_a_clock_that_is_behind() {
     // An hour that it was dated back, and five minutes.
     assert!(at(NOW.saturating_sub(65 * MINUTE)).is_ok());
     let now = NOW.saturating_sub(65 * MINUTE + Duration::from_millis(1));
-    assert_eq!(at(now), Err(CertificateError::ClockBehind { begins, now }));
+    assert_eq!(at(now), Err(CertificateError::NotYetValid { begins, now }));
     let message = at(now).expect_err("early").to_string();
     assert!(message.contains("clock of this host"), "{message}");
 
@@ -136,16 +136,16 @@ fn only_expired_certificates_are_good_for_renewal() {
     let early = NOW.saturating_sub(DAY);
     assert!(matches!(
         at(early),
-        Err(CertificateError::ClockBehind { .. })
+        Err(CertificateError::NotYetValid { .. })
     ));
     // Everything else is verified as ever.
-    let foreign = Pki::of(ClusterId::from_bytes([2; 16]), 1);
+    let foreign = Pki::for_cluster(ClusterId::from_bytes([2; 16]), 1);
     let foreign = foreign.issue(&key, Role::Worker);
     assert!(matches!(
         verify_for_renewal(&foreign, &pki.trust, later),
         Err(CertificateError::ForeignCluster { .. })
     ));
-    for (bit, changed) in flipped(&der).filter(|(bit, _)| bit % 7 == 0) {
+    for (bit, changed) in bit_flips(&der).filter(|(bit, _)| bit % 7 == 0) {
         let refused = verify_for_renewal(&changed, &pki.trust, later);
         assert!(refused.is_err(), "bit {bit}");
     }
@@ -155,7 +155,7 @@ fn only_expired_certificates_are_good_for_renewal() {
 fn another_cluster_and_a_forged_issuer_are_told_apart() {
     let (pki, key) = (Pki::new(1), Pki::new(1).node_key(1));
     let theirs = ClusterId::from_bytes([2; 16]);
-    let foreign = Pki::of(theirs, 1).issue(&key, Role::Worker);
+    let foreign = Pki::for_cluster(theirs, 1).issue(&key, Role::Worker);
     assert_eq!(
         verify(&foreign, &pki.trust, NOW),
         Err(CertificateError::ForeignCluster {
@@ -172,9 +172,9 @@ fn another_cluster_and_a_forged_issuer_are_told_apart() {
         "authority",
         &NodeId::of(root.key()).to_string(),
     );
-    let issuer = Issuer::new(name, Signer(forger.signing_key()));
+    let issuer = Issuer::new(name, RcgenSigner(forger.signing_key()));
     let forged = params(&key, "manager")
-        .signed_by(&Subject(&key.public()), &issuer)
+        .signed_by(&RcgenPublicKey(&key.public()), &issuer)
         .expect("signs");
     assert_eq!(
         verify(forged.der(), &pki.trust, NOW),
@@ -189,9 +189,9 @@ fn another_cluster_and_a_forged_issuer_are_told_apart() {
         "worker",
         &forger.node_id().to_string(),
     );
-    let issuer = Issuer::new(name, Signer(forger.signing_key()));
+    let issuer = Issuer::new(name, RcgenSigner(forger.signing_key()));
     let forged = params(&key, "manager")
-        .signed_by(&Subject(&key.public()), &issuer)
+        .signed_by(&RcgenPublicKey(&key.public()), &issuer)
         .expect("signs");
     assert!(matches!(
         verify(forged.der(), &pki.trust, NOW),
@@ -205,7 +205,7 @@ fn the_node_id_must_be_the_hash_of_the_key() {
     let (key, other) = (pki.node_key(1), pki.node_key(2));
     assert_eq!(
         refused(&pki, &key, &params(&other, "worker")),
-        CertificateError::NodeId {
+        CertificateError::NodeIdMismatch {
             named: other.node_id(),
             actual: key.node_id()
         }
@@ -240,7 +240,7 @@ fn a_subject_of_another_shape_is_refused() {
         params.distinguished_name = name;
         assert!(matches!(
             refused(&pki, &key, &params),
-            CertificateError::Form { .. }
+            CertificateError::Malformed { .. }
         ));
     }
 }
@@ -268,14 +268,17 @@ fn other_uses_than_tls_on_both_sides_are_refused() {
         let mut params = params(&key, "worker");
         change(&mut params);
         assert!(
-            matches!(refused(&pki, &key, &params), CertificateError::Form { .. }),
+            matches!(
+                refused(&pki, &key, &params),
+                CertificateError::Malformed { .. }
+            ),
             "{number}"
         );
     }
     // A root that issued itself a certificate with the extensions of a root.
     assert!(matches!(
         verify(pki.authority.root().der(), &pki.trust, NOW),
-        Err(CertificateError::Form { what }) if what.contains("not a node certificate")
+        Err(CertificateError::Malformed { what }) if what.contains("not a node certificate")
     ));
 }
 
@@ -310,7 +313,7 @@ fn unknown_extensions_are_passed_over_unless_critical() {
     )];
     assert!(matches!(
         refused(&pki, &key, &params),
-        CertificateError::Form { what } if what.contains("duplicate extension")
+        CertificateError::Malformed { what } if what.contains("duplicate extension")
     ));
 }
 
@@ -322,14 +325,16 @@ fn a_certificate_for_another_kind_of_key_is_refused() {
     let secret = pki.authority.key();
     let signing = ed25519_dalek::SigningKey::from_bytes(secret.expose());
     let root = pki.authority.root().der().into();
-    let issuer = Issuer::from_ca_cert_der(&root, Signer(&signing)).expect("root");
+    let issuer = Issuer::from_ca_cert_der(&root, RcgenSigner(&signing)).expect("root");
     let signed = params(&key, "worker").signed_by(&ecdsa, &issuer);
     let refused = verify(signed.expect("signs").der(), &pki.trust, NOW);
-    assert!(matches!(refused, Err(CertificateError::Form { what }) if what.contains("Ed25519")));
+    assert!(
+        matches!(refused, Err(CertificateError::Malformed { what }) if what.contains("Ed25519"))
+    );
     let self_signed = params(&key, "worker").self_signed(&ecdsa).expect("signs");
     assert!(matches!(
         verify(self_signed.der(), &pki.trust, NOW),
-        Err(CertificateError::Form { .. })
+        Err(CertificateError::Malformed { .. })
     ));
 }
 
@@ -348,20 +353,20 @@ fn a_joining_node_trusts_the_root_of_its_token_alone() {
     let pin = old.digest();
     assert_eq!(
         verify_pinned(&manager, roots, pin, NOW),
-        Err(CertificateError::OldPin { pin })
+        Err(CertificateError::StalePin { pin })
     );
-    let pin = RootDigest::of(b"another");
+    let pin = RootDigest::from_der(b"another");
     assert_eq!(
         verify_pinned(&manager, roots, pin, NOW),
-        Err(CertificateError::Pin { pin })
+        Err(CertificateError::PinMismatch { pin })
     );
     let worker = issue(&next, &key, Role::Worker, NOW);
     assert!(matches!(
         verify_pinned(&worker, roots, new.digest(), NOW),
-        Err(CertificateError::OtherRole { .. })
+        Err(CertificateError::UnexpectedRole { .. })
     ));
     // The pinned bytes must be a root.
-    let pin = RootDigest::of(&manager);
+    let pin = RootDigest::from_der(&manager);
     assert!(verify_pinned(&manager, [manager.as_slice()], pin, NOW).is_err());
 }
 
@@ -373,7 +378,7 @@ fn a_signature_shows_who_owns_a_certificate() {
     let signed = |key: &NodeKey| key.sign(b"handshake").to_bytes();
     let verify = |signature: &[u8]| verify_possession(&der, b"handshake", signature);
     assert_eq!(verify(&signed(&key)), Ok(()));
-    let refused = Err(CertificateError::Possession);
+    let refused = Err(CertificateError::KeyNotProven);
     assert_eq!(verify(&signed(&other)), refused);
     assert_eq!(verify(&signed(&key)[..63]), refused);
     assert_eq!(verify(&[]), refused);
@@ -388,7 +393,7 @@ fn the_caller_says_whom_it_expects() {
     assert!(identity.clone().expect_role(Role::Worker).is_ok());
     assert_eq!(
         identity.clone().expect_node(other.node_id()),
-        Err(CertificateError::OtherNode {
+        Err(CertificateError::UnexpectedNode {
             expected: other.node_id(),
             actual: key.node_id()
         })
