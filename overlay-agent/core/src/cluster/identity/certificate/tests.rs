@@ -46,12 +46,12 @@ fn sign(pki: &Pki, key: &NodeKey, params: &CertificateParams) -> Vec<u8> {
     signed.expect("signs").der().to_vec()
 }
 
-fn refused(pki: &Pki, key: &NodeKey, params: &CertificateParams) -> CertificateError {
+fn verify_error(pki: &Pki, key: &NodeKey, params: &CertificateParams) -> CertificateError {
     verify(&sign(pki, key, params), &pki.trust, NOW).expect_err("never issued")
 }
 
 #[test]
-fn what_is_issued_is_accepted_and_says_who() {
+fn issued_certificate_verifies_and_yields_identity() {
     let pki = Pki::new(1);
     let key = pki.node_key(1);
     for role in Role::ALL {
@@ -68,7 +68,7 @@ fn what_is_issued_is_accepted_and_says_who() {
 }
 
 #[test]
-fn every_flipped_bit_and_every_change_is_refused() {
+fn bit_flips_and_mutations_are_rejected() {
     let pki = Pki::new(1);
     let der = pki.issue(&pki.node_key(1), Role::Worker);
     assert!(der.len() < 700, "{}", der.len());
@@ -86,7 +86,7 @@ fn every_flipped_bit_and_every_change_is_refused() {
 }
 
 #[test]
-fn spare_bits_of_the_signature_are_refused() {
+fn unused_signature_bits_are_rejected() {
     let pki = Pki::new(1);
     let mut der = pki.issue(&pki.node_key(1), Role::Worker);
     let unused_bits = der.len() - 65;
@@ -101,7 +101,7 @@ fn spare_bits_of_the_signature_are_refused() {
 }
 
 #[test]
-fn an_expired_certificate_is_told_from_a_clock_that_is_behind() {
+fn expiry_is_distinguished_from_a_slow_clock() {
     let pki = Pki::new(1);
     let key = pki.node_key(1);
     let der = pki.issue(&key, Role::Worker);
@@ -125,7 +125,7 @@ fn an_expired_certificate_is_told_from_a_clock_that_is_behind() {
 }
 
 #[test]
-fn only_expired_certificates_are_good_for_renewal() {
+fn renewal_accepts_only_expired_certificates() {
     let pki = Pki::new(1);
     let key = pki.node_key(1);
     let der = pki.issue(&key, Role::Worker);
@@ -146,13 +146,13 @@ fn only_expired_certificates_are_good_for_renewal() {
         Err(CertificateError::ForeignCluster { .. })
     ));
     for (bit, changed) in bit_flips(&der).filter(|(bit, _)| bit % 7 == 0) {
-        let refused = verify_for_renewal(&changed, &pki.trust, later);
-        assert!(refused.is_err(), "bit {bit}");
+        let rejected = verify_for_renewal(&changed, &pki.trust, later);
+        assert!(rejected.is_err(), "bit {bit}");
     }
 }
 
 #[test]
-fn another_cluster_and_a_forged_issuer_are_told_apart() {
+fn foreign_cluster_is_distinguished_from_forged_issuer() {
     let (pki, key) = (Pki::new(1), Pki::new(1).node_key(1));
     let theirs = ClusterId::from_bytes([2; 16]);
     let foreign = Pki::for_cluster(theirs, 1).issue(&key, Role::Worker);
@@ -204,7 +204,7 @@ fn the_node_id_must_be_the_hash_of_the_key() {
     let pki = Pki::new(1);
     let (key, other) = (pki.node_key(1), pki.node_key(2));
     assert_eq!(
-        refused(&pki, &key, &params(&other, "worker")),
+        verify_error(&pki, &key, &params(&other, "worker")),
         CertificateError::NodeIdMismatch {
             named: other.node_id(),
             actual: key.node_id()
@@ -213,7 +213,7 @@ fn the_node_id_must_be_the_hash_of_the_key() {
 }
 
 #[test]
-fn a_subject_of_another_shape_is_refused() {
+fn malformed_subject_is_rejected() {
     let pki = Pki::new(1);
     let key = pki.node_key(1);
     let (cluster, node) = (CLUSTER.to_string(), key.node_id().to_string());
@@ -222,10 +222,10 @@ fn a_subject_of_another_shape_is_refused() {
     let mut without_role = DistinguishedName::new();
     without_role.push(DnType::OrganizationName, cluster.as_str());
     without_role.push(DnType::CommonName, node.as_str());
-    let mut turned = DistinguishedName::new();
-    turned.push(DnType::CommonName, node.as_str());
-    turned.push(DnType::OrganizationalUnitName, "worker");
-    turned.push(DnType::OrganizationName, cluster.as_str());
+    let mut reordered = DistinguishedName::new();
+    reordered.push(DnType::CommonName, node.as_str());
+    reordered.push(DnType::OrganizationalUnitName, "worker");
+    reordered.push(DnType::OrganizationName, cluster.as_str());
     for name in [
         subject(&cluster, "Worker", &node),
         subject(&cluster, "authority", &node),
@@ -233,20 +233,20 @@ fn a_subject_of_another_shape_is_refused() {
         subject(&cluster, "worker", ""),
         two_roles,
         without_role,
-        turned,
+        reordered,
         DistinguishedName::new(),
     ] {
         let mut params = params(&key, "worker");
         params.distinguished_name = name;
         assert!(matches!(
-            refused(&pki, &key, &params),
+            verify_error(&pki, &key, &params),
             CertificateError::Malformed { .. }
         ));
     }
 }
 
 #[test]
-fn other_uses_than_tls_on_both_sides_are_refused() {
+fn key_usage_other_than_mutual_tls_is_rejected() {
     let pki = Pki::new(1);
     let key = pki.node_key(1);
     type Change = fn(&mut CertificateParams);
@@ -269,7 +269,7 @@ fn other_uses_than_tls_on_both_sides_are_refused() {
         change(&mut params);
         assert!(
             matches!(
-                refused(&pki, &key, &params),
+                verify_error(&pki, &key, &params),
                 CertificateError::Malformed { .. }
             ),
             "{number}"
@@ -283,7 +283,7 @@ fn other_uses_than_tls_on_both_sides_are_refused() {
 }
 
 #[test]
-fn unknown_extensions_are_passed_over_unless_critical() {
+fn unknown_extensions_are_ignored_unless_critical() {
     let pki = Pki::new(1);
     let key = pki.node_key(1);
     let mut params = params(&key, "worker");
@@ -293,7 +293,7 @@ fn unknown_extensions_are_passed_over_unless_critical() {
     extension.set_criticality(true);
     params.custom_extensions = vec![extension];
     assert_eq!(
-        refused(&pki, &key, &params),
+        verify_error(&pki, &key, &params),
         CertificateError::CriticalExtension {
             oid: "1.3.9.7".to_owned()
         }
@@ -303,7 +303,7 @@ fn unknown_extensions_are_passed_over_unless_critical() {
     constraint.set_criticality(true);
     params.custom_extensions = vec![constraint];
     assert!(matches!(
-        refused(&pki, &key, &params),
+        verify_error(&pki, &key, &params),
         CertificateError::CriticalExtension { oid } if oid == "2.5.29.54"
     ));
     // Key usage once more.
@@ -312,13 +312,13 @@ fn unknown_extensions_are_passed_over_unless_critical() {
         vec![3, 2, 2, 4],
     )];
     assert!(matches!(
-        refused(&pki, &key, &params),
+        verify_error(&pki, &key, &params),
         CertificateError::Malformed { what } if what.contains("duplicate extension")
     ));
 }
 
 #[test]
-fn a_certificate_for_another_kind_of_key_is_refused() {
+fn non_ed25519_key_is_rejected() {
     let pki = Pki::new(1);
     let key = pki.node_key(1);
     let ecdsa = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
@@ -327,9 +327,9 @@ fn a_certificate_for_another_kind_of_key_is_refused() {
     let root = pki.authority.root().der().into();
     let issuer = Issuer::from_ca_cert_der(&root, RcgenSigner(&signing)).expect("root");
     let signed = params(&key, "worker").signed_by(&ecdsa, &issuer);
-    let refused = verify(signed.expect("signs").der(), &pki.trust, NOW);
+    let rejected = verify(signed.expect("signs").der(), &pki.trust, NOW);
     assert!(
-        matches!(refused, Err(CertificateError::Malformed { what }) if what.contains("Ed25519"))
+        matches!(rejected, Err(CertificateError::Malformed { what }) if what.contains("Ed25519"))
     );
     let self_signed = params(&key, "worker").self_signed(&ecdsa).expect("signs");
     assert!(matches!(
@@ -339,7 +339,7 @@ fn a_certificate_for_another_kind_of_key_is_refused() {
 }
 
 #[test]
-fn a_joining_node_trusts_the_root_of_its_token_alone() {
+fn joining_node_trusts_only_the_pinned_root() {
     let pki = Pki::new(1);
     let (key, next) = (pki.node_key(1), pki.next_authority(2));
     let (old, new) = (pki.authority.root(), next.root());
@@ -371,21 +371,21 @@ fn a_joining_node_trusts_the_root_of_its_token_alone() {
 }
 
 #[test]
-fn a_signature_shows_who_owns_a_certificate() {
+fn signature_proves_key_possession() {
     let pki = Pki::new(1);
     let (key, other) = (pki.node_key(1), pki.node_key(2));
     let der = pki.issue(&key, Role::Worker);
     let signed = |key: &NodeKey| key.sign(b"handshake").to_bytes();
     let verify = |signature: &[u8]| verify_possession(&der, b"handshake", signature);
     assert_eq!(verify(&signed(&key)), Ok(()));
-    let refused = Err(CertificateError::KeyNotProven);
-    assert_eq!(verify(&signed(&other)), refused);
-    assert_eq!(verify(&signed(&key)[..63]), refused);
-    assert_eq!(verify(&[]), refused);
+    let rejected = Err(CertificateError::KeyNotProven);
+    assert_eq!(verify(&signed(&other)), rejected);
+    assert_eq!(verify(&signed(&key)[..63]), rejected);
+    assert_eq!(verify(&[]), rejected);
 }
 
 #[test]
-fn the_caller_says_whom_it_expects() {
+fn expected_node_and_role_are_checked() {
     let pki = Pki::new(1);
     let (key, other) = (pki.node_key(1), pki.node_key(2));
     let identity = pki.identity(&key);
@@ -403,14 +403,14 @@ fn the_caller_says_whom_it_expects() {
 
 proptest! {
     #[test]
-    fn parse_noise(der in proptest::collection::vec(any::<u8>(), 0..700)) {
+    fn random_input_is_rejected(der in proptest::collection::vec(any::<u8>(), 0..700)) {
         let trust = Pki::new(1).trust;
         prop_assert!(verify(&der, &trust, NOW).is_err());
         prop_assert!(verify_for_renewal(&der, &trust, NOW).is_err());
     }
 
     #[test]
-    fn noise_in_the_frame_of_a_certificate_is_refused(
+    fn random_body_in_a_valid_frame_is_rejected(
         body in proptest::collection::vec(any::<u8>(), 0..120),
     ) {
         let trust = Pki::new(1).trust;
@@ -427,7 +427,7 @@ proptest! {
     }
 
     #[test]
-    fn parse_back(seed: u64, manager: bool, hours in 0..8760_u32) {
+    fn issued_certificates_round_trip(seed: u64, manager: bool, hours in 0..8760_u32) {
         let pki = Pki::new(1);
         let role = if manager { Role::Manager } else { Role::Worker };
         let (key, now) = (pki.node_key(seed), NOW.saturating_add(60 * MINUTE * hours));
