@@ -336,7 +336,7 @@ impl World {
             .managers
             .cluster()
             .tokens()
-            .renewed(clock, &mut self.rng);
+            .regenerate(clock, &mut self.rng);
         self.hosts[number].deaf = true;
         let node = self.hosts[number].id;
         self.decide(Command::Evict { node, tokens });

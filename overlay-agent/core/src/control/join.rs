@@ -16,7 +16,7 @@ use crate::{
             token::{JoinToken, TokenHash, TokenParseError},
             trust::{RootDigest, TrustBundle},
         },
-        log::tokens::TokenRefusal,
+        log::tokens::JoinTokenError,
         member::{Contact, ContactError},
         names::{Labels, NodeName},
     },
@@ -135,7 +135,7 @@ pub enum JoinRefused {
     ForeignToken { cluster: ClusterId, root: [u8; 32] },
     /// The token is not valid, or not any more.
     #[error(transparent)]
-    Token(TokenRefusal),
+    Token(JoinTokenError),
     /// The role that the token names is not the role of its secret.
     #[error(
         "the join token is marked as a {claimed} token, but contains the secret of the {actual} \
@@ -196,7 +196,7 @@ impl JoinRefused {
     /// operator should act.
     pub fn at_manager(&self, name: &NodeName) -> String {
         let advice = match self {
-            Self::Token(TokenRefusal::Unknown) | Self::ForeignToken { .. } => {
+            Self::Token(JoinTokenError::Unknown) | Self::ForeignToken { .. } => {
                 "; if you do not recognise this host, it is guessing tokens or using an old token"
             }
             Self::Log(_) => "; the host's join token is valid",

@@ -18,7 +18,7 @@ use crate::{
     cluster::{
         id::{ClusterId, EpochName, Generation, NodeId},
         identity::{Role, certificate, token::JoinToken, trust::RootDigest},
-        log::tokens::TokenRefusal,
+        log::tokens::JoinTokenError,
         member_list::MemberListError,
         names::NodeName,
     },
@@ -134,7 +134,7 @@ fn an_evicted_node_does_not_come_back() {
     // Its token is void; a good one does not help.
     assert_eq!(
         refusal(&world, &world.join(2)),
-        JoinRefused::Token(TokenRefusal::Unknown)
+        JoinRefused::Token(JoinTokenError::Unknown)
     );
     let root = world.authority.root().digest();
     let fresh = JoinToken::generate(Role::Worker, root, &mut rng(77));
@@ -178,7 +178,7 @@ fn what_is_wrong_with_a_token_is_said_and_nothing_else() {
     };
     assert_eq!(
         refusal(&world, &join),
-        JoinRefused::Token(TokenRefusal::Unknown)
+        JoinRefused::Token(JoinTokenError::Unknown)
     );
 
     let foreign = JoinToken {
@@ -222,7 +222,7 @@ fn what_is_wrong_with_a_token_is_said_and_nothing_else() {
     };
     assert_eq!(
         late.join(&join),
-        Err(JoinRefused::Token(TokenRefusal::Expired {
+        Err(JoinRefused::Token(JoinTokenError::Expired {
             role: Role::Worker
         }))
     );

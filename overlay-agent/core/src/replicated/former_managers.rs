@@ -12,7 +12,7 @@ use crate::{
     cluster::{
         id::NodeId,
         identity::trust::{MAX_ROOTS, RootDigest},
-        log::authorities::{Authorities, RootDue},
+        log::authorities::{Authorities, RootAction},
         member::Role,
         rows::{
             self, Facts, ManagersFacts, RowKey, Subject,
@@ -90,25 +90,26 @@ impl Cluster {
 
     /// The step that is due at `now` because an evicted node knows the key of the issuing root. The step follows from
     /// the log alone, so a new leader completes a replacement that a crash interrupted.
-    pub(super) fn exposed_root_step(&self, now: Timestamp) -> Option<RootDue> {
+    pub(super) fn exposed_root_step(&self, now: Timestamp) -> Option<RootAction> {
         let issuer = self.trust().issuer().digest();
         let evicted_at = self.exposed_since(issuer)?;
-        let waiting = self.authorities().waiting();
+        let waiting = self.authorities().pending_root();
         if let Some((root, introduced)) = waiting
             && self.exposed_since(root).is_none()
         {
-            return (now.since(introduced) >= Self::ROOT_SPREADS).then_some(RootDue::Promote(root));
+            return (now.since(introduced) >= Self::ROOT_SPREADS)
+                .then_some(RootAction::Promote(root));
         }
         if now.since(evicted_at) < INTRODUCTION_DELAY {
             return None;
         }
         if self.trust().roots().len() < MAX_ROOTS {
-            return Some(RootDue::Introduce);
+            return Some(RootAction::Introduce);
         }
         // Nodes may still have certificates of the oldest root until they have had time to renew.
-        let is_settled = now.since(self.trust().promoted_at()) >= Authorities::SETTLE;
+        let is_settled = now.since(self.trust().promoted_at()) >= Authorities::MIN_STEP_INTERVAL;
         let oldest = self.oldest_spare_root().filter(|_| is_settled);
-        oldest.map(RootDue::Retire)
+        oldest.map(RootAction::Retire)
     }
 
     /// The oldest trusted root that does not issue certificates.
@@ -210,7 +211,7 @@ mod tests {
 
         fn evict(&mut self, n: u8) {
             let log = self.state.cluster().unwrap();
-            let tokens = log.tokens().renewed(now(self.seconds), &mut self.rng);
+            let tokens = log.tokens().regenerate(now(self.seconds), &mut self.rng);
             let node = node(n);
             self.propose(Command::Evict { node, tokens });
         }
@@ -291,7 +292,7 @@ mod tests {
         }
         leader.evict(2);
         assert!(!leader.replaces_root_within(10));
-        let (seen, _) = leader.log().authorities().waiting().unwrap();
+        let (seen, _) = leader.log().authorities().pending_root().unwrap();
         leader.evict(3);
         assert!(leader.replaces_root_within(60));
         assert_ne!(leader.log().trust().issuer().digest(), seen);

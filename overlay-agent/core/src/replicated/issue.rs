@@ -15,7 +15,7 @@ use crate::{
             token::JoinToken,
             trust::{RootDigest, TrustBundle},
         },
-        log::authorities::RootDue,
+        log::authorities::RootAction,
         member::Role,
         member_list::MemberListError,
     },
@@ -98,11 +98,11 @@ impl Cluster {
             return Ok(Some(self.promote_root(root, true, clock, rng)));
         }
         let exposed = self.exposed_root_step(now);
-        let Some(due) = exposed.or_else(|| self.authorities().due(now)) else {
+        let Some(due) = exposed.or_else(|| self.authorities().due_action(now)) else {
             return Ok(None);
         };
         Ok(Some(match due {
-            RootDue::Introduce => {
+            RootAction::Introduce => {
                 let validity = Validity {
                     root: issuer.not_after().since(issuer.not_before()),
                     ..Validity::default()
@@ -113,8 +113,8 @@ impl Cluster {
                     authority: Box::new(authority),
                 }
             }
-            RootDue::Promote(root) => self.promote_root(root, exposed.is_some(), clock, rng),
-            RootDue::Retire(root) => Command::RetireRoot {
+            RootAction::Promote(root) => self.promote_root(root, exposed.is_some(), clock, rng),
+            RootAction::Retire(root) => Command::RetireRoot {
                 expected,
                 root,
                 force: false,
@@ -134,7 +134,7 @@ impl Cluster {
         Command::PromoteRoot {
             expected: self.trust().issuer().digest(),
             root,
-            tokens: self.tokens().renewed(self.now(clock), rng),
+            tokens: self.tokens().regenerate(self.now(clock), rng),
             force,
         }
     }
@@ -142,7 +142,7 @@ impl Cluster {
     /// The root that replaces the one whose key an evicted manager knew, and when it issues: then all
     /// living nodes know it, because they follow the log. A node that is away then joins again.
     fn root_after_eviction(&self) -> Option<(RootDigest, Timestamp)> {
-        let (root, introduced) = self.authorities().waiting()?;
+        let (root, introduced) = self.authorities().pending_root()?;
         let mut evicted = self.roster().evicted().values();
         let is_urgent = evicted.any(|evicted| {
             introduced >= evicted.at && introduced.since(evicted.at) <= Self::ROOT_FOLLOWS
@@ -156,7 +156,7 @@ impl Cluster {
         JoinToken {
             role,
             root: self.trust().issuer().digest(),
-            secret: self.tokens().of(role).secret.clone(),
+            secret: self.tokens().for_role(role).secret.clone(),
         }
     }
 }

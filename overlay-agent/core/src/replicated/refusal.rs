@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     cluster::{
         id::{ClusterId, EpochName},
-        log::{authorities::AuthorityRefusal, settings::SettingsError, tokens::TokenRefusal},
+        log::{authorities::RootRotationError, settings::SettingsError, tokens::JoinTokenError},
         member_list::MemberListError,
         names::{NetworkName, NodeName},
     },
@@ -45,9 +45,9 @@ pub enum CommandRefusal {
     #[error(transparent)]
     Roster(#[from] MemberListError),
     #[error(transparent)]
-    Token(#[from] TokenRefusal),
+    Token(#[from] JoinTokenError),
     #[error(transparent)]
-    Authority(#[from] AuthorityRefusal),
+    Authority(#[from] RootRotationError),
     #[error(transparent)]
     Network(#[from] NetworkRefusal),
     #[error(transparent)]

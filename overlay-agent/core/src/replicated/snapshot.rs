@@ -38,7 +38,7 @@ impl LogState {
         };
         match state.fault() {
             None => Ok(state),
-            Some(fault) => Err(DecodeError::Unsound { what, fault }),
+            Some(fault) => Err(DecodeError::Inconsistent { what, fault }),
         }
     }
 }

@@ -606,7 +606,7 @@ impl Cluster {
             same.then(|| "the worker and manager join tokens are identical".to_owned())
         };
         members()
-            .or_else(|| self.authorities.fault(self.id))
+            .or_else(|| self.authorities.find_inconsistency(self.id))
             .or_else(|| networks.fault())
             .or_else(blocks)
             .or_else(labels)

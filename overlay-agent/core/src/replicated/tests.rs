@@ -213,7 +213,7 @@ pub(super) fn command(cluster: &Cluster, step: &Step, fresh: u8) -> Command {
     let root = |n| authority(n).root().digest();
     match *step {
         Step::Join { n, manager } => Command::Join {
-            token: cluster.tokens().of(role(manager)).hash(cluster.id()),
+            token: cluster.tokens().for_role(role(manager)).hash(cluster.id()),
             applicant: applicant(n),
         },
         Step::Renew { n, as_n } => Command::Renew {

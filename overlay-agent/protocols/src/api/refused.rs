@@ -1,7 +1,7 @@
 //! Refusals of the cluster core, as errors of the API.
 
 use overlay_core::{
-    cluster::{log::tokens::TokenRefusal, member_list::MemberListError},
+    cluster::{log::tokens::JoinTokenError, member_list::MemberListError},
     endpoint::attach::{EndpointError, NoEndpoint, exposed::ExposedError},
     key::epochs::EpochRefusal,
     network::{networks::NetworkRefusal, pool::PoolError},
@@ -26,7 +26,7 @@ impl From<&CommandRefusal> for ApiError {
                 | ServiceRefusal::NotUsable { .. },
             ))
             | CommandRefusal::Settings(_)
-            | CommandRefusal::Token(TokenRefusal::Stillborn { .. })
+            | CommandRefusal::Token(JoinTokenError::AlreadyExpired { .. })
             | CommandRefusal::Epoch(EpochRefusal::Interval { .. } | EpochRefusal::TooSlow { .. }) => {
                 Code::BadRequest
             }

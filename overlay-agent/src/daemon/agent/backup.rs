@@ -175,7 +175,7 @@ impl NodeLifecycle {
         let files = self.files();
         let (now, mut rng) = (now()?, rng()?);
         let tokens = match state.cluster() {
-            Some(log) => log.tokens().renewed(log.now(now), &mut rng),
+            Some(log) => log.tokens().regenerate(log.now(now), &mut rng),
             None => Tokens::random(now, None, &mut rng),
         };
         // The operator's unlock key does not open the new state, which has a key of its own.
@@ -267,7 +267,7 @@ fn go_beyond(state: &mut LogState, incarnation: u32) -> Result<(), ApiError> {
         let following = epochs.current().incarnation.saturating_add(1);
         let number = epochs.newest().saturating_add(1);
         let next = NewEpoch::random(following, number, &mut rng);
-        let tokens = log.tokens().renewed(at, &mut rng);
+        let tokens = log.tokens().regenerate(at, &mut rng);
         let restore = Command::Restore { next, tokens };
         let restored = state.apply(at, restore);
         restored.map_err(|refusal| ApiError::conflict(&refusal))?;
@@ -320,7 +320,7 @@ async fn replace_root(running: &Node) -> Result<(), ApiError> {
     let (now, mut rng) = (now()?, rng()?);
     let promote = managers.with_log(|log| {
         let log = log?;
-        let (root, _) = log.authorities().waiting()?;
+        let (root, _) = log.authorities().pending_root()?;
         Some(log.promote_root(root, true, now, &mut rng))
     });
     if let Some(promote) = promote {

@@ -39,7 +39,7 @@ impl ClusterApi {
     pub(super) fn token(&self, role: Role) -> Result<JoinToken, ApiError> {
         let running = &self.running;
         let managers = manager(running)?;
-        let expires = managers.with_log(|log| log?.tokens().of(role).expires);
+        let expires = managers.with_log(|log| log?.tokens().for_role(role).expires);
         Ok(JoinToken {
             role,
             token: token_text(running, role)?,
@@ -73,7 +73,7 @@ impl ClusterApi {
         let managers = manager(running)?;
         let mut changes = managers.changes();
         let seen = async {
-            while managers.with_log(|log| Some(log?.tokens().of(role).secret != hash))
+            while managers.with_log(|log| Some(log?.tokens().for_role(role).secret != hash))
                 != Some(false)
             {
                 if changes.changed().await.is_err() {

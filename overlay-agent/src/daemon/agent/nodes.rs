@@ -123,7 +123,7 @@ impl NodeApi {
             && manager(running)?.with_log(|log| log.is_some_and(|log| log.knows_ca_key(&node.id)));
         let command = if force {
             let tokens = manager(running)?
-                .with_log(|log| Some(log?.tokens().renewed(log?.now(now), &mut rng)));
+                .with_log(|log| Some(log?.tokens().regenerate(log?.now(now), &mut rng)));
             Command::Evict {
                 node: node.id,
                 tokens: tokens.ok_or_else(|| {

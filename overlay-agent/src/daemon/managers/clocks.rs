@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use overlay_core::{
     cluster::{
         identity::certificate::CLOCK_TOLERANCE,
-        log::clocks::{Agreement, compare},
+        log::clocks::{ClockAgreement, compare},
     },
     control::raft::{RaftRequest, RaftResponse},
     diagnostic::{ProblemCode, REMEDY, Subject},
@@ -40,7 +40,7 @@ pub(super) struct Clocks(Mutex<Compared>);
 struct Compared {
     /// When it was, and the time on this host's clock.
     at: Option<(Instant, Timestamp)>,
-    agreement: Agreement,
+    agreement: ClockAgreement,
     /// The managers whose clocks are wrong, with their times.
     notes: Vec<Finding>,
 }
@@ -75,7 +75,7 @@ impl Inner {
         let now = self.setup.clock.now()?;
         let compared = self.clocks.state();
         Some(match (compared.agreement, compared.at) {
-            (Agreement::Wrong(then), Some((at, _))) if compared.holds(now) => {
+            (ClockAgreement::Skewed(then), Some((at, _))) if compared.holds(now) => {
                 then.saturating_add(at.elapsed())
             }
             _ => now,
@@ -114,9 +114,9 @@ impl Inner {
         let others: Vec<_> = answers.iter().map(|(_, time)| *time).collect();
         let agreement = compare(own, &others, voters.len());
         let right = match agreement {
-            Agreement::Right => Some(own),
-            Agreement::Wrong(time) => Some(time),
-            Agreement::None => None,
+            ClockAgreement::InSync => Some(own),
+            ClockAgreement::Skewed(time) => Some(time),
+            ClockAgreement::NoMajority => None,
         };
         let all = answers.into_iter().chain([(id(self.setup.index), own)]);
         let is_off =
@@ -152,7 +152,7 @@ impl Inner {
         let confirms = matches!(command, Command::ConfirmTime | Command::Restore { .. });
         if now.since(log) > Cluster::MAX_LEAP
             && !confirms
-            && self.clocks.state().agreement != Agreement::None
+            && self.clocks.state().agreement != ClockAgreement::NoMajority
         {
             let _together = self.writing.read().await;
             let command = Command::ConfirmTime;

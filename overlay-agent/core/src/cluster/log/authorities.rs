@@ -41,13 +41,13 @@ impl std::fmt::Display for RootStep {
 
 /// Why a change of the authority is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum AuthorityRefusal {
+pub enum RootRotationError {
     /// Another command has changed the issuing root before this one (compare-and-set).
     #[error(
         "the issuing root CA has changed: the command expected {expected}, but the current one \
          is {found}{REMEDY}check the cluster state and try again"
     )]
-    Expected {
+    IssuerChanged {
         expected: RootDigest,
         found: RootDigest,
     },
@@ -75,7 +75,7 @@ pub enum AuthorityRefusal {
         "cannot retire root CA {root}, because it issues the certificates of this \
          cluster{REMEDY}promote another root CA first"
     )]
-    Issues { root: RootDigest },
+    ActiveIssuer { root: RootDigest },
     /// The nodes may not know the root yet, or have no certificate of it yet.
     #[error(
         "root CA {root} cannot be {what} before {due}, because the nodes need time to apply the \
@@ -92,7 +92,7 @@ pub enum AuthorityRefusal {
         "root CA {root} is valid from {begins} to {ends}, but the time in the Raft log is \
          {now}{REMEDY}correct the clock and create a new root CA"
     )]
-    NotGood {
+    OutsideValidity {
         root: RootDigest,
         begins: Timestamp,
         ends: Timestamp,
@@ -100,12 +100,12 @@ pub enum AuthorityRefusal {
     },
 }
 
-impl From<TrustError> for AuthorityRefusal {
+impl From<TrustError> for RootRotationError {
     fn from(error: TrustError) -> Self {
         match error {
             TrustError::ForeignRoot { root, theirs, ours } => Self::Foreign { root, theirs, ours },
             TrustError::Unknown { root } => Self::Unknown { root },
-            TrustError::ActiveIssuer { root } => Self::Issues { root },
+            TrustError::ActiveIssuer { root } => Self::ActiveIssuer { root },
             TrustError::Full | TrustError::Root(_) | TrustError::CorruptBundle { .. } => Self::Full,
         }
     }
@@ -113,7 +113,7 @@ impl From<TrustError> for AuthorityRefusal {
 
 /// The next step of the leader for the authority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RootDue {
+pub enum RootAction {
     /// Make a new root and propose it, because the issuing one has passed two thirds of its
     /// lifetime.
     Introduce,
@@ -125,7 +125,7 @@ pub enum RootDue {
 
 /// The private key of a trusted root.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Held {
+struct RootKey {
     key: Secret,
     introduced: Timestamp,
 }
@@ -134,12 +134,12 @@ struct Held {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authorities {
     trust: TrustBundle,
-    held: BTreeMap<RootDigest, Held>,
+    keys: BTreeMap<RootDigest, RootKey>,
 }
 
 impl Authorities {
     /// The time that nodes have to follow one step before the next, unless it is forced.
-    pub const SETTLE: Duration = ROOT_CHANGE_RENEWAL_WINDOW;
+    pub const MIN_STEP_INTERVAL: Duration = ROOT_CHANGE_RENEWAL_WINDOW;
     /// The time from the introduction to the promotion when no operator changes the root.
     pub const PROMOTE_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
     /// The time from the promotion to the retirement when no operator changes the root. With the
@@ -151,19 +151,19 @@ impl Authorities {
         cluster: ClusterId,
         authority: &Authority,
         now: Timestamp,
-    ) -> Result<Self, AuthorityRefusal> {
+    ) -> Result<Self, RootRotationError> {
         let root = authority.root();
         if root.cluster() != cluster {
-            return Err(AuthorityRefusal::Foreign {
+            return Err(RootRotationError::Foreign {
                 root: root.digest(),
                 theirs: root.cluster(),
                 ours: cluster,
             });
         }
-        check_good(authority, now)?;
+        check_validity(authority, now)?;
         Ok(Self {
             trust: TrustBundle::new(root.clone()),
-            held: BTreeMap::from([(root.digest(), held(authority, now))]),
+            keys: BTreeMap::from([(root.digest(), root_key(authority, now))]),
         })
     }
 
@@ -177,8 +177,8 @@ impl Authorities {
     }
 
     fn authority(&self, root: RootDigest) -> Result<Authority, AuthorityError> {
-        match (self.held.get(&root), self.trust.get(root)) {
-            (Some(held), Some(trusted)) => Authority::restore(&held.key, trusted.clone()),
+        match (self.keys.get(&root), self.trust.get(root)) {
+            (Some(entry), Some(trusted)) => Authority::restore(&entry.key, trusted.clone()),
             _ => Err(AuthorityError::KeyMismatch { root }),
         }
     }
@@ -189,14 +189,14 @@ impl Authorities {
         expected: RootDigest,
         authority: &Authority,
         now: Timestamp,
-    ) -> Result<(), AuthorityRefusal> {
+    ) -> Result<(), RootRotationError> {
         self.check_expected(expected)?;
-        check_good(authority, now)?;
+        check_validity(authority, now)?;
         let root = authority.root();
         self.trust.introduce(root.clone())?;
-        self.held
+        self.keys
             .entry(root.digest())
-            .or_insert_with(|| held(authority, now));
+            .or_insert_with(|| root_key(authority, now));
         Ok(())
     }
 
@@ -207,14 +207,14 @@ impl Authorities {
         root: RootDigest,
         force: bool,
         now: Timestamp,
-    ) -> Result<(), AuthorityRefusal> {
+    ) -> Result<(), RootRotationError> {
         self.check_expected(expected)?;
         let authority = self
             .authority(root)
-            .map_err(|_| AuthorityRefusal::Unknown { root })?;
-        check_good(&authority, now)?;
-        let introduced = self.held.get(&root).map_or(now, |held| held.introduced);
-        check_settled(root, RootStep::Promoted, introduced, force, now)
+            .map_err(|_| RootRotationError::Unknown { root })?;
+        check_validity(&authority, now)?;
+        let introduced = self.keys.get(&root).map_or(now, |entry| entry.introduced);
+        check_step_interval(root, RootStep::Promoted, introduced, force, now)
     }
 
     pub fn promote(
@@ -223,7 +223,7 @@ impl Authorities {
         root: RootDigest,
         force: bool,
         now: Timestamp,
-    ) -> Result<(), AuthorityRefusal> {
+    ) -> Result<(), RootRotationError> {
         self.check_promote(expected, root, force, now)?;
         Ok(self.trust.promote(root, now)?)
     }
@@ -235,11 +235,11 @@ impl Authorities {
         root: RootDigest,
         force: bool,
         now: Timestamp,
-    ) -> Result<(), AuthorityRefusal> {
+    ) -> Result<(), RootRotationError> {
         self.check_expected(expected)?;
         // A step that is never possible is refused for that reason, not with a time to wait.
         self.trust.clone().retire(root)?;
-        check_settled(
+        check_step_interval(
             root,
             RootStep::Retired,
             self.trust.promoted_at(),
@@ -247,39 +247,40 @@ impl Authorities {
             now,
         )?;
         self.trust.retire(root)?;
-        self.held.remove(&root);
+        self.keys.remove(&root);
         Ok(())
     }
 
     /// A root that was introduced and does not issue yet, and when that was.
-    pub fn waiting(&self) -> Option<(RootDigest, Timestamp)> {
-        let held = self
-            .held
+    pub fn pending_root(&self) -> Option<(RootDigest, Timestamp)> {
+        let entry = self
+            .keys
             .iter()
-            .map(|(root, held)| (held.introduced, *root));
-        let (introduced, root) = held.max()?;
-        let waits = root != self.trust.issuer().digest() && introduced >= self.trust.promoted_at();
-        waits.then_some((root, introduced))
+            .map(|(root, entry)| (entry.introduced, *root));
+        let (introduced, root) = entry.max()?;
+        let is_pending =
+            root != self.trust.issuer().digest() && introduced >= self.trust.promoted_at();
+        is_pending.then_some((root, introduced))
     }
 
     /// The step that is due at `now`, if no operator takes it before.
-    pub fn due(&self, now: Timestamp) -> Option<RootDue> {
+    pub fn due_action(&self, now: Timestamp) -> Option<RootAction> {
         let issuer = self.trust.issuer();
         let newest = self
             .trust
             .roots()
             .iter()
-            .filter_map(|root| Some((self.held.get(&root.digest())?.introduced, root.digest())))
+            .filter_map(|root| Some((self.keys.get(&root.digest())?.introduced, root.digest())))
             .max();
         let (introduced, newest) = newest?;
         if newest != issuer.digest() && introduced >= self.trust.promoted_at() {
             let promote = now >= introduced.saturating_add(Self::PROMOTE_AFTER);
-            return promote.then_some(RootDue::Promote(newest));
+            return promote.then_some(RootAction::Promote(newest));
         }
         if now >= crate::cluster::identity::renewal::replace_after(issuer)
             && self.trust.roots().len() < MAX_ROOTS
         {
-            return Some(RootDue::Introduce);
+            return Some(RootAction::Introduce);
         }
         let old = self
             .trust
@@ -287,27 +288,27 @@ impl Authorities {
             .iter()
             .find(|root| root.digest() != issuer.digest())?;
         let retire = now >= self.trust.promoted_at().saturating_add(Self::RETIRE_AFTER);
-        retire.then_some(RootDue::Retire(old.digest()))
+        retire.then_some(RootAction::Retire(old.digest()))
     }
 
-    fn check_expected(&self, expected: RootDigest) -> Result<(), AuthorityRefusal> {
+    fn check_expected(&self, expected: RootDigest) -> Result<(), RootRotationError> {
         let found = self.trust.issuer().digest();
         if found == expected {
             Ok(())
         } else {
-            Err(AuthorityRefusal::Expected { expected, found })
+            Err(RootRotationError::IssuerChanged { expected, found })
         }
     }
 
     /// Describes an inconsistency of the authorities.
-    pub fn fault(&self, cluster: ClusterId) -> Option<String> {
+    pub fn find_inconsistency(&self, cluster: ClusterId) -> Option<String> {
         if self.trust.cluster() != cluster {
             return Some(format!(
                 "the root CAs belong to cluster {}",
                 self.trust.cluster()
             ));
         }
-        if self.held.len() != self.trust.roots().len() {
+        if self.keys.len() != self.trust.roots().len() {
             return Some("the number of CA keys differs from the number of root CAs".into());
         }
         let mut roots = self.trust.roots().iter();
@@ -315,18 +316,18 @@ impl Authorities {
     }
 }
 
-fn held(authority: &Authority, now: Timestamp) -> Held {
-    Held {
+fn root_key(authority: &Authority, now: Timestamp) -> RootKey {
+    RootKey {
         key: authority.key(),
         introduced: now,
     }
 }
 
-fn check_good(authority: &Authority, now: Timestamp) -> Result<(), AuthorityRefusal> {
+fn check_validity(authority: &Authority, now: Timestamp) -> Result<(), RootRotationError> {
     let root = authority.root();
     let (begins, ends) = (root.not_before(), root.not_after());
     if now < begins || now >= ends {
-        return Err(AuthorityRefusal::NotGood {
+        return Err(RootRotationError::OutsideValidity {
             root: root.digest(),
             begins,
             ends,
@@ -336,18 +337,18 @@ fn check_good(authority: &Authority, now: Timestamp) -> Result<(), AuthorityRefu
     Ok(())
 }
 
-fn check_settled(
+fn check_step_interval(
     root: RootDigest,
     what: RootStep,
     since: Timestamp,
     force: bool,
     now: Timestamp,
-) -> Result<(), AuthorityRefusal> {
-    let due = since.saturating_add(Authorities::SETTLE);
+) -> Result<(), RootRotationError> {
+    let due = since.saturating_add(Authorities::MIN_STEP_INTERVAL);
     if force || now >= due {
         Ok(())
     } else {
-        Err(AuthorityRefusal::TooEarly { root, what, due })
+        Err(RootRotationError::TooEarly { root, what, due })
     }
 }
 
@@ -370,7 +371,7 @@ mod tests {
         },
     };
 
-    const SETTLED: u64 = Authorities::SETTLE.as_secs();
+    const STEP_INTERVAL_SECS: u64 = Authorities::MIN_STEP_INTERVAL.as_secs();
 
     fn root(n: u8) -> RootDigest {
         authority(n).root().digest()
@@ -404,9 +405,9 @@ mod tests {
         }
     }
 
-    fn refused(state: &LogState, at: u64, command: Command) -> AuthorityRefusal {
+    fn apply_error(state: &LogState, at: u64, command: Command) -> RootRotationError {
         match state.clone().apply(now(at), command) {
-            Err(CommandRefusal::Authority(refusal)) => refusal,
+            Err(CommandRefusal::Authority(error)) => error,
             other => panic!("{other:?}"),
         }
     }
@@ -426,7 +427,7 @@ mod tests {
             .issuer
     }
 
-    fn whole(state: &LogState) -> ClusterView {
+    fn full_view(state: &LogState) -> ClusterView {
         match cluster(state).update(&node(1), None) {
             Ok(Update::Whole(view)) => *view,
             other => panic!("{other:?}"),
@@ -434,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn the_root_that_an_evicted_manager_knew_is_replaced_at_once() {
+    fn root_introduced_after_eviction_is_promoted_early() {
         use rand::{SeedableRng as _, rngs::StdRng};
 
         let step = |state: &LogState, at| {
@@ -478,7 +479,7 @@ mod tests {
         );
         assert_eq!(cluster(&state).token(Role::Worker).root, root(1));
 
-        let at = 10 + SETTLED;
+        let at = 10 + STEP_INTERVAL_SECS;
         apply(&mut state, at, promote(1, 2, false));
         let der = issue(&state, 2, Role::Worker, at).expect("issued");
         assert_eq!(issuer(&state, &der, at), root(2));
@@ -487,49 +488,52 @@ mod tests {
         assert_eq!((token.root, token.role), (root(2), Role::Manager));
         assert_eq!(token.secret, tokens(22).manager.secret);
 
-        let at = at + SETTLED;
+        let at = at + STEP_INTERVAL_SECS;
         apply(&mut state, at, retire(2, 1, false));
         let trust = cluster(&state).trust();
         assert!(certificate::verify(&old, trust, now(at)).is_err());
         assert!(certificate::verify(&der, trust, now(at)).is_ok());
         let bytes = state.encode();
         let key = authority(1).key();
-        let kept = bytes.windows(32).any(|window| window == key.expose());
-        assert!(!kept, "the key of a retired root is forgotten");
+        let has_key = bytes.windows(32).any(|window| window == key.expose());
+        assert!(!has_key, "the key of a retired root is forgotten");
     }
 
     #[test]
-    fn each_step_names_the_root_that_issues_and_comes_in_its_order() {
+    fn rotation_steps_check_issuer_and_order() {
         let mut state = founded();
-        let expected = AuthorityRefusal::Expected {
+        let expected = RootRotationError::IssuerChanged {
             expected: root(2),
             found: root(1),
         };
-        assert_eq!(refused(&state, 0, introduce(2, 3)), expected);
-        assert_eq!(refused(&state, 0, promote(2, 2, true)), expected);
-        assert_eq!(refused(&state, 0, retire(2, 2, true)), expected);
-        let unknown = AuthorityRefusal::Unknown { root: root(2) };
-        assert_eq!(refused(&state, 0, promote(1, 2, true)), unknown);
-        assert_eq!(refused(&state, 0, retire(1, 2, true)), unknown);
-        let issues = AuthorityRefusal::Issues { root: root(1) };
-        assert_eq!(refused(&state, 0, retire(1, 1, true)), issues);
+        assert_eq!(apply_error(&state, 0, introduce(2, 3)), expected);
+        assert_eq!(apply_error(&state, 0, promote(2, 2, true)), expected);
+        assert_eq!(apply_error(&state, 0, retire(2, 2, true)), expected);
+        let unknown = RootRotationError::Unknown { root: root(2) };
+        assert_eq!(apply_error(&state, 0, promote(1, 2, true)), unknown);
+        assert_eq!(apply_error(&state, 0, retire(1, 2, true)), unknown);
+        let issues = RootRotationError::ActiveIssuer { root: root(1) };
+        assert_eq!(apply_error(&state, 0, retire(1, 1, true)), issues);
 
         apply(&mut state, 0, introduce(1, 2));
-        let early = refused(&state, SETTLED - 1, promote(1, 2, false));
-        assert!(matches!(early, AuthorityRefusal::TooEarly { .. }));
+        let early = apply_error(&state, STEP_INTERVAL_SECS - 1, promote(1, 2, false));
+        assert!(matches!(early, RootRotationError::TooEarly { .. }));
         assert!(early.to_string().contains("promoted"), "{early}");
         apply(&mut state, 1, promote(1, 2, true));
-        let early = refused(&state, SETTLED, retire(2, 1, false));
-        assert!(matches!(early, AuthorityRefusal::TooEarly { .. }));
+        let early = apply_error(&state, STEP_INTERVAL_SECS, retire(2, 1, false));
+        assert!(matches!(early, RootRotationError::TooEarly { .. }));
         apply(&mut state, 2, introduce(2, 3));
-        assert_eq!(refused(&state, 3, introduce(2, 4)), AuthorityRefusal::Full);
+        assert_eq!(
+            apply_error(&state, 3, introduce(2, 4)),
+            RootRotationError::Full
+        );
         // Introducing the same root again does not count as another root.
         apply(&mut state, 4, introduce(2, 3));
         apply(&mut state, 5, retire(2, 1, true));
     }
 
     #[test]
-    fn a_foreign_root_and_one_that_is_over_are_refused() {
+    fn foreign_or_expired_root_is_rejected() {
         use rand::{SeedableRng as _, rngs::StdRng};
 
         let state = founded();
@@ -542,43 +546,43 @@ mod tests {
                 authority: Box::new(authority.expect("an authority")),
             }
         };
-        let foreign = refused(&state, 0, make(9, now(0)));
-        assert!(matches!(foreign, AuthorityRefusal::Foreign { ours, .. } if ours == CLUSTER));
+        let foreign = apply_error(&state, 0, make(9, now(0)));
+        assert!(matches!(foreign, RootRotationError::Foreign { ours, .. } if ours == CLUSTER));
         for at in [
             now(0).saturating_sub(11 * 365 * Duration::from_secs(86400)),
             now(1 << 20),
         ] {
-            let refusal = refused(&state, 0, make(7, at));
-            assert!(matches!(refusal, AuthorityRefusal::NotGood { .. }));
+            let error = apply_error(&state, 0, make(7, at));
+            assert!(matches!(error, RootRotationError::OutsideValidity { .. }));
         }
     }
 
     #[test]
-    fn nodes_follow_a_change_and_take_no_roots_of_another_cluster() {
+    fn view_applies_root_changes_and_rejects_foreign_roots() {
         let mut state = founded();
-        let mut view = whole(&state);
+        let mut view = full_view(&state);
         apply(&mut state, 0, introduce(1, 2));
         let delta = cluster(&state).update(&node(1), Some(view.version));
         let delta = delta.expect("an update");
         assert!(matches!(&delta, Update::Delta(delta) if delta.trust.is_some()));
         view.take(delta).expect("fits");
-        assert_eq!(view, whole(&state));
+        assert_eq!(view, full_view(&state));
         assert_eq!(view.trust.roots().len(), 2);
 
         let rng = &mut <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(60);
         let id = ClusterId::from_bytes([9; 16]);
         let foreign = Authority::generate(id, &Validity::default(), now(0), rng);
         let foreign = TrustBundle::new(foreign.expect("an authority").root().clone());
-        let mut liar = view.clone();
-        liar.trust = foreign;
+        let mut forged = view.clone();
+        forged.trust = foreign;
         let before = view.clone();
-        let taken = view.take(Update::Whole(Box::new(liar)));
-        assert!(matches!(taken, Err(UpdateError::ForeignRoots { .. })));
+        let result = view.take(Update::Whole(Box::new(forged)));
+        assert!(matches!(result, Err(UpdateError::ForeignRoots { .. })));
         assert_eq!(view, before);
     }
 
     #[test]
-    fn members_alone_get_certificates_and_in_the_role_of_today() {
+    fn only_members_get_certificates_in_their_current_role() {
         let mut state = founded();
         join(&mut state, 2);
         let other = issue(&state, 2, Role::Manager, 0);
@@ -605,9 +609,9 @@ mod tests {
             let peer = certificate::verify(der, log.trust(), now(7200)).expect("good");
             revocation::admit(&peer, &|node| log.roster().membership_state(&node))
         };
-        let refused = admit(&old).expect_err("of the membership before");
+        let error = admit(&old).expect_err("of the membership before");
         assert!(matches!(
-            refused,
+            error,
             revocation::MemberStatusError::EarlierMembership { .. }
         ));
         assert!(admit(&new).is_ok());
@@ -619,8 +623,8 @@ mod tests {
 
         let days = |n: u64| now(n * 86_400);
         let mut roots = Authorities::new(CLUSTER, &authority(1), now(0)).expect("an authority");
-        assert_eq!(roots.due(days(2000)), None);
-        assert_eq!(roots.due(days(2434)), Some(RootDue::Introduce));
+        assert_eq!(roots.due_action(days(2000)), None);
+        assert_eq!(roots.due_action(days(2434)), Some(RootAction::Introduce));
         let rng = &mut StdRng::seed_from_u64(70);
         let next = Authority::generate(CLUSTER, &Validity::default(), days(2434), rng);
         let next = next.expect("an authority");
@@ -628,21 +632,27 @@ mod tests {
         roots
             .introduce(root(1), &next, days(2434))
             .expect("introduced");
-        assert_eq!(roots.due(days(2440)), None);
-        assert_eq!(roots.due(days(2441)), Some(RootDue::Promote(digest)));
+        assert_eq!(roots.due_action(days(2440)), None);
+        assert_eq!(
+            roots.due_action(days(2441)),
+            Some(RootAction::Promote(digest))
+        );
         roots
             .promote(root(1), digest, false, days(2441))
             .expect("promoted");
-        assert_eq!(roots.due(days(2540)), None);
-        assert_eq!(roots.due(days(2541)), Some(RootDue::Retire(root(1))));
+        assert_eq!(roots.due_action(days(2540)), None);
+        assert_eq!(
+            roots.due_action(days(2541)),
+            Some(RootAction::Retire(root(1)))
+        );
         roots
             .retire(digest, root(1), false, days(2541))
             .expect("retired");
-        assert_eq!(roots.due(days(4000)), None);
+        assert_eq!(roots.due_action(days(4000)), None);
     }
 
     #[test]
-    fn a_cluster_that_is_left_alone_goes_from_root_to_root() {
+    fn unattended_cluster_rotates_roots_repeatedly() {
         use rand::{SeedableRng as _, rngs::StdRng};
 
         let mut state = founded();
@@ -672,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_secret_is_printed() {
+    fn debug_redacts_secrets() {
         let authorities = Authorities::new(CLUSTER, &authority(1), now(0)).expect("ok");
         let printed = format!("{authorities:?} {:?}", introduce(1, 1));
         let key = authority(1).key();

@@ -4,19 +4,19 @@ use crate::{cluster::identity::certificate::CLOCK_TOLERANCE, time::Timestamp};
 
 /// What the leader learns from the clocks of the other managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Agreement {
+pub enum ClockAgreement {
     /// More than half of the managers agree with the leader's clock.
-    Right,
+    InSync,
     /// More than half of them agree on another time, which was this one when the leader's clock was
     /// read.
-    Wrong(Timestamp),
+    Skewed(Timestamp),
     /// No more than half of them agree, or there is only one manager.
     #[default]
-    None,
+    NoMajority,
 }
 
 /// Compares the leader's clock with those that answered. There are so many managers with a vote.
-pub fn compare(own: Timestamp, others: &[Timestamp], voters: usize) -> Agreement {
+pub fn compare(own: Timestamp, others: &[Timestamp], voters: usize) -> ClockAgreement {
     let mut all = [others, &[own]].concat();
     all.sort_unstable();
     let agreeing = |from: &Timestamp| {
@@ -29,12 +29,12 @@ pub fn compare(own: Timestamp, others: &[Timestamp], voters: usize) -> Agreement
     match largest {
         Some(group) if voters > 1 && group.len() * 2 > voters => {
             if group.contains(&own) {
-                Agreement::Right
+                ClockAgreement::InSync
             } else {
-                Agreement::Wrong(group[group.len() / 2])
+                ClockAgreement::Skewed(group[group.len() / 2])
             }
         }
-        _ => Agreement::None,
+        _ => ClockAgreement::NoMajority,
     }
 }
 
@@ -49,20 +49,23 @@ mod tests {
     }
 
     #[test]
-    fn more_than_half_of_the_managers_know_the_time() {
+    fn majority_of_managers_determines_the_time() {
         let compare = |own, others: &[u64], voters| {
             let others: Vec<_> = others.iter().map(|seconds| at(*seconds)).collect();
             super::compare(at(own), &others, voters)
         };
-        assert_eq!(compare(0, &[100, 3 * DAY], 3), Agreement::Right);
-        assert_eq!(compare(3 * DAY, &[0, 100], 3), Agreement::Wrong(at(100)));
-        assert_eq!(compare(0, &[DAY, 2 * DAY], 3), Agreement::None);
+        assert_eq!(compare(0, &[100, 3 * DAY], 3), ClockAgreement::InSync);
+        assert_eq!(
+            compare(3 * DAY, &[0, 100], 3),
+            ClockAgreement::Skewed(at(100))
+        );
+        assert_eq!(compare(0, &[DAY, 2 * DAY], 3), ClockAgreement::NoMajority);
         // One manager of three is down.
-        assert_eq!(compare(0, &[1], 3), Agreement::Right);
-        assert_eq!(compare(0, &[DAY], 3), Agreement::None);
+        assert_eq!(compare(0, &[1], 3), ClockAgreement::InSync);
+        assert_eq!(compare(0, &[DAY], 3), ClockAgreement::NoMajority);
         // Two cannot tell who is wrong, and one is asked by nobody.
-        assert_eq!(compare(0, &[DAY], 2), Agreement::None);
-        assert_eq!(compare(0, &[1], 2), Agreement::Right);
-        assert_eq!(compare(0, &[], 1), Agreement::None);
+        assert_eq!(compare(0, &[DAY], 2), ClockAgreement::NoMajority);
+        assert_eq!(compare(0, &[1], 2), ClockAgreement::InSync);
+        assert_eq!(compare(0, &[], 1), ClockAgreement::NoMajority);
     }
 }

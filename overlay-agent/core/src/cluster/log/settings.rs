@@ -108,7 +108,7 @@ fn all_vnis() -> (Vni, Vni) {
 pub enum SettingsError {
     /// The port is 0.
     #[error("{setting} is 0, which is not a valid port{REMEDY}use 1 to 65535")]
-    NoPort { setting: Port },
+    ZeroPort { setting: PortSetting },
     /// VXLAN and ESP in UDP have the same port, so they could not be distinguished.
     #[error("port and esp_in_udp_port are both {port}{REMEDY}use two different ports")]
     SamePort { port: u16 },
@@ -123,12 +123,12 @@ pub enum SettingsError {
     #[error("a lane count of {lanes} is outside the allowed range{REMEDY}use 1 to {max} lanes", max = Lane::COUNT)]
     Lanes { lanes: u8 },
     /// The MTU is out of range: IPv6 needs 1280 (RFC 8200 section 5), and IPv4 needs [`MIN_INNER`].
-    #[error("an MTU of {mtu} is outside the allowed range{REMEDY}use {least} to {MTU_MAX} bytes")]
+    #[error("an MTU of {mtu} is outside the allowed range{REMEDY}use {least} to {MAX_MTU} bytes")]
     Mtu { mtu: u32, least: u32 },
     /// The byte limit would end an SA faster than a rotation replaces it.
     #[error(
         "with a byte limit of {limit} per SA, SAs would expire before they can be \
-         replaced{REMEDY}use at least {BYTE_LIMIT_MIN}"
+         replaced{REMEDY}use at least {MIN_BYTE_LIMIT}"
     )]
     ByteLimit { limit: u64 },
     /// The range of VNIs is empty.
@@ -154,12 +154,12 @@ pub enum SettingsError {
 
 /// A setting that is a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Port {
+pub enum PortSetting {
     Vxlan,
     EspInUdp,
 }
 
-impl std::fmt::Display for Port {
+impl std::fmt::Display for PortSetting {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Vxlan => "port",
@@ -169,23 +169,23 @@ impl std::fmt::Display for Port {
 }
 
 /// Largest IP packet.
-pub const MTU_MAX: u32 = 65_535;
+pub const MAX_MTU: u32 = 65_535;
 /// Least byte limit of an SA. A second at 100 Gbit/s has 12.5 GB, and a rotation takes several
 /// seconds.
-pub const BYTE_LIMIT_MIN: u64 = 1 << 36;
+pub const MIN_BYTE_LIMIT: u64 = 1 << 36;
 
 impl ClusterSettings {
     pub const MAX_POOLS: usize = 16;
 
     pub fn check(&self) -> Result<(), SettingsError> {
         if self.port == 0 {
-            let setting = Port::Vxlan;
-            return Err(SettingsError::NoPort { setting });
+            let setting = PortSetting::Vxlan;
+            return Err(SettingsError::ZeroPort { setting });
         }
         match self.esp_in_udp_port {
             Some(0) => {
-                let setting = Port::EspInUdp;
-                return Err(SettingsError::NoPort { setting });
+                let setting = PortSetting::EspInUdp;
+                return Err(SettingsError::ZeroPort { setting });
             }
             Some(port) if port == self.port => return Err(SettingsError::SamePort { port }),
             Some(_) | None => {}
@@ -203,7 +203,7 @@ impl ClusterSettings {
             check_mtu(mtu, Family::V6)?;
         }
         if let Some(limit) = self.hard_byte_limit
-            && limit < BYTE_LIMIT_MIN
+            && limit < MIN_BYTE_LIMIT
         {
             return Err(SettingsError::ByteLimit { limit });
         }
@@ -216,8 +216,8 @@ impl ClusterSettings {
             return Err(SettingsError::Pools { given });
         }
         for &SubnetPool { net, prefix } in &self.subnet_pools {
-            let longest = Family::from_address(net.addr()).bits() - 2;
-            if net != net.trunc() || !(net.prefix_len()..=longest).contains(&prefix) {
+            let max_prefix = Family::from_address(net.addr()).bits() - 2;
+            if net != net.trunc() || !(net.prefix_len()..=max_prefix).contains(&prefix) {
                 return Err(SettingsError::Pool { net, prefix });
             }
             if let Some(what) = special_use(&net) {
@@ -234,7 +234,7 @@ pub fn check_mtu(mtu: u32, family: Family) -> Result<(), SettingsError> {
         Family::V4 => MIN_INNER,
         Family::V6 => MIN_INNER_IPV6,
     };
-    if (least..=MTU_MAX).contains(&mtu) {
+    if (least..=MAX_MTU).contains(&mtu) {
         Ok(())
     } else {
         Err(SettingsError::Mtu { mtu, least })
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_are_sound() {
+    fn defaults_are_valid() {
         assert_eq!(ClusterSettings::default().check(), Ok(()));
     }
 

@@ -33,7 +33,7 @@ pub enum DecodeError {
     },
     /// The bytes are not postcard of the type.
     #[error("the {what} is corrupt ({reason}){REMEDY}fetch or restore it again")]
-    Damaged {
+    Corrupt {
         what: &'static str,
         reason: postcard::Error,
     },
@@ -42,7 +42,7 @@ pub enum DecodeError {
     Trailing { what: &'static str, extra: usize },
     /// The value decodes but contradicts itself.
     #[error("the {what} is inconsistent ({fault}){REMEDY}restore another backup")]
-    Unsound { what: &'static str, fault: String },
+    Inconsistent { what: &'static str, fault: String },
 }
 
 /// Encodes `version` and `value` in one allocation, because a buffer that grows would leave copies
@@ -83,7 +83,7 @@ pub fn decode<T: DeserializeOwned>(
         });
     }
     let (value, rest) =
-        postcard::take_from_bytes(body).map_err(|reason| DecodeError::Damaged { what, reason })?;
+        postcard::take_from_bytes(body).map_err(|reason| DecodeError::Corrupt { what, reason })?;
     if !rest.is_empty() {
         return Err(DecodeError::Trailing {
             what,
@@ -102,14 +102,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_encoded_decodes() {
+    fn encoding_round_trips() {
         let bytes = encode(3, &"web".to_owned());
         assert_eq!(bytes.as_slice(), [3, 3, b'w', b'e', b'b']);
         assert_eq!(decode_text(&bytes), Ok("web".into()));
     }
 
     #[test]
-    fn other_bytes_are_refused_with_the_reason() {
+    fn invalid_bytes_are_rejected_with_a_specific_error() {
         let what = "text";
         assert_eq!(decode_text(&[]), Err(DecodeError::Empty { what }));
         assert_eq!(
@@ -130,7 +130,7 @@ mod tests {
         );
         assert!(matches!(
             decode_text(&[3, 9]),
-            Err(DecodeError::Damaged { .. })
+            Err(DecodeError::Corrupt { .. })
         ));
         assert_eq!(
             decode_text(&[3, 0, 0]),
