@@ -10,7 +10,8 @@ use overlay_core::{
     cluster::{
         gossip::record::{RecordBody, RecordContent},
         rows::{
-            Facts, Fields, ManagersFacts, NodeFacts, NodeRow, Readers, RowKey, Subject,
+            ManagerRowValue, NodeRow, NodeRowValue, RowFields, RowKey, RowReaders, RowSubject,
+            RowValue,
             log::{RowWrite, Rows, read},
         },
     },
@@ -164,14 +165,14 @@ struct Weather {
     sky: String,
 }
 
-impl Facts for Weather {
+impl RowValue for Weather {
     const KIND: &'static str = "weather";
 }
 
-impl NodeFacts for Weather {}
+impl NodeRowValue for Weather {}
 
-impl ManagersFacts for Weather {
-    const READERS: Readers = Readers::Nodes;
+impl ManagerRowValue for Weather {
+    const READERS: RowReaders = RowReaders::Nodes;
 }
 
 /// What this release knows of an endpoint and of a network, and a field of a later one.
@@ -182,11 +183,11 @@ struct Endpoint {
     mood: String,
 }
 
-impl Facts for Endpoint {
+impl RowValue for Endpoint {
     const KIND: &'static str = "endpoint";
 }
 
-impl NodeFacts for Endpoint {}
+impl NodeRowValue for Endpoint {}
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -195,18 +196,18 @@ struct Network {
     mood: String,
 }
 
-impl Facts for Network {
+impl RowValue for Network {
     const KIND: &'static str = "network";
 }
 
-impl ManagersFacts for Network {
-    const READERS: Readers = Readers::Nodes;
+impl ManagerRowValue for Network {
+    const READERS: RowReaders = RowReaders::Nodes;
 }
 
-fn row<T: NodeFacts>(of: Subject, facts: &T) -> NodeRow {
+fn row<T: NodeRowValue>(of: RowSubject, facts: &T) -> NodeRow {
     NodeRow {
         key: RowKey::new::<T>(of, ""),
-        fields: Fields::of(facts),
+        fields: RowFields::from_value(facts),
     }
 }
 
@@ -277,8 +278,8 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         mood: mood.clone(),
     };
     let rows = [
-        row(Subject::Cluster, &Weather { sky: sky.clone() }),
-        row(Subject::Endpoint { vni, mac }, &endpoint),
+        row(RowSubject::Cluster, &Weather { sky: sky.clone() }),
+        row(RowSubject::Endpoint { vni, mac }, &endpoint),
     ];
     let mut records = Vec::new();
     for (counter, row) in (0..).zip(rows) {
@@ -313,13 +314,18 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
         }
     };
     let rows = pulled()?;
-    let network = Subject::Network(vni);
+    let network = RowSubject::Network(vni);
     let mut green: Network = read(&rows, network, "");
     ensure!(green.description == "the shop", "{green:?}");
     green.mood.clone_from(&mood);
     let mut write = RowWrite::set(&rows, network, "", &green);
-    let weather = RowWrite::set(&rows, Subject::Cluster, "", &Weather { sky: sky.clone() });
-    write.decided_on.extend(weather.decided_on);
+    let weather = RowWrite::set(
+        &rows,
+        RowSubject::Cluster,
+        "",
+        &Weather { sky: sky.clone() },
+    );
+    write.expected_versions.extend(weather.expected_versions);
     write.rows.extend(weather.rows);
     let propose = |write: &RowWrite| MemberRequest::Propose {
         command: Box::new(Command::WriteRows(write.clone())),
@@ -345,6 +351,6 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     let rows = pulled()?;
     let green: Network = read(&rows, network, "");
     ensure!((&*green.description, green.mood) == ("the other shop", mood));
-    ensure!(read::<Weather>(&rows, Subject::Cluster, "") == Weather { sky });
+    ensure!(read::<Weather>(&rows, RowSubject::Cluster, "") == Weather { sky });
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::{
         gossip::record::is_dns_label,
         id::NodeId,
         rows::{
-            Facts, Fields, Readers, RowKey, Subject,
+            RowFields, RowKey, RowReaders, RowSubject, RowValue,
             log::{self, RowWrite, Rows},
         },
     },
@@ -39,7 +39,7 @@ struct OwnedFacts {
     grant: Option<Grant>,
 }
 
-impl Facts for OwnedFacts {
+impl RowValue for OwnedFacts {
     const KIND: &'static str = "owned subnet";
 }
 
@@ -71,12 +71,12 @@ pub fn check_subnet<'a>(
 
 fn node_of(key: &RowKey) -> Option<NodeId> {
     match key.of {
-        Subject::Node(node) if key.kind == OwnedFacts::KIND => Some(node),
+        RowSubject::Node(node) if key.kind == OwnedFacts::KIND => Some(node),
         _ => None,
     }
 }
 
-fn read(key: &RowKey, fields: &Fields) -> Option<(NodeId, Grant)> {
+fn read(key: &RowKey, fields: &RowFields) -> Option<(NodeId, Grant)> {
     Some((node_of(key)?, fields.read::<OwnedFacts>().grant?))
 }
 
@@ -89,7 +89,7 @@ pub fn writer(write: &RowWrite) -> Option<NodeId> {
     let mut nodes = write
         .rows
         .keys()
-        .chain(write.decided_on.keys())
+        .chain(write.expected_versions.keys())
         .map(node_of);
     let first = nodes.next()??;
     nodes.all(|node| node == Some(first)).then_some(first)
@@ -100,8 +100,8 @@ pub fn due<'a>(
     view: &ClusterView,
     local: impl Iterator<Item = &'a LocalEndpoint>,
 ) -> Option<RowWrite> {
-    let own = Subject::Node(view.node);
-    let granted = log::of(&view.rows, own).filter(|(key, _)| node_of(key).is_some());
+    let own = RowSubject::Node(view.node);
+    let granted = log::for_subject(&view.rows, own).filter(|(key, _)| node_of(key).is_some());
     let mut rows: BTreeMap<_, _> = granted.map(|(key, _)| (key.clone(), None)).collect();
     for endpoint in local.filter(|it| view.networks.contains_key(&it.vni)) {
         for &subnet in &endpoint.exposed.owns {
@@ -116,14 +116,20 @@ pub fn due<'a>(
                 Some(row) if row.fields.read::<OwnedFacts>().grant == grant => rows.remove(&key),
                 _ => rows.insert(
                     key,
-                    Some((Readers::Nodes, Fields::of(&OwnedFacts { grant }))),
+                    Some((
+                        RowReaders::Nodes,
+                        RowFields::from_value(&OwnedFacts { grant }),
+                    )),
                 ),
             };
         }
     }
     let version = |key: &RowKey| (key.clone(), view.rows.get(key).map_or(0, |row| row.version));
     let decided_on = rows.keys().map(version).collect();
-    (!rows.is_empty()).then_some(RowWrite { decided_on, rows })
+    (!rows.is_empty()).then_some(RowWrite {
+        expected_versions: decided_on,
+        rows,
+    })
 }
 
 /// What the leader asks of a write: nodes propose their own grants.
@@ -148,7 +154,7 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
         let network = log.networks().get(new.network).ok();
         let hosted = network
             .filter(|it| member(node).is_some_and(|member| it.may_host(&member.labels).is_ok()));
-        hosted.ok_or(RowRefusal::Subject(Subject::Network(new.network)))?;
+        hosted.ok_or(RowRefusal::Subject(RowSubject::Network(new.network)))?;
         check_subnet(new.subnet, log.networks().iter())?;
         if let Some((holder, held)) = granted
             .iter()
@@ -183,7 +189,7 @@ mod tests {
     #[test]
     fn a_worker_writes_its_own_grants_and_no_other_rows() {
         let [own, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
-        let grant = |node| RowKey::new::<OwnedFacts>(Subject::Node(node), "");
+        let grant = |node| RowKey::new::<OwnedFacts>(RowSubject::Node(node), "");
         let may = |keys: &[RowKey]| {
             let rows = keys.iter().map(|key| (key.clone(), None)).collect();
             let write = Command::WriteRows(RowWrite {
@@ -196,7 +202,7 @@ mod tests {
         assert!(!may(&[]) && !may(&[grant(other)]) && !may(&[grant(own), grant(other)]));
         assert!(!may(&[
             grant(own),
-            RowKey::new::<NetworkFacts>(Subject::Node(own), "")
+            RowKey::new::<NetworkFacts>(RowSubject::Node(own), "")
         ]));
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{
     names::Labels,
-    rows::{Facts, Fields, NodeFacts, NodeRow, RowKey, Subject},
+    rows::{NodeRow, NodeRowValue, RowFields, RowKey, RowSubject, RowValue},
 };
 
 /// Longest value of one row in bytes, so that it fits into a record. What is longer is told in several rows.
@@ -21,11 +21,11 @@ pub struct EndpointFacts {
     pub names: BTreeSet<String>,
 }
 
-impl Facts for EndpointFacts {
+impl RowValue for EndpointFacts {
     const KIND: &'static str = "endpoint";
 }
 
-impl NodeFacts for EndpointFacts {}
+impl NodeRowValue for EndpointFacts {}
 
 impl EndpointFacts {
     pub fn new(labels: Labels, names: BTreeSet<String>) -> Self {
@@ -42,7 +42,7 @@ impl EndpointFacts {
 
     /// The key of one of an endpoint's rows. `what` is told apart from the rest, because it is known at another time.
     pub fn key(vni: Vni, mac: MacAddr, what: &str, part: usize) -> RowKey {
-        RowKey::new::<Self>(Subject::Endpoint { vni, mac }, &format!("{what} {part}"))
+        RowKey::new::<Self>(RowSubject::Endpoint { vni, mac }, &format!("{what} {part}"))
     }
 
     /// The rows that tell all of it. Readers take them together.
@@ -58,7 +58,9 @@ impl EndpointFacts {
         let mut parts: Vec<Self> = Vec::new();
         for one in labels.chain(names) {
             match parts.last_mut() {
-                Some(last) if Fields::of(&last.clone().and(one.clone())).len() <= ROOM => {
+                Some(last)
+                    if RowFields::from_value(&last.clone().and(one.clone())).len() <= ROOM =>
+                {
                     *last = std::mem::take(last).and(one);
                 }
                 _ => parts.push(one),
@@ -67,7 +69,7 @@ impl EndpointFacts {
         let parts = parts.iter().enumerate();
         let row = |(number, part)| NodeRow {
             key: Self::key(vni, mac, what, number),
-            fields: Fields::of(part),
+            fields: RowFields::from_value(part),
         };
         parts.map(row).collect()
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster::rows::{
-        Facts, ManagersFacts, Readers, Subject,
+        ManagerRowValue, RowReaders, RowSubject, RowValue,
         log::{self, RowWrite, Rows},
     },
     diagnostic::REMEDY,
@@ -19,12 +19,12 @@ pub struct NetworkFacts {
     pub description: String,
 }
 
-impl Facts for NetworkFacts {
+impl RowValue for NetworkFacts {
     const KIND: &'static str = "network";
 }
 
-impl ManagersFacts for NetworkFacts {
-    const READERS: Readers = Readers::Nodes;
+impl ManagerRowValue for NetworkFacts {
+    const READERS: RowReaders = RowReaders::Nodes;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ impl NetworkFacts {
     pub const MAX_DESCRIPTION: usize = 512;
 
     pub fn of(rows: &Rows, network: Vni) -> Self {
-        log::read(rows, Subject::Network(network), "")
+        log::read(rows, RowSubject::Network(network), "")
     }
 
     pub fn check(&self) -> Result<(), DescriptionError> {
@@ -50,6 +50,6 @@ impl NetworkFacts {
     }
 
     pub fn write(&self, rows: &Rows, network: Vni) -> RowWrite {
-        RowWrite::set(rows, Subject::Network(network), "", self)
+        RowWrite::set(rows, RowSubject::Network(network), "", self)
     }
 }

@@ -14,7 +14,7 @@ use crate::{
         },
         id::NodeId,
         names::Labels,
-        rows::{NodeRow, Subject},
+        rows::{NodeRow, RowSubject},
     },
     dataplane::desired::LocalEndpoint,
     endpoint::{
@@ -196,7 +196,7 @@ impl Member {
         let mut all: BTreeMap<_, EndpointFacts> = BTreeMap::new();
         for (owner, body) in self.gossip.store().live_records() {
             if let RecordBody::Row(row) = body
-                && let Subject::Endpoint { vni, .. } = row.key.of
+                && let RowSubject::Endpoint { vni, .. } = row.key.of
                 && network.is_none_or(|network| network == vni)
                 && let Some((vni, mac, facts)) = facts_of(&row)
             {
@@ -220,7 +220,7 @@ impl Member {
 
 pub(super) fn facts_of(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointFacts)> {
     match row.key.of {
-        Subject::Endpoint { vni, mac } => Some((vni, mac, row.read()?)),
+        RowSubject::Endpoint { vni, mac } => Some((vni, mac, row.read()?)),
         _ => None,
     }
 }

@@ -15,7 +15,7 @@ use crate::{
         log::authorities::{Authorities, RootAction},
         member::Role,
         rows::{
-            self, Facts, ManagersFacts, RowKey, Subject,
+            self, ManagerRowValue, RowKey, RowSubject, RowValue,
             log::{Row, RowWrite},
         },
     },
@@ -38,11 +38,11 @@ struct FormerManager {
     roots: BTreeSet<String>,
 }
 
-impl Facts for FormerManager {
+impl RowValue for FormerManager {
     const KIND: &'static str = "former-manager";
 }
 
-impl ManagersFacts for FormerManager {}
+impl ManagerRowValue for FormerManager {}
 
 impl FormerManager {
     fn knows(&self, root: RootDigest) -> bool {
@@ -56,7 +56,7 @@ impl Cluster {
     pub(crate) fn record_former_manager(&self, node: &NodeId) -> Option<Command> {
         let member = self.roster().get(node).filter(|it| it.is_manager())?;
         let mut present = self.roster().iter().filter(|(_, it)| it.is_present());
-        if !present.all(|(_, it)| rows::are_known_to(&it.contact.software)) {
+        if !present.all(|(_, it)| rows::supported_by(&it.contact.software)) {
             return None;
         }
         let roots = self.trust().roots().iter();
@@ -65,10 +65,10 @@ impl Cluster {
             until: self.time().as_millis(),
             roots: roots.map(|root| root.digest().to_string()).collect(),
         };
-        let mut write = RowWrite::set(self.rows(), Subject::Cluster, &node.to_string(), &record);
+        let mut write = RowWrite::set(self.rows(), RowSubject::Cluster, &node.to_string(), &record);
         for (key, row, old) in self.former_managers() {
             if old.roots.is_disjoint(&record.roots) {
-                write.decided_on.insert(key.clone(), row.version);
+                write.expected_versions.insert(key.clone(), row.version);
                 write.rows.entry(key.clone()).or_insert(None);
             }
         }
@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     fn former_managers(&self) -> impl Iterator<Item = (&RowKey, &Row, FormerManager)> {
-        rows::log::of(self.rows(), Subject::Cluster)
+        rows::log::for_subject(self.rows(), RowSubject::Cluster)
             .filter(|(key, _)| key.kind == FormerManager::KIND)
             .map(|(key, row)| (key, row, row.fields.read()))
     }

@@ -15,8 +15,8 @@ use crate::{
     cluster::{
         names::{NodeName, SoftwareVersion},
         rows::{
-            self, RowKey, Subject,
-            log::{MAX_FIELDS, MAX_ROWS, RowWriteError},
+            self, RowKey, RowSubject,
+            log::{MAX_ROWS, MAX_VALUE_LEN, RowStoreError},
         },
     },
     diagnostic::REMEDY,
@@ -37,11 +37,11 @@ pub enum RowRefusal {
     Changed(Box<RowKey>),
     /// What the row would belong to does not exist, or ends without the log.
     #[error("{0} does not exist in the cluster state")]
-    Subject(Subject),
+    Subject(RowSubject),
     /// A row that the write did not look at, or that has no proper name.
     #[error("the change to {0:?} is malformed{REMEDY}upgrade the node that requested the change")]
     Malformed(Box<RowKey>),
-    #[error("{key} is too large: {len} bytes, and the limit is {MAX_FIELDS}{REMEDY}shorten it")]
+    #[error("{key} is too large: {len} bytes, and the limit is {MAX_VALUE_LEN}{REMEDY}shorten it")]
     TooLong { key: Box<RowKey>, len: usize },
     #[error(
         "the cluster state has reached its limit of {MAX_ROWS} records{REMEDY}remove objects \
@@ -63,14 +63,14 @@ pub enum RowRefusal {
     Service(#[from] ServiceRefusal),
 }
 
-impl From<RowWriteError> for RowRefusal {
-    fn from(error: RowWriteError) -> Self {
+impl From<RowStoreError> for RowRefusal {
+    fn from(error: RowStoreError) -> Self {
         match error {
-            RowWriteError::Changed(key) => Self::Changed(key),
-            RowWriteError::Subject(subject) => Self::Subject(subject),
-            RowWriteError::Malformed(key) => Self::Malformed(key),
-            RowWriteError::TooLong { key, len } => Self::TooLong { key, len },
-            RowWriteError::Full => Self::Full,
+            RowStoreError::Conflict(key) => Self::Changed(key),
+            RowStoreError::UnknownSubject(subject) => Self::Subject(subject),
+            RowStoreError::Malformed(key) => Self::Malformed(key),
+            RowStoreError::TooLong { key, len } => Self::TooLong { key, len },
+            RowStoreError::Full => Self::Full,
         }
     }
 }
@@ -150,9 +150,9 @@ pub fn check_releases<'a>(
     members: impl IntoIterator<Item = (&'a NodeName, &'a SoftwareVersion)>,
 ) -> Result<(), RowRefusal> {
     let members = members.into_iter();
-    let old = members.filter(|(_, software)| !rows::are_known_to(software));
+    let old = members.filter(|(_, software)| !rows::supported_by(software));
     let names: Vec<&str> = old.map(|(name, _)| name.as_str()).collect();
-    let (major, minor) = rows::FIRST_RELEASE;
+    let (major, minor) = rows::MIN_RELEASE;
     match names.is_empty() {
         true => Ok(()),
         false => Err(RowRefusal::HeldBack {

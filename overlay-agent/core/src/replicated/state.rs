@@ -25,7 +25,7 @@ use crate::{
         member_list::{JoinCandidate, MemberList},
         names::{Labels, NodeName},
         rows::{
-            Subject,
+            RowSubject,
             log::{self as rows, Rows},
         },
     },
@@ -458,7 +458,7 @@ impl Cluster {
     /// now, so its addresses are free only when those have retired.
     fn gone(&mut self, node: &NodeId) -> CommandOutcome {
         self.blocks.close(node, self.epochs.newest());
-        rows::node_ends(&mut self.rows, *node);
+        rows::remove_node_rows(&mut self.rows, *node);
         self.changed(LogChange::Blocks(*node));
         self.changed(LogChange::Member(*node))
     }
@@ -507,7 +507,7 @@ impl Cluster {
         }
         self.blocks.remove(vni);
         self.networks.remove(vni, had_blocks, self.epochs.newest());
-        rows::network_ends(&mut self.rows, vni);
+        rows::remove_network_rows(&mut self.rows, vni);
         self.changed(LogChange::Network(vni));
     }
 
@@ -615,7 +615,9 @@ impl Cluster {
             .or_else(|| self.epochs.fault())
             .or_else(|| self.settings.check().err().map(|e| e.to_string()))
             .or_else(|| self.changes.fault(self.revision))
-            .or_else(|| rows::fault(&self.rows, self.revision, has(&self.roster, networks)))
+            .or_else(|| {
+                rows::find_inconsistency(&self.rows, self.revision, has(&self.roster, networks))
+            })
             .or_else(|| {
                 (self.revision > u64::MAX / 2)
                     .then(|| "the revision number is implausibly large".into())
@@ -624,12 +626,12 @@ impl Cluster {
 }
 
 /// Whether the log has what a row belongs to.
-fn has(roster: &MemberList, networks: &Networks) -> impl Fn(&Subject) -> bool {
+fn has(roster: &MemberList, networks: &Networks) -> impl Fn(&RowSubject) -> bool {
     |of| match of {
-        Subject::Cluster => true,
-        Subject::Node(node) => roster.present_member(node).is_ok(),
-        Subject::Network(vni) => networks.get(*vni).is_ok(),
-        Subject::Endpoint { .. } => false,
+        RowSubject::Cluster => true,
+        RowSubject::Node(node) => roster.present_member(node).is_ok(),
+        RowSubject::Network(vni) => networks.get(*vni).is_ok(),
+        RowSubject::Endpoint { .. } => false,
     }
 }
 

@@ -24,7 +24,7 @@ use crate::{
         log::settings::ClusterSettings,
         member::{Availability, Contact, Role},
         names::{NodeName, SoftwareVersion},
-        rows::{Facts, Fields, Readers, RowKey, Subject, log::RowWrite},
+        rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::RowWrite},
     },
     key::{
         epochs::{NewEpoch, Phase, Readiness, Reason},
@@ -134,7 +134,7 @@ pub(super) enum Step {
     WriteRow {
         of: u8,
         text: Option<u8>,
-        readers: Readers,
+        readers: RowReaders,
         right: bool,
     },
 }
@@ -174,7 +174,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (n(), any::<bool>()).prop_map(|(n, rows)| Step::Update { n, rows }),
         6 => (0_u8..16, proptest::option::of(0_u8..9), any::<bool>(), prop::bool::weighted(0.9))
             .prop_map(|(of, text, all, right)| {
-                let readers = if all { Readers::Nodes } else { Readers::Managers };
+                let readers = if all { RowReaders::Nodes } else { RowReaders::Managers };
                 Step::WriteRow { of, text, readers, right }
             }),
     ]
@@ -371,18 +371,18 @@ pub(super) fn command(cluster: &Cluster, step: &Step, fresh: u8) -> Command {
         } => {
             let key = RowKey {
                 of: match of {
-                    0..=1 => Subject::Cluster,
-                    2..=9 => Subject::Node(node(of - 1)),
-                    _ => Subject::Network(the_network(cluster, of - 10)),
+                    0..=1 => RowSubject::Cluster,
+                    2..=9 => RowSubject::Node(node(of - 1)),
+                    _ => RowSubject::Network(the_network(cluster, of - 10)),
                 },
                 kind: "a-kind-of-tomorrow".into(),
                 name: format!("{}", of % 2).into(),
             };
             let known = cluster.rows().get(&key).map_or(0, |row| row.version);
             let decided_on = if right { known } else { known + 1 };
-            let row = text.map(|text| (readers, Fields::of(&Text { text })));
+            let row = text.map(|text| (readers, RowFields::from_value(&Text { text })));
             Command::WriteRows(RowWrite {
-                decided_on: [(key.clone(), decided_on)].into(),
+                expected_versions: [(key.clone(), decided_on)].into(),
                 rows: [(key, row)].into(),
             })
         }
@@ -394,7 +394,7 @@ struct Text {
     text: u8,
 }
 
-impl Facts for Text {
+impl RowValue for Text {
     const KIND: &'static str = "a-kind-of-tomorrow";
 }
 

@@ -22,7 +22,7 @@ use crate::{
         member_list::MemberListError,
         names::{Labels, NodeName},
         rows::{
-            self, Readers, RowKey, Subject,
+            self, RowKey, RowReaders, RowSubject,
             log::{Row, Rows},
         },
     },
@@ -77,7 +77,7 @@ pub fn held_back_by<'a>(
     peers: impl IntoIterator<Item = &'a ViewPeer>,
 ) -> impl Iterator<Item = &'a ViewPeer> {
     let peers = peers.into_iter();
-    peers.filter(|peer| !rows::are_known_to(&peer.contact.software))
+    peers.filter(|peer| !rows::supported_by(&peer.contact.software))
 }
 
 /// The epochs without their secrets.
@@ -264,15 +264,15 @@ impl Cluster {
     }
 
     /// Whether the node sees what a row belongs to, and reads rows.
-    fn sees(&self, member: &ClusterMember, of: &Subject) -> bool {
+    fn sees(&self, member: &ClusterMember, of: &RowSubject) -> bool {
         let sees = match of {
-            Subject::Network(vni) => {
+            RowSubject::Network(vni) => {
                 let network = self.networks().get(*vni);
                 network.is_ok_and(|network| network.may_host(&member.labels).is_ok())
             }
-            Subject::Cluster | Subject::Node(_) | Subject::Endpoint { .. } => true,
+            RowSubject::Cluster | RowSubject::Node(_) | RowSubject::Endpoint { .. } => true,
         };
-        sees && rows::are_known_to(&member.contact.software)
+        sees && rows::supported_by(&member.contact.software)
     }
 
     /// Those of the rows that the node may read.
@@ -281,7 +281,7 @@ impl Cluster {
         member: &ClusterMember,
         rows: impl Iterator<Item = (&'a RowKey, &'a Row)>,
     ) -> impl Iterator<Item = (RowKey, Row)> {
-        rows.filter(|(key, row)| row.readers == Readers::Nodes && self.sees(member, &key.of))
+        rows.filter(|(key, row)| row.readers == RowReaders::Nodes && self.sees(member, &key.of))
             .map(|(key, row)| (key.clone(), row.clone()))
     }
 
@@ -363,7 +363,7 @@ impl Cluster {
         };
         // The node forgets the rows of nodes and networks that have changed: one may have ended, and another begun.
         let all_of = |delta: &mut Delta, of| {
-            let rows = self.readable(member, rows::log::of(self.rows(), of));
+            let rows = self.readable(member, rows::log::for_subject(self.rows(), of));
             delta.rows.extend(rows.map(|(key, row)| (key, Some(row))));
         };
         for change in changes {
@@ -372,13 +372,13 @@ impl Cluster {
                 LogChange::Member(id) => {
                     let peer = self.roster().get(&id).and_then(ViewPeer::of);
                     delta.peers.insert(id, peer);
-                    all_of(&mut delta, Subject::Node(id));
+                    all_of(&mut delta, RowSubject::Node(id));
                 }
                 LogChange::Network(vni) => {
                     let network = self.networks().get(vni).ok();
                     let seen = network.filter(|network| network.may_host(&member.labels).is_ok());
                     delta.networks.insert(vni, seen.cloned());
-                    all_of(&mut delta, Subject::Network(vni));
+                    all_of(&mut delta, RowSubject::Network(vni));
                 }
                 LogChange::Blocks(id) => {
                     let leases = self.leases(&id, &member.labels);
@@ -389,7 +389,7 @@ impl Cluster {
                 LogChange::Trust => delta.trust = Some(self.trust().clone()),
                 LogChange::Row { key, told } if told && self.sees(member, &key.of) => {
                     let row = self.rows().get(&key);
-                    let row = row.filter(|row| row.readers == Readers::Nodes).cloned();
+                    let row = row.filter(|row| row.readers == RowReaders::Nodes).cloned();
                     delta.rows.insert(key, row);
                 }
                 LogChange::Row { .. } => {}
@@ -487,9 +487,9 @@ impl ClusterView {
             self.trust = trust;
         }
         self.rows.retain(|key, _| match &key.of {
-            Subject::Node(node) => !peers.contains_key(node),
-            Subject::Network(vni) => !networks.contains_key(vni),
-            Subject::Cluster | Subject::Endpoint { .. } => true,
+            RowSubject::Node(node) => !peers.contains_key(node),
+            RowSubject::Network(vni) => !networks.contains_key(vni),
+            RowSubject::Cluster | RowSubject::Endpoint { .. } => true,
         });
         replace(&mut self.peers, peers);
         replace(&mut self.networks, networks);

@@ -10,7 +10,7 @@ use crate::{
     cluster::{
         names::Labels,
         rows::{
-            Facts, ManagersFacts, Readers, RowKey, Subject,
+            ManagerRowValue, RowKey, RowReaders, RowSubject, RowValue,
             log::{self, RowWrite, Rows},
         },
     },
@@ -41,12 +41,12 @@ pub enum Affinity {
     Client,
 }
 
-impl Facts for ServiceFacts {
+impl RowValue for ServiceFacts {
     const KIND: &'static str = "service";
 }
 
-impl ManagersFacts for ServiceFacts {
-    const READERS: Readers = Readers::Nodes;
+impl ManagerRowValue for ServiceFacts {
+    const READERS: RowReaders = RowReaders::Nodes;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,13 +59,13 @@ pub struct ClusterService {
 
 impl ClusterService {
     pub fn key(network: Vni, name: &str) -> RowKey {
-        RowKey::new::<ServiceFacts>(Subject::Network(network), name)
+        RowKey::new::<ServiceFacts>(RowSubject::Network(network), name)
     }
 
     /// `None` if the row is of another kind.
-    pub(super) fn of(key: &RowKey, fields: &crate::cluster::rows::Fields) -> Option<Self> {
+    pub(super) fn of(key: &RowKey, fields: &crate::cluster::rows::RowFields) -> Option<Self> {
         match key.of {
-            Subject::Network(network) if key.kind == ServiceFacts::KIND => Some(Self {
+            RowSubject::Network(network) if key.kind == ServiceFacts::KIND => Some(Self {
                 network,
                 name: key.name.to_string(),
                 facts: fields.read(),
@@ -80,7 +80,7 @@ impl ClusterService {
     }
 
     pub fn write(&self, rows: &Rows) -> RowWrite {
-        let network = Subject::Network(self.network);
+        let network = RowSubject::Network(self.network);
         RowWrite::set(rows, network, &self.name, &self.facts)
     }
 
@@ -99,7 +99,7 @@ pub fn all(rows: &Rows) -> impl Iterator<Item = ClusterService> {
 
 /// The addresses of a network's services, each with the name of its own.
 pub fn addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpAddr, String)> {
-    let rows = log::of(rows, Subject::Network(network));
+    let rows = log::for_subject(rows, RowSubject::Network(network));
     let services = rows.filter_map(|(key, row)| ClusterService::of(key, &row.fields));
     services.flat_map(|ClusterService { name, facts, .. }| {
         let addresses = facts.addresses.into_iter();

@@ -91,7 +91,7 @@ pub(super) async fn ask_for_grants(running: &Node) -> Result<(), ApiError> {
         return Ok(());
     };
     check_rows_are_read(running)?;
-    let before = write.decided_on.clone();
+    let before = write.expected_versions.clone();
     running.upstream.propose(Command::WriteRows(write)).await?;
     running
         .comes(|view| {

@@ -156,7 +156,7 @@ pub fn manager_to_remove(log: &Cluster, command: &Command) -> Option<(NodeId, u6
 pub fn managers(log: &Cluster) -> BTreeMap<u64, Address> {
     let managers = log.roster().managers();
     managers
-        .filter(|(_, member)| rows::are_known_to(&member.contact.software) || !log.has_had_rows())
+        .filter(|(_, member)| rows::supported_by(&member.contact.software) || !log.has_had_rows())
         .map(|(node, member)| {
             let address = Address {
                 node: *node,

@@ -10,7 +10,7 @@ use std::{
 use overlay_core::{
     cluster::{
         id::{EpochName, NodeId},
-        rows::{Facts as _, RowKey, Subject},
+        rows::{RowKey, RowSubject, RowValue as _},
     },
     dataplane::dropped::Flow,
     diagnostic::Message,
@@ -370,7 +370,7 @@ pub fn changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
 fn service_changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
     let mut out = Vec::new();
     let mut tell = |action, view: &ClusterView, key: &RowKey| {
-        if let Subject::Network(vni) = key.of
+        if let RowSubject::Network(vni) = key.of
             && let Some(network) = view
                 .networks
                 .get(&vni)

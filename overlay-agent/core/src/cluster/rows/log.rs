@@ -8,22 +8,22 @@ use compact_str::CompactString;
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
-use super::{Fields, ManagersFacts, Readers, RowKey, Subject};
+use super::{ManagerRowValue, RowFields, RowKey, RowReaders, RowSubject};
 use crate::{cluster::id::NodeId, text::visible::is_control};
 
 /// Most rows of a cluster.
 pub const MAX_ROWS: usize = 8192;
 /// Longest value of a row in bytes.
-pub const MAX_FIELDS: usize = 4096;
+pub const MAX_VALUE_LEN: usize = 4096;
 /// Longest kind or name in bytes.
-const MAX_NAME: usize = 128;
+const MAX_NAME_LEN: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
     /// The revision of the log that wrote it.
     pub version: u64,
-    pub readers: Readers,
-    pub fields: Fields,
+    pub readers: RowReaders,
+    pub fields: RowFields,
 }
 
 pub type Rows = BTreeMap<RowKey, Row>;
@@ -32,50 +32,55 @@ pub type Rows = BTreeMap<RowKey, Row>;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RowWrite {
     /// The versions on which it was decided; 0 is a row that was not there. Each row that changes is among them.
-    pub decided_on: BTreeMap<RowKey, u64>,
+    pub expected_versions: BTreeMap<RowKey, u64>,
     /// `None` removes the row.
-    pub rows: BTreeMap<RowKey, Option<(Readers, Fields)>>,
+    pub rows: BTreeMap<RowKey, Option<(RowReaders, RowFields)>>,
 }
 
 impl RowWrite {
     /// Writes `facts` in place of what a row of `rows` says.
-    pub fn set<T: ManagersFacts>(rows: &Rows, of: Subject, name: &str, facts: &T) -> Self {
-        let key = RowKey::new::<T>(of, name);
+    pub fn set<T: ManagerRowValue>(
+        rows: &Rows,
+        subject: RowSubject,
+        name: &str,
+        value: &T,
+    ) -> Self {
+        let key = RowKey::new::<T>(subject, name);
         let row = rows.get(&key);
         let fields = match row {
-            Some(row) => row.fields.with(facts),
-            None => Fields::of(facts),
+            Some(row) => row.fields.merged_with(value),
+            None => RowFields::from_value(value),
         };
         Self {
-            decided_on: [(key.clone(), row.map_or(0, |row| row.version))].into(),
+            expected_versions: [(key.clone(), row.map_or(0, |row| row.version))].into(),
             rows: [(key, Some((T::READERS, fields)))].into(),
         }
     }
 }
 
 /// What the rows of the managers say of `of`.
-pub fn read<T: ManagersFacts>(rows: &Rows, of: Subject, name: &str) -> T {
-    let row = rows.get(&RowKey::new::<T>(of, name));
+pub fn read<T: ManagerRowValue>(rows: &Rows, subject: RowSubject, name: &str) -> T {
+    let row = rows.get(&RowKey::new::<T>(subject, name));
     row.map_or_else(T::default, |row| row.fields.read())
 }
 
 /// Why [`write()`] rejected a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RowWriteError {
+pub enum RowStoreError {
     /// The row has another version than the one that the write is based on.
-    Changed(Box<RowKey>),
+    Conflict(Box<RowKey>),
     /// The subject of a row is not in the log.
-    Subject(Subject),
+    UnknownSubject(RowSubject),
     /// The write lists no version for the row, or the row's kind or name is invalid.
     Malformed(Box<RowKey>),
-    /// The value of the row has `len` bytes, which is more than [`MAX_FIELDS`].
+    /// The value of the row has `len` bytes, which is more than [`MAX_VALUE_LEN`].
     TooLong { key: Box<RowKey>, len: usize },
     /// The write would exceed [`MAX_ROWS`].
     Full,
 }
 
-fn is_proper(name: &CompactString) -> bool {
-    name.len() <= MAX_NAME && !name.contains(is_control)
+fn is_valid_name(name: &CompactString) -> bool {
+    name.len() <= MAX_NAME_LEN && !name.contains(is_control)
 }
 
 /// Applies a write in the given revision. Returns the keys of the rows that it changes, and whether nodes could read each
@@ -84,31 +89,32 @@ pub fn write(
     rows: &mut Rows,
     version: u64,
     write: RowWrite,
-    exists: impl Fn(&Subject) -> bool,
-) -> Result<Vec<(RowKey, bool)>, RowWriteError> {
-    for (key, decided_on) in &write.decided_on {
-        if rows.get(key).map_or(0, |row| row.version) != *decided_on {
-            return Err(RowWriteError::Changed(Box::new(key.clone())));
+    exists: impl Fn(&RowSubject) -> bool,
+) -> Result<Vec<(RowKey, bool)>, RowStoreError> {
+    for (key, expected) in &write.expected_versions {
+        if rows.get(key).map_or(0, |row| row.version) != *expected {
+            return Err(RowStoreError::Conflict(Box::new(key.clone())));
         }
     }
     for (key, row) in &write.rows {
-        if !write.decided_on.contains_key(key) || ![&key.kind, &key.name].into_iter().all(is_proper)
+        if !write.expected_versions.contains_key(key)
+            || ![&key.kind, &key.name].into_iter().all(is_valid_name)
         {
-            return Err(RowWriteError::Malformed(Box::new(key.clone())));
+            return Err(RowStoreError::Malformed(Box::new(key.clone())));
         }
         if row.is_some() && !exists(&key.of) {
-            return Err(RowWriteError::Subject(key.of));
+            return Err(RowStoreError::UnknownSubject(key.of));
         }
         let len = row.as_ref().map_or(0, |(_, fields)| fields.len());
-        if len > MAX_FIELDS {
+        if len > MAX_VALUE_LEN {
             let key = Box::new(key.clone());
-            return Err(RowWriteError::TooLong { key, len });
+            return Err(RowStoreError::TooLong { key, len });
         }
     }
     let added = write.rows.iter();
     let added = added.filter(|(key, row)| row.is_some() && !rows.contains_key(*key));
     if rows.len() + added.count() > MAX_ROWS {
-        return Err(RowWriteError::Full);
+        return Err(RowStoreError::Full);
     }
     let changed = write.rows.into_iter().map(|(key, row)| {
         let after = row.as_ref().map(|(readers, _)| *readers);
@@ -124,43 +130,48 @@ pub fn write(
             None => rows.remove(&key),
         };
         let readers = [before.map(|row| row.readers), after];
-        (key, readers.contains(&Some(Readers::Nodes)))
+        (key, readers.contains(&Some(RowReaders::Nodes)))
     });
     Ok(changed.collect())
 }
 
 /// The rows of one subject.
-pub fn of(rows: &Rows, of: Subject) -> impl Iterator<Item = (&RowKey, &Row)> {
+pub fn for_subject(rows: &Rows, subject: RowSubject) -> impl Iterator<Item = (&RowKey, &Row)> {
     let first = RowKey {
-        of,
+        of: subject,
         kind: CompactString::default(),
         name: CompactString::default(),
     };
-    rows.range(first..).take_while(move |(key, _)| key.of == of)
+    rows.range(first..)
+        .take_while(move |(key, _)| key.of == subject)
 }
 
 /// Describes a row that no write makes.
-pub fn fault(rows: &Rows, revision: u64, exists: impl Fn(&Subject) -> bool) -> Option<String> {
-    let is_sound = |(key, row): &(&RowKey, &Row)| {
+pub fn find_inconsistency(
+    rows: &Rows,
+    revision: u64,
+    exists: impl Fn(&RowSubject) -> bool,
+) -> Option<String> {
+    let is_valid = |(key, row): &(&RowKey, &Row)| {
         exists(&key.of)
-            && is_proper(&key.kind)
-            && is_proper(&key.name)
-            && row.fields.len() <= MAX_FIELDS
+            && is_valid_name(&key.kind)
+            && is_valid_name(&key.name)
+            && row.fields.len() <= MAX_VALUE_LEN
             && (1..=revision).contains(&row.version)
     };
-    let unsound = rows.iter().find(|row| !is_sound(row));
-    let unsound = unsound.map(|(key, _)| format!("{key:?} is not a valid record"));
-    unsound.or_else(|| (rows.len() > MAX_ROWS).then(|| "there are too many records".into()))
+    let invalid = rows.iter().find(|row| !is_valid(row));
+    let invalid = invalid.map(|(key, _)| format!("{key:?} is not a valid record"));
+    invalid.or_else(|| (rows.len() > MAX_ROWS).then(|| "there are too many records".into()))
 }
 
 /// Removes what belongs to a network that ends.
-pub fn network_ends(rows: &mut Rows, vni: Vni) {
-    rows.retain(|key, _| key.of != Subject::Network(vni));
+pub fn remove_network_rows(rows: &mut Rows, vni: Vni) {
+    rows.retain(|key, _| key.of != RowSubject::Network(vni));
 }
 
 /// Removes what belongs to a node that is no member any more.
-pub fn node_ends(rows: &mut Rows, node: NodeId) {
-    rows.retain(|key, _| key.of != Subject::Node(node));
+pub fn remove_node_rows(rows: &mut Rows, node: NodeId) {
+    rows.retain(|key, _| key.of != RowSubject::Node(node));
 }
 
 #[cfg(test)]
@@ -168,7 +179,7 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
-    use crate::{cluster::rows::Facts, replicated::row_error::RowRefusal};
+    use crate::{cluster::rows::RowValue, replicated::row_error::RowRefusal};
 
     #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
     #[serde(default)]
@@ -176,65 +187,73 @@ mod tests {
         text: String,
     }
 
-    impl Facts for Text {
+    impl RowValue for Text {
         const KIND: &'static str = "text";
     }
 
-    impl ManagersFacts for Text {}
+    impl ManagerRowValue for Text {}
 
-    fn of(text: &str) -> Text {
+    fn text_value(text: &str) -> Text {
         Text { text: text.into() }
     }
 
     #[test]
-    fn a_write_that_was_decided_on_what_has_changed_is_refused() {
+    fn write_with_stale_version_is_rejected() {
         let mut rows = Rows::new();
-        let first = RowWrite::set(&rows, Subject::Cluster, "", &of("first"));
-        let other = RowWrite::set(&rows, Subject::Cluster, "", &of("other"));
+        let first = RowWrite::set(&rows, RowSubject::Cluster, "", &text_value("first"));
+        let other = RowWrite::set(&rows, RowSubject::Cluster, "", &text_value("other"));
         assert!(write(&mut rows, 7, first.clone(), |_| true).is_ok());
         let changed = first.rows.into_keys().next().expect("a row");
         assert_eq!(
             write(&mut rows, 8, other, |_| true),
-            Err(RowWriteError::Changed(Box::new(changed.clone())))
+            Err(RowStoreError::Conflict(Box::new(changed.clone())))
         );
-        let again = RowWrite::set(&rows, Subject::Cluster, "", &of("again"));
-        let told = Ok(vec![(changed, false)]);
-        assert_eq!(write(&mut rows, 9, again, |_| true), told);
-        assert_eq!(read::<Text>(&rows, Subject::Cluster, ""), of("again"));
+        let again = RowWrite::set(&rows, RowSubject::Cluster, "", &text_value("again"));
+        let expected = Ok(vec![(changed, false)]);
+        assert_eq!(write(&mut rows, 9, again, |_| true), expected);
+        assert_eq!(
+            read::<Text>(&rows, RowSubject::Cluster, ""),
+            text_value("again")
+        );
     }
 
     #[test]
-    fn who_names_no_readers_writes_for_managers_alone() {
-        let write = RowWrite::set(&Rows::new(), Subject::Cluster, "", &of(""));
+    fn rows_default_to_manager_only_readers() {
+        let write = RowWrite::set(&Rows::new(), RowSubject::Cluster, "", &text_value(""));
         let readers = write.rows.into_values().flatten().map(|(of, _)| of);
-        assert_eq!(readers.collect::<Vec<_>>(), [Readers::Managers]);
+        assert_eq!(readers.collect::<Vec<_>>(), [RowReaders::Managers]);
     }
 
     #[test]
-    fn what_is_too_long_or_too_many_or_of_nothing_changes_nothing() {
+    fn invalid_writes_change_nothing() {
         let mut rows = Rows::new();
-        let refused = |rows: &mut Rows, text: &str, exists| {
-            let change = RowWrite::set(rows, Subject::Cluster, text, &of(text));
+        let write_error = |rows: &mut Rows, text: &str, exists| {
+            let change = RowWrite::set(rows, RowSubject::Cluster, text, &text_value(text));
             let before = rows.clone();
-            let refusal = write(rows, 1, change, |_| exists).expect_err("refused");
+            let error = write(rows, 1, change, |_| exists).expect_err("refused");
             assert_eq!(*rows, before);
-            refusal
+            error
         };
-        let refusal = refused(&mut rows, "a", false);
-        assert_eq!(refusal, RowWriteError::Subject(Subject::Cluster));
-        let refusal = refused(&mut rows, "\u{7}", true);
-        assert!(
-            matches!(refusal, RowWriteError::Malformed(_)),
-            "{refusal:?}"
+        let error = write_error(&mut rows, "a", false);
+        assert_eq!(error, RowStoreError::UnknownSubject(RowSubject::Cluster));
+        let error = write_error(&mut rows, "\u{7}", true);
+        assert!(matches!(error, RowStoreError::Malformed(_)), "{error:?}");
+        let long = RowWrite::set(
+            &rows,
+            RowSubject::Cluster,
+            "",
+            &text_value(&"x".repeat(MAX_VALUE_LEN)),
         );
-        let long = RowWrite::set(&rows, Subject::Cluster, "", &of(&"x".repeat(MAX_FIELDS)));
-        let refusal = write(&mut rows, 1, long, |_| true).expect_err("too long");
-        let message = RowRefusal::from(refusal).to_string();
+        let error = write(&mut rows, 1, long, |_| true).expect_err("too long");
+        let message = RowRefusal::from(error).to_string();
         assert!(message.contains("shorten"), "{message}");
         for n in 0..MAX_ROWS {
-            let change = RowWrite::set(&rows, Subject::Cluster, &n.to_string(), &of(""));
+            let change = RowWrite::set(&rows, RowSubject::Cluster, &n.to_string(), &text_value(""));
             write(&mut rows, 1, change, |_| true).expect("has room");
         }
-        assert_eq!(refused(&mut rows, "one more", true), RowWriteError::Full);
+        assert_eq!(
+            write_error(&mut rows, "one more", true),
+            RowStoreError::Full
+        );
     }
 }

@@ -5,10 +5,10 @@
 //!
 //! | written by | travels in | ends with |
 //! |---|---|---|
-//! | managers ([`ManagersFacts`]) | the log, and the views of those who may read it ([`log`]) | its [`Subject`] |
-//! | a node, of its own endpoints ([`NodeFacts`]) | gossip, under the node's signature ([`NodeRow`]) | the node's membership |
+//! | managers ([`ManagerRowValue`]) | the log, and the views of those who may read it ([`log`]) | its [`RowSubject`] |
+//! | a node, of its own endpoints ([`NodeRowValue`]) | gossip, under the node's signature ([`NodeRow`]) | the node's membership |
 //!
-//! Releases before [`FIRST_RELEASE`] cannot read rows. So none is written or sent while such a node is a member.
+//! Releases before [`MIN_RELEASE`] cannot read rows. So none is written or sent while such a node is a member.
 
 pub mod log;
 
@@ -22,25 +22,25 @@ use sha2::{Digest as _, Sha256};
 use super::{id::NodeId, names::SoftwareVersion};
 
 /// The first release that reads rows, major and minor.
-pub const FIRST_RELEASE: (u32, u32) = (0, 4);
+pub const MIN_RELEASE: (u32, u32) = (0, 4);
 
 /// Whether a node of this release reads rows.
-pub fn are_known_to(software: &SoftwareVersion) -> bool {
+pub fn supported_by(software: &SoftwareVersion) -> bool {
     software
         .release()
-        .is_some_and(|release| release >= FIRST_RELEASE)
+        .is_some_and(|release| release >= MIN_RELEASE)
 }
 
 /// What a row belongs to, and ends with. It never gets another variant: other things are rows of a kind with a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Subject {
+pub enum RowSubject {
     Cluster,
     Node(NodeId),
     Network(Vni),
     Endpoint { vni: Vni, mac: MacAddr },
 }
 
-impl fmt::Display for Subject {
+impl fmt::Display for RowSubject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cluster => f.write_str("the cluster"),
@@ -53,16 +53,16 @@ impl fmt::Display for Subject {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RowKey {
-    pub of: Subject,
+    pub of: RowSubject,
     pub kind: CompactString,
     /// Tells the rows of one kind and subject apart.
     pub name: CompactString,
 }
 
 impl RowKey {
-    pub fn new<T: Facts>(of: Subject, name: &str) -> Self {
+    pub fn new<T: RowValue>(subject: RowSubject, name: &str) -> Self {
         Self {
-            of,
+            of: subject,
             kind: T::KIND.into(),
             name: name.into(),
         }
@@ -90,21 +90,21 @@ impl fmt::Display for RowKey {
 
 /// What this release knows of one kind of rows: a struct that writes each of its fields, and has a default for each that is
 /// missing.
-pub trait Facts: Serialize + DeserializeOwned + Default {
+pub trait RowValue: Serialize + DeserializeOwned + Default {
     const KIND: &'static str;
 }
 
 /// Facts that managers write.
-pub trait ManagersFacts: Facts {
-    const READERS: Readers = Readers::Managers;
+pub trait ManagerRowValue: RowValue {
+    const READERS: RowReaders = RowReaders::Managers;
 }
 
 /// Facts that a node writes of its own endpoints, for all members.
-pub trait NodeFacts: Facts {}
+pub trait NodeRowValue: RowValue {}
 
 /// Who may read a row of the managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum Readers {
+pub enum RowReaders {
     #[default]
     Managers,
     /// The nodes that may see what it belongs to.
@@ -113,19 +113,19 @@ pub enum Readers {
 
 /// The value of a row: the text of a JSON object.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Fields(String);
+pub struct RowFields(String);
 
 type Object = serde_json::Map<String, serde_json::Value>;
 
-impl Fields {
-    pub fn of<T: Facts>(facts: &T) -> Self {
-        Self::default().with(facts)
+impl RowFields {
+    pub fn from_value<T: RowValue>(value: &T) -> Self {
+        Self::default().merged_with(value)
     }
 
     /// These fields with `facts` in place of what they said. Others stay as they are.
-    pub fn with<T: Facts>(&self, facts: &T) -> Self {
+    pub fn merged_with<T: RowValue>(&self, value: &T) -> Self {
         let mut object = self.object();
-        match serde_json::to_value(facts) {
+        match serde_json::to_value(value) {
             Ok(serde_json::Value::Object(known)) => object.extend(known),
             other => unreachable!("facts are a struct with text keys: {other:?}"),
         }
@@ -133,7 +133,7 @@ impl Fields {
     }
 
     /// What it says of this kind. Fields in another form than this release knows count as missing, all of them.
-    pub fn read<T: Facts>(&self) -> T {
+    pub fn read<T: RowValue>(&self) -> T {
         serde_json::from_str(&self.0).unwrap_or_default()
     }
 
@@ -154,12 +154,12 @@ impl Fields {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRow {
     pub key: RowKey,
-    pub fields: Fields,
+    pub fields: RowFields,
 }
 
 impl NodeRow {
     /// What it says, if it is of this kind.
-    pub fn read<T: NodeFacts>(&self) -> Option<T> {
+    pub fn read<T: NodeRowValue>(&self) -> Option<T> {
         (self.key.kind == T::KIND).then(|| self.fields.read())
     }
 }
@@ -170,54 +170,64 @@ mod tests {
 
     #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
     #[serde(default)]
-    struct Today {
+    struct CurrentSchema {
         text: String,
     }
 
-    impl Facts for Today {
+    impl RowValue for CurrentSchema {
         const KIND: &'static str = "shop";
     }
 
     #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
     #[serde(default)]
-    struct Tomorrow {
+    struct FutureSchema {
         text: String,
         hours: Vec<u8>,
     }
 
-    impl Facts for Tomorrow {
+    impl RowValue for FutureSchema {
         const KIND: &'static str = "shop";
     }
 
     #[test]
-    fn a_field_of_a_later_release_is_skipped_and_stays() {
-        let later = Fields::of(&Tomorrow {
+    fn unknown_fields_are_ignored_and_preserved() {
+        let later = RowFields::from_value(&FutureSchema {
             text: "open".into(),
             hours: vec![9, 17],
         });
-        assert_eq!(later.read::<Today>().text, "open");
-        let changed = later.with(&Today {
+        assert_eq!(later.read::<CurrentSchema>().text, "open");
+        let changed = later.merged_with(&CurrentSchema {
             text: "shut".into(),
         });
-        let read: Tomorrow = changed.read();
+        let read: FutureSchema = changed.read();
         assert_eq!((read.text.as_str(), read.hours), ("shut", vec![9, 17]));
-        let earlier = Fields::of(&Today::default());
-        assert_eq!(earlier.read::<Tomorrow>(), Tomorrow::default());
+        let earlier = RowFields::from_value(&CurrentSchema::default());
+        assert_eq!(earlier.read::<FutureSchema>(), FutureSchema::default());
     }
 
     #[test]
-    fn what_is_no_object_says_nothing_and_can_be_replaced() {
+    fn invalid_json_reads_as_default_and_can_be_replaced() {
         for text in ["", "{", "7", r#"{"text": 7}"#, "[[[[", "\0"] {
-            let fields = Fields(text.into());
-            assert_eq!(fields.read::<Today>(), Today::default(), "{text}");
+            let fields = RowFields(text.into());
+            assert_eq!(
+                fields.read::<CurrentSchema>(),
+                CurrentSchema::default(),
+                "{text}"
+            );
             let text = "new".to_owned();
-            assert_eq!(fields.with(&Today { text }).read::<Today>().text, "new");
+            assert_eq!(
+                fields
+                    .merged_with(&CurrentSchema { text })
+                    .read::<CurrentSchema>()
+                    .text,
+                "new"
+            );
         }
     }
 
     #[test]
-    fn releases_before_the_first_do_not_know_rows() {
-        let known = |text: &str| are_known_to(&SoftwareVersion::new(text).expect("a version"));
+    fn old_releases_do_not_support_rows() {
+        let known = |text: &str| supported_by(&SoftwareVersion::new(text).expect("a version"));
         assert!(
             ["0.4.0", "0.4.0+git3", "0.10.1", "1.0"]
                 .into_iter()

@@ -15,7 +15,7 @@ use overlay_core::{
         member::{Contact, MemberKey},
         member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
-        rows::{Facts, ManagersFacts, Readers, Subject, log::RowWrite},
+        rows::{ManagerRowValue, RowReaders, RowSubject, RowValue, log::RowWrite},
     },
     key::{
         epochs::{NewEpoch, Reason, RotationPolicy},
@@ -307,17 +307,17 @@ struct TextRow {
     text: String,
 }
 
-impl Facts for TextRow {
+impl RowValue for TextRow {
     const KIND: &'static str = "text";
 }
 
-impl ManagersFacts for TextRow {
-    const READERS: Readers = Readers::Nodes;
+impl ManagerRowValue for TextRow {
+    const READERS: RowReaders = RowReaders::Nodes;
 }
 
 fn row_write(state: &LogState) -> RowWrite {
     let network = ClusterSettings::default().vnis.0;
     let text = "for all to read".to_owned();
-    let subject = Subject::Network(network);
+    let subject = RowSubject::Network(network);
     RowWrite::set(cluster(state).rows(), subject, "", &TextRow { text })
 }
