@@ -19,7 +19,7 @@ use overlay_core::{
             renewal::{RenewalDecision, decide, retry_after},
         },
     },
-    control::renew::Renewed,
+    control::renew::RenewedCertificate,
     diagnostic::REMEDY,
 };
 use rand::{Rng as _, rngs::StdRng};
@@ -48,7 +48,7 @@ pub trait Roster: Send + Sync + 'static {
     /// The managers that can be asked, without this node.
     fn managers(&self) -> Vec<(NodeId, SocketAddr)>;
     /// Issues a certificate for this node, on a manager that has the log; `None` on other nodes.
-    fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<Renewed, String>>;
+    fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>>;
 }
 
 /// Why the certificate was not renewed.
@@ -177,7 +177,7 @@ impl<R: Roster> CertificateRenewer<R> {
     }
 
     /// Asks the managers in random order, until one renews the certificate.
-    async fn ask(&mut self, expired: bool) -> Result<Renewed, RenewalError> {
+    async fn ask(&mut self, expired: bool) -> Result<RenewedCertificate, RenewalError> {
         let request = CertificateRequest::sign(&self.key)?;
         let mut managers = self.roster.managers();
         let mut failed = RenewalError::NoManager;
@@ -196,7 +196,7 @@ impl<R: Roster> CertificateRenewer<R> {
     }
 
     /// Writes the roots and then the certificate to disk, and makes connections use it.
-    async fn keep(&self, renewed: Renewed) -> Result<RenewalStep, RenewalError> {
+    async fn keep(&self, renewed: RenewedCertificate) -> Result<RenewalStep, RenewalError> {
         let role = renewed.role;
         let certificate = renewed.certificate.clone();
         let files = Arc::clone(&self.files);
@@ -219,7 +219,7 @@ async fn ask(
     address: SocketAddr,
     request: Vec<u8>,
     expired: bool,
-) -> Result<Renewed, ClientError> {
+) -> Result<RenewedCertificate, ClientError> {
     if expired {
         return client.renew(address, node, request).await;
     }
@@ -299,14 +299,14 @@ mod tests {
             members.take_log(self.state.read().unwrap().cluster().unwrap());
         }
 
-        fn issued(&self, key: &NodeKey, role: Role) -> Result<Renewed, String> {
+        fn issued(&self, key: &NodeKey, role: Role) -> Result<RenewedCertificate, String> {
             let state = self.state.read().unwrap();
             let log = state.cluster().unwrap();
             let (validity, now) = (Validity::default(), self.now());
             let certificate = log
                 .issue(&key.public(), role, &validity, now, &mut rng(7))
                 .map_err(|error| error.to_string())?;
-            Ok(Renewed {
+            Ok(RenewedCertificate {
                 certificate,
                 trust: log.trust().clone(),
                 role,
@@ -325,7 +325,7 @@ mod tests {
             Vec::new()
         }
 
-        fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<Renewed, String>> {
+        fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>> {
             (self.role()? == Role::Manager).then(|| self.issued(key, role))
         }
     }

@@ -133,7 +133,7 @@ impl Liar {
         };
         match self.ask(from, manager, &[request])?.pop() {
             Some(MemberResponse::Secrets(handout)) => {
-                let secrets = handout.open(&epochs)?.pop();
+                let secrets = handout.into_verified(&epochs)?.pop();
                 Ok(secrets.context("no secrets")?.1)
             }
             other => bail!("no secrets, but {other:?}"),

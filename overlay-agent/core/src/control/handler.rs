@@ -8,7 +8,7 @@ use super::{
     join::{Join, JoinRefused, Joined, token_hash},
     member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
     permission::may_propose,
-    renew::{RenewRefused, Renewed},
+    renew::{RenewRefused, RenewedCertificate},
     secrets::SecretsResponse,
 };
 use crate::{
@@ -192,8 +192,8 @@ impl<'a> Handler<'a> {
     }
 
     /// The answer to a renewal, with the certificate that was issued.
-    pub fn renewed(&self, issue: &Issue, certificate: Vec<u8>) -> Renewed {
-        Renewed {
+    pub fn renewed(&self, issue: &Issue, certificate: Vec<u8>) -> RenewedCertificate {
+        RenewedCertificate {
             certificate,
             // The roots of the log include the one that has issued the certificate.
             trust: self.log.map_or(self.trust, Cluster::trust).clone(),

@@ -9,7 +9,7 @@ use super::{
     message::Message,
     nested,
     permission::Denied,
-    renew::{RenewRefused, Renewed},
+    renew::{RenewRefused, RenewedCertificate},
     secrets::{MAX_EPOCHS, SecretsResponse},
 };
 use crate::{
@@ -101,7 +101,7 @@ impl Message for MemberRequest {
 pub enum MemberResponse {
     View(Update),
     Secrets(SecretsResponse),
-    Renewed(Box<Renewed>),
+    Renewed(Box<RenewedCertificate>),
     /// The message was accepted, and no data is returned.
     Heard,
     Sync(Vec<u8>),

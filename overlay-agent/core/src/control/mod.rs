@@ -29,6 +29,6 @@ pub mod renew;
 pub mod secrets;
 
 #[cfg(test)]
-mod samples;
+mod fixtures;
 #[cfg(test)]
 mod tests;

@@ -267,8 +267,8 @@ mod tests {
     use crate::{
         cluster::id::{EpochName, Generation},
         control::{
+            fixtures::{CLUSTER, ControlFixture, node},
             message::{self, MessageError},
-            samples::{CLUSTER, World, node},
         },
         replicated::{command::Command, samples::tokens},
     };
@@ -388,9 +388,9 @@ mod tests {
 
     #[test]
     fn a_manager_listens_to_managers_of_its_own_log() {
-        let mut world = World::new();
-        world.admit(2, &world.manager.clone());
-        let heard = |world: &World, head: Head, from: u8| {
+        let mut world = ControlFixture::new();
+        world.admit(2, &world.manager_token.clone());
+        let heard = |world: &ControlFixture, head: Head, from: u8| {
             check(&head, node(from), index(1), world.state.cluster())
         };
         assert_eq!(heard(&world, head(2, 0), 2), Ok(()));

@@ -27,7 +27,7 @@ impl Message for RenewRequest {
 
 /// A new certificate and the present roots, because the node may have been off while they changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Renewed {
+pub struct RenewedCertificate {
     /// DER.
     pub certificate: Vec<u8>,
     pub trust: TrustBundle,
@@ -37,7 +37,7 @@ pub struct Renewed {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenewResponse {
-    Renewed(Box<Renewed>),
+    Renewed(Box<RenewedCertificate>),
     Refused(RenewRefused),
 }
 

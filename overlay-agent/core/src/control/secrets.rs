@@ -28,31 +28,31 @@ pub enum SecretsResponseError {
         "a manager sent the secrets of epoch {0:?}, which this node did not request{REMEDY}try \
          another manager"
     )]
-    Unasked(EpochName),
+    Unrequested(EpochName),
     /// The response has an epoch twice.
     #[error(
         "a manager sent the secrets of epoch {0:?} twice in one response{REMEDY}try another \
          manager"
     )]
-    Twice(EpochName),
+    Duplicate(EpochName),
     /// The secrets do not match the name of the epoch, which is their hash.
     #[error(transparent)]
-    Wrong(#[from] WrongSecrets),
+    Mismatch(#[from] WrongSecrets),
 }
 
 impl SecretsResponse {
     /// Returns the secrets if all of them belong to the epochs in `asked`. An epoch that has
     /// retired in the meantime is missing.
-    pub fn open(
+    pub fn into_verified(
         self,
-        asked: &[EpochName],
+        requested: &[EpochName],
     ) -> Result<Vec<(EpochName, EpochSecrets)>, SecretsResponseError> {
         for (i, (name, secrets)) in self.0.iter().enumerate() {
-            if !asked.contains(name) {
-                return Err(SecretsResponseError::Unasked(*name));
+            if !requested.contains(name) {
+                return Err(SecretsResponseError::Unrequested(*name));
             }
             if self.0[..i].iter().any(|(earlier, _)| earlier == name) {
-                return Err(SecretsResponseError::Twice(*name));
+                return Err(SecretsResponseError::Duplicate(*name));
             }
             secrets.check(*name)?;
         }
@@ -60,7 +60,7 @@ impl SecretsResponse {
     }
 
     /// The epochs whose secrets are in the response.
-    pub fn names(&self) -> impl Iterator<Item = EpochName> {
+    pub fn epochs(&self) -> impl Iterator<Item = EpochName> {
         self.0.iter().map(|(name, _)| *name)
     }
 }

@@ -4,13 +4,15 @@ use overlay_ebpf::abi::Vni;
 use proptest::prelude::*;
 
 use super::{
+    fixtures::{
+        CLUSTER, ControlFixture, applicant, epoch, key, manager, node, request, rng, worker,
+    },
     handler::{Accepted, Decision},
     join::{Join, JoinRefused, JoinRequest, JoinResponse},
     member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
     message::{self, Message, MessageError, decode, encode},
     permission::Denied,
     renew::{RenewRefused, RenewRequest, RenewResponse},
-    samples::{CLUSTER, World, applicant, epoch, key, manager, node, request, rng, worker},
     secrets::SecretsResponseError,
 };
 use crate::{
@@ -35,29 +37,35 @@ use crate::{
     },
 };
 
-fn refusal(world: &World, join: &Join) -> JoinRefused {
-    let refused = world.handler().join(join).expect_err("refused");
-    for words in [refused.to_string(), refused.at_manager(&join.name)] {
-        assert!(words.len() > 20, "{words}");
+fn join_error(fixture: &ControlFixture, join: &Join) -> JoinRefused {
+    let error = fixture.handler().join(join).expect_err("refused");
+    for message in [error.to_string(), error.at_manager(&join.name)] {
+        assert!(message.len() > 20, "{message}");
     }
-    refused
+    error
 }
 
 /// What a manager does about a join, to its end.
-fn carry_out(world: &mut World, n: u8, join: &Join) -> super::join::Joined {
-    let Accepted { issue, command } = world.handler().join(join).expect("may join");
+fn complete_join(fixture: &mut ControlFixture, n: u8, join: &Join) -> super::join::Joined {
+    let Accepted {
+        issue: grant,
+        command,
+    } = fixture.handler().join(join).expect("may join");
     if let Some(command) = command {
-        world.apply(command);
+        fixture.apply(command);
     }
-    let certificate = world.issue(n, issue.role);
-    world.handler().joined(&issue, certificate).expect("joined")
+    let certificate = fixture.issue_certificate(n, grant.role);
+    fixture
+        .handler()
+        .joined(&grant, certificate)
+        .expect("joined")
 }
 
 #[test]
-fn a_token_makes_a_member_with_a_certificate_and_a_view() {
-    let mut world = World::new();
-    let join = world.join(2);
-    let joined = carry_out(&mut world, 2, &join);
+fn join_returns_a_certificate_and_a_view() {
+    let mut fixture = ControlFixture::new();
+    let join = fixture.join_params(2);
+    let joined = complete_join(&mut fixture, 2, &join);
     assert_eq!((joined.cluster, joined.role), (CLUSTER, Role::Worker));
     assert_eq!(joined.view.node, node(2));
     assert_eq!(joined.view.peers[&node(2)].index, joined.index);
@@ -65,110 +73,117 @@ fn a_token_makes_a_member_with_a_certificate_and_a_view() {
     assert_eq!((identity.node, identity.role), (node(2), Role::Worker));
 
     let join = Join {
-        token: world.manager.clone(),
-        ..world.join(3)
+        token: fixture.manager_token.clone(),
+        ..fixture.join_params(3)
     };
-    assert_eq!(carry_out(&mut world, 3, &join).role, Role::Manager);
+    assert_eq!(complete_join(&mut fixture, 3, &join).role, Role::Manager);
 }
 
 #[test]
-fn a_join_that_is_repeated_changes_nothing() {
-    let mut world = World::new();
-    let join = world.join(2);
-    let first = carry_out(&mut world, 2, &join);
-    let revision = world.log().revision();
-    let again = world.handler().join(&join).expect("may join");
+fn repeated_join_is_idempotent() {
+    let mut fixture = ControlFixture::new();
+    let join = fixture.join_params(2);
+    let first = complete_join(&mut fixture, 2, &join);
+    let revision = fixture.log().revision();
+    let again = fixture.handler().join(&join).expect("may join");
     assert_eq!(again.command, None);
-    assert_eq!(carry_out(&mut world, 2, &join), first);
-    assert_eq!(world.log().revision(), revision);
+    assert_eq!(complete_join(&mut fixture, 2, &join), first);
+    assert_eq!(fixture.log().revision(), revision);
 
     // From a new address, the log learns of the address.
     let moved = Join {
         contact: contact(9),
         ..join
     };
-    let again = carry_out(&mut world, 2, &moved);
+    let again = complete_join(&mut fixture, 2, &moved);
     assert_eq!(again.index, first.index);
     assert_eq!(again.view.peers[&node(2)].contact, contact(9));
 }
 
 #[test]
-fn a_join_changes_the_role_of_no_node_of_the_roster() {
-    let mut world = World::new();
-    world.admit(2, &world.worker.clone());
+fn join_cannot_change_a_members_role() {
+    let mut fixture = ControlFixture::new();
+    fixture.admit(2, &fixture.worker_token.clone());
     let as_manager = Join {
-        token: world.manager.clone(),
-        ..world.join(2)
+        token: fixture.manager_token.clone(),
+        ..fixture.join_params(2)
     };
     assert!(matches!(
-        refusal(&world, &as_manager),
+        join_error(&fixture, &as_manager),
         JoinRefused::Log(CommandRefusal::Roster(MemberListError::OtherRole { .. }))
     ));
-    world.apply(Command::Leave { node: node(2) });
-    let refused = refusal(&world, &as_manager);
+    fixture.apply(Command::Leave { node: node(2) });
+    let error = join_error(&fixture, &as_manager);
     assert!(
         matches!(
-            refused,
+            error,
             JoinRefused::LeftAs {
                 role: Role::Worker,
                 ..
             }
         ),
-        "{refused}"
+        "{error}"
     );
     // In its own role it comes back, under its old index.
-    let join = world.join(2);
-    assert!(world.handler().join(&join).expect("may").command.is_some());
-    assert_eq!(carry_out(&mut world, 2, &join).role, Role::Worker);
+    let join = fixture.join_params(2);
+    assert!(
+        fixture
+            .handler()
+            .join(&join)
+            .expect("may")
+            .command
+            .is_some()
+    );
+    assert_eq!(complete_join(&mut fixture, 2, &join).role, Role::Worker);
 }
 
 #[test]
-fn an_evicted_node_does_not_come_back() {
-    let mut world = World::new();
-    world.admit(2, &world.worker.clone());
+fn evicted_node_cannot_rejoin() {
+    let mut fixture = ControlFixture::new();
+    fixture.admit(2, &fixture.worker_token.clone());
     let tokens = crate::replicated::samples::tokens(40);
-    world.apply(Command::Evict {
+    fixture.apply(Command::Evict {
         node: node(2),
         tokens,
     });
     // Its token is void; a good one does not help.
     assert_eq!(
-        refusal(&world, &world.join(2)),
+        join_error(&fixture, &fixture.join_params(2)),
         JoinRefused::Token(JoinTokenError::Unknown)
     );
-    let root = world.authority.root().digest();
+    let root = fixture.authority.root().digest();
     let fresh = JoinToken::generate(Role::Worker, root, &mut rng(77));
     let token = crate::cluster::log::tokens::Token {
         secret: fresh.secret.clone(),
         expires: None,
     };
-    world.apply(Command::RotateToken {
+    fixture.apply(Command::RotateToken {
         role: Role::Worker,
         token,
     });
     let join = Join {
         token: fresh,
-        ..world.join(2)
+        ..fixture.join_params(2)
     };
-    let refused = refusal(&world, &join);
+    let error = join_error(&fixture, &join);
     assert!(
         matches!(
-            &refused,
+            &error,
             JoinRefused::Log(CommandRefusal::Roster(MemberListError::Evicted { .. }))
         ),
-        "{refused}"
+        "{error}"
     );
 }
 
 #[test]
-fn what_is_wrong_with_a_token_is_said_and_nothing_else() {
-    let world = World::new();
+fn token_errors_take_precedence_over_other_errors() {
+    let fixture = ControlFixture::new();
     let mut rng = rng(50);
-    let root = world.authority.root().digest();
+    let root = fixture.authority.root().digest();
     // Its name is taken too: who has no token does not learn of it.
     let taken = Join {
         name: applicant(1).name,
-        ..world.join(2)
+        ..fixture.join_params(2)
     };
 
     let guessed = JoinToken::generate(Role::Worker, root, &mut rng);
@@ -177,48 +192,48 @@ fn what_is_wrong_with_a_token_is_said_and_nothing_else() {
         ..taken.clone()
     };
     assert_eq!(
-        refusal(&world, &join),
+        join_error(&fixture, &join),
         JoinRefused::Token(JoinTokenError::Unknown)
     );
 
     let foreign = JoinToken {
         root: RootDigest::from_bytes([9; 32]),
-        ..world.worker.clone()
+        ..fixture.worker_token.clone()
     };
     let join = Join {
         token: foreign,
         ..taken.clone()
     };
-    let refused = refusal(&world, &join);
+    let error = join_error(&fixture, &join);
     assert_eq!(
-        refused,
+        error,
         JoinRefused::ForeignToken {
             cluster: CLUSTER,
             root: [9; 32]
         }
     );
-    assert!(refused.to_string().contains(&CLUSTER.to_string()));
+    assert!(error.to_string().contains(&CLUSTER.to_string()));
 
     let relabelled = JoinToken {
         role: Role::Manager,
-        ..world.worker.clone()
+        ..fixture.worker_token.clone()
     };
     let join = Join {
         token: relabelled,
         ..taken
     };
     assert_eq!(
-        refusal(&world, &join),
+        join_error(&fixture, &join),
         JoinRefused::TokenRole {
             actual: Role::Worker,
             claimed: Role::Manager
         }
     );
 
-    let late = world.at(now(3600));
+    let late = fixture.handler_at(now(3600));
     let join = Join {
         clock: now(3600),
-        ..world.join(2)
+        ..fixture.join_params(2)
     };
     assert_eq!(
         late.join(&join),
@@ -229,212 +244,224 @@ fn what_is_wrong_with_a_token_is_said_and_nothing_else() {
 }
 
 #[test]
-fn a_clock_that_is_wrong_is_named_with_both_times() {
-    let world = World::new();
+fn clock_skew_error_reports_both_times() {
+    let fixture = ControlFixture::new();
     for clock in [
         now(301),
         now(0).saturating_sub(std::time::Duration::from_secs(301)),
     ] {
-        let refused = refusal(
-            &world,
+        let error = join_error(
+            &fixture,
             &Join {
                 clock,
-                ..world.join(2)
+                ..fixture.join_params(2)
             },
         );
         assert_eq!(
-            refused,
+            error,
             JoinRefused::Clock {
                 node: clock,
                 manager: now(0)
             }
         );
-        assert!(refused.to_string().contains("301 s apart"), "{refused}");
+        assert!(error.to_string().contains("301 s apart"), "{error}");
     }
     assert!(
-        world
+        fixture
             .handler()
             .join(&Join {
                 clock: now(300),
-                ..world.join(2)
+                ..fixture.join_params(2)
             })
             .is_ok()
     );
 }
 
 #[test]
-fn names_and_addresses_of_others_are_refused_by_name() {
-    let world = World::new();
+fn join_rejects_duplicate_name_or_address() {
+    let fixture = ControlFixture::new();
     let join = Join {
         name: NodeName::new("node-1").expect("a name"),
-        ..world.join(2)
+        ..fixture.join_params(2)
     };
-    let refused = refusal(&world, &join);
+    let error = join_error(&fixture, &join);
     assert!(
         matches!(
-            &refused,
+            &error,
             JoinRefused::Log(CommandRefusal::Roster(MemberListError::NameTaken { .. }))
         ),
-        "{refused}"
+        "{error}"
     );
-    let refused = refusal(
-        &world,
+    let error = join_error(
+        &fixture,
         &Join {
             contact: contact(1),
-            ..world.join(2)
+            ..fixture.join_params(2)
         },
     );
     assert!(
         matches!(
-            &refused,
+            &error,
             JoinRefused::Log(CommandRefusal::Roster(MemberListError::AddressTaken { .. }))
         ),
-        "{refused}"
+        "{error}"
     );
 }
 
 #[test]
-fn a_bad_request_and_a_worker_are_told_so() {
-    let world = World::new();
+fn invalid_csr_and_requests_to_workers_are_rejected() {
+    let fixture = ControlFixture::new();
     let join = Join {
         request: b"no request".to_vec(),
-        ..world.join(2)
+        ..fixture.join_params(2)
     };
-    assert!(matches!(refusal(&world, &join), JoinRefused::Request(_)));
-    let mut at_worker = world.handler();
+    assert!(matches!(
+        join_error(&fixture, &join),
+        JoinRefused::Request(_)
+    ));
+    let mut at_worker = fixture.handler();
     at_worker.log = None;
-    assert_eq!(at_worker.join(&world.join(2)), Err(JoinRefused::NotManager));
-    let todo = at_worker.member(worker(2), MemberRequest::PullView { have: None });
-    assert_eq!(refused(todo), MemberRefused::NotManager);
+    assert_eq!(
+        at_worker.join(&fixture.join_params(2)),
+        Err(JoinRefused::NotManager)
+    );
+    let decision = at_worker.member(worker(2), MemberRequest::PullView { have: None });
+    assert_eq!(expect_rejected(decision), MemberRefused::NotManager);
 }
 
 #[test]
-fn a_certificate_is_renewed_for_its_own_key_in_the_role_of_the_roster() {
-    let mut world = World::new();
-    world.admit(2, &world.worker.clone());
-    world.apply(Command::SetRole {
+fn renewal_requires_own_key_and_uses_current_role() {
+    let mut fixture = ControlFixture::new();
+    fixture.admit(2, &fixture.worker_token.clone());
+    fixture.apply(Command::SetRole {
         node: node(2),
         role: Role::Manager,
     });
-    let issue = world
+    let grant = fixture
         .handler()
         .renew(worker(2), &request(2))
         .expect("renews");
-    assert_eq!((issue.role, issue.key), (Role::Manager, key(2).public()));
+    assert_eq!((grant.role, grant.key), (Role::Manager, key(2).public()));
     assert_eq!(
-        world.handler().renew(worker(2), &request(3)),
+        fixture.handler().renew(worker(2), &request(3)),
         Err(RenewRefused::OtherKey {
             node: node(2),
             other: node(3)
         })
     );
     assert_eq!(
-        world.handler().renew(worker(3), &request(3)),
+        fixture.handler().renew(worker(3), &request(3)),
         Err(RenewRefused::Roster(MemberListError::Unknown(node(3))))
     );
 }
 
-fn refused(todo: Decision) -> MemberRefused {
-    match todo {
-        Decision::Answer(MemberResponse::Refused(refused)) => *refused,
+fn expect_rejected(decision: Decision) -> MemberRefused {
+    match decision {
+        Decision::Answer(MemberResponse::Refused(error)) => *error,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_view_is_whole_or_what_has_changed() {
-    let mut world = World::new();
-    world.admit(2, &world.worker.clone());
-    let pull = |world: &World, have| match world
+fn pull_view_returns_full_view_or_delta() {
+    let mut fixture = ControlFixture::new();
+    fixture.admit(2, &fixture.worker_token.clone());
+    let pull = |fixture: &ControlFixture, have| match fixture
         .handler()
         .member(worker(2), MemberRequest::PullView { have })
     {
         Decision::Answer(MemberResponse::View(update)) => update,
         other => panic!("{other:?}"),
     };
-    let Update::Whole(view) = pull(&world, None) else {
+    let Update::Whole(view) = pull(&fixture, None) else {
         panic!("a difference to nothing")
     };
-    world.admit(3, &world.worker.clone());
-    assert!(matches!(pull(&world, Some(view.version)), Update::Delta(_)));
+    fixture.admit(3, &fixture.worker_token.clone());
+    assert!(matches!(
+        pull(&fixture, Some(view.version)),
+        Update::Delta(_)
+    ));
 }
 
 #[test]
-fn secrets_are_handed_to_members_alone_and_only_of_live_epochs() {
-    let mut world = World::new();
-    world.admit(2, &world.worker.clone());
+fn only_members_get_secrets_and_only_of_live_epochs() {
+    let mut fixture = ControlFixture::new();
+    fixture.admit(2, &fixture.worker_token.clone());
     let (first, unknown) = (
-        world.current(),
+        fixture.current_epoch(),
         EpochName {
             hash: [0; 8],
-            ..world.current()
+            ..fixture.current_epoch()
         },
     );
-    let pull = |world: &World, epochs: &[EpochName]| {
+    let pull = |fixture: &ControlFixture, epochs: &[EpochName]| {
         let epochs = epochs.to_vec();
-        world
+        fixture
             .handler()
             .member(worker(2), MemberRequest::PullSecrets { epochs })
     };
-    let Decision::Answer(MemberResponse::Secrets(handout)) = pull(&world, &[first, unknown]) else {
+    let Decision::Answer(MemberResponse::Secrets(response)) = pull(&fixture, &[first, unknown])
+    else {
         panic!("no secrets")
     };
-    assert_eq!(format!("{handout:?}"), "Handout(…)");
+    assert_eq!(format!("{response:?}"), "Handout(…)");
     assert_eq!(
-        handout.clone().open(&[]),
-        Err(SecretsResponseError::Unasked(first))
+        response.clone().into_verified(&[]),
+        Err(SecretsResponseError::Unrequested(first))
     );
-    let opened = handout.open(&[first, unknown]).expect("as asked for");
+    let opened = response
+        .into_verified(&[first, unknown])
+        .expect("as asked for");
     assert_eq!(opened.len(), 1);
     assert_eq!(opened[0].1.check(first), Ok(()));
     assert!(matches!(
-        refused(pull(&world, &[unknown])),
+        expect_rejected(pull(&fixture, &[unknown])),
         MemberRefused::Epoch(_)
     ));
 
     // From the moment of the eviction on there is nothing.
     let tokens = crate::replicated::samples::tokens(40);
-    world.apply(Command::Evict {
+    fixture.apply(Command::Evict {
         node: node(2),
         tokens,
     });
     assert!(matches!(
-        refused(pull(&world, &[first])),
+        expect_rejected(pull(&fixture, &[first])),
         MemberRefused::Roster(MemberListError::Evicted { .. })
     ));
-    let stranger = world.handler().member(
+    let non_member = fixture.handler().member(
         worker(9),
         MemberRequest::PullSecrets {
             epochs: vec![first],
         },
     );
     assert_eq!(
-        refused(stranger),
+        expect_rejected(non_member),
         MemberRefused::Roster(MemberListError::Unknown(node(9)))
     );
 }
 
 #[test]
-fn secrets_of_another_epoch_are_not_taken() {
+fn mismatched_or_duplicate_secrets_are_rejected() {
     let (first, second) = (epoch(1), epoch(2));
     let secrets = |epoch: &crate::key::epochs::NewEpoch| epoch.secrets.clone();
     let swapped = super::secrets::SecretsResponse(vec![(first.name, secrets(&second))]);
     assert!(matches!(
-        swapped.open(&[first.name]),
-        Err(SecretsResponseError::Wrong(_))
+        swapped.into_verified(&[first.name]),
+        Err(SecretsResponseError::Mismatch(_))
     ));
     let twice = super::secrets::SecretsResponse(vec![(first.name, secrets(&first)); 2]);
     assert_eq!(
-        twice.open(&[first.name]),
-        Err(SecretsResponseError::Twice(first.name))
+        twice.into_verified(&[first.name]),
+        Err(SecretsResponseError::Duplicate(first.name))
     );
 }
 
 #[test]
-fn who_was_a_manager_when_the_certificate_was_issued_is_what_the_roster_says() {
-    let mut world = World::new();
-    world.admit(2, &world.manager.clone());
-    let propose = |world: &World, caller| {
+fn caller_has_the_lower_of_certificate_and_member_role() {
+    let mut fixture = ControlFixture::new();
+    fixture.admit(2, &fixture.manager_token.clone());
+    let propose = |fixture: &ControlFixture, caller| {
         let command = Box::new(Command::Remove {
             node: node(1),
             down: true,
@@ -443,10 +470,10 @@ fn who_was_a_manager_when_the_certificate_was_issued_is_what_the_roster_says() {
             command,
             forwarded: false,
         };
-        world.handler().member(caller, request)
+        fixture.handler().member(caller, request)
     };
     assert!(matches!(
-        propose(&world, manager(2)),
+        propose(&fixture, manager(2)),
         Decision::Propose {
             forwarded: false,
             ..
@@ -454,21 +481,21 @@ fn who_was_a_manager_when_the_certificate_was_issued_is_what_the_roster_says() {
     ));
     // Its certificate still says worker: it renews first.
     assert!(matches!(
-        refused(propose(&world, worker(2))),
+        expect_rejected(propose(&fixture, worker(2))),
         MemberRefused::Proposal(ProposeRefused::Denied(Denied::ManagersOnly { .. }))
     ));
-    world.apply(Command::SetRole {
+    fixture.apply(Command::SetRole {
         node: node(2),
         role: Role::Worker,
     });
     assert!(matches!(
-        refused(propose(&world, manager(2))),
+        expect_rejected(propose(&fixture, manager(2))),
         MemberRefused::Proposal(ProposeRefused::Denied(Denied::ManagersOnly { .. }))
     ));
 }
 
 #[test]
-fn a_worker_proposes_for_itself_alone_and_nobody_makes_a_cluster_from_afar() {
+fn workers_propose_only_for_themselves_and_restore_is_local_only() {
     use super::permission::may_propose;
     let own = Command::Leave { node: node(2) };
     assert_eq!(may_propose(node(2), Role::Worker, &own), Ok(()));
@@ -530,16 +557,16 @@ fn digest() -> Digest {
 }
 
 #[test]
-fn a_node_acknowledges_for_itself_to_the_one_that_it_means() {
-    let mut world = World::new();
-    world.admit(2, &world.worker.clone());
-    let say = |message| {
-        world
+fn acknowledgement_must_match_sender_and_recipient() {
+    let mut fixture = ControlFixture::new();
+    fixture.admit(2, &fixture.worker_token.clone());
+    let send = |message| {
+        fixture
             .handler()
             .member(worker(2), MemberRequest::Acknowledge(message))
     };
     let good = acknowledgement(node(2), node(1));
-    assert_eq!(say(good.clone()), Decision::Acknowledge(good.clone()));
+    assert_eq!(send(good.clone()), Decision::Acknowledge(good.clone()));
     for bad in [
         acknowledgement(node(3), node(1)),
         acknowledgement(node(2), node(3)),
@@ -549,21 +576,21 @@ fn a_node_acknowledges_for_itself_to_the_one_that_it_means() {
         },
     ] {
         assert!(matches!(
-            refused(say(bad)),
+            expect_rejected(send(bad)),
             MemberRefused::Misdirected { .. }
         ));
     }
-    let report = world
+    let report = fixture
         .handler()
         .member(worker(2), MemberRequest::Report(digest()));
     assert_eq!(report, Decision::Report(node(2), digest()));
-    let sync = world
+    let sync = fixture
         .handler()
         .member(worker(2), MemberRequest::Sync(vec![1]));
     assert_eq!(sync, Decision::Sync(node(2), vec![1]));
 }
 
-fn parse_back<M: Message + PartialEq + std::fmt::Debug>(message: &M) {
+fn assert_round_trip<M: Message + PartialEq + std::fmt::Debug>(message: &M) {
     let bytes = encode(message).expect("short enough");
     let limit = message::limit::<M>([bytes[0], bytes[1]]).expect("a known kind");
     assert!(bytes.len() <= limit);
@@ -577,28 +604,30 @@ fn parse_back<M: Message + PartialEq + std::fmt::Debug>(message: &M) {
 }
 
 #[test]
-fn every_message_is_read_as_it_is_written() {
-    let mut world = World::new();
-    parse_back(&JoinRequest::Join(Box::new(world.join(2))));
-    let join = world.join(2);
-    parse_back(&JoinResponse::Joined(Box::new(carry_out(
-        &mut world, 2, &join,
+fn all_messages_round_trip() {
+    let mut fixture = ControlFixture::new();
+    assert_round_trip(&JoinRequest::Join(Box::new(fixture.join_params(2))));
+    let join = fixture.join_params(2);
+    assert_round_trip(&JoinResponse::Joined(Box::new(complete_join(
+        &mut fixture,
+        2,
+        &join,
     ))));
-    parse_back(&JoinResponse::Refused(Box::new(JoinRefused::Busy)));
-    parse_back(&RenewRequest::Renew {
+    assert_round_trip(&JoinResponse::Refused(Box::new(JoinRefused::Busy)));
+    assert_round_trip(&RenewRequest::Renew {
         request: request(2),
     });
-    let issue = world
+    let grant = fixture
         .handler()
         .renew(worker(2), &request(2))
         .expect("renews");
-    let renewed = world
+    let renewed = fixture
         .handler()
-        .renewed(&issue, world.issue(2, Role::Worker));
-    parse_back(&RenewResponse::Renewed(Box::new(renewed.clone())));
-    parse_back(&RenewResponse::Refused(RenewRefused::NotManager));
+        .renewed(&grant, fixture.issue_certificate(2, Role::Worker));
+    assert_round_trip(&RenewResponse::Renewed(Box::new(renewed.clone())));
+    assert_round_trip(&RenewResponse::Refused(RenewRefused::NotManager));
 
-    let have = Some(world.log().version());
+    let have = Some(fixture.log().version());
     let command = Box::new(Command::StageEpoch {
         expected: epoch(1).name,
         next: epoch(2),
@@ -620,7 +649,7 @@ fn every_message_is_read_as_it_is_written() {
             forwarded: true,
         },
         MemberRequest::WatchView {
-            have: world.log().version(),
+            have: fixture.log().version(),
         },
         MemberRequest::Survey(vec![7; 300]),
         MemberRequest::GiveUpAddress(AddressRequest {
@@ -629,16 +658,16 @@ fn every_message_is_read_as_it_is_written() {
             address: Some([0xff; 16].into()),
         }),
     ] {
-        parse_back(&request);
+        assert_round_trip(&request);
     }
-    let answer = |request| match world.handler().member(worker(2), request) {
-        Decision::Answer(answer) => answer,
+    let respond = |request| match fixture.handler().member(worker(2), request) {
+        Decision::Answer(respond) => respond,
         other => panic!("{other:?}"),
     };
     for response in [
-        answer(MemberRequest::PullView { have: None }),
-        answer(MemberRequest::PullSecrets {
-            epochs: vec![world.current()],
+        respond(MemberRequest::PullView { have: None }),
+        respond(MemberRequest::PullSecrets {
+            epochs: vec![fixture.current_epoch()],
         }),
         MemberResponse::Renewed(Box::new(renewed)),
         MemberResponse::Survey(vec![7; 300]),
@@ -648,12 +677,12 @@ fn every_message_is_read_as_it_is_written() {
         MemberResponse::Refused(Box::new(MemberRefused::NotManager)),
         MemberResponse::Refused(Box::new(MemberRefused::NoAddress)),
     ] {
-        parse_back(&response);
+        assert_round_trip(&response);
     }
 }
 
 #[test]
-fn each_kind_has_its_limit_and_its_rules() {
+fn message_limits_and_validation_are_enforced() {
     let long = MemberRequest::Renew {
         request: vec![0; 2000],
     };
@@ -686,7 +715,7 @@ fn each_kind_has_its_limit_and_its_rules() {
 }
 
 #[test]
-fn an_acknowledgement_is_held_to_its_own_rules() {
+fn nested_acknowledgement_is_validated() {
     let bad = Acknowledgement {
         transmit: Some((
             overlay_ebpf::abi::Slot::new(1),
@@ -702,20 +731,20 @@ fn an_acknowledgement_is_held_to_its_own_rules() {
 }
 
 #[test]
-fn no_message_prints_a_secret() {
-    let world = World::new();
-    let printed = format!("{:?}", JoinRequest::Join(Box::new(world.join(2))));
+fn debug_redacts_secrets() {
+    let fixture = ControlFixture::new();
+    let printed = format!("{:?}", JoinRequest::Join(Box::new(fixture.join_params(2))));
     assert!(printed.contains("TokenSecret(…)"), "{printed}");
     let request = MemberRequest::PullSecrets {
-        epochs: vec![world.current()],
+        epochs: vec![fixture.current_epoch()],
     };
-    let todo = world.handler().member(manager(1), request);
-    assert!(format!("{todo:?}").contains("Handout(…)"));
+    let decision = fixture.handler().member(manager(1), request);
+    assert!(format!("{decision:?}").contains("Handout(…)"));
 }
 
 proptest! {
     #[test]
-    fn parse_noise(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), kind in 0u8..8) {
+    fn decoding_random_input_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..400), kind in 0u8..8) {
         for known in [false, true] {
             if known && bytes.len() > 1 {
                 bytes[..2].copy_from_slice(&[1, kind]);

@@ -20,7 +20,7 @@ use overlay_core::{
     control::{
         join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
         member::{MemberRefused, MemberRequest, MemberResponse},
-        renew::{RenewRefused, RenewRequest, RenewResponse, Renewed},
+        renew::{RenewRefused, RenewRequest, RenewResponse, RenewedCertificate},
         secrets::SecretsResponseError,
     },
     diagnostic::REMEDY,
@@ -238,7 +238,7 @@ impl ControlClient {
         address: SocketAddr,
         node: NodeId,
         request: Vec<u8>,
-    ) -> Result<Renewed, ClientError> {
+    ) -> Result<RenewedCertificate, ClientError> {
         let own = CertificateRequest::parse(&request)?.node_id();
         let mut stream = open(&self.renew, address, server_name(node), self.limits).await?;
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
@@ -353,7 +353,11 @@ fn check_joined(
     Err(ClientError::Contradiction(fault))
 }
 
-fn check_renewed(renewed: Renewed, own: NodeId, tls: &Tls) -> Result<Renewed, ClientError> {
+fn check_renewed(
+    renewed: RenewedCertificate,
+    own: NodeId,
+    tls: &Tls,
+) -> Result<RenewedCertificate, ClientError> {
     let now = tls.now().ok_or(ClientError::NoClock)?;
     let identity = certificate::verify(&renewed.certificate, &renewed.trust, now)?;
     if renewed.trust.cluster() != tls.members().trust().cluster() {
@@ -435,13 +439,13 @@ impl Connection {
         let asked = epochs.clone();
         let request = MemberRequest::PullSecrets { epochs };
         match self.ask_manager(&request).await? {
-            MemberResponse::Secrets(handout) => Ok(handout.open(&asked)?),
+            MemberResponse::Secrets(handout) => Ok(handout.into_verified(&asked)?),
             _ => Err(self.unexpected()),
         }
     }
 
     /// Gets a new certificate for the key of `request`, which must be this node's own.
-    pub async fn renew(&mut self, request: Vec<u8>) -> Result<Renewed, ClientError> {
+    pub async fn renew(&mut self, request: Vec<u8>) -> Result<RenewedCertificate, ClientError> {
         let own = CertificateRequest::parse(&request)?.node_id();
         match self.ask_manager(&MemberRequest::Renew { request }).await? {
             MemberResponse::Renewed(renewed) => check_renewed(*renewed, own, &self.tls),

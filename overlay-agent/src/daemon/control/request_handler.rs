@@ -18,7 +18,7 @@ use overlay_core::{
         join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
         member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
         raft::{RaftRefused, RaftRequest, RaftResponse},
-        renew::{RenewRefused, RenewRequest, RenewResponse, Renewed},
+        renew::{RenewRefused, RenewRequest, RenewResponse, RenewedCertificate},
     },
     key::rotation::{Acknowledgement, Digest},
     network::blocks::AddressRequest,
@@ -259,7 +259,7 @@ impl RequestHandler {
         }
     }
 
-    fn issue(&self, issue: &Issue) -> Result<Renewed, RenewRefused> {
+    fn issue(&self, issue: &Issue) -> Result<RenewedCertificate, RenewRefused> {
         let certificate = self
             .backend
             .issue(&issue.key, issue.role)

@@ -7,7 +7,7 @@ use overlay_core::{
         id::NodeId,
         identity::{Role, node_key::NodeKey, unlock::UnlockKey},
     },
-    control::renew::Renewed,
+    control::renew::RenewedCertificate,
     diagnostic::{Message, ProblemCode},
     replicated::command::Command,
 };
@@ -229,11 +229,11 @@ impl Roster for RoleController {
             .collect()
     }
 
-    fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<Renewed, String>> {
+    fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>> {
         let managers = self.manager.managers()?;
         let trust = managers.with_log(|log| Some(log?.trust().clone()))?;
         let issued = self.manager.issue(&key.public(), role);
-        Some(issued.map(|certificate| Renewed {
+        Some(issued.map(|certificate| RenewedCertificate {
             certificate,
             trust,
             role,

@@ -264,7 +264,7 @@ impl Upstream {
     ) -> Result<Vec<(EpochName, EpochSecrets)>, UpstreamError> {
         let asked = epochs.clone();
         match self.ask(MemberRequest::PullSecrets { epochs }).await? {
-            MemberResponse::Secrets(handout) => Ok(handout.open(&asked)?),
+            MemberResponse::Secrets(handout) => Ok(handout.into_verified(&asked)?),
             _ => Err(UpstreamError::Unexpected),
         }
     }

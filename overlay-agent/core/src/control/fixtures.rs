@@ -73,28 +73,28 @@ pub(super) fn epoch(number: u32) -> NewEpoch {
 }
 
 /// Node 1 is the manager.
-pub(super) struct World {
+pub(super) struct ControlFixture {
     pub(super) authority: Authority,
     pub(super) trust: TrustBundle,
     pub(super) state: LogState,
-    pub(super) worker: JoinToken,
-    pub(super) manager: JoinToken,
+    pub(super) worker_token: JoinToken,
+    pub(super) manager_token: JoinToken,
 }
 
-impl World {
+impl ControlFixture {
     pub(super) fn new() -> Self {
         let authority = Authority::generate(CLUSTER, &Validity::default(), now(0), &mut rng(1))
             .expect("an authority");
         let trust = TrustBundle::new(authority.root().clone());
         let root = authority.root().digest();
-        let [worker, manager] =
+        let [worker_token, manager_token] =
             Role::ALL.map(|role| JoinToken::generate(role, root, &mut rng(10 + role as u64)));
-        let mut world = Self {
+        let mut fixture = Self {
             authority,
             trust,
             state: LogState::default(),
-            worker,
-            manager,
+            worker_token,
+            manager_token,
         };
         let token = |token: &JoinToken, expires| Token {
             secret: token.secret.clone(),
@@ -102,23 +102,23 @@ impl World {
         };
         let genesis = Genesis {
             cluster: CLUSTER,
-            authority: world.authority.clone(),
+            authority: fixture.authority.clone(),
             manager: applicant(1),
             tokens: Tokens {
-                worker: token(&world.worker, Some(now(3600))),
-                manager: token(&world.manager, None),
+                worker: token(&fixture.worker_token, Some(now(3600))),
+                manager: token(&fixture.manager_token, None),
             },
             epoch: epoch(1),
             policy: RotationPolicy::default(),
             settings: ClusterSettings::default(),
         };
-        world.apply(Command::Initialise(Box::new(genesis)));
-        world
+        fixture.apply(Command::Initialise(Box::new(genesis)));
+        fixture
     }
 
     pub(super) fn apply(&mut self, command: Command) -> CommandOutcome {
         let outcome = self.state.apply(now(0), command);
-        outcome.unwrap_or_else(|refusal| panic!("{refusal}"))
+        outcome.unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Node `n` becomes a member.
@@ -133,7 +133,7 @@ impl World {
         self.state.cluster().expect("a cluster")
     }
 
-    pub(super) fn at(&self, now: Timestamp) -> Handler<'_> {
+    pub(super) fn handler_at(&self, now: Timestamp) -> Handler<'_> {
         Handler {
             own: node(1),
             trust: &self.trust,
@@ -143,17 +143,17 @@ impl World {
     }
 
     pub(super) fn handler(&self) -> Handler<'_> {
-        self.at(now(0))
+        self.handler_at(now(0))
     }
 
-    pub(super) fn current(&self) -> EpochName {
+    pub(super) fn current_epoch(&self) -> EpochName {
         self.log().epochs().current()
     }
 
     /// The join of node `n` as a worker, now.
-    pub(super) fn join(&self, n: u8) -> Join {
+    pub(super) fn join_params(&self, n: u8) -> Join {
         Join {
-            token: self.worker.clone(),
+            token: self.worker_token.clone(),
             request: request(n),
             name: NodeName::new(format!("node-{n}")).expect("a name"),
             contact: contact(n),
@@ -162,7 +162,7 @@ impl World {
         }
     }
 
-    pub(super) fn issue(&self, n: u8, role: Role) -> Vec<u8> {
+    pub(super) fn issue_certificate(&self, n: u8, role: Role) -> Vec<u8> {
         self.authority
             .issue(
                 &key(n).public(),
