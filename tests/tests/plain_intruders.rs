@@ -30,7 +30,7 @@ use overlay_core::{
         names::NodeName,
     },
     control::{
-        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
         renew::RenewRequest,
     },
     replicated::command::Command,
@@ -616,10 +616,13 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
     let malformed = [vec![], vec![1], vec![9; 1000], vec![1; MAX_MESSAGE_LEN]];
     let requests: Vec<_> = malformed.into_iter().map(MemberRequest::Sync).collect();
     for answer in liar.ask(wire, "node-1", &requests)? {
-        let MemberResponse::Refused(refused) = &answer else {
+        let MemberResponse::Rejected(refused) = &answer else {
             bail!("a malformed message is answered with {answer:?}");
         };
-        ensure!(matches!(**refused, MemberRefused::Sync(_)), "{refused}");
+        ensure!(
+            matches!(**refused, MemberRequestError::Sync(_)),
+            "{refused}"
+        );
     }
     let too_long = [&[0, 8, 0, 0, 1, 5][..], &vec![7; 1 << 19]].concat();
     let shown = liar.shown()?;
@@ -646,13 +649,13 @@ fn a_member_that_lies_changes_nothing_but_its_own() -> Result<()> {
             forwarded: true,
         };
         let answer = liar.ask(wire, "node-1", &[request])?.pop();
-        let Some(MemberResponse::Refused(refused)) = &answer else {
+        let Some(MemberResponse::Rejected(refused)) = &answer else {
             bail!("{command:?} is answered with {answer:?}");
         };
         ensure!(
             matches!(
                 **refused,
-                MemberRefused::Proposal(ProposeRefused::Denied(_))
+                MemberRequestError::Proposal(CommandProposalError::Denied(_))
             ),
             "{refused}"
         );

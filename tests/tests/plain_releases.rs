@@ -335,7 +335,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     ensure!(
         matches!(
             &answers[..],
-            [MemberResponse::Outcome(_), MemberResponse::Refused(_)]
+            [MemberResponse::Outcome(_), MemberResponse::Rejected(_)]
         ),
         "the second one was decided on what has changed: {answers:?}"
     );

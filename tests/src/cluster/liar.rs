@@ -116,7 +116,7 @@ impl Liar {
                 let mut answers = Vec::new();
                 for request in requests {
                     answers.push(match connection.request(request).await {
-                        Err(ClientError::Refused(refused)) => MemberResponse::Refused(refused),
+                        Err(ClientError::Refused(refused)) => MemberResponse::Rejected(refused),
                         answer => answer?,
                     });
                 }

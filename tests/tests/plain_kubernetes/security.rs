@@ -18,7 +18,7 @@ use overlay_core::{
         member::Contact,
         names::{Labels, NodeName, SoftwareVersion},
     },
-    control::join::{Join, Joiner},
+    control::join::{JoinParams, JoiningNode},
     time::Timestamp,
 };
 use overlay_tests::{
@@ -151,7 +151,7 @@ fn join(
 ) -> Result<()> {
     let control = SocketAddr::from(([203, 0, 113, number], DEFAULT_PORT));
     let key = NodeKey::generate(&mut rand::rng());
-    let joiner = Joiner {
+    let joiner = JoiningNode {
         key: &key,
         name: NodeName::new(name)?,
         contact: Contact {
@@ -162,7 +162,7 @@ fn join(
         labels: Labels::default(),
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
-    let join = Join::new(token, joiner, Timestamp::from_millis(now.try_into()?))?;
+    let join = JoinParams::new(token, joiner, Timestamp::from_millis(now.try_into()?))?;
     let manager = SocketAddr::from(([192, 0, 2, manager], DEFAULT_PORT));
     cluster.lab.node(host)?.netns.block_on(async || {
         let clock = Arc::new(DefaultTimeProvider);

@@ -3,8 +3,8 @@
 use rand::{SeedableRng as _, rngs::StdRng};
 
 use super::{
-    handler::{Caller, Handler},
-    join::{Join, token_hash},
+    handler::{Caller, ControlHandler},
+    join::{JoinParams, token_hash},
 };
 use crate::{
     cluster::{
@@ -133,16 +133,16 @@ impl ControlFixture {
         self.state.cluster().expect("a cluster")
     }
 
-    pub(super) fn handler_at(&self, now: Timestamp) -> Handler<'_> {
-        Handler {
-            own: node(1),
+    pub(super) fn handler_at(&self, now: Timestamp) -> ControlHandler<'_> {
+        ControlHandler {
+            local_node: node(1),
             trust: &self.trust,
             log: self.state.cluster(),
             now,
         }
     }
 
-    pub(super) fn handler(&self) -> Handler<'_> {
+    pub(super) fn handler(&self) -> ControlHandler<'_> {
         self.handler_at(now(0))
     }
 
@@ -151,8 +151,8 @@ impl ControlFixture {
     }
 
     /// The join of node `n` as a worker, now.
-    pub(super) fn join_params(&self, n: u8) -> Join {
-        Join {
+    pub(super) fn join_params(&self, n: u8) -> JoinParams {
+        JoinParams {
             token: self.worker_token.clone(),
             request: request(n),
             name: NodeName::new(format!("node-{n}")).expect("a name"),

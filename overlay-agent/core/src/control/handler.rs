@@ -5,8 +5,8 @@
 use ed25519_dalek::VerifyingKey;
 
 use super::{
-    join::{Join, JoinRefused, Joined, token_hash},
-    member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+    join::{JoinAdmissionError, JoinGrant, JoinParams, token_hash},
+    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
     permission::may_propose,
     renew::{RenewRefused, RenewedCertificate},
     secrets::SecretsResponse,
@@ -57,9 +57,9 @@ impl From<&CertificateIdentity> for Caller {
 
 /// The state from which requests are decided at one moment.
 #[derive(Debug, Clone, Copy)]
-pub struct Handler<'a> {
+pub struct ControlHandler<'a> {
     /// This node.
-    pub own: NodeId,
+    pub local_node: NodeId,
     /// The id of the cluster and its trusted roots.
     pub trust: &'a TrustBundle,
     /// The state of the log; `None` on a node that is not a manager.
@@ -70,15 +70,15 @@ pub struct Handler<'a> {
 
 /// A certificate that may be issued once the log has the node, and not before.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Issue {
+pub struct CertificateGrant {
     pub key: VerifyingKey,
     pub role: Role,
 }
 
 /// A join that is permitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Accepted {
-    pub issue: Issue,
+pub struct AcceptedJoin {
+    pub grant: CertificateGrant,
     /// The command to propose before the certificate is issued. It is `None` if the node is already
     /// such a member, because the answer to an earlier request was lost.
     pub command: Option<Command>,
@@ -86,8 +86,8 @@ pub struct Accepted {
 
 /// What the caller must do about a member's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Decision {
-    Answer(MemberResponse),
+pub enum RequestDecision {
+    Respond(MemberResponse),
     /// Propose the command. If another manager leads and the command was not `forwarded`, forward
     /// it to that manager.
     Propose {
@@ -95,36 +95,36 @@ pub enum Decision {
         forwarded: bool,
     },
     /// Issue the certificate and answer with it.
-    Issue(Issue),
+    IssueCertificate(CertificateGrant),
     /// Pass the acknowledgement to the rotation.
     Acknowledge(Acknowledgement),
     /// Pass the digest to the managers' schedule.
-    Report(NodeId, Digest),
+    ReportDigest(NodeId, Digest),
     /// Pass the message to gossip and answer with its reply.
     Sync(NodeId, Vec<u8>),
     /// Return such an address to the managers, if this node can do without.
-    GiveUpAddress(AddressRequest),
+    ReleaseAddress(AddressRequest),
     /// Answer the question about this node.
-    Survey(Vec<u8>),
+    Overview(Vec<u8>),
     /// Wait until the log has a version newer than this one, which the caller has, and decide
     /// again. After the longest wait, answer as to a pull with this version.
     Wait(Version),
 }
 
-impl<'a> Handler<'a> {
+impl<'a> ControlHandler<'a> {
     /// Whether a node may join. The token is checked first, so that a node without a valid one
     /// learns nothing else.
-    pub fn join(&self, join: &Join) -> Result<Accepted, JoinRefused> {
-        let log = self.log.ok_or(JoinRefused::NotManager)?;
-        let wanted = self.check_token(log, join)?;
+    pub fn check_join(&self, join: &JoinParams) -> Result<AcceptedJoin, JoinAdmissionError> {
+        let log = self.log.ok_or(JoinAdmissionError::NotManager)?;
+        let requested_role = self.check_token(log, join)?;
         self.check_clock(join.clock)?;
         let request = CertificateRequest::parse(&join.request)
-            .map_err(|error| JoinRefused::Request(error.to_string()))?;
+            .map_err(|error| JoinAdmissionError::InvalidCsr(error.to_string()))?;
         let key = MemberKey::new(request.key().to_bytes())
-            .map_err(|error| JoinRefused::Request(error.to_string()))?;
-        let issue = Issue {
+            .map_err(|error| JoinAdmissionError::InvalidCsr(error.to_string()))?;
+        let grant = CertificateGrant {
             key: *request.key(),
-            role: wanted,
+            role: requested_role,
         };
         let applicant = JoinCandidate {
             key,
@@ -133,45 +133,56 @@ impl<'a> Handler<'a> {
             labels: join.labels.clone(),
         };
         let command = match log.roster().member(&request.node_id()) {
-            Ok(member) => self.check_member(log, member, &applicant, wanted)?,
+            Ok(member) => self.check_rejoin(log, member, &applicant, requested_role)?,
             Err(MemberListError::Unknown(_)) => true,
-            Err(refusal) => return Err(refused(refusal)),
+            Err(refusal) => return Err(member_list_error(refusal)),
         };
         log.roster()
-            .check_join(&applicant, wanted)
-            .map_err(refused)?;
+            .check_join(&applicant, requested_role)
+            .map_err(member_list_error)?;
         let command = command.then(|| Command::Join {
             token: token_hash(&join.token, log.id()),
             applicant,
         });
-        Ok(Accepted { issue, command })
+        Ok(AcceptedJoin { grant, command })
     }
 
     /// The answer to a join that is in the log, with the certificate that was issued.
-    pub fn joined(&self, issue: &Issue, certificate: Vec<u8>) -> Result<Joined, JoinRefused> {
-        let log = self.log.ok_or(JoinRefused::NotManager)?;
-        let node = NodeId::of(&issue.key);
-        let member = log.roster().present_member(&node).map_err(refused)?;
-        let Update::Whole(mut view) = log.update(&node, None).map_err(refused)? else {
+    pub fn join_response(
+        &self,
+        grant: &CertificateGrant,
+        certificate: Vec<u8>,
+    ) -> Result<JoinGrant, JoinAdmissionError> {
+        let log = self.log.ok_or(JoinAdmissionError::NotManager)?;
+        let node = NodeId::of(&grant.key);
+        let member = log
+            .roster()
+            .present_member(&node)
+            .map_err(member_list_error)?;
+        let Update::Whole(mut view) = log.update(&node, None).map_err(member_list_error)? else {
             unreachable!("who has nothing gets the whole view");
         };
         if !view.rows.is_empty() {
             // They do not travel with this answer, but with the whole view that the node pulls first.
             view.version.revision = 0;
         }
-        Ok(Joined {
+        Ok(JoinGrant {
             certificate,
             trust: log.trust().clone(),
             cluster: log.id(),
             index: member.index,
-            role: issue.role,
+            role: grant.role,
             view: *view,
         })
     }
 
     /// Whether a member's certificate may be renewed. The new certificate has the role that the
     /// node has in the roster now.
-    pub fn renew(&self, caller: Caller, request: &[u8]) -> Result<Issue, RenewRefused> {
+    pub fn check_renewal(
+        &self,
+        caller: Caller,
+        request: &[u8],
+    ) -> Result<CertificateGrant, RenewRefused> {
         let log = self.log.ok_or(RenewRefused::NotManager)?;
         let member = log
             .roster()
@@ -185,79 +196,89 @@ impl<'a> Handler<'a> {
                 other: request.node_id(),
             });
         }
-        Ok(Issue {
+        Ok(CertificateGrant {
             key: *request.key(),
             role: member.role,
         })
     }
 
     /// The answer to a renewal, with the certificate that was issued.
-    pub fn renewed(&self, issue: &Issue, certificate: Vec<u8>) -> RenewedCertificate {
+    pub fn renewal_response(
+        &self,
+        grant: &CertificateGrant,
+        certificate: Vec<u8>,
+    ) -> RenewedCertificate {
         RenewedCertificate {
             certificate,
             // The roots of the log include the one that has issued the certificate.
             trust: self.log.map_or(self.trust, Cluster::trust).clone(),
-            role: issue.role,
+            role: grant.role,
         }
     }
 
     /// Decides on a request of a member.
-    pub fn member(&self, caller: Caller, request: MemberRequest) -> Decision {
-        self.decide(caller, request)
-            .unwrap_or_else(|refused| Decision::Answer(MemberResponse::Refused(Box::new(refused))))
+    pub fn handle_member_request(&self, caller: Caller, request: MemberRequest) -> RequestDecision {
+        self.decide(caller, request).unwrap_or_else(|error| {
+            RequestDecision::Respond(MemberResponse::Rejected(Box::new(error)))
+        })
     }
 
-    fn decide(&self, caller: Caller, request: MemberRequest) -> Result<Decision, MemberRefused> {
+    fn decide(
+        &self,
+        caller: Caller,
+        request: MemberRequest,
+    ) -> Result<RequestDecision, MemberRequestError> {
         // A node that is not a manager has no log here, so its caller has checked the roster
         // before.
         if let Some(log) = self.log {
             log.roster()
                 .present_member(&caller.node)
-                .map_err(MemberRefused::Roster)?;
+                .map_err(MemberRequestError::MemberList)?;
         }
-        let log = self.log.ok_or(MemberRefused::NotManager);
+        let log = self.log.ok_or(MemberRequestError::NotManager);
         match request {
             MemberRequest::PullView { have } => {
                 let update = log?
                     .update(&caller.node, have)
-                    .map_err(MemberRefused::Roster)?;
-                Ok(Decision::Answer(MemberResponse::View(update)))
+                    .map_err(MemberRequestError::MemberList)?;
+                Ok(RequestDecision::Respond(MemberResponse::View(update)))
             }
             MemberRequest::PullSecrets { epochs } => {
-                let handout = secrets_response(log?, &caller.node, &epochs)?;
-                Ok(Decision::Answer(MemberResponse::Secrets(handout)))
+                let response = secrets_response(log?, &caller.node, &epochs)?;
+                Ok(RequestDecision::Respond(MemberResponse::Secrets(response)))
             }
             MemberRequest::Renew { request } => self
-                .renew(caller, &request)
-                .map(Decision::Issue)
-                .map_err(MemberRefused::Renewal),
+                .check_renewal(caller, &request)
+                .map(RequestDecision::IssueCertificate)
+                .map_err(MemberRequestError::Renewal),
             MemberRequest::Acknowledge(message) => self.acknowledge(caller, message),
-            MemberRequest::Report(digest) => {
+            MemberRequest::ReportDigest(digest) => {
                 log?;
-                Ok(Decision::Report(caller.node, digest))
+                Ok(RequestDecision::ReportDigest(caller.node, digest))
             }
-            MemberRequest::Sync(bytes) => Ok(Decision::Sync(caller.node, bytes)),
-            MemberRequest::GiveUpAddress(request) => Ok(Decision::GiveUpAddress(request)),
-            MemberRequest::Survey(question) => Ok(Decision::Survey(question)),
+            MemberRequest::Sync(bytes) => Ok(RequestDecision::Sync(caller.node, bytes)),
+            MemberRequest::ReleaseAddress(request) => Ok(RequestDecision::ReleaseAddress(request)),
+            MemberRequest::Overview(query) => Ok(RequestDecision::Overview(query)),
             MemberRequest::Propose { command, forwarded } => {
                 let member = log?
                     .roster()
                     .present_member(&caller.node)
-                    .map_err(MemberRefused::Roster)?;
-                let may_be = member.role.min(caller.role);
-                may_propose(caller.node, may_be, &command)
-                    .map_err(|denied| MemberRefused::Proposal(ProposeRefused::Denied(denied)))?;
-                Ok(Decision::Propose { command, forwarded })
+                    .map_err(MemberRequestError::MemberList)?;
+                let effective_role = member.role.min(caller.role);
+                may_propose(caller.node, effective_role, &command).map_err(|denied| {
+                    MemberRequestError::Proposal(CommandProposalError::Denied(denied))
+                })?;
+                Ok(RequestDecision::Propose { command, forwarded })
             }
             MemberRequest::WatchView { have } => {
                 let log = log?;
                 if log.version() == have {
-                    return Ok(Decision::Wait(have));
+                    return Ok(RequestDecision::Wait(have));
                 }
                 let update = log
                     .update(&caller.node, Some(have))
-                    .map_err(MemberRefused::Roster)?;
-                Ok(Decision::Answer(MemberResponse::View(update)))
+                    .map_err(MemberRequestError::MemberList)?;
+                Ok(RequestDecision::Respond(MemberResponse::View(update)))
             }
         }
     }
@@ -266,74 +287,76 @@ impl<'a> Handler<'a> {
         &self,
         caller: Caller,
         message: Acknowledgement,
-    ) -> Result<Decision, MemberRefused> {
+    ) -> Result<RequestDecision, MemberRequestError> {
         let (cluster, from, to) = (message.cluster, message.from, message.to);
-        if (cluster, from, to) != (self.trust.cluster(), caller.node, self.own) {
-            return Err(MemberRefused::Misdirected { cluster, from, to });
+        if (cluster, from, to) != (self.trust.cluster(), caller.node, self.local_node) {
+            return Err(MemberRequestError::Misdirected { cluster, from, to });
         }
-        Ok(Decision::Acknowledge(message))
+        Ok(RequestDecision::Acknowledge(message))
     }
 
-    fn check_token(&self, log: &Cluster, join: &Join) -> Result<Role, JoinRefused> {
+    fn check_token(&self, log: &Cluster, join: &JoinParams) -> Result<Role, JoinAdmissionError> {
         let token = &join.token;
         if log.trust().get(token.root).is_none() {
-            return Err(JoinRefused::ForeignToken {
+            return Err(JoinAdmissionError::ForeignToken {
                 cluster: log.id(),
                 root: *token.root.as_bytes(),
             });
         }
         // The time of the log counts, because the log decides by it again.
-        let opened = log
+        let actual_role = log
             .tokens()
             .role_of(log.id(), &token_hash(token, log.id()), log.now(self.now))
-            .map_err(JoinRefused::Token)?;
-        if opened != token.role {
-            return Err(JoinRefused::TokenRole {
-                actual: opened,
+            .map_err(JoinAdmissionError::Token)?;
+        if actual_role != token.role {
+            return Err(JoinAdmissionError::TokenRoleMismatch {
+                actual: actual_role,
                 claimed: token.role,
             });
         }
-        Ok(opened)
+        Ok(actual_role)
     }
 
-    fn check_clock(&self, node: Timestamp) -> Result<(), JoinRefused> {
+    fn check_clock(&self, node: Timestamp) -> Result<(), JoinAdmissionError> {
         let manager = self.now;
         if node.abs_diff(manager) > CLOCK_TOLERANCE {
-            return Err(JoinRefused::Clock { node, manager });
+            return Err(JoinAdmissionError::ClockSkew { node, manager });
         }
         Ok(())
     }
 
     /// Whether a node of the roster may join again, and whether the log has to change for it. A
     /// join never changes the role of a member.
-    fn check_member(
+    fn check_rejoin(
         &self,
         log: &'a Cluster,
         member: &ClusterMember,
         applicant: &JoinCandidate,
-        wanted: Role,
-    ) -> Result<bool, JoinRefused> {
-        if member.role == wanted {
+        requested_role: Role,
+    ) -> Result<bool, JoinAdmissionError> {
+        if member.role == requested_role {
             return Ok(!member.is_present() || member.contact != applicant.contact);
         }
         if member.is_present() {
-            let refusal = log.roster().check_join(applicant, wanted).err();
-            return Err(refused(refusal.unwrap_or(MemberListError::OtherRole {
-                name: member.name.clone(),
-                role: member.role,
-                wanted,
-            })));
+            let error = log.roster().check_join(applicant, requested_role).err();
+            return Err(member_list_error(error.unwrap_or(
+                MemberListError::OtherRole {
+                    name: member.name.clone(),
+                    role: member.role,
+                    wanted: requested_role,
+                },
+            )));
         }
-        Err(JoinRefused::LeftAs {
+        Err(JoinAdmissionError::RejoinRoleMismatch {
             name: member.name.clone(),
             role: member.role,
-            wanted,
+            wanted: requested_role,
         })
     }
 }
 
-fn refused(refusal: MemberListError) -> JoinRefused {
-    JoinRefused::Log(CommandRefusal::Roster(refusal))
+fn member_list_error(error: MemberListError) -> JoinAdmissionError {
+    JoinAdmissionError::Log(CommandRefusal::Roster(error))
 }
 
 /// The secrets of those `epochs` that the log still has.
@@ -341,21 +364,25 @@ fn secrets_response(
     log: &Cluster,
     node: &NodeId,
     epochs: &[EpochName],
-) -> Result<SecretsResponse, MemberRefused> {
+) -> Result<SecretsResponse, MemberRequestError> {
     let mut secrets = Vec::with_capacity(epochs.len());
     let mut missing = None;
     for &name in epochs {
         match log.secrets(node, name) {
-            Ok(kept) => secrets.push((name, kept.clone())),
-            Err(CommandRefusal::Roster(refusal)) => return Err(MemberRefused::Roster(refusal)),
+            Ok(stored) => secrets.push((name, stored.clone())),
+            Err(CommandRefusal::Roster(error)) => {
+                return Err(MemberRequestError::MemberList(error));
+            }
             Err(_) => missing = Some(name),
         }
     }
     match missing {
-        Some(wanted) if secrets.is_empty() => Err(MemberRefused::Epoch(EpochRefusal::Unknown {
-            wanted,
-            current: log.epochs().current(),
-        })),
+        Some(requested) if secrets.is_empty() => {
+            Err(MemberRequestError::Epoch(EpochRefusal::Unknown {
+                wanted: requested,
+                current: log.epochs().current(),
+            }))
+        }
         _ => Ok(SecretsResponse(secrets)),
     }
 }

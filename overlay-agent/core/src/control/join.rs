@@ -30,7 +30,7 @@ use crate::{
 
 /// A node that asks to become a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Join {
+pub struct JoinParams {
     pub token: JoinToken,
     /// The certificate request in DER: see [`crate::cluster::identity::csr`].
     pub request: Vec<u8>,
@@ -44,7 +44,7 @@ pub struct Join {
 
 /// The identity and the contact of a host that is to join.
 #[derive(Debug, Clone)]
-pub struct Joiner<'a> {
+pub struct JoiningNode<'a> {
     pub key: &'a NodeKey,
     pub name: NodeName,
     pub contact: Contact,
@@ -53,7 +53,7 @@ pub struct Joiner<'a> {
 
 /// Why a joining host cannot make a request, before any manager is asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum JoinError {
+pub enum JoinRequestError {
     #[error(transparent)]
     Token(#[from] TokenParseError),
     #[error(transparent)]
@@ -62,11 +62,15 @@ pub enum JoinError {
     Request(#[from] AuthorityError),
 }
 
-impl Join {
+impl JoinParams {
     /// Makes the request of a host that was given `token`, at the time `clock` of the host. Spaces
     /// around the token are ignored, because it is read from a file or a command line.
-    pub fn new(token: &str, joiner: Joiner<'_>, clock: Timestamp) -> Result<Self, JoinError> {
-        let Joiner {
+    pub fn new(
+        token: &str,
+        joiner: JoiningNode<'_>,
+        clock: Timestamp,
+    ) -> Result<Self, JoinRequestError> {
+        let JoiningNode {
             key,
             name,
             contact,
@@ -87,7 +91,7 @@ impl Join {
 /// The request of a joining node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinRequest {
-    Join(Box<Join>),
+    Join(Box<JoinParams>),
 }
 
 impl Message for JoinRequest {
@@ -97,7 +101,7 @@ impl Message for JoinRequest {
 
 /// The answer to an accepted join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinGrant {
     /// DER of the node's certificate. Its issuer is among the roots of `trust`, so no other
     /// certificate is needed between them.
     pub certificate: Vec<u8>,
@@ -112,8 +116,8 @@ pub struct Joined {
 /// The answer of the manager to a join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinResponse {
-    Joined(Box<Joined>),
-    Refused(Box<JoinRefused>),
+    Joined(Box<JoinGrant>),
+    Rejected(Box<JoinAdmissionError>),
 }
 
 impl Message for JoinResponse {
@@ -121,10 +125,10 @@ impl Message for JoinResponse {
     const LIMITS: &'static [usize] = &[Update::MAX_LEN + 64 * 1024, 64 * 1024];
 }
 
-/// Why a node may not join, in words for the operator of that node. [`JoinRefused::at_manager`] has
+/// Why a node may not join, in words for the operator of that node. [`JoinAdmissionError::manager_log_message`] has
 /// the words for the manager's log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum JoinRefused {
+pub enum JoinAdmissionError {
     /// The token names a root that this cluster does not trust.
     #[error(
         "the join token refers to root CA {root}, which cluster {cluster} does not \
@@ -141,7 +145,7 @@ pub enum JoinRefused {
         "the join token is marked as a {claimed} token, but contains the secret of the {actual} \
          token{REMEDY}use the token exactly as `overlay token show` prints it"
     )]
-    TokenRole { actual: Role, claimed: Role },
+    TokenRoleMismatch { actual: Role, claimed: Role },
     /// The clocks are so far apart that certificates would be refused.
     #[error(
         "the clocks of the joining host ({node}) and the manager ({manager}) are {apart} s \
@@ -150,17 +154,17 @@ pub enum JoinRefused {
         apart = node.abs_diff(*.manager).as_secs(),
         tolerance = crate::cluster::identity::certificate::CLOCK_TOLERANCE.as_secs()
     )]
-    Clock { node: Timestamp, manager: Timestamp },
+    ClockSkew { node: Timestamp, manager: Timestamp },
     /// The certificate request is invalid.
     #[error("{0}")]
-    Request(String),
+    InvalidCsr(String),
     /// The node has left the cluster in another role.
     #[error(
         "node {name} left the cluster as a {role} and cannot rejoin with a {wanted} \
          token{REMEDY}join with the {role} token, or first remove the node with `overlay node \
          rm` on a manager"
     )]
-    LeftAs {
+    RejoinRoleMismatch {
         name: NodeName,
         role: Role,
         wanted: Role,
@@ -186,7 +190,7 @@ pub enum JoinRefused {
     Busy,
 }
 
-impl JoinRefused {
+impl JoinAdmissionError {
     /// Whether the same request may succeed later.
     pub const fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable(_) | Self::Busy)
@@ -194,13 +198,13 @@ impl JoinRefused {
 
     /// The refusal in words for the manager's log: which node was refused and why, and whether the
     /// operator should act.
-    pub fn at_manager(&self, name: &NodeName) -> String {
+    pub fn manager_log_message(&self, name: &NodeName) -> String {
         let advice = match self {
             Self::Token(JoinTokenError::Unknown) | Self::ForeignToken { .. } => {
                 "; if you do not recognise this host, it is guessing tokens or using an old token"
             }
             Self::Log(_) => "; the host's join token is valid",
-            Self::Clock { .. } => {
+            Self::ClockSkew { .. } => {
                 "; if other nodes are rejected for the same reason, this manager's clock is wrong"
             }
             _ => "",

@@ -43,7 +43,7 @@ pub enum MemberRequest {
     /// Acknowledges something to the peer that the message names.
     Acknowledge(#[serde(with = "nested::acknowledgement")] Acknowledgement),
     /// Reports to a manager how far the sender is with an epoch.
-    Report(#[serde(with = "nested::digest")] Digest),
+    ReportDigest(#[serde(with = "nested::digest")] Digest),
     /// Carries one message of an anti-entropy exchange to any member.
     Sync(Vec<u8>),
     /// Asks a manager to propose a command for the log.
@@ -59,13 +59,13 @@ pub enum MemberRequest {
     WatchView { have: Version },
     /// Asks any member to return an address that it can do without, because the managers have none left. The answer comes
     /// when it is free.
-    GiveUpAddress(AddressRequest),
+    ReleaseAddress(AddressRequest),
     /// Asks any member about itself, for somebody who looks at the cluster. Question and answer are JSON.
-    Survey(Vec<u8>),
+    Overview(Vec<u8>),
 }
 
-/// The longest question of a [`MemberRequest::Survey`], in bytes.
-pub const MAX_QUESTION: usize = 16 * 1024;
+/// The longest question of a [`MemberRequest::Overview`], in bytes.
+pub const MAX_OVERVIEW_REQUEST_LEN: usize = 16 * 1024;
 
 impl Message for MemberRequest {
     const NAME: &'static str = "node request";
@@ -80,7 +80,7 @@ impl Message for MemberRequest {
         16 + Command::MAX_LEN,
         32,
         32,
-        16 + MAX_QUESTION,
+        16 + MAX_OVERVIEW_REQUEST_LEN,
     ];
 
     fn check(&self) -> Result<(), &'static str> {
@@ -103,11 +103,11 @@ pub enum MemberResponse {
     Secrets(SecretsResponse),
     Renewed(Box<RenewedCertificate>),
     /// The message was accepted, and no data is returned.
-    Heard,
+    Accepted,
     Sync(Vec<u8>),
     Outcome(Box<CommandOutcome>),
-    Refused(Box<MemberRefused>),
-    Survey(Vec<u8>),
+    Rejected(Box<MemberRequestError>),
+    Overview(Vec<u8>),
 }
 
 impl Message for MemberResponse {
@@ -125,7 +125,7 @@ impl Message for MemberResponse {
 
     fn check(&self) -> Result<(), &'static str> {
         match self {
-            Self::Secrets(handout) if handout.0.len() > MAX_EPOCHS => {
+            Self::Secrets(response) if response.0.len() > MAX_EPOCHS => {
                 Err("it contains the secrets of more epochs than can be in use at the same time")
             }
             _ => Ok(()),
@@ -135,11 +135,11 @@ impl Message for MemberResponse {
 
 /// Why a member's request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum MemberRefused {
+pub enum MemberRequestError {
     /// The log of the manager does not have the sender as a member, although the roster that TLS
     /// used did.
     #[error(transparent)]
-    Roster(MemberListError),
+    MemberList(MemberListError),
     /// The node that was asked is not a manager, and only managers have the log.
     #[error(
         "the node that received the request is not a manager{REMEDY}send the request to a manager"
@@ -164,18 +164,18 @@ pub enum MemberRefused {
     #[error("{0}")]
     Sync(String),
     #[error(transparent)]
-    Proposal(ProposeRefused),
+    Proposal(CommandProposalError),
     /// The node needs its addresses, or could not return one.
     #[error("the node that received the request has no address that it can release")]
     NoAddress,
     /// The node cannot answer a question about itself.
     #[error("{0}")]
-    Survey(String),
+    Overview(String),
 }
 
 /// Why a command was not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum ProposeRefused {
+pub enum CommandProposalError {
     /// The sender may not propose the command.
     #[error(transparent)]
     Denied(#[from] Denied),
@@ -183,7 +183,7 @@ pub enum ProposeRefused {
     #[error(transparent)]
     Log(#[from] CommandRefusal),
     /// The manager that was asked is not the leader.
-    #[error("the manager that received the request is not the leader{REMEDY}{}", leader_text(.leader))]
+    #[error("the manager that received the request is not the leader{REMEDY}{}", leader_hint(.leader))]
     NotLeader {
         leader: Option<(NodeId, SocketAddr)>,
     },
@@ -193,7 +193,7 @@ pub enum ProposeRefused {
         "the managers did not confirm the change in time ({0}){REMEDY}check the cluster state \
          before you try again, because the change may still be applied"
     )]
-    Undecided(String),
+    OutcomeUnknown(String),
     /// There is no leader, so nothing was changed.
     #[error(
         "the managers have no leader ({0}){REMEDY}make sure that a quorum (more than half of the \
@@ -206,7 +206,7 @@ pub enum ProposeRefused {
     Majority(diagnostic::Message),
 }
 
-fn leader_text(leader: &Option<(NodeId, SocketAddr)>) -> String {
+fn leader_hint(leader: &Option<(NodeId, SocketAddr)>) -> String {
     match leader {
         Some((node, address)) => {
             format!("send the request to the leader, node {node} at {address}")

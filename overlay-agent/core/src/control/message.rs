@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Length of version and kind, the bytes that [`limit`] needs.
-pub const HEAD: usize = 2;
+pub const HEADER_LEN: usize = 2;
 
 /// A message of a service, in one direction.
 pub trait Message: Serialize + DeserializeOwned {
@@ -63,7 +63,7 @@ pub enum MessageError {
 }
 
 /// The longest message in bytes that may begin with this version and kind.
-pub fn limit<M: Message>([version, kind]: [u8; HEAD]) -> Result<usize, MessageError> {
+pub fn limit<M: Message>([version, kind]: [u8; HEADER_LEN]) -> Result<usize, MessageError> {
     let what = M::NAME;
     if version != M::VERSION {
         return Err(MessageError::Version {

@@ -109,8 +109,8 @@ mod tests {
     use crate::{
         cluster::identity::{certificate, revocation, trust::TrustBundle},
         control::{
-            handler::Handler,
-            join::{Join, JoinError, Joiner},
+            handler::ControlHandler,
+            join::{JoinParams, JoinRequestError, JoiningNode},
         },
         replicated::{
             command::Command,
@@ -192,7 +192,7 @@ mod tests {
         state.apply(now(0), begin).expect("begins");
         let cluster = state.cluster().expect("a cluster").clone();
         let key = NodeKey::generate(&mut rng(9));
-        let joiner = Joiner {
+        let joiner = JoiningNode {
             key: &key,
             name: NodeName::new("second").expect("a name"),
             contact: contact(2),
@@ -200,23 +200,23 @@ mod tests {
         };
         for role in Role::ALL {
             let text = cluster.token(role).to_text();
-            let join = Join::new(&text, joiner.clone(), now(1)).expect("joins");
-            let handler = Handler {
-                own: first.node_id(),
+            let join = JoinParams::new(&text, joiner.clone(), now(1)).expect("joins");
+            let handler = ControlHandler {
+                local_node: first.node_id(),
                 trust: cluster.trust(),
                 log: Some(&cluster),
                 now: now(1),
             };
-            let accepted = handler.join(&join).expect("may join");
+            let accepted = handler.check_join(&join).expect("may join");
             assert_eq!(
-                (accepted.issue.key, accepted.issue.role),
+                (accepted.grant.key, accepted.grant.role),
                 (key.public(), role)
             );
             let mut state = state.clone();
             let command = accepted.command.expect("a new node");
             state.apply(now(1), command).expect("joins");
             let issued = state.cluster().expect("a cluster").issue(
-                &accepted.issue.key,
+                &accepted.grant.key,
                 role,
                 &Validity::default(),
                 now(1),
@@ -226,15 +226,15 @@ mod tests {
             assert_eq!(identity.expect("good").role, role);
         }
         assert!(matches!(
-            Join::new("OVL1-W-", joiner.clone(), now(1)),
-            Err(JoinError::Token(_))
+            JoinParams::new("OVL1-W-", joiner.clone(), now(1)),
+            Err(JoinRequestError::Token(_))
         ));
         let mut nowhere = joiner;
         nowhere.contact.vteps = Default::default();
         let text = cluster.token(Role::Worker).to_text();
         assert!(matches!(
-            Join::new(&text, nowhere, now(1)),
-            Err(JoinError::Contact(_))
+            JoinParams::new(&text, nowhere, now(1)),
+            Err(JoinRequestError::Contact(_))
         ));
     }
 

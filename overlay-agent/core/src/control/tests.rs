@@ -7,9 +7,9 @@ use super::{
     fixtures::{
         CLUSTER, ControlFixture, applicant, epoch, key, manager, node, request, rng, worker,
     },
-    handler::{Accepted, Decision},
-    join::{Join, JoinRefused, JoinRequest, JoinResponse},
-    member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+    handler::{AcceptedJoin, RequestDecision},
+    join::{JoinAdmissionError, JoinParams, JoinRequest, JoinResponse},
+    member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
     message::{self, Message, MessageError, decode, encode},
     permission::Denied,
     renew::{RenewRefused, RenewRequest, RenewResponse},
@@ -37,27 +37,24 @@ use crate::{
     },
 };
 
-fn join_error(fixture: &ControlFixture, join: &Join) -> JoinRefused {
-    let error = fixture.handler().join(join).expect_err("refused");
-    for message in [error.to_string(), error.at_manager(&join.name)] {
+fn join_error(fixture: &ControlFixture, join: &JoinParams) -> JoinAdmissionError {
+    let error = fixture.handler().check_join(join).expect_err("refused");
+    for message in [error.to_string(), error.manager_log_message(&join.name)] {
         assert!(message.len() > 20, "{message}");
     }
     error
 }
 
 /// What a manager does about a join, to its end.
-fn complete_join(fixture: &mut ControlFixture, n: u8, join: &Join) -> super::join::Joined {
-    let Accepted {
-        issue: grant,
-        command,
-    } = fixture.handler().join(join).expect("may join");
+fn complete_join(fixture: &mut ControlFixture, n: u8, join: &JoinParams) -> super::join::JoinGrant {
+    let AcceptedJoin { grant, command } = fixture.handler().check_join(join).expect("may join");
     if let Some(command) = command {
         fixture.apply(command);
     }
     let certificate = fixture.issue_certificate(n, grant.role);
     fixture
         .handler()
-        .joined(&grant, certificate)
+        .join_response(&grant, certificate)
         .expect("joined")
 }
 
@@ -72,7 +69,7 @@ fn join_returns_a_certificate_and_a_view() {
     let identity = certificate::verify(&joined.certificate, &joined.trust, now(0)).expect("good");
     assert_eq!((identity.node, identity.role), (node(2), Role::Worker));
 
-    let join = Join {
+    let join = JoinParams {
         token: fixture.manager_token.clone(),
         ..fixture.join_params(3)
     };
@@ -85,13 +82,13 @@ fn repeated_join_is_idempotent() {
     let join = fixture.join_params(2);
     let first = complete_join(&mut fixture, 2, &join);
     let revision = fixture.log().revision();
-    let again = fixture.handler().join(&join).expect("may join");
+    let again = fixture.handler().check_join(&join).expect("may join");
     assert_eq!(again.command, None);
     assert_eq!(complete_join(&mut fixture, 2, &join), first);
     assert_eq!(fixture.log().revision(), revision);
 
     // From a new address, the log learns of the address.
-    let moved = Join {
+    let moved = JoinParams {
         contact: contact(9),
         ..join
     };
@@ -104,20 +101,20 @@ fn repeated_join_is_idempotent() {
 fn join_cannot_change_a_members_role() {
     let mut fixture = ControlFixture::new();
     fixture.admit(2, &fixture.worker_token.clone());
-    let as_manager = Join {
+    let as_manager = JoinParams {
         token: fixture.manager_token.clone(),
         ..fixture.join_params(2)
     };
     assert!(matches!(
         join_error(&fixture, &as_manager),
-        JoinRefused::Log(CommandRefusal::Roster(MemberListError::OtherRole { .. }))
+        JoinAdmissionError::Log(CommandRefusal::Roster(MemberListError::OtherRole { .. }))
     ));
     fixture.apply(Command::Leave { node: node(2) });
     let error = join_error(&fixture, &as_manager);
     assert!(
         matches!(
             error,
-            JoinRefused::LeftAs {
+            JoinAdmissionError::RejoinRoleMismatch {
                 role: Role::Worker,
                 ..
             }
@@ -129,7 +126,7 @@ fn join_cannot_change_a_members_role() {
     assert!(
         fixture
             .handler()
-            .join(&join)
+            .check_join(&join)
             .expect("may")
             .command
             .is_some()
@@ -149,7 +146,7 @@ fn evicted_node_cannot_rejoin() {
     // Its token is void; a good one does not help.
     assert_eq!(
         join_error(&fixture, &fixture.join_params(2)),
-        JoinRefused::Token(JoinTokenError::Unknown)
+        JoinAdmissionError::Token(JoinTokenError::Unknown)
     );
     let root = fixture.authority.root().digest();
     let fresh = JoinToken::generate(Role::Worker, root, &mut rng(77));
@@ -161,7 +158,7 @@ fn evicted_node_cannot_rejoin() {
         role: Role::Worker,
         token,
     });
-    let join = Join {
+    let join = JoinParams {
         token: fresh,
         ..fixture.join_params(2)
     };
@@ -169,7 +166,7 @@ fn evicted_node_cannot_rejoin() {
     assert!(
         matches!(
             &error,
-            JoinRefused::Log(CommandRefusal::Roster(MemberListError::Evicted { .. }))
+            JoinAdmissionError::Log(CommandRefusal::Roster(MemberListError::Evicted { .. }))
         ),
         "{error}"
     );
@@ -181,33 +178,33 @@ fn token_errors_take_precedence_over_other_errors() {
     let mut rng = rng(50);
     let root = fixture.authority.root().digest();
     // Its name is taken too: who has no token does not learn of it.
-    let taken = Join {
+    let taken = JoinParams {
         name: applicant(1).name,
         ..fixture.join_params(2)
     };
 
     let guessed = JoinToken::generate(Role::Worker, root, &mut rng);
-    let join = Join {
+    let join = JoinParams {
         token: guessed,
         ..taken.clone()
     };
     assert_eq!(
         join_error(&fixture, &join),
-        JoinRefused::Token(JoinTokenError::Unknown)
+        JoinAdmissionError::Token(JoinTokenError::Unknown)
     );
 
     let foreign = JoinToken {
         root: RootDigest::from_bytes([9; 32]),
         ..fixture.worker_token.clone()
     };
-    let join = Join {
+    let join = JoinParams {
         token: foreign,
         ..taken.clone()
     };
     let error = join_error(&fixture, &join);
     assert_eq!(
         error,
-        JoinRefused::ForeignToken {
+        JoinAdmissionError::ForeignToken {
             cluster: CLUSTER,
             root: [9; 32]
         }
@@ -218,26 +215,26 @@ fn token_errors_take_precedence_over_other_errors() {
         role: Role::Manager,
         ..fixture.worker_token.clone()
     };
-    let join = Join {
+    let join = JoinParams {
         token: relabelled,
         ..taken
     };
     assert_eq!(
         join_error(&fixture, &join),
-        JoinRefused::TokenRole {
+        JoinAdmissionError::TokenRoleMismatch {
             actual: Role::Worker,
             claimed: Role::Manager
         }
     );
 
     let late = fixture.handler_at(now(3600));
-    let join = Join {
+    let join = JoinParams {
         clock: now(3600),
         ..fixture.join_params(2)
     };
     assert_eq!(
-        late.join(&join),
-        Err(JoinRefused::Token(JoinTokenError::Expired {
+        late.check_join(&join),
+        Err(JoinAdmissionError::Token(JoinTokenError::Expired {
             role: Role::Worker
         }))
     );
@@ -252,14 +249,14 @@ fn clock_skew_error_reports_both_times() {
     ] {
         let error = join_error(
             &fixture,
-            &Join {
+            &JoinParams {
                 clock,
                 ..fixture.join_params(2)
             },
         );
         assert_eq!(
             error,
-            JoinRefused::Clock {
+            JoinAdmissionError::ClockSkew {
                 node: clock,
                 manager: now(0)
             }
@@ -269,7 +266,7 @@ fn clock_skew_error_reports_both_times() {
     assert!(
         fixture
             .handler()
-            .join(&Join {
+            .check_join(&JoinParams {
                 clock: now(300),
                 ..fixture.join_params(2)
             })
@@ -280,7 +277,7 @@ fn clock_skew_error_reports_both_times() {
 #[test]
 fn join_rejects_duplicate_name_or_address() {
     let fixture = ControlFixture::new();
-    let join = Join {
+    let join = JoinParams {
         name: NodeName::new("node-1").expect("a name"),
         ..fixture.join_params(2)
     };
@@ -288,13 +285,13 @@ fn join_rejects_duplicate_name_or_address() {
     assert!(
         matches!(
             &error,
-            JoinRefused::Log(CommandRefusal::Roster(MemberListError::NameTaken { .. }))
+            JoinAdmissionError::Log(CommandRefusal::Roster(MemberListError::NameTaken { .. }))
         ),
         "{error}"
     );
     let error = join_error(
         &fixture,
-        &Join {
+        &JoinParams {
             contact: contact(1),
             ..fixture.join_params(2)
         },
@@ -302,7 +299,7 @@ fn join_rejects_duplicate_name_or_address() {
     assert!(
         matches!(
             &error,
-            JoinRefused::Log(CommandRefusal::Roster(MemberListError::AddressTaken { .. }))
+            JoinAdmissionError::Log(CommandRefusal::Roster(MemberListError::AddressTaken { .. }))
         ),
         "{error}"
     );
@@ -311,22 +308,23 @@ fn join_rejects_duplicate_name_or_address() {
 #[test]
 fn invalid_csr_and_requests_to_workers_are_rejected() {
     let fixture = ControlFixture::new();
-    let join = Join {
+    let join = JoinParams {
         request: b"no request".to_vec(),
         ..fixture.join_params(2)
     };
     assert!(matches!(
         join_error(&fixture, &join),
-        JoinRefused::Request(_)
+        JoinAdmissionError::InvalidCsr(_)
     ));
     let mut at_worker = fixture.handler();
     at_worker.log = None;
     assert_eq!(
-        at_worker.join(&fixture.join_params(2)),
-        Err(JoinRefused::NotManager)
+        at_worker.check_join(&fixture.join_params(2)),
+        Err(JoinAdmissionError::NotManager)
     );
-    let decision = at_worker.member(worker(2), MemberRequest::PullView { have: None });
-    assert_eq!(expect_rejected(decision), MemberRefused::NotManager);
+    let decision =
+        at_worker.handle_member_request(worker(2), MemberRequest::PullView { have: None });
+    assert_eq!(expect_rejected(decision), MemberRequestError::NotManager);
 }
 
 #[test]
@@ -339,25 +337,25 @@ fn renewal_requires_own_key_and_uses_current_role() {
     });
     let grant = fixture
         .handler()
-        .renew(worker(2), &request(2))
+        .check_renewal(worker(2), &request(2))
         .expect("renews");
     assert_eq!((grant.role, grant.key), (Role::Manager, key(2).public()));
     assert_eq!(
-        fixture.handler().renew(worker(2), &request(3)),
+        fixture.handler().check_renewal(worker(2), &request(3)),
         Err(RenewRefused::OtherKey {
             node: node(2),
             other: node(3)
         })
     );
     assert_eq!(
-        fixture.handler().renew(worker(3), &request(3)),
+        fixture.handler().check_renewal(worker(3), &request(3)),
         Err(RenewRefused::Roster(MemberListError::Unknown(node(3))))
     );
 }
 
-fn expect_rejected(decision: Decision) -> MemberRefused {
+fn expect_rejected(decision: RequestDecision) -> MemberRequestError {
     match decision {
-        Decision::Answer(MemberResponse::Refused(error)) => *error,
+        RequestDecision::Respond(MemberResponse::Rejected(error)) => *error,
         other => panic!("{other:?}"),
     }
 }
@@ -368,9 +366,9 @@ fn pull_view_returns_full_view_or_delta() {
     fixture.admit(2, &fixture.worker_token.clone());
     let pull = |fixture: &ControlFixture, have| match fixture
         .handler()
-        .member(worker(2), MemberRequest::PullView { have })
+        .handle_member_request(worker(2), MemberRequest::PullView { have })
     {
-        Decision::Answer(MemberResponse::View(update)) => update,
+        RequestDecision::Respond(MemberResponse::View(update)) => update,
         other => panic!("{other:?}"),
     };
     let Update::Whole(view) = pull(&fixture, None) else {
@@ -398,9 +396,10 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
         let epochs = epochs.to_vec();
         fixture
             .handler()
-            .member(worker(2), MemberRequest::PullSecrets { epochs })
+            .handle_member_request(worker(2), MemberRequest::PullSecrets { epochs })
     };
-    let Decision::Answer(MemberResponse::Secrets(response)) = pull(&fixture, &[first, unknown])
+    let RequestDecision::Respond(MemberResponse::Secrets(response)) =
+        pull(&fixture, &[first, unknown])
     else {
         panic!("no secrets")
     };
@@ -416,7 +415,7 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
     assert_eq!(opened[0].1.check(first), Ok(()));
     assert!(matches!(
         expect_rejected(pull(&fixture, &[unknown])),
-        MemberRefused::Epoch(_)
+        MemberRequestError::Epoch(_)
     ));
 
     // From the moment of the eviction on there is nothing.
@@ -427,9 +426,9 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
     });
     assert!(matches!(
         expect_rejected(pull(&fixture, &[first])),
-        MemberRefused::Roster(MemberListError::Evicted { .. })
+        MemberRequestError::MemberList(MemberListError::Evicted { .. })
     ));
-    let non_member = fixture.handler().member(
+    let non_member = fixture.handler().handle_member_request(
         worker(9),
         MemberRequest::PullSecrets {
             epochs: vec![first],
@@ -437,7 +436,7 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
     );
     assert_eq!(
         expect_rejected(non_member),
-        MemberRefused::Roster(MemberListError::Unknown(node(9)))
+        MemberRequestError::MemberList(MemberListError::Unknown(node(9)))
     );
 }
 
@@ -470,11 +469,11 @@ fn caller_has_the_lower_of_certificate_and_member_role() {
             command,
             forwarded: false,
         };
-        fixture.handler().member(caller, request)
+        fixture.handler().handle_member_request(caller, request)
     };
     assert!(matches!(
         propose(&fixture, manager(2)),
-        Decision::Propose {
+        RequestDecision::Propose {
             forwarded: false,
             ..
         }
@@ -482,7 +481,7 @@ fn caller_has_the_lower_of_certificate_and_member_role() {
     // Its certificate still says worker: it renews first.
     assert!(matches!(
         expect_rejected(propose(&fixture, worker(2))),
-        MemberRefused::Proposal(ProposeRefused::Denied(Denied::ManagersOnly { .. }))
+        MemberRequestError::Proposal(CommandProposalError::Denied(Denied::ManagersOnly { .. }))
     ));
     fixture.apply(Command::SetRole {
         node: node(2),
@@ -490,7 +489,7 @@ fn caller_has_the_lower_of_certificate_and_member_role() {
     });
     assert!(matches!(
         expect_rejected(propose(&fixture, manager(2))),
-        MemberRefused::Proposal(ProposeRefused::Denied(Denied::ManagersOnly { .. }))
+        MemberRequestError::Proposal(CommandProposalError::Denied(Denied::ManagersOnly { .. }))
     ));
 }
 
@@ -563,10 +562,13 @@ fn acknowledgement_must_match_sender_and_recipient() {
     let send = |message| {
         fixture
             .handler()
-            .member(worker(2), MemberRequest::Acknowledge(message))
+            .handle_member_request(worker(2), MemberRequest::Acknowledge(message))
     };
     let good = acknowledgement(node(2), node(1));
-    assert_eq!(send(good.clone()), Decision::Acknowledge(good.clone()));
+    assert_eq!(
+        send(good.clone()),
+        RequestDecision::Acknowledge(good.clone())
+    );
     for bad in [
         acknowledgement(node(3), node(1)),
         acknowledgement(node(2), node(3)),
@@ -577,17 +579,17 @@ fn acknowledgement_must_match_sender_and_recipient() {
     ] {
         assert!(matches!(
             expect_rejected(send(bad)),
-            MemberRefused::Misdirected { .. }
+            MemberRequestError::Misdirected { .. }
         ));
     }
     let report = fixture
         .handler()
-        .member(worker(2), MemberRequest::Report(digest()));
-    assert_eq!(report, Decision::Report(node(2), digest()));
+        .handle_member_request(worker(2), MemberRequest::ReportDigest(digest()));
+    assert_eq!(report, RequestDecision::ReportDigest(node(2), digest()));
     let sync = fixture
         .handler()
-        .member(worker(2), MemberRequest::Sync(vec![1]));
-    assert_eq!(sync, Decision::Sync(node(2), vec![1]));
+        .handle_member_request(worker(2), MemberRequest::Sync(vec![1]));
+    assert_eq!(sync, RequestDecision::Sync(node(2), vec![1]));
 }
 
 fn assert_round_trip<M: Message + PartialEq + std::fmt::Debug>(message: &M) {
@@ -613,17 +615,17 @@ fn all_messages_round_trip() {
         2,
         &join,
     ))));
-    assert_round_trip(&JoinResponse::Refused(Box::new(JoinRefused::Busy)));
+    assert_round_trip(&JoinResponse::Rejected(Box::new(JoinAdmissionError::Busy)));
     assert_round_trip(&RenewRequest::Renew {
         request: request(2),
     });
     let grant = fixture
         .handler()
-        .renew(worker(2), &request(2))
+        .check_renewal(worker(2), &request(2))
         .expect("renews");
     let renewed = fixture
         .handler()
-        .renewed(&grant, fixture.issue_certificate(2, Role::Worker));
+        .renewal_response(&grant, fixture.issue_certificate(2, Role::Worker));
     assert_round_trip(&RenewResponse::Renewed(Box::new(renewed.clone())));
     assert_round_trip(&RenewResponse::Refused(RenewRefused::NotManager));
 
@@ -642,7 +644,7 @@ fn all_messages_round_trip() {
             request: request(2),
         },
         MemberRequest::Acknowledge(acknowledgement(node(2), node(1))),
-        MemberRequest::Report(digest()),
+        MemberRequest::ReportDigest(digest()),
         MemberRequest::Sync(vec![7; 300]),
         MemberRequest::Propose {
             command,
@@ -651,8 +653,8 @@ fn all_messages_round_trip() {
         MemberRequest::WatchView {
             have: fixture.log().version(),
         },
-        MemberRequest::Survey(vec![7; 300]),
-        MemberRequest::GiveUpAddress(AddressRequest {
+        MemberRequest::Overview(vec![7; 300]),
+        MemberRequest::ReleaseAddress(AddressRequest {
             network: Vni::new(Vni::MAX).expect("a VNI"),
             family: Family::V6,
             address: Some([0xff; 16].into()),
@@ -660,8 +662,8 @@ fn all_messages_round_trip() {
     ] {
         assert_round_trip(&request);
     }
-    let respond = |request| match fixture.handler().member(worker(2), request) {
-        Decision::Answer(respond) => respond,
+    let respond = |request| match fixture.handler().handle_member_request(worker(2), request) {
+        RequestDecision::Respond(respond) => respond,
         other => panic!("{other:?}"),
     };
     for response in [
@@ -670,12 +672,12 @@ fn all_messages_round_trip() {
             epochs: vec![fixture.current_epoch()],
         }),
         MemberResponse::Renewed(Box::new(renewed)),
-        MemberResponse::Survey(vec![7; 300]),
-        MemberResponse::Heard,
+        MemberResponse::Overview(vec![7; 300]),
+        MemberResponse::Accepted,
         MemberResponse::Sync(vec![7; 300]),
         MemberResponse::Outcome(Box::new(CommandOutcome::Done)),
-        MemberResponse::Refused(Box::new(MemberRefused::NotManager)),
-        MemberResponse::Refused(Box::new(MemberRefused::NoAddress)),
+        MemberResponse::Rejected(Box::new(MemberRequestError::NotManager)),
+        MemberResponse::Rejected(Box::new(MemberRequestError::NoAddress)),
     ] {
         assert_round_trip(&response);
     }
@@ -738,7 +740,7 @@ fn debug_redacts_secrets() {
     let request = MemberRequest::PullSecrets {
         epochs: vec![fixture.current_epoch()],
     };
-    let decision = fixture.handler().member(manager(1), request);
+    let decision = fixture.handler().handle_member_request(manager(1), request);
     assert!(format!("{decision:?}").contains("Handout(…)"));
 }
 

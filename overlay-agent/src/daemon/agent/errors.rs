@@ -1,7 +1,7 @@
 //! Translates errors of the agent's parts into errors of the API.
 
 use overlay_core::{
-    control::member::{MemberRefused, ProposeRefused},
+    control::member::{CommandProposalError, MemberRequestError},
     node,
     replicated::refusal::CommandRefusal,
 };
@@ -43,18 +43,20 @@ pub fn listen(error: &ListenError) -> ApiError {
 }
 
 /// The error of a command that was not put in the log.
-pub fn propose(refused: &ProposeRefused) -> ApiError {
+pub fn propose(refused: &CommandProposalError) -> ApiError {
     let code = match refused {
-        ProposeRefused::Denied(_) => return denied(refused),
-        ProposeRefused::Log(refusal) => log(refusal),
-        ProposeRefused::NotLeader { .. } | ProposeRefused::NoLeader(_) => Code::NoQuorum,
-        ProposeRefused::Undecided(_) => Code::Timeout,
-        ProposeRefused::Majority(_) => Code::Conflict,
+        CommandProposalError::Denied(_) => return denied(refused),
+        CommandProposalError::Log(refusal) => log(refusal),
+        CommandProposalError::NotLeader { .. } | CommandProposalError::NoLeader(_) => {
+            Code::NoQuorum
+        }
+        CommandProposalError::OutcomeUnknown(_) => Code::Timeout,
+        CommandProposalError::Majority(_) => Code::Conflict,
     };
     ApiError::from_error(code, refused)
 }
 
-fn denied(refused: &ProposeRefused) -> ApiError {
+fn denied(refused: &CommandProposalError) -> ApiError {
     ApiError::from_error(Code::NotManager, refused)
 }
 
@@ -70,7 +72,7 @@ fn log(refusal: &CommandRefusal) -> Code {
 pub fn upstream(error: &UpstreamError) -> ApiError {
     match error {
         UpstreamError::Refused(refused) => match &**refused {
-            MemberRefused::Proposal(refused) => propose(refused),
+            MemberRequestError::Proposal(refused) => propose(refused),
             refused => ApiError::conflict(refused),
         },
         UpstreamError::Removed(_) => ApiError::from_error(Code::NotMember, error),
@@ -127,7 +129,8 @@ mod tests {
 
     #[test]
     fn what_no_cluster_would_take_is_a_bad_request() {
-        let code = |refusal: NetworkRefusal| propose(&ProposeRefused::Log(refusal.into())).code;
+        let code =
+            |refusal: NetworkRefusal| propose(&CommandProposalError::Log(refusal.into())).code;
         assert_eq!(
             code(NetworkRefusal::TooManyRules { given: 99 }),
             Code::BadRequest

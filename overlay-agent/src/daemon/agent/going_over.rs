@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use overlay_core::control::join::Joiner;
+use overlay_core::control::join::JoiningNode;
 
 use super::{
     current_node::HostState,
@@ -33,7 +33,7 @@ impl NodeLifecycle {
             .peers
             .get(&view.node)
             .ok_or_else(ApiError::not_member)?;
-        let joiner = Joiner {
+        let joiner = JoiningNode {
             key: &running.key,
             name: node.name.clone(),
             contact: node.contact.clone(),

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use overlay_core::{
-    cluster::rows::log::Rows, control::member::ProposeRefused, network::networks::ClusterNetwork,
-    replicated::row_error::check_releases,
+    cluster::rows::log::Rows, control::member::CommandProposalError,
+    network::networks::ClusterNetwork, replicated::row_error::check_releases,
 };
 use overlay_ebpf::abi::Vni;
 
@@ -67,7 +67,7 @@ pub(super) fn check_rows_are_read(running: &Node) -> Result<(), ApiError> {
     let view = running.view();
     let peers = view.peers.values();
     check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
-        .map_err(|refusal| errors::propose(&ProposeRefused::Log(refusal.into())))
+        .map_err(|refusal| errors::propose(&CommandProposalError::Log(refusal.into())))
 }
 
 /// A network by name, or else by VNI.

@@ -17,7 +17,7 @@ use overlay_core::{
         names::SoftwareVersion,
     },
     control::{
-        join::{Join, Joined, Joiner},
+        join::{JoinGrant, JoinParams, JoiningNode},
         new_cluster::{FirstManager, new_cluster},
     },
     diagnostic::Message,
@@ -255,7 +255,7 @@ impl NodeLifecycle {
         &self,
         request: &JoinRequest,
         key: &NodeKey,
-    ) -> Result<(Listening, Joined), ApiError> {
+    ) -> Result<(Listening, JoinGrant), ApiError> {
         let mut last = None;
         for &manager in &request.managers {
             let advertise = if request.advertise.is_empty() {
@@ -276,7 +276,7 @@ impl NodeLifecycle {
                 let mut own = advertise.iter().copied();
                 own.find(|it| it.is_ipv4() == manager.is_ipv4())
             });
-            let joiner = Joiner {
+            let joiner = JoiningNode {
                 key,
                 name: request
                     .name
@@ -412,12 +412,12 @@ pub(super) async fn ask_manager(
     source: Option<IpAddr>,
     manager: SocketAddr,
     token: &SecretText,
-    joiner: &Joiner<'_>,
+    joiner: &JoiningNode<'_>,
     cluster: Option<ClusterId>,
-) -> Result<Result<Joined, ClientError>, ApiError> {
+) -> Result<Result<JoinGrant, ClientError>, ApiError> {
     let mut attempt = 1;
     loop {
-        let join = Join::new(token.expose(), joiner.clone(), now()?)
+        let join = JoinParams::new(token.expose(), joiner.clone(), now()?)
             .map_err(|error| ApiError::bad_request(&error))?;
         let clock = Arc::new(DefaultTimeProvider);
         match client::join_from(

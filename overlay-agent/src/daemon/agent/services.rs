@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use overlay_core::{
     cluster::rows::log::{RowWrite, Rows},
-    control::member::ProposeRefused,
+    control::member::CommandProposalError,
     diagnostic::ProblemCode,
     network::networks::ClusterNetwork,
     replicated::{
@@ -222,7 +222,7 @@ fn named(
 }
 
 fn refused(refusal: ServiceRefusal) -> ApiError {
-    errors::propose(&ProposeRefused::Log(RowRefusal::from(refusal).into()))
+    errors::propose(&CommandProposalError::Log(RowRefusal::from(refusal).into()))
 }
 
 async fn write(running: &Node, write: RowWrite) -> Result<(), ApiError> {

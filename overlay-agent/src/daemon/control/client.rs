@@ -18,8 +18,8 @@ use overlay_core::{
         },
     },
     control::{
-        join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
-        member::{MemberRefused, MemberRequest, MemberResponse},
+        join::{JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
+        member::{MemberRequest, MemberRequestError, MemberResponse},
         renew::{RenewRefused, RenewRequest, RenewResponse, RenewedCertificate},
         secrets::SecretsResponseError,
     },
@@ -114,11 +114,11 @@ pub enum ClientError {
     NoClock,
     /// The manager refused the join.
     #[error("the join request was rejected: {0}")]
-    JoinRefused(Box<JoinRefused>),
+    JoinRefused(Box<JoinAdmissionError>),
     #[error("certificate renewal was rejected: {0}")]
     RenewRefused(RenewRefused),
     #[error(transparent)]
-    Refused(Box<MemberRefused>),
+    Refused(Box<MemberRequestError>),
     /// This node's own request for a certificate is invalid.
     #[error(transparent)]
     Request(#[from] CsrError),
@@ -285,11 +285,11 @@ pub async fn answers(
 /// certificate for the key of the request, and roots that include the token's.
 pub async fn join(
     address: SocketAddr,
-    join: Join,
+    join: JoinParams,
     cluster: Option<ClusterId>,
     clock: Arc<dyn TimeProvider>,
     limits: ClientLimits,
-) -> Result<(CertificateIdentity, Joined), ClientError> {
+) -> Result<(CertificateIdentity, JoinGrant), ClientError> {
     join_from(None, address, join, cluster, clock, limits).await
 }
 
@@ -297,11 +297,11 @@ pub async fn join(
 pub async fn join_from(
     source: Option<IpAddr>,
     address: SocketAddr,
-    join: Join,
+    join: JoinParams,
     cluster: Option<ClusterId>,
     clock: Arc<dyn TimeProvider>,
     limits: ClientLimits,
-) -> Result<(CertificateIdentity, Joined), ClientError> {
+) -> Result<(CertificateIdentity, JoinGrant), ClientError> {
     let own = CertificateRequest::parse(&join.request)?.node_id();
     let root = join.token.root;
     let config: ClientConfig = tls::join_client(root, clock.clone())?;
@@ -320,7 +320,7 @@ pub async fn join_from(
     goodbye(&mut stream).await;
     let joined = match response {
         JoinResponse::Joined(joined) => *joined,
-        JoinResponse::Refused(refused) => return Err(ClientError::JoinRefused(refused)),
+        JoinResponse::Rejected(refused) => return Err(ClientError::JoinRefused(refused)),
     };
     let identity = certificate::verify(&joined.certificate, &joined.trust, now)?;
     check_joined(&joined, &identity, own, &pinned, root)?;
@@ -328,7 +328,7 @@ pub async fn join_from(
 }
 
 fn check_joined(
-    joined: &Joined,
+    joined: &JoinGrant,
     identity: &CertificateIdentity,
     own: NodeId,
     pinned: &TrustBundle,
@@ -409,7 +409,7 @@ impl Connection {
         let response = exchange(&mut self.stream, request, self.address, self.limits).await?;
         self.broken = false;
         match response {
-            MemberResponse::Refused(refused) => Err(ClientError::Refused(refused)),
+            MemberResponse::Rejected(refused) => Err(ClientError::Refused(refused)),
             response => Ok(response),
         }
     }
@@ -455,14 +455,17 @@ impl Connection {
 
     pub async fn acknowledge(&mut self, message: Acknowledgement) -> Result<(), ClientError> {
         match self.request(&MemberRequest::Acknowledge(message)).await? {
-            MemberResponse::Heard => Ok(()),
+            MemberResponse::Accepted => Ok(()),
             _ => Err(self.unexpected()),
         }
     }
 
     pub async fn report(&mut self, digest: Digest) -> Result<(), ClientError> {
-        match self.ask_manager(&MemberRequest::Report(digest)).await? {
-            MemberResponse::Heard => Ok(()),
+        match self
+            .ask_manager(&MemberRequest::ReportDigest(digest))
+            .await?
+        {
+            MemberResponse::Accepted => Ok(()),
             _ => Err(self.unexpected()),
         }
     }
@@ -477,16 +480,19 @@ impl Connection {
 
     /// Asks the node about itself.
     pub async fn survey(&mut self, question: Vec<u8>) -> Result<Vec<u8>, ClientError> {
-        match self.request(&MemberRequest::Survey(question)).await? {
-            MemberResponse::Survey(answer) => Ok(answer),
+        match self.request(&MemberRequest::Overview(question)).await? {
+            MemberResponse::Overview(answer) => Ok(answer),
             _ => Err(self.unexpected()),
         }
     }
 
     /// Asks the node to return an address to the managers.
     pub async fn give_up(&mut self, address: AddressRequest) -> Result<(), ClientError> {
-        match self.request(&MemberRequest::GiveUpAddress(address)).await? {
-            MemberResponse::Heard => Ok(()),
+        match self
+            .request(&MemberRequest::ReleaseAddress(address))
+            .await?
+        {
+            MemberResponse::Accepted => Ok(()),
             _ => Err(self.unexpected()),
         }
     }

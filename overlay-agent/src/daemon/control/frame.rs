@@ -7,7 +7,7 @@
 
 use std::{io, time::Duration};
 
-use overlay_core::control::message::{self, HEAD, Message, MessageError};
+use overlay_core::control::message::{self, HEADER_LEN, Message, MessageError};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     time::{Instant, timeout, timeout_at},
@@ -95,10 +95,10 @@ pub async fn receive<M: Message>(
         .await
         .map_err(slow(pace.base))??;
     let len = u32::from_be_bytes(header) as usize;
-    if len < HEAD {
+    if len < HEADER_LEN {
         return Err(FrameError::Short { len });
     }
-    let mut head = [0; HEAD];
+    let mut head = [0; HEADER_LEN];
     timeout_at(begun + pace.base, stream.read_exact(&mut head))
         .await
         .map_err(slow(pace.base))??;

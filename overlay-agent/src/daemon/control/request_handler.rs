@@ -14,9 +14,9 @@ use overlay_core::{
         gossip::anti_entropy::SyncError, id::NodeId, identity::Role, member_list::MemberListError,
     },
     control::{
-        handler::{Caller, Decision, Handler, Issue},
-        join::{Join, JoinRefused, JoinRequest, JoinResponse, Joined},
-        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        handler::{Caller, CertificateGrant, ControlHandler, RequestDecision},
+        join::{JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
+        member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
         raft::{RaftRefused, RaftRequest, RaftResponse},
         renew::{RenewRefused, RenewRequest, RenewResponse, RenewedCertificate},
     },
@@ -71,9 +71,9 @@ pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
     fn check(
         &self,
         from: IpAddr,
-        join: &Join,
+        join: &JoinParams,
         name_holder: Option<NodeId>,
-    ) -> Result<(), JoinRefused>;
+    ) -> Result<(), JoinAdmissionError>;
 }
 
 /// What [`RequestHandler`] needs of its node.
@@ -93,7 +93,10 @@ pub trait ControlBackend: Send + Sync + 'static {
     fn issue(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String>;
     /// Puts a command in the log if this node leads. The caller has checked that the sender may ask
     /// for it.
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<CommandOutcome, ProposeRefused>>;
+    fn propose(
+        &self,
+        command: Command,
+    ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>>;
     /// Passes an acknowledgement to the rotation. The request handler has checked that it comes
     /// from the peer that it names.
     fn acknowledged(&self, message: Acknowledgement);
@@ -118,7 +121,7 @@ pub trait ControlBackend: Send + Sync + 'static {
     }
 }
 
-/// Answers the requests of other nodes by the rules of [`Handler`].
+/// Answers the requests of other nodes by the rules of [`ControlHandler`].
 pub struct RequestHandler {
     own: NodeId,
     backend: Arc<dyn ControlBackend>,
@@ -152,11 +155,11 @@ impl RequestHandler {
         &self,
         command: Command,
         forwarded: bool,
-    ) -> Result<CommandOutcome, ProposeRefused> {
+    ) -> Result<CommandOutcome, CommandProposalError> {
         let begun = Instant::now();
         loop {
             let decided = match self.backend.propose(command.clone()).await {
-                Err(ProposeRefused::NotLeader {
+                Err(CommandProposalError::NotLeader {
                     leader: Some((node, address)),
                 }) if !forwarded && node != self.own => {
                     forward(&self.client, node, address, command.clone()).await
@@ -166,7 +169,7 @@ impl RequestHandler {
             // Nothing was done yet: the leader is gone and the managers are electing the next one.
             let may_come = matches!(
                 decided,
-                Err(ProposeRefused::NoLeader(_) | ProposeRefused::NotLeader { .. })
+                Err(CommandProposalError::NoLeader(_) | CommandProposalError::NotLeader { .. })
             );
             if forwarded || !may_come || begun.elapsed() > ELECTION {
                 return decided;
@@ -186,13 +189,13 @@ impl RequestHandler {
     }
 
     /// Runs `decide` on the present log, trust and time.
-    fn decide<T>(&self, decide: impl FnOnce(&Handler<'_>) -> T) -> T {
+    fn decide<T>(&self, decide: impl FnOnce(&ControlHandler<'_>) -> T) -> T {
         let trust = self.client.tls().members().trust();
         let now = self.now();
         let (mut decide, mut decided) = (Some(decide), None);
         self.backend.log(&mut |log| {
-            let handler = Handler {
-                own: self.own,
+            let handler = ControlHandler {
+                local_node: self.own,
                 trust: &trust,
                 log,
                 now,
@@ -204,14 +207,18 @@ impl RequestHandler {
         decided.expect("the backend shows the log before it returns")
     }
 
-    async fn admit(&self, from: IpAddr, join: &Join) -> Result<Joined, JoinRefused> {
-        let accepted = self.decide(|handler| handler.join(join));
+    async fn admit(
+        &self,
+        from: IpAddr,
+        join: &JoinParams,
+    ) -> Result<JoinGrant, JoinAdmissionError> {
+        let accepted = self.decide(|handler| handler.check_join(join));
         // The policy also sees a host whose name is taken, because the host may have replaced that member.
         let is_new_host = match &accepted {
-            Ok(it) => !self.decide(|handler| is_present(handler, &NodeId::of(&it.issue.key))),
+            Ok(it) => !self.decide(|handler| is_present(handler, &NodeId::of(&it.grant.key))),
             Err(refused) => matches!(
                 refused,
-                JoinRefused::Log(CommandRefusal::Roster(
+                JoinAdmissionError::Log(CommandRefusal::Roster(
                     MemberListError::NameTaken { .. }
                         | MemberListError::AddressTaken { .. }
                         | MemberListError::ControlTaken { .. }
@@ -227,21 +234,21 @@ impl RequestHandler {
         if let Some(command) = accepted.command {
             self.propose(command, false).await.map_err(not_in_log)?;
         }
-        let issue = accepted.issue;
+        let issue = accepted.grant;
         self.wait_for(&issue, &mut changes).await?;
         let certificate = self
             .backend
             .issue(&issue.key, issue.role)
-            .map_err(JoinRefused::Unavailable)?;
-        self.decide(|handler| handler.joined(&issue, certificate))
+            .map_err(JoinAdmissionError::Unavailable)?;
+        self.decide(|handler| handler.join_response(&issue, certificate))
     }
 
     /// Waits until the log of this manager contains the node.
     async fn wait_for(
         &self,
-        issue: &Issue,
+        issue: &CertificateGrant,
         changes: &mut watch::Receiver<u64>,
-    ) -> Result<(), JoinRefused> {
+    ) -> Result<(), JoinAdmissionError> {
         let node = NodeId::of(&issue.key);
         let present = || self.decide(|handler| is_present(handler, &node));
         let waited = timeout(CATCH_UP, async {
@@ -253,31 +260,34 @@ impl RequestHandler {
         });
         match waited.await {
             Ok(()) if present() => Ok(()),
-            _ => Err(JoinRefused::Unavailable(
+            _ => Err(JoinAdmissionError::Unavailable(
                 "this manager lags behind the leader".into(),
             )),
         }
     }
 
-    fn issue(&self, issue: &Issue) -> Result<RenewedCertificate, RenewRefused> {
+    fn issue(&self, issue: &CertificateGrant) -> Result<RenewedCertificate, RenewRefused> {
         let certificate = self
             .backend
             .issue(&issue.key, issue.role)
             .map_err(RenewRefused::Unavailable)?;
-        Ok(self.decide(|handler| handler.renewed(issue, certificate)))
+        Ok(self.decide(|handler| handler.renewal_response(issue, certificate)))
     }
 
     /// Answers when the log has something newer than `have`, or after [`HOLD`]. Each waiting
     /// request costs a timer and one look at the version per change of the log.
     async fn watch(&self, caller: Caller, have: Version) -> MemberResponse {
         let mut changes = self.backend.changes();
-        let decide =
-            || self.decide(|handler| handler.member(caller, MemberRequest::WatchView { have }));
+        let decide = || {
+            self.decide(|handler| {
+                handler.handle_member_request(caller, MemberRequest::WatchView { have })
+            })
+        };
         let news = async {
             loop {
                 changes.mark_unchanged();
                 match decide() {
-                    Decision::Answer(answer) => return answer,
+                    RequestDecision::Respond(answer) => return answer,
                     _ => match timeout(LOOK, changes.changed()).await {
                         Ok(Err(_)) => return self.pull(caller, have),
                         Ok(Ok(())) => sleep(GATHER).await,
@@ -294,52 +304,52 @@ impl RequestHandler {
 
     fn pull(&self, caller: Caller, have: Version) -> MemberResponse {
         let request = MemberRequest::PullView { have: Some(have) };
-        match self.decide(|handler| handler.member(caller, request)) {
-            Decision::Answer(answer) => answer,
+        match self.decide(|handler| handler.handle_member_request(caller, request)) {
+            RequestDecision::Respond(answer) => answer,
             // The rules answer every pull at once.
-            _ => MemberResponse::Heard,
+            _ => MemberResponse::Accepted,
         }
     }
 
     /// Answers a request of a member, which may be this node.
     pub async fn answer(&self, caller: Caller, request: MemberRequest) -> MemberResponse {
-        let answered = match self.decide(|handler| handler.member(caller, request)) {
-            Decision::Answer(answer) => Ok(answer),
-            Decision::Wait(have) => Ok(self.watch(caller, have).await),
-            Decision::Propose { command, forwarded } => self
+        let answered = match self.decide(|handler| handler.handle_member_request(caller, request)) {
+            RequestDecision::Respond(answer) => Ok(answer),
+            RequestDecision::Wait(have) => Ok(self.watch(caller, have).await),
+            RequestDecision::Propose { command, forwarded } => self
                 .propose(*command, forwarded)
                 .await
                 .map(|outcome| MemberResponse::Outcome(Box::new(outcome)))
-                .map_err(MemberRefused::Proposal),
-            Decision::Issue(issue) => self
+                .map_err(MemberRequestError::Proposal),
+            RequestDecision::IssueCertificate(issue) => self
                 .issue(&issue)
                 .map(|renewed| MemberResponse::Renewed(Box::new(renewed)))
-                .map_err(MemberRefused::Renewal),
-            Decision::Acknowledge(message) => {
+                .map_err(MemberRequestError::Renewal),
+            RequestDecision::Acknowledge(message) => {
                 self.backend.acknowledged(message);
-                Ok(MemberResponse::Heard)
+                Ok(MemberResponse::Accepted)
             }
-            Decision::Report(node, digest) => {
+            RequestDecision::ReportDigest(node, digest) => {
                 self.backend.reported(node, digest);
-                Ok(MemberResponse::Heard)
+                Ok(MemberResponse::Accepted)
             }
-            Decision::GiveUpAddress(request) => match self.backend.give_up(request).await {
-                true => Ok(MemberResponse::Heard),
-                false => Err(MemberRefused::NoAddress),
+            RequestDecision::ReleaseAddress(request) => match self.backend.give_up(request).await {
+                true => Ok(MemberResponse::Accepted),
+                false => Err(MemberRequestError::NoAddress),
             },
-            Decision::Survey(question) => {
+            RequestDecision::Overview(question) => {
                 let answer = self.backend.survey(caller, question).await;
                 answer
-                    .map(MemberResponse::Survey)
-                    .map_err(MemberRefused::Survey)
+                    .map(MemberResponse::Overview)
+                    .map_err(MemberRequestError::Overview)
             }
-            Decision::Sync(peer, message) => self
+            RequestDecision::Sync(peer, message) => self
                 .backend
                 .sync(peer, &message)
                 .map(MemberResponse::Sync)
-                .map_err(|error| MemberRefused::Sync(error.to_string())),
+                .map_err(|error| MemberRequestError::Sync(error.to_string())),
         };
-        answered.unwrap_or_else(|refused| MemberResponse::Refused(Box::new(refused)))
+        answered.unwrap_or_else(|refused| MemberResponse::Rejected(Box::new(refused)))
     }
 }
 
@@ -349,11 +359,11 @@ pub async fn forward(
     leader: NodeId,
     address: SocketAddr,
     command: Command,
-) -> Result<CommandOutcome, ProposeRefused> {
+) -> Result<CommandOutcome, CommandProposalError> {
     let mut leader = client
         .connect(address, leader)
         .await
-        .map_err(|error| ProposeRefused::NoLeader(error.to_string()))?;
+        .map_err(|error| CommandProposalError::NoLeader(error.to_string()))?;
     let decided = leader.propose(command, true).await;
     match decided {
         Ok(outcome) => {
@@ -361,17 +371,17 @@ pub async fn forward(
             Ok(outcome)
         }
         Err(ClientError::Refused(refused)) => Err(match *refused {
-            MemberRefused::Proposal(refused) => refused,
-            refused => ProposeRefused::NoLeader(refused.to_string()),
+            MemberRequestError::Proposal(refused) => refused,
+            refused => CommandProposalError::NoLeader(refused.to_string()),
         }),
         Err(error @ ClientError::NotManager { .. }) => {
-            Err(ProposeRefused::NoLeader(error.to_string()))
+            Err(CommandProposalError::NoLeader(error.to_string()))
         }
-        Err(error) => Err(ProposeRefused::Undecided(error.to_string())),
+        Err(error) => Err(CommandProposalError::OutcomeUnknown(error.to_string())),
     }
 }
 
-fn is_present(handler: &Handler<'_>, node: &NodeId) -> bool {
+fn is_present(handler: &ControlHandler<'_>, node: &NodeId) -> bool {
     handler
         .log
         .is_some_and(|log| log.roster().present_member(node).is_ok())
@@ -379,11 +389,13 @@ fn is_present(handler: &Handler<'_>, node: &NodeId) -> bool {
 
 /// Why a join failed whose command is not in the log. The managers may have decided otherwise than
 /// this one.
-fn not_in_log(refused: ProposeRefused) -> JoinRefused {
+fn not_in_log(refused: CommandProposalError) -> JoinAdmissionError {
     match refused {
-        ProposeRefused::Log(CommandRefusal::Token(refused)) => JoinRefused::Token(refused),
-        ProposeRefused::Log(refused) => JoinRefused::Log(refused),
-        refused => JoinRefused::Unavailable(refused.to_string()),
+        CommandProposalError::Log(CommandRefusal::Token(refused)) => {
+            JoinAdmissionError::Token(refused)
+        }
+        CommandProposalError::Log(refused) => JoinAdmissionError::Log(refused),
+        refused => JoinAdmissionError::Unavailable(refused.to_string()),
     }
 }
 
@@ -398,8 +410,8 @@ impl ControlService for RequestHandler {
                     JoinResponse::Joined(Box::new(joined))
                 }
                 Err(refused) => {
-                    tracing::warn!(target: LOG, %from, "{}", refused.at_manager(&join.name));
-                    JoinResponse::Refused(Box::new(refused))
+                    tracing::warn!(target: LOG, %from, "{}", refused.manager_log_message(&join.name));
+                    JoinResponse::Rejected(Box::new(refused))
                 }
             }
         })
@@ -409,7 +421,7 @@ impl ControlService for RequestHandler {
         Box::pin(async move {
             let RenewRequest::Renew { request } = request;
             let renewed = self
-                .decide(|handler| handler.renew(caller, &request))
+                .decide(|handler| handler.check_renewal(caller, &request))
                 .and_then(|issue| self.issue(&issue));
             match renewed {
                 Ok(renewed) => RenewResponse::Renewed(Box::new(renewed)),

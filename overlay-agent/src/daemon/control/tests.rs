@@ -31,8 +31,8 @@ use overlay_core::{
         names::{NodeName, SoftwareVersion},
     },
     control::{
-        join::{Join, JoinRefused},
-        member::{MemberRefused, ProposeRefused},
+        join::{JoinAdmissionError, JoinParams},
+        member::{CommandProposalError, MemberRequestError},
         permission::Denied,
     },
     key::{
@@ -132,7 +132,10 @@ impl ControlBackend for Manager {
             .map_err(|error| error.to_string())
     }
 
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<CommandOutcome, ProposeRefused>> {
+    fn propose(
+        &self,
+        command: Command,
+    ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
             let outcome = self.state.write().unwrap().apply(NOW, command)?;
             self.changes.send_modify(|revision| *revision += 1);
@@ -272,8 +275,8 @@ impl World {
         }
     }
 
-    fn ask(&self, n: u8) -> Join {
-        Join {
+    fn ask(&self, n: u8) -> JoinParams {
+        JoinParams {
             token: self.token.clone(),
             request: CertificateRequest::sign(&key(n)).expect("signs"),
             name: name(n),
@@ -357,7 +360,7 @@ async fn a_node_joins_pulls_syncs_renews_and_leaves() {
     };
     assert!(matches!(
         *refused,
-        MemberRefused::Proposal(ProposeRefused::Denied(Denied::OtherNode { .. }))
+        MemberRequestError::Proposal(CommandProposalError::Denied(Denied::OtherNode { .. }))
     ));
     let leave = Command::Leave {
         node: key(2).node_id(),
@@ -410,7 +413,7 @@ async fn who_waits_for_news_hears_of_a_change_at_once_and_holds_nobody_up() {
 #[tokio::test]
 async fn a_join_is_refused_in_words_and_a_foreign_manager_in_the_handshake() {
     let world = World::new(1).await;
-    let ask = Join {
+    let ask = JoinParams {
         name: name(1),
         ..world.ask(2)
     };
@@ -418,7 +421,7 @@ async fn a_join_is_refused_in_words_and_a_foreign_manager_in_the_handshake() {
     let ClientError::JoinRefused(refused) = refused.expect_err("taken") else {
         panic!("another error")
     };
-    assert!(matches!(*refused, JoinRefused::Log(_)), "{refused}");
+    assert!(matches!(*refused, JoinAdmissionError::Log(_)), "{refused}");
 
     let other = World::new(9).await;
     let refused = join(

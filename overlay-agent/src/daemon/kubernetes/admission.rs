@@ -10,7 +10,7 @@ use std::{
 
 use overlay_core::{
     cluster::{id::NodeId, names::NodeName},
-    control::join::{Join, JoinRefused},
+    control::join::{JoinAdmissionError, JoinParams},
     kubernetes::{
         admission,
         members::{self, Machine},
@@ -68,9 +68,9 @@ impl JoinPolicy for Admission {
     fn check(
         &self,
         from: IpAddr,
-        join: &Join,
+        join: &JoinParams,
         name_holder: Option<NodeId>,
-    ) -> Result<(), JoinRefused> {
+    ) -> Result<(), JoinAdmissionError> {
         if self.external_members.contains(&join.name) {
             return Ok(());
         }
@@ -84,8 +84,8 @@ impl JoinPolicy for Admission {
         });
         let unlisted = "this manager has not listed the Kubernetes Nodes yet";
         checked
-            .ok_or_else(|| JoinRefused::Unavailable(unlisted.into()))?
-            .map_err(|error| JoinRefused::Request(error.to_string()))?;
+            .ok_or_else(|| JoinAdmissionError::Unavailable(unlisted.into()))?
+            .map_err(|error| JoinAdmissionError::InvalidCsr(error.to_string()))?;
         let attempts = &mut state.attempts;
         attempts.retain(|_, at| at.elapsed() < ATTEMPT_LIFETIME);
         attempts.extend(name_holder.map(|member| (member, Instant::now())));

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use overlay_core::{cluster::id::ClusterId, control::member::ProposeRefused, diagnostic::REMEDY};
+use overlay_core::{
+    cluster::id::ClusterId, control::member::CommandProposalError, diagnostic::REMEDY,
+};
 use overlay_ebpf::abi::PeerIndex;
 
 use crate::daemon::store::StoreError;
@@ -42,7 +44,7 @@ pub enum ManagersError {
     FirstIndex(PeerIndex),
     /// The log refused the first command.
     #[error(transparent)]
-    Refused(#[from] ProposeRefused),
+    Refused(#[from] CommandProposalError),
     /// The backup contains no cluster.
     #[error("the backup does not contain a cluster{REMEDY}use another backup")]
     EmptyBackup,

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use openraft::ChangeMembers;
 use overlay_core::{
     control::{
-        member::ProposeRefused,
+        member::CommandProposalError,
         raft::{RaftRequest, RaftResponse},
     },
     key::{
@@ -123,13 +123,13 @@ impl Inner {
     }
 
     /// The command that stages the epoch after the current one, with fresh secrets.
-    pub(super) fn next_epoch(&self, reason: Reason) -> Result<Command, ProposeRefused> {
+    pub(super) fn next_epoch(&self, reason: Reason) -> Result<Command, CommandProposalError> {
         let current = self.with_log(|log| log.map(|log| log.epochs().current()));
         let expected = current.ok_or_else(|| {
-            ProposeRefused::NoLeader("this manager has no cluster state yet".into())
+            CommandProposalError::NoLeader("this manager has no cluster state yet".into())
         })?;
         let mut rng = self.setup.random.rng().map_err(|error| {
-            ProposeRefused::NoLeader(format!("failed to get random numbers: {error}"))
+            CommandProposalError::NoLeader(format!("failed to get random numbers: {error}"))
         })?;
         let number = expected.number.saturating_add(1);
         Ok(Command::StageEpoch {

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use openraft::error::{ClientWriteError, RaftError};
 use overlay_core::{
     control::{
-        member::ProposeRefused,
+        member::CommandProposalError,
         prepare::{self, Heard, Prepared, Unprepared, prepare},
     },
     diagnostic::{Message, REMEDY},
@@ -42,7 +42,7 @@ impl Managers {
     /// Puts a command in the log if this manager leads; the error names the leader if another one
     /// does. The answer comes within [`super::Timing::settle`], [`super::Timing::change`] and
     /// [`super::Timing::propose`] together.
-    pub async fn propose(&self, command: Command) -> Result<CommandOutcome, ProposeRefused> {
+    pub async fn propose(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         self.0.wait_for_leader().await?;
         let removed = self
             .0
@@ -61,10 +61,10 @@ impl Managers {
 
     /// Begins a rotation to the next epoch, whichever manager leads. [`CommandOutcome::Done`] means
     /// that it has begun; the leader completes it.
-    pub async fn rotate(&self, reason: Reason) -> Result<CommandOutcome, ProposeRefused> {
+    pub async fn rotate(&self, reason: Reason) -> Result<CommandOutcome, CommandProposalError> {
         let command = self.0.next_epoch(reason)?;
         match self.propose(command.clone()).await {
-            Err(ProposeRefused::NotLeader {
+            Err(CommandProposalError::NotLeader {
                 leader: Some((node, address)),
             }) => forward(&self.0.setup.client, node, address, command).await,
             decided => decided,
@@ -73,14 +73,14 @@ impl Managers {
 
     /// The command that begins a rotation, with fresh secrets, for callers that propose it
     /// themselves.
-    pub fn next_epoch(&self, reason: Reason) -> Result<Command, ProposeRefused> {
+    pub fn next_epoch(&self, reason: Reason) -> Result<Command, CommandProposalError> {
         self.0.next_epoch(reason)
     }
 }
 
 impl Inner {
     /// Puts a command in the log in the way that this release has of it.
-    async fn put(&self, command: Command) -> Result<CommandOutcome, ProposeRefused> {
+    async fn put(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         if !prepare::depends_on_log(&command) {
             return self.write(command).await;
         }
@@ -114,9 +114,9 @@ impl Inner {
             };
             match written {
                 // A manager that has just begun to lead may not have applied all that was decided before.
-                Err(ProposeRefused::Log(CommandRefusal::Block(BlockRefusal::Taken { .. })))
-                    if attempts < ATTEMPTS && matches!(command, Command::LeaseBlock { .. }) =>
-                {
+                Err(CommandProposalError::Log(CommandRefusal::Block(BlockRefusal::Taken {
+                    ..
+                }))) if attempts < ATTEMPTS && matches!(command, Command::LeaseBlock { .. }) => {
                     sleep(self.setup.timing.heartbeat).await;
                 }
                 written => return written,
@@ -125,7 +125,10 @@ impl Inner {
     }
 
     /// Writes commands one directly after the other, and returns the outcome of the last one.
-    async fn write_all(&self, commands: Vec<Command>) -> Result<CommandOutcome, ProposeRefused> {
+    async fn write_all(
+        &self,
+        commands: Vec<Command>,
+    ) -> Result<CommandOutcome, CommandProposalError> {
         let mut outcome = CommandOutcome::Done;
         for together in commands.chunks(TOGETHER) {
             // They reach the log in this order, because each is sent when it is first polled.
@@ -160,14 +163,14 @@ impl Inner {
     }
 
     /// Waits until this manager leads a majority, or knows who leads.
-    async fn wait_for_leader(&self) -> Result<(), ProposeRefused> {
+    async fn wait_for_leader(&self) -> Result<(), CommandProposalError> {
         let time = self.setup.timing.settle;
         let mut metrics = self.raft.metrics();
         let settled = timeout(time, async {
             loop {
                 let now = metrics.borrow_and_update().clone();
                 if let Err(failure) = &now.running_state {
-                    return Err(ProposeRefused::NoLeader(format!(
+                    return Err(CommandProposalError::NoLeader(format!(
                         "this manager has stopped: {failure}; check its disk and restart the \
                          agent"
                     )));
@@ -178,13 +181,13 @@ impl Inner {
                     }
                 } else if now.current_leader.is_some_and(|leader| self.hears(leader)) {
                     let leader = self.leader();
-                    return Err(ProposeRefused::NotLeader { leader });
+                    return Err(CommandProposalError::NotLeader { leader });
                 }
                 // The metrics do not change when a manager begins or stops answering, so this also
                 // looks at every heartbeat.
                 let changed = timeout(self.setup.timing.heartbeat, metrics.changed());
                 if let Ok(Err(_)) = changed.await {
-                    return Err(ProposeRefused::NoLeader(
+                    return Err(CommandProposalError::NoLeader(
                         "this manager is shutting down".into(),
                     ));
                 }
@@ -192,14 +195,17 @@ impl Inner {
         });
         settled
             .await
-            .unwrap_or_else(|_| Err(ProposeRefused::NoLeader(self.silent())))
+            .unwrap_or_else(|_| Err(CommandProposalError::NoLeader(self.silent())))
     }
 
     /// Puts a command in the log without checking who leads.
-    pub(super) async fn write(&self, command: Command) -> Result<CommandOutcome, ProposeRefused> {
+    pub(super) async fn write(
+        &self,
+        command: Command,
+    ) -> Result<CommandOutcome, CommandProposalError> {
         let len = command.encode().len();
         if len > Command::MAX_LEN {
-            return Err(ProposeRefused::Majority(Message::of(&format_args!(
+            return Err(CommandProposalError::Majority(Message::of(&format_args!(
                 "the command is {len} bytes long, which exceeds the limit of {} \
                  bytes{REMEDY}split the change into smaller requests",
                 Command::MAX_LEN
@@ -207,7 +213,7 @@ impl Inner {
         }
         let Some(at) = self.time_for(&command).await else {
             let why = "cannot read the leader's clock";
-            return Err(ProposeRefused::NoLeader(why.into()));
+            return Err(CommandProposalError::NoLeader(why.into()));
         };
         let _together = self.writing.read().await;
         let time = self.setup.timing.propose;
@@ -215,20 +221,22 @@ impl Inner {
         match written.await {
             Ok(Ok(response)) => match response.data {
                 Applied(Some(decided)) => Ok(decided?),
-                Applied(None) => Err(ProposeRefused::Undecided(
+                Applied(None) => Err(CommandProposalError::OutcomeUnknown(
                     "the Raft log entry produced no result".into(),
                 )),
             },
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 let leader = self.leader();
                 let leader = leader.filter(|(node, _)| *node != self.setup.node);
-                Err(ProposeRefused::NotLeader { leader })
+                Err(CommandProposalError::NotLeader { leader })
             }
-            Ok(Err(RaftError::APIError(error))) => Err(ProposeRefused::NoLeader(error.to_string())),
-            Ok(Err(RaftError::Fatal(error))) => Err(ProposeRefused::Undecided(format!(
+            Ok(Err(RaftError::APIError(error))) => {
+                Err(CommandProposalError::NoLeader(error.to_string()))
+            }
+            Ok(Err(RaftError::Fatal(error))) => Err(CommandProposalError::OutcomeUnknown(format!(
                 "the leader has stopped: {error}"
             ))),
-            Err(_) => Err(ProposeRefused::Undecided(format!(
+            Err(_) => Err(CommandProposalError::OutcomeUnknown(format!(
                 "waited {time:?}: {}",
                 self.silent()
             ))),
@@ -241,12 +249,12 @@ impl Inner {
         &self,
         of: u64,
         command: Command,
-    ) -> Result<CommandOutcome, ProposeRefused> {
+    ) -> Result<CommandOutcome, CommandProposalError> {
         self.try_out(&command).await?;
         let changing = self.changing.lock().await;
-        let late = |error| ProposeRefused::Undecided(error);
+        let late = |error| CommandProposalError::OutcomeUnknown(error);
         let voting = self.voting().ok_or_else(|| {
-            ProposeRefused::NoLeader("this manager has no cluster state yet".into())
+            CommandProposalError::NoLeader("this manager has no cluster state yet".into())
         })?;
         if voting.joint {
             self.change_voters(&VoterStep::FinishChange, &voting)
@@ -256,7 +264,7 @@ impl Inner {
         if voting.voters.contains(&of) {
             if let Err(needed) = duties::without(&voting, of) {
                 let name = self.name(of);
-                return Err(ProposeRefused::Majority(Message::of(&format_args!(
+                return Err(CommandProposalError::Majority(Message::of(&format_args!(
                     "cannot remove {name} from the managers: {needed}"
                 ))));
             }
@@ -276,7 +284,7 @@ impl Inner {
     }
 
     /// Checks whether the log would accept the command at this moment.
-    async fn try_out(&self, command: &Command) -> Result<(), ProposeRefused> {
+    async fn try_out(&self, command: &Command) -> Result<(), CommandProposalError> {
         let Some(at) = self.time_for(command).await else {
             return Ok(());
         };
@@ -287,7 +295,7 @@ impl Inner {
 
     /// Makes another manager the leader, which then carries out the command. A leader that took
     /// away its own vote would continue to lead, and no other would be elected.
-    async fn hand_over(&self, command: Command) -> Result<CommandOutcome, ProposeRefused> {
+    async fn hand_over(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         let alone = self.writing.write().await;
         let own = id(self.setup.index);
         let mut metrics = self.raft.metrics();
@@ -306,7 +314,7 @@ impl Inner {
         drop(alone);
         match self.leader().filter(|_| handed) {
             Some((leader, address)) => forward(&self.setup.client, leader, address, command).await,
-            None => Err(ProposeRefused::NoLeader(
+            None => Err(CommandProposalError::NoLeader(
                 "this manager must step down as leader, but no other manager took over".into(),
             )),
         }

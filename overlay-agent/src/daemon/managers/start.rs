@@ -11,7 +11,7 @@ use std::{
 use openraft::{Config, Raft, SnapshotPolicy, storage::RaftLogStorage as _};
 use overlay_core::{
     cluster::{identity::Role, log::tokens::Tokens},
-    control::member::ProposeRefused,
+    control::member::CommandProposalError,
     key::epochs::NewEpoch,
     replicated::{
         command::{Command, Genesis},
@@ -233,7 +233,7 @@ async fn wait_to_lead(inner: &Inner) -> Result<(), ManagersError> {
             }
         }
     });
-    let silent = || ProposeRefused::NoLeader(inner.silent());
+    let silent = || CommandProposalError::NoLeader(inner.silent());
     led.await
         .unwrap_or_else(|_| Err(ManagersError::Refused(silent())))
 }

@@ -24,7 +24,7 @@ use overlay_core::{
     },
     control::{
         handler::Caller,
-        member::ProposeRefused,
+        member::CommandProposalError,
         raft::{RaftRefused, RaftRequest, RaftResponse},
     },
     diagnostic::Message,
@@ -353,11 +353,14 @@ impl ControlBackend for ManagerPart {
         })
     }
 
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<CommandOutcome, ProposeRefused>> {
+    fn propose(
+        &self,
+        command: Command,
+    ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
             match self.managers() {
                 Some(managers) => managers.propose(command).await,
-                None => Err(ProposeRefused::NoLeader(
+                None => Err(CommandProposalError::NoLeader(
                     "the node that received the request is not a manager".into(),
                 )),
             }

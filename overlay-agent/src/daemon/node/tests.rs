@@ -29,7 +29,7 @@ use overlay_core::{
         member_list::JoinCandidate,
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
-    control::member::ProposeRefused,
+    control::member::CommandProposalError,
     dataplane::{
         desired::{DataPlane, Keying, LocalEndpoint, NetnsRef, SecurityAssociation},
         endpoint_name::host_device_name,
@@ -225,7 +225,7 @@ struct Log {
 }
 
 impl Log {
-    fn apply(&self, command: Command) -> Result<CommandOutcome, ProposeRefused> {
+    fn apply(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         self.apply_at(NOW, command)
     }
 
@@ -233,7 +233,7 @@ impl Log {
         &self,
         time: Timestamp,
         command: Command,
-    ) -> Result<CommandOutcome, ProposeRefused> {
+    ) -> Result<CommandOutcome, CommandProposalError> {
         let outcome = self.state.write().unwrap().apply(time, command)?;
         self.changes.send_modify(|revision| *revision += 1);
         Ok(outcome)
@@ -288,11 +288,14 @@ impl ControlBackend for TestBackend {
         Err("not here".to_owned())
     }
 
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<CommandOutcome, ProposeRefused>> {
+    fn propose(
+        &self,
+        command: Command,
+    ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
             match &self.log {
                 Some(log) => log.apply(command),
-                None => Err(ProposeRefused::NoLeader("no manager".to_owned())),
+                None => Err(CommandProposalError::NoLeader("no manager".to_owned())),
             }
         })
     }

@@ -17,7 +17,7 @@ use overlay_core::{
     },
     control::{
         handler::Caller,
-        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
         secrets::SecretsResponseError,
     },
     diagnostic::{LABELLED_REMEDY, Message, REMEDY},
@@ -77,7 +77,7 @@ pub enum UpstreamError {
     Unreachable(Vec<(SocketAddr, String)>),
     /// A manager refused the request.
     #[error(transparent)]
-    Refused(Box<MemberRefused>),
+    Refused(Box<MemberRequestError>),
     /// This node is not a member any more.
     #[error("this node is no longer a cluster member: {0}")]
     Removed(Message),
@@ -105,7 +105,7 @@ impl UpstreamError {
     pub fn refusal(&self) -> Option<&CommandRefusal> {
         match self {
             Self::Refused(refused) => match &**refused {
-                MemberRefused::Proposal(ProposeRefused::Log(refusal)) => Some(refusal),
+                MemberRequestError::Proposal(CommandProposalError::Log(refusal)) => Some(refusal),
                 _ => None,
             },
             _ => None,
@@ -270,8 +270,8 @@ impl Upstream {
     }
 
     pub async fn report(&self, digest: Digest) -> Result<(), UpstreamError> {
-        match self.ask(MemberRequest::Report(digest)).await? {
-            MemberResponse::Heard => Ok(()),
+        match self.ask(MemberRequest::ReportDigest(digest)).await? {
+            MemberResponse::Accepted => Ok(()),
             _ => Err(UpstreamError::Unexpected),
         }
     }
@@ -326,7 +326,7 @@ impl Upstream {
             Box::pin(self.handler.answer(Caller { node, role }, request.clone())),
         );
         let attempt = match answered.await {
-            Ok(MemberResponse::Refused(refused)) => judge(refused, request),
+            Ok(MemberResponse::Rejected(refused)) => judge(refused, request),
             Ok(answer) => Attempt::Answered(answer),
             Err(_) if is_proposal(request) => {
                 let error = format!("the manager on this host did not respond within {LOCAL:?}");
@@ -466,19 +466,19 @@ const fn is_proposal(request: &MemberRequest) -> bool {
 }
 
 /// Whether another manager may answer a request that one has refused.
-fn judge(refused: Box<MemberRefused>, request: &MemberRequest) -> Attempt {
+fn judge(refused: Box<MemberRequestError>, request: &MemberRequest) -> Attempt {
     match &*refused {
-        MemberRefused::Roster(
+        MemberRequestError::MemberList(
             refusal @ (MemberListError::Evicted { .. } | MemberListError::HasLeft { .. }),
         ) => Attempt::Failed(UpstreamError::Removed(Message::of(&refusal))),
         // This manager lags, or has no log.
-        MemberRefused::NotManager
-        | MemberRefused::Roster(_)
-        | MemberRefused::Proposal(ProposeRefused::NotLeader { .. } | ProposeRefused::NoLeader(_)) => {
-            Attempt::Next(refused.to_string())
-        }
+        MemberRequestError::NotManager
+        | MemberRequestError::MemberList(_)
+        | MemberRequestError::Proposal(
+            CommandProposalError::NotLeader { .. } | CommandProposalError::NoLeader(_),
+        ) => Attempt::Next(refused.to_string()),
         // This manager may not have the epoch yet.
-        MemberRefused::Epoch(_) if !is_proposal(request) => Attempt::Next(refused.to_string()),
+        MemberRequestError::Epoch(_) if !is_proposal(request) => Attempt::Next(refused.to_string()),
         _ => Attempt::Failed(UpstreamError::Refused(refused)),
     }
 }

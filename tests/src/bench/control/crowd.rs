@@ -31,7 +31,7 @@ use overlay_core::{
         names::{Labels, NodeName, SoftwareVersion},
     },
     control::{
-        join::{Join, Joined, Joiner},
+        join::{JoinGrant, JoinParams, JoiningNode},
         member::{MemberRequest, MemberResponse},
     },
     endpoint::row::EndpointFacts,
@@ -183,7 +183,7 @@ struct Member {
     number: u32,
     has_pods: bool,
     key: NodeKey,
-    joined: Joined,
+    joined: JoinGrant,
     vni: Vni,
     block: IpNet,
     /// Of each epoch that it knows, oldest first.
@@ -198,7 +198,7 @@ impl Member {
             control: address(number),
             software: SoftwareVersion::new(env!("CARGO_PKG_VERSION"))?,
         };
-        let joiner = Joiner {
+        let joiner = JoiningNode {
             key: &key,
             name: NodeName::new(format!("member-{number}"))?,
             contact,
@@ -206,7 +206,7 @@ impl Member {
         };
         let clock = SystemTime::now().duration_since(UNIX_EPOCH)?;
         let now = Timestamp::from_millis(u64::try_from(clock.as_millis())?);
-        let join = Join::new(token, joiner, now)?;
+        let join = JoinParams::new(token, joiner, now)?;
         let clock = Arc::new(DefaultTimeProvider);
         let (_, joined) = client::join(manager, join, None, clock, ClientLimits::default()).await?;
         let mut networks = joined.view.networks.values();
@@ -337,7 +337,7 @@ impl Member {
         let mut connection = self.connect(node).await?;
         let request = MemberRequest::Acknowledge(message);
         let answer = connection.request(&request).await?;
-        ensure!(matches!(answer, MemberResponse::Heard), "{answer:?}");
+        ensure!(matches!(answer, MemberResponse::Accepted), "{answer:?}");
         connection.close().await;
         Ok(())
     }

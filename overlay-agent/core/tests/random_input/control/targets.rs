@@ -5,8 +5,8 @@ use std::fmt::Debug;
 use overlay_core::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
     control::{
-        join::{JoinRefused, JoinRequest, JoinResponse},
-        member::{MemberRefused, MemberRequest, MemberResponse, ProposeRefused},
+        join::{JoinAdmissionError, JoinRequest, JoinResponse},
+        member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
         message::{Message, decode, encode},
         raft::{Body, Head, LogOf, RaftRefused, RaftRequest, RaftResponse, ReportedDigest},
         renew::{RenewRefused, RenewRequest, RenewResponse},
@@ -68,7 +68,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let request = |request: MemberRequest| ("member_request", encode_seed(&request));
     let response = |response: MemberResponse| ("member_response", encode_seed(&response));
     let join_refused = |refused| {
-        let refused = JoinResponse::Refused(Box::new(refused));
+        let refused = JoinResponse::Rejected(Box::new(refused));
         ("join_response", encode_seed(&refused))
     };
     let other_key = RenewRefused::OtherKey { node, other: node };
@@ -114,8 +114,8 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         raft_response(RaftResponse::Clock(
             overlay_core::time::Timestamp::from_secs(1_800_000_000),
         )),
-        join_refused(JoinRefused::Busy),
-        join_refused(JoinRefused::Request("damaged".into())),
+        join_refused(JoinAdmissionError::Busy),
+        join_refused(JoinAdmissionError::InvalidCsr("damaged".into())),
         (
             "renew_request",
             encode_seed(&RenewRequest::Renew {
@@ -136,15 +136,15 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
             command: Box::new(Command::Leave { node }),
             forwarded: true,
         }),
-        response(MemberResponse::Heard),
+        response(MemberResponse::Accepted),
         response(MemberResponse::Outcome(Box::new(CommandOutcome::Done))),
-        response(MemberResponse::Refused(Box::new(MemberRefused::Renewal(
-            other_key,
-        )))),
-        response(MemberResponse::Refused(Box::new(MemberRefused::Proposal(
-            ProposeRefused::NotLeader {
+        response(MemberResponse::Rejected(Box::new(
+            MemberRequestError::Renewal(other_key),
+        ))),
+        response(MemberResponse::Rejected(Box::new(
+            MemberRequestError::Proposal(CommandProposalError::NotLeader {
                 leader: Some((node, ([192, 0, 2, 1], 7946).into())),
-            },
-        )))),
+            }),
+        ))),
     ]
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use overlay_core::{
-    control::{handler::Caller, member::MAX_QUESTION},
+    control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN},
     diagnostic::{ProblemCode, Subject},
     probe::{PathId, PathKind, cause::Protocol},
 };
@@ -97,10 +97,10 @@ impl OverviewResponder {
 
 pub(super) fn check(filters: &FlowFilters) -> Result<(), ApiError> {
     let length = serde_json::to_vec(filters).map_or(0, |json| json.len());
-    if filters.values() <= FlowFilters::MOST && length <= MAX_QUESTION / 2 {
+    if filters.values() <= FlowFilters::MOST && length <= MAX_OVERVIEW_REQUEST_LEN / 2 {
         return Ok(());
     }
-    let (most, bytes) = (FlowFilters::MOST, MAX_QUESTION / 2);
+    let (most, bytes) = (FlowFilters::MOST, MAX_OVERVIEW_REQUEST_LEN / 2);
     let message = format!("the filters exceed the limit of {most} values or {bytes} bytes");
     Err(ApiError::new(
         Code::BadRequest,

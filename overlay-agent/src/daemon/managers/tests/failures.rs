@@ -1,7 +1,7 @@
 //! Managers that die and come back.
 
 use overlay_core::{
-    control::member::ProposeRefused,
+    control::member::CommandProposalError,
     replicated::{command::CommandOutcome, state::LogState},
 };
 use tokio::time::{Instant, timeout};
@@ -77,7 +77,7 @@ async fn another_manager_leads_when_the_leader_dies_and_nothing_decided_is_lost(
     let refused = world.nodes[&follower].managers().propose(lanes(5)).await;
     let refused = refused.expect_err("it does not lead");
     assert!(
-        matches!(refused, ProposeRefused::NotLeader { leader: Some((node, _)) }
+        matches!(refused, CommandProposalError::NotLeader { leader: Some((node, _)) }
             if node == super::world::node(leader)),
         "{refused}"
     );
@@ -123,20 +123,20 @@ async fn five_managers_bear_two_failures_and_say_so_at_the_third() {
             .await
             .expect("bounded");
         match decided.expect_err("no majority") {
-            ProposeRefused::NoLeader(words) => {
+            CommandProposalError::NoLeader(words) => {
                 assert!(words.contains("3 of 5 managers are needed"), "{words}");
                 assert!(words.contains("node-"), "{words}");
                 break;
             }
             // One that leads goes on to lead, and says itself that it has no majority.
-            ProposeRefused::NotLeader { leader } => {
+            CommandProposalError::NotLeader { leader } => {
                 let leads =
                     |n: &u8| leader.is_some_and(|(node, _)| world.nodes[n].setup.node == node);
                 let leads = world.running().find(leads);
                 last = leads.unwrap_or(last);
             }
             // It was one a moment ago.
-            ProposeRefused::Undecided(_) => {}
+            CommandProposalError::OutcomeUnknown(_) => {}
             other => panic!("{other}"),
         }
         assert!(begun.elapsed() < LONG, "it does not notice");

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use overlay_core::{
     cluster::{identity::Role, member_list::MemberListError},
     control::{
-        member::ProposeRefused,
+        member::CommandProposalError,
         raft::{Body, RaftRequest},
     },
     key::epochs::Phase,
@@ -112,7 +112,7 @@ async fn a_leader_that_is_demoted_hands_over_first() {
     let last = world.try_propose(role(other, Role::Worker)).await;
     assert!(matches!(
         last,
-        Err(ProposeRefused::Log(CommandRefusal::Roster(
+        Err(CommandProposalError::Log(CommandRefusal::Roster(
             MemberListError::LastManager { .. }
         )))
     ));
@@ -135,7 +135,10 @@ async fn no_manager_is_taken_out_if_the_rest_would_have_no_majority() {
         .await;
     let refused = world.try_propose(role(others[1], Role::Worker)).await;
     let refused = refused.expect_err("the dead one would be half of the rest");
-    assert!(matches!(refused, ProposeRefused::Majority(_)), "{refused}");
+    assert!(
+        matches!(refused, CommandProposalError::Majority(_)),
+        "{refused}"
+    );
     assert!(refused.to_string().contains("only 1 of the 2"), "{refused}");
     assert_eq!(world.voters(leader), set([1, 2, 3]));
     // The dead one goes first.

@@ -32,7 +32,7 @@ use overlay_core::{
         names::{NodeName, SoftwareVersion},
     },
     control::{
-        member::ProposeRefused,
+        member::CommandProposalError,
         raft::{RaftRefused, RaftRequest, RaftResponse},
     },
     key::{
@@ -267,11 +267,14 @@ impl ControlBackend for TestBackend {
         Err("no authority".into())
     }
 
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<CommandOutcome, ProposeRefused>> {
+    fn propose(
+        &self,
+        command: Command,
+    ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
             match self.managers() {
                 Some(managers) => managers.propose(command).await,
-                None => Err(ProposeRefused::NotLeader { leader: None }),
+                None => Err(CommandProposalError::NotLeader { leader: None }),
             }
         })
     }
@@ -532,14 +535,17 @@ impl World {
         loop {
             match self.try_propose(command.clone()).await {
                 // On a busy machine an election takes longer than a handler waits for it.
-                Err(ProposeRefused::NoLeader(_)) if begun.elapsed() < LONG => {}
+                Err(CommandProposalError::NoLeader(_)) if begun.elapsed() < LONG => {}
                 decided => return decided.unwrap_or_else(|error| panic!("{error}")),
             }
         }
     }
 
-    pub async fn try_propose(&self, command: Command) -> Result<CommandOutcome, ProposeRefused> {
-        let mut last = ProposeRefused::NotLeader { leader: None };
+    pub async fn try_propose(
+        &self,
+        command: Command,
+    ) -> Result<CommandOutcome, CommandProposalError> {
+        let mut last = CommandProposalError::NotLeader { leader: None };
         let begun = Instant::now();
         while begun.elapsed() < LONG {
             let at = self.running().next_back().expect("a manager");
@@ -548,7 +554,7 @@ impl World {
                 .propose(command.clone(), false)
                 .await
             {
-                Err(refused @ ProposeRefused::NotLeader { .. }) => last = refused,
+                Err(refused @ CommandProposalError::NotLeader { .. }) => last = refused,
                 decided => return decided,
             }
             sleep(Duration::from_millis(100)).await;
