@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 
 use overlay_core::{
     cluster::{id::NodeId, names::Labels},
-    control::prepare::{Prepared, prepare},
+    control::prepare::{PreparedCommand, prepare},
     dataplane::desired::NetnsRef,
     endpoint::attach::{
         EndpointError, Request,
@@ -310,7 +310,7 @@ impl World {
         self.act(number);
         let clock = self.clock();
         let prepared = prepare(self.cluster(), Command::Leave { node }, &Default::default());
-        let Ok(Prepared::Write(commands)) = prepared else {
+        let Ok(PreparedCommand::Write(commands)) = prepared else {
             panic!("host {number} may leave at {clock}");
         };
         // The kernel lets go before others get the addresses: who has heard of the leave takes nothing from it.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use overlay_core::{
     cluster::id::{EpochName, NodeId},
-    control::prepare::{Heard, Prepared, prepare},
+    control::prepare::{GossipObservations, PreparedCommand, prepare},
     key::{
         epochs::{NewEpoch, Phase, Reason},
         rotation::schedule,
@@ -272,20 +272,23 @@ impl World {
             (Command::LeaseBlock { network, .. }, Some(member)) => member.used_addresses(*network),
             _ => BTreeSet::new(),
         };
-        let heard = Heard { used, alive: None };
+        let heard = GossipObservations {
+            used_addresses: used,
+            live_nodes: None,
+        };
         let refused = |refusal| Err(Unheard::Refused(Box::new(refusal)));
         let prepared = match prepare(self.cluster(), proposal.command.clone(), &heard) {
             Ok(prepared) => prepared,
             Err(unprepared) => {
-                if unprepared.rotate && self.cluster().epochs().phase() == Phase::Stable {
+                if unprepared.needs_rotation && self.cluster().epochs().phase() == Phase::Stable {
                     self.rotate_by(schedule::RotationStep::Stage(Reason::Operator));
                 }
-                return refused(unprepared.refusal);
+                return refused(unprepared.error);
             }
         };
         let commands = match prepared {
-            Prepared::Decided(outcome) => return Ok(outcome),
-            Prepared::Write(commands) => commands,
+            PreparedCommand::AlreadyApplied(outcome) => return Ok(outcome),
+            PreparedCommand::Write(commands) => commands,
         };
         let mut outcome = CommandOutcome::Done;
         let several = commands.len() > 1;

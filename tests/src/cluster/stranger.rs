@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use overlay_agent::daemon::tls::Own;
-use overlay_core::control::message::{self, Message};
+use overlay_core::control::message::{self, ControlMessage};
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme, StreamOwned,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -60,7 +60,7 @@ pub fn ask(
 }
 
 /// A message as it is on a control connection: its length, and what it says.
-pub fn frame(message: &impl Message) -> Result<Vec<u8>> {
+pub fn frame(message: &impl ControlMessage) -> Result<Vec<u8>> {
     let body = message::encode(message)?;
     Ok([&u32::try_from(body.len())?.to_be_bytes()[..], &body[..]].concat())
 }

@@ -7,8 +7,8 @@ use ed25519_dalek::VerifyingKey;
 use super::{
     join::{JoinAdmissionError, JoinGrant, JoinParams, token_hash},
     member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-    permission::may_propose,
-    renew::{RenewRefused, RenewedCertificate},
+    permission::check_permission,
+    renew::{CertificateRenewalError, RenewedCertificate},
     secrets::SecretsResponse,
 };
 use crate::{
@@ -182,16 +182,16 @@ impl<'a> ControlHandler<'a> {
         &self,
         caller: Caller,
         request: &[u8],
-    ) -> Result<CertificateGrant, RenewRefused> {
-        let log = self.log.ok_or(RenewRefused::NotManager)?;
+    ) -> Result<CertificateGrant, CertificateRenewalError> {
+        let log = self.log.ok_or(CertificateRenewalError::NotManager)?;
         let member = log
             .roster()
             .present_member(&caller.node)
-            .map_err(RenewRefused::Roster)?;
+            .map_err(CertificateRenewalError::MemberList)?;
         let request = CertificateRequest::parse(request)
-            .map_err(|error| RenewRefused::Request(error.to_string()))?;
+            .map_err(|error| CertificateRenewalError::InvalidCsr(error.to_string()))?;
         if request.node_id() != caller.node {
-            return Err(RenewRefused::OtherKey {
+            return Err(CertificateRenewalError::KeyMismatch {
                 node: caller.node,
                 other: request.node_id(),
             });
@@ -265,7 +265,7 @@ impl<'a> ControlHandler<'a> {
                     .present_member(&caller.node)
                     .map_err(MemberRequestError::MemberList)?;
                 let effective_role = member.role.min(caller.role);
-                may_propose(caller.node, effective_role, &command).map_err(|denied| {
+                check_permission(caller.node, effective_role, &command).map_err(|denied| {
                     MemberRequestError::Proposal(CommandProposalError::Denied(denied))
                 })?;
                 Ok(RequestDecision::Propose { command, forwarded })

@@ -4,7 +4,7 @@
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Deserialize, Serialize};
 
-use super::message::Message;
+use super::message::ControlMessage;
 use crate::{
     cluster::{
         id::ClusterId,
@@ -94,9 +94,9 @@ pub enum JoinRequest {
     Join(Box<JoinParams>),
 }
 
-impl Message for JoinRequest {
+impl ControlMessage for JoinRequest {
     const NAME: &'static str = "join request";
-    const LIMITS: &'static [usize] = &[16 * 1024];
+    const MAX_LEN_BY_KIND: &'static [usize] = &[16 * 1024];
 }
 
 /// The answer to an accepted join.
@@ -120,9 +120,9 @@ pub enum JoinResponse {
     Rejected(Box<JoinAdmissionError>),
 }
 
-impl Message for JoinResponse {
+impl ControlMessage for JoinResponse {
     const NAME: &'static str = "join response";
-    const LIMITS: &'static [usize] = &[Update::MAX_LEN + 64 * 1024, 64 * 1024];
+    const MAX_LEN_BY_KIND: &'static [usize] = &[Update::MAX_LEN + 64 * 1024, 64 * 1024];
 }
 
 /// Why a node may not join, in words for the operator of that node. [`JoinAdmissionError::manager_log_message`] has

@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    message::Message,
+    message::ControlMessage,
     nested,
-    permission::Denied,
-    renew::{RenewRefused, RenewedCertificate},
+    permission::PermissionError,
+    renew::{CertificateRenewalError, RenewedCertificate},
     secrets::{MAX_EPOCHS, SecretsResponse},
 };
 use crate::{
@@ -67,9 +67,9 @@ pub enum MemberRequest {
 /// The longest question of a [`MemberRequest::Overview`], in bytes.
 pub const MAX_OVERVIEW_REQUEST_LEN: usize = 16 * 1024;
 
-impl Message for MemberRequest {
+impl ControlMessage for MemberRequest {
     const NAME: &'static str = "node request";
-    const LIMITS: &'static [usize] = &[
+    const MAX_LEN_BY_KIND: &'static [usize] = &[
         32,
         // The name of an epoch has at most 18 bytes.
         16 + 18 * MAX_EPOCHS,
@@ -83,7 +83,7 @@ impl Message for MemberRequest {
         16 + MAX_OVERVIEW_REQUEST_LEN,
     ];
 
-    fn check(&self) -> Result<(), &'static str> {
+    fn validate(&self) -> Result<(), &'static str> {
         match self {
             Self::PullSecrets { epochs } if epochs.is_empty() => {
                 Err("it does not request any epoch")
@@ -110,9 +110,9 @@ pub enum MemberResponse {
     Overview(Vec<u8>),
 }
 
-impl Message for MemberResponse {
+impl ControlMessage for MemberResponse {
     const NAME: &'static str = "response to a node request";
-    const LIMITS: &'static [usize] = &[
+    const MAX_LEN_BY_KIND: &'static [usize] = &[
         Update::MAX_LEN,
         16 + (18 + 64) * MAX_EPOCHS,
         32 * 1024,
@@ -123,7 +123,7 @@ impl Message for MemberResponse {
         4 * 1024 * 1024,
     ];
 
-    fn check(&self) -> Result<(), &'static str> {
+    fn validate(&self) -> Result<(), &'static str> {
         match self {
             Self::Secrets(response) if response.0.len() > MAX_EPOCHS => {
                 Err("it contains the secrets of more epochs than can be in use at the same time")
@@ -149,7 +149,7 @@ pub enum MemberRequestError {
     #[error(transparent)]
     Epoch(EpochRefusal),
     #[error(transparent)]
-    Renewal(RenewRefused),
+    Renewal(CertificateRenewalError),
     /// The acknowledgement is not from the sender of the request, or not for this node.
     #[error(
         "rejected a key acknowledgement from {from} to {to} in cluster {cluster}: its sender or \
@@ -178,7 +178,7 @@ pub enum MemberRequestError {
 pub enum CommandProposalError {
     /// The sender may not propose the command.
     #[error(transparent)]
-    Denied(#[from] Denied),
+    Denied(#[from] PermissionError),
     /// The log refused the command, which changed nothing.
     #[error(transparent)]
     Log(#[from] CommandRefusal),

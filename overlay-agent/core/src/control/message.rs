@@ -13,15 +13,15 @@ use crate::{
 pub const HEADER_LEN: usize = 2;
 
 /// A message of a service, in one direction.
-pub trait Message: Serialize + DeserializeOwned {
+pub trait ControlMessage: Serialize + DeserializeOwned {
     /// The name of the message in errors.
     const NAME: &'static str;
     const VERSION: u8 = 1;
     /// The longest message in bytes for each kind, including version and kind.
-    const LIMITS: &'static [usize];
+    const MAX_LEN_BY_KIND: &'static [usize];
 
     /// Checks rules that postcard cannot check.
-    fn check(&self) -> Result<(), &'static str> {
+    fn validate(&self) -> Result<(), &'static str> {
         Ok(())
     }
 }
@@ -31,7 +31,7 @@ pub trait Message: Serialize + DeserializeOwned {
 pub enum MessageError {
     /// The bytes do not decode as the type.
     #[error(transparent)]
-    Form(#[from] DecodeError),
+    Decode(#[from] DecodeError),
     /// The message is from another release.
     #[error(
         "the {what} has protocol version {found}, but this release supports version \
@@ -46,7 +46,7 @@ pub enum MessageError {
     #[error(
         "the {what} has the unknown message type {kind}{REMEDY}run the same release on all nodes"
     )]
-    Kind { what: &'static str, kind: u8 },
+    UnknownKind { what: &'static str, kind: u8 },
     /// The message is longer than its kind allows.
     #[error("the {what} is too large: {len} bytes, and the limit for its message type is {limit}")]
     TooLong {
@@ -56,14 +56,16 @@ pub enum MessageError {
     },
     /// The message decodes, but breaks a rule.
     #[error("the {what} is invalid: {fault}")]
-    Unsound {
+    Invalid {
         what: &'static str,
         fault: &'static str,
     },
 }
 
 /// The longest message in bytes that may begin with this version and kind.
-pub fn limit<M: Message>([version, kind]: [u8; HEADER_LEN]) -> Result<usize, MessageError> {
+pub fn max_len<M: ControlMessage>(
+    [version, kind]: [u8; HEADER_LEN],
+) -> Result<usize, MessageError> {
     let what = M::NAME;
     if version != M::VERSION {
         return Err(MessageError::Version {
@@ -72,34 +74,34 @@ pub fn limit<M: Message>([version, kind]: [u8; HEADER_LEN]) -> Result<usize, Mes
             known: M::VERSION,
         });
     }
-    M::LIMITS
+    M::MAX_LEN_BY_KIND
         .get(usize::from(kind))
         .copied()
-        .ok_or(MessageError::Kind { what, kind })
+        .ok_or(MessageError::UnknownKind { what, kind })
 }
 
 /// Encodes a message. The bytes are zeroized when dropped, because they may hold secrets.
-pub fn encode<M: Message>(message: &M) -> Result<Zeroizing<Vec<u8>>, MessageError> {
+pub fn encode<M: ControlMessage>(message: &M) -> Result<Zeroizing<Vec<u8>>, MessageError> {
     let bytes = wire::encode(M::VERSION, message);
     check_len::<M>(&bytes)?;
     Ok(bytes)
 }
 
-pub fn decode<M: Message>(bytes: &[u8]) -> Result<M, MessageError> {
+pub fn decode<M: ControlMessage>(bytes: &[u8]) -> Result<M, MessageError> {
     check_len::<M>(bytes)?;
     let message: M = wire::decode(M::NAME, M::VERSION, bytes.len(), bytes)?;
-    message.check().map_err(|fault| MessageError::Unsound {
+    message.validate().map_err(|fault| MessageError::Invalid {
         what: M::NAME,
         fault,
     })?;
     Ok(message)
 }
 
-fn check_len<M: Message>(bytes: &[u8]) -> Result<(), MessageError> {
+fn check_len<M: ControlMessage>(bytes: &[u8]) -> Result<(), MessageError> {
     let head = bytes
         .first_chunk()
         .ok_or(DecodeError::Empty { what: M::NAME })?;
-    let limit = limit::<M>(*head)?;
+    let limit = max_len::<M>(*head)?;
     if bytes.len() > limit {
         return Err(MessageError::TooLong {
             what: M::NAME,

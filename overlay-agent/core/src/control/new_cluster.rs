@@ -123,9 +123,9 @@ mod tests {
         StdRng::seed_from_u64(seed)
     }
 
-    fn founded(seed: u64) -> (NodeKey, NewCluster) {
+    fn bootstrap_cluster(seed: u64) -> (NodeKey, NewCluster) {
         let key = NodeKey::generate(&mut rng(seed));
-        let founder = FirstManager {
+        let first_manager = FirstManager {
             key: &key,
             name: NodeName::new("first").expect("a name"),
             contact: contact(1),
@@ -135,48 +135,48 @@ mod tests {
             validity: Validity::default(),
             token_lifetime: Some(Duration::from_secs(3600)),
         };
-        let founded = new_cluster(founder, now(0), &mut rng(seed + 100)).expect("founds");
-        (key, founded)
+        let created = new_cluster(first_manager, now(0), &mut rng(seed + 100)).expect("founds");
+        (key, created)
     }
 
     #[test]
-    fn the_log_takes_it_and_the_first_manager_is_known() {
-        let (key, founded) = founded(1);
+    fn genesis_applies_and_admits_the_first_manager() {
+        let (key, created) = bootstrap_cluster(1);
         let mut state = LogState::default();
-        let begin = Command::Initialise(Box::new(founded.genesis.clone()));
-        state.apply(now(0), begin).expect("begins");
+        let initialise = Command::Initialise(Box::new(created.genesis.clone()));
+        state.apply(now(0), initialise).expect("begins");
         assert_eq!(state.fault(), None);
         let cluster = state.cluster().expect("a cluster");
-        let trust = TrustBundle::new(founded.genesis.authority.root().clone());
+        let trust = TrustBundle::new(created.genesis.authority.root().clone());
         assert_eq!(*cluster.trust(), trust);
-        let identity = certificate::verify(&founded.certificate, &trust, now(0)).expect("good");
+        let identity = certificate::verify(&created.certificate, &trust, now(0)).expect("good");
         assert_eq!(
             (identity.node, identity.role),
             (key.node_id(), Role::Manager)
         );
-        let roster = |node| cluster.roster().membership_state(&node);
-        let admission = revocation::admit(&identity, &roster).expect("admitted");
+        let member_list = |node| cluster.roster().membership_state(&node);
+        let admission = revocation::admit(&identity, &member_list).expect("admitted");
         assert_eq!(
             (admission.role, admission.needs_renewal),
             (Role::Manager, false)
         );
-        let secrets = &founded.genesis.epoch.secrets;
+        let secrets = &created.genesis.epoch.secrets;
         assert!(secrets.check(cluster.epochs().current()).is_ok());
         assert_ne!(secrets.gossip, secrets.data);
     }
 
     #[test]
-    fn the_log_may_begin_a_little_later() {
-        let (_, founded) = founded(1);
+    fn first_certificate_tolerates_a_delayed_genesis() {
+        let (_, created) = bootstrap_cluster(1);
         let admitted = |at| {
             let mut state = LogState::default();
-            let begin = Command::Initialise(Box::new(founded.genesis.clone()));
-            state.apply(now(at), begin).expect("begins");
+            let initialise = Command::Initialise(Box::new(created.genesis.clone()));
+            state.apply(now(at), initialise).expect("begins");
             let cluster = state.cluster().expect("a cluster");
-            let (trust, roster) = (cluster.trust(), cluster.roster());
-            let identity = certificate::verify(&founded.certificate, trust, now(at));
+            let (trust, member_list) = (cluster.trust(), cluster.roster());
+            let identity = certificate::verify(&created.certificate, trust, now(at));
             revocation::admit(&identity.expect("good"), &|node| {
-                roster.membership_state(&node)
+                member_list.membership_state(&node)
             })
         };
         assert!(admitted(1).is_ok());
@@ -185,11 +185,11 @@ mod tests {
     }
 
     #[test]
-    fn a_node_joins_with_the_token_that_a_manager_shows() {
-        let (first, founded) = founded(1);
+    fn node_joins_with_the_cluster_token() {
+        let (first, created) = bootstrap_cluster(1);
         let mut state = LogState::default();
-        let begin = Command::Initialise(Box::new(founded.genesis));
-        state.apply(now(0), begin).expect("begins");
+        let initialise = Command::Initialise(Box::new(created.genesis));
+        state.apply(now(0), initialise).expect("begins");
         let cluster = state.cluster().expect("a cluster").clone();
         let key = NodeKey::generate(&mut rng(9));
         let joiner = JoiningNode {
@@ -229,18 +229,18 @@ mod tests {
             JoinParams::new("OVL1-W-", joiner.clone(), now(1)),
             Err(JoinRequestError::Token(_))
         ));
-        let mut nowhere = joiner;
-        nowhere.contact.vteps = Default::default();
+        let mut without_vteps = joiner;
+        without_vteps.contact.vteps = Default::default();
         let text = cluster.token(Role::Worker).to_text();
         assert!(matches!(
-            JoinParams::new(&text, nowhere, now(1)),
+            JoinParams::new(&text, without_vteps, now(1)),
             Err(JoinRequestError::Contact(_))
         ));
     }
 
     #[test]
-    fn no_two_clusters_have_anything_in_common() {
-        let ((_, a), (_, b)) = (founded(1), founded(2));
+    fn clusters_share_no_ids_or_secrets() {
+        let ((_, a), (_, b)) = (bootstrap_cluster(1), bootstrap_cluster(2));
         let (a, b) = (a.genesis, b.genesis);
         assert_ne!(a.cluster, b.cluster);
         assert_ne!(a.authority, b.authority);

@@ -12,7 +12,7 @@ use crate::{
 
 /// Why a member may not propose a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Denied {
+pub enum PermissionError {
     /// A worker may change only itself.
     #[error(
         "worker {node} may not {what} of another node{REMEDY}run the command on that node or on \
@@ -30,10 +30,10 @@ pub enum Denied {
     LocalOnly { node: NodeId, what: CommandKind },
 }
 
-/// What a command does, for [`Denied`].
+/// What a command does, for [`PermissionError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandKind {
-    BeginCluster,
+    CreateCluster,
     RestoreState,
     ConfirmTime,
     AdmitNode,
@@ -52,7 +52,7 @@ pub enum CommandKind {
 impl std::fmt::Display for CommandKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::BeginCluster => "create a cluster",
+            Self::CreateCluster => "create a cluster",
             Self::RestoreState => "restore the cluster state",
             Self::ConfirmTime => "confirm the cluster time",
             Self::AdmitNode => "admit nodes",
@@ -71,19 +71,25 @@ impl std::fmt::Display for CommandKind {
 }
 
 /// Whether `node`, now in `role`, may propose `command`.
-pub fn may_propose(node: NodeId, role: Role, command: &Command) -> Result<(), Denied> {
-    let (what, subject) = subject(command);
-    match (subject, role) {
-        (Subject::Host, _) => Err(Denied::LocalOnly { node, what }),
-        (Subject::Own(_) | Subject::Cluster, Role::Manager) => Ok(()),
-        (Subject::Own(of), Role::Worker) if of == node => Ok(()),
-        (Subject::Own(_), Role::Worker) => Err(Denied::OtherNode { node, what }),
-        (Subject::Cluster, Role::Worker) => Err(Denied::ManagersOnly { node, what }),
+pub fn check_permission(
+    node: NodeId,
+    role: Role,
+    command: &Command,
+) -> Result<(), PermissionError> {
+    let (what, scope) = required_permission(command);
+    match (scope, role) {
+        (PermissionScope::Host, _) => Err(PermissionError::LocalOnly { node, what }),
+        (PermissionScope::Own(_) | PermissionScope::Cluster, Role::Manager) => Ok(()),
+        (PermissionScope::Own(target), Role::Worker) if target == node => Ok(()),
+        (PermissionScope::Own(_), Role::Worker) => Err(PermissionError::OtherNode { node, what }),
+        (PermissionScope::Cluster, Role::Worker) => {
+            Err(PermissionError::ManagersOnly { node, what })
+        }
     }
 }
 
 /// Who may propose a command.
-enum Subject {
+enum PermissionScope {
     /// Nobody over the network: the command makes or replaces the log, on the host of a manager.
     Host,
     /// The node that the command changes, and all managers.
@@ -92,10 +98,10 @@ enum Subject {
     Cluster,
 }
 
-fn subject(command: &Command) -> (CommandKind, Subject) {
-    use Subject::{Cluster, Host, Own};
+fn required_permission(command: &Command) -> (CommandKind, PermissionScope) {
+    use PermissionScope::{Cluster, Host, Own};
     match command {
-        Command::Initialise(_) => (CommandKind::BeginCluster, Host),
+        Command::Initialise(_) => (CommandKind::CreateCluster, Host),
         Command::Restore { .. } => (CommandKind::RestoreState, Host),
         Command::ConfirmTime => (CommandKind::ConfirmTime, Cluster),
         Command::Join { .. } => (CommandKind::AdmitNode, Cluster),

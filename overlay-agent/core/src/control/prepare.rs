@@ -30,60 +30,66 @@ use crate::{
 
 /// What the leader does for a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Prepared {
+pub enum PreparedCommand {
     /// Write these commands, one directly after the other. The outcome of the last one is the answer.
     Write(Vec<Command>),
     /// Write nothing: the state is as the command wants it.
-    Decided(CommandOutcome),
+    AlreadyApplied(CommandOutcome),
 }
 
 /// Why the leader writes nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unprepared {
-    pub refusal: CommandRefusal,
+pub struct PrepareError {
+    pub error: CommandRefusal,
     /// Whether addresses are free only after a rotation, so that it must begin now.
-    pub rotate: bool,
+    pub needs_rotation: bool,
 }
 
-impl<R: Into<CommandRefusal>> From<R> for Unprepared {
-    fn from(refusal: R) -> Self {
+impl<R: Into<CommandRefusal>> From<R> for PrepareError {
+    fn from(error: R) -> Self {
         Self {
-            refusal: refusal.into(),
-            rotate: false,
+            error: error.into(),
+            needs_rotation: false,
         }
     }
 }
 
 /// What the leader has heard by gossip.
 #[derive(Debug, Clone, Default)]
-pub struct Heard {
+pub struct GossipObservations {
     /// The addresses that endpoints of the command's network have. They are leased to nobody else, even if their lease is
     /// missing.
-    pub used: BTreeSet<IpAddr>,
+    pub used_addresses: BTreeSet<IpAddr>,
     /// The nodes that are alive; `None` while the leader cannot know.
-    pub alive: Option<BTreeSet<NodeId>>,
+    pub live_nodes: Option<BTreeSet<NodeId>>,
 }
 
 /// Prepares a command for the log.
-pub fn prepare(log: &Cluster, command: Command, heard: &Heard) -> Result<Prepared, Unprepared> {
-    let former_manager = ends_managership(&command).and_then(|it| log.record_former_manager(it));
+pub fn prepare(
+    log: &Cluster,
+    command: Command,
+    observed: &GossipObservations,
+) -> Result<PreparedCommand, PrepareError> {
+    let former_manager = departing_manager(&command).and_then(|it| log.record_former_manager(it));
     let commands = match command {
         Command::LeaseBlock {
             network,
             node,
             family,
             known,
-        } => return lease(log, network, &node, family, known, &heard.used),
+        } => return prepare_lease(log, network, &node, family, known, &observed.used_addresses),
         Command::ClaimBlock {
             network,
             node,
             block,
         } => {
             service::decide::check_block(log, network, block).map_err(RowRefusal::from)?;
-            claim(log, network, node, block)
+            prepare_claim(log, network, node, block)
         }
-        Command::Leave { node } => leave(log, node),
-        Command::Renew { node, contact } => renew(log, node, contact, heard.alive.as_ref()),
+        Command::Leave { node } => prepare_leave(log, node),
+        Command::Renew { node, contact } => {
+            prepare_set_contact(log, node, contact, observed.live_nodes.as_ref())
+        }
         Command::WriteRows(write) => {
             let members = log.roster().iter().map(|(_, member)| member);
             let members = members.filter(|member| member.is_present());
@@ -93,17 +99,17 @@ pub fn prepare(log: &Cluster, command: Command, heard: &Heard) -> Result<Prepare
             vec![Command::WriteRows(write)]
         }
         Command::CreateNetwork(request) => {
-            check_name(log, &request)?;
+            check_network_name(log, &request)?;
             vec![Command::CreateNetwork(request)]
         }
         command => vec![command],
     };
     let commands = former_manager.into_iter().chain(commands);
-    Ok(Prepared::Write(commands.collect()))
+    Ok(PreparedCommand::Write(commands.collect()))
 }
 
 /// The node that is no longer a manager after the command, if it was one.
-pub const fn ends_managership(command: &Command) -> Option<&NodeId> {
+pub const fn departing_manager(command: &Command) -> Option<&NodeId> {
     match command {
         Command::SetRole {
             node,
@@ -118,7 +124,7 @@ pub const fn ends_managership(command: &Command) -> Option<&NodeId> {
 
 /// Whether [`prepare`] looks at more than the command. Such commands are prepared and written one at a time.
 pub const fn depends_on_log(command: &Command) -> bool {
-    ends_managership(command).is_some()
+    departing_manager(command).is_some()
         || matches!(
             command,
             Command::LeaseBlock { .. }
@@ -130,21 +136,23 @@ pub const fn depends_on_log(command: &Command) -> bool {
 }
 
 /// Chooses the block, and how large it is.
-fn lease(
+fn prepare_lease(
     log: &Cluster,
     vni: Vni,
     node: &NodeId,
     family: Family,
     known: u32,
     used: &BTreeSet<IpAddr>,
-) -> Result<Prepared, Unprepared> {
+) -> Result<PreparedCommand, PrepareError> {
     let network = log.check_leases(vni, node)?;
     let blocks = log.blocks().held_in(vni, family, node);
     if !log
         .blocks()
         .needs_more(network, family, blocks.len(), known)?
     {
-        return Ok(Prepared::Decided(CommandOutcome::Leased { blocks }));
+        return Ok(PreparedCommand::AlreadyApplied(CommandOutcome::Leased {
+            blocks,
+        }));
     }
     let members = log.roster().iter().filter(|(_, it)| it.is_present());
     let services = service::row::addresses(log.rows(), vni).map(|(address, _)| address);
@@ -153,23 +161,23 @@ fn lease(
         .blocks()
         .choose(network, family, &blocks, members.count(), &used);
     match chosen {
-        Some(block) => Ok(Prepared::Write(vec![Command::ClaimBlock {
+        Some(block) => Ok(PreparedCommand::Write(vec![Command::ClaimBlock {
             network: vni,
             node: *node,
             block,
         }])),
         None => {
-            let refusal = log.blocks().none_free(network, family);
-            Err(Unprepared {
-                rotate: matches!(refusal, BlockRefusal::Closing { .. }),
-                refusal: refusal.into(),
+            let error = log.blocks().none_free(network, family);
+            Err(PrepareError {
+                needs_rotation: matches!(error, BlockRefusal::Closing { .. }),
+                error: error.into(),
             })
         }
     }
 }
 
 /// A node that claims a part of its own block wants it to be a block of its own, so that it can return the rest.
-fn claim(log: &Cluster, network: Vni, node: NodeId, block: IpNet) -> Vec<Command> {
+fn prepare_claim(log: &Cluster, network: Vni, node: NodeId, block: IpNet) -> Vec<Command> {
     let claim = |block| Command::ClaimBlock {
         network,
         node,
@@ -178,30 +186,30 @@ fn claim(log: &Cluster, network: Vni, node: NodeId, block: IpNet) -> Vec<Command
     let pieces = log.networks().get(network).ok().and_then(|known| {
         let family = Family::from_address(block.addr());
         let subnet = known.subnets.get(&family)?;
-        let held = log.blocks().held_in(network, family, &node);
-        let whole = *held
+        let leased = log.blocks().held_in(network, family, &node);
+        let parent = *leased
             .iter()
-            .find(|whole| **whole != block && whole.contains(&block))?;
-        let pieces = pieces(subnet, whole, block);
-        let fits = held.len() + pieces.len() <= Blocks::MAX_PER_NODE && is_active(log, &node);
-        fits.then_some((whole, pieces))
+            .find(|parent| **parent != block && parent.contains(&block))?;
+        let pieces = split_block(subnet, parent, block);
+        let fits = leased.len() + pieces.len() <= Blocks::MAX_PER_NODE && is_active(log, &node);
+        fits.then_some((parent, pieces))
     });
-    let Some((whole, pieces)) = pieces else {
+    let Some((parent, pieces)) = pieces else {
         return vec![claim(block)];
     };
-    let whole = Command::ReturnBlock {
+    let parent = Command::ReturnBlock {
         network,
         node,
-        block: whole,
+        block: parent,
     };
     let pieces = pieces.into_iter().chain([block]).map(claim);
-    std::iter::once(whole).chain(pieces).collect()
+    std::iter::once(parent).chain(pieces).collect()
 }
 
 /// The fewest blocks that make up `whole` without `part`.
-fn pieces(subnet: &Subnet, whole: IpNet, part: IpNet) -> Vec<IpNet> {
+fn split_block(subnet: &Subnet, parent: IpNet, part: IpNet) -> Vec<IpNet> {
     let mut pieces = Vec::new();
-    let mut rest = whole;
+    let mut rest = parent;
     while rest != part
         && let Ok(halves) = rest.subnets(rest.prefix_len() + 1)
     {
@@ -224,9 +232,9 @@ fn is_active(log: &Cluster, node: &NodeId) -> bool {
 }
 
 /// A node that leaves in order uses nothing any more: its addresses need not wait for an epoch to retire.
-fn leave(log: &Cluster, node: NodeId) -> Vec<Command> {
-    let held = log.blocks().held_by(&node).into_iter();
-    let blocks = held.flat_map(|(network, blocks)| {
+fn prepare_leave(log: &Cluster, node: NodeId) -> Vec<Command> {
+    let leased = log.blocks().held_by(&node).into_iter();
+    let blocks = leased.flat_map(|(network, blocks)| {
         let returned = move |block| Command::ReturnBlock {
             network,
             node,
@@ -240,19 +248,22 @@ fn leave(log: &Cluster, node: NodeId) -> Vec<Command> {
 /// An address belongs to the host that has it: a node that has moved there takes it from one that is down, as when two
 /// hosts have exchanged theirs. The other one gets an address that no host has, and asks for its present one when it is
 /// back.
-fn renew(
+fn prepare_set_contact(
     log: &Cluster,
     node: NodeId,
     contact: Contact,
     alive: Option<&BTreeSet<NodeId>>,
 ) -> Vec<Command> {
-    let wanted: Vec<IpAddr> = contact.addresses().collect();
-    let gone = log.roster().iter().filter(|(other, member)| {
-        let has_one = member.contact.addresses().any(|of| wanted.contains(&of));
+    let requested: Vec<IpAddr> = contact.addresses().collect();
+    let down_holders = log.roster().iter().filter(|(other, member)| {
+        let has_one = member
+            .contact
+            .addresses()
+            .any(|address| requested.contains(&address));
         let is_down = alive.is_some_and(|alive| !alive.contains(*other));
         **other != node && member.is_present() && has_one && is_down
     });
-    let displaced = gone.map(|(other, member)| Command::Renew {
+    let displaced = down_holders.map(|(other, member)| Command::Renew {
         node: *other,
         contact: member.contact.to_placeholder(other),
     });
@@ -262,17 +273,17 @@ fn renew(
 }
 
 /// Names that differ in letter case only are one name to DNS and to people. Networks of earlier releases may have such.
-fn check_name(log: &Cluster, request: &NetworkRequest) -> Result<(), NetworkRefusal> {
-    let wanted = request.name.as_str();
-    let alike = log
+fn check_network_name(log: &Cluster, request: &NetworkRequest) -> Result<(), NetworkRefusal> {
+    let requested = request.name.as_str();
+    let existing = log
         .networks()
         .iter()
-        .find(|network| network.name.as_str().eq_ignore_ascii_case(wanted));
-    match alike {
+        .find(|network| network.name.as_str().eq_ignore_ascii_case(requested));
+    match existing {
         None => Ok(()),
-        Some(alike) => Err(NetworkRefusal::NameTaken {
-            name: alike.name.clone(),
-            holder: alike.vni,
+        Some(existing) => Err(NetworkRefusal::NameTaken {
+            name: existing.name.clone(),
+            holder: existing.vni,
         }),
     }
 }

@@ -1,7 +1,7 @@
 //! Messages between managers: the messages of raft, and digests that nodes reported to a manager
 //! which is not the leader.
 //!
-//! The messages of raft are bytes in the format of the raft library. [`Head`] names the cluster and
+//! The messages of raft are bytes in the format of the raft library. [`RaftHeader`] names the cluster and
 //! the two managers. The bytes hold the secrets of epochs, because entries and snapshots do.
 
 use std::fmt;
@@ -13,7 +13,7 @@ use serde::{
 };
 use zeroize::Zeroizing;
 
-use super::{message::Message, nested};
+use super::{message::ControlMessage, nested};
 use crate::{
     cluster::id::{ClusterId, NodeId},
     key::rotation::Digest,
@@ -22,16 +22,16 @@ use crate::{
 };
 
 /// Longest message of raft in bytes. It has room for one command, and for one chunk of a snapshot.
-pub const MAX_BODY: usize = 400 * 1024;
+pub const MAX_PAYLOAD_LEN: usize = 400 * 1024;
 
 /// Most digests in one message.
 pub const MAX_DIGESTS: usize = 128;
 
 /// Bytes that may hold secrets, so they are zeroized when dropped and never printed.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Body(Zeroizing<Vec<u8>>);
+pub struct RaftPayload(Zeroizing<Vec<u8>>);
 
-impl Body {
+impl RaftPayload {
     pub const fn new(bytes: Zeroizing<Vec<u8>>) -> Self {
         Self(bytes)
     }
@@ -41,31 +41,31 @@ impl Body {
     }
 }
 
-impl fmt::Debug for Body {
+impl fmt::Debug for RaftPayload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Body({} bytes)", self.0.len())
     }
 }
 
-impl Serialize for Body {
+impl Serialize for RaftPayload {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de> Deserialize<'de> for Body {
+impl<'de> Deserialize<'de> for RaftPayload {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Bytes;
 
         impl Visitor<'_> for Bytes {
-            type Value = Body;
+            type Value = RaftPayload;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("bytes")
             }
 
-            fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Body, E> {
-                Ok(Body(Zeroizing::new(bytes.to_vec())))
+            fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<RaftPayload, E> {
+                Ok(RaftPayload(Zeroizing::new(bytes.to_vec())))
             }
         }
 
@@ -75,13 +75,13 @@ impl<'de> Deserialize<'de> for Body {
 
 /// Names the log of a cluster, which changes when a backup is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogOf {
+pub struct LogIdentity {
     pub cluster: ClusterId,
     /// How many times the log was restored from a backup.
     pub incarnation: u32,
 }
 
-impl LogOf {
+impl LogIdentity {
     pub fn new(cluster: &Cluster) -> Self {
         Self {
             cluster: cluster.id(),
@@ -90,7 +90,7 @@ impl LogOf {
     }
 }
 
-impl fmt::Display for LogOf {
+impl fmt::Display for LogIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -102,9 +102,9 @@ impl fmt::Display for LogOf {
 
 /// The sender and the receiver of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct RaftHeader {
     /// The sender's log; `None` while the sender has none.
-    pub log: Option<LogOf>,
+    pub log: Option<LogIdentity>,
     pub from: PeerIndex,
     pub to: PeerIndex,
 }
@@ -113,18 +113,18 @@ pub struct Head {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RaftRequest {
     /// The sender, which leads, sends entries of the log or none.
-    Append { head: Head, body: Body },
+    Append { head: RaftHeader, body: RaftPayload },
     /// The sender wants to become the leader.
-    Vote { head: Head, body: Body },
+    Vote { head: RaftHeader, body: RaftPayload },
     /// One chunk of a snapshot.
-    Snapshot { head: Head, body: Body },
+    Snapshot { head: RaftHeader, body: RaftPayload },
     /// Digests that nodes reported to the sender.
     Digests {
-        head: Head,
+        head: RaftHeader,
         digests: Vec<ReportedDigest>,
     },
     /// Asks for the time.
-    Clock { head: Head },
+    Clock { head: RaftHeader },
 }
 
 /// The digest of a node, as a manager passes it on.
@@ -136,7 +136,7 @@ pub struct ReportedDigest {
 }
 
 impl RaftRequest {
-    pub const fn head(&self) -> &Head {
+    pub const fn header(&self) -> &RaftHeader {
         match self {
             Self::Append { head, .. }
             | Self::Vote { head, .. }
@@ -147,17 +147,17 @@ impl RaftRequest {
     }
 }
 
-impl Message for RaftRequest {
+impl ControlMessage for RaftRequest {
     const NAME: &'static str = "Raft request";
-    const LIMITS: &'static [usize] = &[
-        64 + MAX_BODY,
+    const MAX_LEN_BY_KIND: &'static [usize] = &[
+        64 + MAX_PAYLOAD_LEN,
         64 + 1024,
-        64 + MAX_BODY,
+        64 + MAX_PAYLOAD_LEN,
         64 + (18 + Digest::MAX_LEN) * MAX_DIGESTS,
         64,
     ];
 
-    fn check(&self) -> Result<(), &'static str> {
+    fn validate(&self) -> Result<(), &'static str> {
         match self {
             Self::Digests { digests, .. } if digests.len() > MAX_DIGESTS => {
                 Err("it contains more key rotation reports than one message allows")
@@ -170,24 +170,24 @@ impl Message for RaftRequest {
 /// The answer to a [`RaftRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RaftResponse {
-    Append(Body),
-    Vote(Body),
-    Snapshot(Body),
+    Append(RaftPayload),
+    Vote(RaftPayload),
+    Snapshot(RaftPayload),
     /// The digests were accepted.
-    Heard,
-    Refused(RaftRefused),
+    Accepted,
+    Rejected(RaftRequestError),
     /// The time on the clock of the host.
     Clock(Timestamp),
 }
 
-impl Message for RaftResponse {
+impl ControlMessage for RaftResponse {
     const NAME: &'static str = "Raft response";
-    const LIMITS: &'static [usize] = &[1024, 1024, 1024, 2, 8 * 1024, 16];
+    const MAX_LEN_BY_KIND: &'static [usize] = &[1024, 1024, 1024, 2, 8 * 1024, 16];
 }
 
 /// Why a manager refuses a message of another manager.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum RaftRefused {
+pub enum RaftRequestError {
     /// The receiver has no log.
     #[error(
         "the node that received the Raft request is not a manager, or has not started its \
@@ -203,7 +203,7 @@ pub enum RaftRefused {
         "node {node} claims node index {claimed}, which is not its own: the state of that node \
          is corrupt"
     )]
-    OtherIndex { node: NodeId, claimed: PeerIndex },
+    IndexMismatch { node: NodeId, claimed: PeerIndex },
     /// The message is for another manager.
     #[error(
         "the Raft request is for manager {wanted}, but reached manager {own}: the address has \
@@ -215,7 +215,10 @@ pub enum RaftRefused {
         "the receiver's Raft log ({here}) differs from the sender's ({there}): the manager with \
          the older log must delete its state and be promoted again"
     )]
-    OtherLog { here: LogOf, there: LogOf },
+    LogMismatch {
+        here: LogIdentity,
+        there: LogIdentity,
+    },
     /// The receiver cannot decode the message of raft.
     #[error("cannot decode the Raft message ({0}): run the same release on all managers")]
     Malformed(String),
@@ -228,13 +231,13 @@ pub enum RaftRefused {
 /// lacks is accepted, because the log may lag and learn of a new manager only from that manager;
 /// TLS has checked before that the sender is a manager.
 pub fn check(
-    head: &Head,
+    head: &RaftHeader,
     caller: NodeId,
     own: PeerIndex,
     log: Option<&Cluster>,
-) -> Result<(), RaftRefused> {
+) -> Result<(), RaftRequestError> {
     if head.to != own {
-        return Err(RaftRefused::Misdirected {
+        return Err(RaftRequestError::Misdirected {
             wanted: head.to,
             own,
         });
@@ -242,16 +245,16 @@ pub fn check(
     let Some(log) = log else {
         return Ok(());
     };
-    let (here, there) = (LogOf::new(log), head.log);
+    let (here, there) = (LogIdentity::new(log), head.log);
     if let Some(there) = there.filter(|there| *there != here) {
-        return Err(RaftRefused::OtherLog { here, there });
+        return Err(RaftRequestError::LogMismatch { here, there });
     }
-    let roster = log.roster();
-    if roster.evicted().contains_key(&caller) {
-        return Err(RaftRefused::NotMember { node: caller });
+    let member_list = log.roster();
+    if member_list.evicted().contains_key(&caller) {
+        return Err(RaftRequestError::NotMember { node: caller });
     }
-    match roster.get(&caller) {
-        Some(member) if member.index != head.from => Err(RaftRefused::OtherIndex {
+    match member_list.get(&caller) {
+        Some(member) if member.index != head.from => Err(RaftRequestError::IndexMismatch {
             node: caller,
             claimed: head.from,
         }),
@@ -277,12 +280,12 @@ mod tests {
         PeerIndex::new(n).expect("an index")
     }
 
-    fn head(from: u32, incarnation: u32) -> Head {
-        let log = Some(LogOf {
+    fn head(from: u32, incarnation: u32) -> RaftHeader {
+        let log = Some(LogIdentity {
             cluster: CLUSTER,
             incarnation,
         });
-        Head {
+        RaftHeader {
             log,
             from: index(from),
             to: index(1),
@@ -315,12 +318,12 @@ mod tests {
             incarnation: Option<u32>,
             sequence: u64,
         ) -> RaftRequest {
-            let head = Head {
-                log: incarnation.map(|incarnation| LogOf { cluster: CLUSTER, incarnation }),
+            let head = RaftHeader {
+                log: incarnation.map(|incarnation| LogIdentity { cluster: CLUSTER, incarnation }),
                 from: index(from),
                 to: index(to),
             };
-            let body = Body::new(bytes.into());
+            let body = RaftPayload::new(bytes.into());
             match kind {
                 0 => RaftRequest::Append { head, body },
                 1 => RaftRequest::Vote { head, body },
@@ -336,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn requests_are_read_as_they_are_written(request in any_request()) {
+        fn requests_round_trip(request in any_request()) {
             let bytes = message::encode(&request).expect("short");
             let decoded = message::decode::<RaftRequest>(&bytes);
             prop_assert_eq!(decoded.as_ref(), Ok(&request));
@@ -347,16 +350,16 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_messages_fit_and_longer_ones_do_not() {
+    fn message_size_limits_are_enforced() {
         let request = |len| RaftRequest::Append {
             head: head(PeerIndex::MAX, u32::MAX),
-            body: Body::new(vec![0; len].into()),
+            body: RaftPayload::new(vec![0; len].into()),
         };
-        assert!(message::encode(&request(MAX_BODY)).is_ok());
-        let long = message::encode(&request(MAX_BODY + 100));
+        assert!(message::encode(&request(MAX_PAYLOAD_LEN)).is_ok());
+        let long = message::encode(&request(MAX_PAYLOAD_LEN + 100));
         assert!(matches!(long, Err(MessageError::TooLong { .. })));
         // One command fits, with room for what raft adds to it.
-        const { assert!(Command::MAX_LEN + 1024 < MAX_BODY) };
+        const { assert!(Command::MAX_LEN + 1024 < MAX_PAYLOAD_LEN) };
         let digests = |count| RaftRequest::Digests {
             head: head(2, 0),
             digests: vec![
@@ -370,14 +373,14 @@ mod tests {
         assert!(message::encode(&digests(MAX_DIGESTS)).is_ok());
         let many = message::encode(&digests(MAX_DIGESTS + 1)).expect("short");
         let many = message::decode::<RaftRequest>(&many);
-        assert!(matches!(many, Err(MessageError::Unsound { .. })));
+        assert!(matches!(many, Err(MessageError::Invalid { .. })));
     }
 
     #[test]
-    fn debug_prints_no_byte_of_a_body() {
+    fn debug_redacts_the_payload() {
         let request = RaftRequest::Append {
             head: head(2, 0),
-            body: Body::new(vec![0xab; 3].into()),
+            body: RaftPayload::new(vec![0xab; 3].into()),
         };
         let text = format!("{request:?}");
         assert!(
@@ -387,27 +390,27 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_listens_to_managers_of_its_own_log() {
-        let mut world = ControlFixture::new();
-        world.admit(2, &world.manager_token.clone());
-        let heard = |world: &ControlFixture, head: Head, from: u8| {
-            check(&head, node(from), index(1), world.state.cluster())
+    fn only_managers_of_the_same_log_are_accepted() {
+        let mut fixture = ControlFixture::new();
+        fixture.admit(2, &fixture.manager_token.clone());
+        let check_from = |fixture: &ControlFixture, head: RaftHeader, from: u8| {
+            check(&head, node(from), index(1), fixture.state.cluster())
         };
-        assert_eq!(heard(&world, head(2, 0), 2), Ok(()));
+        assert_eq!(check_from(&fixture, head(2, 0), 2), Ok(()));
         // The log may lag behind the roster that TLS uses, which has node 3.
-        assert_eq!(heard(&world, head(3, 0), 3), Ok(()));
-        let fresh = Head {
+        assert_eq!(check_from(&fixture, head(3, 0), 3), Ok(()));
+        let fresh = RaftHeader {
             log: None,
             ..head(2, 0)
         };
-        assert_eq!(heard(&world, fresh, 2), Ok(()));
+        assert_eq!(check_from(&fixture, fresh, 2), Ok(()));
         assert_eq!(check(&head(2, 9), node(2), index(1), None), Ok(()));
 
-        let refusals = [
+        let rejections = [
             (head(2, 1), 2, "must delete its state"),
             (head(1, 0), 2, "is not its own"),
             (
-                Head {
+                RaftHeader {
                     to: index(4),
                     ..head(2, 0)
                 },
@@ -415,15 +418,17 @@ mod tests {
                 "for manager 4",
             ),
         ];
-        for (head, from, words) in refusals {
-            let refused = heard(&world, head, from).expect_err(words).to_string();
-            assert!(refused.contains(words), "{refused}");
+        for (head, from, expected) in rejections {
+            let error = check_from(&fixture, head, from)
+                .expect_err(expected)
+                .to_string();
+            assert!(error.contains(expected), "{error}");
         }
-        world.apply(Command::Evict {
+        fixture.apply(Command::Evict {
             node: node(2),
             tokens: tokens(9),
         });
-        let refused = heard(&world, head(2, 0), 2);
-        assert_eq!(refused, Err(RaftRefused::NotMember { node: node(2) }));
+        let error = check_from(&fixture, head(2, 0), 2);
+        assert_eq!(error, Err(RaftRequestError::NotMember { node: node(2) }));
     }
 }

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::message::Message;
+use super::message::ControlMessage;
 use crate::{
     cluster::{
         id::NodeId,
@@ -20,9 +20,9 @@ pub enum RenewRequest {
     Renew { request: Vec<u8> },
 }
 
-impl Message for RenewRequest {
+impl ControlMessage for RenewRequest {
     const NAME: &'static str = "certificate renewal request";
-    const LIMITS: &'static [usize] = &[1024];
+    const MAX_LEN_BY_KIND: &'static [usize] = &[1024];
 }
 
 /// A new certificate and the present roots, because the node may have been off while they changed.
@@ -38,29 +38,29 @@ pub struct RenewedCertificate {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenewResponse {
     Renewed(Box<RenewedCertificate>),
-    Refused(RenewRefused),
+    Rejected(CertificateRenewalError),
 }
 
-impl Message for RenewResponse {
+impl ControlMessage for RenewResponse {
     const NAME: &'static str = "certificate renewal response";
-    const LIMITS: &'static [usize] = &[32 * 1024, 4096];
+    const MAX_LEN_BY_KIND: &'static [usize] = &[32 * 1024, 4096];
 }
 
 /// Why a certificate is not renewed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum RenewRefused {
+pub enum CertificateRenewalError {
     /// The certificate request is invalid.
     #[error("{0}")]
-    Request(String),
+    InvalidCsr(String),
     /// The request has the key of another node, and a renewal keeps the key.
     #[error(
         "node {node} requested a certificate for the key of node {other}: a node can renew only \
          its own certificate, and must join again to use a new key"
     )]
-    OtherKey { node: NodeId, other: NodeId },
+    KeyMismatch { node: NodeId, other: NodeId },
     /// The node is not a member.
     #[error(transparent)]
-    Roster(MemberListError),
+    MemberList(MemberListError),
     /// The node that was asked is not a manager, and only managers issue certificates.
     #[error(
         "the node that received the renewal request is not a manager{REMEDY}send the request to \

@@ -10,9 +10,9 @@ use super::{
     handler::{AcceptedJoin, RequestDecision},
     join::{JoinAdmissionError, JoinParams, JoinRequest, JoinResponse},
     member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-    message::{self, Message, MessageError, decode, encode},
-    permission::Denied,
-    renew::{RenewRefused, RenewRequest, RenewResponse},
+    message::{self, ControlMessage, MessageError, decode, encode},
+    permission::PermissionError,
+    renew::{CertificateRenewalError, RenewRequest, RenewResponse},
     secrets::SecretsResponseError,
 };
 use crate::{
@@ -342,14 +342,16 @@ fn renewal_requires_own_key_and_uses_current_role() {
     assert_eq!((grant.role, grant.key), (Role::Manager, key(2).public()));
     assert_eq!(
         fixture.handler().check_renewal(worker(2), &request(3)),
-        Err(RenewRefused::OtherKey {
+        Err(CertificateRenewalError::KeyMismatch {
             node: node(2),
             other: node(3)
         })
     );
     assert_eq!(
         fixture.handler().check_renewal(worker(3), &request(3)),
-        Err(RenewRefused::Roster(MemberListError::Unknown(node(3))))
+        Err(CertificateRenewalError::MemberList(
+            MemberListError::Unknown(node(3))
+        ))
     );
 }
 
@@ -481,7 +483,9 @@ fn caller_has_the_lower_of_certificate_and_member_role() {
     // Its certificate still says worker: it renews first.
     assert!(matches!(
         expect_rejected(propose(&fixture, worker(2))),
-        MemberRequestError::Proposal(CommandProposalError::Denied(Denied::ManagersOnly { .. }))
+        MemberRequestError::Proposal(CommandProposalError::Denied(
+            PermissionError::ManagersOnly { .. }
+        ))
     ));
     fixture.apply(Command::SetRole {
         node: node(2),
@@ -489,28 +493,30 @@ fn caller_has_the_lower_of_certificate_and_member_role() {
     });
     assert!(matches!(
         expect_rejected(propose(&fixture, manager(2))),
-        MemberRequestError::Proposal(CommandProposalError::Denied(Denied::ManagersOnly { .. }))
+        MemberRequestError::Proposal(CommandProposalError::Denied(
+            PermissionError::ManagersOnly { .. }
+        ))
     ));
 }
 
 #[test]
 fn workers_propose_only_for_themselves_and_restore_is_local_only() {
-    use super::permission::may_propose;
+    use super::permission::check_permission;
     let own = Command::Leave { node: node(2) };
-    assert_eq!(may_propose(node(2), Role::Worker, &own), Ok(()));
+    assert_eq!(check_permission(node(2), Role::Worker, &own), Ok(()));
     assert!(matches!(
-        may_propose(node(3), Role::Worker, &own),
-        Err(Denied::OtherNode { .. })
+        check_permission(node(3), Role::Worker, &own),
+        Err(PermissionError::OtherNode { .. })
     ));
-    assert_eq!(may_propose(node(3), Role::Manager, &own), Ok(()));
+    assert_eq!(check_permission(node(3), Role::Manager, &own), Ok(()));
     let restore = Command::Restore {
         next: epoch(2),
         tokens: crate::replicated::samples::tokens(9),
     };
     for role in Role::ALL {
         assert!(matches!(
-            may_propose(node(2), role, &restore),
-            Err(Denied::LocalOnly { .. })
+            check_permission(node(2), role, &restore),
+            Err(PermissionError::LocalOnly { .. })
         ));
     }
     let stage = Command::StageEpoch {
@@ -518,7 +524,7 @@ fn workers_propose_only_for_themselves_and_restore_is_local_only() {
         next: epoch(2),
         reason: Reason::Operator,
     };
-    let denied = may_propose(node(2), Role::Worker, &stage).expect_err("denied");
+    let denied = check_permission(node(2), Role::Worker, &stage).expect_err("denied");
     assert!(
         denied.to_string().contains("may not rotate keys"),
         "{denied}"
@@ -592,9 +598,9 @@ fn acknowledgement_must_match_sender_and_recipient() {
     assert_eq!(sync, RequestDecision::Sync(node(2), vec![1]));
 }
 
-fn assert_round_trip<M: Message + PartialEq + std::fmt::Debug>(message: &M) {
+fn assert_round_trip<M: ControlMessage + PartialEq + std::fmt::Debug>(message: &M) {
     let bytes = encode(message).expect("short enough");
-    let limit = message::limit::<M>([bytes[0], bytes[1]]).expect("a known kind");
+    let limit = message::max_len::<M>([bytes[0], bytes[1]]).expect("a known kind");
     assert!(bytes.len() <= limit);
     assert_eq!(decode::<M>(&bytes).as_ref(), Ok(message));
     for len in 0..bytes.len().min(2000) {
@@ -627,7 +633,9 @@ fn all_messages_round_trip() {
         .handler()
         .renewal_response(&grant, fixture.issue_certificate(2, Role::Worker));
     assert_round_trip(&RenewResponse::Renewed(Box::new(renewed.clone())));
-    assert_round_trip(&RenewResponse::Refused(RenewRefused::NotManager));
+    assert_round_trip(&RenewResponse::Rejected(
+        CertificateRenewalError::NotManager,
+    ));
 
     let have = Some(fixture.log().version());
     let command = Box::new(Command::StageEpoch {
@@ -698,16 +706,16 @@ fn message_limits_and_validation_are_enforced() {
     let none = MemberRequest::PullSecrets { epochs: Vec::new() };
     assert!(matches!(
         decode::<MemberRequest>(&encode(&none).expect("short")),
-        Err(MessageError::Unsound { .. })
+        Err(MessageError::Invalid { .. })
     ));
     assert!(encode(&many).map_or(true, |bytes| decode::<MemberRequest>(&bytes).is_err()));
-    let kinds = MemberRequest::LIMITS.len() as u8;
+    let kinds = MemberRequest::MAX_LEN_BY_KIND.len() as u8;
     assert!(matches!(
-        message::limit::<MemberRequest>([1, kinds]),
-        Err(MessageError::Kind { .. })
+        message::max_len::<MemberRequest>([1, kinds]),
+        Err(MessageError::UnknownKind { .. })
     ));
     assert!(matches!(
-        message::limit::<MemberRequest>([2, 0]),
+        message::max_len::<MemberRequest>([2, 0]),
         Err(MessageError::Version {
             found: 2,
             known: 1,
@@ -728,7 +736,7 @@ fn nested_acknowledgement_is_validated() {
     let bytes = encode(&MemberRequest::Acknowledge(bad)).expect("short");
     assert!(matches!(
         decode::<MemberRequest>(&bytes),
-        Err(MessageError::Form(_))
+        Err(MessageError::Decode(_))
     ));
 }
 

@@ -182,7 +182,7 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
 mod tests {
     use super::*;
     use crate::{
-        cluster::identity::Role, control::permission::may_propose, network::row::NetworkFacts,
+        cluster::identity::Role, control::permission::check_permission, network::row::NetworkFacts,
         replicated::command::Command,
     };
 
@@ -196,7 +196,7 @@ mod tests {
                 rows,
                 ..RowWrite::default()
             });
-            may_propose(own, Role::Worker, &write).is_ok()
+            check_permission(own, Role::Worker, &write).is_ok()
         };
         assert!(may(&[grant(own)]));
         assert!(!may(&[]) && !may(&[grant(other)]) && !may(&[grant(own), grant(other)]));

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use crate::{
         cluster::{member::Contact, member_list::JoinCandidate, names::SoftwareVersion},
-        control::prepare::{Heard, Prepared, prepare},
+        control::prepare::{GossipObservations, PreparedCommand, prepare},
         replicated::{
             samples::{applicant, apply, contact, founded, join, node, now, worker},
             state::LogState,
@@ -195,7 +195,8 @@ mod tests {
         }
 
         fn propose(&mut self, command: Command) {
-            let Ok(Prepared::Write(commands)) = prepare(self.log(), command, &Heard::default())
+            let Ok(PreparedCommand::Write(commands)) =
+                prepare(self.log(), command, &GossipObservations::default())
             else {
                 panic!("the command was not prepared");
             };

@@ -15,7 +15,7 @@ use super::{
     tests::{command, steps},
 };
 use crate::{
-    control::prepare::{Prepared, prepare},
+    control::prepare::{PreparedCommand, prepare},
     time::Timestamp,
 };
 
@@ -76,7 +76,7 @@ fn write_log() {
             let command = command(cluster, &step, fresh);
             // What leaders of this release write is in it, too.
             let commands = match prepare(cluster, command.clone(), &Default::default()) {
-                Ok(Prepared::Write(commands)) if seconds % 2 == 0 => commands,
+                Ok(PreparedCommand::Write(commands)) if seconds % 2 == 0 => commands,
                 _ => vec![command],
             };
             for command in commands {

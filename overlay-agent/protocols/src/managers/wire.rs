@@ -11,7 +11,7 @@ use openraft::{
 };
 use overlay_core::{
     cluster::log::wire,
-    control::raft::{Body, MAX_BODY, RaftRefused},
+    control::raft::{MAX_PAYLOAD_LEN, RaftPayload, RaftRequestError},
     replicated::snapshot,
 };
 use overlay_ebpf::abi::PeerIndex;
@@ -32,9 +32,9 @@ pub type Voted = VoteResponse<u64>;
 pub type Chunk = InstallSnapshotRequest<Managers>;
 pub type Chunked = Result<InstallSnapshotResponse<u64>, InstallSnapshotError>;
 
-/// The message is longer than [`MAX_BODY`].
+/// The message is longer than [`MAX_PAYLOAD_LEN`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a Raft message between managers has {0} bytes, but the limit is {MAX_BODY}")]
+#[error("a Raft message between managers has {0} bytes, but the limit is {MAX_PAYLOAD_LEN}")]
 pub struct TooLong(pub usize);
 
 /// A message from another manager.
@@ -45,21 +45,21 @@ pub trait Received: DeserializeOwned {
     fn fault(&self, from: PeerIndex) -> Option<&'static str>;
 }
 
-pub fn encode(message: &impl Serialize) -> Result<Body, TooLong> {
+pub fn encode(message: &impl Serialize) -> Result<RaftPayload, TooLong> {
     let bytes = wire::encode(VERSION, message);
-    if bytes.len() > MAX_BODY {
+    if bytes.len() > MAX_PAYLOAD_LEN {
         return Err(TooLong(bytes.len()));
     }
-    Ok(Body::new(bytes))
+    Ok(RaftPayload::new(bytes))
 }
 
 /// Decodes and checks a message that manager `from` has sent.
-pub fn decode<T: Received>(body: &Body, from: PeerIndex) -> Result<T, RaftRefused> {
-    let message: T = wire::decode(T::NAME, VERSION, MAX_BODY, body.as_bytes())
-        .map_err(|error| RaftRefused::Malformed(error.to_string()))?;
+pub fn decode<T: Received>(body: &RaftPayload, from: PeerIndex) -> Result<T, RaftRequestError> {
+    let message: T = wire::decode(T::NAME, VERSION, MAX_PAYLOAD_LEN, body.as_bytes())
+        .map_err(|error| RaftRequestError::Malformed(error.to_string()))?;
     match message.fault(from) {
         None => Ok(message),
-        Some(fault) => Err(RaftRefused::Malformed(format!("{}: {fault}", T::NAME))),
+        Some(fault) => Err(RaftRequestError::Malformed(format!("{}: {fault}", T::NAME))),
     }
 }
 
@@ -315,7 +315,7 @@ mod tests {
                 .contains("beyond the maximum snapshot size")
         );
         let long = Chunk {
-            data: vec![0; MAX_BODY],
+            data: vec![0; MAX_PAYLOAD_LEN],
             ..chunk()
         };
         assert!(encode(&long).is_err());
@@ -355,7 +355,7 @@ mod tests {
     }
 
     fn any_message(bytes: Vec<u8>, from: u32) {
-        let body = Body::new(bytes.into());
+        let body = RaftPayload::new(bytes.into());
         let from = manager(from);
         if let Ok(message) = decode::<Append>(&body, from) {
             assert_eq!(message.vote.leader_id.node_id, id(from));

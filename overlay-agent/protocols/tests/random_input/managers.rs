@@ -7,7 +7,7 @@ use openraft::{
     raft::{AppendEntriesResponse, InstallSnapshotResponse},
 };
 use overlay_core::{
-    cluster::id::NodeId, control::raft::Body, replicated::command::Command, time::Timestamp,
+    cluster::id::NodeId, control::raft::RaftPayload, replicated::command::Command, time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;
 use overlay_protocols::managers::{
@@ -19,7 +19,7 @@ use serde::Serialize;
 
 /// Parses the input as every type of request and response from manager 1. An accepted message must round-trip.
 pub fn message(bytes: &[u8]) -> bool {
-    let body = Body::new(bytes.to_vec().into());
+    let body = RaftPayload::new(bytes.to_vec().into());
     [
         round_trip::<Append>,
         round_trip::<Vote>,
@@ -32,7 +32,7 @@ pub fn message(bytes: &[u8]) -> bool {
     .fold(false, |accepted, round_trip| round_trip(&body) | accepted)
 }
 
-fn round_trip<T: Received + Serialize>(body: &Body) -> bool {
+fn round_trip<T: Received + Serialize>(body: &RaftPayload) -> bool {
     let from = PeerIndex::new(1).expect("an index");
     let Ok(message) = decode::<T>(body, from) else {
         return false;
@@ -93,7 +93,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let vote = openraft::Vote::new(4, 1);
     let appended: Appended = AppendEntriesResponse::PartialSuccess(Some(log_id(9)));
     let chunked: Chunked = Ok(InstallSnapshotResponse { vote });
-    let bytes = |message: Result<Body, _>| {
+    let bytes = |message: Result<RaftPayload, _>| {
         message
             .expect("the seed fits the size limit")
             .as_bytes()

@@ -20,7 +20,7 @@ use overlay_core::{
     control::{
         join::{JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
         member::{MemberRequest, MemberRequestError, MemberResponse},
-        renew::{RenewRefused, RenewRequest, RenewResponse, RenewedCertificate},
+        renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
         secrets::SecretsResponseError,
     },
     diagnostic::REMEDY,
@@ -116,7 +116,7 @@ pub enum ClientError {
     #[error("the join request was rejected: {0}")]
     JoinRefused(Box<JoinAdmissionError>),
     #[error("certificate renewal was rejected: {0}")]
-    RenewRefused(RenewRefused),
+    RenewRefused(CertificateRenewalError),
     #[error(transparent)]
     Refused(Box<MemberRequestError>),
     /// This node's own request for a certificate is invalid.
@@ -252,7 +252,7 @@ impl ControlClient {
         goodbye(&mut stream).await;
         match response {
             RenewResponse::Renewed(renewed) => check_renewed(*renewed, own, &self.tls),
-            RenewResponse::Refused(refused) => Err(ClientError::RenewRefused(refused)),
+            RenewResponse::Rejected(refused) => Err(ClientError::RenewRefused(refused)),
         }
     }
 }
@@ -608,8 +608,8 @@ pub(super) async fn exchange<Q, A>(
     limits: ClientLimits,
 ) -> Result<A, ClientError>
 where
-    Q: overlay_core::control::message::Message,
-    A: overlay_core::control::message::Message,
+    Q: overlay_core::control::message::ControlMessage,
+    A: overlay_core::control::message::ControlMessage,
 {
     let answered = async {
         match frame::send(stream, request, limits.pace).await {

@@ -7,7 +7,7 @@
 
 use std::{io, time::Duration};
 
-use overlay_core::control::message::{self, HEADER_LEN, Message, MessageError};
+use overlay_core::control::message::{self, ControlMessage, HEADER_LEN, MessageError};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     time::{Instant, timeout, timeout_at},
@@ -47,7 +47,7 @@ pub enum FrameError {
 }
 
 /// Sends one message.
-pub async fn send<M: Message>(
+pub async fn send<M: ControlMessage>(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &M,
     pace: CallPace,
@@ -71,7 +71,7 @@ pub async fn send<M: Message>(
 
 /// Receives the next message; `None` if the peer closed the connection before beginning one. The
 /// peer may be silent for `idle` first. The stream is unusable if this future is dropped half-way.
-pub async fn receive<M: Message>(
+pub async fn receive<M: ControlMessage>(
     stream: &mut (impl AsyncRead + Unpin),
     idle: Duration,
     pace: CallPace,
@@ -102,7 +102,7 @@ pub async fn receive<M: Message>(
     timeout_at(begun + pace.base, stream.read_exact(&mut head))
         .await
         .map_err(slow(pace.base))??;
-    let limit = message::limit::<M>(head)?;
+    let limit = message::max_len::<M>(head)?;
     if len > limit {
         return Err(MessageError::TooLong {
             what: M::NAME,
@@ -200,7 +200,7 @@ mod tests {
         let error = received(&[0, 0, 0, 9, 1, 99]).await.expect_err("no kind");
         assert!(matches!(
             error,
-            FrameError::Message(MessageError::Kind { kind: 99, .. })
+            FrameError::Message(MessageError::UnknownKind { kind: 99, .. })
         ));
     }
 

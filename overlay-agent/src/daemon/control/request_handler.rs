@@ -17,8 +17,8 @@ use overlay_core::{
         handler::{Caller, CertificateGrant, ControlHandler, RequestDecision},
         join::{JoinAdmissionError, JoinGrant, JoinParams, JoinRequest, JoinResponse},
         member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-        raft::{RaftRefused, RaftRequest, RaftResponse},
-        renew::{RenewRefused, RenewRequest, RenewResponse, RenewedCertificate},
+        raft::{RaftRequest, RaftRequestError, RaftResponse},
+        renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
     },
     key::rotation::{Acknowledgement, Digest},
     network::blocks::AddressRequest,
@@ -117,7 +117,7 @@ pub trait ControlBackend: Send + Sync + 'static {
     /// Answers the raft request of another manager.
     fn raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         let _ = (from, request);
-        Box::pin(async { RaftResponse::Refused(RaftRefused::NoLog) })
+        Box::pin(async { RaftResponse::Rejected(RaftRequestError::NoLog) })
     }
 }
 
@@ -266,11 +266,14 @@ impl RequestHandler {
         }
     }
 
-    fn issue(&self, issue: &CertificateGrant) -> Result<RenewedCertificate, RenewRefused> {
+    fn issue(
+        &self,
+        issue: &CertificateGrant,
+    ) -> Result<RenewedCertificate, CertificateRenewalError> {
         let certificate = self
             .backend
             .issue(&issue.key, issue.role)
-            .map_err(RenewRefused::Unavailable)?;
+            .map_err(CertificateRenewalError::Unavailable)?;
         Ok(self.decide(|handler| handler.renewal_response(issue, certificate)))
     }
 
@@ -427,7 +430,7 @@ impl ControlService for RequestHandler {
                 Ok(renewed) => RenewResponse::Renewed(Box::new(renewed)),
                 Err(refused) => {
                     log_refusal(caller, &refused);
-                    RenewResponse::Refused(refused)
+                    RenewResponse::Rejected(refused)
                 }
             }
         })
@@ -443,10 +446,10 @@ impl ControlService for RequestHandler {
 }
 
 /// Logs a refused renewal, and warns if the node was evicted.
-fn log_refusal(caller: Caller, refused: &RenewRefused) {
+fn log_refusal(caller: Caller, refused: &CertificateRenewalError) {
     let node = caller.node;
     match refused {
-        RenewRefused::Roster(MemberListError::Evicted { .. }) => {
+        CertificateRenewalError::MemberList(MemberListError::Evicted { .. }) => {
             tracing::warn!(target: LOG, %node, %refused, "an evicted node requested a certificate");
         }
         _ => {

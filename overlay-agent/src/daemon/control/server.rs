@@ -19,7 +19,7 @@ use overlay_core::{
         handler::Caller,
         join::{JoinRequest, JoinResponse},
         member::{MemberRequest, MemberResponse},
-        message::Message,
+        message::ControlMessage,
         raft::{RaftRequest, RaftResponse},
         renew::{RenewRequest, RenewResponse},
     },
@@ -311,7 +311,7 @@ impl ControlServer {
     }
 
     /// Answers one request after the other, as long as the peer is admitted.
-    async fn answer_all<'a, Q: Message, A: Message>(
+    async fn answer_all<'a, Q: ControlMessage, A: ControlMessage>(
         &'a self,
         stream: &mut TlsStream<TcpStream>,
         certificates: Option<&[CertificateDer<'_>]>,

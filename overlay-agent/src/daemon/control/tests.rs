@@ -33,7 +33,7 @@ use overlay_core::{
     control::{
         join::{JoinAdmissionError, JoinParams},
         member::{CommandProposalError, MemberRequestError},
-        permission::Denied,
+        permission::PermissionError,
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
@@ -360,7 +360,9 @@ async fn a_node_joins_pulls_syncs_renews_and_leaves() {
     };
     assert!(matches!(
         *refused,
-        MemberRequestError::Proposal(CommandProposalError::Denied(Denied::OtherNode { .. }))
+        MemberRequestError::Proposal(CommandProposalError::Denied(
+            PermissionError::OtherNode { .. }
+        ))
     ));
     let leave = Command::Leave {
         node: key(2).node_id(),

@@ -147,7 +147,7 @@ pub fn without(voting: &Voting, gone: u64) -> Result<BTreeSet<u64>, Needed> {
 /// command is in the log, because afterwards it is not admitted any more, and its answer may be
 /// needed for the change of voters.
 pub fn manager_to_remove(log: &Cluster, command: &Command) -> Option<(NodeId, u64)> {
-    let node = prepare::ends_managership(command)?;
+    let node = prepare::departing_manager(command)?;
     let member = log.roster().get(node).filter(|it| it.is_manager())?;
     Some((*node, id(member.index)))
 }

@@ -240,7 +240,7 @@ impl Inner {
                     digests: digests.clone(),
                 };
                 match self.links.call(to, self.known_address(to), request).await {
-                    Ok(RaftResponse::Heard) => {}
+                    Ok(RaftResponse::Accepted) => {}
                     Ok(_) => break,
                     Err(error) => {
                         tracing::debug!(%error, "failed to forward key digests to the leader; retrying");

@@ -10,7 +10,7 @@ use std::{
 };
 
 use overlay_core::{
-    control::raft::{Head, LogOf, RaftRefused, RaftRequest, RaftResponse},
+    control::raft::{LogIdentity, RaftHeader, RaftRequest, RaftRequestError, RaftResponse},
     diagnostic::REMEDY,
 };
 use overlay_ebpf::abi::PeerIndex;
@@ -40,7 +40,7 @@ pub enum CallError {
     #[error("manager {to} is not in the member list, so its address is unknown")]
     NoAddress { to: u64 },
     #[error("manager {to} rejected the request: {refused}")]
-    Refused { to: u64, refused: RaftRefused },
+    Refused { to: u64, refused: RaftRequestError },
     #[error(
         "manager {to} sent an unexpected type of response{REMEDY}upgrade the node that runs the \
          older release"
@@ -84,9 +84,11 @@ impl Links {
     }
 
     /// The head of a message to manager `to`.
-    pub fn head(&self, to: PeerIndex) -> Head {
-        Head {
-            log: self.reader.with(|state| state.cluster().map(LogOf::new)),
+    pub fn head(&self, to: PeerIndex) -> RaftHeader {
+        RaftHeader {
+            log: self
+                .reader
+                .with(|state| state.cluster().map(LogIdentity::new)),
             from: self.own,
             to,
         }
@@ -160,7 +162,7 @@ impl Links {
             answer
         });
         match asked.await {
-            Ok(Ok(RaftResponse::Refused(refused))) => Err(CallError::Refused { to, refused }),
+            Ok(Ok(RaftResponse::Rejected(refused))) => Err(CallError::Refused { to, refused }),
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(CallError::Client {
                 to,

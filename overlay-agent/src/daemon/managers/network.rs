@@ -7,7 +7,7 @@ use openraft::{
     error::{InstallSnapshotError, PayloadTooLarge, RPCError, RaftError, RemoteError, Unreachable},
     network::{Backoff, RPCOption},
 };
-use overlay_core::control::raft::{Body, Head, RaftRequest, RaftResponse};
+use overlay_core::control::raft::{RaftHeader, RaftPayload, RaftRequest, RaftResponse};
 use overlay_ebpf::abi::PeerIndex;
 
 use super::{
@@ -49,8 +49,8 @@ pub struct Line {
 impl Line {
     async fn call<T: Received, E: std::error::Error>(
         &self,
-        request: impl FnOnce(Head) -> RaftRequest,
-        body: impl FnOnce(RaftResponse) -> Option<Body>,
+        request: impl FnOnce(RaftHeader) -> RaftRequest,
+        body: impl FnOnce(RaftResponse) -> Option<RaftPayload>,
     ) -> Result<T, Error<E>> {
         let to = self.target;
         let index = address::index(to).ok_or_else(|| unreachable(&CallError::NoAddress { to }))?;
@@ -67,7 +67,7 @@ impl Line {
     #[allow(clippy::result_large_err, reason = "the error is openraft's")]
     fn decode<T: Received, E: std::error::Error>(
         &self,
-        body: &Body,
+        body: &RaftPayload,
         from: PeerIndex,
     ) -> Result<T, Error<E>> {
         wire::decode(body, from).map_err(|refused| {

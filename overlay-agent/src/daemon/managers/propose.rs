@@ -7,7 +7,7 @@ use openraft::error::{ClientWriteError, RaftError};
 use overlay_core::{
     control::{
         member::CommandProposalError,
-        prepare::{self, Heard, Prepared, Unprepared, prepare},
+        prepare::{self, GossipObservations, PrepareError, PreparedCommand, prepare},
     },
     diagnostic::{Message, REMEDY},
     key::epochs::{Phase, Reason},
@@ -87,15 +87,15 @@ impl Inner {
         let _one = self.preparing.lock().await;
         let liveness = &self.setup.liveness;
         let heard = match &command {
-            Command::LeaseBlock { network, .. } => Heard {
-                used: liveness.used_addresses(*network),
-                alive: None,
+            Command::LeaseBlock { network, .. } => GossipObservations {
+                used_addresses: liveness.used_addresses(*network),
+                live_nodes: None,
             },
-            Command::Renew { .. } => Heard {
-                used: BTreeSet::new(),
-                alive: liveness.alive(),
+            Command::Renew { .. } => GossipObservations {
+                used_addresses: BTreeSet::new(),
+                live_nodes: liveness.alive(),
             },
-            _ => Heard::default(),
+            _ => GossipObservations::default(),
         };
         let mut attempts = 0;
         loop {
@@ -103,9 +103,12 @@ impl Inner {
             let prepared = self.with_log(|log| Some(prepare(log?, command.clone(), &heard)));
             let written = match prepared {
                 None => return self.write(command).await,
-                Some(Ok(Prepared::Decided(outcome))) => return Ok(outcome),
-                Some(Ok(Prepared::Write(commands))) => self.write_all(commands).await,
-                Some(Err(Unprepared { refusal, rotate })) => {
+                Some(Ok(PreparedCommand::AlreadyApplied(outcome))) => return Ok(outcome),
+                Some(Ok(PreparedCommand::Write(commands))) => self.write_all(commands).await,
+                Some(Err(PrepareError {
+                    error: refusal,
+                    needs_rotation: rotate,
+                })) => {
                     if rotate {
                         self.rotate_for_addresses().await;
                     }

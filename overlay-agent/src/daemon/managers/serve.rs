@@ -3,7 +3,9 @@
 use openraft::error::RaftError;
 use overlay_core::{
     cluster::id::NodeId,
-    control::raft::{self, Body, Head, RaftRefused, RaftRequest, RaftResponse, ReportedDigest},
+    control::raft::{
+        self, RaftHeader, RaftPayload, RaftRequest, RaftRequestError, RaftResponse, ReportedDigest,
+    },
 };
 use serde::Serialize;
 
@@ -21,16 +23,16 @@ impl Managers {
             .await
             .unwrap_or_else(|refused| {
                 tracing::debug!(%from, %refused, "rejected a Raft request from another manager");
-                RaftResponse::Refused(refused)
+                RaftResponse::Rejected(refused)
             })
     }
 }
 
-fn stopped(error: impl std::fmt::Display) -> RaftRefused {
-    RaftRefused::Stopped(error.to_string())
+fn stopped(error: impl std::fmt::Display) -> RaftRequestError {
+    RaftRequestError::Stopped(error.to_string())
 }
 
-fn body(answer: &impl Serialize) -> Result<Body, RaftRefused> {
+fn body(answer: &impl Serialize) -> Result<RaftPayload, RaftRequestError> {
     wire::encode(answer).map_err(stopped)
 }
 
@@ -39,8 +41,8 @@ impl Inner {
         &self,
         caller: NodeId,
         request: RaftRequest,
-    ) -> Result<RaftResponse, RaftRefused> {
-        let head: Head = *request.head();
+    ) -> Result<RaftResponse, RaftRequestError> {
+        let head: RaftHeader = *request.header();
         self.with_log(|log| raft::check(&head, caller, self.setup.index, log))?;
         self.links.hear(id(head.from));
         match request {
@@ -69,11 +71,11 @@ impl Inner {
                 Ok(RaftResponse::Clock(now))
             }
             RaftRequest::Digests { digests, .. } => self.with_log(|log| {
-                let log = log.ok_or(RaftRefused::NoLog)?;
+                let log = log.ok_or(RaftRequestError::NoLog)?;
                 for ReportedDigest { node, digest } in digests {
                     self.reports.take(log, node, digest, false);
                 }
-                Ok(RaftResponse::Heard)
+                Ok(RaftResponse::Accepted)
             }),
         }
     }

@@ -25,7 +25,7 @@ use overlay_core::{
     control::{
         handler::Caller,
         member::CommandProposalError,
-        raft::{RaftRefused, RaftRequest, RaftResponse},
+        raft::{RaftRequest, RaftRequestError, RaftResponse},
     },
     diagnostic::Message,
     key::rotation::{Acknowledgement, Digest},
@@ -409,7 +409,7 @@ impl ControlBackend for ManagerPart {
         Box::pin(async move {
             match self.managers() {
                 Some(managers) => managers.raft(from, request).await,
-                None => RaftResponse::Refused(RaftRefused::NoLog),
+                None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }
         })
     }

@@ -37,16 +37,16 @@ fn propose(
     state: &mut LogState,
     command: Command,
     used: &[&str],
-) -> Result<CommandOutcome, Unprepared> {
+) -> Result<CommandOutcome, PrepareError> {
     let used = used.iter().map(|text| text.parse().expect("an address"));
-    let heard = Heard {
-        used: used.collect(),
-        alive: None,
+    let heard = GossipObservations {
+        used_addresses: used.collect(),
+        live_nodes: None,
     };
     let log = state.cluster().expect("a cluster");
     match prepare(log, command, &heard)? {
-        Prepared::Decided(outcome) => Ok(outcome),
-        Prepared::Write(commands) => {
+        PreparedCommand::AlreadyApplied(outcome) => Ok(outcome),
+        PreparedCommand::Write(commands) => {
             let outcomes = commands
                 .into_iter()
                 .map(|command| apply(state, 0, command))
@@ -78,7 +78,7 @@ fn held(state: &LogState, n: u8) -> Vec<IpNet> {
     log.blocks().held_in(vni(), Family::V4, &node(n))
 }
 
-fn leased(blocks: &[&str]) -> Result<CommandOutcome, Unprepared> {
+fn leased(blocks: &[&str]) -> Result<CommandOutcome, PrepareError> {
     Ok(CommandOutcome::Leased {
         blocks: blocks.iter().map(|text| net(text)).collect(),
     })
@@ -107,7 +107,7 @@ fn who_missed_an_answer_gets_it_again() {
 fn what_an_endpoint_has_is_leased_to_nobody_else_even_if_its_lease_is_missing() {
     let mut state = state(1, "10.0.9.0/30");
     let refused = propose(&mut state, lease(1, 0), &["10.0.9.2"]).expect_err("none is free");
-    assert!(!refused.rotate);
+    assert!(!refused.needs_rotation);
     assert_eq!(
         propose(&mut state, lease(1, 0), &[]),
         leased(&["10.0.9.2/32"])
@@ -138,9 +138,12 @@ fn a_part_of_an_own_block_becomes_a_block() {
     let others = prepare(
         state.cluster().expect("a cluster"),
         claim(2, "10.0.9.9/32"),
-        &Heard::default(),
+        &GossipObservations::default(),
     );
-    assert_eq!(others, Ok(Prepared::Write(vec![claim(2, "10.0.9.9/32")])));
+    assert_eq!(
+        others,
+        Ok(PreparedCommand::Write(vec![claim(2, "10.0.9.9/32")]))
+    );
 }
 
 #[test]
@@ -178,23 +181,23 @@ fn who_leaves_in_order_keeps_no_address_from_others() {
         },
     );
     let refused = propose(&mut removed, lease(1, 0), &[]).expect_err("it may still use it");
-    assert!(refused.rotate, "{}", refused.refusal);
+    assert!(refused.needs_rotation, "{}", refused.error);
 }
 
 #[test]
 fn two_nodes_that_have_exchanged_their_addresses_get_each_others() {
     let mut state = state(3, "10.0.9.0/24");
     let mut renew = |n, address, alive: &[u8]| {
-        let heard = Heard {
-            alive: Some(alive.iter().map(|n| node(*n)).collect()),
-            ..Heard::default()
+        let heard = GossipObservations {
+            live_nodes: Some(alive.iter().map(|n| node(*n)).collect()),
+            ..GossipObservations::default()
         };
         let command = Command::Renew {
             node: node(n),
             contact: contact(address),
         };
         let log = state.cluster().expect("a cluster");
-        let Ok(Prepared::Write(commands)) = prepare(log, command, &heard) else {
+        let Ok(PreparedCommand::Write(commands)) = prepare(log, command, &heard) else {
             panic!("it is written");
         };
         for command in commands {
@@ -230,7 +233,7 @@ fn two_networks_are_not_named_alike_but_for_letter_case() {
     let refused = propose(&mut state, other.clone(), &[]).expect_err("blue exists");
     assert!(
         refused
-            .refusal
+            .error
             .to_string()
             .contains("network blue already exists")
     );
@@ -256,7 +259,7 @@ fn every_other_command_is_written_as_it_is() {
         },
     ] {
         assert!(!depends_on_log(&command));
-        let prepared = prepare(log, command.clone(), &Heard::default());
-        assert_eq!(prepared, Ok(Prepared::Write(vec![command])));
+        let prepared = prepare(log, command.clone(), &GossipObservations::default());
+        assert_eq!(prepared, Ok(PreparedCommand::Write(vec![command])));
     }
 }

@@ -7,9 +7,12 @@ use overlay_core::{
     control::{
         join::{JoinAdmissionError, JoinRequest, JoinResponse},
         member::{CommandProposalError, MemberRequest, MemberRequestError, MemberResponse},
-        message::{Message, decode, encode},
-        raft::{Body, Head, LogOf, RaftRefused, RaftRequest, RaftResponse, ReportedDigest},
-        renew::{RenewRefused, RenewRequest, RenewResponse},
+        message::{ControlMessage, decode, encode},
+        raft::{
+            LogIdentity, RaftHeader, RaftPayload, RaftRequest, RaftRequestError, RaftResponse,
+            ReportedDigest,
+        },
+        renew::{CertificateRenewalError, RenewRequest, RenewResponse},
     },
     key::rotation::Digest,
     replicated::{
@@ -38,7 +41,7 @@ pub fn any_message(bytes: &[u8]) -> bool {
     run_all(&TARGETS, bytes)
 }
 
-fn message<M: Message + PartialEq + Debug>(bytes: &[u8]) -> bool {
+fn message<M: ControlMessage + PartialEq + Debug>(bytes: &[u8]) -> bool {
     let Ok(message) = decode::<M>(bytes) else {
         return false;
     };
@@ -47,7 +50,7 @@ fn message<M: Message + PartialEq + Debug>(bytes: &[u8]) -> bool {
     true
 }
 
-fn encode_seed(message: &impl Message) -> Vec<u8> {
+fn encode_seed(message: &impl ControlMessage) -> Vec<u8> {
     encode(message)
         .expect("the seed fits the size limit")
         .to_vec()
@@ -71,18 +74,18 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         let refused = JoinResponse::Rejected(Box::new(refused));
         ("join_response", encode_seed(&refused))
     };
-    let other_key = RenewRefused::OtherKey { node, other: node };
+    let other_key = CertificateRenewalError::KeyMismatch { node, other: node };
     let index = |index| PeerIndex::new(index).expect("an index");
-    let here = LogOf {
+    let here = LogIdentity {
         cluster: ClusterId::from_bytes([7; 16]),
         incarnation: 1,
     };
-    let head = Head {
+    let head = RaftHeader {
         log: Some(here),
         from: index(1),
         to: index(2),
     };
-    let body = || Body::new(vec![1; 40].into());
+    let body = || RaftPayload::new(vec![1; 40].into());
     let raft_request = |request: RaftRequest| ("raft_request", encode_seed(&request));
     let raft_response = |response: RaftResponse| ("raft_response", encode_seed(&response));
     let digest = Digest {
@@ -101,13 +104,13 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         raft_request(RaftRequest::Vote { head, body: body() }),
         raft_request(RaftRequest::Snapshot { head, body: body() }),
         raft_request(RaftRequest::Digests {
-            head: Head { log: None, ..head },
+            head: RaftHeader { log: None, ..head },
             digests: vec![ReportedDigest { node, digest }; 2],
         }),
         raft_request(RaftRequest::Clock { head }),
         raft_response(RaftResponse::Append(body())),
-        raft_response(RaftResponse::Heard),
-        raft_response(RaftResponse::Refused(RaftRefused::OtherLog {
+        raft_response(RaftResponse::Accepted),
+        raft_response(RaftResponse::Rejected(RaftRequestError::LogMismatch {
             here,
             there: here,
         })),
@@ -124,7 +127,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ),
         (
             "renew_response",
-            encode_seed(&RenewResponse::Refused(other_key.clone())),
+            encode_seed(&RenewResponse::Rejected(other_key.clone())),
         ),
         request(MemberRequest::PullView { have }),
         request(MemberRequest::PullView { have: None }),

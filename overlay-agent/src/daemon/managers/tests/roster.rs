@@ -6,7 +6,7 @@ use overlay_core::{
     cluster::{identity::Role, member_list::MemberListError},
     control::{
         member::CommandProposalError,
-        raft::{Body, RaftRequest},
+        raft::{RaftPayload, RaftRequest},
     },
     key::epochs::Phase,
     replicated::{command::Command, refusal::CommandRefusal, state::LogState},
@@ -164,12 +164,12 @@ async fn a_worker_is_refused_on_the_raft_service() {
     let refused = match world.nodes[&2].client.connect_manager(at, node(1)).await {
         Ok(mut connection) => {
             let index = PeerIndex::new(2).expect("an index");
-            let head = overlay_core::control::raft::Head {
+            let head = overlay_core::control::raft::RaftHeader {
                 log: None,
                 from: index,
                 to: PeerIndex::new(1).expect("an index"),
             };
-            let body = Body::new(vec![1].into());
+            let body = RaftPayload::new(vec![1].into());
             let request = RaftRequest::Vote { head, body };
             connection.request(&request).await.expect_err("refused")
         }
@@ -200,12 +200,12 @@ async fn a_worker_is_refused_on_the_raft_service() {
     let refused = match client.connect_manager(at, node(1)).await {
         Ok(mut connection) => {
             let index = PeerIndex::new(2).expect("an index");
-            let head = overlay_core::control::raft::Head {
+            let head = overlay_core::control::raft::RaftHeader {
                 log: None,
                 from: index,
                 to: PeerIndex::new(1).expect("an index"),
             };
-            let body = Body::new(vec![1].into());
+            let body = RaftPayload::new(vec![1].into());
             connection
                 .request(&RaftRequest::Vote { head, body })
                 .await

@@ -33,7 +33,7 @@ use overlay_core::{
     },
     control::{
         member::CommandProposalError,
-        raft::{RaftRefused, RaftRequest, RaftResponse},
+        raft::{RaftRequest, RaftRequestError, RaftResponse},
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
@@ -295,7 +295,7 @@ impl ControlBackend for TestBackend {
         Box::pin(async move {
             match self.managers() {
                 Some(managers) => managers.raft(from, request).await,
-                None => RaftResponse::Refused(RaftRefused::NoLog),
+                None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }
         })
     }
