@@ -39,12 +39,12 @@ fn propose(
     used: &[&str],
 ) -> Result<CommandOutcome, PrepareError> {
     let used = used.iter().map(|text| text.parse().expect("an address"));
-    let heard = GossipObservations {
+    let observed = GossipObservations {
         used_addresses: used.collect(),
         live_nodes: None,
     };
     let log = state.cluster().expect("a cluster");
-    match prepare(log, command, &heard)? {
+    match prepare(log, command, &observed)? {
         PreparedCommand::AlreadyApplied(outcome) => Ok(outcome),
         PreparedCommand::Write(commands) => {
             let outcomes = commands
@@ -73,7 +73,7 @@ fn claim(n: u8, block: &str) -> Command {
     }
 }
 
-fn held(state: &LogState, n: u8) -> Vec<IpNet> {
+fn leased_blocks(state: &LogState, n: u8) -> Vec<IpNet> {
     let log = state.cluster().expect("a cluster");
     log.blocks().held_in(vni(), Family::V4, &node(n))
 }
@@ -85,7 +85,7 @@ fn leased(blocks: &[&str]) -> Result<CommandOutcome, PrepareError> {
 }
 
 #[test]
-fn who_missed_an_answer_gets_it_again() {
+fn retried_lease_returns_the_same_block() {
     let mut state = state(3, "10.0.9.0/24");
     assert_eq!(
         propose(&mut state, lease(1, 0), &[]),
@@ -104,10 +104,10 @@ fn who_missed_an_answer_gets_it_again() {
 }
 
 #[test]
-fn what_an_endpoint_has_is_leased_to_nobody_else_even_if_its_lease_is_missing() {
+fn address_in_use_is_not_leased_even_without_a_lease() {
     let mut state = state(1, "10.0.9.0/30");
-    let refused = propose(&mut state, lease(1, 0), &["10.0.9.2"]).expect_err("none is free");
-    assert!(!refused.needs_rotation);
+    let rejected = propose(&mut state, lease(1, 0), &["10.0.9.2"]).expect_err("none is free");
+    assert!(!rejected.needs_rotation);
     assert_eq!(
         propose(&mut state, lease(1, 0), &[]),
         leased(&["10.0.9.2/32"])
@@ -115,7 +115,7 @@ fn what_an_endpoint_has_is_leased_to_nobody_else_even_if_its_lease_is_missing() 
 }
 
 #[test]
-fn a_part_of_an_own_block_becomes_a_block() {
+fn claiming_part_of_an_own_block_splits_it() {
     let mut state = state(2, "10.0.9.0/24");
     propose(&mut state, lease(1, 0), &[]).expect("leased");
     let part = claim(1, "10.0.9.9/32");
@@ -127,11 +127,11 @@ fn a_part_of_an_own_block_becomes_a_block() {
         "10.0.9.10/31",
         "10.0.9.12/30",
     ];
-    assert_eq!(held(&state, 1), blocks.map(net));
+    assert_eq!(leased_blocks(&state, 1), blocks.map(net));
     // Of a piece without an address for endpoints there is nothing to keep.
     propose(&mut state, claim(1, "10.0.9.2/31"), &[]).expect("split");
     assert_eq!(
-        held(&state, 1)[..2],
+        leased_blocks(&state, 1)[..2],
         ["10.0.9.2/31", "10.0.9.4/30"].map(net)
     );
     // Another node's is refused as ever.
@@ -147,7 +147,7 @@ fn a_part_of_an_own_block_becomes_a_block() {
 }
 
 #[test]
-fn the_blocks_of_a_drained_node_stay_whole() {
+fn blocks_of_a_drained_node_are_not_split() {
     let mut state = state(1, "10.0.9.0/24");
     propose(&mut state, lease(1, 0), &[]).expect("leased");
     let availability = Availability::Drain;
@@ -158,11 +158,11 @@ fn the_blocks_of_a_drained_node_stay_whole() {
         Command::SetAvailability { node, availability },
     );
     propose(&mut state, claim(1, "10.0.9.8/31"), &[]).expect("it is its own");
-    assert_eq!(held(&state, 1), [net("10.0.9.0/28")]);
+    assert_eq!(leased_blocks(&state, 1), [net("10.0.9.0/28")]);
 }
 
 #[test]
-fn who_leaves_in_order_keeps_no_address_from_others() {
+fn graceful_leave_releases_addresses_immediately() {
     let mut state = state(2, "10.0.9.0/30");
     propose(&mut state, lease(2, 0), &[]).expect("leased");
     let mut removed = state.clone();
@@ -180,15 +180,15 @@ fn who_leaves_in_order_keeps_no_address_from_others() {
             down: true,
         },
     );
-    let refused = propose(&mut removed, lease(1, 0), &[]).expect_err("it may still use it");
-    assert!(refused.needs_rotation, "{}", refused.error);
+    let rejected = propose(&mut removed, lease(1, 0), &[]).expect_err("it may still use it");
+    assert!(rejected.needs_rotation, "{}", rejected.error);
 }
 
 #[test]
-fn two_nodes_that_have_exchanged_their_addresses_get_each_others() {
+fn two_nodes_can_swap_addresses() {
     let mut state = state(3, "10.0.9.0/24");
     let mut renew = |n, address, alive: &[u8]| {
-        let heard = GossipObservations {
+        let observed = GossipObservations {
             live_nodes: Some(alive.iter().map(|n| node(*n)).collect()),
             ..GossipObservations::default()
         };
@@ -197,7 +197,7 @@ fn two_nodes_that_have_exchanged_their_addresses_get_each_others() {
             contact: contact(address),
         };
         let log = state.cluster().expect("a cluster");
-        let Ok(PreparedCommand::Write(commands)) = prepare(log, command, &heard) else {
+        let Ok(PreparedCommand::Write(commands)) = prepare(log, command, &observed) else {
             panic!("it is written");
         };
         for command in commands {
@@ -210,10 +210,10 @@ fn two_nodes_that_have_exchanged_their_addresses_get_each_others() {
             .map(|(_, member)| member.contact.control);
         Ok::<_, CommandRefusal>(all.collect::<Vec<_>>())
     };
-    let refused = renew(2, 3, &[1, 3]).expect_err("node 3 is there");
+    let rejected = renew(2, 3, &[1, 3]).expect_err("node 3 is there");
     assert!(
-        refused.to_string().contains("belongs to node node-3"),
-        "{refused}"
+        rejected.to_string().contains("belongs to node node-3"),
+        "{rejected}"
     );
     let between = renew(2, 3, &[1]).expect("node 3 is down");
     assert!(between.contains(&contact(3).control) && !between.contains(&contact(2).control));
@@ -227,12 +227,12 @@ fn two_nodes_that_have_exchanged_their_addresses_get_each_others() {
 }
 
 #[test]
-fn two_networks_are_not_named_alike_but_for_letter_case() {
+fn network_names_are_unique_ignoring_case() {
     let mut state = state(1, "10.0.9.0/24");
     let other = Command::CreateNetwork(network("BLUE", "10.0.10.0/24"));
-    let refused = propose(&mut state, other.clone(), &[]).expect_err("blue exists");
+    let rejected = propose(&mut state, other.clone(), &[]).expect_err("blue exists");
     assert!(
-        refused
+        rejected
             .error
             .to_string()
             .contains("network blue already exists")
@@ -244,7 +244,7 @@ fn two_networks_are_not_named_alike_but_for_letter_case() {
 }
 
 #[test]
-fn every_other_command_is_written_as_it_is() {
+fn other_commands_are_written_unchanged() {
     let state = state(1, "10.0.9.0/24");
     let log = state.cluster().expect("a cluster");
     for command in [
