@@ -132,7 +132,7 @@ mod tests {
             name: "web".into(),
         };
         let reason = "a: warning: b; remedy: c";
-        let closes = DataPlaneProblem::closes(
+        let closes = DataPlaneProblem::closing(
             ProblemCode::ENDPOINT_NETNS_MISSING,
             subject,
             reason,
@@ -162,7 +162,7 @@ mod tests {
             ProblemCode::TRANSMIT_SLOT_MISSING,
         ] {
             let problem =
-                DataPlaneProblem::closes(code, ProblemSubject::Node, "no key", "run keygen");
+                DataPlaneProblem::closing(code, ProblemSubject::Node, "no key", "run keygen");
             let text = Finding::from(&problem).in_cluster().to_string();
             assert!(
                 text.starts_with("node: closed: no key; remedy: run `overlay keys"),

@@ -100,7 +100,7 @@ pub(super) fn read(path: &Path) -> Result<DataPlane, Failure> {
 }
 
 async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, Failure> {
-    let facts = host.facts(desired).await?;
+    let facts = host.underlay_state(desired).await?;
     let observed = host.observe().await?;
     let used = host.used_keys()?;
     let plan = reconcile::plan(desired, &facts, &observed, &used).map_err(|errors| {

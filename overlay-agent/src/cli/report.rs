@@ -2,22 +2,22 @@
 
 use overlay_core::dataplane::{
     problem::Problem,
-    reconcile::{Report, Why},
+    reconcile::{FailureCause, ReconcileReport},
 };
 
 use super::{Outcome, human};
 
 /// Prints a report: steps and their number on standard output, what stays closed on standard error.
-pub fn print(report: &Report, each_step: bool) -> Outcome {
+pub fn print(report: &ReconcileReport, each_step: bool) -> Outcome {
     if each_step {
         for step in &report.done {
             println!("done: {step}");
         }
     }
     for failure in &report.failed {
-        match &failure.why {
-            Why::Refused(why) => eprintln!("failed: {}: {why}", failure.step),
-            Why::Blocked(why) => eprintln!("skipped: {}: {why}", failure.step),
+        match &failure.cause {
+            FailureCause::Rejected(why) => eprintln!("failed: {}: {why}", failure.step),
+            FailureCause::Blocked(why) => eprintln!("skipped: {}: {why}", failure.step),
         }
     }
     for step in &report.unsettled {

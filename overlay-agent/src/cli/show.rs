@@ -145,7 +145,7 @@ async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, F
     let usage = host.xfrm().state_usage().await?;
     let (mut differences, mut problems) = (None, Vec::new());
     if let Some(desired) = desired {
-        let facts = host.facts(desired).await?;
+        let facts = host.underlay_state(desired).await?;
         let used = host.used_keys()?;
         match reconcile::plan(desired, &facts, &observed, &used) {
             Ok(plan) => {

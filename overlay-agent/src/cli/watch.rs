@@ -6,7 +6,7 @@ use std::{
 
 use overlay_core::dataplane::{
     drift::CheckPace,
-    reconcile::{ReconcileError, Report},
+    reconcile::{ReconcileError, ReconcileReport},
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -120,7 +120,11 @@ impl Watch {
     }
 
     /// Observes everything, says what others changed, and repairs it.
-    async fn check(&mut self, pace: &mut CheckPace, start: Instant) -> Result<Report, Failure> {
+    async fn check(
+        &mut self,
+        pace: &mut CheckPace,
+        start: Instant,
+    ) -> Result<ReconcileReport, Failure> {
         let stop = self.stop.clone();
         let checked = self
             .reconciler

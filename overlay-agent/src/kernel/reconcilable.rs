@@ -16,7 +16,7 @@ use super::{
 impl Kernel for Host {
     type Error = HostError;
 
-    async fn facts(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, HostError> {
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, HostError> {
         facts::gather(self, desired).await
     }
 
@@ -24,7 +24,7 @@ impl Kernel for Host {
         observe::observe(self, &Objects::default()).await
     }
 
-    async fn observe_beside(&mut self, known: &Objects) -> Result<Objects, HostError> {
+    async fn observe_reusing(&mut self, known: &Objects) -> Result<Objects, HostError> {
         observe::observe(self, known).await
     }
 

@@ -2,7 +2,7 @@
 
 use overlay_core::dataplane::{
     desired::{DataPlaneSettings, NetnsRef},
-    reconcile::{self, ReconcileError, Report},
+    reconcile::{self, ReconcileError, ReconcileReport},
 };
 
 use super::{
@@ -29,7 +29,7 @@ pub enum RemovalError {
 pub async fn remove(
     directories: &Directories,
     stop: impl FnMut() -> bool,
-) -> Result<Report, RemovalError> {
+) -> Result<ReconcileReport, RemovalError> {
     let last = LastDesired::read(&directories.run)?;
     let settings = match &last {
         Some(last) => last.settings(),

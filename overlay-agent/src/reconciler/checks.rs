@@ -22,7 +22,7 @@ use overlay_core::{
         objects::{Change, Objects, Program},
         path::PathKind,
         problem::ProblemSubject,
-        reconcile::{self, Kernel, KnownKernel, ReconcileError, Report},
+        reconcile::{self, Kernel, KernelSnapshot, ReconcileError, ReconcileReport},
         steering_state::Decision,
         step::Step,
         underlay::UnderlayFacts,
@@ -141,23 +141,23 @@ impl Interruptible<'_> {
 impl Kernel for Interruptible<'_> {
     type Error = CheckError;
 
-    async fn facts(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, CheckError> {
-        Self::unless_superseded(&mut self.superseded, self.host.facts(desired)).await
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, CheckError> {
+        Self::unless_superseded(&mut self.superseded, self.host.underlay_state(desired)).await
     }
 
     async fn observe(&mut self) -> Result<Objects, CheckError> {
         Self::unless_superseded(&mut self.superseded, self.host.observe()).await
     }
 
-    async fn observe_beside(&mut self, known: &Objects) -> Result<Objects, CheckError> {
-        Self::unless_superseded(&mut self.superseded, self.host.observe_beside(known)).await
+    async fn observe_reusing(&mut self, known: &Objects) -> Result<Objects, CheckError> {
+        Self::unless_superseded(&mut self.superseded, self.host.observe_reusing(known)).await
     }
 
     fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, CheckError> {
         Ok(self.host.used_keys()?)
     }
 
-    fn is_let_go(&self, of: &str) -> bool {
+    fn is_endpoint_released(&self, of: &str) -> bool {
         let endpoints = self.endpoints.iter();
         let by_device = || endpoints.map(|of| (device(of), of)).collect();
         let endpoint = self.by_device.get_or_init(by_device).get(of);
@@ -210,7 +210,7 @@ pub struct Reconciler {
     desired: DataPlane,
     namespaces: BTreeMap<String, NetnsId>,
     /// What the kernel held after the last pass.
-    known: Option<KnownKernel>,
+    known: Option<KernelSnapshot>,
     /// The scope of the facts in `known`; `None` before they are gathered.
     facts_scope: Option<FactsScope>,
     /// Since the last check no step has failed and the node's own settings are the same.
@@ -294,9 +294,9 @@ impl Reconciler {
     pub async fn look(&mut self) -> Result<&Objects, HostError> {
         let objects = self.host.observe().await?;
         self.facts_scope = None;
-        let known = self.known.insert(KnownKernel {
+        let known = self.known.insert(KernelSnapshot {
             objects,
-            facts: UnderlayFacts::default(),
+            underlay: UnderlayFacts::default(),
         });
         Ok(&known.objects)
     }
@@ -368,12 +368,17 @@ impl Reconciler {
         &mut self,
         stop: impl FnMut() -> bool,
         tell: &mut dyn FnMut(DriftEvent),
-    ) -> Result<Option<Report>, ReconcileError<HostError>> {
+    ) -> Result<Option<ReconcileReport>, ReconcileError<HostError>> {
         if !self.consistent {
             return Ok(None);
         }
-        let (Some(KnownKernel { objects, facts }), Some(asked)) =
-            (&mut self.known, &mut self.facts_scope)
+        let (
+            Some(KernelSnapshot {
+                objects,
+                underlay: facts,
+            }),
+            Some(asked),
+        ) = (&mut self.known, &mut self.facts_scope)
         else {
             return Ok(None);
         };
@@ -381,7 +386,7 @@ impl Reconciler {
         if !asked.covers(&desired) {
             *facts = self
                 .host
-                .facts(&desired)
+                .underlay_state(&desired)
                 .await
                 .map_err(ReconcileError::Kernel)?;
             *asked = FactsScope::of(&desired);
@@ -389,7 +394,8 @@ impl Reconciler {
         // The steps of this pass would look like drift to the next poll.
         self.polled = None;
         self.consistent = false;
-        let report = reconcile::follow(&mut self.host, &desired, facts, objects, stop).await?;
+        let report =
+            reconcile::apply_incremental(&mut self.host, &desired, facts, objects, stop).await?;
         self.consistent = report.failed.is_empty() && !report.interrupted;
         self.wanted_anew = false;
         self.tell_problems(&report, tell);
@@ -405,7 +411,7 @@ impl Reconciler {
         stop: impl FnMut() -> bool,
         lets_go: impl Fn(&LocalEndpoint) -> bool,
         tell: &mut dyn FnMut(DriftEvent),
-    ) -> Result<Report, ReconcileError<CheckError>> {
+    ) -> Result<ReconcileReport, ReconcileError<CheckError>> {
         let began = Instant::now();
         pace.began();
         let result = self.check(superseded, stop, lets_go, tell).await;
@@ -453,7 +459,7 @@ impl Reconciler {
         stop: impl FnMut() -> bool,
         lets_go: impl Fn(&LocalEndpoint) -> bool,
         tell: &mut dyn FnMut(DriftEvent),
-    ) -> Result<Report, ReconcileError<CheckError>> {
+    ) -> Result<ReconcileReport, ReconcileError<CheckError>> {
         self.polled = None;
         let mut superseded = std::pin::pin!(superseded);
         let mut superseded: Option<Pin<&mut (dyn Future<Output = ()> + '_)>> =
@@ -484,7 +490,7 @@ impl Reconciler {
             superseded,
         };
         let asked = &mut self.facts_scope;
-        let told = |known: Option<&KnownKernel>, found: &KnownKernel| {
+        let told = |known: Option<&KernelSnapshot>, found: &KernelSnapshot| {
             let scope = FactsScope::of(&desired);
             if let Some(known) = known {
                 tell_changes(known, asked.is_some().then_some(&scope), found, tell);
@@ -503,7 +509,7 @@ impl Reconciler {
         };
         let decided = self.tell_decision(tell);
         if !first && !self.wanted_anew {
-            let facts = self.known.as_ref().map(|known| &known.facts);
+            let facts = self.known.as_ref().map(|known| &known.underlay);
             for step in &report.done {
                 let repaired = DriftEvent::Repaired(step.to_string());
                 tell(match step {
@@ -588,7 +594,7 @@ impl Reconciler {
         let last = self
             .known
             .as_ref()
-            .and_then(|known| known.facts.spread.decision);
+            .and_then(|known| known.underlay.spread.decision);
         let new = last.filter(|_| last != self.decision);
         self.decision = last;
         if let Some(decision) = new {
@@ -598,7 +604,7 @@ impl Reconciler {
     }
 
     /// Reports which problems are new and which are solved.
-    fn tell_problems(&mut self, report: &Report, tell: &mut dyn FnMut(DriftEvent)) {
+    fn tell_problems(&mut self, report: &ReconcileReport, tell: &mut dyn FnMut(DriftEvent)) {
         let mut now: BTreeSet<Finding> = report.problems.iter().map(Finding::from).collect();
         let without = |endpoint: &LocalEndpoint| {
             let subject = ProblemSubject::endpoint(&self.desired, endpoint);
@@ -631,23 +637,23 @@ impl Reconciler {
 /// Reports what other software changed. `scope` is that of the facts in `found`; `None` if those of
 /// `known` were never gathered.
 fn tell_changes(
-    known: &KnownKernel,
+    known: &KernelSnapshot,
     scope: Option<&FactsScope>,
-    found: &KnownKernel,
+    found: &KernelSnapshot,
     tell: &mut dyn FnMut(DriftEvent),
 ) {
     if let Some(scope) = scope {
-        for change in drift::devices(&known.facts, &found.facts) {
+        for change in drift::devices(&known.underlay, &found.underlay) {
             tell(DriftEvent::Routine(format!("underlay: {change}")));
         }
-        for change in drift::underlay(&known.facts, &found.facts, &scope.vteps) {
+        for change in drift::underlay(&known.underlay, &found.underlay, &scope.vteps) {
             tell(DriftEvent::Underlay(change));
         }
-        for conflict in drift::conflicts(&known.facts, &found.facts) {
+        for conflict in drift::conflicts(&known.underlay, &found.underlay) {
             tell(DriftEvent::Alarm(conflict));
         }
     }
-    for alarm in drift::alarms(&known.objects, &found.objects, &found.facts) {
+    for alarm in drift::alarms(&known.objects, &found.objects, &found.underlay) {
         tell(DriftEvent::Alarm(alarm));
     }
 }

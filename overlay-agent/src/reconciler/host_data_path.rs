@@ -14,7 +14,7 @@ use overlay_core::{
         path::PathKind,
         probes,
         problem::ProblemSubject,
-        reconcile::{self, Failure, ReconcileError, Report, Why},
+        reconcile::{self, FailureCause, ReconcileError, ReconcileReport, StepFailure},
         step::Step,
     },
     diagnostic::{Message, ProblemCode, REMEDY, Subject},
@@ -199,7 +199,7 @@ impl HostDataPath {
             return BTreeSet::new();
         };
         let desired = reconciler.desired();
-        let mut missing = probes::wanted(desired);
+        let mut missing = probes::shared_path_kinds(desired);
         missing.retain(|kind| !desired.probes.contains_key(kind));
         missing
     }
@@ -224,7 +224,7 @@ impl HostDataPath {
     }
 
     /// Does without probes if their endpoints cannot be made: traffic needs none.
-    fn give_up_probes(&mut self, report: &Report) {
+    fn give_up_probes(&mut self, report: &ReconcileReport) {
         let Some(reconciler) = &mut self.reconciler else {
             return;
         };
@@ -235,8 +235,8 @@ impl HostDataPath {
             let of = failure.step.endpoint();
             of.is_some_and(|of| devices.iter().any(|device| device == of))
         });
-        if let Some(Failure { step, why }) = failed {
-            let (Why::Refused(why) | Why::Blocked(why)) = why;
+        if let Some(StepFailure { step, cause: why }) = failed {
+            let (FailureCause::Rejected(why) | FailureCause::Blocked(why)) = why;
             tracing::warn!(target: LOG, "failed to set up probes, so paths to other nodes are not probed: {step}: {why}");
             self.probes = None;
             reconciler.probe_from(BTreeMap::new());
@@ -300,7 +300,7 @@ impl HostDataPath {
     }
 
     /// The outcome of an attempt, by the report of its steps.
-    fn outcome(&mut self, report: Option<&Report>) -> ApplyOutcome {
+    fn outcome(&mut self, report: Option<&ReconcileReport>) -> ApplyOutcome {
         if let Some(report) = report {
             let closing = report.problems.iter().filter(|problem| problem.closes);
             let closed = closing.filter_map(|problem| match &problem.subject {
@@ -339,9 +339,12 @@ impl HostDataPath {
             closed: self.closed.clone(),
             paths: reconciler
                 .left()
-                .map(|left| probes::paths(left, desired.node.index))
+                .map(|left| probes::probeable_paths(left, desired.node.index))
                 .unwrap_or_default(),
-            keyless: reconciler.left().map(probes::keyless).unwrap_or_default(),
+            keyless: reconciler
+                .left()
+                .map(probes::peers_without_keys)
+                .unwrap_or_default(),
             times: Box::new(self.times),
             maps: reconciler.left().map(map_use).unwrap_or_default(),
         };
@@ -349,7 +352,7 @@ impl HostDataPath {
         outcome.problems.extend(self.problem.as_ref().map(failed));
         if let Some(report) = report {
             for failure in &report.failed {
-                let (Why::Refused(why) | Why::Blocked(why)) = &failure.why;
+                let (FailureCause::Rejected(why) | FailureCause::Blocked(why)) = &failure.cause;
                 let text = format_args!("{}: {why}", failure.step);
                 let finding = Finding::error(ProblemCode::KERNEL_CHANGE_FAILED, text);
                 outcome
@@ -665,7 +668,7 @@ impl DataPath for HostDataPath {
             .await
             .map_err(|error| error.to_string())?;
         if let Some(failure) = report.failed.first() {
-            let (Why::Refused(why) | Why::Blocked(why)) = &failure.why;
+            let (FailureCause::Rejected(why) | FailureCause::Blocked(why)) = &failure.cause;
             return Err(format!("{}: {why}", failure.step));
         }
         LastDesired::remove(&self.directories.run).map_err(|error| error.to_string())?;

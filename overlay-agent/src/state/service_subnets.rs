@@ -2,19 +2,19 @@
 
 use std::path::Path;
 
-use overlay_core::dataplane::routing::Passage;
+use overlay_core::dataplane::routing::ClusterIpRules;
 
 use super::{StateError, atomic_file};
 
 const NAME: &str = "service-subnets.json";
 
-pub fn read(state_dir: &Path) -> Result<Option<Passage>, StateError> {
+pub fn read(state_dir: &Path) -> Result<Option<ClusterIpRules>, StateError> {
     let remedy = "the agent replaces the file when the API server responds";
     atomic_file::read_json(&state_dir.join(NAME), remedy)
 }
 
 /// Replaces the file if its content differs.
-pub fn write(state_dir: &Path, passage: &Passage) -> Result<(), StateError> {
+pub fn write(state_dir: &Path, passage: &ClusterIpRules) -> Result<(), StateError> {
     match read(state_dir) {
         Ok(Some(stored)) if stored == *passage => Ok(()),
         _ => atomic_file::replace_json(&state_dir.join(NAME), passage),

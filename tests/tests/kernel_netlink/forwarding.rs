@@ -124,10 +124,16 @@ fn a_device_that_forwarded_before_is_not_made_to_accept_router_advertisements() 
         };
         let accepting = ["asked0".to_owned(), "host0".to_owned()].into();
         let mut host = state.host();
-        assert_eq!(host.facts(&desired).await.unwrap().accept_ra, accepting);
+        assert_eq!(
+            host.underlay_state(&desired).await.unwrap().accept_ra,
+            accepting
+        );
         host.execute(&Step::Sysctl(Change::Set(ALL.into(), "1".into())))
             .await
             .unwrap();
-        assert_eq!(host.facts(&desired).await.unwrap().accept_ra, accepting);
+        assert_eq!(
+            host.underlay_state(&desired).await.unwrap().accept_ra,
+            accepting
+        );
     });
 }

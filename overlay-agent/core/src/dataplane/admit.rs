@@ -14,7 +14,7 @@ use super::{
     desired::{DataPlane, Keying},
     key_id::KeyId,
     objects::{Objects, PolicyAction, StateKey, StateMode, XfrmState, policies_between},
-    problem::{NEW_SLOT, OR_CLEAR, Problem, ProblemSubject},
+    problem::{Problem, ProblemSubject, REMEDY_NEW_SLOT, REMEDY_OR_CLEAR},
 };
 use crate::diagnostic::ProblemCode;
 
@@ -101,7 +101,7 @@ fn refuse_live(
             "the kernel already has an SA with this SPI, and the agent has no record of \
              installing its key"
                 .into(),
-            format!("{NEW_SLOT}{OR_CLEAR}"),
+            format!("{REMEDY_NEW_SLOT}{REMEDY_OR_CLEAR}"),
         ));
     };
     if matches!(wanted.keying, Keying::Keyed(_)) && entry.key_id != named.key_id {
@@ -112,7 +112,7 @@ fn refuse_live(
                 KeyId(entry.key_id),
                 KeyId(named.key_id)
             ),
-            NEW_SLOT.into(),
+            REMEDY_NEW_SLOT.into(),
         ));
     }
     if (live.mode, live.reqid, live.replay_window)
@@ -122,7 +122,7 @@ fn refuse_live(
             ProblemCode::SA_UNSAFE,
             "the SA in the kernel has different settings (mode, if_id, reqid or replay window)"
                 .into(),
-            NEW_SLOT.into(),
+            REMEDY_NEW_SLOT.into(),
         ));
     }
     // An SA without UDP stays until its slot is retired, so that a node can be told to receive ESP in
@@ -132,7 +132,7 @@ fn refuse_live(
             ProblemCode::SA_UNSAFE,
             "the SA in the kernel uses a UDP encapsulation port that differs from esp_in_udp_port"
                 .into(),
-            NEW_SLOT.into(),
+            REMEDY_NEW_SLOT.into(),
         ));
     }
     None
@@ -151,7 +151,7 @@ fn refuse_new(
             "the SA should have been adopted from the previous agent process, but it is missing \
              from the kernel"
                 .into(),
-            NEW_SLOT.into(),
+            REMEDY_NEW_SLOT.into(),
         )),
         Keying::Keyed(_) if used.contains(&key_id) => {
             let harm = if outbound {
@@ -165,7 +165,7 @@ fn refuse_new(
                     "key {key_id} has already been used and its SA is missing from the kernel: \
                      installing the key again {harm}"
                 ),
-                NEW_SLOT.into(),
+                REMEDY_NEW_SLOT.into(),
             ))
         }
         Keying::Keyed(_) => None,

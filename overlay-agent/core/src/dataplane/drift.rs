@@ -221,7 +221,7 @@ mod tests {
         kernel
     }
 
-    fn repair(kernel: &mut SimulatedKernel) -> crate::dataplane::reconcile::Report {
+    fn repair(kernel: &mut SimulatedKernel) -> crate::dataplane::reconcile::ReconcileReport {
         finish(reconcile(kernel, &example(), || false)).unwrap()
     }
 

@@ -58,7 +58,7 @@ impl PathKind {
 }
 
 /// The kinds of networks that this node shares with others.
-pub fn wanted(desired: &DataPlane) -> BTreeSet<PathKind> {
+pub fn shared_path_kinds(desired: &DataPlane) -> BTreeSet<PathKind> {
     let networks = desired.peers.values().flat_map(|peer| &peer.networks);
     let networks = networks.filter_map(|vni| desired.networks.get(vni));
     networks
@@ -67,7 +67,7 @@ pub fn wanted(desired: &DataPlane) -> BTreeSet<PathKind> {
 }
 
 /// The paths that can be probed by what the kernel of node `own` holds, with the largest packet of each.
-pub fn paths(objects: &Objects, own: PeerIndex) -> BTreeMap<PathId, u32> {
+pub fn probeable_paths(objects: &Objects, own: PeerIndex) -> BTreeMap<PathId, u32> {
     let mut paths = BTreeMap::new();
     for kind in PathKind::ALL {
         let Some(endpoint) = objects.endpoints.get(&kind.device(own)) else {
@@ -98,7 +98,7 @@ pub fn paths(objects: &Objects, own: PeerIndex) -> BTreeMap<PathId, u32> {
 }
 
 /// The peers to which encrypted paths are closed.
-pub fn keyless(objects: &Objects) -> BTreeSet<PeerIndex> {
+pub fn peers_without_keys(objects: &Objects) -> BTreeSet<PeerIndex> {
     let peers = objects.maps.peers.iter().filter(|(_, it)| it.tx.lanes == 0);
     peers
         .filter_map(|(key, _)| PeerIndex::new(key.peer).ok())
@@ -153,7 +153,7 @@ mod tests {
         testing::{example, facts, index},
     };
 
-    fn probing() -> DataPlane {
+    fn example_with_probes() -> DataPlane {
         let netns = NetnsRef::Name("probes".into());
         DataPlane {
             probes: PathKind::ALL.map(|path| (path, netns.clone())).into(),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_of_one_node_and_path() {
+    fn probe_address_identifies_node_and_path_kind() {
         for path in PathKind::ALL {
             for node in [1, 2, 4095, PeerIndex::MAX] {
                 let path = PathId {
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn peers_are_probed_over_the_networks_that_they_share() {
-        let desired = probing();
+        let desired = example_with_probes();
         let objects = compile(&desired, &facts(&desired)).unwrap().objects;
         let without = compile(&example(), &facts(&desired)).unwrap().objects;
         let mtu = |path: PathKind| objects.endpoints[&path.device(index(1))].mtu;
@@ -204,7 +204,7 @@ mod tests {
             (endpoints(PathKind::Plain), endpoints(PathKind::Encrypted)),
             (3, 2)
         );
-        let found = paths(&objects, index(1)).into_iter();
+        let found = probeable_paths(&objects, index(1)).into_iter();
         let found: Vec<_> = found
             .map(|(path, mtu)| (path.peer.get(), path.kind, mtu))
             .collect();
@@ -230,6 +230,9 @@ mod tests {
             ..desired
         };
         let compiled = |desired: DataPlane| compile(&desired, &facts(&desired)).unwrap();
-        assert_eq!(compiled(alone(probing())), compiled(alone(example())));
+        assert_eq!(
+            compiled(alone(example_with_probes())),
+            compiled(alone(example()))
+        );
     }
 }

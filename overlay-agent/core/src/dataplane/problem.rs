@@ -8,14 +8,14 @@ use super::desired::{DataPlane, LocalEndpoint};
 use crate::diagnostic::{LABELLED_REMEDY, ProblemCode, Subject};
 
 /// Remedies for keys that stand in a file.
-pub const NEW_SLOT: &str = "generate keys for a new slot with `overlay dataplane keygen --slot …` on both nodes of the \
+pub const REMEDY_NEW_SLOT: &str = "generate keys for a new slot with `overlay dataplane keygen --slot …` on both nodes of the \
      pair, and set that slot in `transmit`";
-pub const ADD_KEYS: &str =
+pub const REMEDY_ADD_KEYS: &str =
     "add keys for this pair of nodes to the keys file (`overlay dataplane keygen`)";
-pub const NAME_SLOT: &str = "set the peer's `transmit` to a slot that has outbound SAs";
+pub const REMEDY_SET_SLOT: &str = "set the peer's `transmit` to a slot that has outbound SAs";
 
 /// Follows the remedy for an SA that the agent did not install.
-pub const OR_CLEAR: &str = ", or remove everything with `overlay dataplane clear`";
+pub const REMEDY_OR_CLEAR: &str = ", or remove everything with `overlay dataplane clear`";
 
 /// The remedy on a node of a cluster, where keys come from the managers and not from a file. `None` if the problem's own
 /// remedy applies there too.
@@ -23,7 +23,7 @@ pub fn remedy_in_cluster(code: &ProblemCode) -> Option<String> {
     const ROTATE: &str = "run `overlay keys status` to see what is missing, and `overlay keys rotate` to generate \
          new keys";
     if *code == ProblemCode::SA_FOREIGN {
-        return Some(format!("{ROTATE}{OR_CLEAR}"));
+        return Some(format!("{ROTATE}{REMEDY_OR_CLEAR}"));
     }
     let needs_keys = [
         ProblemCode::SA_MISSING,
@@ -76,7 +76,7 @@ impl ProblemSubject {
 }
 
 impl Problem {
-    pub fn closes(
+    pub fn closing(
         code: ProblemCode,
         subject: ProblemSubject,
         reason: impl Into<String>,
@@ -99,7 +99,7 @@ impl Problem {
     ) -> Self {
         Self {
             closes: false,
-            ..Self::closes(code, subject, reason, remedy)
+            ..Self::closing(code, subject, reason, remedy)
         }
     }
 }

@@ -28,7 +28,7 @@ pub trait Kernel {
     /// operator can do.
     type Error: std::error::Error;
 
-    fn facts(
+    fn underlay_state(
         &mut self,
         desired: &DataPlane,
     ) -> impl Future<Output = Result<UnderlayFacts, Self::Error>>;
@@ -37,7 +37,7 @@ pub trait Kernel {
     fn observe(&mut self) -> impl Future<Output = Result<Objects, Self::Error>>;
 
     /// Does the same as [`Self::observe`], but may share the large parts that are equal in `known`.
-    fn observe_beside(
+    fn observe_reusing(
         &mut self,
         known: &Objects,
     ) -> impl Future<Output = Result<Objects, Self::Error>> {
@@ -49,7 +49,7 @@ pub trait Kernel {
     fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, Self::Error>;
 
     /// Whether an endpoint, by its host-side device, is no longer to be touched: its container goes on without it.
-    fn is_let_go(&self, device: &str) -> bool {
+    fn is_endpoint_released(&self, device: &str) -> bool {
         let _none = device;
         false
     }
@@ -77,7 +77,7 @@ pub trait Kernel {
 /// The result of a comparison, before anything is executed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReconcilePlan {
-    pub wanted: Objects,
+    pub desired: Objects,
     pub steps: Vec<Step>,
     pub problems: Vec<Problem>,
 }
@@ -85,11 +85,11 @@ pub struct ReconcilePlan {
 /// Derives the steps from the desired data plane and the observed kernel. It has no effects.
 pub fn plan(
     desired: &DataPlane,
-    facts: &UnderlayFacts,
+    underlay: &UnderlayFacts,
     observed: &Objects,
     used: &BTreeSet<KeyId>,
 ) -> Result<ReconcilePlan, Vec<Invalid>> {
-    let mut compiled: Compiled = compile_beside(desired, facts, observed)?;
+    let mut compiled: Compiled = compile_beside(desired, underlay, observed)?;
     admit(&mut compiled, desired, observed, used);
     let Compiled {
         mut objects,
@@ -101,7 +101,7 @@ pub fn plan(
     let mut steps = diff(&objects, observed);
     steps.shrink_to_fit();
     Ok(ReconcilePlan {
-        wanted: objects,
+        desired: objects,
         steps,
         problems,
     })
@@ -109,9 +109,9 @@ pub fn plan(
 
 /// The result of a reconciliation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Report {
+pub struct ReconcileReport {
     pub done: Vec<Step>,
-    pub failed: Vec<Failure>,
+    pub failed: Vec<StepFailure>,
     pub problems: Vec<Problem>,
     /// Whether steps were left out, because the operator stopped it or something else is wanted by now.
     pub interrupted: bool,
@@ -121,20 +121,20 @@ pub struct Report {
 
 /// A step that was not executed successfully, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct StepFailure {
     pub step: Step,
-    pub why: Why,
+    pub cause: FailureCause,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Why {
+pub enum FailureCause {
     /// The kernel refused the step.
-    Refused(Message),
+    Rejected(Message),
     /// The step depends on another one that failed.
     Blocked(Message),
 }
 
-impl Report {
+impl ReconcileReport {
     /// Whether the kernel holds everything that is desired.
     pub fn is_complete(&self) -> bool {
         self.failed.is_empty()
@@ -147,13 +147,13 @@ impl Report {
 /// Why a reconciliation did nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError<E> {
-    #[error("the desired data plane is invalid: {}", list(.0))]
+    #[error("the desired data plane is invalid: {}", join_errors(.0))]
     Invalid(Vec<Invalid>),
     #[error("cannot read the kernel state: {0}")]
     Kernel(E),
 }
 
-fn list(errors: &[Invalid]) -> String {
+fn join_errors(errors: &[Invalid]) -> String {
     errors
         .iter()
         .map(ToString::to_string)
@@ -162,14 +162,14 @@ fn list(errors: &[Invalid]) -> String {
 }
 
 /// Most passes on a kernel that other software keeps changing.
-const PASSES: usize = 3;
+const MAX_PASSES: usize = 3;
 
 /// The kernel's objects and the underlay facts when they were last observed, with the steps that
 /// were executed since.
 #[derive(Debug, Default)]
-pub struct KnownKernel {
+pub struct KernelSnapshot {
     pub objects: Objects,
-    pub facts: UnderlayFacts,
+    pub underlay: UnderlayFacts,
 }
 
 /// Makes the kernel equal to `desired`. `stop` is called before every [`batch`] of steps, and ends
@@ -177,9 +177,9 @@ pub struct KnownKernel {
 pub async fn reconcile<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
-    stop: impl FnMut() -> bool,
-) -> Result<Report, ReconcileError<K::Error>> {
-    reconcile_from(kernel, desired, &mut None, stop, |_, _| {}).await
+    should_stop: impl FnMut() -> bool,
+) -> Result<ReconcileReport, ReconcileError<K::Error>> {
+    reconcile_from(kernel, desired, &mut None, should_stop, |_, _| {}).await
 }
 
 /// Does the same as [`reconcile`]. `known` is replaced once the kernel was observed. Before that
@@ -187,37 +187,37 @@ pub async fn reconcile<K: Kernel>(
 pub async fn reconcile_from<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
-    known: &mut Option<KnownKernel>,
-    mut stop: impl FnMut() -> bool,
-    tell: impl FnOnce(Option<&KnownKernel>, &KnownKernel),
-) -> Result<Report, ReconcileError<K::Error>> {
-    let mut report = Report::default();
-    let mut tell = Some(tell);
-    for pass in 0..=PASSES {
-        let facts = kernel
-            .facts(desired)
+    known: &mut Option<KernelSnapshot>,
+    mut should_stop: impl FnMut() -> bool,
+    on_observed: impl FnOnce(Option<&KernelSnapshot>, &KernelSnapshot),
+) -> Result<ReconcileReport, ReconcileError<K::Error>> {
+    let mut report = ReconcileReport::default();
+    let mut on_observed = Some(on_observed);
+    for pass in 0..=MAX_PASSES {
+        let underlay = kernel
+            .underlay_state(desired)
             .await
             .map_err(ReconcileError::Kernel)?;
         let objects = match known {
-            Some(known) => kernel.observe_beside(&known.objects).await,
+            Some(known) => kernel.observe_reusing(&known.objects).await,
             None => kernel.observe().await,
         };
         let objects = objects.map_err(ReconcileError::Kernel)?;
-        let found = KnownKernel { objects, facts };
-        if let Some(tell) = tell.take() {
-            tell(known.as_ref(), &found);
+        let observed = KernelSnapshot { objects, underlay };
+        if let Some(on_observed) = on_observed.take() {
+            on_observed(known.as_ref(), &observed);
         }
         // The previous state is dropped here, because a large cluster leaves no memory for both.
-        let KnownKernel { objects, facts } = known.insert(found);
+        let KernelSnapshot { objects, underlay } = known.insert(observed);
         let used = kernel.used_keys().map_err(ReconcileError::Kernel)?;
-        let plan = plan(desired, facts, objects, &used).map_err(ReconcileError::Invalid)?;
+        let plan = plan(desired, underlay, objects, &used).map_err(ReconcileError::Invalid)?;
         report.failed.clear();
-        if pass == PASSES {
+        if pass == MAX_PASSES {
             report.problems = plan.problems;
             report.unsettled = plan.steps;
             break;
         }
-        let is_equal = !execute_plan(kernel, objects, plan, &mut report, &mut stop).await;
+        let is_equal = !execute_plan(kernel, objects, plan, &mut report, &mut should_stop).await;
         // Failed steps are reported and not repeated. Successful ones are checked by another pass.
         if is_equal || !report.failed.is_empty() || report.interrupted {
             break;
@@ -231,11 +231,11 @@ async fn execute_plan<K: Kernel>(
     kernel: &mut K,
     current: &mut Objects,
     plan: ReconcilePlan,
-    report: &mut Report,
-    stop: &mut impl FnMut() -> bool,
+    report: &mut ReconcileReport,
+    should_stop: &mut impl FnMut() -> bool,
 ) -> bool {
     let ReconcilePlan {
-        wanted,
+        desired,
         steps,
         problems,
     } = plan;
@@ -245,11 +245,11 @@ async fn execute_plan<K: Kernel>(
     }
     // Only these two maps of the wanted objects are kept, because a large cluster leaves no memory
     // for the wanted and the known objects together.
-    let endpoints = wanted.maps.endpoints.clone();
-    let addresses = wanted.maps.addresses.clone();
-    drop(wanted);
-    execute_all(kernel, current, steps, report, stop).await;
-    adopt(current);
+    let endpoints = desired.maps.endpoints.clone();
+    let addresses = desired.maps.addresses.clone();
+    drop(desired);
+    execute_all(kernel, current, steps, report, should_stop).await;
+    discard_keys(current);
     // An equal map is replaced by the wanted one, because a tree that grew by single entries is
     // half empty.
     if current.maps.endpoints == endpoints {
@@ -262,7 +262,7 @@ async fn execute_plan<K: Kernel>(
 }
 
 /// Drops the keys, which the kernel has now and nothing else needs.
-fn adopt(objects: &mut Objects) {
+fn discard_keys(objects: &mut Objects) {
     for state in objects.states.values_mut() {
         state.keying = Keying::Adopted;
     }
@@ -273,40 +273,40 @@ fn adopt(objects: &mut Objects) {
 ///
 /// Changes that others made since then are not detected. After a failure, the next pass must
 /// observe the kernel.
-pub async fn follow<K: Kernel>(
+pub async fn apply_incremental<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
-    facts: &UnderlayFacts,
+    underlay: &UnderlayFacts,
     current: &mut Objects,
-    mut stop: impl FnMut() -> bool,
-) -> Result<Report, ReconcileError<K::Error>> {
+    mut should_stop: impl FnMut() -> bool,
+) -> Result<ReconcileReport, ReconcileError<K::Error>> {
     let mut sas = desired.peers.values().flat_map(|peer| &peer.sas);
     let used = if sas.any(|sa| matches!(sa.keying, Keying::Keyed(_))) {
         kernel.used_keys().map_err(ReconcileError::Kernel)?
     } else {
         BTreeSet::new()
     };
-    let plan = plan(desired, facts, current, &used).map_err(ReconcileError::Invalid)?;
-    let mut report = Report::default();
-    execute_plan(kernel, current, plan, &mut report, &mut stop).await;
+    let plan = plan(desired, underlay, current, &used).map_err(ReconcileError::Invalid)?;
+    let mut report = ReconcileReport::default();
+    execute_plan(kernel, current, plan, &mut report, &mut should_stop).await;
     Ok(report)
 }
 
 /// Removes all objects of the agent from the kernel.
 pub async fn clear<K: Kernel>(
     kernel: &mut K,
-    mut stop: impl FnMut() -> bool,
-) -> Result<Report, ReconcileError<K::Error>> {
-    let mut report = Report::default();
+    mut should_stop: impl FnMut() -> bool,
+) -> Result<ReconcileReport, ReconcileError<K::Error>> {
+    let mut report = ReconcileReport::default();
     let mut observed = kernel.observe().await.map_err(ReconcileError::Kernel)?;
     let steps = diff(&Objects::default(), &observed);
-    execute_all(kernel, &mut observed, steps, &mut report, &mut stop).await;
+    execute_all(kernel, &mut observed, steps, &mut report, &mut should_stop).await;
     Ok(report)
 }
 
 /// The entry to write for a peer that must not open: one without a slot, which still serves its
 /// plain networks. It is `None` for a peer whose present slot may still be used.
-fn closed_instead(current: &Objects, step: &Step) -> Option<Step> {
+fn closed_peer_fallback(current: &Objects, step: &Step) -> Option<Step> {
     let Step::Peer(Change::Set(key, entry)) = step else {
         return None;
     };
@@ -329,22 +329,24 @@ async fn execute_all<K: Kernel>(
     kernel: &mut K,
     current: &mut Objects,
     steps: Vec<Step>,
-    report: &mut Report,
-    stop: &mut impl FnMut() -> bool,
+    report: &mut ReconcileReport,
+    should_stop: &mut impl FnMut() -> bool,
 ) {
     report.done.reserve_exact(steps.len());
     let mut steps = steps.into_iter();
     while !steps.as_slice().is_empty() {
-        if stop() {
+        if should_stop() {
             report.interrupted = true;
             return;
         }
         let length = batch::length(steps.as_slice());
-        let mut batch = allowed(current, steps.by_ref().take(length), report);
+        let mut batch = filter_allowed_steps(current, steps.by_ref().take(length), report);
         batch.retain(|step| {
-            let let_go = step.endpoint().is_some_and(|of| kernel.is_let_go(of));
-            report.interrupted |= let_go;
-            !let_go
+            let is_released = step
+                .endpoint()
+                .is_some_and(|device| kernel.is_endpoint_released(device));
+            report.interrupted |= is_released;
+            !is_released
         });
         let results = kernel.execute_batch(&batch).await;
         debug_assert_eq!(results.len(), batch.len());
@@ -361,9 +363,9 @@ async fn execute_all<K: Kernel>(
                 }
                 Err(error) => {
                     tracing::warn!(target: LOG, %step, %error, "reconcile step failed");
-                    report.failed.push(Failure {
+                    report.failed.push(StepFailure {
                         step,
-                        why: Why::Refused(Message::of(&error)),
+                        cause: FailureCause::Rejected(Message::of(&error)),
                     });
                 }
             }
@@ -372,19 +374,23 @@ async fn execute_all<K: Kernel>(
 }
 
 /// The steps of a batch that may be executed now, with replacements for those that may not.
-fn allowed(current: &Objects, batch: impl Iterator<Item = Step>, report: &mut Report) -> Vec<Step> {
+fn filter_allowed_steps(
+    current: &Objects,
+    batch: impl Iterator<Item = Step>,
+    report: &mut ReconcileReport,
+) -> Vec<Step> {
     let guard = Guard::new(current);
     let mut allowed = Vec::new();
     for step in batch {
-        let Some(why) = guard.step_blocked(&step) else {
+        let Some(reason) = guard.step_blocked(&step) else {
             allowed.push(step);
             continue;
         };
-        tracing::warn!(target: LOG, %step, %why, "reconcile step was blocked by a safety check");
-        allowed.extend(closed_instead(current, &step));
-        report.failed.push(Failure {
+        tracing::warn!(target: LOG, %step, why = %reason, "reconcile step was blocked by a safety check");
+        allowed.extend(closed_peer_fallback(current, &step));
+        report.failed.push(StepFailure {
             step,
-            why: Why::Blocked(why.into()),
+            cause: FailureCause::Blocked(reason.into()),
         });
     }
     allowed

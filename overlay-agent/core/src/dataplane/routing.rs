@@ -21,13 +21,14 @@ pub struct Routing {
     #[serde(default)]
     pub services: CopyOnWrite<Vec<DesiredService>>,
     #[serde(default)]
-    pub orchestration: Option<Orchestration>,
+    pub orchestration: Option<KubernetesState>,
 }
 
 /// What Kubernetes adds to one network. Each node hears it from there, and nobody passes it on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Orchestration {
-    pub passage: Passage,
+pub struct KubernetesState {
+    #[serde(rename = "passage")]
+    pub cluster_ip_rules: ClusterIpRules,
     /// Their addresses are outside the network's subnets. The host gets what is for another port of theirs, and for
     /// those that the maps have no room for.
     pub services: CopyOnWrite<Vec<DesiredService>>,
@@ -35,7 +36,7 @@ pub struct Orchestration {
 
 /// A gateway behind which others translate addresses, too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Passage {
+pub struct ClusterIpRules {
     pub vni: Vni,
     /// What is for them and was not translated does not take the way out.
     pub service_subnets: BTreeSet<IpNet>,

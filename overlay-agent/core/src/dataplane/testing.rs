@@ -253,7 +253,7 @@ impl SimulatedKernel {
 impl Kernel for SimulatedKernel {
     type Error = ToldToFail;
 
-    async fn facts(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, ToldToFail> {
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, ToldToFail> {
         Ok(self.facts.clone().unwrap_or_else(|| facts(desired)))
     }
 

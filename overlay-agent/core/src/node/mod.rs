@@ -43,7 +43,7 @@ use crate::{
         copy_on_write::CopyOnWrite,
         desired,
         path::PathKind,
-        routing::{DesiredService, Orchestration},
+        routing::{DesiredService, KubernetesState},
     },
     diagnostic::REMEDY,
     endpoint::{
@@ -93,7 +93,7 @@ pub struct Member {
     reached: Reached,
     services: Services,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
-    orchestration: Option<Orchestration>,
+    orchestration: Option<KubernetesState>,
     /// Whether the backends of this node, or those that get new connections, may have changed.
     backends_changed: bool,
     /// The endpoints that the previous agent accepted, and the time until which they count.

@@ -9,7 +9,7 @@ use super::{
     plan::{self, HostSettings, Reached},
 };
 use crate::{
-    dataplane::{desired::DataPlane, routing::Orchestration},
+    dataplane::{desired::DataPlane, routing::KubernetesState},
     time::Instant,
 };
 
@@ -89,7 +89,8 @@ impl Member {
             );
             let data_plane = data_plane.map(|mut data_plane| {
                 data_plane.routing.services = self.desired_services.clone();
-                let is_hosted = |it: &Orchestration| self.hosted().contains(&it.passage.vni);
+                let is_hosted =
+                    |it: &KubernetesState| self.hosted().contains(&it.cluster_ip_rules.vni);
                 data_plane.routing.orchestration = self.orchestration.clone().filter(is_hosted);
                 data_plane
             });

@@ -8,7 +8,7 @@ use rand::CryptoRng;
 use super::Member;
 use crate::{
     cluster::id::NodeId,
-    dataplane::routing::Orchestration,
+    dataplane::routing::KubernetesState,
     endpoint::row::EndpointFacts,
     probe::PathId,
     service::backends::{Backend, Candidate, Earlier, Services},
@@ -26,15 +26,15 @@ impl Member {
     }
 
     /// Takes over what the previous agent was told: the orchestrator may be away. It must be called before [`Self::announce`].
-    pub fn remember_orchestration(&mut self, earlier: Option<Orchestration>) {
+    pub fn remember_orchestration(&mut self, earlier: Option<KubernetesState>) {
         self.orchestration = earlier;
     }
 
-    pub const fn orchestration(&self) -> Option<&Orchestration> {
+    pub const fn orchestration(&self) -> Option<&KubernetesState> {
         self.orchestration.as_ref()
     }
 
-    pub fn orchestrate(&mut self, wanted: Orchestration, now: Instant, rng: &mut impl CryptoRng) {
+    pub fn orchestrate(&mut self, wanted: KubernetesState, now: Instant, rng: &mut impl CryptoRng) {
         self.orchestration = Some(wanted);
         self.plan_changed = true;
         self.settle(now, rng);

@@ -11,7 +11,7 @@ use overlay_core::{
         id::{ClusterId, NodeId},
         names::Labels,
     },
-    dataplane::routing::{Orchestration, Passage},
+    dataplane::routing::{ClusterIpRules, KubernetesState},
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 
@@ -121,22 +121,22 @@ impl KubernetesHandle {
         Some(view.peers.get(&view.node)?.index)
     }
 
-    pub(in crate::daemon) fn orchestrate(&self, wanted: &Orchestration) {
+    pub(in crate::daemon) fn orchestrate(&self, wanted: &KubernetesState) {
         if let Ok(running) = self.current.running()
             && running.look(|member| member.orchestration() != Some(wanted))
         {
             running.with(|member, now, rng| member.orchestrate(wanted.clone(), now, rng));
             let state = &self.state_directory;
-            if let Err(error) = service_subnets::write(state, &wanted.passage) {
+            if let Err(error) = service_subnets::write(state, &wanted.cluster_ip_rules) {
                 tracing::warn!(%error, "cannot store the Service CIDRs for the next boot");
             }
         }
     }
 
     /// The gateway rules for Kubernetes that are in force, if any.
-    pub(in crate::daemon) fn passage(&self) -> Option<Passage> {
+    pub(in crate::daemon) fn passage(&self) -> Option<ClusterIpRules> {
         let running = self.current.running().ok()?;
-        running.look(|member| Some(member.orchestration()?.passage.clone()))
+        running.look(|member| Some(member.orchestration()?.cluster_ip_rules.clone()))
     }
 
     /// Makes this host a part of a network for good, with addresses in reserve, unless it is.

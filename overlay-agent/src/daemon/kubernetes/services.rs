@@ -11,7 +11,7 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Resource, api::ListParams};
 use overlay_core::{
-    dataplane::routing::{Orchestration, Passage},
+    dataplane::routing::{ClusterIpRules, KubernetesState},
     diagnostic::ProblemCode,
     kubernetes::{
         service_cidr::Evidence,
@@ -50,7 +50,7 @@ impl Door {
 
     /// Returns when the Node has another zone: a cloud may tell it late.
     async fn serve_in(&self, zone: Option<String>, mut mirrors: Mirrors) {
-        let mut wanted: Option<(Network, Orchestration)> = None;
+        let mut wanted: Option<(Network, KubernetesState)> = None;
         while self.own().is_none_or(|own| own.zone == zone) {
             let begun = Instant::now();
             let has_news = mirrors.services.take_news()
@@ -63,7 +63,7 @@ impl Door {
             let mut checked = mirrors.services.check().and(mirrors.slices.check());
             if let Some((network, wanted)) = &wanted {
                 self.agent.orchestrate(wanted);
-                let estimated = &wanted.passage.estimated_service_subnets;
+                let estimated = &wanted.cluster_ip_rules.estimated_service_subnets;
                 if network.encrypted && !estimated.is_empty() {
                     let subnets = Vec::from_iter(estimated.iter().map(IpNet::to_string)).join(", ");
                     checked = checked.and(Err(trouble(
@@ -124,7 +124,7 @@ impl Door {
     }
 
     /// `None` until all is listed: the kernel keeps what it has.
-    fn wanted(&self, network: &Network, mirrors: &Mirrors) -> Option<Orchestration> {
+    fn wanted(&self, network: &Network, mirrors: &Mirrors) -> Option<KubernetesState> {
         let subnets = Vec::from_iter(network.subnets.iter().map(|it| it.subnet));
         let services = mirrors.services.look(|all| {
             let slices = &mirrors.slices;
@@ -138,8 +138,8 @@ impl Door {
         }
         // nft takes no set whose parts overlap.
         let apart = |subnets| IpNet::aggregate(subnets).into_iter().collect();
-        Some(Orchestration {
-            passage: Passage {
+        Some(KubernetesState {
+            cluster_ip_rules: ClusterIpRules {
                 vni: network.vni,
                 service_subnets: apart(&service_subnets),
                 estimated_service_subnets: apart(&estimated),

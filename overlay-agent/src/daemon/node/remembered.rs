@@ -7,7 +7,7 @@ use overlay_core::{
         gossip::record::{Addresses, EndpointRecord},
         id::NodeId,
     },
-    dataplane::{routing::Orchestration, step::address_of},
+    dataplane::{routing::KubernetesState, step::address_of},
     replicated::view::ClusterView,
     service::backends::Earlier,
 };
@@ -101,7 +101,7 @@ fn on_record(run: &Path) -> Vec<(u32, EndpointRecord)> {
 }
 
 /// What Kubernetes had told. After a reboot, only the Service CIDRs are left of it.
-pub fn remembered_orchestration(directories: &Directories) -> Option<Orchestration> {
+pub fn remembered_orchestration(directories: &Directories) -> Option<KubernetesState> {
     let routing = LastDesired::routing(&directories.run).unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "failed to read the stored Kubernetes service state; it is unavailable until the \
              next sync with Kubernetes");
@@ -114,7 +114,10 @@ pub fn remembered_orchestration(directories: &Directories) -> Option<Orchestrati
             None
         })?;
         let services = Default::default();
-        Some(Orchestration { passage, services })
+        Some(KubernetesState {
+            cluster_ip_rules: passage,
+            services,
+        })
     })
 }
 

@@ -12,7 +12,7 @@ use overlay_core::{
     dataplane::{
         endpoint_name::gateway_name,
         objects::GatewayTable,
-        routing::{Gateway, Passage},
+        routing::{ClusterIpRules, Gateway},
     },
     firewall::accept::REPLY_MARK,
 };
@@ -103,7 +103,7 @@ fn subnets_of(table: &GatewayTable, gateways: &[Gateway]) -> BTreeSet<IpNet> {
     table.inside.iter().copied().filter(has_gateway).collect()
 }
 
-fn passage(table: &GatewayTable) -> Option<(&Passage, &Gateway)> {
+fn passage(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)> {
     let passage = table.passage.as_ref()?;
     let gateway = table.gateways.iter().find(|it| it.vni == passage.vni)?;
     Some((passage, gateway))

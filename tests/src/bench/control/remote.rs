@@ -72,7 +72,7 @@ async fn run(directories: &Directories, base: &DataPlane, count: u32, rounds: u3
     let mut reconciler = take_over(directories.clone(), base.clone()).await?;
     // Looks on, beside the reconciler.
     let mut beside = Host::open(directories.clone(), &base.settings, &[])?;
-    let facts = beside.facts(&full).await?;
+    let facts = beside.underlay_state(&full).await?;
 
     let mut rows: BTreeMap<&'static str, Vec<Duration>> = BTreeMap::new();
     for _ in 0..rounds {

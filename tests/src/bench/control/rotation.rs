@@ -187,7 +187,7 @@ impl Bench {
         desired: &mut DataPlane,
         sas: usize,
     ) -> Result<()> {
-        let facts = self.beside.facts(desired).await?;
+        let facts = self.beside.underlay_state(desired).await?;
         let used = self.beside.used_keys()?;
         let left = self
             .reconciler

@@ -16,7 +16,7 @@ use crate::{
         objects::{
             Encap, Objects, Policy, PolicyAction, PolicyKey, StateKey, StateMode, XfrmState,
         },
-        problem::{ADD_KEYS, Problem, ProblemSubject},
+        problem::{Problem, ProblemSubject, REMEDY_ADD_KEYS},
     },
     diagnostic::ProblemCode,
 };
@@ -42,7 +42,7 @@ pub fn compile(
                 ProblemSubject::Peer(peer.peer.index, peer.peer.name.clone()),
                 "the peer shares an encrypted network with this node but has no SA, so this node \
                  cannot receive encrypted traffic from the peer",
-                ADD_KEYS,
+                REMEDY_ADD_KEYS,
             ));
         }
     }

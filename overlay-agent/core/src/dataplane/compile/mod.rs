@@ -106,7 +106,7 @@ fn present<'a>(
             .gone
             .contains(&host_device_name(endpoint.vni, endpoint.mac));
         if gone {
-            problems.push(Problem::closes(
+            problems.push(Problem::closing(
                 ProblemCode::ENDPOINT_NETNS_MISSING,
                 ProblemSubject::endpoint(desired, endpoint),
                 "its network namespace does not exist, so the endpoint is not configured in the \

@@ -17,7 +17,7 @@ use crate::{
         mtu::{self, MtuError, Path},
         objects::{PacketMark, SharedFirewall},
         path::PathKind,
-        problem::{NAME_SLOT, Problem, ProblemSubject},
+        problem::{Problem, ProblemSubject, REMEDY_SET_SLOT},
         underlay::{UnderlayFacts, UnderlayRoute},
     },
     diagnostic::ProblemCode,
@@ -121,7 +121,7 @@ impl<'a> Plan<'a> {
         let shared = shared_networks(desired);
         for vtep in &desired.node.vteps {
             if !facts.vteps.contains_key(vtep) {
-                problems.push(Problem::closes(
+                problems.push(Problem::closing(
                     ProblemCode::VTEP_UNASSIGNED,
                     ProblemSubject::Node,
                     format!("VTEP address {vtep} is not assigned to any device"),
@@ -134,7 +134,7 @@ impl<'a> Plan<'a> {
         }
         for conflict in &facts.conflicts {
             let make = if conflict.opens {
-                Problem::closes
+                Problem::closing
             } else {
                 Problem::warning
             };
@@ -250,7 +250,7 @@ impl<'a> Plan<'a> {
         };
         let (plain_route, encrypted_route) = (route(false), route(true));
         if local_stands && plain && plain_route.is_none() {
-            problems.push(Problem::closes(
+            problems.push(Problem::closing(
                 ProblemCode::PEER_ROUTE_MISSING,
                 subject(),
                 format!("no route to the peer's VTEP {}", peer.vtep),
@@ -265,7 +265,7 @@ impl<'a> Plan<'a> {
                 Some(_) => (" for encrypted packets", format!(" mark {mark:#x}")),
                 None => ("", String::new()),
             };
-            problems.push(Problem::closes(
+            problems.push(Problem::closing(
                 ProblemCode::PEER_ROUTE_MISSING,
                 subject(),
                 format!("no route to the peer's VTEP {}{what}", peer.vtep),
@@ -282,7 +282,7 @@ impl<'a> Plan<'a> {
                 .find(|device| self.facts.lacks_ethernet(device))
         {
             plain = false;
-            problems.push(Problem::closes(
+            problems.push(Problem::closing(
                 ProblemCode::PEER_DEVICE_UNSUPPORTED,
                 subject(),
                 format!(
@@ -299,7 +299,7 @@ impl<'a> Plan<'a> {
                 self.encryption_obstacles(peer, local_vtep, encrypted_route)
             {
                 may_transmit = false;
-                problems.push(Problem::closes(code, subject(), reason, remedy));
+                problems.push(Problem::closing(code, subject(), reason, remedy));
             }
         }
         Some(PeerPlan {
@@ -325,7 +325,7 @@ impl<'a> Plan<'a> {
             obstacles.push((
                 ProblemCode::TRANSMIT_SLOT_MISSING,
                 "the peer has no transmit slot".to_owned(),
-                NAME_SLOT.to_owned(),
+                REMEDY_SET_SLOT.to_owned(),
             ));
         }
         if local_vtep.is_ipv4() && self.facts.rp_filter_all == 1 {
@@ -429,7 +429,7 @@ impl<'a> Plan<'a> {
             ));
         }
         let mut close = |code, reason: String, remedy: &str| {
-            problems.push(Problem::closes(code, subject(), reason, remedy));
+            problems.push(Problem::closing(code, subject(), reason, remedy));
         };
         let mtu = self
             .network_mtu(network, shared, network.mtu)

@@ -45,7 +45,10 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
         inside: routing.inside.clone(),
         port: plan.desired.settings.port,
         opened: open_devices(plan, objects),
-        passage: routing.orchestration.as_ref().map(|it| it.passage.clone()),
+        passage: routing
+            .orchestration
+            .as_ref()
+            .map(|it| it.cluster_ip_rules.clone()),
         marks_replies: (plan.facts.gateway_accepts.iter())
             .any(|chain| chain.passing == Passing::ReplyFromGateway),
     });

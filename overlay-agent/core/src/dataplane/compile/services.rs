@@ -242,7 +242,7 @@ mod tests {
         compile::compile,
         diff::diff,
         objects::{Change, Objects},
-        routing::{Orchestration, Passage},
+        routing::{ClusterIpRules, KubernetesState},
         step::{Step, mapped_bytes},
         testing::{example, facts},
     };
@@ -326,8 +326,8 @@ mod tests {
             ..service
         });
         routing.services = Default::default();
-        routing.orchestration = Some(Orchestration {
-            passage: Passage {
+        routing.orchestration = Some(KubernetesState {
+            cluster_ip_rules: ClusterIpRules {
                 vni: routed[0].vni,
                 service_subnets: BTreeSet::new(),
                 estimated_service_subnets: BTreeSet::new(),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{Change, Drift};
 use crate::{
     address::family::Family,
-    dataplane::routing::{Gateway, Passage},
+    dataplane::routing::{ClusterIpRules, Gateway},
 };
 
 /// It says what passes gateways, and translates addresses.
@@ -24,7 +24,7 @@ pub struct GatewayTable {
     /// Indices of the devices that forward for gateways alone.
     pub opened: BTreeSet<(Family, u32)>,
     #[serde(default)]
-    pub passage: Option<Passage>,
+    pub passage: Option<ClusterIpRules>,
     /// Whether replies from endpoints are marked for the accept rules of
     /// [`Passing::ReplyFromGateway`](super::Passing::ReplyFromGateway).
     #[serde(default)]

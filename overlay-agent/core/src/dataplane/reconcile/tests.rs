@@ -12,12 +12,12 @@ use crate::dataplane::{
     underlay::SharedPort,
 };
 
-fn apply(kernel: &mut SimulatedKernel, desired: &DataPlane) -> Report {
+fn apply(kernel: &mut SimulatedKernel, desired: &DataPlane) -> ReconcileReport {
     finish(reconcile(kernel, desired, || false)).unwrap()
 }
 
 /// Applies, and is killed before step `steps`.
-fn apply_until(kernel: &mut SimulatedKernel, desired: &DataPlane, steps: usize) -> Report {
+fn apply_until(kernel: &mut SimulatedKernel, desired: &DataPlane, steps: usize) -> ReconcileReport {
     // A batch is cut short, too.
     kernel.killed_at = kernel.executed + steps;
     let report = apply(kernel, desired);
@@ -31,8 +31,8 @@ struct Contested(SimulatedKernel);
 impl Kernel for Contested {
     type Error = <SimulatedKernel as Kernel>::Error;
 
-    async fn facts(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, Self::Error> {
-        self.0.facts(desired).await
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, Self::Error> {
+        self.0.underlay_state(desired).await
     }
 
     async fn observe(&mut self) -> Result<Objects, Self::Error> {
@@ -54,7 +54,7 @@ fn what_others_undo_again_and_again_is_reported_and_not_taken_for_done() {
     let mut kernel = Contested(SimulatedKernel::default());
     let report = finish(reconcile(&mut kernel, &example(), || false)).unwrap();
     let firewall = |step: &&Step| matches!(step, Step::Firewall(_));
-    assert_eq!(report.done.iter().filter(firewall).count(), PASSES);
+    assert_eq!(report.done.iter().filter(firewall).count(), MAX_PASSES);
     assert_eq!(report.unsettled.iter().filter(firewall).count(), 1);
     assert!(!report.is_complete());
 }
@@ -65,8 +65,8 @@ struct Taking(SimulatedKernel, String);
 impl Kernel for Taking {
     type Error = <SimulatedKernel as Kernel>::Error;
 
-    async fn facts(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, Self::Error> {
-        self.0.facts(desired).await
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, Self::Error> {
+        self.0.underlay_state(desired).await
     }
 
     async fn observe(&mut self) -> Result<Objects, Self::Error> {
@@ -77,7 +77,7 @@ impl Kernel for Taking {
         self.0.used_keys()
     }
 
-    fn is_let_go(&self, device: &str) -> bool {
+    fn is_endpoint_released(&self, device: &str) -> bool {
         device == self.1
     }
 
@@ -111,7 +111,7 @@ fn what_an_engine_takes_back_is_not_put_back() {
 fn wanted(kernel: &SimulatedKernel, desired: &DataPlane) -> Objects {
     let mut objects = plan(desired, &facts(desired), &kernel.objects, &kernel.used)
         .unwrap()
-        .wanted;
+        .desired;
     for state in objects.states.values_mut() {
         state.keying = Keying::Adopted;
     }
@@ -145,7 +145,7 @@ fn second_apply_changes_nothing() {
     assert!(first.is_complete(), "{first:?}");
     assert!(!first.done.is_empty());
     let second = apply(&mut kernel, &example());
-    assert_eq!(second, Report::default());
+    assert_eq!(second, ReconcileReport::default());
 }
 
 /// What an attach costs must not depend on how many endpoints there are: each step is a system call, or
@@ -162,7 +162,7 @@ fn an_attach_and_a_detach_are_the_same_steps_beside_many_endpoints_as_beside_non
         apply(&mut kernel, &desired);
         let (facts, mut left) = (facts(&desired), kernel.objects.clone());
         let mut follow = |desired: &DataPlane| -> Vec<String> {
-            let report = follow(&mut kernel, desired, &facts, &mut left, || false);
+            let report = apply_incremental(&mut kernel, desired, &facts, &mut left, || false);
             let done = finish(report).unwrap().done;
             done.iter().map(ToString::to_string).collect()
         };
@@ -367,7 +367,7 @@ fn adopted_sas_stay_as_they_are() {
     for sa in &mut adopted.peers.get_mut(&index(2)).unwrap().sas {
         sa.keying = Keying::Adopted;
     }
-    assert_eq!(apply(&mut kernel, &adopted), Report::default());
+    assert_eq!(apply(&mut kernel, &adopted), ReconcileReport::default());
     kernel.reboot();
     let report = apply(&mut kernel, &adopted);
     assert!(
@@ -403,7 +403,7 @@ fn esp_in_udp_comes_with_a_new_slot_and_goes_with_a_new_slot() {
     );
     assert_eq!(outbound(&kernel), [false, false]);
     assert_eq!(kernel.objects.maps.config.unwrap().esp_in_udp_port, 4500);
-    assert_eq!(apply(&mut kernel, &udp), Report::default());
+    assert_eq!(apply(&mut kernel, &udp), ReconcileReport::default());
 
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &udp);
@@ -448,13 +448,13 @@ fn failed_sa_keeps_the_peer_closed_and_the_rest_goes_on() {
         report
             .failed
             .iter()
-            .any(|f| matches!(f.why, Why::Refused(_)))
+            .any(|f| matches!(f.cause, FailureCause::Rejected(_)))
     );
     assert!(
         report
             .failed
             .iter()
-            .any(|f| matches!(f.why, Why::Blocked(_)))
+            .any(|f| matches!(f.cause, FailureCause::Blocked(_)))
     );
     // Closed for encrypted frames, there for plain ones.
     let entry = &kernel.objects.maps.peers[&abi::PeerKey { peer: 2 }];
@@ -484,7 +484,7 @@ fn missing_block_policy_closes_first_and_is_repaired() {
         kernel.log[0],
         Step::Peer(Change::Set(_, ref entry)) if entry.tx.lanes == 0
     ));
-    assert_eq!(apply(&mut kernel, &example()), Report::default());
+    assert_eq!(apply(&mut kernel, &example()), ReconcileReport::default());
 }
 
 #[test]
