@@ -33,7 +33,7 @@ use overlay_core::{
         compile::compile,
         desired::{DataPlane, NetnsRef},
         objects::{Neighbour, Objects},
-        underlay::{Features, UnderlayFacts, UnderlayRoute, VtepDevice},
+        underlay::{KernelFeatures, UnderlayRoute, UnderlayState, VtepDevice},
     },
     endpoint::attach,
     key::{
@@ -516,7 +516,7 @@ fn bodies(number: u32, vni: Vni, block: IpNet, count: u32) -> Vec<(u32, u64, Rec
 }
 
 /// A host that reaches every peer.
-fn facts(desired: &DataPlane) -> UnderlayFacts {
+fn facts(desired: &DataPlane) -> UnderlayState {
     let route = |address| UnderlayRoute {
         next_hops: vec![Neighbour {
             device: "eth0".to_owned(),
@@ -531,7 +531,7 @@ fn facts(desired: &DataPlane) -> UnderlayFacts {
         };
         (*vtep, device)
     };
-    UnderlayFacts {
+    UnderlayState {
         routes: desired
             .peers
             .values()
@@ -539,12 +539,12 @@ fn facts(desired: &DataPlane) -> UnderlayFacts {
             .collect(),
         devices: BTreeSet::from(["eth0".to_owned()]),
         vteps: desired.node.vteps.iter().map(device).collect(),
-        features: Features {
+        features: KernelFeatures {
             tcx: true,
             nft: true,
             ipsec: true,
-            ..Features::default()
+            ..KernelFeatures::default()
         },
-        ..UnderlayFacts::default()
+        ..UnderlayState::default()
     }
 }

@@ -152,7 +152,7 @@ mod tests {
 
     use overlay_core::dataplane::{
         reconcile::reconcile,
-        testing::{SimulatedKernel, example, finish},
+        testing::{SimulatedKernel, example, expect_ready},
     };
 
     use super::*;
@@ -193,7 +193,7 @@ mod tests {
             .with(fmt::layer().with_ansi(false).with_writer(log.clone()));
         let mut kernel = SimulatedKernel::default();
         tracing::subscriber::with_default(subscriber, || {
-            finish(reconcile(&mut kernel, &example(), || false)).expect("applies");
+            expect_ready(reconcile(&mut kernel, &example(), || false)).expect("applies");
         });
         let (mut log, mut text) = (log.as_ref(), String::new());
         log.rewind().expect("rewinds");

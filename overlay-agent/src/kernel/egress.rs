@@ -6,7 +6,7 @@ use overlay_core::{
     dataplane::{
         desired::DataPlane,
         endpoint_name::gateway_name,
-        underlay::{EgressBlock, UnderlayFacts},
+        underlay::{EgressBlock, UnderlayState},
     },
     firewall::egress::EgressPath,
 };
@@ -20,12 +20,12 @@ use super::{
 const OUTSIDE_V4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 201);
 const OUTSIDE_V6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xfffe, 0, 0, 0, 0, 1);
 
-/// Sets [`UnderlayFacts::gateway_accepts`] and [`UnderlayFacts::egress_blocks`].
+/// Sets [`UnderlayState::gateway_accepts`] and [`UnderlayState::egress_blocks`].
 pub(super) async fn gather(
     firewall: &FirewallView,
     routes: &Routes<'_>,
     desired: &DataPlane,
-    facts: &mut UnderlayFacts,
+    facts: &mut UnderlayState,
 ) -> Result<(), FirewallError> {
     let routing = &desired.routing;
     if routing.forwarded().is_empty() {

@@ -11,7 +11,7 @@ use overlay_core::dataplane::{
     desired::{DataPlane, NetnsRef},
     endpoint_name::host_device_name,
     spreading,
-    underlay::{Conflict, UnderlayFacts, UnderlayRoute},
+    underlay::{UnderlayRoute, UnderlayState, XfrmConflict},
 };
 
 use super::{
@@ -25,7 +25,7 @@ use super::{
     xfrm::Severity,
 };
 
-pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFacts, HostError> {
+pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayState, HostError> {
     let mut features = match host.features {
         Some(features) => features,
         None => *host.features.insert(features::probe(&host.firewall).await),
@@ -49,30 +49,30 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
     let shared_port = shared_port::look(host, &all, desired.settings.port).await?;
     let devices = candidates.iter().map(|device| device.name.clone());
     let devices: BTreeSet<String> = devices.collect();
-    let mut facts = UnderlayFacts {
+    let mut facts = UnderlayState {
         features,
         forbidden_modules: support.forbidden,
         rp_filter_all: number("net/ipv4/conf/all/rp_filter")?,
         accept_ra: accept_ra(host, &devices)?,
         not_forwarding: not_forwarding(host, &candidates, desired)?,
         disable_xfrm: disable_xfrm(&devices)?,
-        refused_flow_table: host.flows.are_refused(),
+        flow_table_rejected: host.flows.are_refused(),
         // Other drivers reset the link, or take queues away.
         hitless_xdp: candidates
             .iter()
             .filter(|device| device.virtio)
             .map(|device| device.name.clone())
             .collect(),
-        refused_xdp: host.refused_xdp.among(&all),
-        clashes: clashes::find(&host.rtnl, &mut host.clashes, &all, desired).await,
+        xdp_errors: host.refused_xdp.among(&all),
+        route_conflicts: clashes::find(&host.rtnl, &mut host.clashes, &all, desired).await,
         fallbacks: unreachable::fallbacks(host, &all, desired).await?,
         devices,
         layer3,
-        unreadable,
+        unsupported_link_layers: unreadable,
         shared_port,
         vteps: addresses::holders(&host.rtnl, &all, &desired.node.vteps).await?,
-        gone: gone(&all, desired),
-        ..UnderlayFacts::default()
+        missing_endpoints: gone(&all, desired),
+        ..UnderlayState::default()
     };
     let routes = Routes::new(&host.rtnl, &all);
     facts.routes = resolve(&routes, desired, &facts, None).await;
@@ -83,7 +83,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
         facts.marked_routes = Some(resolve(&routes, desired, &facts, mark).await);
     }
     let can_spread = spreading::is_possible(desired.settings.xdp, &facts);
-    facts.spread = processors::spread(host, can_spread);
+    facts.steering = processors::spread(host, can_spread);
     if features.nft {
         facts.foreign_chains = host.firewall.foreign_chains().await?;
         let routes = Routes::new(&host.rtnl, &all);
@@ -91,13 +91,13 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
         facts.owned_tables = host.firewall.owned_tables().await?;
     }
     if desired.networks.values().any(|network| network.encrypted) {
-        facts.conflicts = host
+        facts.xfrm_conflicts = host
             .xfrm
             .foreign(&desired.node.vteps)
             .await?
             .into_iter()
-            .map(|foreign| Conflict {
-                opens: foreign.severity == Severity::Opens,
+            .map(|foreign| XfrmConflict {
+                leaks_cleartext: foreign.severity == Severity::Opens,
                 object: foreign.object,
                 effect: foreign.effect.to_owned(),
             })
@@ -114,7 +114,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayFact
 async fn resolve(
     routes: &Routes<'_>,
     desired: &DataPlane,
-    facts: &UnderlayFacts,
+    facts: &UnderlayState,
     mark: Option<u32>,
 ) -> BTreeMap<IpAddr, UnderlayRoute> {
     let mut found = BTreeMap::new();
@@ -139,7 +139,7 @@ async fn resolve(
     found
 }
 
-/// As [`UnderlayFacts::gone`].
+/// As [`UnderlayState::missing_endpoints`].
 fn gone(devices: &BTreeMap<String, LinkDevice>, desired: &DataPlane) -> BTreeSet<String> {
     desired
         .local_endpoints
@@ -155,7 +155,7 @@ fn gone(devices: &BTreeMap<String, LinkDevice>, desired: &DataPlane) -> BTreeSet
         .collect()
 }
 
-/// As [`UnderlayFacts::not_forwarding`].
+/// As [`UnderlayState::not_forwarding`].
 fn not_forwarding(
     host: &Host,
     devices: &[&LinkDevice],

@@ -8,7 +8,7 @@ use overlay_core::{
         compile::REPLAY_WINDOW,
         desired::{DataPlaneSettings, Keying},
         objects::{Link, StateKey, StateMode, XFRM, XfrmState},
-        underlay::Features,
+        underlay::KernelFeatures,
     },
     secret::KeyMaterial,
 };
@@ -24,7 +24,7 @@ use super::{
 /// Tries everything, what takes long side by side. What cannot be tried is taken for missing; logs say why.
 ///
 /// IPsec is left out, because [`probe_ipsec`] makes the kernel load ESP.
-pub async fn probe(firewall: &firewall::FirewallView) -> Features {
+pub async fn probe(firewall: &firewall::FirewallView) -> KernelFeatures {
     // A property of the kernel's code: seen once, it holds for the life of the process. A watch looks
     // again and again.
     static SCRUBS: OnceCell<bool> = OnceCell::const_new();
@@ -35,7 +35,7 @@ pub async fn probe(firewall: &firewall::FirewallView) -> Features {
         firewall.works(),
         async { (bpf::supports_tcx(), bpf::supports_decap_l3()) },
     );
-    Features {
+    KernelFeatures {
         tcx: found("TCX", tcx),
         decap_l3: found("BPF_F_ADJ_ROOM_DECAP_L3", decap_l3),
         redirect_peer: found("bpf_redirect_peer", scrubs.copied()),

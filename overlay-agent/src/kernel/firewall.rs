@@ -16,7 +16,7 @@ use futures_util::future::{join5, try_join_all};
 use overlay_core::{
     dataplane::{
         objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY},
-        underlay::Features,
+        underlay::KernelFeatures,
     },
     diagnostic::REMEDY,
 };
@@ -360,7 +360,7 @@ fn observed(listed: &Listed, accepts: &BTreeMap<ForeignChain, Accept>) -> Option
 /// Our nftables tables. A host without `nft` has none.
 pub(super) async fn observe(
     view: &FirewallView,
-    features: Option<Features>,
+    features: Option<KernelFeatures>,
 ) -> Result<(Option<Firewall>, Option<FlowTable>), FirewallError> {
     if !has_nft(view, features).await {
         return Ok((None, None));
@@ -372,7 +372,7 @@ pub(super) async fn observe(
     }
 }
 
-async fn has_nft(view: &FirewallView, features: Option<Features>) -> bool {
+async fn has_nft(view: &FirewallView, features: Option<KernelFeatures>) -> bool {
     match features {
         Some(features) => features.nft,
         None => view.works().await,

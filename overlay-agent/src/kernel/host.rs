@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, thread};
 use overlay_core::dataplane::{
     desired::{DataPlaneSettings, MapSizes},
     spreading::Spreading,
-    underlay::Features,
+    underlay::KernelFeatures,
 };
 
 use super::{
@@ -122,7 +122,7 @@ pub struct Host {
     prepared: Option<thread::JoinHandle<Result<bpf::Prepared, BpfError>>>,
     pub(super) ledger: UsedKeys,
     pub(super) originals: OriginalSysctls,
-    pub(super) features: Option<Features>,
+    pub(super) features: Option<KernelFeatures>,
     pub(super) module_support: SupportCache,
     /// Whether an observation may load kernel modules.
     pub(super) load_modules: bool,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use overlay_core::dataplane::{
     desired::DataPlane, key_id::KeyId, objects::Objects, reconcile::Kernel, step::Step,
-    underlay::UnderlayFacts,
+    underlay::UnderlayState,
 };
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
 impl Kernel for Host {
     type Error = HostError;
 
-    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, HostError> {
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, HostError> {
         facts::gather(self, desired).await
     }
 

@@ -79,11 +79,11 @@ pub(super) async fn fallbacks(
     let stored: Fallbacks = stored
         .filter_map(|(to, through)| Some((to, through?)))
         .collect();
-    let routes = match unreachable::depend_on_routes(desired, &stored) {
+    let routes = match unreachable::fallbacks_depend_on_routes(desired, &stored) {
         true => routes::through_gateways(&host.rtnl, devices).await?,
         false => Vec::new(),
     };
-    Ok(unreachable::fallbacks(desired, stored, &routes))
+    Ok(unreachable::update_fallbacks(desired, stored, &routes))
 }
 
 fn message(subnet: IpNet, protocol: RouteProtocol) -> RouteMessage {

@@ -25,7 +25,7 @@ use overlay_core::{
         reconcile::{self, Kernel, KernelSnapshot, ReconcileError, ReconcileReport},
         steering_state::Decision,
         step::Step,
-        underlay::UnderlayFacts,
+        underlay::UnderlayState,
     },
     diagnostic::{LABELLED_REMEDY, ProblemCode},
 };
@@ -141,7 +141,7 @@ impl Interruptible<'_> {
 impl Kernel for Interruptible<'_> {
     type Error = CheckError;
 
-    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, CheckError> {
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, CheckError> {
         Self::unless_superseded(&mut self.superseded, self.host.underlay_state(desired)).await
     }
 
@@ -296,7 +296,7 @@ impl Reconciler {
         self.facts_scope = None;
         let known = self.known.insert(KernelSnapshot {
             objects,
-            underlay: UnderlayFacts::default(),
+            underlay: UnderlayState::default(),
         });
         Ok(&known.objects)
     }
@@ -515,7 +515,9 @@ impl Reconciler {
                 tell(match step {
                     Step::Attachment(Change::Set(attachment, ()))
                         if attachment.program == Program::UnderlayAudit
-                            && !facts.is_some_and(|facts| facts.carries(&attachment.device)) =>
+                            && !facts.is_some_and(|facts| {
+                                facts.is_underlay_device(&attachment.device)
+                            }) =>
                     {
                         DriftEvent::Routine(repaired.to_string())
                     }
@@ -594,7 +596,7 @@ impl Reconciler {
         let last = self
             .known
             .as_ref()
-            .and_then(|known| known.underlay.spread.decision);
+            .and_then(|known| known.underlay.steering.decision);
         let new = last.filter(|_| last != self.decision);
         self.decision = last;
         if let Some(decision) = new {

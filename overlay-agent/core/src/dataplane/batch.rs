@@ -70,7 +70,7 @@ mod tests {
         diff::diff,
         guard::step_blocked,
         objects::{Objects, StateMode},
-        testing::{any_data_plane, example, facts, index, peer},
+        testing::{any_data_plane, example, index, peer, underlay_state},
     };
 
     /// The steps that fill an empty kernel, by batches.
@@ -92,7 +92,9 @@ mod tests {
             peer.networks = desired.networks.keys().copied().collect();
             desired.peers.insert(index(number), peer);
         }
-        let wanted = compile(&desired, &facts(&desired)).unwrap().objects;
+        let wanted = compile(&desired, &underlay_state(&desired))
+            .unwrap()
+            .objects;
         let steps = diff(&wanted, &Objects::default());
         let (sas, total) = (wanted.states.len(), steps.len());
         assert_eq!(sas, 248 * 8);
@@ -125,7 +127,9 @@ mod tests {
     #[test]
     fn one_object_is_in_a_batch_once() {
         let key = PeerKey { peer: 2 };
-        let wanted = compile(&example(), &facts(&example())).unwrap().objects;
+        let wanted = compile(&example(), &underlay_state(&example()))
+            .unwrap()
+            .objects;
         let step = Step::Peer(Change::Set(key, wanted.maps.peers[&key].clone()));
         assert_eq!(length(&[step.clone(), step.clone()]), 1);
         assert_eq!(length(&[]), 0);
@@ -142,7 +146,7 @@ mod tests {
             let mut current = Objects::default();
             let mut number = 0;
             for desired in [&a, &b] {
-                let wanted = compile(desired, &facts(desired)).unwrap().objects;
+                let wanted = compile(desired, &underlay_state(desired)).unwrap().objects;
                 for batch in batches(diff(&wanted, &current)) {
                     let before = current.clone();
                     for step in &batch {

@@ -10,12 +10,12 @@ use super::{
         Objects, Table as _, address, attachment, endpoint_link, firewall, flow_table, gateway,
         link, map_entry, neighbour, policy, state, sysctl,
     },
-    underlay::UnderlayFacts,
+    underlay::UnderlayState,
 };
 
 /// Describes the differences between the objects as the agent left them and as they are now. What goes with an address or a
 /// device of the underlay is none, and devices that have no part in it come and go with every container.
-pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayFacts) -> Vec<String> {
+pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayState) -> Vec<String> {
     if left.programs.is_some() && found.programs.is_none() {
         return vec!["the BPF programs and maps are missing".to_owned()];
     }
@@ -58,7 +58,7 @@ pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayFacts) -> Vec<
 }
 
 /// Describes devices that came and went, as with every container of other software.
-pub fn devices(before: &UnderlayFacts, now: &UnderlayFacts) -> Vec<String> {
+pub fn devices(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
     before.devices.alarms(&now.devices, |device, drift| {
         Some(format!("underlay device {device} {drift}"))
     })
@@ -67,11 +67,11 @@ pub fn devices(before: &UnderlayFacts, now: &UnderlayFacts) -> Vec<String> {
 /// Describes changes of the underlay. They are no alarms, but they explain the steps that follow.
 /// `now` has the routes to the VTEPs `asked` for alone.
 pub fn underlay(
-    before: &UnderlayFacts,
-    now: &UnderlayFacts,
+    before: &UnderlayState,
+    now: &UnderlayState,
     asked: &BTreeSet<IpAddr>,
 ) -> Vec<String> {
-    let others = |facts: &UnderlayFacts| -> BTreeSet<String> {
+    let others = |facts: &UnderlayState| -> BTreeSet<String> {
         let shared = facts.shared_port.iter();
         shared
             .flat_map(|port| port.devices.keys().cloned())
@@ -122,10 +122,10 @@ pub fn underlay(
 /// Describes new XFRM objects of other software that affect the traffic of the overlay: an SA on
 /// the agent's `if_id`, or a policy that precedes the agent's. The agent does not remove them,
 /// because they belong to others.
-pub fn conflicts(before: &UnderlayFacts, now: &UnderlayFacts) -> Vec<String> {
-    now.conflicts
+pub fn conflicts(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
+    now.xfrm_conflicts
         .iter()
-        .filter(|conflict| !before.conflicts.contains(conflict))
+        .filter(|conflict| !before.xfrm_conflicts.contains(conflict))
         .map(|conflict| format!("{}: {}", conflict.object, conflict.effect))
         .collect()
 }
@@ -211,8 +211,8 @@ mod tests {
         problem::Problem,
         reconcile::reconcile,
         step::Step,
-        testing::{SimulatedKernel, example, facts, finish},
-        underlay::Conflict,
+        testing::{SimulatedKernel, example, expect_ready, underlay_state},
+        underlay::XfrmConflict,
     };
 
     fn applied() -> SimulatedKernel {
@@ -222,7 +222,7 @@ mod tests {
     }
 
     fn repair(kernel: &mut SimulatedKernel) -> crate::dataplane::reconcile::ReconcileReport {
-        finish(reconcile(kernel, &example(), || false)).unwrap()
+        expect_ready(reconcile(kernel, &example(), || false)).unwrap()
     }
 
     fn policy(kernel: &SimulatedKernel, block: bool) -> PolicyKey {
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn a_next_hop_that_no_route_leads_to_any_more_is_no_alarm() {
         let kernel = applied();
-        let mut underlay = facts(&example());
+        let mut underlay = underlay_state(&example());
         underlay.routes.clear();
         let said = super::alarms(&kernel.objects, &kernel.objects, &underlay);
         assert_eq!(said, [""; 0]);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     fn alarms(left: &Objects, found: &Objects) -> Vec<String> {
-        super::alarms(left, found, &facts(&example()))
+        super::alarms(left, found, &underlay_state(&example()))
     }
 
     fn alarms_after(left: &Objects, kernel: &SimulatedKernel) -> Vec<String> {
@@ -352,13 +352,13 @@ mod tests {
         }
     }
 
-    fn asked(facts: &UnderlayFacts) -> BTreeSet<IpAddr> {
+    fn asked(facts: &UnderlayState) -> BTreeSet<IpAddr> {
         facts.routes.keys().copied().collect()
     }
 
     #[test]
     fn changes_of_the_underlay_are_told() {
-        let before = facts(&example());
+        let before = underlay_state(&example());
         let mut gone = before.clone();
         let (vtep, _) = gone.routes.pop_first().unwrap();
         let said = underlay(&before, &gone, &asked(&before));
@@ -378,10 +378,10 @@ mod tests {
     #[test]
     fn a_foreign_sa_on_our_if_id_is_an_alarm_once_and_a_warning_of_every_apply() {
         let mut kernel = applied();
-        let before = facts(&example());
+        let before = underlay_state(&example());
         let mut now = before.clone();
-        now.conflicts.push(Conflict {
-            opens: false,
+        now.xfrm_conflicts.push(XfrmConflict {
+            leaks_cleartext: false,
             object: "state 10.0.0.9 → 10.0.0.1 if_id 0x1".into(),
             effect: "it delivers to the overlay's xfrm interface".into(),
         });

@@ -150,7 +150,7 @@ mod tests {
     use crate::dataplane::{
         compile::compile,
         desired::DataPlane,
-        testing::{example, facts, index},
+        testing::{example, index, underlay_state},
     };
 
     fn example_with_probes() -> DataPlane {
@@ -187,8 +187,12 @@ mod tests {
     #[test]
     fn peers_are_probed_over_the_networks_that_they_share() {
         let desired = example_with_probes();
-        let objects = compile(&desired, &facts(&desired)).unwrap().objects;
-        let without = compile(&example(), &facts(&desired)).unwrap().objects;
+        let objects = compile(&desired, &underlay_state(&desired))
+            .unwrap()
+            .objects;
+        let without = compile(&example(), &underlay_state(&desired))
+            .unwrap()
+            .objects;
         let mtu = |path: PathKind| objects.endpoints[&path.device(index(1))].mtu;
         // As large as those of the containers.
         assert_eq!(
@@ -229,7 +233,7 @@ mod tests {
             remote_endpoints: Default::default(),
             ..desired
         };
-        let compiled = |desired: DataPlane| compile(&desired, &facts(&desired)).unwrap();
+        let compiled = |desired: DataPlane| compile(&desired, &underlay_state(&desired)).unwrap();
         assert_eq!(
             compiled(alone(example_with_probes())),
             compiled(alone(example()))

@@ -14,8 +14,8 @@ use super::{
     objects::{Change, Objects, PeerEntry},
     problem::Problem,
     step::Step,
-    underlay::UnderlayFacts,
-    validate::Invalid,
+    underlay::UnderlayState,
+    validate::ValidationError,
 };
 use crate::diagnostic::Message;
 
@@ -31,7 +31,7 @@ pub trait Kernel {
     fn underlay_state(
         &mut self,
         desired: &DataPlane,
-    ) -> impl Future<Output = Result<UnderlayFacts, Self::Error>>;
+    ) -> impl Future<Output = Result<UnderlayState, Self::Error>>;
 
     /// Reads all objects of the agent.
     fn observe(&mut self) -> impl Future<Output = Result<Objects, Self::Error>>;
@@ -85,10 +85,10 @@ pub struct ReconcilePlan {
 /// Derives the steps from the desired data plane and the observed kernel. It has no effects.
 pub fn plan(
     desired: &DataPlane,
-    underlay: &UnderlayFacts,
+    underlay: &UnderlayState,
     observed: &Objects,
     used: &BTreeSet<KeyId>,
-) -> Result<ReconcilePlan, Vec<Invalid>> {
+) -> Result<ReconcilePlan, Vec<ValidationError>> {
     let mut compiled: Compiled = compile_beside(desired, underlay, observed)?;
     admit(&mut compiled, desired, observed, used);
     let Compiled {
@@ -148,12 +148,12 @@ impl ReconcileReport {
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError<E> {
     #[error("the desired data plane is invalid: {}", join_errors(.0))]
-    Invalid(Vec<Invalid>),
+    Invalid(Vec<ValidationError>),
     #[error("cannot read the kernel state: {0}")]
     Kernel(E),
 }
 
-fn join_errors(errors: &[Invalid]) -> String {
+fn join_errors(errors: &[ValidationError]) -> String {
     errors
         .iter()
         .map(ToString::to_string)
@@ -169,7 +169,7 @@ const MAX_PASSES: usize = 3;
 #[derive(Debug, Default)]
 pub struct KernelSnapshot {
     pub objects: Objects,
-    pub underlay: UnderlayFacts,
+    pub underlay: UnderlayState,
 }
 
 /// Makes the kernel equal to `desired`. `stop` is called before every [`batch`] of steps, and ends
@@ -276,7 +276,7 @@ fn discard_keys(objects: &mut Objects) {
 pub async fn apply_incremental<K: Kernel>(
     kernel: &mut K,
     desired: &DataPlane,
-    underlay: &UnderlayFacts,
+    underlay: &UnderlayState,
     current: &mut Objects,
     mut should_stop: impl FnMut() -> bool,
 ) -> Result<ReconcileReport, ReconcileError<K::Error>> {

@@ -11,7 +11,7 @@ use overlay_ebpf::abi::PacketCount;
 use super::{
     desired::XdpMode,
     steering_state::{Decision, Spread},
-    underlay::UnderlayFacts,
+    underlay::UnderlayState,
 };
 
 /// Over less time a rate says little.
@@ -66,14 +66,14 @@ struct Rate {
 }
 
 /// Whether a device of the underlay may run the program in its driver.
-pub fn is_possible(xdp: XdpMode, facts: &UnderlayFacts) -> bool {
+pub fn is_possible(xdp: XdpMode, facts: &UnderlayState) -> bool {
     let devices = match xdp {
         XdpMode::Auto => &facts.hitless_xdp,
         XdpMode::Native => &facts.devices,
         XdpMode::Generic | XdpMode::Off => return false,
     };
     let mut devices = devices.iter();
-    devices.any(|device| facts.carries(device) && !facts.refused_xdp.contains_key(device))
+    devices.any(|device| facts.is_underlay_device(device) && !facts.xdp_errors.contains_key(device))
 }
 
 impl Spreading {
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
     use crate::dataplane::{
         drift::CheckPace,
-        testing::{example, facts},
+        testing::{example, underlay_state},
     };
 
     /// Of each processor the percent of its time in soft interrupts, and the megabytes a second that it decrypts.
@@ -279,18 +279,18 @@ mod tests {
 
     #[test]
     fn a_bottleneck_is_named_where_no_device_may_run_the_program() {
-        let mut facts = facts(&example());
+        let mut facts = underlay_state(&example());
         let modes = [
             XdpMode::Auto,
             XdpMode::Native,
             XdpMode::Generic,
             XdpMode::Off,
         ];
-        let possible = |facts: &UnderlayFacts| modes.map(|xdp| is_possible(xdp, facts));
+        let possible = |facts: &UnderlayState| modes.map(|xdp| is_possible(xdp, facts));
         assert_eq!(possible(&facts), [false, true, false, false]);
         facts.hitless_xdp.insert("eth0".into());
         assert_eq!(possible(&facts), [true, true, false, false]);
-        facts.refused_xdp.insert("eth0".into(), String::new());
+        facts.xdp_errors.insert("eth0".into(), String::new());
         assert_eq!(possible(&facts), [false; 4]);
 
         let mut host = Host::new(false, 4);

@@ -155,7 +155,7 @@ pub fn example() -> DataPlane {
 }
 
 /// A host that can do everything, with routes to all peers of `desired`.
-pub fn facts(desired: &DataPlane) -> UnderlayFacts {
+pub fn underlay_state(desired: &DataPlane) -> UnderlayState {
     let route = |vtep: IpAddr| UnderlayRoute {
         next_hops: vec![Neighbour {
             device: "eth0".into(),
@@ -163,14 +163,14 @@ pub fn facts(desired: &DataPlane) -> UnderlayFacts {
         }],
         mtu: 1500,
     };
-    UnderlayFacts {
+    UnderlayState {
         routes: desired
             .peers
             .values()
             .map(|peer| (peer.vtep, route(peer.vtep)))
             .collect(),
         devices: ["eth0".to_owned(), "eth1".to_owned()].into(),
-        features: Features {
+        features: KernelFeatures {
             tcx: true,
             decap_l3: true,
             redirect_peer: true,
@@ -193,12 +193,12 @@ pub fn facts(desired: &DataPlane) -> UnderlayFacts {
             })
             .collect(),
         accept_ra: ["eth0".to_owned()].into(),
-        ..UnderlayFacts::default()
+        ..UnderlayState::default()
     }
 }
 
 /// The result of a future that never waits, as those of [`SimulatedKernel`] are.
-pub fn finish<T>(future: impl Future<Output = T>) -> T {
+pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
         Poll::Pending => panic!("the future waits"),
@@ -209,7 +209,7 @@ pub fn finish<T>(future: impl Future<Output = T>) -> T {
 pub struct SimulatedKernel {
     pub objects: Objects,
     pub used: BTreeSet<KeyId>,
-    pub facts: Option<UnderlayFacts>,
+    pub facts: Option<UnderlayState>,
     /// Steps that fail, by number since the start.
     pub failing: BTreeSet<usize>,
     /// From this step on nothing is done: who asks for it has been killed.
@@ -253,8 +253,11 @@ impl SimulatedKernel {
 impl Kernel for SimulatedKernel {
     type Error = ToldToFail;
 
-    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, ToldToFail> {
-        Ok(self.facts.clone().unwrap_or_else(|| facts(desired)))
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, ToldToFail> {
+        Ok(self
+            .facts
+            .clone()
+            .unwrap_or_else(|| underlay_state(desired)))
     }
 
     async fn observe(&mut self) -> Result<Objects, ToldToFail> {

@@ -20,7 +20,7 @@ use crate::{
 
 /// The observed state of the underlay, from which the wanted objects are derived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UnderlayFacts {
+pub struct UnderlayState {
     /// Route to each peer's VTEP.
     pub routes: BTreeMap<IpAddr, UnderlayRoute>,
     /// The same for encrypted packets, which have the overlay's mark; `None` where no routing rule of
@@ -34,7 +34,7 @@ pub struct UnderlayFacts {
     pub layer3: BTreeSet<String>,
     /// The devices among them with a link-layer header other than Ethernet's, and its name. The
     /// programs cannot read their packets.
-    pub unreadable: BTreeMap<String, String>,
+    pub unsupported_link_layers: BTreeMap<String, String>,
     /// Base chains of other software through which packets of the overlay pass
     /// ([`Firewall::accepts`](super::objects::Firewall::accepts)).
     pub foreign_chains: BTreeSet<ForeignChain>,
@@ -50,7 +50,7 @@ pub struct UnderlayFacts {
     /// their owner can change.
     pub owned_tables: BTreeSet<OwnedTable>,
     /// Kernel features that change what is attached or how.
-    pub features: Features,
+    pub features: KernelFeatures,
     /// The device of each local VTEP, and its MTU. A VTEP that no device has is missing.
     pub vteps: BTreeMap<IpAddr, VtepDevice>,
     /// `net.ipv4.conf.all.rp_filter`. The kernel uses the larger of this value and that of the
@@ -61,33 +61,34 @@ pub struct UnderlayFacts {
     /// Devices with an effective `disable_xfrm`, on which packets leave without any policy.
     pub disable_xfrm: BTreeSet<String>,
     /// This kernel, or its `nft`, refused the table of [`FlowTable`](super::objects::FlowTable) a short time ago.
-    pub refused_flow_table: bool,
+    pub flow_table_rejected: bool,
     /// Whether XDP is to spread received ESP over processors, and why.
-    pub spread: Spread,
+    pub steering: Spread,
     /// Devices whose drivers take an XDP program, and let it go, without a reset of their link.
     pub hitless_xdp: BTreeSet<String>,
     /// Devices that refused the XDP program, with the reason.
-    pub refused_xdp: BTreeMap<String, String>,
+    pub xdp_errors: BTreeMap<String, String>,
     /// Subnets of local endpoints, and of networks with gateways, that this host reaches elsewhere.
-    pub clashes: Vec<RouteConflict>,
+    pub route_conflicts: Vec<RouteConflict>,
     /// Destinations that the administrator routes through a gateway, or did so earlier.
     pub fallbacks: Fallbacks,
     /// XFRM objects of other software that affect the traffic of the overlay.
-    pub conflicts: Vec<Conflict>,
+    pub xfrm_conflicts: Vec<XfrmConflict>,
     /// Who else has the UDP port of the underlay; `None` if nobody has.
     pub shared_port: Option<SharedPort>,
     /// Local addresses of other software's UDP sockets on `esp_in_udp_port`.
     pub esp_in_udp_sockets: BTreeSet<IpAddr>,
     /// Host-side devices of desired endpoints that neither exist nor have a namespace in which they
     /// could be made.
-    pub gone: BTreeSet<String>,
+    pub missing_endpoints: BTreeSet<String>,
 }
 
-impl UnderlayFacts {
+impl UnderlayState {
     /// Whether packets between nodes go through the device, as far as is known.
-    pub fn carries(&self, device: &str) -> bool {
-        let mut on_the_way = self.routes.values().flat_map(UnderlayRoute::devices);
-        self.vteps.values().any(|vtep| vtep.device == device) || on_the_way.any(|it| it == device)
+    pub fn is_underlay_device(&self, device: &str) -> bool {
+        let mut route_devices = self.routes.values().flat_map(UnderlayRoute::devices);
+        self.vteps.values().any(|vtep| vtep.device == device)
+            || route_devices.any(|it| it == device)
     }
 
     pub fn is_next_hop(&self, neighbour: &Neighbour) -> bool {
@@ -105,7 +106,7 @@ impl UnderlayFacts {
 
     /// Whether packets on the device have no Ethernet header.
     pub fn lacks_ethernet(&self, device: &str) -> bool {
-        self.layer3.contains(device) || self.unreadable.contains_key(device)
+        self.layer3.contains(device) || self.unsupported_link_layers.contains_key(device)
     }
 }
 
@@ -155,9 +156,9 @@ pub struct SharedPort {
 
 /// An XFRM object of other software that affects the traffic of the overlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Conflict {
+pub struct XfrmConflict {
     /// Whether traffic of the overlay could bypass the block policies unencrypted.
-    pub opens: bool,
+    pub leaks_cleartext: bool,
     /// The object, as `ip xfrm` names it.
     pub object: String,
     /// The effect on the overlay.
@@ -191,7 +192,7 @@ impl UnderlayRoute {
 
 /// Kernel features. They are probed where that is possible, and otherwise derived from the version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Features {
+pub struct KernelFeatures {
     /// TCX links (6.6).
     pub tcx: bool,
     /// `BPF_F_ADJ_ROOM_DECAP_L3_*` (6.3).

@@ -11,12 +11,12 @@ use ipnet::IpNet;
 use super::{
     desired::{DataPlane, LocalEndpoint},
     objects::{Unreachable, UnreachableState},
-    underlay::{Fallbacks, UnderlayFacts},
+    underlay::{Fallbacks, UnderlayState},
 };
 use crate::address::family::nets_overlap;
 
 /// Whether the routes through gateways can change the fallbacks. If not, the routing table need not be read.
-pub fn depend_on_routes(desired: &DataPlane, stored: &Fallbacks) -> bool {
+pub fn fallbacks_depend_on_routes(desired: &DataPlane, stored: &Fallbacks) -> bool {
     let mut gateways = desired.routing.gateways.iter();
     gateways.any(|gateway| !gateway.granted.is_empty() || !stored.is_empty())
 }
@@ -25,7 +25,7 @@ pub fn depend_on_routes(desired: &DataPlane, stored: &Fallbacks) -> bool {
 ///
 /// A fallback outlives the route, the gateway and the subnet's owner: all three disappear when a container stops, while the
 /// host's programs keep sending.
-pub fn fallbacks(
+pub fn update_fallbacks(
     desired: &DataPlane,
     mut stored: Fallbacks,
     routes: &[(IpNet, String)],
@@ -48,29 +48,35 @@ pub fn fallbacks(
 }
 
 /// Returns the desired routes.
-pub fn desired(
+pub fn desired_routes(
     desired: &DataPlane,
-    facts: &UnderlayFacts,
+    underlay: &UnderlayState,
 ) -> BTreeMap<Unreachable, UnreachableState> {
-    let enclosed = &desired.routing.enclosed;
+    let gateway_subnets = &desired.routing.enclosed;
     // A host that already routes a subnet elsewhere, and has no gateway in its network, keeps that route.
-    let is_routed_elsewhere = |subnet: &IpNet| facts.clashes.iter().any(|it| it.subnet == *subnet);
+    let is_routed_elsewhere = |subnet: &IpNet| {
+        underlay
+            .route_conflicts
+            .iter()
+            .any(|it| it.subnet == *subnet)
+    };
     let gateways = desired.local_endpoints.iter().filter(|it| it.is_gateway());
-    let networks = enclosed
+    let networks = gateway_subnets
         .iter()
         .copied()
         .filter(|subnet| !is_routed_elsewhere(subnet))
         .chain(gateways.flat_map(LocalEndpoint::subnets))
         .map(|subnet| (subnet, None));
     // A fallback is removed with its network, and when a newer network contains its addresses.
-    let fallbacks = facts.fallbacks.iter().filter(|(to, network)| {
-        enclosed.contains(network) && !enclosed.iter().any(|subnet| subnet.contains(*to))
+    let fallbacks = underlay.fallbacks.iter().filter(|(to, network)| {
+        gateway_subnets.contains(network)
+            && !gateway_subnets.iter().any(|subnet| subnet.contains(*to))
     });
     fallbacks
         .map(|(to, network)| (*to, Some(*network)))
         .chain(networks)
-        .filter(|(subnet, _)| subnet.addr().is_ipv4() || facts.features.ipv6)
-        .map(|(subnet, through)| (Unreachable(subnet), UnreachableState::complete(through)))
+        .filter(|(subnet, _)| subnet.addr().is_ipv4() || underlay.features.ipv6)
+        .map(|(subnet, via_subnet)| (Unreachable(subnet), UnreachableState::complete(via_subnet)))
         .collect()
 }
 
@@ -80,7 +86,7 @@ mod tests {
     use crate::dataplane::{
         desired::NetnsRef,
         routing::Gateway,
-        testing::{example, facts},
+        testing::{example, underlay_state},
     };
 
     const NETWORK: &str = "10.0.9.0/24";
@@ -110,22 +116,28 @@ mod tests {
     }
 
     /// The destinations of the desired routes, separated by spaces.
-    fn blocked(host: &DataPlane, stored: &[&str], routes: &[&str]) -> String {
+    fn unreachable_destinations(host: &DataPlane, stored: &[&str], routes: &[&str]) -> String {
         let stored = stored.iter().map(|it| (net(it), net(NETWORK))).collect();
         let routes = Vec::from_iter(routes.iter().map(|it| (net(it), "ovlg".to_owned())));
-        let mut facts = facts(host);
-        facts.fallbacks = fallbacks(host, stored, &routes);
-        let all = desired(host, &facts).into_keys();
+        let mut underlay = underlay_state(host);
+        underlay.fallbacks = update_fallbacks(host, stored, &routes);
+        let all = desired_routes(host, &underlay).into_keys();
         Vec::from_iter(all.map(|it| it.0.to_string())).join(" ")
     }
 
     #[test]
     fn only_a_route_to_an_owned_subnet_gets_a_fallback() {
         let host = host(&["10.20.0.0/24", "8.8.8.0/24"]);
-        assert_eq!(blocked(&host, &[], &[]), NETWORK);
-        assert_eq!(blocked(&host, &[], &[NETWORK, "10.30.0.0/24"]), NETWORK);
+        assert_eq!(unreachable_destinations(&host, &[], &[]), NETWORK);
+        assert_eq!(
+            unreachable_destinations(&host, &[], &[NETWORK, "10.30.0.0/24"]),
+            NETWORK
+        );
         for route in ["10.20.0.0/24", "10.20.0.7/32", "10.20.0.0/16"] {
-            assert_eq!(blocked(&host, &[], &[route]), format!("{NETWORK} {route}"));
+            assert_eq!(
+                unreachable_destinations(&host, &[], &[route]),
+                format!("{NETWORK} {route}")
+            );
         }
     }
 
@@ -135,9 +147,12 @@ mod tests {
         host.local_endpoints.clear();
         host.routing.gateways.clear();
         let stored = ["10.20.0.0/24"];
-        assert_eq!(blocked(&host, &stored, &[]), "10.0.9.0/24 10.20.0.0/24");
+        assert_eq!(
+            unreachable_destinations(&host, &stored, &[]),
+            "10.0.9.0/24 10.20.0.0/24"
+        );
         host.routing.enclosed.clear();
-        assert_eq!(blocked(&host, &stored, &[]), "");
+        assert_eq!(unreachable_destinations(&host, &stored, &[]), "");
     }
 
     #[test]
@@ -145,8 +160,8 @@ mod tests {
         let mut host = host(&["10.20.0.0/24"]);
         let (stored, wider) = (["10.20.0.0/24"], "10.20.0.0/16");
         let expected = format!("{NETWORK} {wider}");
-        assert_eq!(blocked(&host, &stored, &[wider]), expected);
+        assert_eq!(unreachable_destinations(&host, &stored, &[wider]), expected);
         host.routing.enclosed.insert(net(wider));
-        assert_eq!(blocked(&host, &stored, &[]), expected);
+        assert_eq!(unreachable_destinations(&host, &stored, &[]), expected);
     }
 }

@@ -20,7 +20,7 @@ use crate::diagnostic::{ProblemCode, REMEDY};
 
 /// An input that contradicts itself. Nothing of the data plane is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Invalid {
+pub enum ValidationError {
     #[error("settings: {0}")]
     Setting(String),
     #[error(
@@ -138,7 +138,7 @@ pub enum Invalid {
     Route {
         endpoint: String,
         route: Route,
-        why: RouteFault,
+        why: InvalidRoute,
     },
     #[error(
         "{second} and {first} both add a route to {network} in the same namespace{REMEDY}remove \
@@ -197,7 +197,7 @@ pub enum Invalid {
 
 /// Why a container's route makes no sense.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RouteFault {
+pub enum InvalidRoute {
     #[error("prefix length {length} is greater than {most}")]
     Length { length: u8, most: u8 },
     #[error("the destination has host bits set{REMEDY}write {address}/{length}")]
@@ -219,14 +219,14 @@ pub enum RouteFault {
 }
 
 /// Checks a desired data plane; all errors at once, so that one look suffices.
-pub fn validate(desired: &DataPlane) -> Result<(), Vec<Invalid>> {
+pub fn validate(desired: &DataPlane) -> Result<(), Vec<ValidationError>> {
     let mut errors = Vec::new();
-    settings(&desired.settings, &mut errors);
-    node(desired, &mut errors);
-    networks(desired, &mut errors);
-    peers(desired, &mut errors);
-    keys(desired, &mut errors);
-    endpoints(desired, &mut errors);
+    check_settings(&desired.settings, &mut errors);
+    check_node(desired, &mut errors);
+    check_networks(desired, &mut errors);
+    check_peers(desired, &mut errors);
+    check_keys(desired, &mut errors);
+    check_endpoints(desired, &mut errors);
     if errors.is_empty() {
         Ok(())
     } else {
@@ -234,11 +234,11 @@ pub fn validate(desired: &DataPlane) -> Result<(), Vec<Invalid>> {
     }
 }
 
-fn settings(settings: &DataPlaneSettings, errors: &mut Vec<Invalid>) {
-    let mut refuse = |text: String| errors.push(Invalid::Setting(text));
+fn check_settings(settings: &DataPlaneSettings, errors: &mut Vec<ValidationError>) {
+    let mut reject = |text: String| errors.push(ValidationError::Setting(text));
     let mark = settings.mark;
     if !mark.is_consistent() {
-        refuse(format!(
+        reject(format!(
             "mark value {:#010x}, mask {:#010x} and shift {} are inconsistent: the mask must \
              cover the value and the twelve bits that start at the shift, the value must be \
              nonzero and must not overlap those bits, and the shift must be at most 20",
@@ -246,27 +246,27 @@ fn settings(settings: &DataPlaneSettings, errors: &mut Vec<Invalid>) {
         ));
     }
     if settings.port == 0 {
-        refuse("port = 0 is not a valid port: use 4789 or another free UDP port".into());
+        reject("port = 0 is not a valid port: use 4789 or another free UDP port".into());
     }
     if settings.esp_in_udp_port == Some(settings.port) {
-        refuse(format!(
+        reject(format!(
             "esp_in_udp_port = {0} conflicts with the VXLAN port (port = {0}): use 4500 or \
              another UDP port",
             settings.port
         ));
     }
     if settings.if_id == 0 {
-        refuse(
+        reject(
             "if_id = 0 is not valid, because the kernel treats 0 as having no XFRM interface: \
              use any other number"
                 .into(),
         );
     }
     if settings.reqid == 0 {
-        refuse("reqid = 0 would also match the SAs of other software: use any other number".into());
+        reject("reqid = 0 would also match the SAs of other software: use any other number".into());
     }
     if settings.policy_priority >= settings.block_priority {
-        refuse(format!(
+        reject(format!(
             "policy_priority = {} must be less than block_priority = {}, because the kernel \
              matches the lower number first",
             settings.policy_priority, settings.block_priority
@@ -274,13 +274,13 @@ fn settings(settings: &DataPlaneSettings, errors: &mut Vec<Invalid>) {
     }
     let sizes = &settings.map_sizes;
     if sizes.events < 4096 || !sizes.events.is_power_of_two() {
-        refuse(format!(
+        reject(format!(
             "map_sizes.events = {} bytes must be a power of two and at least 4096 (one page)",
             sizes.events
         ));
     }
     if sizes.connections > Connection::MOST {
-        refuse(format!(
+        reject(format!(
             "map_sizes.connections = {} is too large: the maximum is {}",
             sizes.connections,
             Connection::MOST
@@ -298,7 +298,7 @@ fn settings(settings: &DataPlaneSettings, errors: &mut Vec<Invalid>) {
         ("connections", sizes.connections),
     ] {
         if size == 0 {
-            refuse(format!(
+            reject(format!(
                 "map_sizes.{name} = 0 is too small: a map needs at least one entry"
             ));
         }
@@ -318,10 +318,10 @@ fn is_unicast_vtep(address: IpAddr) -> bool {
 /// Sender index of an SPI that reads like the first word of VXLAN.
 const VXLAN_LIKE_INDEX: u32 = overlay_ebpf::packet::vxlan::FLAGS >> 12;
 
-fn node(desired: &DataPlane, errors: &mut Vec<Invalid>) {
+fn check_node(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     let mut seen: BTreeMap<bool, IpAddr> = BTreeMap::new();
     if desired.settings.esp_in_udp_port.is_some() && desired.node.index.get() == VXLAN_LIKE_INDEX {
-        errors.push(Invalid::Setting(format!(
+        errors.push(ValidationError::Setting(format!(
             "esp_in_udp_port cannot be used with node.index = {VXLAN_LIKE_INDEX}, because the \
              BPF program underlay_audit could mistake this node's SPIs for a VXLAN header: give \
              the node a different index"
@@ -329,13 +329,13 @@ fn node(desired: &DataPlane, errors: &mut Vec<Invalid>) {
     }
     for &vtep in &desired.node.vteps {
         if !is_unicast_vtep(vtep) {
-            errors.push(Invalid::VtepAddress {
+            errors.push(ValidationError::VtepAddress {
                 node: desired.node.name.clone(),
                 address: vtep,
             });
         }
         if let Some(first) = seen.insert(vtep.is_ipv4(), vtep) {
-            errors.push(Invalid::TwoVteps {
+            errors.push(ValidationError::TwoVteps {
                 first,
                 second: vtep,
             });
@@ -343,18 +343,18 @@ fn node(desired: &DataPlane, errors: &mut Vec<Invalid>) {
     }
 }
 
-fn networks(desired: &DataPlane, errors: &mut Vec<Invalid>) {
+fn check_networks(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     let mut names: BTreeMap<&str, Vni> = BTreeMap::new();
     for (&key, network) in &desired.networks {
         if key != network.vni {
-            errors.push(Invalid::NetworkKey {
+            errors.push(ValidationError::NetworkKey {
                 name: network.name.clone(),
                 vni: network.vni,
                 key,
             });
         }
         if let Some(first) = names.insert(&network.name, network.vni) {
-            errors.push(Invalid::DuplicateNetworkName {
+            errors.push(ValidationError::DuplicateNetworkName {
                 name: network.name.clone(),
                 first,
                 second: network.vni,
@@ -363,7 +363,7 @@ fn networks(desired: &DataPlane, errors: &mut Vec<Invalid>) {
     }
 }
 
-fn peers(desired: &DataPlane, errors: &mut Vec<Invalid>) {
+fn check_peers(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     let mut vteps: BTreeMap<IpAddr, &str> = desired
         .node
         .vteps
@@ -372,26 +372,26 @@ fn peers(desired: &DataPlane, errors: &mut Vec<Invalid>) {
         .collect();
     for (&key, peer) in &desired.peers {
         if key != peer.index {
-            errors.push(Invalid::PeerKey {
+            errors.push(ValidationError::PeerKey {
                 name: peer.name.clone(),
                 index: peer.index,
                 key,
             });
         }
         if peer.index == desired.node.index {
-            errors.push(Invalid::OwnIndex {
+            errors.push(ValidationError::OwnIndex {
                 peer: peer.name.clone(),
                 index: peer.index,
             });
         }
         if !is_unicast_vtep(peer.vtep) {
-            errors.push(Invalid::VtepAddress {
+            errors.push(ValidationError::VtepAddress {
                 node: peer.name.clone(),
                 address: peer.vtep,
             });
         }
         if let Some(other) = vteps.insert(peer.vtep, &peer.name) {
-            errors.push(Invalid::DuplicateVtep {
+            errors.push(ValidationError::DuplicateVtep {
                 peer: peer.name.clone(),
                 vtep: peer.vtep,
                 other: other.to_owned(),
@@ -399,7 +399,7 @@ fn peers(desired: &DataPlane, errors: &mut Vec<Invalid>) {
         }
         let same_family = |vtep: &IpAddr| vtep.is_ipv4() == peer.vtep.is_ipv4();
         if !desired.node.vteps.iter().any(same_family) {
-            errors.push(Invalid::VtepFamily {
+            errors.push(ValidationError::VtepFamily {
                 peer: peer.name.clone(),
                 vtep: peer.vtep,
                 family: if peer.vtep.is_ipv4() { "IPv4" } else { "IPv6" },
@@ -407,13 +407,13 @@ fn peers(desired: &DataPlane, errors: &mut Vec<Invalid>) {
         }
         for &vni in &peer.networks {
             if !desired.networks.contains_key(&vni) {
-                errors.push(Invalid::UnknownNetwork {
+                errors.push(ValidationError::UnknownNetwork {
                     what: format!("peer {}", peer.name),
                     vni,
                 });
             }
         }
-        slots(peer, errors);
+        check_slots(peer, errors);
     }
 }
 
@@ -424,14 +424,14 @@ fn direction_name(direction: Direction) -> &'static str {
     }
 }
 
-fn slots(peer: &Peer, errors: &mut Vec<Invalid>) {
+fn check_slots(peer: &Peer, errors: &mut Vec<ValidationError>) {
     let mut epochs: BTreeMap<(Direction, Slot), u32> = BTreeMap::new();
     let mut seen: BTreeSet<(Direction, Slot, Lane)> = BTreeSet::new();
     for sa in &peer.sas {
         let epoch = sa.epoch.get();
         let direction = direction_name(sa.direction);
         if !seen.insert((sa.direction, sa.slot, sa.lane)) {
-            errors.push(Invalid::DuplicateSa {
+            errors.push(ValidationError::DuplicateSa {
                 peer: peer.name.clone(),
                 direction,
                 slot: sa.slot,
@@ -440,7 +440,7 @@ fn slots(peer: &Peer, errors: &mut Vec<Invalid>) {
         }
         let first = *epochs.entry((sa.direction, sa.slot)).or_insert(epoch);
         if first != epoch {
-            errors.push(Invalid::OverlappingSlots {
+            errors.push(ValidationError::OverlappingSlots {
                 peer: peer.name.clone(),
                 direction,
                 slot: sa.slot,
@@ -453,7 +453,7 @@ fn slots(peer: &Peer, errors: &mut Vec<Invalid>) {
         return;
     };
     if transmit.lanes == 0 || u32::from(transmit.lanes) > Lane::COUNT {
-        errors.push(Invalid::Lanes {
+        errors.push(ValidationError::Lanes {
             peer: peer.name.clone(),
             lanes: transmit.lanes,
         });
@@ -467,7 +467,7 @@ fn slots(peer: &Peer, errors: &mut Vec<Invalid>) {
                 && sa.lane.get() == lane
         });
         if !found {
-            errors.push(Invalid::TransmitWithoutSa {
+            errors.push(ValidationError::TransmitWithoutSa {
                 peer: peer.name.clone(),
                 slot: transmit.slot,
                 epoch: transmit.epoch.get(),
@@ -478,7 +478,7 @@ fn slots(peer: &Peer, errors: &mut Vec<Invalid>) {
     }
 }
 
-fn keys(desired: &DataPlane, errors: &mut Vec<Invalid>) {
+fn check_keys(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     let mut seen: BTreeMap<KeyId, String> = BTreeMap::new();
     for peer in desired.peers.values() {
         for sa in &peer.sas {
@@ -494,7 +494,7 @@ fn keys(desired: &DataPlane, errors: &mut Vec<Invalid>) {
                 peer.name
             );
             if let Some(first) = seen.insert(key_id, second.clone()) {
-                errors.push(Invalid::KeyUsedTwice {
+                errors.push(ValidationError::KeyUsedTwice {
                     key_id,
                     first,
                     second,
@@ -506,12 +506,12 @@ fn keys(desired: &DataPlane, errors: &mut Vec<Invalid>) {
 
 /// An endpoint, named where something is wrong with it: there are tens of thousands.
 #[derive(Clone, Copy)]
-enum Who<'a> {
+enum AnyEndpoint<'a> {
     Local(&'a LocalEndpoint),
     Remote(&'a RemoteEndpoint),
 }
 
-impl fmt::Display for Who<'_> {
+impl fmt::Display for AnyEndpoint<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Local(local) => write!(f, "endpoint {}", local.name),
@@ -523,19 +523,19 @@ impl fmt::Display for Who<'_> {
 }
 
 /// All endpoints, the local ones first.
-fn everybody(desired: &DataPlane) -> impl Iterator<Item = Who<'_>> {
-    let local = desired.local_endpoints.iter().map(Who::Local);
-    local.chain(desired.remote_endpoints.iter().map(Who::Remote))
+fn all_endpoints(desired: &DataPlane) -> impl Iterator<Item = AnyEndpoint<'_>> {
+    let local = desired.local_endpoints.iter().map(AnyEndpoint::Local);
+    local.chain(desired.remote_endpoints.iter().map(AnyEndpoint::Remote))
 }
 
-impl<'a> Who<'a> {
-    /// By its place among [`everybody`].
-    fn at(desired: &'a DataPlane, place: u32) -> Self {
+impl<'a> AnyEndpoint<'a> {
+    /// By its place among [`all_endpoints`].
+    fn from_position(desired: &'a DataPlane, position: u32) -> Self {
         let local = &desired.local_endpoints;
-        let place = place as usize;
-        match local.get(place) {
+        let position = position as usize;
+        match local.get(position) {
             Some(local) => Self::Local(local),
-            None => Self::Remote(&desired.remote_endpoints[place - local.len()]),
+            None => Self::Remote(&desired.remote_endpoints[position - local.len()]),
         }
     }
 
@@ -560,147 +560,150 @@ impl<'a> Who<'a> {
 /// What more than one claims: each with the one before it, in the order of the keys and then of the claimants.
 ///
 /// There are tens of thousands of claims, so they are a list of keys and places, sorted once in its own room.
-fn twice<'a, K: Ord + Copy>(
+fn find_duplicates<'a, K: Ord + Copy>(
     desired: &'a DataPlane,
-    claims: impl Fn(Who<'a>, &mut dyn FnMut(K)),
-) -> Vec<(K, Who<'a>, Who<'a>)> {
-    let about = desired.local_endpoints.len() + desired.remote_endpoints.len();
-    let mut all: Vec<(K, u32)> = Vec::with_capacity(about);
-    for (place, who) in (0..).zip(everybody(desired)) {
-        claims(who, &mut |key| all.push((key, place)));
+    claims: impl Fn(AnyEndpoint<'a>, &mut dyn FnMut(K)),
+) -> Vec<(K, AnyEndpoint<'a>, AnyEndpoint<'a>)> {
+    let size_hint = desired.local_endpoints.len() + desired.remote_endpoints.len();
+    let mut all: Vec<(K, u32)> = Vec::with_capacity(size_hint);
+    for (position, endpoint) in (0..).zip(all_endpoints(desired)) {
+        claims(endpoint, &mut |key| all.push((key, position)));
     }
     all.sort_unstable();
     let pairs = all.windows(2).filter_map(|pair| match *pair {
         [(key, first), (other, second)] if key == other => Some((key, first, second)),
         _ => None,
     });
-    let who = |place| Who::at(desired, place);
+    let endpoint = |position| AnyEndpoint::from_position(desired, position);
     pairs
-        .map(|(key, first, second)| (key, who(first), who(second)))
+        .map(|(key, first, second)| (key, endpoint(first), endpoint(second)))
         .collect()
 }
 
 /// MACs and addresses that nobody may have.
-fn unusable(who: Who<'_>, errors: &mut Vec<Invalid>) {
-    let (_, mac) = who.mac();
-    let what = if mac.is_multicast() {
+fn check_mac_and_addresses(endpoint: AnyEndpoint<'_>, errors: &mut Vec<ValidationError>) {
+    let (_, mac) = endpoint.mac();
+    let kind = if mac.is_multicast() {
         Some("a multicast address")
     } else if mac.0 == [0; 6] {
         Some("all zeros")
     } else {
         None
     };
-    if let Some(what) = what {
-        errors.push(Invalid::EndpointMac {
-            endpoint: who.to_string(),
+    if let Some(kind) = kind {
+        errors.push(ValidationError::EndpointMac {
+            endpoint: endpoint.to_string(),
             mac,
-            what,
+            what: kind,
         });
     }
-    for (_, address) in who.addresses() {
+    for (_, address) in endpoint.addresses() {
         let unicast = match address {
             IpAddr::V4(v4) => !v4.is_broadcast(),
             IpAddr::V6(v6) => v6.to_ipv4_mapped().is_none(),
         };
         if !unicast || address.is_unspecified() || address.is_multicast() || address.is_loopback() {
-            errors.push(Invalid::EndpointAddress {
-                endpoint: who.to_string(),
+            errors.push(ValidationError::EndpointAddress {
+                endpoint: endpoint.to_string(),
                 address,
             });
         }
     }
 }
 
-fn duplicates(desired: &DataPlane, errors: &mut Vec<Invalid>) {
-    let macs = twice(desired, |who, claim| claim(who.mac()));
+fn check_duplicates(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
+    let macs = find_duplicates(desired, |endpoint, claim| claim(endpoint.mac()));
+    errors.extend(macs.into_iter().map(|((vni, mac), first, second)| {
+        ValidationError::DuplicateMac {
+            vni,
+            mac,
+            first: first.to_string(),
+            second: second.to_string(),
+        }
+    }));
+    let addresses = find_duplicates(desired, |endpoint, claim| {
+        endpoint.addresses().for_each(claim)
+    });
     errors.extend(
-        macs.into_iter()
-            .map(|((vni, mac), first, second)| Invalid::DuplicateMac {
-                vni,
-                mac,
-                first: first.to_string(),
-                second: second.to_string(),
-            }),
-    );
-    let addresses = twice(desired, |who, claim| who.addresses().for_each(claim));
-    errors.extend(
-        addresses.into_iter().map(
-            |((vni, address), first, second)| Invalid::DuplicateAddress {
-                vni,
-                address,
-                first: first.to_string(),
-                second: second.to_string(),
-            },
-        ),
+        addresses
+            .into_iter()
+            .map(
+                |((vni, address), first, second)| ValidationError::DuplicateAddress {
+                    vni,
+                    address,
+                    first: first.to_string(),
+                    second: second.to_string(),
+                },
+            ),
     );
 }
 
 /// What is wrong with the endpoints of a node, without a look at networks and other nodes.
-pub fn local_endpoints(local_endpoints: &[LocalEndpoint]) -> Vec<Invalid> {
+pub fn validate_local_endpoints(local_endpoints: &[LocalEndpoint]) -> Vec<ValidationError> {
     let mut errors = Vec::new();
-    local(local_endpoints, &mut errors);
+    check_local_endpoints(local_endpoints, &mut errors);
     errors
 }
 
-fn local(endpoints: &[LocalEndpoint], errors: &mut Vec<Invalid>) {
+fn check_local_endpoints(endpoints: &[LocalEndpoint], errors: &mut Vec<ValidationError>) {
     let mut interfaces = BTreeMap::new();
-    let mut destinations = connected(endpoints);
+    let mut destinations = connected_routes(endpoints);
     for local in endpoints {
-        let who = Who::Local(local);
-        unusable(who, errors);
+        let endpoint = AnyEndpoint::Local(local);
+        check_mac_and_addresses(endpoint, errors);
         for &(address, length) in &local.addresses {
-            let most = if address.is_ipv4() { 32 } else { 128 };
-            if length > most {
-                errors.push(Invalid::PrefixLength {
-                    endpoint: who.to_string(),
+            let max = if address.is_ipv4() { 32 } else { 128 };
+            if length > max {
+                errors.push(ValidationError::PrefixLength {
+                    endpoint: endpoint.to_string(),
                     address,
                     length,
-                    most,
+                    most: max,
                 });
             }
         }
         if !is_interface_name(&local.interface) {
-            errors.push(Invalid::InterfaceName {
-                endpoint: who.to_string(),
+            errors.push(ValidationError::InterfaceName {
+                endpoint: endpoint.to_string(),
                 interface: local.interface.clone(),
             });
         }
         if let Some(first) = interfaces.insert((&local.netns, &local.interface), &local.name) {
-            errors.push(Invalid::DuplicateInterface {
+            errors.push(ValidationError::DuplicateInterface {
                 first: first.clone(),
                 second: local.name.clone(),
                 interface: local.interface.clone(),
             });
         }
-        routes(local, &mut destinations, errors);
+        check_routes(local, &mut destinations, errors);
     }
 }
 
-fn endpoints(desired: &DataPlane, errors: &mut Vec<Invalid>) {
+fn check_endpoints(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
     for local in &desired.local_endpoints {
-        known_network(desired, local.vni, Who::Local(local), errors);
+        check_network_exists(desired, local.vni, AnyEndpoint::Local(local), errors);
     }
-    local(&desired.local_endpoints, errors);
+    check_local_endpoints(&desired.local_endpoints, errors);
     for remote in desired.remote_endpoints.iter() {
-        let who = Who::Remote(remote);
-        known_network(desired, remote.vni, who, errors);
+        let endpoint = AnyEndpoint::Remote(remote);
+        check_network_exists(desired, remote.vni, endpoint, errors);
         if !desired.peers.contains_key(&remote.peer) {
-            errors.push(Invalid::UnknownPeer {
+            errors.push(ValidationError::UnknownPeer {
                 vni: remote.vni,
                 mac: remote.mac,
                 peer: remote.peer,
             });
         }
-        unusable(who, errors);
+        check_mac_and_addresses(endpoint, errors);
     }
-    duplicates(desired, errors);
+    check_duplicates(desired, errors);
 }
 
 /// Networks that routes of a namespace lead to, each with what leads there.
 type Destinations<'a> = BTreeMap<(&'a NetnsRef, (IpAddr, u8)), String>;
 
 /// Routes that the kernel makes for the addresses.
-fn connected(endpoints: &[LocalEndpoint]) -> Destinations<'_> {
+fn connected_routes(endpoints: &[LocalEndpoint]) -> Destinations<'_> {
     let mut destinations = BTreeMap::new();
     for local in endpoints {
         for &(address, length) in &local.addresses {
@@ -714,25 +717,25 @@ fn connected(endpoints: &[LocalEndpoint]) -> Destinations<'_> {
     destinations
 }
 
-fn routes<'a>(
+fn check_routes<'a>(
     local: &'a LocalEndpoint,
     destinations: &mut Destinations<'a>,
-    errors: &mut Vec<Invalid>,
+    errors: &mut Vec<ValidationError>,
 ) {
     for &route in &local.routes {
         let endpoint = format!("endpoint {}", local.name);
-        if let Some(why) = route_fault(local, route) {
-            errors.push(Invalid::Route {
+        if let Some(reason) = route_error(local, route) {
+            errors.push(ValidationError::Route {
                 endpoint,
                 route,
-                why,
+                why: reason,
             });
             continue;
         }
         let second = format!("a route of {endpoint}");
         if let Some(first) = destinations.insert((&local.netns, route.to), second.clone()) {
             let (address, length) = route.to;
-            errors.push(Invalid::DuplicateRoute {
+            errors.push(ValidationError::DuplicateRoute {
                 first,
                 second,
                 network: format!("{address}/{length}"),
@@ -741,40 +744,40 @@ fn routes<'a>(
     }
 }
 
-fn route_fault(local: &LocalEndpoint, Route { to, via }: Route) -> Option<RouteFault> {
+fn route_error(local: &LocalEndpoint, Route { to, via }: Route) -> Option<InvalidRoute> {
     let (address, length) = to;
-    let (family, most) = if address.is_ipv4() {
+    let (family, max) = if address.is_ipv4() {
         ("IPv4", 32)
     } else {
         ("IPv6", 128)
     };
-    if length > most {
-        return Some(RouteFault::Length { length, most });
+    if length > max {
+        return Some(InvalidRoute::Length { length, most: max });
     }
     let network = network_of(address, length);
     if network != address {
-        return Some(RouteFault::HostBits {
+        return Some(InvalidRoute::HostBits {
             address: network,
             length,
         });
     }
     if via.is_some_and(|via| via.is_ipv4() != address.is_ipv4()) {
-        return Some(RouteFault::Family);
+        return Some(InvalidRoute::Family);
     }
     let mut own = local.addresses.iter();
     if !own.any(|(own, _)| own.is_ipv4() == address.is_ipv4()) {
-        return Some(RouteFault::NoAddress { family });
+        return Some(InvalidRoute::NoAddress { family });
     }
     let via = via?;
     let mut own = local.addresses.iter();
     if own.any(|&(own, _)| own == via) {
-        return Some(RouteFault::Itself);
+        return Some(InvalidRoute::Itself);
     }
     let on_link = local
         .addresses
         .iter()
         .any(|&(own, length)| network_of(own, length) == network_of(via, length));
-    (!on_link).then_some(RouteFault::OffLink)
+    (!on_link).then_some(InvalidRoute::OffLink)
 }
 
 /// The address with the bits beyond the prefix length cleared; a length above the family's clears
@@ -782,20 +785,25 @@ fn route_fault(local: &LocalEndpoint, Route { to, via }: Route) -> Option<RouteF
 fn network_of(address: IpAddr, length: u8) -> IpAddr {
     match address {
         IpAddr::V4(v4) => {
-            let beyond = u32::MAX.checked_shr(length.into()).unwrap_or(0);
-            Ipv4Addr::from_bits(v4.to_bits() & !beyond).into()
+            let host_mask = u32::MAX.checked_shr(length.into()).unwrap_or(0);
+            Ipv4Addr::from_bits(v4.to_bits() & !host_mask).into()
         }
         IpAddr::V6(v6) => {
-            let beyond = u128::MAX.checked_shr(length.into()).unwrap_or(0);
-            Ipv6Addr::from_bits(v6.to_bits() & !beyond).into()
+            let host_mask = u128::MAX.checked_shr(length.into()).unwrap_or(0);
+            Ipv6Addr::from_bits(v6.to_bits() & !host_mask).into()
         }
     }
 }
 
-fn known_network(desired: &DataPlane, vni: Vni, who: Who<'_>, errors: &mut Vec<Invalid>) {
+fn check_network_exists(
+    desired: &DataPlane,
+    vni: Vni,
+    endpoint: AnyEndpoint<'_>,
+    errors: &mut Vec<ValidationError>,
+) {
     if !desired.networks.contains_key(&vni) {
-        errors.push(Invalid::UnknownNetwork {
-            what: who.to_string(),
+        errors.push(ValidationError::UnknownNetwork {
+            what: endpoint.to_string(),
             vni,
         });
     }
@@ -814,20 +822,20 @@ fn is_interface_name(name: &str) -> bool {
 
 /// Marks of other software that ours could be taken for. Warnings: the other software may be absent.
 pub fn mark_warnings(settings: &DataPlaneSettings) -> Vec<Problem> {
-    const DOCKER: u32 = 0x00d0_c4e3;
+    const DOCKER_MARK: u32 = 0x00d0_c4e3;
     let layout = settings.mark;
     let field = overlay_ebpf::abi::MarkLayout::SLOT_LANE_MASK << (layout.shift & 31);
-    let mut clashes = Vec::new();
-    if DOCKER & layout.mask & !field == layout.value {
-        clashes.push("Docker's encrypted overlay (0xD0C4E3)");
+    let mut conflicts = Vec::new();
+    if DOCKER_MARK & layout.mask & !field == layout.value {
+        conflicts.push("Docker's encrypted overlay (0xD0C4E3)");
     }
     if layout.mask & 0xc000 != 0 {
-        clashes.push("kube-proxy (0x4000, 0x8000)");
+        conflicts.push("kube-proxy (0x4000, 0x8000)");
     }
     if layout.mask & 0x0f00 != 0 {
-        clashes.push("Cilium (0x0F00)");
+        conflicts.push("Cilium (0x0F00)");
     }
-    clashes
+    conflicts
         .into_iter()
         .map(|other| {
             Problem::warning(

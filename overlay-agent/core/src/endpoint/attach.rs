@@ -24,7 +24,7 @@ use crate::{
     },
     dataplane::{
         desired::{Exposed, LocalEndpoint, NetnsRef, Route},
-        validate::{self, Invalid},
+        validate::{self, ValidationError},
     },
     diagnostic::REMEDY,
     network::{
@@ -81,7 +81,7 @@ pub enum EndpointError {
     Drained,
     /// The container cannot have such an interface, or such routes.
     #[error(transparent)]
-    Invalid(Invalid),
+    Invalid(ValidationError),
     /// The rules of the network exclude the endpoint.
     #[error(transparent)]
     Refused(#[from] AttachRefusal),
@@ -190,13 +190,13 @@ impl Endpoints {
         view: &ClusterView,
         mut endpoints: Vec<LocalEndpoint>,
         now: Instant,
-    ) -> Vec<(LocalEndpoint, Invalid)> {
+    ) -> Vec<(LocalEndpoint, ValidationError)> {
         let mut senseless = Vec::new();
-        if !validate::local_endpoints(&endpoints).is_empty() {
+        if !validate::validate_local_endpoints(&endpoints).is_empty() {
             let mut sound = Vec::new();
             for endpoint in endpoints {
                 sound.push(endpoint);
-                if let Some(fault) = validate::local_endpoints(&sound).pop() {
+                if let Some(fault) = validate::validate_local_endpoints(&sound).pop() {
                     senseless.extend(sound.pop().map(|endpoint| (endpoint, fault)));
                 }
             }
@@ -339,10 +339,10 @@ impl Endpoints {
     }
 
     /// What is wrong with a new endpoint, by itself or beside the others in its namespace.
-    fn fault_of(&self, new: &LocalEndpoint) -> Option<Invalid> {
+    fn fault_of(&self, new: &LocalEndpoint) -> Option<ValidationError> {
         let beside = self.iter().filter(|endpoint| endpoint.netns == new.netns);
         let all: Vec<_> = beside.chain([new]).cloned().collect();
-        validate::local_endpoints(&all).pop()
+        validate::validate_local_endpoints(&all).pop()
     }
 
     /// Detaches an endpoint. Its addresses are not given again for [`REST`].

@@ -10,7 +10,7 @@ use crate::{
         gossip::{engine::PublishError, record::EndpointRecord},
         id::NodeId,
     },
-    dataplane::{desired::LocalEndpoint, validate::Invalid},
+    dataplane::{desired::LocalEndpoint, validate::ValidationError},
     endpoint::{attach::reservation::Reservation, claims::AcceptedEndpoints},
     key::rotation::{AdoptedSa, Transmit},
     time::Instant,
@@ -33,7 +33,7 @@ impl Member {
         &mut self,
         endpoints: Vec<LocalEndpoint>,
         now: Instant,
-    ) -> Result<Vec<(LocalEndpoint, Invalid)>, PublishError> {
+    ) -> Result<Vec<(LocalEndpoint, ValidationError)>, PublishError> {
         let senseless = self.endpoints.adopt(&self.view, endpoints, now);
         for endpoint in self.endpoints.to_vec() {
             self.publish_endpoint(&endpoint, now)?;

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use overlay_core::dataplane::{objects::GatewayTable, underlay::Features};
+use overlay_core::dataplane::{objects::GatewayTable, underlay::KernelFeatures};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
@@ -15,7 +15,7 @@ pub(super) const NAME: &str = "overlay_gateway";
 
 pub(in crate::kernel) async fn observe(
     view: &FirewallView,
-    features: Option<Features>,
+    features: Option<KernelFeatures>,
     run: &Path,
 ) -> Result<Option<GatewayTable>, FirewallError> {
     if !has_nft(view, features).await {

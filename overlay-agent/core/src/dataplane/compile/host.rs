@@ -38,7 +38,7 @@ pub fn compile(
     sysctls(plan, objects);
     if plan.facts.features.nft {
         objects.firewall = Some(firewall(plan));
-        let remembers = plan.ipsec && !plan.facts.refused_flow_table;
+        let remembers = plan.ipsec && !plan.facts.flow_table_rejected;
         objects.flow_table = remembers.then_some(FlowTable::Stands);
     }
     neighbours(plan, objects);
@@ -280,7 +280,7 @@ fn attachments(
             XdpMode::Generic => Program::UnderlayRxXdpGeneric,
             XdpMode::Auto => {
                 let wanted = match plan.facts.hitless_xdp.contains(device) {
-                    true => plan.facts.spread.processors > 0,
+                    true => plan.facts.steering.processors > 0,
                     // The driver may reset the link to take a program off.
                     false => known.attachments.contains(&native),
                 };
@@ -291,7 +291,7 @@ fn attachments(
             }
             XdpMode::Off => continue,
         };
-        match plan.facts.refused_xdp.get(device) {
+        match plan.facts.xdp_errors.get(device) {
             None => attach(program, device),
             // Nobody has asked for it.
             Some(_) if plan.desired.settings.xdp == XdpMode::Auto => {}

@@ -5,12 +5,12 @@ use crate::{
         desired::DataPlane,
         endpoint_name::gateway_name,
         problem::{Problem, ProblemSubject},
-        underlay::{EgressBlock, UnderlayFacts},
+        underlay::{EgressBlock, UnderlayState},
     },
     diagnostic::ProblemCode,
 };
 
-pub(super) fn problems(desired: &DataPlane, facts: &UnderlayFacts) -> Vec<Problem> {
+pub(super) fn problems(desired: &DataPlane, facts: &UnderlayState) -> Vec<Problem> {
     let egress = facts.egress_blocks.iter();
     let egress = egress.filter_map(|block| egress_problem(desired, block));
     let modules = facts.forbidden_modules.iter().filter(|it| !it.for_ipsec);
@@ -27,7 +27,7 @@ pub(super) fn problems(desired: &DataPlane, facts: &UnderlayFacts) -> Vec<Proble
 
 /// The reason and the remedy for an encrypted network that is closed because the host forbids a module; `None` if the host
 /// forbids none.
-pub(super) fn ipsec_forbidden(facts: &UnderlayFacts) -> Option<(String, &'static str)> {
+pub(super) fn ipsec_forbidden(facts: &UnderlayState) -> Option<(String, &'static str)> {
     let modules = facts.forbidden_modules.iter().filter(|it| it.for_ipsec);
     let modules: Vec<_> = modules.map(ToString::to_string).collect();
     (!modules.is_empty()).then(|| {

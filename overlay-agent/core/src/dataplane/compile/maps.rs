@@ -14,7 +14,7 @@ use crate::dataplane::{
     objects::{EndpointEntry, MapEntries, Objects, PeerEntry},
     path::PathKind,
     step::mapped_bytes,
-    validate::Invalid,
+    validate::ValidationError,
 };
 
 /// `known`: large maps that come out as they are there are the same ones.
@@ -262,7 +262,7 @@ pub const CLOSED: abi::TxState = abi::TxState {
 };
 
 /// Maps that would not hold their entries.
-pub fn overfull(maps: &MapEntries, sizes: &MapSizes) -> Vec<Invalid> {
+pub fn overfull(maps: &MapEntries, sizes: &MapSizes) -> Vec<ValidationError> {
     let used: BTreeMap<&str, (usize, u32)> = [
         ("networks", (maps.networks.len(), sizes.networks)),
         ("local_ports", (maps.local_ports.len(), sizes.local_ports)),
@@ -279,7 +279,7 @@ pub fn overfull(maps: &MapEntries, sizes: &MapSizes) -> Vec<Invalid> {
     used.into_iter()
         .filter(|&(_, (used, size))| used > size as usize)
         .map(|(map, (used, size))| {
-            Invalid::Setting(format!(
+            ValidationError::Setting(format!(
                 "BPF map {map} needs {used} entries, but its size is {size}: raise map_sizes.{}",
                 map.split(' ').next().unwrap_or(map)
             ))

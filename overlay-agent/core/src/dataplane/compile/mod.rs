@@ -23,8 +23,8 @@ use super::{
     endpoint_name::host_device_name,
     objects::{ConfigEntry, Objects},
     problem::{Problem, ProblemSubject},
-    underlay::UnderlayFacts,
-    validate::{self, Invalid},
+    underlay::UnderlayState,
+    validate::{self, ValidationError},
 };
 use crate::diagnostic::ProblemCode;
 
@@ -37,16 +37,19 @@ pub struct Compiled {
 }
 
 /// Derives the wanted objects. Errors are contradictions in the input; then nothing is wanted.
-pub fn compile(desired: &DataPlane, facts: &UnderlayFacts) -> Result<Compiled, Vec<Invalid>> {
+pub fn compile(
+    desired: &DataPlane,
+    facts: &UnderlayState,
+) -> Result<Compiled, Vec<ValidationError>> {
     compile_beside(desired, facts, &Objects::default())
 }
 
 /// As [`compile`]: the same objects, but what grows with the cluster and comes out as it is in `known` is not made anew.
 pub fn compile_beside(
     desired: &DataPlane,
-    facts: &UnderlayFacts,
+    facts: &UnderlayState,
     known: &Objects,
-) -> Result<Compiled, Vec<Invalid>> {
+) -> Result<Compiled, Vec<ValidationError>> {
     validate::validate(desired)?;
     let mut problems = validate::mark_warnings(&desired.settings);
     let present = present(desired, facts, &mut problems);
@@ -94,16 +97,16 @@ fn same_or_new<K: Ord, V: PartialEq, I: Iterator<Item = (K, V)>>(
 /// The data plane without the endpoints whose namespace is gone: nothing of theirs shall be in the kernel.
 fn present<'a>(
     desired: &'a DataPlane,
-    facts: &UnderlayFacts,
+    facts: &UnderlayState,
     problems: &mut Vec<Problem>,
 ) -> Cow<'a, DataPlane> {
-    if facts.gone.is_empty() {
+    if facts.missing_endpoints.is_empty() {
         return Cow::Borrowed(desired);
     }
     let mut present = desired.clone();
     present.local_endpoints.retain(|endpoint| {
         let gone = facts
-            .gone
+            .missing_endpoints
             .contains(&host_device_name(endpoint.vni, endpoint.mac));
         if gone {
             problems.push(Problem::closing(
@@ -119,7 +122,7 @@ fn present<'a>(
     Cow::Owned(present)
 }
 
-fn config(desired: &DataPlane, facts: &UnderlayFacts, objects: &Objects) -> ConfigEntry {
+fn config(desired: &DataPlane, facts: &UnderlayState, objects: &Objects) -> ConfigEntry {
     let settings = &desired.settings;
     let native = objects
         .attachments
@@ -132,7 +135,7 @@ fn config(desired: &DataPlane, facts: &UnderlayFacts, objects: &Objects) -> Conf
     if facts.features.decap_l3 {
         flags |= ConfigFlags::DECAP_L3;
     }
-    let only_spreads = settings.xdp == XdpMode::Auto && facts.spread.processors > 0;
+    let only_spreads = settings.xdp == XdpMode::Auto && facts.steering.processors > 0;
     if facts.features.netkit {
         flags |= ConfigFlags::NETKIT;
     } else if native && !only_spreads {
@@ -148,7 +151,7 @@ fn config(desired: &DataPlane, facts: &UnderlayFacts, objects: &Objects) -> Conf
         mark: settings.mark,
         port: settings.port,
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
-        processors: if native { facts.spread.processors } else { 0 },
+        processors: if native { facts.steering.processors } else { 0 },
     }
 }
 

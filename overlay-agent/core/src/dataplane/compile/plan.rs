@@ -18,7 +18,7 @@ use crate::{
         objects::{PacketMark, SharedFirewall},
         path::PathKind,
         problem::{Problem, ProblemSubject, REMEDY_SET_SLOT},
-        underlay::{UnderlayFacts, UnderlayRoute},
+        underlay::{UnderlayRoute, UnderlayState},
     },
     diagnostic::ProblemCode,
 };
@@ -26,7 +26,7 @@ use crate::{
 /// The reading of a desired data plane that the objects follow from.
 pub struct Plan<'a> {
     pub desired: &'a DataPlane,
-    pub facts: &'a UnderlayFacts,
+    pub facts: &'a UnderlayState,
     pub peers: BTreeMap<PeerIndex, PeerPlan<'a>>,
     /// Open networks with their MTU. A desired network without an entry stays closed.
     pub open: BTreeMap<Vni, u32>,
@@ -103,7 +103,7 @@ pub enum FloodTo<'a> {
 impl<'a> Plan<'a> {
     pub fn new(
         desired: &'a DataPlane,
-        facts: &'a UnderlayFacts,
+        facts: &'a UnderlayState,
         problems: &mut Vec<Problem>,
     ) -> Self {
         let encrypted_desired = desired.networks.values().any(|network| network.encrypted);
@@ -132,8 +132,8 @@ impl<'a> Plan<'a> {
                 ));
             }
         }
-        for conflict in &facts.conflicts {
-            let make = if conflict.opens {
+        for conflict in &facts.xfrm_conflicts {
+            let make = if conflict.leaks_cleartext {
                 Problem::closing
             } else {
                 Problem::warning
@@ -360,7 +360,7 @@ impl<'a> Plan<'a> {
         }
         if let Some((device, kind)) = devices
             .clone()
-            .find_map(|device| Some((device, self.facts.unreadable.get(device)?)))
+            .find_map(|device| Some((device, self.facts.unsupported_link_layers.get(device)?)))
         {
             obstacles.push((
                 ProblemCode::PEER_DEVICE_UNSUPPORTED,
@@ -487,7 +487,13 @@ impl<'a> Plan<'a> {
                 self.flood.insert(network.vni, targets);
             }
         }
-        if network.encrypted && self.facts.conflicts.iter().any(|conflict| conflict.opens) {
+        if network.encrypted
+            && self
+                .facts
+                .xfrm_conflicts
+                .iter()
+                .any(|conflict| conflict.leaks_cleartext)
+        {
             open = false;
             close(
                 ProblemCode::NETWORK_XFRM_CONFLICT,
@@ -540,7 +546,7 @@ impl<'a> Plan<'a> {
             let mut local = local.filter(|endpoint| endpoint.vni == vni);
             local.any(|endpoint| endpoint.subnets().any(|subnet| subnet == clash.subnet))
         };
-        self.facts.clashes.iter().filter(is_of)
+        self.facts.route_conflicts.iter().filter(is_of)
     }
 
     /// How the firewall is shared with VXLAN of other software on the port; `None` without that.

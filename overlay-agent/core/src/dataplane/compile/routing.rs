@@ -23,7 +23,7 @@ use crate::{
 
 pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     let routing = &plan.desired.routing;
-    objects.unreachable = unreachable::desired(plan.desired, plan.facts);
+    objects.unreachable = unreachable::desired_routes(plan.desired, plan.facts);
     let owned = routing.owned.iter();
     objects.maps.prefixes = owned.map(|it| prefix(it.vni, it.subnet, it.mac)).collect();
     if routing.gateways.is_empty() {

@@ -244,7 +244,7 @@ mod tests {
         objects::{Change, Objects},
         routing::{ClusterIpRules, KubernetesState},
         step::{Step, mapped_bytes},
-        testing::{example, facts},
+        testing::{example, underlay_state},
     };
 
     /// The objects with a service on the first so many remote endpoints of a network, and on one that is not there.
@@ -262,7 +262,9 @@ mod tests {
             backends: addresses.chain([[10, 99, 0, 2].into()]).collect(),
         };
         desired.routing.services = vec![service].into();
-        compile(&desired, &facts(&desired)).unwrap().objects
+        compile(&desired, &underlay_state(&desired))
+            .unwrap()
+            .objects
     }
 
     #[test]

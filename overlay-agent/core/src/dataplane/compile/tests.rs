@@ -15,13 +15,13 @@ use crate::{
         },
         problem::ProblemSubject,
         testing::*,
-        underlay::Conflict,
-        validate::Invalid,
+        underlay::XfrmConflict,
+        validate::ValidationError,
     },
 };
 
 fn compiled(desired: &DataPlane) -> Compiled {
-    compile(desired, &facts(desired)).unwrap()
+    compile(desired, &underlay_state(desired)).unwrap()
 }
 
 fn blue() -> abi::NetworkKey {
@@ -54,9 +54,9 @@ fn of_an_endpoint_without_a_namespace_nothing_is_wanted() {
     let desired = example();
     let endpoint = &desired.local_endpoints[0];
     let device = host_device_name(endpoint.vni, endpoint.mac);
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     let whole = compile(&desired, &facts).unwrap().objects;
-    facts.gone.insert(device.clone());
+    facts.missing_endpoints.insert(device.clone());
     let compiled = compile(&desired, &facts).unwrap();
     assert!(closes(&compiled, "network namespace does not exist"));
     let Objects {
@@ -160,7 +160,7 @@ fn installed_slots_keep_their_policies_beside_the_one_in_use() {
 #[test]
 fn kernel_without_esp_keeps_encrypted_networks_closed_and_plain_ones_open() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     facts.features.ipsec = false;
     let compiled = compile(&desired, &facts).unwrap();
     assert!(!compiled.objects.maps.networks.contains_key(&blue()));
@@ -176,7 +176,7 @@ fn kernel_without_esp_keeps_encrypted_networks_closed_and_plain_ones_open() {
 #[test]
 fn device_without_a_link_layer_carries_encrypted_networks_only() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     let whole = compile(&desired, &facts).unwrap();
     facts.layer3.insert("eth0".into());
     let compiled = compile(&desired, &facts).unwrap();
@@ -204,8 +204,10 @@ fn device_without_a_link_layer_carries_encrypted_networks_only() {
 #[test]
 fn device_that_cannot_be_audited_closes_the_peers_behind_it() {
     let desired = example();
-    let mut facts = facts(&desired);
-    facts.unreadable.insert("eth0".into(), "INFINIBAND".into());
+    let mut facts = underlay_state(&desired);
+    facts
+        .unsupported_link_layers
+        .insert("eth0".into(), "INFINIBAND".into());
     let compiled = compile(&desired, &facts).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
     assert!(closes(&compiled, "INFINIBAND header"));
@@ -216,7 +218,7 @@ fn device_that_cannot_be_audited_closes_the_peers_behind_it() {
 #[test]
 fn missing_firewall_tool_closes_encrypted_networks() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     facts.features.nft = false;
     let compiled = compile(&desired, &facts).unwrap();
     assert!(!compiled.objects.maps.networks.contains_key(&blue()));
@@ -227,7 +229,7 @@ fn missing_firewall_tool_closes_encrypted_networks() {
 #[test]
 fn peer_without_a_route_has_no_entry() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     facts.routes.remove(&desired.peers[&index(2)].vtep);
     let compiled = compile(&desired, &facts).unwrap();
     assert_eq!(lanes(&compiled, 2), None);
@@ -238,7 +240,7 @@ fn peer_without_a_route_has_no_entry() {
 #[test]
 fn vtep_on_no_device_closes_its_peers_and_keeps_the_endpoints() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     facts.vteps.clear();
     let compiled = compile(&desired, &facts).unwrap();
     assert!(compiled.objects.maps.peers.is_empty());
@@ -263,21 +265,21 @@ fn peer_without_transmit_slot_is_closed_and_still_heard() {
 #[test]
 fn host_settings_that_break_or_bypass_ipsec_close_the_peers() {
     let desired = example();
-    let mut strict = facts(&desired);
+    let mut strict = underlay_state(&desired);
     strict.rp_filter_all = 1;
     let compiled = compile(&desired, &strict).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
     assert!(closes(&compiled, "all.rp_filter = 1"));
 
-    let mut bypass = facts(&desired);
+    let mut bypass = underlay_state(&desired);
     bypass.disable_xfrm.insert("eth0".into());
     let compiled = compile(&desired, &bypass).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
     assert!(closes(&compiled, "disable_xfrm"));
 
-    let mut foreign = facts(&desired);
-    foreign.conflicts.push(Conflict {
-        opens: true,
+    let mut foreign = underlay_state(&desired);
+    foreign.xfrm_conflicts.push(XfrmConflict {
+        leaks_cleartext: true,
         object: "policy out".into(),
         effect: "matches first".into(),
     });
@@ -289,7 +291,7 @@ fn host_settings_that_break_or_bypass_ipsec_close_the_peers() {
 #[test]
 fn reentry_device_has_an_address_as_any_loose_filtering_demands() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     for filtering in [0, 2] {
         facts.rp_filter_all = filtering;
         let compiled = compile(&desired, &facts).unwrap();
@@ -301,7 +303,7 @@ fn reentry_device_has_an_address_as_any_loose_filtering_demands() {
 #[test]
 fn esp_of_peers_is_marked_where_a_chain_filters_what_the_host_receives() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     let mut chain = |passing| {
         facts.foreign_chains.insert(ForeignChain {
             family: ChainFamily::Ip,
@@ -320,7 +322,7 @@ fn esp_of_peers_is_marked_where_a_chain_filters_what_the_host_receives() {
 #[test]
 fn firewall_tables_that_only_their_owner_changes_are_named_with_the_remedy() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     facts.owned_tables.insert(OwnedTable {
         name: "firewalld".into(),
         chains: ["filter_FORWARD".to_owned()].into(),
@@ -336,8 +338,8 @@ fn ipv6_vteps_forward_globally_and_keep_router_advertisements() {
     let mut desired = example();
     desired.node.vteps.push("2001:db8::1".parse().unwrap());
     desired.peers.get_mut(&index(2)).unwrap().vtep = "2001:db8::2".parse().unwrap();
-    let mut facts = facts(&desired);
-    let sysctls = |facts: &UnderlayFacts| compile(&desired, facts).unwrap().objects.sysctls;
+    let mut facts = underlay_state(&desired);
+    let sysctls = |facts: &UnderlayState| compile(&desired, facts).unwrap().objects.sysctls;
     let set = sysctls(&facts);
     assert_eq!(set["net/ipv6/conf/all/forwarding"], "1");
     assert_eq!(set["net/ipv6/conf/eth0/accept_ra"], "2");
@@ -475,7 +477,7 @@ fn below_the_least_mtu_of_ipv6_endpoints_have_no_ipv6_addresses_and_it_is_told()
 fn xdp_is_attached_as_the_setting_says() {
     use Program::{UnderlayRxXdpGeneric as Generic, UnderlayRxXdpNative as Native};
     let mut desired = example();
-    let facts = facts(&desired);
+    let facts = underlay_state(&desired);
     let compiled = |desired: &DataPlane, known: &Objects| {
         let compiled = compile_beside(desired, &facts, known).unwrap();
         let flags = compiled.objects.maps.config.unwrap().flags;
@@ -513,11 +515,11 @@ fn xdp_is_attached_as_the_setting_says() {
 #[test]
 fn auto_attaches_xdp_only_to_spread_and_only_without_a_reset() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     let mut known = Objects::default();
     for (hitless, wanted, processors) in [(false, 4, 0), (true, 4, 4), (true, 0, 0)] {
         facts.hitless_xdp.extend(hitless.then(|| "eth0".to_owned()));
-        facts.spread.processors = wanted;
+        facts.steering.processors = wanted;
         let compiled = compile_beside(&desired, &facts, &known).unwrap();
         let config = compiled.objects.maps.config.unwrap();
         assert_eq!(
@@ -536,9 +538,9 @@ fn auto_attaches_xdp_only_to_spread_and_only_without_a_reset() {
 fn device_that_refuses_xdp_is_named_and_works_without() {
     let mut desired = example();
     desired.settings.xdp = XdpMode::Native;
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     let why = "the driver refuses an MTU of 9000".to_owned();
-    facts.refused_xdp.insert("eth0".into(), why.clone());
+    facts.xdp_errors.insert("eth0".into(), why.clone());
     let compiled = compile(&desired, &facts).unwrap();
     assert!(attached(&compiled, Program::UnderlayRxXdpNative).is_empty());
     assert_eq!(attached(&compiled, Program::UnderlayRx), ["eth0"].into());
@@ -550,7 +552,7 @@ fn device_that_refuses_xdp_is_named_and_works_without() {
 #[test]
 fn every_next_hop_of_an_equal_cost_route_is_ready() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     let vtep = desired.peers[&index(3)].vtep;
     let hop = |device: &str, last| Neighbour {
         device: device.into(),
@@ -573,14 +575,14 @@ fn every_next_hop_of_an_equal_cost_route_is_ready() {
 #[test]
 fn encrypted_packets_follow_the_routes_for_their_mark() {
     let desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     let vtep = desired.peers[&index(2)].vtep;
     let mut marked = facts.routes.clone();
     let route = marked.get_mut(&vtep).unwrap();
     route.mtu = 1400;
     route.next_hops[0].device = "eth1".into();
     facts.marked_routes = Some(marked);
-    let mtus = |facts: &UnderlayFacts| {
+    let mtus = |facts: &UnderlayState| {
         let networks = compile(&desired, facts).unwrap().objects.maps.networks;
         networks.into_values().map(|network| network.mtu)
     };
@@ -602,8 +604,8 @@ fn encrypted_packets_follow_the_routes_for_their_mark() {
 #[test]
 fn subnet_that_the_host_reaches_elsewhere_is_warned_of() {
     let desired = example();
-    let mut facts = facts(&desired);
-    facts.clashes.push(RouteConflict {
+    let mut facts = underlay_state(&desired);
+    facts.route_conflicts.push(RouteConflict {
         subnet: "10.0.0.0/24".parse().unwrap(),
         route: "10.0.0.0/16".parse().unwrap(),
         what: "eth1".into(),
@@ -623,7 +625,7 @@ fn subnet_that_the_host_reaches_elsewhere_is_warned_of() {
 fn map_too_small_is_an_error_that_names_map_and_setting() {
     let mut desired = example();
     desired.settings.map_sizes.endpoints = 2;
-    let errors = compile(&desired, &facts(&desired)).unwrap_err();
+    let errors = compile(&desired, &underlay_state(&desired)).unwrap_err();
     assert_eq!(
         errors[0].to_string(),
         "settings: BPF map endpoints needs 5 entries, but its size is 2: raise map_sizes.endpoints"
@@ -699,7 +701,7 @@ fn esp_in_udp_gives_each_outbound_sa_a_port_and_costs_eight_bytes() {
 #[test]
 fn esp_in_udp_needs_an_ethernet_device() {
     let mut desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     facts.layer3.insert("eth0".into());
     assert_eq!(lanes(&compile(&desired, &facts).unwrap(), 2), Some(2));
     desired.settings.esp_in_udp_port = Some(4500);
@@ -711,7 +713,7 @@ fn esp_in_udp_needs_an_ethernet_device() {
 #[test]
 fn other_software_on_the_port_of_esp_in_udp_is_named() {
     let mut desired = example();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     facts.esp_in_udp_sockets = ["0.0.0.0".parse().unwrap()].into();
     assert_eq!(compile(&desired, &facts).unwrap().problems, []);
     desired.settings.esp_in_udp_port = Some(4500);
@@ -826,8 +828,8 @@ fn contradictions_are_refused_by_name() {
     for (words, spoil) in cases {
         let mut desired = example();
         spoil(&mut desired);
-        let errors = compile(&desired, &facts(&example())).unwrap_err();
-        let texts: Vec<String> = errors.iter().map(Invalid::to_string).collect();
+        let errors = compile(&desired, &underlay_state(&example())).unwrap_err();
+        let texts: Vec<String> = errors.iter().map(ValidationError::to_string).collect();
         assert!(
             texts.iter().any(|text| text.contains(words)),
             "{words}: {texts:?}"
@@ -838,7 +840,7 @@ fn contradictions_are_refused_by_name() {
 #[test]
 fn large_maps_that_stay_as_they_are_are_not_made_anew() {
     let mut desired = example();
-    let facts = facts(&desired);
+    let facts = underlay_state(&desired);
     let known = compile(&desired, &facts).unwrap().objects;
     let before = &known.maps;
     let again = |desired: &DataPlane| {

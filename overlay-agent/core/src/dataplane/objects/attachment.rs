@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Change, Drift};
-use crate::dataplane::underlay::UnderlayFacts;
+use crate::dataplane::underlay::UnderlayState;
 
 /// A program on a device.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +24,7 @@ pub enum Program {
     UnderlayRx,
     DecryptedRx,
     UnderlayAudit,
-    /// The variant of the audit for devices of [`UnderlayFacts::layer3`].
+    /// The variant of the audit for devices of [`UnderlayState::layer3`].
     UnderlayAuditL3,
     Sink,
 }
@@ -74,9 +74,9 @@ impl fmt::Display for Change<Attachment> {
 pub fn alarm(
     attachment: &Attachment,
     drift: Drift<'_, ()>,
-    underlay: &UnderlayFacts,
+    underlay: &UnderlayState,
 ) -> Option<String> {
     let Attachment { program, device } = attachment;
-    (*program != Program::UnderlayAudit || underlay.carries(device))
+    (*program != Program::UnderlayAudit || underlay.is_underlay_device(device))
         .then(|| format!("{program} on {device} {drift}"))
 }

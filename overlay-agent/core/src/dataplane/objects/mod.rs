@@ -2,7 +2,7 @@
 //! objects.
 //!
 //! `compile` derives the wanted [`Objects`] from a [`super::desired::DataPlane`] and the
-//! [`UnderlayFacts`](super::underlay::UnderlayFacts), the kernel modules observe the present ones, and `diff` derives
+//! [`UnderlayState`](super::underlay::UnderlayState), the kernel modules observe the present ones, and `diff` derives
 //! ordered [`Step`](super::step::Step)s from the two. Objects refer to devices by **name**, and the
 //! executor looks up the index when a step runs.
 //!

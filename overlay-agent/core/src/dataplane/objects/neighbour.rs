@@ -3,7 +3,7 @@
 use std::{fmt, net::IpAddr};
 
 use super::{Change, Drift};
-use crate::dataplane::underlay::UnderlayFacts;
+use crate::dataplane::underlay::UnderlayState;
 
 /// A neighbour entry that the kernel keeps resolved (`NTF_EXT_MANAGED`, kernel 5.16); on
 /// [`REENTRY`](super::REENTRY) one that leads back to the device itself.
@@ -28,7 +28,7 @@ impl fmt::Display for Change<Neighbour> {
 pub fn alarm(
     neighbour: &Neighbour,
     drift: Drift<'_, ()>,
-    underlay: &UnderlayFacts,
+    underlay: &UnderlayState,
 ) -> Option<String> {
     let Neighbour { device, address } = neighbour;
     let is_unused = underlay.devices.contains(device) && !underlay.is_next_hop(neighbour);

@@ -13,7 +13,7 @@ use crate::dataplane::{
 };
 
 fn apply(kernel: &mut SimulatedKernel, desired: &DataPlane) -> ReconcileReport {
-    finish(reconcile(kernel, desired, || false)).unwrap()
+    expect_ready(reconcile(kernel, desired, || false)).unwrap()
 }
 
 /// Applies, and is killed before step `steps`.
@@ -31,7 +31,7 @@ struct Contested(SimulatedKernel);
 impl Kernel for Contested {
     type Error = <SimulatedKernel as Kernel>::Error;
 
-    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, Self::Error> {
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, Self::Error> {
         self.0.underlay_state(desired).await
     }
 
@@ -52,7 +52,7 @@ impl Kernel for Contested {
 #[test]
 fn what_others_undo_again_and_again_is_reported_and_not_taken_for_done() {
     let mut kernel = Contested(SimulatedKernel::default());
-    let report = finish(reconcile(&mut kernel, &example(), || false)).unwrap();
+    let report = expect_ready(reconcile(&mut kernel, &example(), || false)).unwrap();
     let firewall = |step: &&Step| matches!(step, Step::Firewall(_));
     assert_eq!(report.done.iter().filter(firewall).count(), MAX_PASSES);
     assert_eq!(report.unsettled.iter().filter(firewall).count(), 1);
@@ -65,7 +65,7 @@ struct Taking(SimulatedKernel, String);
 impl Kernel for Taking {
     type Error = <SimulatedKernel as Kernel>::Error;
 
-    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayFacts, Self::Error> {
+    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, Self::Error> {
         self.0.underlay_state(desired).await
     }
 
@@ -95,7 +95,7 @@ fn what_an_engine_takes_back_is_not_put_back() {
     let others = whole.objects.endpoints.len() - 1;
 
     let mut kernel = Taking(SimulatedKernel::default(), taken.clone());
-    let report = finish(reconcile(&mut kernel, &desired, || false)).unwrap();
+    let report = expect_ready(reconcile(&mut kernel, &desired, || false)).unwrap();
     assert_eq!(report.failed, []);
     assert!(report.interrupted && !report.is_complete());
     let Taking(mut kernel, _) = kernel;
@@ -109,9 +109,14 @@ fn what_an_engine_takes_back_is_not_put_back() {
 
 /// What the kernel should hold: keys are not part of it.
 fn wanted(kernel: &SimulatedKernel, desired: &DataPlane) -> Objects {
-    let mut objects = plan(desired, &facts(desired), &kernel.objects, &kernel.used)
-        .unwrap()
-        .desired;
+    let mut objects = plan(
+        desired,
+        &underlay_state(desired),
+        &kernel.objects,
+        &kernel.used,
+    )
+    .unwrap()
+    .desired;
     for state in objects.states.values_mut() {
         state.keying = Keying::Adopted;
     }
@@ -160,10 +165,10 @@ fn an_attach_and_a_detach_are_the_same_steps_beside_many_endpoints_as_beside_non
         }
         let mut kernel = SimulatedKernel::default();
         apply(&mut kernel, &desired);
-        let (facts, mut left) = (facts(&desired), kernel.objects.clone());
+        let (facts, mut left) = (underlay_state(&desired), kernel.objects.clone());
         let mut follow = |desired: &DataPlane| -> Vec<String> {
             let report = apply_incremental(&mut kernel, desired, &facts, &mut left, || false);
-            let done = finish(report).unwrap().done;
+            let done = expect_ready(report).unwrap().done;
             done.iter().map(ToString::to_string).collect()
         };
         let before = desired.clone();
@@ -267,7 +272,7 @@ fn device_that_changes_its_link_layer_is_never_without_an_audit() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &desired);
     kernel.log.clear();
-    let mut facts = facts(&desired);
+    let mut facts = underlay_state(&desired);
     facts.layer3.insert("eth0".into());
     kernel.facts = Some(facts);
     let report = apply(&mut kernel, &desired);
@@ -429,7 +434,7 @@ fn failed_sa_keeps_the_peer_closed_and_the_rest_goes_on() {
     let mut kernel = SimulatedKernel::default();
     let steps = plan(
         &example(),
-        &facts(&example()),
+        &underlay_state(&example()),
         &Objects::default(),
         &BTreeSet::new(),
     )
@@ -492,7 +497,7 @@ fn clear_removes_peers_first_and_block_policies_last() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.log.clear();
-    let report = finish(clear(&mut kernel, || false)).unwrap();
+    let report = expect_ready(clear(&mut kernel, || false)).unwrap();
     assert!(report.is_complete());
     assert_eq!(kernel.objects, Objects::default());
     assert!(matches!(kernel.log[0], Step::Peer(Change::Remove(_))));
@@ -546,7 +551,7 @@ proptest! {
         let mut kernel = SimulatedKernel::default();
         apply_until(&mut kernel, &desired, kill);
         apply(&mut kernel, &desired);
-        let mut compiled = compile(&desired, &facts(&desired)).unwrap().objects;
+        let mut compiled = compile(&desired, &underlay_state(&desired)).unwrap().objects;
         for state in compiled.states.values_mut() {
             state.keying = Keying::Adopted;
         }
@@ -558,12 +563,12 @@ proptest! {
         let mut kernel = SimulatedKernel::default();
         apply(&mut kernel, &a);
         let mut left = kill;
-        finish(clear(&mut kernel, || {
+        expect_ready(clear(&mut kernel, || {
             let stop = left == 0;
             left = left.saturating_sub(1);
             stop
         })).unwrap();
-        finish(clear(&mut kernel, || false)).unwrap();
+        expect_ready(clear(&mut kernel, || false)).unwrap();
         prop_assert_eq!(&kernel.violations, &Vec::<String>::new());
         prop_assert_eq!(&kernel.objects, &Objects::default());
     }
@@ -579,7 +584,7 @@ fn no_step_prints_a_key() {
         .collect();
     let plan = plan(
         &example(),
-        &facts(&example()),
+        &underlay_state(&example()),
         &Objects::default(),
         &BTreeSet::new(),
     )
@@ -599,14 +604,14 @@ fn no_step_prints_a_key() {
 fn other_vxlan_on_the_port_comes_and_goes_without_closing_anything() {
     let mut kernel = SimulatedKernel::default();
     let desired = example();
-    let alone = facts(&desired);
+    let alone = underlay_state(&desired);
     let mut shared = alone.clone();
     shared.shared_port = Some(SharedPort {
         devices: [("flannel.1".to_owned(), Some(1))].into(),
     });
     for facts in [&alone, &shared, &alone, &shared] {
         kernel.facts = Some(facts.clone());
-        let report = finish(reconcile(&mut kernel, &desired, || false)).unwrap();
+        let report = expect_ready(reconcile(&mut kernel, &desired, || false)).unwrap();
         assert!(report.is_complete(), "{report:?}");
         assert_eq!(kernel.violations, [""; 0]);
         assert!(kernel.objects.maps.peers.values().any(|p| p.tx.lanes > 0));
