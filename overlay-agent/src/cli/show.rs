@@ -6,7 +6,7 @@ use overlay_core::dataplane::{
     objects::{EndpointEntry, Objects, StateMode},
     probes,
     reconcile::{self, Kernel as _},
-    step::address_of,
+    step::from_mapped_bytes,
 };
 use overlay_ebpf::abi::{MacAddr, NetworkFlags, SaDirection};
 use serde::Serialize;
@@ -170,7 +170,7 @@ async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, F
                 name: desired
                     .and_then(|desired| desired.peers.values().find(|p| p.index.get() == key.peer))
                     .map(|peer| peer.name.clone()),
-                vtep: address_of(&entry.vtep).to_string(),
+                vtep: from_mapped_bytes(&entry.vtep).to_string(),
                 device: Some(entry.underlay_device.clone()),
                 path_mtu: Some(entry.underlay_mtu),
                 epoch: entry.tx.epoch,
@@ -266,7 +266,7 @@ fn security_associations(
                     SaDirection::In => key.source,
                 };
                 let vtep = overlay_ebpf::abi::VtepKey {
-                    address: overlay_core::dataplane::step::mapped_bytes(remote),
+                    address: overlay_core::dataplane::step::to_mapped_bytes(remote),
                 };
                 map_key.spi == key.spi.get()
                     && value.direction == direction
@@ -314,7 +314,7 @@ fn endpoints(observed: &Objects) -> Vec<Endpoint> {
                 .addresses
                 .iter()
                 .filter(|(address, value)| address.vni == key.vni && value.mac == key.mac)
-                .map(|(address, _)| address_of(&address.address).to_string())
+                .map(|(address, _)| from_mapped_bytes(&address.address).to_string())
                 .collect(),
             location: match entry {
                 EndpointEntry::Local { device } => format!("local {device}"),

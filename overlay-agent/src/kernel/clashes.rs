@@ -41,7 +41,7 @@ pub(super) async fn find(
     let local = desired.local_endpoints.iter();
     let subnets: BTreeSet<IpNet> = local
         .flat_map(LocalEndpoint::subnets)
-        .chain(desired.routing.enclosed.iter().copied())
+        .chain(desired.routing.gateway_subnets.iter().copied())
         .collect();
     let began = Instant::now();
     if subnets.is_empty() {

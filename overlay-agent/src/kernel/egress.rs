@@ -28,7 +28,7 @@ pub(super) async fn gather(
     facts: &mut UnderlayState,
 ) -> Result<(), FirewallError> {
     let routing = &desired.routing;
-    if routing.forwarded().is_empty() {
+    if routing.forwarded_families().is_empty() {
         return Ok(());
     }
     let mut rules = firewall.foreign_rules().await?;
@@ -36,7 +36,7 @@ pub(super) async fn gather(
     let uplink_v4 = routes.device_towards(OUTSIDE_V4.into()).await;
     let uplink_v6 = routes.device_towards(OUTSIDE_V6.into()).await;
     for gateway in routing.gateways.iter().filter(|gateway| gateway.egress) {
-        for subnet in &routing.inside {
+        for subnet in &routing.cluster_subnets {
             if !gateway.addresses.iter().any(|it| subnet.contains(it)) {
                 continue;
             }

@@ -8,9 +8,9 @@ use std::{
 use overlay_core::address::family::Family;
 use overlay_core::dataplane::{
     compile::routing::forwarding,
+    cpu_steering,
     desired::{DataPlane, NetnsRef},
     endpoint_name::host_device_name,
-    spreading,
     underlay::{UnderlayRoute, UnderlayState, XfrmConflict},
 };
 
@@ -82,7 +82,7 @@ pub async fn gather(host: &mut Host, desired: &DataPlane) -> Result<UnderlayStat
         let mark = Some(desired.settings.mark.value);
         facts.marked_routes = Some(resolve(&routes, desired, &facts, mark).await);
     }
-    let can_spread = spreading::is_possible(desired.settings.xdp, &facts);
+    let can_spread = cpu_steering::is_possible(desired.settings.xdp, &facts);
     facts.steering = processors::spread(host, can_spread);
     if features.nft {
         facts.foreign_chains = host.firewall.foreign_chains().await?;
@@ -162,7 +162,7 @@ fn not_forwarding(
     desired: &DataPlane,
 ) -> Result<BTreeMap<(Family, String), u32>, HostError> {
     let mut found = BTreeMap::new();
-    for family in desired.routing.forwarded() {
+    for family in desired.routing.forwarded_families() {
         let all = match family {
             Family::V4 => sysctl::IPV4_FORWARDING,
             Family::V6 => sysctl::IPV6_FORWARDING,

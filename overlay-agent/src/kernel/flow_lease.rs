@@ -10,7 +10,7 @@ use std::{
 
 use overlay_core::dataplane::{
     objects::{FlowTable, Objects, PeerEntry},
-    step::address_of,
+    step::from_mapped_bytes,
 };
 use overlay_ebpf::packet::flow::lane_port;
 
@@ -27,7 +27,7 @@ const LEASE: Duration = Duration::from_secs(60);
 
 /// The flows in which a node sends to a peer.
 fn flows(peer: &PeerEntry, port: u16) -> impl Iterator<Item = Flow> {
-    let [source, destination]: [IpAddr; 2] = [&peer.local_vtep, &peer.vtep].map(address_of);
+    let [source, destination]: [IpAddr; 2] = [&peer.local_vtep, &peer.vtep].map(from_mapped_bytes);
     let slot = u16::from(peer.tx.slot) << 4;
     (0..u16::from(peer.tx.lanes)).map(move |lane| Flow {
         source: (source, lane_port(slot | lane)),

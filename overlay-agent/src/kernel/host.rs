@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, path::PathBuf, thread};
 
 use overlay_core::dataplane::{
+    cpu_steering::CpuSteering,
     desired::{DataPlaneSettings, MapSizes},
-    spreading::Spreading,
     underlay::KernelFeatures,
 };
 
@@ -133,7 +133,7 @@ pub struct Host {
     pub(super) refused_xdp: RefusedXdp,
     pub(super) flows: Flows,
     /// `None` before the first look at the processors.
-    pub(super) spreading: Option<Spreading>,
+    pub(super) spreading: Option<CpuSteering>,
     /// UDP port of the underlay.
     pub(super) port: u16,
     /// `None` before the first.

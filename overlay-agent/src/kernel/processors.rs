@@ -3,34 +3,34 @@
 use std::{fs, time::Duration};
 
 use overlay_core::dataplane::{
-    spreading::{ProcessorLoad, Spreading},
-    steering_state::Spread,
+    cpu_steering::{CpuLoad, CpuSteering},
+    steering_state::SteeringState,
 };
 use procfs_core::{ExplicitSystemInfo, FromReadSI as _, KernelStats};
 
 use super::{bpf, host::Host};
 
 /// Looks at the processors. Where that fails, ESP stays where it arrives.
-pub(super) fn spread(host: &mut Host, is_possible: bool) -> Spread {
+pub(super) fn spread(host: &mut Host, is_possible: bool) -> SteeringState {
     look(host, is_possible).unwrap_or_else(|error| {
         tracing::debug!(%error, "failed to read the CPU state; ESP is not steered across CPUs");
-        Spread::default()
+        SteeringState::default()
     })
 }
 
-fn look(host: &mut Host, is_possible: bool) -> anyhow::Result<Spread> {
+fn look(host: &mut Host, is_possible: bool) -> anyhow::Result<SteeringState> {
     let Some(maps) = host.programs.pinned().map(bpf::Pinned::maps) else {
-        return Ok(Spread::default());
+        return Ok(SteeringState::default());
     };
     let online = aya::util::online_cpus().map_err(|(_, error)| error)?;
     let decrypted = maps.processors.decrypted()?;
     let mut loads = Vec::new();
     for (processor, soft_interrupts) in online.into_iter().zip(soft_interrupts()?) {
         // Those that are off have done nothing.
-        loads.resize(processor as usize, ProcessorLoad::default());
+        loads.resize(processor as usize, CpuLoad::default());
         let decrypted = decrypted.get(loads.len()).copied().unwrap_or_default();
-        loads.push(ProcessorLoad {
-            soft_interrupts,
+        loads.push(CpuLoad {
+            softirq_time: soft_interrupts,
             decrypted,
         });
     }
@@ -38,8 +38,8 @@ fn look(host: &mut Host, is_possible: bool) -> anyhow::Result<Spread> {
         .config
         .get()?
         .is_some_and(|config| config.processors > 0);
-    let spreading = host.spreading.get_or_insert(Spreading::new(is_on));
-    Ok(spreading.look(bpf::since_boot(), loads, is_possible))
+    let spreading = host.spreading.get_or_insert(CpuSteering::new(is_on));
+    Ok(spreading.update(bpf::since_boot(), loads, is_possible))
 }
 
 /// The time that each processor which is online has spent in soft interrupts.

@@ -23,7 +23,7 @@ use overlay_core::{
         path::PathKind,
         problem::ProblemSubject,
         reconcile::{self, Kernel, KernelSnapshot, ReconcileError, ReconcileReport},
-        steering_state::Decision,
+        steering_state::SteeringDecision,
         step::Step,
         underlay::UnderlayState,
     },
@@ -190,8 +190,8 @@ impl FactsScope {
         Self {
             vteps: desired.peers.values().map(|peer| peer.vtep).collect(),
             encrypted: desired.networks.values().any(|network| network.encrypted),
-            forwarded: desired.routing.forwarded(),
-            enclosed: desired.routing.enclosed.clone(),
+            forwarded: desired.routing.forwarded_families(),
+            enclosed: desired.routing.gateway_subnets.clone(),
         }
     }
 
@@ -224,7 +224,7 @@ pub struct Reconciler {
     polled: Option<PolledState>,
     problems: BTreeSet<Finding>,
     /// The last one about spreading ESP that was reported.
-    decision: Option<Decision>,
+    decision: Option<SteeringDecision>,
     /// Host-side devices of the endpoints whose namespace is gone.
     gone: BTreeSet<String>,
     /// A process in the namespace of each endpoint that cannot be reached by its name any more, by host-side device.

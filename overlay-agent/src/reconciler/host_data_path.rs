@@ -232,7 +232,7 @@ impl HostDataPath {
         let devices = PathKind::ALL.map(|kind| kind.device(own));
         let mut failed = report.failed.iter();
         let failed = failed.find(|failure| {
-            let of = failure.step.endpoint();
+            let of = failure.step.endpoint_device();
             of.is_some_and(|of| devices.iter().any(|device| device == of))
         });
         if let Some(StepFailure { step, cause: why }) = failed {
@@ -364,7 +364,7 @@ impl HostDataPath {
                     .iter()
                     .filter(|it| of_ports && !it.exposed.ports.is_empty());
                 let published = published.map(|it| host_device_name(it.vni, it.mac));
-                for device in published.chain(failure.step.endpoint().map(str::to_owned)) {
+                for device in published.chain(failure.step.endpoint_device().map(str::to_owned)) {
                     outcome.refused.entry(device).or_insert(why.clone());
                 }
             }
@@ -513,7 +513,7 @@ impl HostDataPath {
 
 /// The endpoint that a step sets up, if any.
 fn step_subject(desired: &DataPlane, step: &Step) -> Option<Subject> {
-    let device = step.endpoint()?;
+    let device = step.endpoint_device()?;
     let mut endpoints = desired.local_endpoints.iter();
     let endpoint = endpoints.find(|it| host_device_name(it.vni, it.mac) == device)?;
     ProblemSubject::endpoint(desired, endpoint).subject()

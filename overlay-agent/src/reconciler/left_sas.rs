@@ -9,7 +9,7 @@ use overlay_core::{
     cluster::id::Generation,
     dataplane::{
         objects::{Objects, StateKey, StateMode},
-        step::address_of,
+        step::from_mapped_bytes,
     },
     key::rotation::{AdoptedSa, Direction, SlotKey, Transmit, Usage},
     node::HeldSa,
@@ -135,7 +135,7 @@ impl<'a> Lookup<'a> {
         for (key, vtep) in &left.maps.vteps {
             if vtep.role == VtepRole::Remote {
                 let of_peer = vteps.entry(vtep.peer).or_default();
-                of_peer.insert(address_of(&key.address));
+                of_peer.insert(from_mapped_bytes(&key.address));
             }
         }
         for (peer, vtep) in known {

@@ -75,7 +75,7 @@ fn map_entry(
     };
     let maps = &compiled.objects.maps;
     let destination = abi::VtepKey {
-        address: super::step::mapped_bytes(key.destination),
+        address: super::step::to_mapped_bytes(key.destination),
     };
     // One sender uses the same SPI to each of its peers: the receiver tells them apart.
     let map_key = abi::SecurityAssociationKey {

@@ -15,7 +15,7 @@ use super::{
         Attachment, Change, Firewall, HOP, Link, Objects, PacketMark, PeerEntry, PolicyAction,
         PolicyKey, Program, REENTRY, StateKey, StateMode, XFRM, policies_between,
     },
-    step::{Step, address_of},
+    step::{Step, from_mapped_bytes},
 };
 
 /// The block policy of a VTEP (barrier 2).
@@ -85,7 +85,10 @@ pub fn peer_blocked(objects: &Objects, entry: &PeerEntry) -> Option<String> {
     let Some(config) = objects.maps.config else {
         return Some("the data plane is not configured".into());
     };
-    let (local, remote) = (address_of(&entry.local_vtep), address_of(&entry.vtep));
+    let (local, remote) = (
+        from_mapped_bytes(&entry.local_vtep),
+        from_mapped_bytes(&entry.vtep),
+    );
     if !blocks(objects, local, config.port) {
         return Some(format!("the block policy of {local} is missing"));
     }
@@ -167,7 +170,7 @@ pub fn encrypted_network_blocked(objects: &Objects) -> Option<String> {
         return Some("the data plane is not configured".into());
     };
     for (key, vtep) in &objects.maps.vteps {
-        let address = address_of(&key.address);
+        let address = from_mapped_bytes(&key.address);
         if vtep.role == VtepRole::Local && !blocks(objects, address, config.port) {
             return Some(format!("the block policy of {address} is missing"));
         }
@@ -244,7 +247,7 @@ impl<'a> Guard<'a> {
             let mut open: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for (key, entry) in &self.objects.maps.peers {
                 if entry.tx.lanes > 0 {
-                    open.entry(address_of(&entry.vtep))
+                    open.entry(from_mapped_bytes(&entry.vtep))
                         .or_default()
                         .push((key, entry));
                 }
@@ -263,7 +266,7 @@ impl<'a> Guard<'a> {
         self.open_towards(destination)
             .iter()
             .find(|(_, entry)| {
-                address_of(&entry.local_vtep) == key.source
+                from_mapped_bytes(&entry.local_vtep) == key.source
                     && key.udp_port == Some(config.port)
                     && key.mark_mask == config.mark.mask
                     && (0..entry.tx.lanes)
@@ -314,7 +317,7 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
         }
         // A network that opened while this VTEP was unknown relies on its block policy from now on.
         Step::Vtep(Change::Set(key, vtep)) if vtep.role == VtepRole::Local => {
-            let (address, port) = (address_of(&key.address), objects.maps.config?.port);
+            let (address, port) = (from_mapped_bytes(&key.address), objects.maps.config?.port);
             (open_network(objects).is_some() && !blocks(objects, address, port))
                 .then(|| format!("the block policy of {address} is missing"))
         }
@@ -348,7 +351,7 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
             _ => None,
         },
         Step::Firewall(new) => open_peer(objects, |entry| {
-            let local = address_of(&entry.local_vtep);
+            let local = from_mapped_bytes(&entry.local_vtep);
             let covers = |port| new.value().is_some_and(|new| covers(new, local, port));
             !objects
                 .maps
@@ -408,11 +411,13 @@ fn unblocked(
     let port = objects.maps.config?.port;
     let opens =
         |vtep| blocks(objects, vtep, port) && !blocks_with(objects, firewall, without, vtep, port);
-    open_peer(objects, |entry| opens(address_of(&entry.local_vtep))).or_else(|| {
+    open_peer(objects, |entry| opens(from_mapped_bytes(&entry.local_vtep))).or_else(|| {
         // An encrypted network is open only behind the block policies of the VTEPs it knows.
         let mut vteps = objects.maps.vteps.iter();
         vteps
-            .any(|(key, vtep)| vtep.role == VtepRole::Local && opens(address_of(&key.address)))
+            .any(|(key, vtep)| {
+                vtep.role == VtepRole::Local && opens(from_mapped_bytes(&key.address))
+            })
             .then(|| open_network(objects))
             .flatten()
     })

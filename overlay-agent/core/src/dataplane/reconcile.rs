@@ -343,7 +343,7 @@ async fn execute_all<K: Kernel>(
         let mut batch = filter_allowed_steps(current, steps.by_ref().take(length), report);
         batch.retain(|step| {
             let is_released = step
-                .endpoint()
+                .endpoint_device()
                 .is_some_and(|device| kernel.is_endpoint_released(device));
             report.interrupted |= is_released;
             !is_released
@@ -358,7 +358,7 @@ async fn execute_all<K: Kernel>(
                     report.done.push(step);
                 }
                 // The next facts name the refusal, and it becomes a problem.
-                Err(error) if step.is_dispensable() => {
+                Err(error) if step.is_optional() => {
                     tracing::info!(target: LOG, %step, %error, "optional reconcile step failed; continuing without it");
                 }
                 Err(error) => {

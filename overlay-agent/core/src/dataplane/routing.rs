@@ -14,14 +14,17 @@ pub struct Routing {
     /// Those of this host.
     pub gateways: Vec<Gateway>,
     /// Subnets that this host reaches by a gateway or not at all.
-    pub enclosed: BTreeSet<IpNet>,
+    #[serde(rename = "enclosed")]
+    pub gateway_subnets: BTreeSet<IpNet>,
     /// Subnets of all networks: no gateway leads there. Empty without gateways.
-    pub inside: BTreeSet<IpNet>,
+    #[serde(rename = "inside")]
+    pub cluster_subnets: BTreeSet<IpNet>,
     pub owned: Vec<OwnedSubnet>,
     #[serde(default)]
     pub services: CopyOnWrite<Vec<DesiredService>>,
     #[serde(default)]
-    pub orchestration: Option<KubernetesState>,
+    #[serde(rename = "orchestration")]
+    pub kubernetes: Option<KubernetesState>,
 }
 
 /// What Kubernetes adds to one network. Each node hears it from there, and nobody passes it on.
@@ -91,8 +94,8 @@ impl Routing {
         *self == Self::default()
     }
 
-    pub fn routed_services(&self) -> &[DesiredService] {
-        self.orchestration.as_ref().map_or(&[], |it| &it.services)
+    pub fn cluster_ip_services(&self) -> &[DesiredService] {
+        self.kubernetes.as_ref().map_or(&[], |it| &it.services)
     }
 
     pub fn gateway(&self, vni: Vni) -> Option<&Gateway> {
@@ -100,7 +103,7 @@ impl Routing {
     }
 
     /// The families in which the host passes packets on.
-    pub fn forwarded(&self) -> BTreeSet<Family> {
+    pub fn forwarded_families(&self) -> BTreeSet<Family> {
         let gateways = self.gateways.iter().filter(|gateway| gateway.forwards());
         gateways
             .flat_map(|gateway| &gateway.addresses)

@@ -6,39 +6,39 @@ use std::fmt;
 
 /// What is wanted of XDP now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Spread {
+pub struct SteeringState {
     /// Over how many processors it spreads ESP; 0 leaves that where it arrives.
-    pub processors: u16,
+    pub cpus: u16,
     /// The last one.
-    pub decision: Option<Decision>,
+    pub decision: Option<SteeringDecision>,
 }
 
-/// A change of [`Spread`], with its reason.
+/// A change of [`SteeringState`], with its reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
+pub enum SteeringDecision {
     /// This processor is the bottleneck.
-    Try { processor: usize },
+    StartTrial { cpu: usize },
     /// The same, where no device may run the program.
-    Unable { processor: usize },
+    Unavailable { cpu: usize },
     /// So much arrives, in percent of before.
     Keep { percent: u32 },
     /// The same, and it is too little.
     GiveUp { percent: u32 },
     /// What the trial has shown does not hold for the traffic of now.
-    End,
+    Stop,
 }
 
-impl fmt::Display for Decision {
+impl fmt::Display for SteeringDecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Try { processor } => write!(
+            Self::StartTrial { cpu } => write!(
                 f,
-                "CPU {processor} is the bottleneck for received ESP traffic; testing whether it \
+                "CPU {cpu} is the bottleneck for received ESP traffic; testing whether it \
                  helps to spread the traffic across CPUs with XDP"
             ),
-            Self::Unable { processor } => write!(
+            Self::Unavailable { cpu } => write!(
                 f,
-                "CPU {processor} is the bottleneck for received ESP traffic, and XDP cannot \
+                "CPU {cpu} is the bottleneck for received ESP traffic, and XDP cannot \
                  spread the traffic across CPUs on this host: run `overlay doctor` for advice"
             ),
             Self::Keep { percent } => write!(
@@ -51,7 +51,7 @@ impl fmt::Display for Decision {
                 "XDP stopped spreading received ESP traffic across CPUs: the rate was {percent} \
                  % of the previous rate"
             ),
-            Self::End => f.write_str(
+            Self::Stop => f.write_str(
                 "XDP stopped spreading received ESP traffic until a CPU becomes the bottleneck \
                  again",
             ),

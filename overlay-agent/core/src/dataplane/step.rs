@@ -96,7 +96,7 @@ impl Objects {
 
 impl Step {
     /// Whether everything works without it.
-    pub const fn is_dispensable(&self) -> bool {
+    pub const fn is_optional(&self) -> bool {
         match self {
             Self::FlowTable(change) => change.value().is_some(),
             Self::Attachment(Change::Set(attachment, ())) => attachment.program.is_xdp(),
@@ -105,7 +105,7 @@ impl Step {
     }
 
     /// The host-side device of the endpoint that it makes, or makes known to the programs.
-    pub fn endpoint(&self) -> Option<&str> {
+    pub fn endpoint_device(&self) -> Option<&str> {
         match self {
             Self::EndpointLink(change) if change.value().is_some() => Some(change.key()),
             Self::LocalPort(change) => Some(change.key()),
@@ -116,19 +116,19 @@ impl Step {
 }
 
 /// The address of a 16-byte map field.
-pub fn address_of(mapped: &[u8; 16]) -> IpAddr {
+pub fn from_mapped_bytes(mapped: &[u8; 16]) -> IpAddr {
     IpAddr::from(*mapped).to_canonical()
 }
 
 /// Converts an address to its form in the service maps.
 pub fn mapped_ip(address: IpAddr) -> abi::Ip {
     abi::Ip {
-        bytes: mapped_bytes(address),
+        bytes: to_mapped_bytes(address),
     }
 }
 
 /// The 16-byte map field of an address.
-pub fn mapped_bytes(address: IpAddr) -> [u8; 16] {
+pub fn to_mapped_bytes(address: IpAddr) -> [u8; 16] {
     match address {
         IpAddr::V4(v4) => abi::ids::mapped(v4.octets()),
         IpAddr::V6(v6) => v6.octets(),

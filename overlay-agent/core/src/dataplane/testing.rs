@@ -208,7 +208,7 @@ pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
 /// A kernel that holds objects and does what it is told, up to a point.
 pub struct SimulatedKernel {
     pub objects: Objects,
-    pub used: BTreeSet<KeyId>,
+    pub used_keys: BTreeSet<KeyId>,
     pub facts: Option<UnderlayState>,
     /// Steps that fail, by number since the start.
     pub failing: BTreeSet<usize>,
@@ -225,13 +225,13 @@ pub struct SimulatedKernel {
 
 #[derive(Debug, thiserror::Error)]
 #[error("told to fail")]
-pub struct ToldToFail;
+pub struct InjectedFailure;
 
 impl Default for SimulatedKernel {
     fn default() -> Self {
         Self {
             objects: Objects::default(),
-            used: BTreeSet::new(),
+            used_keys: BTreeSet::new(),
             facts: None,
             failing: BTreeSet::new(),
             killed_at: usize::MAX,
@@ -251,16 +251,19 @@ impl SimulatedKernel {
 }
 
 impl Kernel for SimulatedKernel {
-    type Error = ToldToFail;
+    type Error = InjectedFailure;
 
-    async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, ToldToFail> {
+    async fn underlay_state(
+        &mut self,
+        desired: &DataPlane,
+    ) -> Result<UnderlayState, InjectedFailure> {
         Ok(self
             .facts
             .clone()
             .unwrap_or_else(|| underlay_state(desired)))
     }
 
-    async fn observe(&mut self) -> Result<Objects, ToldToFail> {
+    async fn observe(&mut self) -> Result<Objects, InjectedFailure> {
         let mut observed = self.objects.clone();
         for state in observed.states.values_mut() {
             state.keying = Keying::Adopted;
@@ -268,25 +271,25 @@ impl Kernel for SimulatedKernel {
         Ok(observed)
     }
 
-    fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, ToldToFail> {
-        Ok(self.used.clone())
+    fn used_keys(&mut self) -> Result<BTreeSet<KeyId>, InjectedFailure> {
+        Ok(self.used_keys.clone())
     }
 
-    async fn execute(&mut self, step: &Step) -> Result<(), ToldToFail> {
+    async fn execute(&mut self, step: &Step) -> Result<(), InjectedFailure> {
         let number = self.executed;
         self.executed += 1;
         if self.failing.contains(&number) || number >= self.killed_at {
-            return Err(ToldToFail);
+            return Err(InjectedFailure);
         }
         if let Step::State(Change::Set(_, state)) = step
             && let Keying::Keyed(material) = &state.keying
         {
-            self.used.insert(KeyId::of(material));
+            self.used_keys.insert(KeyId::of(material));
             *self.installed.entry(KeyId::of(material)).or_default() += 1;
         }
         // A network never turns plain while it is open, whatever else stands.
-        if let Some(why) = guard::step_blocked(&self.objects, step) {
-            self.violations.push(format!("{step}: {why}"));
+        if let Some(reason) = guard::step_blocked(&self.objects, step) {
+            self.violations.push(format!("{step}: {reason}"));
         }
         let broken_before = guard::violations(&self.objects);
         self.objects.apply(step);

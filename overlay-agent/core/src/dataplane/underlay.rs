@@ -11,7 +11,7 @@ use overlay_ebpf::abi::Vni;
 
 use super::{
     objects::{ChainName, ForeignChain, Neighbour, OwnedTable},
-    steering_state::Spread,
+    steering_state::SteeringState,
 };
 use crate::{
     address::{family::Family, subnet::RouteConflict},
@@ -63,7 +63,7 @@ pub struct UnderlayState {
     /// This kernel, or its `nft`, refused the table of [`FlowTable`](super::objects::FlowTable) a short time ago.
     pub flow_table_rejected: bool,
     /// Whether XDP is to spread received ESP over processors, and why.
-    pub steering: Spread,
+    pub steering: SteeringState,
     /// Devices whose drivers take an XDP program, and let it go, without a reset of their link.
     pub hitless_xdp: BTreeSet<String>,
     /// Devices that refused the XDP program, with the reason.

@@ -52,7 +52,7 @@ pub fn desired_routes(
     desired: &DataPlane,
     underlay: &UnderlayState,
 ) -> BTreeMap<Unreachable, UnreachableState> {
-    let gateway_subnets = &desired.routing.enclosed;
+    let gateway_subnets = &desired.routing.gateway_subnets;
     // A host that already routes a subnet elsewhere, and has no gateway in its network, keeps that route.
     let is_routed_elsewhere = |subnet: &IpNet| {
         underlay
@@ -111,7 +111,7 @@ mod tests {
             ports: Vec::new(),
             granted: owned.iter().map(|it| net(it)).collect(),
         }];
-        host.routing.enclosed = [net(NETWORK)].into();
+        host.routing.gateway_subnets = [net(NETWORK)].into();
         host
     }
 
@@ -151,7 +151,7 @@ mod tests {
             unreachable_destinations(&host, &stored, &[]),
             "10.0.9.0/24 10.20.0.0/24"
         );
-        host.routing.enclosed.clear();
+        host.routing.gateway_subnets.clear();
         assert_eq!(unreachable_destinations(&host, &stored, &[]), "");
     }
 
@@ -161,7 +161,7 @@ mod tests {
         let (stored, wider) = (["10.20.0.0/24"], "10.20.0.0/16");
         let expected = format!("{NETWORK} {wider}");
         assert_eq!(unreachable_destinations(&host, &stored, &[wider]), expected);
-        host.routing.enclosed.insert(net(wider));
+        host.routing.gateway_subnets.insert(net(wider));
         assert_eq!(unreachable_destinations(&host, &stored, &[]), expected);
     }
 }

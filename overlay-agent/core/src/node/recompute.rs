@@ -91,7 +91,7 @@ impl Member {
                 data_plane.routing.services = self.desired_services.clone();
                 let is_hosted =
                     |it: &KubernetesState| self.hosted().contains(&it.cluster_ip_rules.vni);
-                data_plane.routing.orchestration = self.orchestration.clone().filter(is_hosted);
+                data_plane.routing.kubernetes = self.orchestration.clone().filter(is_hosted);
                 data_plane
             });
             // A node that was removed gets an empty data plane; the rotation has raised an alarm
@@ -119,7 +119,7 @@ impl Member {
             path_mtus: BTreeMap::new(),
             // The host's programs keep sending to the containers, so its `unreachable` routes stay until it leaves.
             routing: crate::dataplane::routing::Routing {
-                enclosed: plan::routing::enclosed(&self.view),
+                gateway_subnets: plan::routing::enclosed(&self.view),
                 ..Default::default()
             },
         }

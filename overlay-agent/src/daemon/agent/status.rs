@@ -10,7 +10,7 @@ use std::{
 use futures_util::{Stream, StreamExt as _, stream};
 use overlay_core::{
     cluster::{gossip::engine::GossipCounters, id::NodeId, member::Availability},
-    dataplane::step::address_of,
+    dataplane::step::from_mapped_bytes,
     diagnostic::ProblemCode,
     key::{epochs::Phase as LogPhase, rotation::status::PeerStatus},
     network::{networks::ClusterNetwork, ways::Ways},
@@ -279,7 +279,7 @@ impl StatusReporter {
                 name: peer.name.to_string(),
                 status: by_gossip(&status.gossip, id),
                 reason: unheard::reason(&status.gossip, id, peer.contact.control),
-                vtep: address_of(&entry.vtep),
+                vtep: from_mapped_bytes(&entry.vtep),
                 device: device_name(entry.underlay_ifindex),
                 path_mtu: Some(entry.underlay_mtu),
                 epoch: carries.then_some(entry.tx.epoch),

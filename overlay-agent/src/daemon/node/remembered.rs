@@ -7,7 +7,7 @@ use overlay_core::{
         gossip::record::{Addresses, EndpointRecord},
         id::NodeId,
     },
-    dataplane::{routing::KubernetesState, step::address_of},
+    dataplane::{routing::KubernetesState, step::from_mapped_bytes},
     replicated::view::ClusterView,
     service::backends::Earlier,
 };
@@ -55,7 +55,7 @@ fn in_kernel(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>, BpfError
     let mut addresses: BTreeMap<_, Addresses> = BTreeMap::new();
     for (key, value) in &maps.addresses {
         let of = addresses.entry((key.vni, value.mac)).or_default();
-        of.push(address_of(&key.address));
+        of.push(from_mapped_bytes(&key.address));
     }
     let remote = maps
         .endpoints
@@ -107,7 +107,7 @@ pub fn remembered_orchestration(directories: &Directories) -> Option<KubernetesS
              next sync with Kubernetes");
         None
     });
-    routing.and_then(|it| it.orchestration).or_else(|| {
+    routing.and_then(|it| it.kubernetes).or_else(|| {
         let stored = crate::state::service_subnets::read(&directories.state);
         let passage = stored.unwrap_or_else(|error| {
             tracing::warn!(target: LOG, %error, "cannot read the stored Service CIDRs");
@@ -147,8 +147,10 @@ fn backends_in_kernel(pins: &Path) -> Result<Earlier, BpfError> {
         let Ok(vni) = Vni::new(key.vni) else { continue };
         let listed = backends.range(BackendKey { list, position: 0 }..);
         for (_, backend) in listed.take_while(|(key, _)| key.list == list) {
-            let behind = earlier.entry((vni, address_of(&backend.bytes)));
-            behind.or_default().push(address_of(&key.address.bytes));
+            let behind = earlier.entry((vni, from_mapped_bytes(&backend.bytes)));
+            behind
+                .or_default()
+                .push(from_mapped_bytes(&key.address.bytes));
         }
     }
     Ok(earlier)

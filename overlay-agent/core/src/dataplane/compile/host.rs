@@ -52,7 +52,7 @@ fn firewall(plan: &Plan<'_>) -> Firewall {
     } else {
         BTreeSet::new()
     };
-    if !plan.desired.routing.forwarded().is_empty() {
+    if !plan.desired.routing.forwarded_families().is_empty() {
         accepts.extend(plan.facts.gateway_accepts.iter().cloned());
     }
     let filters_esp = accepts.iter().any(|chain| chain.passing == Passing::Esp);
@@ -280,7 +280,7 @@ fn attachments(
             XdpMode::Generic => Program::UnderlayRxXdpGeneric,
             XdpMode::Auto => {
                 let wanted = match plan.facts.hitless_xdp.contains(device) {
-                    true => plan.facts.steering.processors > 0,
+                    true => plan.facts.steering.cpus > 0,
                     // The driver may reset the link to take a program off.
                     false => known.attachments.contains(&native),
                 };

@@ -13,7 +13,7 @@ use crate::dataplane::{
     endpoint_name::host_device_name,
     objects::{EndpointEntry, MapEntries, Objects, PeerEntry},
     path::PathKind,
-    step::mapped_bytes,
+    step::to_mapped_bytes,
     validate::ValidationError,
 };
 
@@ -162,7 +162,7 @@ fn addresses(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Add
         .map(|(vni, mac, ip)| {
             let key = abi::AddressKey {
                 vni: vni.get(),
-                address: mapped_bytes(ip),
+                address: to_mapped_bytes(ip),
             };
             let address = abi::Address {
                 mac: mac.0,
@@ -220,7 +220,7 @@ fn vteps(plan: &Plan<'_>, maps: &mut MapEntries) {
     for (ip, role, peer) in local.chain(remote) {
         maps.vteps.insert(
             abi::VtepKey {
-                address: mapped_bytes(ip),
+                address: to_mapped_bytes(ip),
             },
             abi::Vtep { role, peer },
         );
@@ -243,8 +243,8 @@ fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
     };
     Some(PeerEntry {
         tx,
-        vtep: mapped_bytes(plan.peer.vtep),
-        local_vtep: mapped_bytes(plan.local_vtep),
+        vtep: to_mapped_bytes(plan.peer.vtep),
+        local_vtep: to_mapped_bytes(plan.local_vtep),
         underlay_device: route.devices().next()?.to_owned(),
         underlay_mtu: routes
             .map(|route| route.mtu)

@@ -135,7 +135,7 @@ fn config(desired: &DataPlane, facts: &UnderlayState, objects: &Objects) -> Conf
     if facts.features.decap_l3 {
         flags |= ConfigFlags::DECAP_L3;
     }
-    let only_spreads = settings.xdp == XdpMode::Auto && facts.steering.processors > 0;
+    let only_spreads = settings.xdp == XdpMode::Auto && facts.steering.cpus > 0;
     if facts.features.netkit {
         flags |= ConfigFlags::NETKIT;
     } else if native && !only_spreads {
@@ -151,7 +151,7 @@ fn config(desired: &DataPlane, facts: &UnderlayState, objects: &Objects) -> Conf
         mark: settings.mark,
         port: settings.port,
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
-        processors: if native { facts.steering.processors } else { 0 },
+        processors: if native { facts.steering.cpus } else { 0 },
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{
         endpoint_name::gateway_name,
         objects::{GatewayTable, Objects, Passing},
         routing::{Gateway, Routing},
-        step::mapped_bytes,
+        step::to_mapped_bytes,
         unreachable,
     },
 };
@@ -42,11 +42,11 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     }
     objects.gateway_table = Some(GatewayTable {
         gateways: routing.gateways.clone(),
-        inside: routing.inside.clone(),
+        inside: routing.cluster_subnets.clone(),
         port: plan.desired.settings.port,
         opened: open_devices(plan, objects),
         passage: routing
-            .orchestration
+            .kubernetes
             .as_ref()
             .map(|it| it.cluster_ip_rules.clone()),
         marks_replies: (plan.facts.gateway_accepts.iter())
@@ -59,7 +59,7 @@ fn prefix(vni: Vni, subnet: IpNet, mac: MacAddr) -> (abi::PrefixKey, abi::Addres
         length: abi::PrefixKey::WHOLE - u32::from(subnet.max_prefix_len() - subnet.prefix_len()),
         first: abi::AddressKey {
             vni: vni.get(),
-            address: mapped_bytes(subnet.addr()),
+            address: to_mapped_bytes(subnet.addr()),
         },
     };
     (
@@ -91,7 +91,7 @@ fn settings(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
 
 /// Lets the host's devices forward. Returns those that would not without gateways.
 fn open_devices(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, u32)> {
-    let mut families = plan.desired.routing.forwarded();
+    let mut families = plan.desired.routing.forwarded_families();
     if !plan.facts.features.force_forwarding && families.remove(&Family::V6) {
         forward_all_ipv6(plan, objects);
     }

@@ -142,7 +142,7 @@ fn enable_services(vni: abi::Vni, maps: &mut MapEntries) -> bool {
 pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
     let mut tables = ServiceTables::new();
     let cut = tables.add_overlay_services(&routing.services, maps);
-    let left = tables.add_cluster_ip_services(routing.routed_services(), maps);
+    let left = tables.add_cluster_ip_services(routing.cluster_ip_services(), maps);
     maps.services = tables.entries.into_iter().collect();
     let backends = tables.lists.into_iter().flat_map(|(list, backends)| {
         let keys = (0..).map(move |position| BackendKey { list, position });
@@ -178,7 +178,7 @@ pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Prob
 
 /// The entries of `addresses` by which endpoints find services.
 pub fn addresses(routing: &Routing) -> impl Iterator<Item = (abi::Vni, abi::MacAddr, IpAddr)> {
-    let all = routing.services.iter().chain(routing.routed_services());
+    let all = routing.services.iter().chain(routing.cluster_ip_services());
     let all = all.flat_map(|service| service.addresses.iter().map(|it| (service.vni, *it)));
     // Ports with other backends are services of their own.
     let distinct: BTreeSet<_> = all.collect();
@@ -243,7 +243,7 @@ mod tests {
         diff::diff,
         objects::{Change, Objects},
         routing::{ClusterIpRules, KubernetesState},
-        step::{Step, mapped_bytes},
+        step::{Step, to_mapped_bytes},
         testing::{example, underlay_state},
     };
 
@@ -311,7 +311,7 @@ mod tests {
         let (services, mut problems) = ([service(1), service(2)], Vec::new());
         let any = *maps.addresses.values().next().unwrap();
         for address in services.iter().flat_map(|it| &it.backends) {
-            let address = mapped_bytes(*address);
+            let address = to_mapped_bytes(*address);
             maps.addresses.insert(abi::AddressKey { vni, address }, any);
         }
         let mut routing = Routing {
@@ -328,7 +328,7 @@ mod tests {
             ..service
         });
         routing.services = Default::default();
-        routing.orchestration = Some(KubernetesState {
+        routing.kubernetes = Some(KubernetesState {
             cluster_ip_rules: ClusterIpRules {
                 vni: routed[0].vni,
                 service_subnets: BTreeSet::new(),

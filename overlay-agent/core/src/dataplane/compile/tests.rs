@@ -519,7 +519,7 @@ fn auto_attaches_xdp_only_to_spread_and_only_without_a_reset() {
     let mut known = Objects::default();
     for (hitless, wanted, processors) in [(false, 4, 0), (true, 4, 4), (true, 0, 0)] {
         facts.hitless_xdp.extend(hitless.then(|| "eth0".to_owned()));
-        facts.steering.processors = wanted;
+        facts.steering.cpus = wanted;
         let compiled = compile_beside(&desired, &facts, &known).unwrap();
         let config = compiled.objects.maps.config.unwrap();
         assert_eq!(

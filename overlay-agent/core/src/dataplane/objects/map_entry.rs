@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use overlay_ebpf::abi::{self, SaDirection};
 
 use super::{Change, Drift};
-use crate::dataplane::{copy_on_write::CopyOnWrite, step::address_of};
+use crate::dataplane::{copy_on_write::CopyOnWrite, step::from_mapped_bytes};
 
 /// The entries of the BPF maps. Devices have names here, and the executor looks up the index when a
 /// step runs. The parts that grow with the cluster are [`CopyOnWrite`].
@@ -101,11 +101,11 @@ entries! {
     abi::NetworkKey => abi::Network: |it| format!("networks[{}]", it.vni);
     String => abi::LocalPort: |it| format!("local_ports[{it}]");
     abi::EndpointKey => EndpointEntry: |it| format!("endpoints[{} {}]", it.vni, abi::MacAddr(it.mac));
-    abi::AddressKey => abi::Address: |it| format!("addresses[{} {}]", it.vni, address_of(&it.address));
-    abi::PrefixKey => abi::Address: |it| format!("prefixes[{} {}]", it.first.vni, address_of(&it.first.address));
-    abi::ServiceKey => abi::Service: |it| format!("services[{} {} protocol {} port {}]", it.vni, address_of(&it.address.bytes), it.protocol, it.port);
+    abi::AddressKey => abi::Address: |it| format!("addresses[{} {}]", it.vni, from_mapped_bytes(&it.address));
+    abi::PrefixKey => abi::Address: |it| format!("prefixes[{} {}]", it.first.vni, from_mapped_bytes(&it.first.address));
+    abi::ServiceKey => abi::Service: |it| format!("services[{} {} protocol {} port {}]", it.vni, from_mapped_bytes(&it.address.bytes), it.protocol, it.port);
     abi::BackendKey => abi::Ip: |it| format!("backends[{:#018x} {}]", it.list, it.position);
-    abi::VtepKey => abi::Vtep: |it| format!("vteps[{}]", address_of(&it.address));
+    abi::VtepKey => abi::Vtep: |it| format!("vteps[{}]", from_mapped_bytes(&it.address));
     abi::MembershipKey => abi::Membership: |it| format!("memberships[{} peer {}]", it.vni, it.peer);
     abi::FloodKey => EndpointEntry: |it| format!("flood_lists[{} {}]", it.vni, it.position);
     abi::SecurityAssociationKey => abi::SecurityAssociation: |it| format!("sas[{:#010x}]", it.spi);

@@ -113,7 +113,7 @@ fn wanted(kernel: &SimulatedKernel, desired: &DataPlane) -> Objects {
         desired,
         &underlay_state(desired),
         &kernel.objects,
-        &kernel.used,
+        &kernel.used_keys,
     )
     .unwrap()
     .desired;

@@ -33,8 +33,8 @@ pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]
         .collect();
     let inside = view.networks.values().filter(|_| !gateways.is_empty());
     Routing {
-        enclosed: enclosed(view),
-        inside: inside
+        gateway_subnets: enclosed(view),
+        cluster_subnets: inside
             .flat_map(|it| it.subnets.values())
             .map(Subnet::net)
             .collect(),
@@ -42,7 +42,7 @@ pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]
         owned: present(view, &grants, local, remote),
         // The member has them at hand.
         services: Default::default(),
-        orchestration: None,
+        kubernetes: None,
     }
 }
 
