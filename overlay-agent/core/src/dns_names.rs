@@ -227,7 +227,7 @@ impl DnsNames {
             names.add_service(network.vni, &service.name, &service.facts.addresses);
             let (tasks, kind) = (
                 format!("tasks.{}", service.name),
-                PathKind::of(network.encrypted),
+                PathKind::from_encrypted(network.encrypted),
             );
             for backend in backends {
                 let unreachable = backend.node != view.node && !is_reachable(&backend.node, kind);
@@ -243,8 +243,8 @@ impl DnsNames {
             let Some(network) = view.networks.get(&alias.vni) else {
                 continue;
             };
-            let unreachable =
-                node != view.node && !is_reachable(&node, PathKind::of(network.encrypted));
+            let unreachable = node != view.node
+                && !is_reachable(&node, PathKind::from_encrypted(network.encrypted));
             let addresses = alias.addresses.iter().copied();
             names.add_addresses(alias.vni, &alias.name, unreachable, addresses);
         }
@@ -258,7 +258,7 @@ impl DnsNames {
             let Some(network) = view.networks.get(&endpoint.vni) else {
                 continue;
             };
-            let path = (node, PathKind::of(network.encrypted));
+            let path = (node, PathKind::from_encrypted(network.encrypted));
             let unreachable = match cached {
                 Some((cached_path, unreachable)) if cached_path == path => unreachable,
                 _ => !is_reachable(path.0, path.1),

@@ -137,9 +137,9 @@ pub async fn run(
 async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, Failure> {
     let mut observed = host.observe().await?;
     if let Some(desired) = &mut desired {
-        probes::hide(&mut observed, desired.node.index);
+        probes::remove_probe_objects(&mut observed, desired.node.index);
         // What probes have found stands in the kernel alone.
-        desired.path_mtus = probes::kept_path_mtus(&observed);
+        desired.path_mtus = probes::installed_path_mtus(&observed);
     }
     let desired = desired.as_ref();
     let usage = host.xfrm().state_usage().await?;

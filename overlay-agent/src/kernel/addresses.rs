@@ -153,7 +153,9 @@ pub(super) async fn set(
         AddressAttribute::Flags(AddressFlags::Nodad),
         AddressAttribute::Protocol(PROTOCOL),
     ]);
-    if prefix_length == 128 && device.starts_with(overlay_core::dataplane::endpoint_name::GATEWAY) {
+    if prefix_length == 128
+        && device.starts_with(overlay_core::dataplane::endpoint_name::GATEWAY_PREFIX)
+    {
         // All hosts have this address. Without a preferred lifetime none chooses it as a source.
         let mut lifetimes = CacheInfo::default();
         lifetimes.ifa_valid = u32::MAX;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::TryStreamExt as _;
-use overlay_core::dataplane::endpoint_name::PREFIX;
+use overlay_core::dataplane::endpoint_name::ENDPOINT_PREFIX;
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
     link::{LinkAttribute, LinkMessage},
@@ -69,7 +69,9 @@ impl Pair {
             }
         }
         Some(Self {
-            name: name.filter(|name| name.starts_with(PREFIX))?.clone(),
+            name: name
+                .filter(|name| name.starts_with(ENDPOINT_PREFIX))?
+                .clone(),
             index: message.header.index,
             other_end: other_end?,
             netns,

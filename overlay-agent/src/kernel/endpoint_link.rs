@@ -220,7 +220,7 @@ pub fn is_here(interface: &str) -> bool {
 }
 
 fn is_endpoint(device: &LinkDevice) -> bool {
-    device.name.starts_with(endpoint_name::PREFIX)
+    device.name.starts_with(endpoint_name::ENDPOINT_PREFIX)
         && device.kind.is_pair()
         && device
             .alias

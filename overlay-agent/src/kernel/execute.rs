@@ -123,7 +123,7 @@ fn of_xfrm(results: Vec<Result<(), xfrm::XfrmError>>) -> Vec<Result<(), HostErro
 /// Installs SAs. Their keys are in the ledger, durably, before the kernel has the first of them.
 async fn install(host: &Host, states: &[(StateKey, &XfrmState)]) -> Vec<Result<(), HostError>> {
     let keys = states.iter().filter_map(|(_, state)| match &state.keying {
-        Keying::Keyed(material) => Some(KeyId::of(material)),
+        Keying::Keyed(material) => Some(KeyId::from_material(material)),
         Keying::Adopted => None,
     });
     if let Err(error) = host.ledger.append(keys) {

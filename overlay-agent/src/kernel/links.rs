@@ -449,9 +449,9 @@ pub fn underlay_candidates(
     devices.values().filter(|device| {
         let name = device.name.as_str();
         let ours = [
-            endpoint_name::PREFIX,
-            endpoint_name::WAITING,
-            endpoint_name::GATEWAY,
+            endpoint_name::ENDPOINT_PREFIX,
+            endpoint_name::PENDING_PREFIX,
+            endpoint_name::GATEWAY_PREFIX,
         ];
         let named = ours.iter().any(|prefix| name.starts_with(prefix));
         let endpoint = named && device.kind.is_pair();

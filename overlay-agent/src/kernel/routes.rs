@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, pin::pin};
 use futures_util::TryStreamExt as _;
 use ipnet::IpNet;
 use overlay_core::dataplane::{
-    endpoint_name::GATEWAY, objects::Neighbour, underlay::UnderlayRoute,
+    endpoint_name::GATEWAY_PREFIX, objects::Neighbour, underlay::UnderlayRoute,
 };
 use rtnetlink::packet_route::{
     AddressFamily, RouteNetlinkMessage,
@@ -236,7 +236,7 @@ pub async fn main_table(
             let device = hop.and_then(|hop| names.get(&hop.device));
             let device = device.copied().unwrap_or("no device");
             let is_ours = links::OURS.contains(&device)
-                || device.starts_with(GATEWAY)
+                || device.starts_with(GATEWAY_PREFIX)
                 || route_ownership::is_ours(&route);
             (!is_ours).then(|| (net, device.to_owned()))
         };
@@ -252,7 +252,9 @@ pub(super) async fn through_gateways(
     handle: &Handle,
     devices: &BTreeMap<String, LinkDevice>,
 ) -> Result<Vec<(IpNet, String)>, RouteError> {
-    let gateways = devices.values().filter(|it| it.name.starts_with(GATEWAY));
+    let gateways = devices
+        .values()
+        .filter(|it| it.name.starts_with(GATEWAY_PREFIX));
     let names: BTreeMap<u32, &String> = gateways.map(|it| (it.index, &it.name)).collect();
     let is_overridden = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Priority(metric) if *metric >= route_ownership::METRIC);
     let mut found = Vec::new();

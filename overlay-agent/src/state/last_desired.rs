@@ -58,7 +58,7 @@ impl Sa {
             sender_generation: sa.sender_generation,
             receiver_generation: sa.receiver_generation,
             key_id: match &sa.keying {
-                Keying::Keyed(material) => Some(KeyId::of(material).to_string()),
+                Keying::Keyed(material) => Some(KeyId::from_material(material).to_string()),
                 Keying::Adopted => None,
             },
         }
@@ -217,7 +217,7 @@ mod tests {
             .map(|b| format!("{b:02x}"))
             .collect();
         assert!(!stored.contains(&hex));
-        assert!(stored.contains(&KeyId::of(&key.key).to_string()));
+        assert!(stored.contains(&KeyId::from_material(&key.key).to_string()));
         let back = LastDesired::read(directory.path()).unwrap().unwrap();
         assert_eq!(back.settings(), settings);
         assert_eq!(settings.len(), 2);

@@ -560,8 +560,8 @@ fn shows(shown: &DroppedPacket, row: &Row, (reason, direction): (DropReason, Dir
         && shown.ifindex == row.ifindex
         && shown.length as usize == packet.len()
         && (shown.bare != 0) == bare
-        && dropped::bytes(shown).len() == beginning.len()
-        && (row.dropped.is_some() || dropped::bytes(shown) == beginning)
+        && dropped::captured_bytes(shown).len() == beginning.len()
+        && (row.dropped.is_some() || dropped::captured_bytes(shown) == beginning)
         && shown.time != 0
 }
 

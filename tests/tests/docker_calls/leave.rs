@@ -85,9 +85,11 @@ impl Container {
 
     /// Whether the reconciler configures and checks the interface inside the container.
     fn is_managed(&self) -> Result<bool> {
-        let device = self
-            .interface
-            .replacen(endpoint_name::WAITING, endpoint_name::PREFIX, 1);
+        let device = self.interface.replacen(
+            endpoint_name::PENDING_PREFIX,
+            endpoint_name::ENDPOINT_PREFIX,
+            1,
+        );
         let observe = async || Ok(endpoint_link::observe_one(&device).await?);
         let link = self.node()?.block_on(observe)?.context("no endpoint")?;
         Ok(!matches!(link.netns, NetnsRef::Engine(_)))

@@ -68,7 +68,7 @@ mod tests {
     use crate::dataplane::{
         compile::compile,
         diff::diff,
-        guard::step_blocked,
+        guard::step_block_reason,
         objects::{Objects, StateMode},
         testing::{any_data_plane, example, index, peer, underlay_state},
     };
@@ -150,8 +150,8 @@ mod tests {
                 for batch in batches(diff(&wanted, &current)) {
                     let before = current.clone();
                     for step in &batch {
-                        let blocked = step_blocked(&current, step);
-                        prop_assert_eq!(step_blocked(&before, step), blocked.clone(), "{}", step);
+                        let blocked = step_block_reason(&current, step);
+                        prop_assert_eq!(step_block_reason(&before, step), blocked.clone(), "{}", step);
                         number += 1;
                         if blocked.is_none() && !failing.contains(&number) {
                             current.apply(step);

@@ -120,7 +120,7 @@ impl Diff<'_> {
                 continue;
             }
             let moves = (entry.vtep, entry.local_vtep) != (wanted.vtep, wanted.local_vtep);
-            let broken = guard::peer_blocked(&self.current, entry).is_some();
+            let broken = guard::peer_block_reason(&self.current, entry).is_some();
             if wanted.tx.lanes == 0 || moves || broken || shut_all {
                 let closed = PeerEntry {
                     tx: CLOSED,
@@ -129,7 +129,7 @@ impl Diff<'_> {
                 self.emit(Step::Peer(Change::Set(key, closed)));
             }
         }
-        let barrier = guard::encrypted_network_blocked(&self.current).is_some();
+        let barrier = guard::encrypted_network_block_reason(&self.current).is_some();
         for (key, network) in self.current.maps.networks.clone() {
             let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
             let stays =
@@ -208,7 +208,7 @@ impl Diff<'_> {
         self.attach(|program| !program.is_audit() && program != Program::EndpointTx);
         self.set(Step::DeviceAddress, |it| &it.addresses);
         let mut sysctls = self.wanted.sysctls.changed_in(&self.current.sysctls);
-        sysctls.retain(|(path, _)| !path.contains(endpoint_name::GATEWAY));
+        sysctls.retain(|(path, _)| !path.contains(endpoint_name::GATEWAY_PREFIX));
         sysctls.sort_by_key(|(path, _)| forwards(path));
         self.set_all(Step::Sysctl, sysctls);
         self.set(Step::FlowTable, |it| &it.flow_table);

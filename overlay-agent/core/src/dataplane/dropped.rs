@@ -6,28 +6,28 @@ use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use overlay_ebpf::abi::{Direction, DroppedPacket, MacAddr};
 
 /// The bytes that the program kept of the packet.
-pub fn bytes(packet: &DroppedPacket) -> &[u8] {
-    let shown = packet.bytes.len().min(packet.shown as usize);
-    &packet.bytes[..shown]
+pub fn captured_bytes(packet: &DroppedPacket) -> &[u8] {
+    let captured = packet.bytes.len().min(packet.shown as usize);
+    &packet.bytes[..captured]
 }
 
 /// The frame of a container in the packet, as far as the program kept it. `port` is that of VXLAN. `None` if it is
 /// encrypted, or no container's.
-pub fn inner(packet: &DroppedPacket, port: u16) -> Option<&[u8]> {
-    let whole = bytes(packet);
+pub fn inner_frame(packet: &DroppedPacket, port: u16) -> Option<&[u8]> {
+    let data = captured_bytes(packet);
     if packet.direction == Direction::FromEndpoint {
-        return Some(whole);
+        return Some(data);
     }
-    match tunnelled(whole, packet.bare != 0, port) {
+    match parse_vxlan(data, packet.bare != 0, port) {
         Some((vni, frame)) if vni == packet.vni || packet.vni == 0 => Some(frame),
         // The program had taken the outer headers off already.
-        _ => (packet.vni != 0 && packet.direction != Direction::ToUnderlay).then_some(whole),
+        _ => (packet.vni != 0 && packet.direction != Direction::ToUnderlay).then_some(data),
     }
 }
 
 /// The VNI and the frame in a packet of VXLAN (RFC 7348 section 5).
-fn tunnelled(whole: &[u8], bare: bool, port: u16) -> Option<(u32, &[u8])> {
-    let outer = sliced(whole, bare)?;
+fn parse_vxlan(data: &[u8], is_l3: bool, port: u16) -> Option<(u32, &[u8])> {
+    let outer = slice_packet(data, is_l3)?;
     let Some(TransportSlice::Udp(udp)) = outer.transport else {
         return None;
     };
@@ -36,11 +36,11 @@ fn tunnelled(whole: &[u8], bare: bool, port: u16) -> Option<(u32, &[u8])> {
     (udp.destination_port() == port).then_some((u32::from_be_bytes([0, a, b, c]), frame))
 }
 
-fn sliced(whole: &[u8], bare: bool) -> Option<LaxSlicedPacket<'_>> {
-    if bare {
-        LaxSlicedPacket::from_ip(whole).ok()
+fn slice_packet(data: &[u8], is_l3: bool) -> Option<LaxSlicedPacket<'_>> {
+    if is_l3 {
+        LaxSlicedPacket::from_ip(data).ok()
     } else {
-        LaxSlicedPacket::from_ethernet(whole).ok()
+        LaxSlicedPacket::from_ethernet(data).ok()
     }
 }
 
@@ -56,9 +56,9 @@ pub struct Flow {
 
 impl Flow {
     /// `None` if not even the first header is there.
-    pub fn of(frame: &[u8], bare: bool) -> Option<Self> {
-        let sliced = sliced(frame, bare)?;
-        let told = |source: &dyn fmt::Display, destination: &dyn fmt::Display, protocol| Self {
+    pub fn from_frame(frame: &[u8], is_l3: bool) -> Option<Self> {
+        let sliced = slice_packet(frame, is_l3)?;
+        let new_flow = |source: &dyn fmt::Display, destination: &dyn fmt::Display, protocol| Self {
             source: source.to_string(),
             destination: destination.to_string(),
             protocol,
@@ -75,7 +75,7 @@ impl Flow {
             Some(LaxNetSlice::Ipv4(ip)) => {
                 let header = ip.header();
                 let protocol = protocol.unwrap_or_else(|| format!("ip {}", header.protocol().0));
-                return Some(told(
+                return Some(new_flow(
                     &header.source_addr(),
                     &header.destination_addr(),
                     protocol,
@@ -84,7 +84,7 @@ impl Flow {
             Some(LaxNetSlice::Ipv6(ip)) => {
                 let header = ip.header();
                 let protocol = protocol.unwrap_or_else(|| format!("ip {}", header.next_header().0));
-                return Some(told(
+                return Some(new_flow(
                     &header.source_addr(),
                     &header.destination_addr(),
                     protocol,
@@ -93,12 +93,12 @@ impl Flow {
             Some(LaxNetSlice::Arp(_)) | None => {}
         }
         let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1] =
-            *frame.first_chunk::<14>().filter(|_| !bare)?;
+            *frame.first_chunk::<14>().filter(|_| !is_l3)?;
         let protocol = match u16::from_be_bytes([t0, t1]) {
             0x0806 => "arp".to_owned(),
             other => format!("0x{other:04x}"),
         };
-        Some(told(
+        Some(new_flow(
             &MacAddr([s0, s1, s2, s3, s4, s5]),
             &MacAddr([d0, d1, d2, d3, d4, d5]),
             protocol,
@@ -129,7 +129,7 @@ mod tests {
         frame
     }
 
-    fn around(frame: &[u8], vni: u32) -> Vec<u8> {
+    fn vxlan_encapsulate(frame: &[u8], vni: u32) -> Vec<u8> {
         let [_, a, b, c] = vni.to_be_bytes();
         let payload = [&[8, 0, 0, 0, a, b, c, 0], frame].concat();
         let mut outer = Vec::new();
@@ -141,28 +141,28 @@ mod tests {
         outer
     }
 
-    fn dropped(direction: Direction, vni: u32, whole: &[u8], bare: bool) -> DroppedPacket {
-        let shown = whole.len().min(SHOWN);
+    fn dropped(direction: Direction, vni: u32, data: &[u8], is_l3: bool) -> DroppedPacket {
+        let captured = data.len().min(SHOWN);
         let mut bytes = [0; SHOWN];
-        bytes[..shown].copy_from_slice(&whole[..shown]);
+        bytes[..captured].copy_from_slice(&data[..captured]);
         DroppedPacket {
             time: 1,
             reason: DropReason::ALL[0],
             direction,
             ifindex: 1,
-            length: whole.len() as u32,
+            length: data.len() as u32,
             vni,
             peer: 0,
-            shown: shown as u32,
-            bare: bare.into(),
+            shown: captured as u32,
+            bare: is_l3.into(),
             bytes,
         }
     }
 
     #[test]
-    fn a_container_s_frame_is_found_wherever_the_packet_was_dropped() {
-        let (frame, outer) = (frame(), around(&frame(), 4097));
-        for (direction, vni, whole, bare, expected) in [
+    fn inner_frame_is_found_at_every_drop_point() {
+        let (frame, outer) = (frame(), vxlan_encapsulate(&frame(), 4097));
+        for (direction, vni, data, is_l3, expected) in [
             (Direction::FromEndpoint, 4097, &frame[..], false, true),
             (Direction::FromUnderlay, 4097, &outer[..], false, true),
             (Direction::ToUnderlay, 4097, &outer[14..], true, true),
@@ -172,18 +172,18 @@ mod tests {
             (Direction::ToUnderlay, 0, &frame[..], false, false),
             (Direction::FromUnderlay, 0, &frame[..], false, false),
         ] {
-            let packet = dropped(direction, vni, whole, bare);
-            let found = inner(&packet, PORT);
+            let packet = dropped(direction, vni, data, is_l3);
+            let found = inner_frame(&packet, PORT);
             assert_eq!(found, expected.then_some(&frame[..]), "{direction:?} {vni}");
         }
         // Of a long packet there is the beginning.
-        let long = around(&[&frame[..], &[7; 1000]].concat(), 4097);
+        let long = vxlan_encapsulate(&[&frame[..], &[7; 1000]].concat(), 4097);
         let packet = dropped(Direction::FromUnderlay, 4097, &long, false);
-        assert!(inner(&packet, PORT).unwrap().starts_with(&frame));
+        assert!(inner_frame(&packet, PORT).unwrap().starts_with(&frame));
     }
 
     #[test]
-    fn a_flow_is_told_by_the_highest_addresses_that_there_are() {
+    fn flow_uses_ip_addresses_and_falls_back_to_macs() {
         let flow = |source: &str, destination: &str, protocol: &str| {
             Some(Flow {
                 source: source.into(),
@@ -192,29 +192,29 @@ mod tests {
             })
         };
         assert_eq!(
-            Flow::of(&frame(), false),
+            Flow::from_frame(&frame(), false),
             flow("10.0.9.1", "10.0.9.2", "tcp 443")
         );
         assert_eq!(
-            Flow::of(&frame()[14..], true),
+            Flow::from_frame(&frame()[14..], true),
             flow("10.0.9.1", "10.0.9.2", "tcp 443")
         );
         let arp = [&[0xff; 6][..], &[2, 0, 0, 0, 0, 9, 8, 6], &[0; 4]].concat();
         assert_eq!(
-            Flow::of(&arp, false),
+            Flow::from_frame(&arp, false),
             flow("02:00:00:00:00:09", "ff:ff:ff:ff:ff:ff", "arp")
         );
-        assert_eq!(Flow::of(&[1; 5], false), None);
+        assert_eq!(Flow::from_frame(&[1; 5], false), None);
     }
 
     proptest! {
         #[test]
-        fn nothing_that_was_dropped_is_too_odd(
-            how in any::<[u8; 3]>(),
-            whole in prop_oneof![
+        fn arbitrary_dropped_packets_never_panic(
+            metadata in any::<[u8; 3]>(),
+            data in prop_oneof![
                 proptest::collection::vec(any::<u8>(), 0..SHOWN),
                 (0..120_usize, any::<u8>()).prop_map(|(at, to)| {
-                    let mut outer = around(&frame(), fuzz_target::VNI);
+                    let mut outer = vxlan_encapsulate(&frame(), fuzz_target::VNI);
                     let at = at % outer.len();
                     outer[at] = to;
                     outer.truncate(outer.len() - at / 2);
@@ -222,7 +222,7 @@ mod tests {
                 }),
             ],
         ) {
-            fuzz_target::dropped(&[&how[..], &whole].concat());
+            fuzz_target::dropped(&[&metadata[..], &data].concat());
         }
     }
 }

@@ -3,18 +3,18 @@
 use overlay_ebpf::abi::{MacAddr, Vni};
 
 /// First letters of every host-side endpoint device.
-pub const PREFIX: &str = "ovle";
+pub const ENDPOINT_PREFIX: &str = "ovle";
 /// First letters of the other end of a pair, as long as it waits on the host for a container engine.
-pub const WAITING: &str = "ovlw";
+pub const PENDING_PREFIX: &str = "ovlw";
 
 /// First letters of the interface at which a host has its addresses in a network.
-pub const GATEWAY: &str = "ovlg";
+pub const GATEWAY_PREFIX: &str = "ovlg";
 
 pub fn gateway_name(vni: Vni) -> String {
-    format!("{GATEWAY}{vni}")
+    format!("{GATEWAY_PREFIX}{vni}")
 }
 
-/// The host-side device of the endpoint `mac` in network `vni`: [`PREFIX`] and ten hexadecimal
+/// The host-side device of the endpoint `mac` in network `vni`: [`ENDPOINT_PREFIX`] and ten hexadecimal
 /// digits, 14 characters (the kernel allows 15).
 ///
 /// Deterministic, so that a new agent finds the devices of the last one. Two endpoints of one node
@@ -24,12 +24,12 @@ pub fn host_device_name(vni: Vni, mac: MacAddr) -> String {
     let hash = mix(v.iter().chain(&mac.0).fold(FNV_OFFSET, |hash, &byte| {
         (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME)
     }));
-    format!("{PREFIX}{:010x}", hash >> 24)
+    format!("{ENDPOINT_PREFIX}{:010x}", hash >> 24)
 }
 
 /// The other end of that device while it waits on the host for a container engine.
-pub fn waiting_name(vni: Vni, mac: MacAddr) -> String {
-    host_device_name(vni, mac).replacen(PREFIX, WAITING, 1)
+pub fn pending_device_name(vni: Vni, mac: MacAddr) -> String {
+    host_device_name(vni, mac).replacen(ENDPOINT_PREFIX, PENDING_PREFIX, 1)
 }
 
 const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;

@@ -39,31 +39,32 @@ pub fn marked_block_policy_key(vtep: IpAddr, port: u16, mark: PacketMark) -> Pol
     }
 }
 
-fn blocks(objects: &Objects, vtep: IpAddr, port: u16) -> bool {
-    blocks_with(objects, objects.firewall.as_ref(), None, vtep, port)
+fn has_block_policy(objects: &Objects, vtep: IpAddr, port: u16) -> bool {
+    has_block_policy_with(objects, objects.firewall.as_ref(), None, vtep, port)
 }
 
-/// As [`blocks`] with this firewall, and without a policy that is about to go.
-fn blocks_with(
+/// As [`has_block_policy`] with this firewall, and without a policy that is about to go.
+fn has_block_policy_with(
     objects: &Objects,
     firewall: Option<&Firewall>,
     without: Option<&PolicyKey>,
     vtep: IpAddr,
     port: u16,
 ) -> bool {
-    let stands = |key: PolicyKey| {
+    let is_installed = |key: PolicyKey| {
         let policy = objects.policies.get(&key);
         without != Some(&key) && policy.is_some_and(|policy| policy.action == PolicyAction::Block)
     };
     let shared = firewall
-        .filter(|firewall| covers(firewall, vtep, port))
+        .filter(|firewall| firewall_covers(firewall, vtep, port))
         .and_then(|firewall| firewall.shared)
         .filter(|shared| shared.encrypted);
-    stands(block_policy_key(vtep, port))
-        || shared.is_some_and(|shared| stands(marked_block_policy_key(vtep, port, shared.mark)))
+    is_installed(block_policy_key(vtep, port))
+        || shared
+            .is_some_and(|shared| is_installed(marked_block_policy_key(vtep, port, shared.mark)))
 }
 
-fn attached(objects: &Objects, program: Program, device: &str) -> bool {
+fn is_attached(objects: &Objects, program: Program, device: &str) -> bool {
     objects.attachments.contains(&Attachment {
         program,
         device: device.to_owned(),
@@ -71,14 +72,17 @@ fn attached(objects: &Objects, program: Program, device: &str) -> bool {
 }
 
 /// The audits on a device: for a moment two, when it has changed its link layer.
-fn audits<'a>(objects: &'a Objects, device: &'a str) -> impl Iterator<Item = Program> + 'a {
+fn attached_audits<'a>(
+    objects: &'a Objects,
+    device: &'a str,
+) -> impl Iterator<Item = Program> + 'a {
     [Program::UnderlayAudit, Program::UnderlayAuditL3]
         .into_iter()
-        .filter(move |program| attached(objects, *program, device))
+        .filter(move |program| is_attached(objects, *program, device))
 }
 
 /// Why the peer may not transmit encrypted frames as `entry` says; `None` if it may, or does not.
-pub fn peer_blocked(objects: &Objects, entry: &PeerEntry) -> Option<String> {
+pub fn peer_block_reason(objects: &Objects, entry: &PeerEntry) -> Option<String> {
     if entry.tx.lanes == 0 {
         return None;
     }
@@ -89,24 +93,27 @@ pub fn peer_blocked(objects: &Objects, entry: &PeerEntry) -> Option<String> {
         from_mapped_bytes(&entry.local_vtep),
         from_mapped_bytes(&entry.vtep),
     );
-    if !blocks(objects, local, config.port) {
+    if !has_block_policy(objects, local, config.port) {
         return Some(format!("the block policy of {local} is missing"));
     }
-    if !firewall_stands(objects, local, config.port) {
+    if !is_firewall_installed(objects, local, config.port) {
         return Some("the firewall rules are missing".into());
     }
-    if audits(objects, &entry.underlay_device).next().is_none() {
+    if attached_audits(objects, &entry.underlay_device)
+        .next()
+        .is_none()
+    {
         return Some(format!(
             "underlay_audit is not attached to {}",
             entry.underlay_device
         ));
     }
-    if let Some(why) = device_missing(objects) {
-        return Some(why);
+    if let Some(reason) = missing_device_reason(objects) {
+        return Some(reason);
     }
     // It asks where a packet comes from, and for its segment count: without it XFRM takes what anybody
     // puts on the device, and nonces may repeat.
-    if !attached(objects, Program::Reentry, REENTRY) {
+    if !is_attached(objects, Program::Reentry, REENTRY) {
         return Some(format!("reentry is not attached to {REENTRY}"));
     }
     for lane in 0..entry.tx.lanes {
@@ -125,7 +132,7 @@ pub fn peer_blocked(objects: &Objects, entry: &PeerEntry) -> Option<String> {
                 entry.tx.slot
             ));
         };
-        if !has_outbound(objects, local, remote, spi) {
+        if !has_outbound_sa(objects, local, remote, spi) {
             return Some(format!("outbound SA {spi} is missing"));
         }
     }
@@ -133,26 +140,26 @@ pub fn peer_blocked(objects: &Objects, entry: &PeerEntry) -> Option<String> {
 }
 
 /// Whether the rules are as we set them, for this port and VTEP.
-fn covers(firewall: &Firewall, vtep: IpAddr, port: u16) -> bool {
+fn firewall_covers(firewall: &Firewall, vtep: IpAddr, port: u16) -> bool {
     firewall.altered.is_none() && firewall.port == port && firewall.local_vteps.contains(&vtep)
 }
 
-fn firewall_stands(objects: &Objects, vtep: IpAddr, port: u16) -> bool {
+fn is_firewall_installed(objects: &Objects, vtep: IpAddr, port: u16) -> bool {
     let firewall = objects.firewall.as_ref();
-    firewall.is_some_and(|firewall| covers(firewall, vtep, port))
+    firewall.is_some_and(|firewall| firewall_covers(firewall, vtep, port))
 }
 
-fn device_missing(objects: &Objects) -> Option<String> {
+fn missing_device_reason(objects: &Objects) -> Option<String> {
     [HOP, XFRM]
         .into_iter()
         .find_map(|device| match objects.links.get(device) {
             None => Some(format!("device {device} is missing")),
-            Some(Link::Altered(why)) => Some(format!("device {device} was changed: {why}")),
+            Some(Link::Altered(reason)) => Some(format!("device {device} was changed: {reason}")),
             Some(_) => None,
         })
 }
 
-fn has_outbound(objects: &Objects, source: IpAddr, destination: IpAddr, spi: Spi) -> bool {
+fn has_outbound_sa(objects: &Objects, source: IpAddr, destination: IpAddr, spi: Spi) -> bool {
     let key = StateKey {
         source,
         destination,
@@ -165,20 +172,20 @@ fn has_outbound(objects: &Objects, source: IpAddr, destination: IpAddr, spi: Spi
 }
 
 /// Why an encrypted network may not have an entry in `networks`; `None` if it may.
-pub fn encrypted_network_blocked(objects: &Objects) -> Option<String> {
+pub fn encrypted_network_block_reason(objects: &Objects) -> Option<String> {
     let Some(config) = objects.maps.config else {
         return Some("the data plane is not configured".into());
     };
     for (key, vtep) in &objects.maps.vteps {
         let address = from_mapped_bytes(&key.address);
-        if vtep.role == VtepRole::Local && !blocks(objects, address, config.port) {
+        if vtep.role == VtepRole::Local && !has_block_policy(objects, address, config.port) {
             return Some(format!("the block policy of {address} is missing"));
         }
     }
-    if let Some(why) = device_missing(objects) {
-        return Some(why);
+    if let Some(reason) = missing_device_reason(objects) {
+        return Some(reason);
     }
-    if !attached(objects, Program::DecryptedRx, XFRM) {
+    if !is_attached(objects, Program::DecryptedRx, XFRM) {
         return Some(format!("decrypted_rx is not attached to {XFRM}"));
     }
     None
@@ -191,7 +198,8 @@ pub fn violations(objects: &Objects) -> Vec<String> {
         .peers
         .iter()
         .filter_map(|(key, entry)| {
-            peer_blocked(objects, entry).map(|why| format!("peer {} is open but {why}", key.peer))
+            peer_block_reason(objects, entry)
+                .map(|reason| format!("peer {} is open but {reason}", key.peer))
         })
         .collect();
     let encrypted = objects
@@ -199,13 +207,13 @@ pub fn violations(objects: &Objects) -> Vec<String> {
         .networks
         .values()
         .any(|network| network.flags & NetworkFlags::ENCRYPTED != 0);
-    if encrypted && let Some(why) = encrypted_network_blocked(objects) {
-        broken.push(format!("an encrypted network is open but {why}"));
+    if encrypted && let Some(reason) = encrypted_network_block_reason(objects) {
+        broken.push(format!("an encrypted network is open but {reason}"));
     }
     for (key, policy) in &objects.policies {
         if let (PolicyAction::Encrypt { spi, .. }, Some(destination)) =
             (policy.action, key.destination)
-            && !has_outbound(objects, key.source, destination, spi)
+            && !has_outbound_sa(objects, key.source, destination, spi)
         {
             broken.push(format!("policy {key} refers to SA {spi}, which is missing"));
         }
@@ -214,36 +222,36 @@ pub fn violations(objects: &Objects) -> Vec<String> {
 }
 
 /// Why `step` must not be done in the state `objects`; `None` if it may.
-pub fn step_blocked(objects: &Objects, step: &Step) -> Option<String> {
-    Guard::new(objects).step_blocked(step)
+pub fn step_block_reason(objects: &Objects, step: &Step) -> Option<String> {
+    StepGuard::new(objects).step_blocked(step)
 }
 
 /// The guard of many steps in one state.
-pub struct Guard<'a> {
+pub struct StepGuard<'a> {
     objects: &'a Objects,
     /// The peers that are open, by their VTEP.
-    open: OnceCell<BTreeMap<IpAddr, Vec<(&'a PeerKey, &'a PeerEntry)>>>,
+    open_peers: OnceCell<BTreeMap<IpAddr, Vec<(&'a PeerKey, &'a PeerEntry)>>>,
 }
 
-impl<'a> Guard<'a> {
+impl<'a> StepGuard<'a> {
     pub const fn new(objects: &'a Objects) -> Self {
         Self {
             objects,
-            open: OnceCell::new(),
+            open_peers: OnceCell::new(),
         }
     }
 
     /// As [`step_blocked`].
     pub fn step_blocked(&self, step: &Step) -> Option<String> {
         match step {
-            Step::Policy(Change::Remove(key)) => self.policy_in_use(key),
-            step => blocked(self.objects, step),
+            Step::Policy(Change::Remove(key)) => self.policy_in_use_reason(key),
+            step => block_reason(self.objects, step),
         }
     }
 
     /// Those that send to `vtep`.
-    fn open_towards(&self, vtep: IpAddr) -> &[(&'a PeerKey, &'a PeerEntry)] {
-        let open = self.open.get_or_init(|| {
+    fn open_peers_at(&self, vtep: IpAddr) -> &[(&'a PeerKey, &'a PeerEntry)] {
+        let open = self.open_peers.get_or_init(|| {
             let mut open: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for (key, entry) in &self.objects.maps.peers {
                 if entry.tx.lanes > 0 {
@@ -257,13 +265,13 @@ impl<'a> Guard<'a> {
         open.get(&vtep).map_or(&[], Vec::as_slice)
     }
 
-    fn policy_in_use(&self, key: &PolicyKey) -> Option<String> {
+    fn policy_in_use_reason(&self, key: &PolicyKey) -> Option<String> {
         let objects = self.objects;
         let config = objects.maps.config?;
         let Some(destination) = key.destination else {
-            return unblocked(objects, objects.firewall.as_ref(), Some(key));
+            return lost_block_policy_reason(objects, objects.firewall.as_ref(), Some(key));
         };
-        self.open_towards(destination)
+        self.open_peers_at(destination)
             .iter()
             .find(|(_, entry)| {
                 from_mapped_bytes(&entry.local_vtep) == key.source
@@ -272,20 +280,20 @@ impl<'a> Guard<'a> {
                     && (0..entry.tx.lanes)
                         .any(|lane| config.mark.mark(entry.tx.slot, lane) == key.mark)
             })
-            .map(|(peer, _)| still_open(peer))
+            .map(|(peer, _)| peer_open_message(peer))
     }
 }
 
-fn blocked(objects: &Objects, step: &Step) -> Option<String> {
+fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
     match step {
         Step::EndpointLink(change) => {
             let link = change.value().filter(|link| link.netns == NetnsRef::Host)?;
-            let mut judged = objects
+            let mut gateways = objects
                 .gateway_table
                 .iter()
                 .flat_map(|table| &table.gateways);
-            let stands = judged.any(|gateway| gateway_name(gateway.vni) == link.interface);
-            (!stands).then(|| {
+            let is_installed = gateways.any(|gateway| gateway_name(gateway.vni) == link.interface);
+            (!is_installed).then(|| {
                 "a gateway needs the nftables table inet overlay_gateway, which requires `nft` \
                  and a kernel with NAT support"
                     .into()
@@ -293,14 +301,14 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
         }
         Step::Sysctl(Change::Set(path, _)) if opens_device(path) => {
             let table = objects.gateway_table.as_ref();
-            let is_judged = table.is_some_and(|table| !table.opened.is_empty());
-            (!is_judged).then(|| {
+            let is_filtered = table.is_some_and(|table| !table.opened.is_empty());
+            (!is_filtered).then(|| {
                 "without the nftables table inet overlay_gateway, the host would forward packets \
                  from any source"
                     .into()
             })
         }
-        Step::Peer(Change::Set(_, entry)) => peer_blocked(objects, entry),
+        Step::Peer(Change::Set(_, entry)) => peer_block_reason(objects, entry),
         Step::Network(Change::Set(key, network)) => {
             let known = objects.maps.networks.get(key).map(|network| network.flags);
             let was = known.map(|flags| flags & NetworkFlags::ENCRYPTED != 0);
@@ -311,19 +319,19 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
                      open (carrying traffic)"
                         .into(),
                 ),
-                _ if encrypted => encrypted_network_blocked(objects),
+                _ if encrypted => encrypted_network_block_reason(objects),
                 _ => None,
             }
         }
         // A network that opened while this VTEP was unknown relies on its block policy from now on.
         Step::Vtep(Change::Set(key, vtep)) if vtep.role == VtepRole::Local => {
             let (address, port) = (from_mapped_bytes(&key.address), objects.maps.config?.port);
-            (open_network(objects).is_some() && !blocks(objects, address, port))
+            (open_network_reason(objects).is_some() && !has_block_policy(objects, address, port))
                 .then(|| format!("the block policy of {address} is missing"))
         }
         Step::Policy(Change::Set(key, policy)) => match (policy.action, key.destination) {
             (PolicyAction::Encrypt { spi, .. }, Some(destination)) => {
-                (!has_outbound(objects, key.source, destination, spi))
+                (!has_outbound_sa(objects, key.source, destination, spi))
                     .then(|| format!("outbound SA {spi} is missing"))
             }
             _ => None,
@@ -341,25 +349,28 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
         }
         Step::Attachment(Change::Remove(attachment)) => match attachment.program {
             program if program.is_audit() => {
-                if audits(objects, &attachment.device).any(|other| other != program) {
+                if attached_audits(objects, &attachment.device).any(|other| other != program) {
                     return None;
                 }
-                open_peer(objects, |entry| entry.underlay_device == attachment.device)
+                open_peer_reason(objects, |entry| entry.underlay_device == attachment.device)
             }
-            Program::Reentry => open_peer(objects, |_| true),
-            Program::DecryptedRx => open_network(objects),
+            Program::Reentry => open_peer_reason(objects, |_| true),
+            Program::DecryptedRx => open_network_reason(objects),
             _ => None,
         },
-        Step::Firewall(new) => open_peer(objects, |entry| {
+        Step::Firewall(new) => open_peer_reason(objects, |entry| {
             let local = from_mapped_bytes(&entry.local_vtep);
-            let covers = |port| new.value().is_some_and(|new| covers(new, local, port));
+            let covers = |port| {
+                new.value()
+                    .is_some_and(|new| firewall_covers(new, local, port))
+            };
             !objects
                 .maps
                 .config
                 .is_some_and(|config| covers(config.port))
         })
-        .or_else(|| unblocked(objects, new.value(), None)),
-        Step::Programs(Change::Remove(())) => open_peer(objects, |_| true),
+        .or_else(|| lost_block_policy_reason(objects, new.value(), None)),
+        Step::Programs(Change::Remove(())) => open_peer_reason(objects, |_| true),
         Step::Config(new) => {
             let rekeyed = match (objects.maps.config, new.value()) {
                 (Some(old), Some(new)) => (old.port, old.mark) != (new.port, new.mark),
@@ -367,32 +378,32 @@ fn blocked(objects: &Objects, step: &Step) -> Option<String> {
                 (None, _) => false,
             };
             if rekeyed {
-                open_peer(objects, |_| true).or_else(|| open_network(objects))
+                open_peer_reason(objects, |_| true).or_else(|| open_network_reason(objects))
             } else {
                 None
             }
         }
         Step::Link(Change::Remove(name)) if [HOP, XFRM].contains(&name.as_str()) => {
-            open_peer(objects, |_| true).or_else(|| open_network(objects))
+            open_peer_reason(objects, |_| true).or_else(|| open_network_reason(objects))
         }
         _ => None,
     }
 }
 
-fn open_peer(objects: &Objects, concerns: impl Fn(&PeerEntry) -> bool) -> Option<String> {
+fn open_peer_reason(objects: &Objects, is_affected: impl Fn(&PeerEntry) -> bool) -> Option<String> {
     objects
         .maps
         .peers
         .iter()
-        .find(|(_, entry)| entry.tx.lanes > 0 && concerns(entry))
-        .map(|(key, _)| still_open(key))
+        .find(|(_, entry)| entry.tx.lanes > 0 && is_affected(entry))
+        .map(|(key, _)| peer_open_message(key))
 }
 
-fn still_open(peer: &PeerKey) -> String {
+fn peer_open_message(peer: &PeerKey) -> String {
     format!("peer {} is still open", peer.peer)
 }
 
-fn open_network(objects: &Objects) -> Option<String> {
+fn open_network_reason(objects: &Objects) -> Option<String> {
     objects
         .maps
         .networks
@@ -403,22 +414,24 @@ fn open_network(objects: &Objects) -> Option<String> {
 
 /// What is open and relies on block policies that would not stand with this firewall and without this
 /// policy, although they do now.
-fn unblocked(
+fn lost_block_policy_reason(
     objects: &Objects,
     firewall: Option<&Firewall>,
     without: Option<&PolicyKey>,
 ) -> Option<String> {
     let port = objects.maps.config?.port;
-    let opens =
-        |vtep| blocks(objects, vtep, port) && !blocks_with(objects, firewall, without, vtep, port);
-    open_peer(objects, |entry| opens(from_mapped_bytes(&entry.local_vtep))).or_else(|| {
+    let opens = |vtep| {
+        has_block_policy(objects, vtep, port)
+            && !has_block_policy_with(objects, firewall, without, vtep, port)
+    };
+    open_peer_reason(objects, |entry| opens(from_mapped_bytes(&entry.local_vtep))).or_else(|| {
         // An encrypted network is open only behind the block policies of the VTEPs it knows.
         let mut vteps = objects.maps.vteps.iter();
         vteps
             .any(|(key, vtep)| {
                 vtep.role == VtepRole::Local && opens(from_mapped_bytes(&key.address))
             })
-            .then(|| open_network(objects))
+            .then(|| open_network_reason(objects))
             .flatten()
     })
 }

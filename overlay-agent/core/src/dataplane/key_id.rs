@@ -12,7 +12,7 @@ use crate::secret::KeyMaterial;
 pub struct KeyId(pub [u8; 8]);
 
 impl KeyId {
-    pub fn of(material: &KeyMaterial) -> Self {
+    pub fn from_material(material: &KeyMaterial) -> Self {
         let mut id = [0; 8];
         id.copy_from_slice(&Sha256::digest(material.expose())[..8]);
         Self(id)
@@ -55,15 +55,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_id_is_the_head_of_the_hash_and_parses_back() {
-        let id = KeyId::of(&KeyMaterial::new([0; KeyMaterial::LEN]));
+    fn key_id_is_hash_prefix_and_round_trips() {
+        let id = KeyId::from_material(&KeyMaterial::new([0; KeyMaterial::LEN]));
         // printf '\0%.0s' {1..36} | sha256sum
         assert_eq!(id.to_string(), "6db65fd59fd356f6");
         assert_eq!(id.to_string().parse(), Ok(id));
     }
 
     #[test]
-    fn key_id_refuses_what_is_not_sixteen_digits() {
+    fn key_id_parser_requires_sixteen_hex_digits() {
         for text in [
             "",
             "+db65fd59fd356f6",

@@ -62,8 +62,8 @@ pub fn network_mtu<'a>(
     carrier: Carrier,
     manual: Option<u32>,
 ) -> Result<Option<u32>, MtuError> {
-    if let Some(wanted) = manual.filter(|&wanted| wanted < MIN_INNER) {
-        return Err(MtuError::ManualTooSmall { wanted });
+    if let Some(requested) = manual.filter(|&requested| requested < MIN_INNER) {
+        return Err(MtuError::ManualTooSmall { wanted: requested });
     }
     let mut smallest: Option<(u32, Path<'a>)> = None;
     for path in paths {
@@ -71,7 +71,7 @@ pub fn network_mtu<'a>(
             MtuError::PathTooSmall {
                 to: path.to.to_owned(),
                 outer_mtu: path.outer_mtu,
-                arithmetic: arithmetic(path.outer_mtu, path.family, carrier),
+                arithmetic: explain_calculation(path.outer_mtu, path.family, carrier),
             }
         })?;
         if smallest.is_none_or(|(known, _)| inner < known) {
@@ -79,21 +79,21 @@ pub fn network_mtu<'a>(
         }
     }
     match (smallest, manual) {
-        (Some((derived, path)), Some(wanted)) if wanted > derived => {
+        (Some((derived, path)), Some(requested)) if requested > derived => {
             Err(MtuError::ManualTooLarge {
-                wanted,
+                wanted: requested,
                 to: path.to.to_owned(),
                 outer_mtu: path.outer_mtu,
-                arithmetic: arithmetic(path.outer_mtu, path.family, carrier),
+                arithmetic: explain_calculation(path.outer_mtu, path.family, carrier),
             })
         }
-        (_, Some(wanted)) => Ok(Some(wanted)),
+        (_, Some(requested)) => Ok(Some(requested)),
         (derived, None) => Ok(derived.map(|(mtu, _)| mtu)),
     }
 }
 
 /// The calculation of [`inner_mtu`], spelled out.
-fn arithmetic(outer_mtu: u32, family: Family, carrier: Carrier) -> String {
+fn explain_calculation(outer_mtu: u32, family: Family, carrier: Carrier) -> String {
     let ip = family.header_len();
     let result = match inner_mtu(outer_mtu, family, carrier) {
         Some(mtu) => mtu.to_string(),
@@ -132,7 +132,7 @@ mod tests {
     };
 
     #[test]
-    fn network_mtu_is_that_of_the_narrowest_path() {
+    fn network_mtu_is_minimum_over_paths() {
         assert_eq!(network_mtu([ETHERNET], Carrier::Esp, None), Ok(Some(1416)));
         assert_eq!(
             network_mtu([ETHERNET], Carrier::Plain, None),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn manual_mtu_up_to_the_derived_one_is_taken() {
+    fn manual_mtu_up_to_the_derived_one_is_accepted() {
         assert_eq!(
             network_mtu([ETHERNET], Carrier::Esp, Some(1416)),
             Ok(Some(1416))
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn manual_mtu_too_large_is_refused_with_the_arithmetic() {
+    fn oversized_manual_mtu_is_rejected_with_calculation() {
         let error = network_mtu([ETHERNET, SMALL], Carrier::Esp, Some(1500)).unwrap_err();
         assert_eq!(
             error.to_string(),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn esp_in_udp_is_named_in_the_arithmetic() {
+    fn calculation_includes_esp_in_udp_header() {
         let error = network_mtu([ETHERNET], Carrier::EspInUdp, Some(1416)).unwrap_err();
         assert_eq!(
             error.to_string(),
@@ -186,12 +186,12 @@ mod tests {
     }
 
     #[test]
-    fn manual_value_below_what_ip_needs_is_an_error() {
-        let refused = |paths: &[Path<'static>]| {
+    fn manual_mtu_below_ip_minimum_is_rejected() {
+        let error_for = |paths: &[Path<'static>]| {
             network_mtu(paths.iter().copied(), Carrier::Plain, Some(67)).unwrap_err()
         };
         for paths in [&[][..], &[ETHERNET]] {
-            assert_eq!(refused(paths), MtuError::ManualTooSmall { wanted: 67 });
+            assert_eq!(error_for(paths), MtuError::ManualTooSmall { wanted: 67 });
         }
         assert_eq!(
             network_mtu([ETHERNET], Carrier::Plain, Some(68)),

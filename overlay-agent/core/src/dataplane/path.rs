@@ -22,14 +22,14 @@ pub struct PathId {
 
 /// The next hops. They sort before the nodes' addresses, because a route to the next hop must be set
 /// before one over it.
-const NEXT_HOPS: u32 = u32::from_be_bytes([100, 64, 0, 0]);
+const NEXT_HOP_BASE: u32 = u32::from_be_bytes([100, 64, 0, 0]);
 /// Bits of a node's index.
-pub(super) const BITS: u32 = 20;
+pub(super) const NODE_INDEX_BITS: u32 = 20;
 
 impl PathKind {
     pub const ALL: [Self; 2] = [Self::Plain, Self::Encrypted];
 
-    pub const fn of(encrypted: bool) -> Self {
+    pub const fn from_encrypted(encrypted: bool) -> Self {
         match encrypted {
             true => Self::Encrypted,
             false => Self::Plain,
@@ -51,7 +51,7 @@ impl PathKind {
     /// The addresses of all nodes: 100.80.0.0/12 or 100.96.0.0/12. They are seen nowhere but in the
     /// namespaces of the probes.
     pub(super) const fn subnet(self) -> u32 {
-        NEXT_HOPS + (self.number() << BITS)
+        NEXT_HOP_BASE + (self.number() << NODE_INDEX_BITS)
     }
 
     pub const fn address(self, node: PeerIndex) -> Ipv4Addr {
@@ -63,7 +63,7 @@ impl PathKind {
     }
 
     pub(super) const fn next_hop(self) -> (MacAddr, Ipv4Addr) {
-        let address = Ipv4Addr::from_bits(NEXT_HOPS + self.number());
+        let address = Ipv4Addr::from_bits(NEXT_HOP_BASE + self.number());
         (MacAddr::from_ipv4(address.octets()), address)
     }
 
@@ -80,11 +80,14 @@ impl PathId {
     }
 
     /// The path to the endpoint with this address.
-    pub fn to(address: Ipv4Addr) -> Option<Self> {
-        let (subnet, index) = (address.to_bits() >> BITS, address.to_bits() % (1 << BITS));
+    pub fn from_address(address: Ipv4Addr) -> Option<Self> {
+        let (subnet, index) = (
+            address.to_bits() >> NODE_INDEX_BITS,
+            address.to_bits() % (1 << NODE_INDEX_BITS),
+        );
         let mut kinds = PathKind::ALL.into_iter();
         Some(Self {
-            kind: kinds.find(|kind| kind.subnet() >> BITS == subnet)?,
+            kind: kinds.find(|kind| kind.subnet() >> NODE_INDEX_BITS == subnet)?,
             peer: PeerIndex::new(index).ok()?,
         })
     }

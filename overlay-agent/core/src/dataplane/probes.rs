@@ -23,7 +23,7 @@ use super::{
     desired::{DataPlane, NetnsRef, Route},
     mtu,
     objects::{EndpointEntry, EndpointLink, Objects},
-    path::{BITS, PathId, PathKind},
+    path::{NODE_INDEX_BITS, PathId, PathKind},
 };
 
 impl PathKind {
@@ -36,7 +36,10 @@ impl PathKind {
                 via: None,
             },
             Route {
-                to: (Ipv4Addr::from_bits(self.subnet()).into(), 32 - BITS as u8),
+                to: (
+                    Ipv4Addr::from_bits(self.subnet()).into(),
+                    32 - NODE_INDEX_BITS as u8,
+                ),
                 via: Some(next_hop.into()),
             },
         ];
@@ -62,7 +65,7 @@ pub fn shared_path_kinds(desired: &DataPlane) -> BTreeSet<PathKind> {
     let networks = desired.peers.values().flat_map(|peer| &peer.networks);
     let networks = networks.filter_map(|vni| desired.networks.get(vni));
     networks
-        .map(|network| PathKind::of(network.encrypted))
+        .map(|network| PathKind::from_encrypted(network.encrypted))
         .collect()
 }
 
@@ -106,23 +109,26 @@ pub fn peers_without_keys(objects: &Objects) -> BTreeSet<PeerIndex> {
 }
 
 /// The longest outer packets that reach peers, by the longest packets of containers that came back over narrow paths.
-pub fn path_mtus(desired: &DataPlane, narrow: &BTreeMap<PathId, u32>) -> BTreeMap<PeerIndex, u32> {
+pub fn path_mtus(
+    desired: &DataPlane,
+    reduced_mtus: &BTreeMap<PathId, u32>,
+) -> BTreeMap<PeerIndex, u32> {
     let esp_in_udp_port = desired.settings.esp_in_udp_port.unwrap_or(0);
     let mut mtus = BTreeMap::new();
-    for (path, inner) in narrow {
+    for (path, inner) in reduced_mtus {
         let Some(peer) = desired.peers.get(&path.peer) else {
             continue;
         };
         let carrier = Carrier::of(path.kind == PathKind::Encrypted, esp_in_udp_port);
         let outer = outer_len(*inner, mtu::family(peer.vtep), carrier);
-        let least = mtus.entry(path.peer).or_insert(outer);
-        *least = outer.min(*least);
+        let min_mtu = mtus.entry(path.peer).or_insert(outer);
+        *min_mtu = outer.min(*min_mtu);
     }
     mtus
 }
 
 /// The longest outer packets for each peer that the kernel holds.
-pub fn kept_path_mtus(observed: &Objects) -> BTreeMap<PeerIndex, u32> {
+pub fn installed_path_mtus(observed: &Objects) -> BTreeMap<PeerIndex, u32> {
     let peers = observed.maps.peers.iter();
     peers
         .filter_map(|(key, entry)| Some((PeerIndex::new(key.peer).ok()?, entry.underlay_mtu)))
@@ -131,7 +137,7 @@ pub fn kept_path_mtus(observed: &Objects) -> BTreeMap<PeerIndex, u32> {
 
 /// Takes everything of the probes of node `own` out of what the kernel holds: who looks at a data plane looks
 /// at what was asked for.
-pub fn hide(objects: &mut Objects, own: PeerIndex) {
+pub fn remove_probe_objects(objects: &mut Objects, own: PeerIndex) {
     let is_shown = |vni: u32| vni >= Vni::MIN;
     let devices = PathKind::ALL.map(|path| path.device(own));
     objects.endpoints.retain(|name, _| !devices.contains(name));
@@ -169,10 +175,10 @@ mod tests {
                     kind: path,
                     peer: index(node),
                 };
-                assert_eq!(PathId::to(path.address()), Some(path));
+                assert_eq!(PathId::from_address(path.address()), Some(path));
             }
             let (_, next_hop) = path.next_hop();
-            assert_eq!(PathId::to(next_hop), None);
+            assert_eq!(PathId::from_address(next_hop), None);
             let link = path.link(index(1), &NetnsRef::Pid(1), 1450);
             let first = link.routes.first().unwrap();
             assert_eq!(first.via, None, "the next hop must be reached first");
@@ -180,8 +186,8 @@ mod tests {
         let address = |path: PathKind| path.address(index(PeerIndex::MAX)).to_string();
         assert_eq!(address(PathKind::Plain), "100.95.255.255");
         assert_eq!(address(PathKind::Encrypted), "100.111.255.255");
-        assert_eq!(PathId::to([100, 80, 0, 0].into()), None);
-        assert_eq!(PathId::to([10, 0, 0, 1].into()), None);
+        assert_eq!(PathId::from_address([100, 80, 0, 0].into()), None);
+        assert_eq!(PathId::from_address([10, 0, 0, 1].into()), None);
     }
 
     #[test]
@@ -221,7 +227,7 @@ mod tests {
             ]
         );
         let mut shown = objects.clone();
-        hide(&mut shown, index(1));
+        remove_probe_objects(&mut shown, index(1));
         assert_eq!(shown, without);
         assert_ne!(shown, objects);
     }

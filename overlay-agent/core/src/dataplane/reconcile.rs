@@ -9,7 +9,7 @@ use super::{
     compile::{CLOSED, Compiled, compile_beside},
     desired::{DataPlane, Keying},
     diff::diff,
-    guard::{self, Guard},
+    guard::{self, StepGuard},
     key_id::KeyId,
     objects::{Change, Objects, PeerEntry},
     problem::Problem,
@@ -311,9 +311,9 @@ fn closed_peer_fallback(current: &Objects, step: &Step) -> Option<Step> {
         return None;
     };
     let known = current.maps.peers.get(key);
-    if known
-        .is_some_and(|known| known.tx.lanes > 0 && guard::peer_blocked(current, known).is_none())
-    {
+    if known.is_some_and(|known| {
+        known.tx.lanes > 0 && guard::peer_block_reason(current, known).is_none()
+    }) {
         return None;
     }
     let closed = PeerEntry {
@@ -379,7 +379,7 @@ fn filter_allowed_steps(
     batch: impl Iterator<Item = Step>,
     report: &mut ReconcileReport,
 ) -> Vec<Step> {
-    let guard = Guard::new(current);
+    let guard = StepGuard::new(current);
     let mut allowed = Vec::new();
     for step in batch {
         let Some(reason) = guard.step_blocked(&step) else {

@@ -284,11 +284,14 @@ impl Kernel for SimulatedKernel {
         if let Step::State(Change::Set(_, state)) = step
             && let Keying::Keyed(material) = &state.keying
         {
-            self.used_keys.insert(KeyId::of(material));
-            *self.installed.entry(KeyId::of(material)).or_default() += 1;
+            self.used_keys.insert(KeyId::from_material(material));
+            *self
+                .installed
+                .entry(KeyId::from_material(material))
+                .or_default() += 1;
         }
         // A network never turns plain while it is open, whatever else stands.
-        if let Some(reason) = guard::step_blocked(&self.objects, step) {
+        if let Some(reason) = guard::step_block_reason(&self.objects, step) {
             self.violations.push(format!("{step}: {reason}"));
         }
         let broken_before = guard::violations(&self.objects);

@@ -485,7 +485,7 @@ fn check_keys(desired: &DataPlane, errors: &mut Vec<ValidationError>) {
             let Keying::Keyed(material) = &sa.keying else {
                 continue;
             };
-            let key_id = KeyId::of(material);
+            let key_id = KeyId::from_material(material);
             let second = format!(
                 "{} slot {} lane {} with {}",
                 direction_name(sa.direction),

@@ -5,7 +5,7 @@
 
 use super::{Condition, Rule, Verdict};
 use crate::dataplane::{
-    endpoint_name::GATEWAY,
+    endpoint_name::GATEWAY_PREFIX,
     objects::{Passing, REENTRY},
 };
 
@@ -34,7 +34,7 @@ pub const fn comment(passing: Passing) -> &'static str {
 }
 
 pub fn conditions(passing: Passing) -> Vec<Condition> {
-    let gateways = || vec![format!("{GATEWAY}*")];
+    let gateways = || vec![format!("{GATEWAY_PREFIX}*")];
     match passing {
         Passing::Reentered => vec![Condition::InputInterface(vec![REENTRY.into()])],
         Passing::Esp => vec![Condition::Mark(ESP_MARK)],

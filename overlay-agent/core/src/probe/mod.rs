@@ -302,7 +302,7 @@ impl Prober {
 
     /// Whether frames of the peer still come over this silent path: its probes arrive, and the answers do not.
     pub fn hears(&self, now: Instant, path: PathId) -> bool {
-        let other = PathKind::of(path.kind == PathKind::Plain);
+        let other = PathKind::from_encrypted(path.kind == PathKind::Plain);
         let other = self.report(PathId {
             kind: other,
             ..path

@@ -200,7 +200,7 @@ impl Services {
         let peer = view.peers.get(&backend.node);
         Some(PathId {
             peer: peer.filter(|_| backend.node != view.node)?.index,
-            kind: PathKind::of(view.networks.get(&network)?.encrypted),
+            kind: PathKind::from_encrypted(view.networks.get(&network)?.encrypted),
         })
     }
 

@@ -198,7 +198,8 @@ struct Capture<'a> {
 
 impl Capture<'_> {
     fn dropped(&mut self, packet: &DroppedPacket, vni: Vni) {
-        let Some(frame) = dropped::inner(packet, self.port).filter(|_| packet.vni == vni.get())
+        let Some(frame) =
+            dropped::inner_frame(packet, self.port).filter(|_| packet.vni == vni.get())
         else {
             return;
         };

@@ -14,7 +14,7 @@ use overlay_core::{
     cluster::{id::NodeId, identity::Role, names::Labels},
     dataplane::{
         desired::{LocalEndpoint, NetnsRef},
-        endpoint_name::{host_device_name, waiting_name},
+        endpoint_name::{host_device_name, pending_device_name},
     },
     endpoint::attach,
     network::{networks::ClusterNetwork, ways::Ways},
@@ -187,7 +187,7 @@ impl DockerHandle {
             network: request.network,
             name: request.name,
             netns: NetnsRef::Engine(mac),
-            interface: waiting_name(request.vni, mac),
+            interface: pending_device_name(request.vni, mac),
             mac: Some(mac),
             all_addresses: !request.addresses.is_empty(),
             addresses: request.addresses,
@@ -227,7 +227,7 @@ impl DockerHandle {
 
     /// Whether the engine has taken the interface from the host.
     pub(in crate::daemon) fn is_taken(endpoint: &LocalEndpoint) -> bool {
-        !endpoint_link::is_here(&waiting_name(endpoint.vni, endpoint.mac))
+        !endpoint_link::is_here(&pending_device_name(endpoint.vni, endpoint.mac))
     }
 
     /// Takes an endpoint over whose interface the engine has moved into a container; `false` if it is not there.
@@ -266,7 +266,7 @@ impl DockerHandle {
         };
         let (netns, interface) = (
             NetnsRef::Engine(endpoint.mac),
-            waiting_name(endpoint.vni, endpoint.mac),
+            pending_device_name(endpoint.vni, endpoint.mac),
         );
         running.moved(&endpoint, netns, interface).await;
         self.resolvers.close(vni, name).await;

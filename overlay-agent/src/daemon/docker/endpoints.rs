@@ -11,7 +11,7 @@ use std::{
 
 use overlay_core::{
     cluster::names::Labels,
-    dataplane::{desired::LocalEndpoint, endpoint_name::waiting_name},
+    dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name},
     endpoint::attach::label,
     network::{networks::ClusterNetwork, ways::Ways},
 };
@@ -147,7 +147,7 @@ impl Driver {
                  network that allows egress",
             ));
         }
-        let interface = waiting_name(endpoint.vni, endpoint.mac);
+        let interface = pending_device_name(endpoint.vni, endpoint.mac);
         self.known.left().remove(id);
         let (driver, at) = (self.clone(), join.at.clone());
         let sandbox = sandbox(&join.sandbox);

@@ -86,9 +86,9 @@ fn describe(packet: &DroppedPacket, view: &ClusterView) -> Dropped {
     let network = networks.iter().find(|(vni, _)| vni.get() == packet.vni);
     let mut peers = view.peers.values();
     let peer = peers.find(|peer| peer.index.get() == packet.peer && packet.peer != 0);
-    let flow = match dropped::inner(packet, view.settings.port) {
-        Some(frame) => Flow::of(frame, false),
-        None => Flow::of(dropped::bytes(packet), packet.bare != 0),
+    let flow = match dropped::inner_frame(packet, view.settings.port) {
+        Some(frame) => Flow::from_frame(frame, false),
+        None => Flow::from_frame(dropped::captured_bytes(packet), packet.bare != 0),
     };
     Dropped {
         reason: packet.reason,

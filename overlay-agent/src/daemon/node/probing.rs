@@ -370,6 +370,6 @@ pub(super) async fn receive(socket: &UdpSocket) -> Option<(PathId, u16)> {
     let SocketAddr::V4(from) = from else {
         return None;
     };
-    let path = PathId::to(Ipv4Addr::from(from.ip().octets()))?;
+    let path = PathId::from_address(Ipv4Addr::from(from.ip().octets()))?;
     Some((path, echo::reply(header.get(..length)?)?))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use overlay_core::{
     dataplane::{
-        endpoint_name::GATEWAY,
+        endpoint_name::GATEWAY_PREFIX,
         objects::{ChainFamily, ForeignChain, OwnedTable, Passing, REENTRY},
     },
     firewall::accept::comment,
@@ -95,7 +95,9 @@ pub(super) fn may_drop(
             let told = match chain.passing {
                 Passing::Reentered => REENTRY,
                 Passing::Esp => "esp accept",
-                Passing::FromGateway | Passing::ToGateway | Passing::ReplyFromGateway => GATEWAY,
+                Passing::FromGateway | Passing::ToGateway | Passing::ReplyFromGateway => {
+                    GATEWAY_PREFIX
+                }
             };
             drops && !table.contains(told)
         })

@@ -175,7 +175,7 @@ impl<'a> Installed<'a> {
             sender_generation: sa.sender_generation,
             receiver_generation: sa.receiver_generation,
             key_id: match &sa.keying {
-                Keying::Keyed(material) => KeyId::of(material).0,
+                Keying::Keyed(material) => KeyId::from_material(material).0,
                 // The entry of the agent that installed it is taken over by `admit`.
                 Keying::Adopted => [0; 8],
             },

@@ -31,15 +31,15 @@ pub fn dropped(input: &[u8]) -> bool {
         bare: u32::from(bare & 1),
         bytes,
     };
-    let inner = dropped::inner(&packet, PORT);
-    let whole = dropped::bytes(&packet);
+    let inner = dropped::inner_frame(&packet, PORT);
+    let whole = dropped::captured_bytes(&packet);
     // The inner frame may end before the packet does, because short packets are padded.
     let packet_range = whole.as_ptr_range();
     assert!(inner.is_none_or(|frame| {
         let inner = frame.as_ptr_range();
         packet_range.start <= inner.start && inner.end <= packet_range.end
     }));
-    let flow = Flow::of(inner.unwrap_or(whole), inner.is_none() && packet.bare != 0);
+    let flow = Flow::from_frame(inner.unwrap_or(whole), inner.is_none() && packet.bare != 0);
     // The flow is printed on a terminal.
     flow.is_some_and(|flow| {
         let Flow {

@@ -128,7 +128,7 @@ impl Reached {
         let networks = shared.flat_map(|(_, networks)| networks);
         let networks = networks.filter_map(|vni| view.networks.get(vni));
         networks
-            .map(|network| PathKind::of(network.encrypted))
+            .map(|network| PathKind::from_encrypted(network.encrypted))
             .collect()
     }
 }
