@@ -5,7 +5,7 @@ use std::{
 };
 
 use overlay_core::dataplane::{
-    drift::CheckPace,
+    drift::CheckScheduler,
     reconcile::{ReconcileError, ReconcileReport},
 };
 use tokio::signal::unix::{SignalKind, signal};
@@ -33,7 +33,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     let mut watch = Watch::start(directories, arguments.file.clone())?;
 
     let start = Instant::now();
-    let mut pace = CheckPace::new(Duration::ZERO);
+    let mut pace = CheckScheduler::new(Duration::ZERO);
     let first = watch.check(&mut pace, start).await?;
     report::print(&first, true);
     println!("watching {}", arguments.file.display());
@@ -49,9 +49,9 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
             _ = terminate.recv() => break,
             _ = hangup.recv() => {
                 watch.reload()?;
-                pace.seen(start.elapsed());
+                pace.on_drift_found(start.elapsed());
             }
-            () = tokio::time::sleep_until(at(start + pace.due())) => {
+            () = tokio::time::sleep_until(at(start + pace.next_check_at())) => {
                 if let Err(Failure::Input(error) | Failure::Host(error)) =
                     watch.check(&mut pace, start).await
                 {
@@ -61,13 +61,13 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
             () = tokio::time::sleep_until(at(look_at)) => {
                 let began = Instant::now();
                 if watch.reconciler.differs().await {
-                    pace.seen(start.elapsed());
+                    pace.on_drift_found(start.elapsed());
                 }
                 look_at = Instant::now() + next_look(began.elapsed());
             }
             heard = monitor.changed() => {
                 tracing::debug!(origin = %heard?, "received a change notification from the kernel");
-                pace.heard(start.elapsed());
+                pace.notified(start.elapsed());
             }
         }
     }
@@ -122,7 +122,7 @@ impl Watch {
     /// Observes everything, says what others changed, and repairs it.
     async fn check(
         &mut self,
-        pace: &mut CheckPace,
+        pace: &mut CheckScheduler,
         start: Instant,
     ) -> Result<ReconcileReport, Failure> {
         let stop = self.stop.clone();

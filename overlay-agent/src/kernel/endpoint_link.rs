@@ -242,7 +242,7 @@ async fn look_inside(device: &LinkDevice) -> Result<Found, EndpointLinkError> {
     let Some(alias) = device.alias.as_deref().and_then(Alias::parse) else {
         return Ok(Found::HalfMade);
     };
-    if let NetnsRef::Engine(mac) = alias.netns {
+    if let NetnsRef::Runtime(mac) = alias.netns {
         return Ok(Found::Engine(alias, mac));
     }
     let inside = match Netns::open(&alias.netns) {
@@ -378,7 +378,7 @@ pub async fn create(
         netns: wanted.netns.clone(),
     };
     let alias = alias.to_string();
-    if matches!(wanted.netns, NetnsRef::Engine(_)) {
+    if matches!(wanted.netns, NetnsRef::Runtime(_)) {
         return create_for_engine(handle, device, &alias, wanted).await;
     }
     let netns = Netns::open(&wanted.netns)?;

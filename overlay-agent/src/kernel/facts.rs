@@ -147,7 +147,7 @@ fn gone(devices: &BTreeMap<String, LinkDevice>, desired: &DataPlane) -> BTreeSet
         .map(|endpoint| (endpoint, host_device_name(endpoint.vni, endpoint.mac)))
         .filter(|(endpoint, device)| {
             // A container engine takes its interface from the host, where it can always be made.
-            !matches!(endpoint.netns, NetnsRef::Engine(_))
+            !matches!(endpoint.netns, NetnsRef::Runtime(_))
                 && !devices.contains_key(device)
                 && Netns::open(&endpoint.netns).is_err()
         })

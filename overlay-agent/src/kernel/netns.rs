@@ -79,7 +79,7 @@ impl fmt::Display for NetnsDisplay {
             NetnsRef::Name(name) => write!(f, "network namespace {name:?}"),
             NetnsRef::Pid(pid) => write!(f, "the network namespace of process {pid}"),
             NetnsRef::Path(path) => write!(f, "network namespace {}", path.display()),
-            NetnsRef::Engine(mac) => write!(f, "the container with MAC address {mac}"),
+            NetnsRef::Runtime(mac) => write!(f, "the container with MAC address {mac}"),
             NetnsRef::Host => f.write_str("the host"),
         }
     }
@@ -121,7 +121,7 @@ fn path(netns: &NetnsRef) -> Result<PathBuf, NetnsError> {
         NetnsRef::Pid(pid) => PathBuf::from(format!("/proc/{pid}/ns/net")),
         NetnsRef::Path(path) => path.clone(),
         NetnsRef::Host => "/proc/thread-self/ns/net".into(),
-        NetnsRef::Engine(mac) => return Err(NetnsError::NotStarted(*mac)),
+        NetnsRef::Runtime(mac) => return Err(NetnsError::NotStarted(*mac)),
     })
 }
 

@@ -16,7 +16,7 @@ use overlay_core::{
     address::family::Family,
     dataplane::{
         desired::{DataPlane, Keying, LocalEndpoint, NetnsRef},
-        drift::{self, CheckPace, Checked},
+        drift::{self, CheckOutcome, CheckScheduler},
         endpoint_name::host_device_name,
         key_id::KeyId,
         objects::{Change, Objects, Program},
@@ -405,7 +405,7 @@ impl Reconciler {
     /// Runs [`Self::check`] and reports it to `pace`, whose time began at `start`.
     pub async fn check_at(
         &mut self,
-        pace: &mut CheckPace,
+        pace: &mut CheckScheduler,
         start: Instant,
         superseded: impl Future<Output = ()>,
         stop: impl FnMut() -> bool,
@@ -413,21 +413,21 @@ impl Reconciler {
         tell: &mut dyn FnMut(DriftEvent),
     ) -> Result<ReconcileReport, ReconcileError<CheckError>> {
         let began = Instant::now();
-        pace.began();
+        pace.on_check_started();
         let result = self.check(superseded, stop, lets_go, tell).await;
         if matches!(result, Err(ReconcileError::Kernel(CheckError::Superseded))) {
-            pace.heard(start.elapsed());
+            pace.notified(start.elapsed());
             return result;
         }
         let checked = match &result {
-            Ok(report) if report.failed.is_empty() => Checked::Complete,
-            _ => Checked::Failed,
+            Ok(report) if report.failed.is_empty() => CheckOutcome::Complete,
+            _ => CheckOutcome::Failed,
         };
-        pace.ended(start.elapsed(), began.elapsed(), checked);
+        pace.on_check_finished(start.elapsed(), began.elapsed(), checked);
         if result.as_ref().is_ok_and(|report| !report.done.is_empty()) {
             // Other software may have changed a repaired object in a way that the kernel does not
             // announce.
-            pace.heard(start.elapsed());
+            pace.notified(start.elapsed());
         }
         tracing::debug!(target: LOG, took = ?began.elapsed(), ?checked, "checked");
         result
@@ -578,7 +578,7 @@ impl Reconciler {
     }
 
     fn has_namespace(&self, endpoint: &LocalEndpoint) -> bool {
-        if matches!(endpoint.netns, NetnsRef::Engine(_)) {
+        if matches!(endpoint.netns, NetnsRef::Runtime(_)) {
             return true;
         }
         let Ok(netns) = Netns::open(&endpoint.netns) else {
@@ -587,7 +587,7 @@ impl Reconciler {
         match endpoint.netns {
             // The kernel may have given the PID of an ended process to another one.
             NetnsRef::Pid(_) => self.namespaces.get(&device(endpoint)) == Some(&netns.id()),
-            NetnsRef::Name(_) | NetnsRef::Path(_) | NetnsRef::Engine(_) | NetnsRef::Host => true,
+            NetnsRef::Name(_) | NetnsRef::Path(_) | NetnsRef::Runtime(_) | NetnsRef::Host => true,
         }
     }
 
@@ -645,13 +645,13 @@ fn tell_changes(
     tell: &mut dyn FnMut(DriftEvent),
 ) {
     if let Some(scope) = scope {
-        for change in drift::devices(&known.underlay, &found.underlay) {
+        for change in drift::device_changes(&known.underlay, &found.underlay) {
             tell(DriftEvent::Routine(format!("underlay: {change}")));
         }
-        for change in drift::underlay(&known.underlay, &found.underlay, &scope.vteps) {
+        for change in drift::underlay_changes(&known.underlay, &found.underlay, &scope.vteps) {
             tell(DriftEvent::Underlay(change));
         }
-        for conflict in drift::conflicts(&known.underlay, &found.underlay) {
+        for conflict in drift::new_conflicts(&known.underlay, &found.underlay) {
             tell(DriftEvent::Alarm(conflict));
         }
     }

@@ -9,7 +9,7 @@ use std::{
 use overlay_core::{
     dataplane::{
         desired::{DataPlane, DataPlaneSettings, NetnsRef},
-        drift::CheckPace,
+        drift::CheckScheduler,
         endpoint_name::host_device_name,
         path::PathKind,
         probes,
@@ -72,7 +72,7 @@ pub struct HostDataPath {
     reconciler: Option<Reconciler>,
     monitor: Option<Monitor>,
     start: Instant,
-    pace: CheckPace,
+    pace: CheckScheduler,
     look_at: Instant,
     usage_at: Instant,
     /// When the last complete check ended.
@@ -106,7 +106,7 @@ impl HostDataPath {
             reconciler: None,
             monitor: None,
             start: now,
-            pace: CheckPace::new(Duration::ZERO),
+            pace: CheckScheduler::new(Duration::ZERO),
             look_at: now,
             usage_at: now,
             checked: now,
@@ -424,7 +424,7 @@ impl HostDataPath {
                 self.forget_keys();
                 if !report.done.is_empty() {
                     // A check follows these steps as soon as no change waits.
-                    self.pace.heard(self.start.elapsed());
+                    self.pace.notified(self.start.elapsed());
                 }
                 self.followed = Instant::now();
                 bpf::settle_soon();
@@ -575,7 +575,7 @@ impl DataPath for HostDataPath {
             } else {
                 self.followed + QUIET
             };
-            let check_at = quiet.max(self.start + self.pace.due());
+            let check_at = quiet.max(self.start + self.pace.next_check_at());
             let look_at = quiet.max(self.look_at);
             let give_back_at = self.give_back_at;
             let monitor = async {
@@ -595,7 +595,7 @@ impl DataPath for HostDataPath {
                     if let Some(reconciler) = &self.reconciler
                         && reconciler.differs().await
                     {
-                        self.pace.seen(self.start.elapsed());
+                        self.pace.on_drift_found(self.start.elapsed());
                     }
                     self.look_at = Instant::now() + next_look(began.elapsed());
                 }
@@ -609,7 +609,7 @@ impl DataPath for HostDataPath {
                 heard = monitor => match heard {
                     Ok(origin) => {
                         tracing::trace!(target: LOG, %origin, "received a change notification from the kernel");
-                        self.pace.heard(self.start.elapsed());
+                        self.pace.notified(self.start.elapsed());
                     }
                     Err(error) => {
                         tracing::error!(target: LOG, %error, "kernel change monitoring failed; changes are detected only by the \
@@ -633,7 +633,7 @@ impl DataPath for HostDataPath {
         if self.usage_at <= Instant::now() {
             self.tell_usage(tell).await;
         }
-        if self.pace.due() > self.start.elapsed() {
+        if self.pace.next_check_at() > self.start.elapsed() {
             return None;
         }
         self.follow_path_mtus();
@@ -644,7 +644,7 @@ impl DataPath for HostDataPath {
             let at_least = if unchecked > UNCHECKED { BETWEEN } else { 0 };
             // The check that follows reports why this failed.
             if let Ok(false) = reconciler.look_inside(changes.superseded(), at_least).await {
-                self.pace.heard(self.start.elapsed());
+                self.pace.notified(self.start.elapsed());
                 return None;
             }
         }

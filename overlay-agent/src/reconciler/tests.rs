@@ -12,7 +12,7 @@ use std::{
 
 use overlay_core::dataplane::{
     desired::{
-        DataPlaneSettings, DesiredNetwork, LocalEndpoint, MapSizes, NetnsRef, OwnNode, Peer,
+        DataPlaneSettings, DesiredNetwork, LocalEndpoint, LocalNode, MapSizes, NetnsRef, Peer,
         RemoteEndpoint,
     },
     endpoint_name::host_device_name,
@@ -110,7 +110,7 @@ fn desired(peers: u8) -> DataPlane {
         sas: Vec::new(),
     };
     DataPlane {
-        node: OwnNode {
+        node: LocalNode {
             index: PeerIndex::new(1).unwrap(),
             name: "node-1".into(),
             vteps: vec![[198, 51, 100, 1].into()],
@@ -272,7 +272,7 @@ fn an_endpoint_is_let_go_when_what_waits_has_it_elsewhere_or_not_at_all() {
     assert_eq!(wanted(1, &[&web, &db]), [false, false]);
     assert_eq!(wanted(2, &[&db]), [true, false]);
     let taken = LocalEndpoint {
-        netns: NetnsRef::Engine(db.mac),
+        netns: NetnsRef::Runtime(db.mac),
         ..db.clone()
     };
     assert_eq!(wanted(3, &[&web, &taken]), [false, true]);

@@ -6,7 +6,7 @@ use std::path::Path;
 use overlay_core::{
     cluster::names::Labels,
     dataplane::{
-        desired::{self, Exposed, LocalEndpoint},
+        desired::{self, Exposure, LocalEndpoint},
         file::schema::{Destination, Mac, Netns, Prefix, Route},
     },
 };
@@ -32,8 +32,8 @@ struct Kept {
     /// Left out if there are none, as release 0.3 reads it.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     labels: Labels,
-    #[serde(default, skip_serializing_if = "Exposed::is_empty")]
-    exposed: Exposed,
+    #[serde(default, skip_serializing_if = "Exposure::is_empty")]
+    exposed: Exposure,
 }
 
 impl From<&LocalEndpoint> for Kept {

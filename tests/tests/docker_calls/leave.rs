@@ -92,7 +92,7 @@ impl Container {
         );
         let observe = async || Ok(endpoint_link::observe_one(&device).await?);
         let link = self.node()?.block_on(observe)?.context("no endpoint")?;
-        Ok(!matches!(link.netns, NetnsRef::Engine(_)))
+        Ok(!matches!(link.netns, NetnsRef::Runtime(_)))
     }
 }
 

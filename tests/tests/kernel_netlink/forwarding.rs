@@ -7,7 +7,7 @@ use overlay_agent::kernel::{
     sysctl,
 };
 use overlay_core::dataplane::{
-    desired::{DataPlane, DataPlaneSettings, OwnNode},
+    desired::{DataPlane, DataPlaneSettings, LocalNode},
     objects::Change,
     reconcile::Kernel as _,
     step::Step,
@@ -108,7 +108,7 @@ fn a_device_that_forwarded_before_is_not_made_to_accept_router_advertisements() 
             sysctl::write(&format!("net/ipv6/conf/{name}/accept_ra"), accept_ra).unwrap();
         }
         let desired = DataPlane {
-            node: OwnNode {
+            node: LocalNode {
                 index: PeerIndex::new(1).unwrap(),
                 name: "node1".into(),
                 vteps: Vec::new(),

@@ -26,44 +26,44 @@ pub fn admit(
     observed: &Objects,
     used: &BTreeSet<KeyId>,
 ) {
-    map_sizes(compiled, observed);
+    keep_loaded_map_sizes(compiled, observed);
     let keys: Vec<StateKey> = compiled.objects.states.keys().copied().collect();
     for key in keys {
-        let wanted = compiled.objects.states[&key].clone();
-        let outbound = wanted.mode == StateMode::Transport;
-        let Some((map_key, map_value)) = map_entry(compiled, &key, outbound) else {
+        let desired_state = compiled.objects.states[&key].clone();
+        let outbound = desired_state.mode == StateMode::Transport;
+        let Some((map_key, map_value)) = sa_map_entry(compiled, &key, outbound) else {
             continue;
         };
-        let known = observed.maps.sas.get(&map_key);
-        let refusal = match observed.states.get(&key) {
+        let observed_entry = observed.maps.sas.get(&map_key);
+        let rejection = match observed.states.get(&key) {
             Some(live) => {
                 // It stays, as it is, under the name that its installer gave it.
-                if *live != wanted {
+                if *live != desired_state {
                     compiled.objects.states.insert(key, live.clone());
                 }
-                match known {
+                match observed_entry {
                     Some(entry) => compiled.objects.maps.sas.insert(map_key, *entry),
                     None => compiled.objects.maps.sas.remove(&map_key),
                 };
-                refuse_live(&wanted, &map_value, live, known)
+                check_installed_sa(&desired_state, &map_value, live, observed_entry)
             }
             None => {
-                let refusal = refuse_new(&wanted, &map_value, outbound, used);
-                if refusal.is_some() {
+                let rejection = check_new_sa(&desired_state, &map_value, outbound, used);
+                if rejection.is_some() {
                     compiled.objects.states.remove(&key);
                     compiled.objects.maps.sas.remove(&map_key);
                 }
-                refusal
+                rejection
             }
         };
-        if let Some(refusal) = refusal {
-            refuse(compiled, desired, &key, &map_value, outbound, refusal);
+        if let Some(rejection) = rejection {
+            reject_sa(compiled, desired, &key, &map_value, outbound, rejection);
         }
     }
 }
 
 /// The entry of `sas` that belongs to a wanted state.
-fn map_entry(
+fn sa_map_entry(
     compiled: &Compiled,
     key: &StateKey,
     outbound: bool,
@@ -87,15 +87,15 @@ fn map_entry(
 }
 
 /// The code, the reason and the remedy.
-type Refusal = (ProblemCode, String, String);
+type Rejection = (ProblemCode, String, String);
 
-fn refuse_live(
-    wanted: &XfrmState,
-    named: &abi::SecurityAssociation,
+fn check_installed_sa(
+    desired: &XfrmState,
+    desired_entry: &abi::SecurityAssociation,
     live: &XfrmState,
-    known: Option<&abi::SecurityAssociation>,
-) -> Option<Refusal> {
-    let Some(entry) = known else {
+    observed_entry: Option<&abi::SecurityAssociation>,
+) -> Option<Rejection> {
+    let Some(entry) = observed_entry else {
         return Some((
             ProblemCode::SA_FOREIGN,
             "the kernel already has an SA with this SPI, and the agent has no record of \
@@ -104,19 +104,19 @@ fn refuse_live(
             format!("{REMEDY_NEW_SLOT}{REMEDY_OR_CLEAR}"),
         ));
     };
-    if matches!(wanted.keying, Keying::Keyed(_)) && entry.key_id != named.key_id {
+    if matches!(desired.keying, Keying::Keyed(_)) && entry.key_id != desired_entry.key_id {
         return Some((
             ProblemCode::SA_UNSAFE,
             format!(
                 "the slot is already in use with a different key ({} in the kernel, {} requested)",
                 KeyId(entry.key_id),
-                KeyId(named.key_id)
+                KeyId(desired_entry.key_id)
             ),
             REMEDY_NEW_SLOT.into(),
         ));
     }
     if (live.mode, live.reqid, live.replay_window)
-        != (wanted.mode, wanted.reqid, wanted.replay_window)
+        != (desired.mode, desired.reqid, desired.replay_window)
     {
         return Some((
             ProblemCode::SA_UNSAFE,
@@ -127,7 +127,7 @@ fn refuse_live(
     }
     // An SA without UDP stays until its slot is retired, so that a node can be told to receive ESP in
     // UDP before anyone sends it. Not the reverse: MTUs no longer leave room for the UDP header.
-    if live.encap.is_some() && live.encap != wanted.encap {
+    if live.encap.is_some() && live.encap != desired.encap {
         return Some((
             ProblemCode::SA_UNSAFE,
             "the SA in the kernel uses a UDP encapsulation port that differs from esp_in_udp_port"
@@ -138,14 +138,14 @@ fn refuse_live(
     None
 }
 
-fn refuse_new(
-    wanted: &XfrmState,
-    named: &abi::SecurityAssociation,
+fn check_new_sa(
+    desired: &XfrmState,
+    desired_entry: &abi::SecurityAssociation,
     outbound: bool,
     used: &BTreeSet<KeyId>,
-) -> Option<Refusal> {
-    let key_id = KeyId(named.key_id);
-    match wanted.keying {
+) -> Option<Rejection> {
+    let key_id = KeyId(desired_entry.key_id);
+    match desired.keying {
         Keying::Adopted => Some((
             ProblemCode::SA_UNSAFE,
             "the SA should have been adopted from the previous agent process, but it is missing \
@@ -174,39 +174,41 @@ fn refuse_new(
 
 /// Reports a refused SA; an outbound one takes its policy along, and closes the peer if it sends in
 /// that slot.
-fn refuse(
+fn reject_sa(
     compiled: &mut Compiled,
     desired: &DataPlane,
     key: &StateKey,
-    named: &abi::SecurityAssociation,
+    desired_entry: &abi::SecurityAssociation,
     outbound: bool,
-    (code, reason, remedy): Refusal,
+    (code, reason, remedy): Rejection,
 ) {
     let mut closes = false;
     if outbound {
         let policies = &mut compiled.objects.policies;
-        let of_this = policies_between(policies, key.source, key.destination)
+        let sa_policies = policies_between(policies, key.source, key.destination)
             .filter(|(_, policy)| {
                 matches!(policy.action, PolicyAction::Encrypt { spi, .. } if spi == key.spi)
             })
             .map(|(policy_key, _)| *policy_key);
-        for policy_key in of_this.collect::<Vec<_>>() {
+        for policy_key in sa_policies.collect::<Vec<_>>() {
             policies.remove(&policy_key);
         }
-        let peer = abi::PeerKey { peer: named.peer };
+        let peer = abi::PeerKey {
+            peer: desired_entry.peer,
+        };
         if let Some(entry) = compiled.objects.maps.peers.get_mut(&peer)
-            && entry.tx.lanes > named.lane
-            && entry.tx.slot == named.slot
+            && entry.tx.lanes > desired_entry.lane
+            && entry.tx.slot == desired_entry.slot
         {
             entry.tx = CLOSED;
         }
         // Not `entry.tx.lanes`: the first refused lane has closed the peer for all of them.
-        closes = PeerIndex::new(named.peer)
+        closes = PeerIndex::new(desired_entry.peer)
             .ok()
             .and_then(|index| desired.peers.get(&index)?.transmit)
-            .is_some_and(|transmit| transmit.slot.get() == named.slot);
+            .is_some_and(|transmit| transmit.slot.get() == desired_entry.slot);
     }
-    let index = PeerIndex::new(named.peer).ok();
+    let index = PeerIndex::new(desired_entry.peer).ok();
     let name = index
         .and_then(|index| desired.peers.get(&index))
         .map_or_else(String::new, |peer| peer.name.clone());
@@ -222,16 +224,16 @@ fn refuse(
         closes: closes || !outbound,
         reason: format!(
             "{direction} SA {} (slot {} lane {}): {reason}",
-            key.spi, named.slot, named.lane
+            key.spi, desired_entry.slot, desired_entry.lane
         ),
         remedy,
     });
 }
 
 /// Maps cannot grow while programs use them.
-fn map_sizes(compiled: &mut Compiled, observed: &Objects) {
-    if let (Some(wanted), Some(loaded)) = (compiled.objects.programs, observed.programs)
-        && wanted != loaded
+fn keep_loaded_map_sizes(compiled: &mut Compiled, observed: &Objects) {
+    if let (Some(desired), Some(loaded)) = (compiled.objects.programs, observed.programs)
+        && desired != loaded
     {
         compiled.objects.programs = Some(loaded);
         compiled.problems.push(Problem::warning(

@@ -18,11 +18,11 @@ use super::{
 };
 
 /// Steps of the longest batch: an operator's interrupt waits for it.
-pub const LONGEST: usize = 256;
+pub const MAX_BATCH_LEN: usize = 256;
 
 /// What a step of a batch changes.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Object {
+enum ObjectKey {
     Policy(PolicyKey),
     State(StateKey),
     Peer(PeerKey),
@@ -33,29 +33,29 @@ enum Object {
 ///
 /// Of the rules of [`super::guard`], that of a policy asks for SAs, that of an SA for policies, and
 /// that of a peer for both: none for an object of its own kind, but for the same one.
-fn kind(step: &Step) -> Option<((Discriminant<Step>, bool), Object)> {
+fn batch_kind(step: &Step) -> Option<((Discriminant<Step>, bool), ObjectKey)> {
     let (sets, object) = match step {
-        Step::Policy(change) => (change.value().is_some(), Object::Policy(*change.key())),
-        Step::State(change) => (change.value().is_some(), Object::State(*change.key())),
-        Step::Unreachable(change) => (change.value().is_some(), Object::Route(*change.key())),
+        Step::Policy(change) => (change.value().is_some(), ObjectKey::Policy(*change.key())),
+        Step::State(change) => (change.value().is_some(), ObjectKey::State(*change.key())),
+        Step::Unreachable(change) => (change.value().is_some(), ObjectKey::Route(*change.key())),
         // One that goes frees memory, and is not like one that comes.
-        Step::Peer(Change::Set(key, _)) => (true, Object::Peer(*key)),
+        Step::Peer(Change::Set(key, _)) => (true, ObjectKey::Peer(*key)),
         _ => return None,
     };
     Some(((discriminant(step), sets), object))
 }
 
 /// How many of the first steps are a batch: 0 of none, else at least 1.
-pub fn length(steps: &[Step]) -> usize {
-    let Some((first, _)) = steps.first().and_then(kind) else {
+pub fn next_batch_len(steps: &[Step]) -> usize {
+    let Some((first, _)) = steps.first().and_then(batch_kind) else {
         return steps.len().min(1);
     };
     let mut objects = BTreeSet::new();
     steps
         .iter()
-        .take(LONGEST)
+        .take(MAX_BATCH_LEN)
         .take_while(|step| {
-            kind(step).is_some_and(|(kind, object)| kind == first && objects.insert(object))
+            batch_kind(step).is_some_and(|(kind, object)| kind == first && objects.insert(object))
         })
         .count()
 }
@@ -77,7 +77,7 @@ mod tests {
     fn batches(mut steps: Vec<Step>) -> Vec<Vec<Step>> {
         let mut batches = Vec::new();
         while !steps.is_empty() {
-            let later = steps.split_off(length(&steps));
+            let later = steps.split_off(next_batch_len(&steps));
             batches.push(steps);
             steps = later;
         }
@@ -85,27 +85,32 @@ mod tests {
     }
 
     #[test]
-    fn thousands_of_sas_are_few_batches_and_no_batch_holds_two_kinds() {
+    fn many_sas_form_few_batches_of_one_kind_each() {
         let mut desired = example();
         for number in 2..250 {
             let mut peer = peer(number, &[0], 4, Some(0));
             peer.networks = desired.networks.keys().copied().collect();
             desired.peers.insert(index(number), peer);
         }
-        let wanted = compile(&desired, &underlay_state(&desired))
+        let compiled = compile(&desired, &underlay_state(&desired))
             .unwrap()
             .objects;
-        let steps = diff(&wanted, &Objects::default());
-        let (sas, total) = (wanted.states.len(), steps.len());
+        let steps = diff(&compiled, &Objects::default());
+        let (sas, total) = (compiled.states.len(), steps.len());
         assert_eq!(sas, 248 * 8);
         let batches = batches(steps);
         assert_eq!(batches.iter().map(Vec::len).sum::<usize>(), total);
-        let with = |of: fn(&Step) -> bool| batches.iter().filter(|all| all.iter().any(of)).count();
+        let count_batches = |predicate: fn(&Step) -> bool| {
+            batches
+                .iter()
+                .filter(|all| all.iter().any(predicate))
+                .count()
+        };
         assert_eq!(
-            with(|step| matches!(step, Step::State(_))),
-            sas.div_ceil(LONGEST)
+            count_batches(|step| matches!(step, Step::State(_))),
+            sas.div_ceil(MAX_BATCH_LEN)
         );
-        assert_eq!(with(|step| matches!(step, Step::Peer(_))), 1);
+        assert_eq!(count_batches(|step| matches!(step, Step::Peer(_))), 1);
         for batch in &batches {
             assert!(
                 batch
@@ -125,20 +130,20 @@ mod tests {
     }
 
     #[test]
-    fn one_object_is_in_a_batch_once() {
+    fn batch_changes_each_object_at_most_once() {
         let key = PeerKey { peer: 2 };
-        let wanted = compile(&example(), &underlay_state(&example()))
+        let compiled = compile(&example(), &underlay_state(&example()))
             .unwrap()
             .objects;
-        let step = Step::Peer(Change::Set(key, wanted.maps.peers[&key].clone()));
-        assert_eq!(length(&[step.clone(), step.clone()]), 1);
-        assert_eq!(length(&[]), 0);
+        let step = Step::Peer(Change::Set(key, compiled.maps.peers[&key].clone()));
+        assert_eq!(next_batch_len(&[step.clone(), step.clone()]), 1);
+        assert_eq!(next_batch_len(&[]), 0);
     }
 
     proptest! {
         /// What guards a step says the same before its batch and right before the step.
         #[test]
-        fn no_step_of_a_batch_builds_upon_another(
+        fn steps_of_a_batch_are_independent(
             a in any_data_plane(),
             b in any_data_plane(),
             failing in proptest::collection::btree_set(0_usize..100, 0..20),
@@ -146,8 +151,8 @@ mod tests {
             let mut current = Objects::default();
             let mut number = 0;
             for desired in [&a, &b] {
-                let wanted = compile(desired, &underlay_state(desired)).unwrap().objects;
-                for batch in batches(diff(&wanted, &current)) {
+                let compiled = compile(desired, &underlay_state(desired)).unwrap().objects;
+                for batch in batches(diff(&compiled, &current)) {
                     let before = current.clone();
                     for step in &batch {
                         let blocked = step_block_reason(&current, step);

@@ -18,7 +18,7 @@ impl<T> CopyOnWrite<T> {
     }
 
     /// Whether the two are one.
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
@@ -46,7 +46,7 @@ impl<T: Clone> DerefMut for CopyOnWrite<T> {
 
 impl<T: PartialEq> PartialEq for CopyOnWrite<T> {
     fn eq(&self, other: &Self) -> bool {
-        self.is(other) || self.0 == other.0
+        self.ptr_eq(other) || self.0 == other.0
     }
 }
 
@@ -99,19 +99,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_the_same_one_until_it_changes() {
+    fn clone_shares_value_until_modified() {
         let mut one: CopyOnWrite<Vec<u8>> = [1, 2].into_iter().collect();
         let other = one.clone();
-        assert!(one.is(&other));
+        assert!(one.ptr_eq(&other));
         one.push(3);
-        assert!(!one.is(&other));
+        assert!(!one.ptr_eq(&other));
         assert_eq!((&*one, &*other), (&vec![1, 2, 3], &vec![1, 2]));
         assert_ne!(one, other);
         one.pop();
         assert_eq!(one, other);
         // The only one is changed in place.
-        let place = one.as_ptr();
+        let pointer = one.as_ptr();
         one[0] = 7;
-        assert_eq!(one.as_ptr(), place);
+        assert_eq!(one.as_ptr(), pointer);
     }
 }

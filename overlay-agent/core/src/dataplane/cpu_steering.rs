@@ -194,7 +194,7 @@ fn find_bottleneck(rates: &[CpuRate], bytes: f64) -> Option<usize> {
 mod tests {
     use super::*;
     use crate::dataplane::{
-        drift::CheckPace,
+        drift::CheckScheduler,
         testing::{example, underlay_state},
     };
 
@@ -229,7 +229,7 @@ mod tests {
         }
 
         fn run_interval(&mut self, shares: &Shares) -> (bool, Option<SteeringDecision>) {
-            let time = CheckPace::REGULAR;
+            let time = CheckScheduler::CHECK_INTERVAL;
             self.now += time;
             for (load, (percent, megabytes)) in self.loads.iter_mut().zip(shares) {
                 let bytes = 1_000_000 * megabytes * time.as_secs();
@@ -243,7 +243,11 @@ mod tests {
             };
             let steered = update(self.now);
             assert_eq!(update(self.now), steered, "the pass after the steps");
-            assert_eq!(update(self.now + CheckPace::GATHER), steered, "too soon");
+            assert_eq!(
+                update(self.now + CheckScheduler::DEBOUNCE_DELAY),
+                steered,
+                "too soon"
+            );
             (steered.cpus > 0, steered.decision)
         }
     }

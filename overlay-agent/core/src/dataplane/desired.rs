@@ -24,7 +24,7 @@ pub use crate::{
 /// The desired data plane of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataPlane {
-    pub node: OwnNode,
+    pub node: LocalNode,
     pub settings: DataPlaneSettings,
     pub networks: BTreeMap<Vni, DesiredNetwork>,
     pub peers: BTreeMap<PeerIndex, Peer>,
@@ -41,7 +41,7 @@ pub struct DataPlane {
 
 /// The identity and the addresses of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OwnNode {
+pub struct LocalNode {
     pub index: PeerIndex,
     pub name: String,
     /// Local VTEP addresses, at most one per family.
@@ -181,13 +181,13 @@ pub struct LocalEndpoint {
     /// For people and filters; nothing in the kernel follows from them.
     pub labels: Labels,
     /// As it was asked for. What the kernel gets of it is in [`DataPlane::routing`].
-    pub exposed: Exposed,
+    pub exposed: Exposure,
 }
 
 /// What leads to an endpoint beside its name and its addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Exposed {
+pub struct Exposure {
     pub ports: Vec<PublishedPort>,
     /// Subnets behind it.
     pub owns: Vec<IpNet>,
@@ -195,7 +195,7 @@ pub struct Exposed {
     pub aliases: BTreeSet<String>,
 }
 
-impl Exposed {
+impl Exposure {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -243,7 +243,7 @@ pub enum NetnsRef {
     Path(PathBuf),
     /// That of a container which its engine is about to start. The interface with this MAC address waits on the host until
     /// the engine moves it there, and gives it its name and addresses.
-    Engine(MacAddr),
+    Runtime(MacAddr),
     /// The host's own: the endpoint is a gateway.
     Host,
 }

@@ -24,29 +24,29 @@ use super::{
 };
 
 /// The steps that turn `observed` into `wanted`. Empty if nothing differs.
-pub fn diff(wanted: &Objects, observed: &Objects) -> Vec<Step> {
+pub fn diff(desired: &Objects, observed: &Objects) -> Vec<Step> {
     let mut diff = Diff {
-        wanted,
+        desired,
         current: observed.clone(),
         steps: Vec::new(),
     };
-    diff.load();
-    diff.close();
-    diff.barriers();
-    diff.host();
-    diff.endpoints();
-    diff.security_associations();
-    diff.configuration();
-    diff.open();
-    diff.break_maps();
-    diff.break_security_associations();
-    diff.break_host();
-    diff.break_barriers();
+    diff.load_programs();
+    diff.close_traffic();
+    diff.set_barriers();
+    diff.set_host_objects();
+    diff.set_endpoints();
+    diff.set_security_associations();
+    diff.set_maps();
+    diff.open_traffic();
+    diff.remove_map_entries();
+    diff.remove_security_associations();
+    diff.remove_host_objects();
+    diff.remove_barriers();
     diff.steps
 }
 
 struct Diff<'a> {
-    wanted: &'a Objects,
+    desired: &'a Objects,
     /// What the kernel holds after the steps so far; SAs with their entries, and entries of endpoints, as they were
     /// before.
     current: Objects,
@@ -57,7 +57,7 @@ impl Diff<'_> {
     fn emit(&mut self, step: Step) {
         // What would be a copy of all SAs and endpoints, which nobody asks for: those that are made are wanted, and those
         // that go are looked for once.
-        let asked_for = !matches!(
+        let is_tracked = !matches!(
             step,
             Step::State(_)
                 | Step::Sa(_)
@@ -66,7 +66,7 @@ impl Diff<'_> {
                 | Step::Service(_)
                 | Step::Backend(_)
         );
-        if asked_for {
+        if is_tracked {
             self.current.apply(&step);
         }
         self.steps.push(step);
@@ -88,40 +88,40 @@ impl Diff<'_> {
     fn set<T: Table>(
         &mut self,
         step: impl Fn(Change<T::Key, T::Value>) -> Step,
-        of: impl Fn(&Objects) -> &T,
+        table: impl Fn(&Objects) -> &T,
     ) {
-        self.set_all(step, of(self.wanted).changed_in(of(&self.current)));
+        self.set_all(step, table(self.desired).changed_in(table(&self.current)));
     }
 
     /// Removes the objects of one kind that are not wanted.
     fn remove<T: Table>(
         &mut self,
         step: impl Fn(Change<T::Key, T::Value>) -> Step,
-        of: impl Fn(&Objects) -> &T,
+        table: impl Fn(&Objects) -> &T,
     ) {
-        self.remove_all(step, of(self.wanted).surplus_in(of(&self.current)));
+        self.remove_all(step, table(self.desired).surplus_in(table(&self.current)));
     }
 
-    fn load(&mut self) {
+    fn load_programs(&mut self) {
         if self.current.programs.is_none() {
             self.set(Step::Programs, |it| &it.programs);
         }
     }
 
-    fn close(&mut self) {
-        let shut_all = self.reconfigures();
+    fn close_traffic(&mut self) {
+        let close_all = self.changes_shared_config();
         let peers = self.current.maps.peers.clone();
         for (&key, entry) in &peers {
-            let Some(wanted) = self.wanted.maps.peers.get(&key) else {
+            let Some(desired) = self.desired.maps.peers.get(&key) else {
                 self.emit(Step::Peer(Change::Remove(key)));
                 continue;
             };
             if entry.tx.lanes == 0 {
                 continue;
             }
-            let moves = (entry.vtep, entry.local_vtep) != (wanted.vtep, wanted.local_vtep);
+            let moves = (entry.vtep, entry.local_vtep) != (desired.vtep, desired.local_vtep);
             let broken = guard::peer_block_reason(&self.current, entry).is_some();
-            if wanted.tx.lanes == 0 || moves || broken || shut_all {
+            if desired.tx.lanes == 0 || moves || broken || close_all {
                 let closed = PeerEntry {
                     tx: CLOSED,
                     ..entry.clone()
@@ -133,18 +133,18 @@ impl Diff<'_> {
         for (key, network) in self.current.maps.networks.clone() {
             let encrypted = network.flags & NetworkFlags::ENCRYPTED != 0;
             let stays =
-                self.wanted.maps.networks.get(&key).is_some_and(|wanted| {
-                    (wanted.flags & NetworkFlags::ENCRYPTED != 0) == encrypted
+                self.desired.maps.networks.get(&key).is_some_and(|desired| {
+                    (desired.flags & NetworkFlags::ENCRYPTED != 0) == encrypted
                 });
-            if !stays || (encrypted && (barrier || shut_all)) {
+            if !stays || (encrypted && (barrier || close_all)) {
                 self.emit(Step::Network(Change::Remove(key)));
             }
         }
     }
 
     /// Whether something changes that all open peers and networks rely on.
-    fn reconfigures(&self) -> bool {
-        let config = match (self.current.maps.config, self.wanted.maps.config) {
+    fn changes_shared_config(&self) -> bool {
+        let config = match (self.current.maps.config, self.desired.maps.config) {
             (Some(old), Some(new)) => {
                 (old.port, old.mark, old.node) != (new.port, new.mark, new.node)
             }
@@ -154,17 +154,17 @@ impl Diff<'_> {
         // The device that registers GRO makes packets fewer, and nothing else.
         let relink = self.current.links.iter().any(|(name, link)| {
             ![GRO, SHARED_GRO].contains(&name.as_str())
-                && replaces(link, self.wanted.links.get(name))
+                && needs_recreation(link, self.desired.links.get(name))
         });
         config || relink
     }
 
-    fn barriers(&mut self) {
-        let mut blocks = self.wanted.policies.changed_in(&self.current.policies);
+    fn set_barriers(&mut self) {
+        let mut blocks = self.desired.policies.changed_in(&self.current.policies);
         blocks.retain(|(_, policy)| policy.action == PolicyAction::Block);
         self.set_all(Step::Policy, blocks);
         // Before the table lets go of them.
-        let mut opened = self.wanted.sysctls.surplus_in(&self.current.sysctls);
+        let mut opened = self.desired.sysctls.surplus_in(&self.current.sysctls);
         opened.retain(|path| opens_device(path));
         self.remove_all(Step::Sysctl, opened);
         self.set(Step::Unreachable, |it| &it.unreachable);
@@ -176,13 +176,13 @@ impl Diff<'_> {
         self.attach(Program::is_audit);
     }
 
-    fn attach(&mut self, chosen: impl Fn(Program) -> bool) {
+    fn attach(&mut self, is_selected: impl Fn(Program) -> bool) {
         let missing = self
-            .wanted
+            .desired
             .attachments
             .changed_in(&self.current.attachments);
         for (attachment, ()) in missing {
-            if !chosen(attachment.program) {
+            if !is_selected(attachment.program) {
                 continue;
             }
             // A device runs one XDP program in one mode.
@@ -195,10 +195,10 @@ impl Diff<'_> {
         }
     }
 
-    fn host(&mut self) {
+    fn set_host_objects(&mut self) {
         for (name, link) in self.current.links.clone() {
-            if replaces(&link, self.wanted.links.get(&name))
-                && self.wanted.links.contains_key(&name)
+            if needs_recreation(&link, self.desired.links.get(&name))
+                && self.desired.links.contains_key(&name)
             {
                 self.emit(Step::Link(Change::Remove(name)));
             }
@@ -207,37 +207,38 @@ impl Diff<'_> {
         // Before anything else is done to the devices: until then they are devices of the host.
         self.attach(|program| !program.is_audit() && program != Program::EndpointTx);
         self.set(Step::DeviceAddress, |it| &it.addresses);
-        let mut sysctls = self.wanted.sysctls.changed_in(&self.current.sysctls);
+        let mut sysctls = self.desired.sysctls.changed_in(&self.current.sysctls);
         sysctls.retain(|(path, _)| !path.contains(endpoint_name::GATEWAY_PREFIX));
-        sysctls.sort_by_key(|(path, _)| forwards(path));
+        sysctls.sort_by_key(|(path, _)| is_global_ipv6_forwarding(path));
         self.set_all(Step::Sysctl, sysctls);
         self.set(Step::FlowTable, |it| &it.flow_table);
     }
 
-    fn endpoints(&mut self) {
-        for (name, link) in self.wanted.endpoints.changed_in(&self.current.endpoints) {
+    fn set_endpoints(&mut self) {
+        for (name, link) in self.desired.endpoints.changed_in(&self.current.endpoints) {
             // What a container engine moves stays the same pair.
-            let by_engine = |link: &EndpointLink| matches!(link.netns, NetnsRef::Engine(_));
-            let moved = self.current.endpoints.get(&name).is_some_and(|known| {
-                (known.netns != link.netns || known.interface != link.interface)
-                    && !by_engine(known)
-                    && !by_engine(&link)
+            let is_runtime_managed =
+                |link: &EndpointLink| matches!(link.netns, NetnsRef::Runtime(_));
+            let moved = self.current.endpoints.get(&name).is_some_and(|current| {
+                (current.netns != link.netns || current.interface != link.interface)
+                    && !is_runtime_managed(current)
+                    && !is_runtime_managed(&link)
             });
             if moved {
-                self.emit(endpoint(Change::Remove(name.clone())));
+                self.emit(endpoint_link_step(Change::Remove(name.clone())));
             }
-            self.emit(endpoint(Change::Set(name, link)));
+            self.emit(endpoint_link_step(Change::Set(name, link)));
         }
         // Those of gateways are left.
         self.set(Step::Sysctl, |it| &it.sysctls);
         self.attach(|program| program == Program::EndpointTx);
     }
 
-    fn security_associations(&mut self) {
+    fn set_security_associations(&mut self) {
         // `sas` first: `decrypted_rx` refuses what an SA without an entry has decrypted.
         self.set(Step::Sa, |it| &*it.maps.sas);
         let mut new: Vec<_> = self
-            .wanted
+            .desired
             .states
             .iter()
             .filter(|(key, _)| !self.current.states.contains_key(key))
@@ -249,7 +250,7 @@ impl Diff<'_> {
         self.set(Step::Policy, |it| &*it.policies);
     }
 
-    fn configuration(&mut self) {
+    fn set_maps(&mut self) {
         self.set(Step::Config, |it| &it.maps.config);
         self.set(Step::Vtep, |it| &*it.maps.vteps);
         self.set(Step::Membership, |it| &*it.maps.memberships);
@@ -261,17 +262,17 @@ impl Diff<'_> {
         self.set(Step::Neighbour, |it| &*it.neighbours);
     }
 
-    fn open(&mut self) {
+    fn open_traffic(&mut self) {
         self.set(Step::Network, |it| &it.maps.networks);
         self.set(Step::Peer, |it| &*it.maps.peers);
         self.set(Step::Service, |it| &*it.maps.services);
         self.set(Step::LocalPort, |it| &it.maps.local_ports);
     }
 
-    fn break_maps(&mut self) {
+    fn remove_map_entries(&mut self) {
         self.remove(Step::LocalPort, |it| &it.maps.local_ports);
-        let (wanted, current) = (&self.wanted.maps, &self.current.maps);
-        let mut floods = wanted.flood_lists.surplus_in(&current.flood_lists);
+        let (desired, current) = (&self.desired.maps, &self.current.maps);
+        let mut floods = desired.flood_lists.surplus_in(&current.flood_lists);
         // From the end, so that positions stay dense.
         floods.reverse();
         self.remove_all(Step::Flood, floods);
@@ -285,19 +286,19 @@ impl Diff<'_> {
         self.remove(Step::Neighbour, |it| &*it.neighbours);
     }
 
-    fn break_security_associations(&mut self) {
-        let mut policies = self.wanted.policies.surplus_in(&self.current.policies);
+    fn remove_security_associations(&mut self) {
+        let mut policies = self.desired.policies.surplus_in(&self.current.policies);
         policies.retain(|key| self.current.policies[key].action != PolicyAction::Block);
         self.remove_all(Step::Policy, policies);
-        let mut states = self.wanted.states.surplus_in(&self.current.states);
+        let mut states = self.desired.states.surplus_in(&self.current.states);
         states.sort_by_key(|key| self.current.states[key].mode != StateMode::Transport);
         self.remove_all(Step::State, states);
         self.remove(Step::Sa, |it| &*it.maps.sas);
     }
 
-    fn break_host(&mut self) {
+    fn remove_host_objects(&mut self) {
         let surplus = self
-            .wanted
+            .desired
             .attachments
             .surplus_in(&self.current.attachments);
         let (audits, others): (Vec<_>, Vec<_>) =
@@ -306,19 +307,20 @@ impl Diff<'_> {
         let (endpoints, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|a| {
             a.program == Program::EndpointTx && self.current.endpoints.contains_key(&a.device)
         });
-        self.remove(endpoint, |it| &it.endpoints);
-        let links = self.wanted.links.surplus_in(&self.current.links);
-        let going = self.devices(&links);
+        self.remove(endpoint_link_step, |it| &it.endpoints);
+        let links = self.desired.links.surplus_in(&self.current.links);
+        let removed_devices = self.devices_of_links(&links);
         for attachment in endpoints.into_iter().chain(others) {
             // A device of ours has its program to the end, and takes it along.
-            if self.current.attachments.contains(&attachment) && !going.contains(&attachment.device)
+            if self.current.attachments.contains(&attachment)
+                && !removed_devices.contains(&attachment.device)
             {
                 self.emit(Step::Attachment(Change::Remove(attachment)));
             }
         }
         self.remove(Step::FlowTable, |it| &it.flow_table);
-        let mut sysctls = self.wanted.sysctls.surplus_in(&self.current.sysctls);
-        sysctls.sort_by_key(|path| !forwards(path));
+        let mut sysctls = self.desired.sysctls.surplus_in(&self.current.sysctls);
+        sysctls.sort_by_key(|path| !is_global_ipv6_forwarding(path));
         self.remove_all(Step::Sysctl, sysctls);
         self.remove(Step::DeviceAddress, |it| &it.addresses);
         self.remove_all(Step::Link, links);
@@ -326,7 +328,7 @@ impl Diff<'_> {
     }
 
     /// The devices that go with these links: of a pair, both.
-    fn devices(&self, links: &[String]) -> BTreeSet<String> {
+    fn devices_of_links(&self, links: &[String]) -> BTreeSet<String> {
         let peers = links
             .iter()
             .filter_map(|name| match &self.current.links[name] {
@@ -336,7 +338,7 @@ impl Diff<'_> {
         links.iter().chain(peers).cloned().collect()
     }
 
-    fn break_barriers(&mut self) {
+    fn remove_barriers(&mut self) {
         self.remove(|it| Step::Firewall(Box::new(it)), |it| &it.firewall);
         self.remove(
             |it| Step::GatewayTable(Box::new(it)),
@@ -349,14 +351,14 @@ impl Diff<'_> {
     }
 }
 
-fn endpoint(change: Change<String, EndpointLink>) -> Step {
+fn endpoint_link_step(change: Change<String, EndpointLink>) -> Step {
     Step::EndpointLink(Box::new(change))
 }
 
 /// Whether a device must go before what is wanted under its name can be made. What others altered is
 /// repaired in place.
-fn replaces(current: &Link, wanted: Option<&Link>) -> bool {
-    !matches!(current, Link::Altered(_)) && wanted != Some(current)
+fn needs_recreation(current: &Link, desired: Option<&Link>) -> bool {
+    !matches!(current, Link::Altered(_)) && desired != Some(current)
 }
 
 fn other_xdp_mode(attachment: &Attachment) -> Option<Attachment> {
@@ -373,6 +375,6 @@ fn other_xdp_mode(attachment: &Attachment) -> Option<Attachment> {
 
 /// The global IPv6 switch: written after `accept_ra`, which keeps router advertisements working, and
 /// restored before it (`addrconf_fixup_forwarding` purges routes, net/ipv6/addrconf.c).
-fn forwards(path: &str) -> bool {
+fn is_global_ipv6_forwarding(path: &str) -> bool {
     path == "net/ipv6/conf/all/forwarding"
 }

@@ -15,31 +15,44 @@ use super::{
 
 /// Describes the differences between the objects as the agent left them and as they are now. What goes with an address or a
 /// device of the underlay is none, and devices that have no part in it come and go with every container.
-pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayState) -> Vec<String> {
-    if left.programs.is_some() && found.programs.is_none() {
+pub fn alarms(expected: &Objects, observed: &Objects, underlay: &UnderlayState) -> Vec<String> {
+    if expected.programs.is_some() && observed.programs.is_none() {
         return vec!["the BPF programs and maps are missing".to_owned()];
     }
-    let (was, now) = (&left.maps, &found.maps);
+    let (was, now) = (&expected.maps, &observed.maps);
     [
-        left.policies.alarms(&found.policies, policy::alarm),
-        left.states.alarms(&found.states, state::alarm),
-        left.links.alarms(&found.links, link::alarm),
-        left.firewall.alarms(&found.firewall, firewall::alarm),
-        left.flow_table.alarms(&found.flow_table, flow_table::alarm),
-        left.gateway_table
-            .alarms(&found.gateway_table, gateway::table_alarm),
-        left.unreachable
-            .alarms(&found.unreachable, gateway::route_alarm),
-        left.sysctls.alarms(&found.sysctls, sysctl::alarm),
-        left.attachments.alarms(&found.attachments, |it, drift| {
-            attachment::alarm(it, drift, underlay)
-        }),
-        left.addresses.alarms(&found.addresses, address::alarm),
-        left.neighbours.alarms(&found.neighbours, |it, drift| {
-            neighbour::alarm(it, drift, underlay)
-        }),
-        left.endpoints
-            .alarms(&found.endpoints, endpoint_link::alarm),
+        expected.policies.alarms(&observed.policies, policy::alarm),
+        expected.states.alarms(&observed.states, state::alarm),
+        expected.links.alarms(&observed.links, link::alarm),
+        expected
+            .firewall
+            .alarms(&observed.firewall, firewall::alarm),
+        expected
+            .flow_table
+            .alarms(&observed.flow_table, flow_table::alarm),
+        expected
+            .gateway_table
+            .alarms(&observed.gateway_table, gateway::table_alarm),
+        expected
+            .unreachable
+            .alarms(&observed.unreachable, gateway::route_alarm),
+        expected.sysctls.alarms(&observed.sysctls, sysctl::alarm),
+        expected
+            .attachments
+            .alarms(&observed.attachments, |it, drift| {
+                attachment::alarm(it, drift, underlay)
+            }),
+        expected
+            .addresses
+            .alarms(&observed.addresses, address::alarm),
+        expected
+            .neighbours
+            .alarms(&observed.neighbours, |it, drift| {
+                neighbour::alarm(it, drift, underlay)
+            }),
+        expected
+            .endpoints
+            .alarms(&observed.endpoints, endpoint_link::alarm),
         was.config.alarms(&now.config, map_entry::config_alarm),
         was.networks.alarms(&now.networks, map_entry::alarm),
         was.local_ports.alarms(&now.local_ports, map_entry::alarm),
@@ -58,7 +71,7 @@ pub fn alarms(left: &Objects, found: &Objects, underlay: &UnderlayState) -> Vec<
 }
 
 /// Describes devices that came and went, as with every container of other software.
-pub fn devices(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
+pub fn device_changes(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
     before.devices.alarms(&now.devices, |device, drift| {
         Some(format!("underlay device {device} {drift}"))
     })
@@ -66,13 +79,13 @@ pub fn devices(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
 
 /// Describes changes of the underlay. They are no alarms, but they explain the steps that follow.
 /// `now` has the routes to the VTEPs `asked` for alone.
-pub fn underlay(
+pub fn underlay_changes(
     before: &UnderlayState,
     now: &UnderlayState,
-    asked: &BTreeSet<IpAddr>,
+    queried: &BTreeSet<IpAddr>,
 ) -> Vec<String> {
-    let others = |facts: &UnderlayState| -> BTreeSet<String> {
-        let shared = facts.shared_port.iter();
+    let others = |state: &UnderlayState| -> BTreeSet<String> {
+        let shared = state.shared_port.iter();
         shared
             .flat_map(|port| port.devices.keys().cloned())
             .collect()
@@ -85,7 +98,7 @@ pub fn underlay(
     let routes = before.routes.keys().chain(now.routes.keys());
     for vtep in routes.collect::<BTreeSet<_>>() {
         let (old, new) = (before.routes.get(vtep), now.routes.get(vtep));
-        if old == new || !asked.contains(vtep) {
+        if old == new || !queried.contains(vtep) {
             continue;
         }
         out.push(match new {
@@ -122,7 +135,7 @@ pub fn underlay(
 /// Describes new XFRM objects of other software that affect the traffic of the overlay: an SA on
 /// the agent's `if_id`, or a policy that precedes the agent's. The agent does not remove them,
 /// because they belong to others.
-pub fn conflicts(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
+pub fn new_conflicts(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
     now.xfrm_conflicts
         .iter()
         .filter(|conflict| !before.xfrm_conflicts.contains(conflict))
@@ -132,7 +145,7 @@ pub fn conflicts(before: &UnderlayState, now: &UnderlayState) -> Vec<String> {
 
 /// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Checked {
+pub enum CheckOutcome {
     Complete,
     /// A step failed, or the kernel could not be observed.
     Failed,
@@ -140,65 +153,67 @@ pub enum Checked {
 
 /// Schedules the checks of the kernel. Times are counted from any fixed start.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CheckPace {
+pub struct CheckScheduler {
     /// No check begins before this time.
-    rested: Duration,
+    not_before: Duration,
     /// When a check is due because of changes that were reported since the last one.
-    heard: Option<Duration>,
+    notified: Option<Duration>,
     /// When a check is due if no change is reported.
-    regular: Duration,
+    periodic_at: Duration,
 }
 
-impl CheckPace {
+impl CheckScheduler {
     /// The time from the first report of a change to the check, because others often change several
     /// objects at once.
-    pub const GATHER: Duration = Duration::from_millis(100);
+    pub const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
     /// The time between two checks without a report. Some changes are never reported, such as those
     /// inside a container.
-    pub const REGULAR: Duration = Duration::from_secs(10);
+    pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
     /// The delay after a failed check, whose own steps may cause a report.
-    pub const RETRY: Duration = Duration::from_secs(1);
+    pub const RETRY_DELAY: Duration = Duration::from_secs(1);
     /// Longest pause after a check. The pause is as long as the check took, so that slow checks do
     /// not follow each other at once.
-    const LONGEST_REST: Duration = Duration::from_millis(400);
+    const MAX_COOLDOWN: Duration = Duration::from_millis(400);
 
     pub fn new(now: Duration) -> Self {
         Self {
-            rested: now,
-            heard: None,
-            regular: now + Self::REGULAR,
+            not_before: now,
+            notified: None,
+            periodic_at: now + Self::CHECK_INTERVAL,
         }
     }
 
     /// Notes that a change was reported.
-    pub fn heard(&mut self, now: Duration) {
-        self.heard.get_or_insert(now + Self::GATHER);
+    pub fn notified(&mut self, now: Duration) {
+        self.notified.get_or_insert(now + Self::DEBOUNCE_DELAY);
     }
 
     /// Notes that a difference was found, so that a check is due at once.
-    pub fn seen(&mut self, now: Duration) {
-        self.heard = Some(self.heard.map_or(now, |heard| heard.min(now)));
+    pub fn on_drift_found(&mut self, now: Duration) {
+        self.notified = Some(self.notified.map_or(now, |due| due.min(now)));
     }
 
     /// When the next check is due.
-    pub fn due(&self) -> Duration {
-        let asked = self.heard.map_or(self.regular, |at| at.min(self.regular));
-        asked.max(self.rested)
+    pub fn next_check_at(&self) -> Duration {
+        let earliest = self
+            .notified
+            .map_or(self.periodic_at, |at| at.min(self.periodic_at));
+        earliest.max(self.not_before)
     }
 
     /// Notes that a check has begun. Changes that are reported from now on cause another one.
-    pub fn began(&mut self) {
-        self.heard = None;
+    pub fn on_check_started(&mut self) {
+        self.notified = None;
     }
 
     /// Notes that a check has ended. The agent's own steps are reported as changes too, so one more
     /// check follows, which finds nothing.
-    pub fn ended(&mut self, now: Duration, took: Duration, checked: Checked) {
-        self.regular = now + Self::REGULAR;
-        self.rested = now
-            + match checked {
-                Checked::Complete => took.min(Self::LONGEST_REST),
-                Checked::Failed => Self::RETRY,
+    pub fn on_check_finished(&mut self, now: Duration, elapsed: Duration, outcome: CheckOutcome) {
+        self.periodic_at = now + Self::CHECK_INTERVAL;
+        self.not_before = now
+            + match outcome {
+                CheckOutcome::Complete => elapsed.min(Self::MAX_COOLDOWN),
+                CheckOutcome::Failed => Self::RETRY_DELAY,
             };
     }
 }
@@ -234,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_changed_is_no_alarm_whatever_keys_we_know() {
+    fn unchanged_kernel_raises_no_alarm() {
         let kernel = applied();
         assert_eq!(
             alarms(&kernel.objects, &kernel.objects),
@@ -243,46 +258,46 @@ mod tests {
     }
 
     #[test]
-    fn a_next_hop_that_no_route_leads_to_any_more_is_no_alarm() {
+    fn unused_next_hop_raises_no_alarm() {
         let kernel = applied();
         let mut underlay = underlay_state(&example());
         underlay.routes.clear();
-        let said = super::alarms(&kernel.objects, &kernel.objects, &underlay);
-        assert_eq!(said, [""; 0]);
+        let messages = super::alarms(&kernel.objects, &kernel.objects, &underlay);
+        assert_eq!(messages, [""; 0]);
     }
 
     #[test]
-    fn every_loss_is_named_and_the_peer_is_closed_first_and_open_last() {
+    fn removed_policy_is_reported_and_peer_is_closed_during_repair() {
         for block in [false, true] {
             let mut kernel = applied();
-            let left = kernel.objects.clone();
+            let expected = kernel.objects.clone();
             let key = policy(&kernel, block);
             kernel.objects.policies.remove(&key);
-            let alarms = alarms(&left, &kernel.objects);
+            let alarms = alarms(&expected, &kernel.objects);
             assert_eq!(alarms.len(), 1);
             assert!(
                 alarms[0].contains(&key.to_string()) && alarms[0].ends_with("was removed"),
                 "{alarms:?}"
             );
             let done = repair(&mut kernel).done;
-            let words: Vec<String> = done.iter().map(ToString::to_string).collect();
-            assert!(words[0].contains("no encrypted transmission"), "{words:?}");
-            assert!(words.last().unwrap().contains("send in slot"), "{words:?}");
-            assert_eq!(alarms_after(&left, &kernel), Vec::<String>::new());
+            let text: Vec<String> = done.iter().map(ToString::to_string).collect();
+            assert!(text[0].contains("no encrypted transmission"), "{text:?}");
+            assert!(text.last().unwrap().contains("send in slot"), "{text:?}");
+            assert_eq!(alarms_after(&expected, &kernel), Vec::<String>::new());
         }
     }
 
-    fn alarms(left: &Objects, found: &Objects) -> Vec<String> {
-        super::alarms(left, found, &underlay_state(&example()))
+    fn alarms(expected: &Objects, observed: &Objects) -> Vec<String> {
+        super::alarms(expected, observed, &underlay_state(&example()))
     }
 
-    fn alarms_after(left: &Objects, kernel: &SimulatedKernel) -> Vec<String> {
-        alarms(left, &kernel.objects)
+    fn alarms_after(expected: &Objects, kernel: &SimulatedKernel) -> Vec<String> {
+        alarms(expected, &kernel.objects)
     }
 
     #[test]
-    fn lost_sas_do_not_come_back_with_their_keys() {
-        for (outbound, words) in [(true, "reuse nonces"), (false, "allow replayed packets")] {
+    fn removed_sas_are_not_reinstalled_with_the_same_key() {
+        for (outbound, text) in [(true, "reuse nonces"), (false, "allow replayed packets")] {
             let mut kernel = applied();
             let mut states = kernel.objects.states.iter();
             let key = *states
@@ -292,13 +307,13 @@ mod tests {
             kernel.objects.states.remove(&key);
             let report = repair(&mut kernel);
             assert!(!kernel.objects.states.contains_key(&key));
-            let names_it =
-                |reason: &str| reason.contains(&key.spi.to_string()) && reason.contains(words);
+            let mentions_sa =
+                |reason: &str| reason.contains(&key.spi.to_string()) && reason.contains(text);
             assert!(
                 report
                     .problems
                     .iter()
-                    .any(|problem| problem.closes && names_it(&problem.reason)),
+                    .any(|problem| problem.closes && mentions_sa(&problem.reason)),
                 "{report:?}"
             );
             // Only a missing outbound SA prevents sending to the peer.
@@ -336,12 +351,12 @@ mod tests {
         ];
         for damage in damage {
             let mut kernel = applied();
-            let left = kernel.objects.clone();
+            let expected = kernel.objects.clone();
             damage(&mut kernel.objects);
-            let said = alarms(&left, &kernel.objects);
+            let messages = alarms(&expected, &kernel.objects);
             assert!(
-                said.len() == 1 && said[0].contains("was changed"),
-                "{said:?}"
+                messages.len() == 1 && messages[0].contains("was changed"),
+                "{messages:?}"
             );
             let done = repair(&mut kernel).done;
             assert!(
@@ -352,31 +367,37 @@ mod tests {
         }
     }
 
-    fn asked(facts: &UnderlayState) -> BTreeSet<IpAddr> {
-        facts.routes.keys().copied().collect()
+    fn route_destinations(state: &UnderlayState) -> BTreeSet<IpAddr> {
+        state.routes.keys().copied().collect()
     }
 
     #[test]
-    fn changes_of_the_underlay_are_told() {
+    fn underlay_changes_are_reported() {
         let before = underlay_state(&example());
-        let mut gone = before.clone();
-        let (vtep, _) = gone.routes.pop_first().unwrap();
-        let said = underlay(&before, &gone, &asked(&before));
-        assert_eq!(said, [format!("the route to {vtep} was removed")]);
+        let mut without_route = before.clone();
+        let (vtep, _) = without_route.routes.pop_first().unwrap();
+        let messages = underlay_changes(&before, &without_route, &route_destinations(&before));
+        assert_eq!(messages, [format!("the route to {vtep} was removed")]);
         // Nothing is sent to this peer any more, so its route was not looked up.
-        assert_eq!(underlay(&before, &gone, &asked(&gone)), [""; 0]);
+        assert_eq!(
+            underlay_changes(&before, &without_route, &route_destinations(&without_route)),
+            [""; 0]
+        );
         let mut now = before.clone();
         now.devices.insert("eth2".into());
         let route = now.routes.values_mut().next().unwrap();
         route.mtu = 1400;
-        let said = underlay(&before, &now, &asked(&now));
-        assert_eq!(said.len(), 1);
-        assert!(said[0].contains("MTU 1400"), "{said:?}");
-        assert_eq!(devices(&before, &now), ["underlay device eth2 appeared"]);
+        let messages = underlay_changes(&before, &now, &route_destinations(&now));
+        assert_eq!(messages.len(), 1);
+        assert!(messages[0].contains("MTU 1400"), "{messages:?}");
+        assert_eq!(
+            device_changes(&before, &now),
+            ["underlay device eth2 appeared"]
+        );
     }
 
     #[test]
-    fn a_foreign_sa_on_our_if_id_is_an_alarm_once_and_a_warning_of_every_apply() {
+    fn foreign_sa_on_our_if_id_alarms_once_and_warns_on_every_apply() {
         let mut kernel = applied();
         let before = underlay_state(&example());
         let mut now = before.clone();
@@ -385,14 +406,17 @@ mod tests {
             object: "state 10.0.0.9 → 10.0.0.1 if_id 0x1".into(),
             effect: "it delivers to the overlay's xfrm interface".into(),
         });
-        let said = conflicts(&before, &now);
+        let messages = new_conflicts(&before, &now);
         assert!(
-            said.len() == 1
-                && said[0].starts_with("state 10.0.0.9 → 10.0.0.1 if_id 0x1: it delivers"),
-            "{said:?}"
+            messages.len() == 1
+                && messages[0].starts_with("state 10.0.0.9 → 10.0.0.1 if_id 0x1: it delivers"),
+            "{messages:?}"
         );
-        assert_eq!(conflicts(&now, &now), [""; 0]);
-        assert_eq!(underlay(&before, &now, &asked(&now)), [""; 0]);
+        assert_eq!(new_conflicts(&now, &now), [""; 0]);
+        assert_eq!(
+            underlay_changes(&before, &now, &route_destinations(&now)),
+            [""; 0]
+        );
 
         kernel.facts = Some(now);
         let report = repair(&mut kernel);
@@ -408,33 +432,42 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn a_burst_is_one_check_soon_after_its_first_word() {
-        let mut pace = CheckPace::new(Duration::ZERO);
-        assert_eq!(pace.due(), CheckPace::REGULAR);
-        pace.heard(1000 * MS);
-        pace.heard(1090 * MS);
-        assert_eq!(pace.due(), 1100 * MS);
-        pace.seen(1050 * MS);
-        assert_eq!(pace.due(), 1050 * MS);
-        pace.began();
-        pace.ended(1150 * MS, 50 * MS, Checked::Complete);
-        assert_eq!(pace.due(), 1150 * MS + CheckPace::REGULAR);
+    fn notification_burst_is_debounced_into_one_check() {
+        let mut scheduler = CheckScheduler::new(Duration::ZERO);
+        assert_eq!(scheduler.next_check_at(), CheckScheduler::CHECK_INTERVAL);
+        scheduler.notified(1000 * MS);
+        scheduler.notified(1090 * MS);
+        assert_eq!(scheduler.next_check_at(), 1100 * MS);
+        scheduler.on_drift_found(1050 * MS);
+        assert_eq!(scheduler.next_check_at(), 1050 * MS);
+        scheduler.on_check_started();
+        scheduler.on_check_finished(1150 * MS, 50 * MS, CheckOutcome::Complete);
+        assert_eq!(
+            scheduler.next_check_at(),
+            1150 * MS + CheckScheduler::CHECK_INTERVAL
+        );
     }
 
     #[test]
-    fn our_own_steps_cause_one_more_check_and_failing_ones_no_storm() {
-        let mut pace = CheckPace::new(Duration::ZERO);
-        pace.began();
-        pace.heard(10 * MS);
-        pace.ended(500 * MS, 490 * MS, Checked::Complete);
-        assert_eq!(pace.due(), 900 * MS);
-        pace.began();
-        pace.ended(950 * MS, 50 * MS, Checked::Complete);
-        assert_eq!(pace.due(), 950 * MS + CheckPace::REGULAR);
+    fn own_steps_cause_one_more_check_and_failures_back_off() {
+        let mut scheduler = CheckScheduler::new(Duration::ZERO);
+        scheduler.on_check_started();
+        scheduler.notified(10 * MS);
+        scheduler.on_check_finished(500 * MS, 490 * MS, CheckOutcome::Complete);
+        assert_eq!(scheduler.next_check_at(), 900 * MS);
+        scheduler.on_check_started();
+        scheduler.on_check_finished(950 * MS, 50 * MS, CheckOutcome::Complete);
+        assert_eq!(
+            scheduler.next_check_at(),
+            950 * MS + CheckScheduler::CHECK_INTERVAL
+        );
 
-        pace.began();
-        pace.heard(960 * MS);
-        pace.ended(970 * MS, 10 * MS, Checked::Failed);
-        assert_eq!(pace.due(), 970 * MS + CheckPace::RETRY);
+        scheduler.on_check_started();
+        scheduler.notified(960 * MS);
+        scheduler.on_check_finished(970 * MS, 10 * MS, CheckOutcome::Failed);
+        assert_eq!(
+            scheduler.next_check_at(),
+            970 * MS + CheckScheduler::RETRY_DELAY
+        );
     }
 }

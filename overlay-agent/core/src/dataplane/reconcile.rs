@@ -339,7 +339,7 @@ async fn execute_all<K: Kernel>(
             report.interrupted = true;
             return;
         }
-        let length = batch::length(steps.as_slice());
+        let length = batch::next_batch_len(steps.as_slice());
         let mut batch = filter_allowed_steps(current, steps.by_ref().take(length), report);
         batch.retain(|step| {
             let is_released = step

@@ -130,7 +130,7 @@ pub fn remotes(desired: &mut DataPlane) -> &mut Vec<RemoteEndpoint> {
 /// Node 1 with an encrypted and a plain network and two peers: 2 shares both, 3 the plain one.
 pub fn example() -> DataPlane {
     DataPlane {
-        node: OwnNode {
+        node: LocalNode {
             index: index(1),
             name: "node1".into(),
             vteps: vec!["192.0.2.1".parse().unwrap()],

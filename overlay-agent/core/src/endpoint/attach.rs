@@ -23,7 +23,7 @@ use crate::{
         names::Labels,
     },
     dataplane::{
-        desired::{Exposed, LocalEndpoint, NetnsRef, Route},
+        desired::{Exposure, LocalEndpoint, NetnsRef, Route},
         validate::{self, ValidationError},
     },
     diagnostic::REMEDY,
@@ -59,7 +59,7 @@ pub struct Request {
     pub all_addresses: bool,
     pub routes: Vec<Route>,
     pub labels: Labels,
-    pub exposed: Exposed,
+    pub exposed: Exposure,
     /// Whether an orchestrator makes the request.
     pub managed: bool,
 }

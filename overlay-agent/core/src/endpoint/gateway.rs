@@ -12,7 +12,7 @@ use crate::{
     },
     cluster::{gossip::record::MAX_NAME_LEN, id::NodeId, names::Labels},
     dataplane::{
-        desired::{Exposed, LocalEndpoint, NetnsRef},
+        desired::{Exposure, LocalEndpoint, NetnsRef},
         endpoint_name::gateway_name,
     },
     network::{networks::ClusterNetwork, ways::Ways},
@@ -112,7 +112,7 @@ impl Endpoints {
             all_addresses: false,
             routes: Vec::new(),
             labels: Labels::default(),
-            exposed: Exposed::default(),
+            exposed: Exposure::default(),
             managed: true,
         })
     }

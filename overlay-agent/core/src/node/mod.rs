@@ -106,7 +106,7 @@ pub struct Member {
     /// because they may have arrived before the peer was paired.
     paired: BTreeSet<PeerIndex>,
     /// This node as in the last view that held it.
-    own: desired::OwnNode,
+    own: desired::LocalNode,
     /// The number of views that the rotation was given.
     revision: u64,
     /// Whether endpoint records have changed since the last check.

@@ -4,7 +4,7 @@ use ipnet::IpNet;
 use overlay_core::{
     address::port::PublishedPort,
     cluster::names::Labels,
-    dataplane::desired::{Exposed, NetnsRef, Route},
+    dataplane::desired::{Exposure, NetnsRef, Route},
     endpoint::attach,
     text::{subnet, visible},
 };
@@ -87,10 +87,10 @@ impl EndpointAttach {
             all_addresses: false,
             routes: routes.collect::<Result<_, _>>()?,
             labels: self.labels,
-            exposed: Exposed {
+            exposed: Exposure {
                 ports: self.publish,
                 owns: self.owns.into_iter().map(|it| it.0).collect(),
-                ..Exposed::default()
+                ..Exposure::default()
             },
             managed: self.managed,
         })
@@ -125,7 +125,7 @@ impl Netns {
             NetnsRef::Name(name) => Some(Self::Name(name)),
             NetnsRef::Pid(pid) => Some(Self::Pid(pid)),
             NetnsRef::Path(path) => Some(Self::Path(path)),
-            NetnsRef::Engine(_) | NetnsRef::Host => None,
+            NetnsRef::Runtime(_) | NetnsRef::Host => None,
         }
     }
 }

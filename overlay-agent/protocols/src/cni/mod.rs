@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use overlay_core::{
     address::port::PublishedPort,
     cluster::{gossip::record::MAX_NAME_LEN, names::Labels},
-    dataplane::desired::{Exposed, LocalEndpoint, NetnsRef},
+    dataplane::desired::{Exposure, LocalEndpoint, NetnsRef},
     endpoint::{
         aliases::is_name,
         attach::{self, label},
@@ -195,7 +195,7 @@ impl Add {
             all_addresses: false,
             routes: Vec::new(),
             labels: Labels::new(of_pod.chain(labels).collect()).map_err(wrong)?,
-            exposed: Exposed {
+            exposed: Exposure {
                 ports: self.ports.clone(),
                 owns: Vec::new(),
                 aliases,

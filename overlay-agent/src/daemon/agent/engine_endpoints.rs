@@ -186,7 +186,7 @@ impl DockerHandle {
         let request = attach::Request {
             network: request.network,
             name: request.name,
-            netns: NetnsRef::Engine(mac),
+            netns: NetnsRef::Runtime(mac),
             interface: pending_device_name(request.vni, mac),
             mac: Some(mac),
             all_addresses: !request.addresses.is_empty(),
@@ -265,7 +265,7 @@ impl DockerHandle {
             return Ok(());
         };
         let (netns, interface) = (
-            NetnsRef::Engine(endpoint.mac),
+            NetnsRef::Runtime(endpoint.mac),
             pending_device_name(endpoint.vni, endpoint.mac),
         );
         running.moved(&endpoint, netns, interface).await;

@@ -86,7 +86,7 @@ impl Resolvers {
         };
         let place = match &endpoint.netns {
             // The container has not started: its resolver comes with its interface.
-            NetnsRef::Engine(_) => return Ok(()),
+            NetnsRef::Runtime(_) => return Ok(()),
             NetnsRef::Host => return Ok(()),
             NetnsRef::Path(path) if is_of_docker(path) => ResolverPlace::BesideEngine,
             _ => ResolverPlace::Alone,

@@ -124,7 +124,7 @@ impl Driver {
     fn waits(&self, known: &KeptEndpoint) -> bool {
         let endpoint = self.agent.endpoint_of_engine(known.vni, &known.name);
         let endpoint = endpoint.ok().flatten();
-        endpoint.is_some_and(|endpoint| matches!(endpoint.netns, NetnsRef::Engine(_)))
+        endpoint.is_some_and(|endpoint| matches!(endpoint.netns, NetnsRef::Runtime(_)))
     }
 
     async fn go_into(self: Arc<Self>, at: EndpointRef) {

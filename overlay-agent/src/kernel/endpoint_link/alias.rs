@@ -26,7 +26,7 @@ impl Alias {
                 "name" => NetnsRef::Name(netns.to_owned()),
                 "pid" => NetnsRef::Pid(netns.parse().ok()?),
                 "path" => NetnsRef::Path(PathBuf::from(netns)),
-                "engine" => NetnsRef::Engine(netns.parse().ok()?),
+                "engine" => NetnsRef::Runtime(netns.parse().ok()?),
                 "of" if netns == "host" => NetnsRef::Host,
                 _ => return None,
             },
@@ -41,7 +41,7 @@ impl fmt::Display for Alias {
             NetnsRef::Name(name) => write!(f, "name={name}"),
             NetnsRef::Pid(pid) => write!(f, "pid={pid}"),
             NetnsRef::Path(path) => write!(f, "path={}", path.display()),
-            NetnsRef::Engine(mac) => write!(f, "engine={mac}"),
+            NetnsRef::Runtime(mac) => write!(f, "engine={mac}"),
             NetnsRef::Host => f.write_str("of=host"),
         }
     }
@@ -60,7 +60,7 @@ mod tests {
             NetnsRef::Pid(4711),
             NetnsRef::Path("/run/a b=c/ns".into()),
             NetnsRef::Host,
-            NetnsRef::Engine(MacAddr([2, 0x42, 10, 0, 9, 2])),
+            NetnsRef::Runtime(MacAddr([2, 0x42, 10, 0, 9, 2])),
         ] {
             let alias = Alias {
                 interface: "eth0".to_owned(),

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::Result;
 use overlay_core::dataplane::desired::{
-    DataPlane, DataPlaneSettings, DesiredNetwork, OwnNode, Peer,
+    DataPlane, DataPlaneSettings, DesiredNetwork, LocalNode, Peer,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 
@@ -35,7 +35,7 @@ pub fn base(lab: &Lab, peers: u32, encrypted: bool) -> Result<DataPlane> {
         Ok((index, peer))
     });
     Ok(DataPlane {
-        node: OwnNode {
+        node: LocalNode {
             index: PeerIndex::new(1)?,
             name: "node-1".to_owned(),
             vteps: vec![lab.underlay.vtep(1, Family::V4)?],

@@ -200,7 +200,7 @@ fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>
             ));
         }
         // The engine gives the interface its addresses when it has moved it into the container.
-        let is_ours = !matches!(endpoint.netns, NetnsRef::Engine(_));
+        let is_ours = !matches!(endpoint.netns, NetnsRef::Runtime(_));
         let is_set = |route: &Route| is_ours && (route.to.0.is_ipv4() || mtu >= MIN_INNER_IPV6);
         let implied = routing::implied_routes(&plan.desired.routing, endpoint);
         objects.endpoints.insert(

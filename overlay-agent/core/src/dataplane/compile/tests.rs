@@ -853,17 +853,17 @@ fn large_maps_that_stay_as_they_are_are_not_made_anew() {
         peer.transmit = None;
     }
     let closed = again(&desired);
-    assert!(closed.states.is(&known.states));
-    assert!(closed.policies.is(&known.policies));
+    assert!(closed.states.ptr_eq(&known.states));
+    assert!(closed.policies.ptr_eq(&known.policies));
     let closed = closed.maps;
     assert_ne!(closed.peers, before.peers);
-    assert!(closed.endpoints.is(&before.endpoints));
-    assert!(closed.addresses.is(&before.addresses));
+    assert!(closed.endpoints.ptr_eq(&before.endpoints));
+    assert!(closed.addresses.ptr_eq(&before.addresses));
 
     let address = "10.0.0.77".parse().unwrap();
     remotes(&mut desired)[0].addresses = [address].into();
     let moved = again(&desired).maps;
-    assert!(moved.endpoints.is(&before.endpoints));
+    assert!(moved.endpoints.ptr_eq(&before.endpoints));
     assert_ne!(moved.addresses, before.addresses);
 
     remotes(&mut desired).pop();

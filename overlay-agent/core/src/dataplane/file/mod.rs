@@ -19,7 +19,7 @@ pub use self::{
     schema::{File, MapSizes, SettingsSection, XdpMode},
 };
 use super::desired::{
-    DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, OwnNode, Peer, RemoteEndpoint,
+    DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, LocalNode, Peer, RemoteEndpoint,
     Route, SecurityAssociation,
 };
 use crate::text::refused;
@@ -198,7 +198,7 @@ impl File {
             })
             .collect::<Result<Vec<_>, FileError>>()?;
         Ok(DataPlane {
-            node: OwnNode {
+            node: LocalNode {
                 index: own,
                 name: self.node.name.clone(),
                 vteps: self.node.vteps.clone(),

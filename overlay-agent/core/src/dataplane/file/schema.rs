@@ -341,7 +341,7 @@ impl TryFrom<String> for Netns {
             return Ok(Self(NetnsRef::Path(text.into())));
         }
         if let Some(Ok(mac)) = text.strip_prefix(OF_ENGINE).map(str::parse) {
-            return Ok(Self(NetnsRef::Engine(mac)));
+            return Ok(Self(NetnsRef::Runtime(mac)));
         }
         if text == OF_HOST {
             return Ok(Self(NetnsRef::Host));
@@ -362,7 +362,7 @@ impl From<Netns> for String {
             NetnsRef::Name(name) => name,
             NetnsRef::Pid(pid) => format!("pid:{pid}"),
             NetnsRef::Path(path) => path.to_string_lossy().into_owned(),
-            NetnsRef::Engine(mac) => format!("{OF_ENGINE}{mac}"),
+            NetnsRef::Runtime(mac) => format!("{OF_ENGINE}{mac}"),
             NetnsRef::Host => OF_HOST.to_owned(),
         }
     }

@@ -39,7 +39,7 @@ impl fmt::Display for Change<String, EndpointLink> {
 pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
     let (link, why) = match drift {
         // It goes with a container that its engine starts or ends.
-        Drift::Gone(link) if matches!(link.netns, NetnsRef::Engine(_)) => return None,
+        Drift::Gone(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
         Drift::Gone(link) => (link, String::new()),
         Drift::Changed(link, now) => {
             let why = now

@@ -193,8 +193,8 @@ pub fn data_plane(
 }
 
 /// This node in the form that the data plane needs.
-pub fn node(node: &ViewPeer) -> desired::OwnNode {
-    desired::OwnNode {
+pub fn node(node: &ViewPeer) -> desired::LocalNode {
+    desired::LocalNode {
         index: node.index,
         name: node.name.to_string(),
         vteps: node.contact.vteps.iter().collect(),
