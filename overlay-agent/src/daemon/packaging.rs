@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path, process::Command};
 
 use overlay_core::dataplane::{
-    compile::host::{REENTRY_IPV4, REENTRY_IPV6},
+    compile::host::{REENTRY_IPV4_SYSCTLS, REENTRY_IPV6_SYSCTLS},
     endpoint_name::host_device_name,
     objects::REENTRY,
 };
@@ -87,7 +87,11 @@ fn the_host_s_settings_for_all_devices_are_none_for_ours() {
             .map(|(name, value)| format!("-net.{family}.conf.{REENTRY}.{name} = {value}"))
             .collect()
     };
-    let all = [of("ipv4", &REENTRY_IPV4), of("ipv6", &REENTRY_IPV6)].concat();
+    let all = [
+        of("ipv4", &REENTRY_IPV4_SYSCTLS),
+        of("ipv6", &REENTRY_IPV6_SYSCTLS),
+    ]
+    .concat();
     assert!(lines(SYSCTLS).eq(all));
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use overlay_core::address::family::Family;
 use overlay_core::dataplane::{
-    compile::routing::forwarding,
+    compile::routing::forwarding_sysctl,
     cpu_steering,
     desired::{DataPlane, NetnsRef},
     endpoint_name::host_device_name,
@@ -172,7 +172,7 @@ fn not_forwarding(
         }
         let mut originals = host.originals.read()?;
         for device in devices.iter().filter(|device| !device.master) {
-            let path = forwarding(family, &device.name);
+            let path = forwarding_sysctl(family, &device.name);
             let before = sysctl::read(&path)?.map(|now| originals.remove(&path).unwrap_or(now));
             if before.as_deref() == Some("0") {
                 found.insert((family, device.name.clone()), device.index);

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use overlay_ebpf::abi::{self, PeerIndex};
 
 use super::{
-    compile::{CLOSED, Compiled},
+    compile::{Compiled, TX_CLOSED},
     desired::{DataPlane, Keying},
     key_id::KeyId,
     objects::{Objects, PolicyAction, StateKey, StateMode, XfrmState, policies_between},
@@ -200,7 +200,7 @@ fn reject_sa(
             && entry.tx.lanes > desired_entry.lane
             && entry.tx.slot == desired_entry.slot
         {
-            entry.tx = CLOSED;
+            entry.tx = TX_CLOSED;
         }
         // Not `entry.tx.lanes`: the first refused lane has closed the peer for all of them.
         closes = PeerIndex::new(desired_entry.peer)

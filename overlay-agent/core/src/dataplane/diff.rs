@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use overlay_ebpf::abi::NetworkFlags;
 
 use super::{
-    compile::{CLOSED, routing::opens_device},
+    compile::{TX_CLOSED, routing::is_foreign_forwarding_sysctl},
     desired::NetnsRef,
     endpoint_name, guard,
     objects::{
@@ -123,7 +123,7 @@ impl Diff<'_> {
             let broken = guard::peer_block_reason(&self.current, entry).is_some();
             if desired.tx.lanes == 0 || moves || broken || close_all {
                 let closed = PeerEntry {
-                    tx: CLOSED,
+                    tx: TX_CLOSED,
                     ..entry.clone()
                 };
                 self.emit(Step::Peer(Change::Set(key, closed)));
@@ -165,7 +165,7 @@ impl Diff<'_> {
         self.set_all(Step::Policy, blocks);
         // Before the table lets go of them.
         let mut opened = self.desired.sysctls.surplus_in(&self.current.sysctls);
-        opened.retain(|path| opens_device(path));
+        opened.retain(|path| is_foreign_forwarding_sysctl(path));
         self.remove_all(Step::Sysctl, opened);
         self.set(Step::Unreachable, |it| &it.unreachable);
         self.set(

@@ -8,7 +8,7 @@ use std::{cell::OnceCell, collections::BTreeMap, net::IpAddr};
 use overlay_ebpf::abi::{NetworkFlags, PeerKey, Spi, VtepRole};
 
 use super::{
-    compile::routing::opens_device,
+    compile::routing::is_foreign_forwarding_sysctl,
     desired::NetnsRef,
     endpoint_name::gateway_name,
     objects::{
@@ -299,7 +299,7 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
                     .into()
             })
         }
-        Step::Sysctl(Change::Set(path, _)) if opens_device(path) => {
+        Step::Sysctl(Change::Set(path, _)) if is_foreign_forwarding_sysctl(path) => {
             let table = objects.gateway_table.as_ref();
             let is_filtered = table.is_some_and(|table| !table.opened.is_empty());
             (!is_filtered).then(|| {

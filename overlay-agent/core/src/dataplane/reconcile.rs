@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::{
     admit::admit,
     batch,
-    compile::{CLOSED, Compiled, compile_beside},
+    compile::{Compiled, TX_CLOSED, compile_reusing},
     desired::{DataPlane, Keying},
     diff::diff,
     guard::{self, StepGuard},
@@ -89,7 +89,7 @@ pub fn plan(
     observed: &Objects,
     used: &BTreeSet<KeyId>,
 ) -> Result<ReconcilePlan, Vec<ValidationError>> {
-    let mut compiled: Compiled = compile_beside(desired, underlay, observed)?;
+    let mut compiled: Compiled = compile_reusing(desired, underlay, observed)?;
     admit(&mut compiled, desired, observed, used);
     let Compiled {
         mut objects,
@@ -317,7 +317,7 @@ fn closed_peer_fallback(current: &Objects, step: &Step) -> Option<Step> {
         return None;
     }
     let closed = PeerEntry {
-        tx: CLOSED,
+        tx: TX_CLOSED,
         ..entry.clone()
     };
     (known != Some(&closed)).then(|| Step::Peer(Change::Set(*key, closed)))

@@ -30,30 +30,30 @@ const DUMMY_ADDRESS: std::net::Ipv4Addr = std::net::Ipv4Addr::new(192, 0, 0, 8);
 /// `known`: what is there.
 pub fn compile(
     plan: &Plan<'_>,
-    known: &Objects,
+    observed: &Objects,
     objects: &mut Objects,
     problems: &mut Vec<Problem>,
 ) {
-    links(plan, objects);
-    sysctls(plan, objects);
-    if plan.facts.features.nft {
-        objects.firewall = Some(firewall(plan));
-        let remembers = plan.ipsec && !plan.facts.flow_table_rejected;
-        objects.flow_table = remembers.then_some(FlowTable::Stands);
+    compile_links(plan, objects);
+    compile_sysctls(plan, objects);
+    if plan.underlay.features.nft {
+        objects.firewall = Some(compile_firewall(plan));
+        let use_flow_table = plan.ipsec && !plan.underlay.flow_table_rejected;
+        objects.flow_table = use_flow_table.then_some(FlowTable::Stands);
     }
-    neighbours(plan, objects);
-    endpoints(plan, objects, problems);
-    attachments(plan, known, objects, problems);
+    compile_neighbours(plan, objects);
+    compile_endpoints(plan, objects, problems);
+    compile_attachments(plan, observed, objects, problems);
 }
 
-fn firewall(plan: &Plan<'_>) -> Firewall {
+fn compile_firewall(plan: &Plan<'_>) -> Firewall {
     let mut accepts = if plan.ipsec {
-        plan.facts.foreign_chains.clone()
+        plan.underlay.foreign_chains.clone()
     } else {
         BTreeSet::new()
     };
     if !plan.desired.routing.forwarded_families().is_empty() {
-        accepts.extend(plan.facts.gateway_accepts.iter().cloned());
+        accepts.extend(plan.underlay.gateway_accepts.iter().cloned());
     }
     let filters_esp = accepts.iter().any(|chain| chain.passing == Passing::Esp);
     let peers = plan.peers.values();
@@ -71,9 +71,9 @@ fn firewall(plan: &Plan<'_>) -> Firewall {
     }
 }
 
-fn links(plan: &Plan<'_>, objects: &mut Objects) {
+fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
     let settings = &plan.desired.settings;
-    if let Some((name, link)) = gro(plan) {
+    if let Some((name, link)) = gro_device(plan) {
         objects.links.insert(name.into(), link);
     }
     // For plain networks as well: `endpoint_tx` asks for the next hop as for a packet that is
@@ -83,7 +83,7 @@ fn links(plan: &Plan<'_>, objects: &mut Objects) {
         Link::Veth {
             peer: REENTRY.into(),
             mtu: DEVICE_MTU,
-            segments_ipv6: has_family(plan, false),
+            segments_ipv6: has_vtep_family(plan, false),
         },
     );
     if !plan.ipsec {
@@ -96,7 +96,7 @@ fn links(plan: &Plan<'_>, objects: &mut Objects) {
         let mtu = DEVICE_MTU;
         objects.links.insert(name.into(), Link::Xfrm { if_id, mtu });
     }
-    if has_family(plan, true) {
+    if has_vtep_family(plan, true) {
         objects.addresses.insert(DeviceAddress {
             device: REENTRY.into(),
             address: DUMMY_ADDRESS.into(),
@@ -106,56 +106,57 @@ fn links(plan: &Plan<'_>, objects: &mut Objects) {
 }
 
 /// The device that registers VXLAN GRO, unless an `external` one of other software does it.
-fn gro(plan: &Plan<'_>) -> Option<(&'static str, Link)> {
+fn gro_device(plan: &Plan<'_>) -> Option<(&'static str, Link)> {
     let port = plan.desired.settings.port;
-    let Some(shared) = &plan.facts.shared_port else {
+    let Some(shared) = &plan.underlay.shared_port else {
         return Some((GRO, Link::VxlanExternal { port }));
     };
-    let alike = shared.devices.values().all(Option::is_some);
-    (alike && has_family(plan, true)).then_some((SHARED_GRO, Link::VxlanShared { port }))
+    let none_external = shared.devices.values().all(Option::is_some);
+    (none_external && has_vtep_family(plan, true))
+        .then_some((SHARED_GRO, Link::VxlanShared { port }))
 }
 
-fn has_family(plan: &Plan<'_>, ipv4: bool) -> bool {
+fn has_vtep_family(plan: &Plan<'_>, ipv4: bool) -> bool {
     let vteps = &plan.desired.node.vteps;
     vteps.iter().any(|vtep| vtep.is_ipv4() == ipv4)
 }
 
 /// Settings of [`REENTRY`]. Forwarding is decided by the device a packet came in on (`IN_DEV_FORWARD` in
 /// `ip_route_input_slow`, net/ipv4/route.c): the global switch stays as it is.
-pub const REENTRY_IPV4: [(&str, &str); 4] = [
+pub const REENTRY_IPV4_SYSCTLS: [(&str, &str); 4] = [
     ("accept_local", "1"),
     ("forwarding", "1"),
     ("rp_filter", "0"),
     ("send_redirects", "0"),
 ];
 /// Here the device's own switch is for `bpf_fib_lookup` alone (net/core/filter.c).
-pub const REENTRY_IPV6: [(&str, &str); 3] =
+pub const REENTRY_IPV6_SYSCTLS: [(&str, &str); 3] =
     [("accept_ra", "0"), ("autoconf", "0"), ("forwarding", "1")];
 
-fn sysctls(plan: &Plan<'_>, objects: &mut Objects) {
+fn compile_sysctls(plan: &Plan<'_>, objects: &mut Objects) {
     let mut set = |path: String, value: &str| {
         objects.sysctls.insert(path, value.into());
     };
-    for (name, value) in REENTRY_IPV4 {
+    for (name, value) in REENTRY_IPV4_SYSCTLS {
         set(format!("net/ipv4/conf/{REENTRY}/{name}"), value);
     }
-    if !plan.facts.features.ipv6 {
+    if !plan.underlay.features.ipv6 {
         return;
     }
-    for (name, value) in REENTRY_IPV6 {
+    for (name, value) in REENTRY_IPV6_SYSCTLS {
         set(format!("net/ipv6/conf/{REENTRY}/{name}"), value);
     }
-    if !plan.ipsec || !has_family(plan, false) {
+    if !plan.ipsec || !has_vtep_family(plan, false) {
         return;
     }
-    if plan.facts.features.force_forwarding {
+    if plan.underlay.features.force_forwarding {
         set(format!("net/ipv6/conf/{REENTRY}/force_forwarding"), "1");
         return;
     }
-    routing::forward_all_ipv6(plan, objects);
+    routing::enable_global_ipv6_forwarding(plan, objects);
 }
 
-fn neighbours(plan: &Plan<'_>, objects: &mut Objects) {
+fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
     for peer in plan.peers.values().filter(|peer| peer.plain) {
         let next_hops = peer.plain_route.map(|route| &route.next_hops);
         for next_hop in next_hops.into_iter().flatten() {
@@ -181,12 +182,12 @@ fn neighbours(plan: &Plan<'_>, objects: &mut Objects) {
     }
 }
 
-fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>) {
+fn compile_endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>) {
     for endpoint in &plan.desired.local_endpoints {
         let mtu = plan.endpoint_mtu[&endpoint.vni];
         // The kernel takes IPv6 off a device with a smaller MTU (RFC 8200 section 5).
         let (usable, lost): (BTreeSet<_>, BTreeSet<_>) =
-            routing::addresses(&plan.desired.routing, endpoint)
+            routing::interface_addresses(&plan.desired.routing, endpoint)
                 .partition(|(address, _)| address.is_ipv4() || mtu >= MIN_INNER_IPV6);
         if !lost.is_empty() {
             problems.push(Problem::warning(
@@ -200,8 +201,9 @@ fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>
             ));
         }
         // The engine gives the interface its addresses when it has moved it into the container.
-        let is_ours = !matches!(endpoint.netns, NetnsRef::Runtime(_));
-        let is_set = |route: &Route| is_ours && (route.to.0.is_ipv4() || mtu >= MIN_INNER_IPV6);
+        let is_agent_managed = !matches!(endpoint.netns, NetnsRef::Runtime(_));
+        let is_set =
+            |route: &Route| is_agent_managed && (route.to.0.is_ipv4() || mtu >= MIN_INNER_IPV6);
         let implied = routing::implied_routes(&plan.desired.routing, endpoint);
         objects.endpoints.insert(
             host_device_name(endpoint.vni, endpoint.mac),
@@ -209,7 +211,7 @@ fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>
                 netns: endpoint.netns.clone(),
                 interface: endpoint.interface.clone(),
                 mac: endpoint.mac,
-                addresses: usable.into_iter().filter(|_| is_ours).collect(),
+                addresses: usable.into_iter().filter(|_| is_agent_managed).collect(),
                 routes: endpoint.routes.iter().copied().filter(is_set).collect(),
                 implied_routes: implied.into_iter().filter(is_set).collect(),
                 mtu,
@@ -224,9 +226,9 @@ fn endpoints(plan: &Plan<'_>, objects: &mut Objects, problems: &mut Vec<Problem>
     }
 }
 
-fn attachments(
+fn compile_attachments(
     plan: &Plan<'_>,
-    known: &Objects,
+    observed: &Objects,
     objects: &mut Objects,
     problems: &mut Vec<Problem>,
 ) {
@@ -239,7 +241,7 @@ fn attachments(
     for device in objects.endpoints.keys() {
         attach(Program::EndpointTx, device);
     }
-    if let Some((name, _)) = gro(plan) {
+    if let Some((name, _)) = gro_device(plan) {
         attach(Program::Sink, name);
     }
     attach(Program::Sink, HOP);
@@ -248,9 +250,9 @@ fn attachments(
         attach(Program::DecryptedRx, XFRM);
         attach(Program::DecryptedRx, DATAGRAMS);
     }
-    for device in &plan.facts.devices {
+    for device in &plan.underlay.devices {
         // Where it cannot read a packet it lets nothing out that was to be encrypted.
-        let audit = if plan.facts.layer3.contains(device) {
+        let audit = if plan.underlay.layer3.contains(device) {
             Program::UnderlayAuditL3
         } else {
             Program::UnderlayAudit
@@ -264,10 +266,12 @@ fn attachments(
         .flat_map(|route| route.devices())
         .chain(
             vteps
-                .filter_map(|vtep| plan.facts.vteps.get(vtep))
+                .filter_map(|vtep| plan.underlay.vteps.get(vtep))
                 .map(|vtep| vtep.device.as_str()),
         )
-        .filter(|device| plan.facts.devices.contains(*device) && !plan.facts.lacks_ethernet(device))
+        .filter(|device| {
+            plan.underlay.devices.contains(*device) && !plan.underlay.lacks_ethernet(device)
+        })
         .collect();
     for device in underlay {
         attach(Program::UnderlayRx, device);
@@ -279,26 +283,26 @@ fn attachments(
             XdpMode::Native => Program::UnderlayRxXdpNative,
             XdpMode::Generic => Program::UnderlayRxXdpGeneric,
             XdpMode::Auto => {
-                let wanted = match plan.facts.hitless_xdp.contains(device) {
-                    true => plan.facts.steering.cpus > 0,
+                let attach_native = match plan.underlay.hitless_xdp.contains(device) {
+                    true => plan.underlay.steering.cpus > 0,
                     // The driver may reset the link to take a program off.
-                    false => known.attachments.contains(&native),
+                    false => observed.attachments.contains(&native),
                 };
-                if !wanted {
+                if !attach_native {
                     continue;
                 }
                 Program::UnderlayRxXdpNative
             }
             XdpMode::Off => continue,
         };
-        match plan.facts.xdp_errors.get(device) {
+        match plan.underlay.xdp_errors.get(device) {
             None => attach(program, device),
             // Nobody has asked for it.
             Some(_) if plan.desired.settings.xdp == XdpMode::Auto => {}
-            Some(why) => problems.push(Problem::warning(
+            Some(reason) => problems.push(Problem::warning(
                 ProblemCode::XDP_UNAVAILABLE,
                 ProblemSubject::Node,
-                format!("{device} runs without XDP, which reduces performance: {why}"),
+                format!("{device} runs without XDP, which reduces performance: {reason}"),
                 "remove `xdp` from the settings, or fix the cause that the driver reports and \
                  restart the agent",
             )),

@@ -10,10 +10,10 @@ use crate::{
     diagnostic::ProblemCode,
 };
 
-pub(super) fn problems(desired: &DataPlane, facts: &UnderlayState) -> Vec<Problem> {
-    let egress = facts.egress_blocks.iter();
+pub(super) fn problems(desired: &DataPlane, underlay: &UnderlayState) -> Vec<Problem> {
+    let egress = underlay.egress_blocks.iter();
     let egress = egress.filter_map(|block| egress_problem(desired, block));
-    let modules = facts.forbidden_modules.iter().filter(|it| !it.for_ipsec);
+    let modules = underlay.forbidden_modules.iter().filter(|it| !it.for_ipsec);
     let modules = modules.map(|module| {
         Problem::warning(
             ProblemCode::MODULE_FORBIDDEN,
@@ -27,8 +27,8 @@ pub(super) fn problems(desired: &DataPlane, facts: &UnderlayState) -> Vec<Proble
 
 /// The reason and the remedy for an encrypted network that is closed because the host forbids a module; `None` if the host
 /// forbids none.
-pub(super) fn ipsec_forbidden(facts: &UnderlayState) -> Option<(String, &'static str)> {
-    let modules = facts.forbidden_modules.iter().filter(|it| it.for_ipsec);
+pub(super) fn ipsec_forbidden_reason(underlay: &UnderlayState) -> Option<(String, &'static str)> {
+    let modules = underlay.forbidden_modules.iter().filter(|it| it.for_ipsec);
     let modules: Vec<_> = modules.map(ToString::to_string).collect();
     (!modules.is_empty()).then(|| {
         (

@@ -6,7 +6,7 @@ use overlay_ebpf::abi::{self, SaDirection};
 
 use super::{
     plan::{PeerPlan, Plan},
-    same_or_new,
+    reuse_if_equal,
 };
 use crate::{
     dataplane::{
@@ -27,7 +27,7 @@ pub const REPLAY_WINDOW: u32 = 1024;
 /// `known`: what comes out as it is there is the same one.
 pub fn compile(
     plan: &Plan<'_>,
-    known: &Objects,
+    observed: &Objects,
     objects: &mut Objects,
     problems: &mut Vec<Problem>,
 ) {
@@ -49,19 +49,21 @@ pub fn compile(
     let sas = || {
         peers().flat_map(move |peer| {
             let sas = peer.peer.sas.iter();
-            sas.map(move |sa| Installed::new(plan, peer, sa, &known.states))
+            sas.map(move |sa| SaPlan::new(plan, peer, sa, &observed.states))
         })
     };
-    let about = sas().count();
-    objects.policies = same_or_new(&known.policies, about, || {
-        blocks(plan).chain(sas().filter_map(|sa| sa.policy()))
+    let size_hint = sas().count();
+    objects.policies = reuse_if_equal(&observed.policies, size_hint, || {
+        block_policies(plan).chain(sas().filter_map(|sa| sa.policy()))
     });
-    objects.states = same_or_new(&known.states, about, || sas().map(|sa| sa.state()));
-    objects.maps.sas = same_or_new(&known.maps.sas, about, || sas().map(|sa| sa.entry()));
+    objects.states = reuse_if_equal(&observed.states, size_hint, || sas().map(|sa| sa.state()));
+    objects.maps.sas = reuse_if_equal(&observed.maps.sas, size_hint, || {
+        sas().map(|sa| sa.map_entry())
+    });
 }
 
 /// Barrier 2.
-fn blocks(plan: &Plan<'_>) -> impl Iterator<Item = (PolicyKey, Policy)> {
+fn block_policies(plan: &Plan<'_>) -> impl Iterator<Item = (PolicyKey, Policy)> {
     let settings = &plan.desired.settings;
     let block = Policy {
         priority: settings.block_priority,
@@ -79,20 +81,20 @@ fn blocks(plan: &Plan<'_>) -> impl Iterator<Item = (PolicyKey, Policy)> {
 }
 
 /// An SA of a peer, as the kernel has it.
-struct Installed<'a> {
+struct SaPlan<'a> {
     plan: &'a Plan<'a>,
     peer: &'a PeerPlan<'a>,
     sa: &'a SecurityAssociation,
     key: StateKey,
-    known: &'a BTreeMap<StateKey, XfrmState>,
+    observed: &'a BTreeMap<StateKey, XfrmState>,
 }
 
-impl<'a> Installed<'a> {
+impl<'a> SaPlan<'a> {
     fn new(
         plan: &'a Plan<'a>,
         peer: &'a PeerPlan<'a>,
         sa: &'a SecurityAssociation,
-        known: &'a BTreeMap<StateKey, XfrmState>,
+        observed: &'a BTreeMap<StateKey, XfrmState>,
     ) -> Self {
         let (own, other) = (peer.local_vtep, peer.peer.vtep);
         let (source, destination) = match sa.direction {
@@ -109,7 +111,7 @@ impl<'a> Installed<'a> {
             peer,
             sa,
             key,
-            known,
+            observed,
         }
     }
 
@@ -142,9 +144,9 @@ impl<'a> Installed<'a> {
     /// The interface behind an inbound one.
     fn if_id(&self) -> u32 {
         let settings = &self.plan.desired.settings;
-        let known = self.known.get(&self.key).map(|state| state.mode);
+        let observed = self.observed.get(&self.key).map(|state| state.mode);
         // Release 0.3 has one interface for all lanes, and SAs stay where they are.
-        let stays = known
+        let stays = observed
             == Some(StateMode::Beet {
                 if_id: settings.if_id,
             });
@@ -154,7 +156,7 @@ impl<'a> Installed<'a> {
         }
     }
 
-    fn entry(&self) -> (abi::SecurityAssociationKey, abi::SecurityAssociation) {
+    fn map_entry(&self) -> (abi::SecurityAssociationKey, abi::SecurityAssociation) {
         let Self { sa, .. } = self;
         let (own, other) = (self.plan.desired.node.index, self.peer.peer.index);
         let (receiver, direction) = match sa.direction {

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, net::IpAddr};
 use overlay_ebpf::abi::{self, MacAddr, NetworkFlags, PeerIndex, Vni, VtepRole};
 
 use super::{
-    plan::{FloodTo, PeerPlan, Plan, ProbeNetwork},
-    routing, same_or_new, services,
+    plan::{FloodDestination, PeerPlan, Plan, ProbeNetwork},
+    reuse_if_equal, routing, services,
 };
 use crate::dataplane::{
     desired::{MapSizes, RemoteEndpoint},
@@ -18,16 +18,16 @@ use crate::dataplane::{
 };
 
 /// `known`: large maps that come out as they are there are the same ones.
-pub fn compile(plan: &Plan<'_>, known: &MapEntries, objects: &mut Objects) {
+pub fn compile(plan: &Plan<'_>, observed: &MapEntries, objects: &mut Objects) {
     let maps = &mut objects.maps;
-    networks(plan, maps);
-    local_ports(plan, maps);
-    let about = plan.desired.local_endpoints.len() + plan.desired.remote_endpoints.len();
-    maps.endpoints = same_or_new(&known.endpoints, about, || endpoints(plan));
-    maps.addresses = same_or_new(&known.addresses, about, || addresses(plan));
-    memberships(plan, maps);
-    flood_lists(plan, maps);
-    vteps(plan, maps);
+    compile_networks(plan, maps);
+    compile_local_ports(plan, maps);
+    let size_hint = plan.desired.local_endpoints.len() + plan.desired.remote_endpoints.len();
+    maps.endpoints = reuse_if_equal(&observed.endpoints, size_hint, || endpoint_entries(plan));
+    maps.addresses = reuse_if_equal(&observed.addresses, size_hint, || address_entries(plan));
+    compile_memberships(plan, maps);
+    compile_flood_lists(plan, maps);
+    compile_vteps(plan, maps);
     for peer in plan.peers.values() {
         let measured = plan.desired.path_mtus.get(&peer.peer.index);
         if let Some(entry) = peer_entry(peer, measured.copied()) {
@@ -39,8 +39,8 @@ pub fn compile(plan: &Plan<'_>, known: &MapEntries, objects: &mut Objects) {
     }
 }
 
-fn networks(plan: &Plan<'_>, maps: &mut MapEntries) {
-    for (vni, &mtu) in &plan.open {
+fn compile_networks(plan: &Plan<'_>, maps: &mut MapEntries) {
+    for (vni, &mtu) in &plan.open_networks {
         let network = &plan.desired.networks[vni];
         let mut flags = 0;
         if network.encrypted {
@@ -74,7 +74,7 @@ fn endpoint_key(vni: Vni, mac: MacAddr) -> abi::EndpointKey {
     }
 }
 
-fn local_ports(plan: &Plan<'_>, maps: &mut MapEntries) {
+fn compile_local_ports(plan: &Plan<'_>, maps: &mut MapEntries) {
     for endpoint in &plan.desired.local_endpoints {
         let port = abi::LocalPort {
             vni: endpoint.vni.get(),
@@ -96,12 +96,12 @@ fn local_ports(plan: &Plan<'_>, maps: &mut MapEntries) {
 }
 
 /// The remote endpoints that this node can send to.
-fn reached<'a>(plan: &'a Plan<'_>) -> impl Iterator<Item = &'a RemoteEndpoint> {
+fn reachable_endpoints<'a>(plan: &'a Plan<'_>) -> impl Iterator<Item = &'a RemoteEndpoint> {
     let all = plan.desired.remote_endpoints.iter();
-    all.filter(|endpoint| plan.reaches(endpoint))
+    all.filter(|endpoint| plan.can_reach(endpoint))
 }
 
-fn endpoints(plan: &Plan<'_>) -> impl Iterator<Item = (abi::EndpointKey, EndpointEntry)> {
+fn endpoint_entries(plan: &Plan<'_>) -> impl Iterator<Item = (abi::EndpointKey, EndpointEntry)> {
     let local = plan.desired.local_endpoints.iter().map(|endpoint| {
         let device = host_device_name(endpoint.vni, endpoint.mac);
         let entry = match endpoint.is_gateway() {
@@ -110,13 +110,13 @@ fn endpoints(plan: &Plan<'_>) -> impl Iterator<Item = (abi::EndpointKey, Endpoin
         };
         (endpoint_key(endpoint.vni, endpoint.mac), entry)
     });
-    let remote = reached(plan).map(|endpoint| {
+    let remote = reachable_endpoints(plan).map(|endpoint| {
         let peer = endpoint.peer.get();
         let entry = EndpointEntry::Remote { peer };
         (endpoint_key(endpoint.vni, endpoint.mac), entry)
     });
     let own = plan.desired.node.index;
-    let probes = probed(plan).map(move |(path, node)| {
+    let probes = probe_endpoints(plan).map(move |(path, node)| {
         let entry = match node == own {
             true => EndpointEntry::Local {
                 device: path.device(own),
@@ -129,7 +129,7 @@ fn endpoints(plan: &Plan<'_>) -> impl Iterator<Item = (abi::EndpointKey, Endpoin
 }
 
 /// The nodes with an endpoint in each network of probes, this one included.
-fn probed(plan: &Plan<'_>) -> impl Iterator<Item = (PathKind, PeerIndex)> {
+fn probe_endpoints(plan: &Plan<'_>) -> impl Iterator<Item = (PathKind, PeerIndex)> {
     let own = plan.desired.node.index;
     plan.probes.iter().flat_map(move |network| {
         let nodes = network.peers.iter().copied().chain([own]);
@@ -137,16 +137,17 @@ fn probed(plan: &Plan<'_>) -> impl Iterator<Item = (PathKind, PeerIndex)> {
     })
 }
 
-fn addresses(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Address)> {
+fn address_entries(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Address)> {
     let local = plan.desired.local_endpoints.iter().flat_map(|endpoint| {
-        let addresses = routing::addresses(&plan.desired.routing, endpoint);
+        let addresses = routing::interface_addresses(&plan.desired.routing, endpoint);
         addresses.map(|(ip, _)| (endpoint.vni, endpoint.mac, ip))
     });
-    let remote = reached(plan).flat_map(|endpoint| {
+    let remote = reachable_endpoints(plan).flat_map(|endpoint| {
         let addresses = endpoint.addresses.iter();
         addresses.map(|ip| (endpoint.vni, endpoint.mac, *ip))
     });
-    let probes = probed(plan).map(|(path, node)| (path.vni(), path.mac(node), path.address(node)));
+    let probes =
+        probe_endpoints(plan).map(|(path, node)| (path.vni(), path.mac(node), path.address(node)));
     let next_hops = plan.probes.iter().map(|network| {
         let (mac, address) = network.path.next_hop();
         (network.path.vni(), mac, address)
@@ -154,7 +155,7 @@ fn addresses(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Add
     let probes = probes.chain(next_hops);
     let probes = probes.map(|(vni, mac, address)| (vni, mac, IpAddr::from(address)));
     // Should an endpoint have the address of a service, after a restore, it keeps it.
-    let services = services::addresses(&plan.desired.routing);
+    let services = services::address_entries(&plan.desired.routing);
     services
         .chain(local)
         .chain(remote)
@@ -172,9 +173,9 @@ fn addresses(plan: &Plan<'_>) -> impl Iterator<Item = (abi::AddressKey, abi::Add
         })
 }
 
-fn memberships(plan: &Plan<'_>, maps: &mut MapEntries) {
+fn compile_memberships(plan: &Plan<'_>, maps: &mut MapEntries) {
     let mut counts: BTreeMap<abi::MembershipKey, u32> = BTreeMap::new();
-    for endpoint in reached(plan) {
+    for endpoint in reachable_endpoints(plan) {
         let key = abi::MembershipKey {
             vni: endpoint.vni.get(),
             peer: endpoint.peer.get(),
@@ -187,14 +188,14 @@ fn memberships(plan: &Plan<'_>, maps: &mut MapEntries) {
         .collect();
 }
 
-fn flood_lists(plan: &Plan<'_>, maps: &mut MapEntries) {
+fn compile_flood_lists(plan: &Plan<'_>, maps: &mut MapEntries) {
     for (vni, targets) in &plan.flood {
         for (position, target) in (0..).zip(targets) {
             let entry = match *target {
-                FloodTo::Local(endpoint) => EndpointEntry::Local {
+                FloodDestination::Local(endpoint) => EndpointEntry::Local {
                     device: host_device_name(endpoint.vni, endpoint.mac),
                 },
-                FloodTo::Peer(index) => EndpointEntry::Remote { peer: index.get() },
+                FloodDestination::Peer(index) => EndpointEntry::Remote { peer: index.get() },
             };
             let key = abi::FloodKey {
                 vni: vni.get(),
@@ -205,7 +206,7 @@ fn flood_lists(plan: &Plan<'_>, maps: &mut MapEntries) {
     }
 }
 
-fn vteps(plan: &Plan<'_>, maps: &mut MapEntries) {
+fn compile_vteps(plan: &Plan<'_>, maps: &mut MapEntries) {
     let own = plan.desired.node.index.get();
     let local = plan
         .desired
@@ -239,7 +240,7 @@ fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
             lanes: transmit.lanes,
             reserved: [0; 2],
         },
-        _ => CLOSED,
+        _ => TX_CLOSED,
     };
     Some(PeerEntry {
         tx,
@@ -254,7 +255,7 @@ fn peer_entry(plan: &PeerPlan<'_>, measured: Option<u32>) -> Option<PeerEntry> {
 }
 
 /// No outbound SA is live: encrypted frames drop.
-pub const CLOSED: abi::TxState = abi::TxState {
+pub const TX_CLOSED: abi::TxState = abi::TxState {
     epoch: 0,
     slot: 0,
     lanes: 0,
@@ -262,7 +263,7 @@ pub const CLOSED: abi::TxState = abi::TxState {
 };
 
 /// Maps that would not hold their entries.
-pub fn overfull(maps: &MapEntries, sizes: &MapSizes) -> Vec<ValidationError> {
+pub fn capacity_errors(maps: &MapEntries, sizes: &MapSizes) -> Vec<ValidationError> {
     let used: BTreeMap<&str, (usize, u32)> = [
         ("networks", (maps.networks.len(), sizes.networks)),
         ("local_ports", (maps.local_ports.len(), sizes.local_ports)),

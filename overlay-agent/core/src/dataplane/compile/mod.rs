@@ -11,7 +11,7 @@ pub mod routing;
 pub mod services;
 
 pub use ipsec::REPLAY_WINDOW;
-pub use maps::CLOSED;
+pub use maps::TX_CLOSED;
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -39,76 +39,76 @@ pub struct Compiled {
 /// Derives the wanted objects. Errors are contradictions in the input; then nothing is wanted.
 pub fn compile(
     desired: &DataPlane,
-    facts: &UnderlayState,
+    underlay: &UnderlayState,
 ) -> Result<Compiled, Vec<ValidationError>> {
-    compile_beside(desired, facts, &Objects::default())
+    compile_reusing(desired, underlay, &Objects::default())
 }
 
 /// As [`compile`]: the same objects, but what grows with the cluster and comes out as it is in `known` is not made anew.
-pub fn compile_beside(
+pub fn compile_reusing(
     desired: &DataPlane,
-    facts: &UnderlayState,
-    known: &Objects,
+    underlay: &UnderlayState,
+    observed: &Objects,
 ) -> Result<Compiled, Vec<ValidationError>> {
     validate::validate(desired)?;
     let mut problems = validate::mark_warnings(&desired.settings);
-    let present = present(desired, facts, &mut problems);
+    let present = without_missing_endpoints(desired, underlay, &mut problems);
     let desired = present.as_ref();
-    let plan = plan::Plan::new(desired, facts, &mut problems);
+    let plan = plan::Plan::new(desired, underlay, &mut problems);
     let mut objects = Objects {
         programs: Some(desired.settings.map_sizes),
         ..Objects::default()
     };
-    host::compile(&plan, known, &mut objects, &mut problems);
-    ipsec::compile(&plan, known, &mut objects, &mut problems);
-    maps::compile(&plan, &known.maps, &mut objects);
+    host::compile(&plan, observed, &mut objects, &mut problems);
+    ipsec::compile(&plan, observed, &mut objects, &mut problems);
+    maps::compile(&plan, &observed.maps, &mut objects);
     routing::compile(&plan, &mut objects);
     services::compile(&desired.routing, &mut objects.maps, &mut problems);
-    problems.extend(host_policy::problems(desired, facts));
-    objects.maps.config = Some(config(desired, facts, &objects));
-    let overfull = maps::overfull(&objects.maps, &desired.settings.map_sizes);
-    if overfull.is_empty() {
+    problems.extend(host_policy::problems(desired, underlay));
+    objects.maps.config = Some(config_entry(desired, underlay, &objects));
+    let errors = maps::capacity_errors(&objects.maps, &desired.settings.map_sizes);
+    if errors.is_empty() {
         Ok(Compiled { objects, problems })
     } else {
-        Err(overfull)
+        Err(errors)
     }
 }
 
 /// The map of these entries, about so many, whose keys differ: `known` if it is that, else a new one.
-fn same_or_new<K: Ord, V: PartialEq, I: Iterator<Item = (K, V)>>(
-    known: &CopyOnWrite<BTreeMap<K, V>>,
-    about: usize,
+fn reuse_if_equal<K: Ord, V: PartialEq, I: Iterator<Item = (K, V)>>(
+    observed: &CopyOnWrite<BTreeMap<K, V>>,
+    size_hint: usize,
     entries: impl Fn() -> I,
 ) -> CopyOnWrite<BTreeMap<K, V>> {
     let mut count = 0;
-    let is_known = |(key, value)| {
+    let is_unchanged = |(key, value)| {
         count += 1;
-        known.get(&key) == Some(&value)
+        observed.get(&key) == Some(&value)
     };
-    if entries().all(is_known) && count == known.len() {
-        return known.clone();
+    if entries().all(is_unchanged) && count == observed.len() {
+        return observed.clone();
     }
     // Made at once, the tree is full; made entry by entry, it is half empty.
-    let mut all = Vec::with_capacity(about);
+    let mut all = Vec::with_capacity(size_hint);
     all.extend(entries());
     all.into_iter().collect()
 }
 
 /// The data plane without the endpoints whose namespace is gone: nothing of theirs shall be in the kernel.
-fn present<'a>(
+fn without_missing_endpoints<'a>(
     desired: &'a DataPlane,
-    facts: &UnderlayState,
+    underlay: &UnderlayState,
     problems: &mut Vec<Problem>,
 ) -> Cow<'a, DataPlane> {
-    if facts.missing_endpoints.is_empty() {
+    if underlay.missing_endpoints.is_empty() {
         return Cow::Borrowed(desired);
     }
     let mut present = desired.clone();
     present.local_endpoints.retain(|endpoint| {
-        let gone = facts
+        let is_missing = underlay
             .missing_endpoints
             .contains(&host_device_name(endpoint.vni, endpoint.mac));
-        if gone {
+        if is_missing {
             problems.push(Problem::closing(
                 ProblemCode::ENDPOINT_NETNS_MISSING,
                 ProblemSubject::endpoint(desired, endpoint),
@@ -117,31 +117,31 @@ fn present<'a>(
                 "create the namespace and apply again, or remove the endpoint",
             ));
         }
-        !gone
+        !is_missing
     });
     Cow::Owned(present)
 }
 
-fn config(desired: &DataPlane, facts: &UnderlayState, objects: &Objects) -> ConfigEntry {
+fn config_entry(desired: &DataPlane, underlay: &UnderlayState, objects: &Objects) -> ConfigEntry {
     let settings = &desired.settings;
     let native = objects
         .attachments
         .iter()
         .any(|a| a.program == super::objects::Program::UnderlayRxXdpNative);
     let mut flags = 0;
-    if facts.features.redirect_peer {
+    if underlay.features.redirect_peer {
         flags |= ConfigFlags::REDIRECT_PEER;
     }
-    if facts.features.decap_l3 {
+    if underlay.features.decap_l3 {
         flags |= ConfigFlags::DECAP_L3;
     }
-    let only_spreads = settings.xdp == XdpMode::Auto && facts.steering.cpus > 0;
-    if facts.features.netkit {
+    let only_steers = settings.xdp == XdpMode::Auto && underlay.steering.cpus > 0;
+    if underlay.features.netkit {
         flags |= ConfigFlags::NETKIT;
-    } else if native && !only_spreads {
+    } else if native && !only_steers {
         flags |= ConfigFlags::XDP_DECAP;
     }
-    if facts.shared_port.is_some() {
+    if underlay.shared_port.is_some() {
         flags |= ConfigFlags::SHARED_PORT;
     }
     ConfigEntry {
@@ -151,7 +151,7 @@ fn config(desired: &DataPlane, facts: &UnderlayState, objects: &Objects) -> Conf
         mark: settings.mark,
         port: settings.port,
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
-        processors: if native { facts.steering.cpus } else { 0 },
+        processors: if native { underlay.steering.cpus } else { 0 },
     }
 }
 

@@ -26,12 +26,12 @@ use crate::{
 /// The reading of a desired data plane that the objects follow from.
 pub struct Plan<'a> {
     pub desired: &'a DataPlane,
-    pub facts: &'a UnderlayState,
+    pub underlay: &'a UnderlayState,
     pub peers: BTreeMap<PeerIndex, PeerPlan<'a>>,
     /// Open networks with their MTU. A desired network without an entry stays closed.
-    pub open: BTreeMap<Vni, u32>,
+    pub open_networks: BTreeMap<Vni, u32>,
     /// Targets of each replicating network: local endpoints, then peers.
-    pub flood: BTreeMap<Vni, Vec<FloodTo<'a>>>,
+    pub flood: BTreeMap<Vni, Vec<FloodDestination<'a>>>,
     /// MTU for the endpoints of every network, closed ones too: a container keeps its interface while
     /// its network is closed.
     pub endpoint_mtu: BTreeMap<Vni, u32>,
@@ -95,7 +95,7 @@ pub struct ProbeNetwork<'a> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FloodTo<'a> {
+pub enum FloodDestination<'a> {
     Local(&'a LocalEndpoint),
     Peer(PeerIndex),
 }
@@ -103,24 +103,24 @@ pub enum FloodTo<'a> {
 impl<'a> Plan<'a> {
     pub fn new(
         desired: &'a DataPlane,
-        facts: &'a UnderlayState,
+        underlay: &'a UnderlayState,
         problems: &mut Vec<Problem>,
     ) -> Self {
         let encrypted_desired = desired.networks.values().any(|network| network.encrypted);
         let mut plan = Self {
             desired,
-            facts,
+            underlay,
             peers: BTreeMap::new(),
-            open: BTreeMap::new(),
+            open_networks: BTreeMap::new(),
             flood: BTreeMap::new(),
             endpoint_mtu: BTreeMap::new(),
             probes: Vec::new(),
-            ipsec: encrypted_desired && facts.features.ipsec,
+            ipsec: encrypted_desired && underlay.features.ipsec,
             encrypted_desired,
         };
         let shared = shared_networks(desired);
         for vtep in &desired.node.vteps {
-            if !facts.vteps.contains_key(vtep) {
+            if !underlay.vteps.contains_key(vtep) {
                 problems.push(Problem::closing(
                     ProblemCode::VTEP_UNASSIGNED,
                     ProblemSubject::Node,
@@ -132,13 +132,13 @@ impl<'a> Plan<'a> {
                 ));
             }
         }
-        for conflict in &facts.xfrm_conflicts {
-            let make = if conflict.leaks_cleartext {
+        for conflict in &underlay.xfrm_conflicts {
+            let new_problem = if conflict.leaks_cleartext {
                 Problem::closing
             } else {
                 Problem::warning
             };
-            problems.push(make(
+            problems.push(new_problem(
                 ProblemCode::XFRM_CONFLICT,
                 ProblemSubject::Node,
                 format!(
@@ -150,9 +150,9 @@ impl<'a> Plan<'a> {
             ));
         }
         if let Some(port) = desired.settings.esp_in_udp_port
-            && !facts.esp_in_udp_sockets.is_empty()
+            && !underlay.esp_in_udp_sockets.is_empty()
         {
-            let sockets: Vec<String> = facts
+            let sockets: Vec<String> = underlay
                 .esp_in_udp_sockets
                 .iter()
                 .map(|address| SocketAddr::new(*address, port).to_string())
@@ -169,7 +169,7 @@ impl<'a> Plan<'a> {
                  IKE daemon that uses different SPIs",
             ));
         }
-        if !facts.features.nft {
+        if !underlay.features.nft {
             problems.push(Problem::warning(
                 ProblemCode::NFT_MISSING,
                 ProblemSubject::Node,
@@ -178,7 +178,7 @@ impl<'a> Plan<'a> {
                 "install nftables (Debian: `apt install nftables`)",
             ));
         }
-        for table in facts.owned_tables.iter().filter(|_| plan.ipsec) {
+        for table in underlay.owned_tables.iter().filter(|_| plan.ipsec) {
             let remedy = table.remedy();
             problems.push(Problem::warning(
                 ProblemCode::FIREWALL_TABLE_OWNED,
@@ -189,13 +189,13 @@ impl<'a> Plan<'a> {
         }
         for (&index, peer) in &desired.peers {
             let networks = shared.get(&index);
-            let peer_plan = plan.peer(peer, networks, problems);
+            let peer_plan = plan.plan_peer(peer, networks, problems);
             if let Some(peer_plan) = peer_plan {
                 plan.peers.insert(index, peer_plan);
             }
         }
         for network in desired.networks.values() {
-            plan.network(network, &shared, problems);
+            plan.plan_network(network, &shared, problems);
         }
         let probes = desired.probes.iter();
         plan.probes = probes
@@ -208,9 +208,10 @@ impl<'a> Plan<'a> {
     fn probe_network(&self, path: PathKind, netns: &'a NetnsRef) -> Option<ProbeNetwork<'a>> {
         let encrypted = path == PathKind::Encrypted;
         // Probes can be as large as the packets of any container.
-        let alike = self.open.iter();
-        let alike = alike.filter(|(vni, _)| self.desired.networks[vni].encrypted == encrypted);
-        let mtu = alike.map(|(_, mtu)| *mtu).max()?;
+        let same_kind = self.open_networks.iter();
+        let same_kind =
+            same_kind.filter(|(vni, _)| self.desired.networks[vni].encrypted == encrypted);
+        let mtu = same_kind.map(|(_, mtu)| *mtu).max()?;
         let peers = self.peers.values();
         let peers = peers.filter(|plan| plan.used_route(encrypted).is_some());
         let peers: Vec<_> = peers.map(|plan| plan.peer.index).collect();
@@ -222,7 +223,7 @@ impl<'a> Plan<'a> {
         })
     }
 
-    fn peer(
+    fn plan_peer(
         &self,
         peer: &'a Peer,
         networks: Option<&BTreeSet<Vni>>,
@@ -243,13 +244,13 @@ impl<'a> Plan<'a> {
             })
         };
         let (encrypted, mut plain) = (shares(true), shares(false));
-        let local_stands = self.facts.vteps.contains_key(&local_vtep);
+        let has_local_vtep = self.underlay.vteps.contains_key(&local_vtep);
         let route = |encrypted| {
-            let route = self.facts.route(peer.vtep, encrypted);
-            route.filter(|_| local_stands)
+            let route = self.underlay.route(peer.vtep, encrypted);
+            route.filter(|_| has_local_vtep)
         };
         let (plain_route, encrypted_route) = (route(false), route(true));
-        if local_stands && plain && plain_route.is_none() {
+        if has_local_vtep && plain && plain_route.is_none() {
             problems.push(Problem::closing(
                 ProblemCode::PEER_ROUTE_MISSING,
                 subject(),
@@ -259,16 +260,16 @@ impl<'a> Plan<'a> {
                     peer.vtep
                 ),
             ));
-        } else if local_stands && encrypted && encrypted_route.is_none() {
+        } else if has_local_vtep && encrypted && encrypted_route.is_none() {
             let mark = self.desired.settings.mark.value;
-            let (what, mark) = match self.facts.marked_routes {
+            let (qualifier, mark) = match self.underlay.marked_routes {
                 Some(_) => (" for encrypted packets", format!(" mark {mark:#x}")),
                 None => ("", String::new()),
             };
             problems.push(Problem::closing(
                 ProblemCode::PEER_ROUTE_MISSING,
                 subject(),
-                format!("no route to the peer's VTEP {}{what}", peer.vtep),
+                format!("no route to the peer's VTEP {}{qualifier}", peer.vtep),
                 format!(
                     "add a route (check the result with `ip route get {}{mark}`)",
                     peer.vtep
@@ -279,7 +280,7 @@ impl<'a> Plan<'a> {
             && let Some(route) = plain_route
             && let Some(device) = route
                 .devices()
-                .find(|device| self.facts.lacks_ethernet(device))
+                .find(|device| self.underlay.lacks_ethernet(device))
         {
             plain = false;
             problems.push(Problem::closing(
@@ -293,8 +294,9 @@ impl<'a> Plan<'a> {
                  Ethernet device",
             ));
         }
-        let mut may_transmit = encrypted && self.facts.features.ipsec && encrypted_route.is_some();
-        if encrypted && self.facts.features.ipsec {
+        let mut may_transmit =
+            encrypted && self.underlay.features.ipsec && encrypted_route.is_some();
+        if encrypted && self.underlay.features.ipsec {
             for (code, reason, remedy) in
                 self.encryption_obstacles(peer, local_vtep, encrypted_route)
             {
@@ -328,7 +330,7 @@ impl<'a> Plan<'a> {
                 REMEDY_SET_SLOT.to_owned(),
             ));
         }
-        if local_vtep.is_ipv4() && self.facts.rp_filter_all == 1 {
+        if local_vtep.is_ipv4() && self.underlay.rp_filter_all == 1 {
             obstacles.push((
                 ProblemCode::RP_FILTER_STRICT,
                 "net.ipv4.conf.all.rp_filter = 1 (strict) drops packets that re-enter through \
@@ -344,7 +346,7 @@ impl<'a> Plan<'a> {
         let mut devices = route.into_iter().flat_map(UnderlayRoute::devices);
         if let Some(device) = devices
             .clone()
-            .find(|device| self.facts.disable_xfrm.contains(*device))
+            .find(|device| self.underlay.disable_xfrm.contains(*device))
         {
             obstacles.push((
                 ProblemCode::XFRM_DISABLED,
@@ -360,7 +362,7 @@ impl<'a> Plan<'a> {
         }
         if let Some((device, kind)) = devices
             .clone()
-            .find_map(|device| Some((device, self.facts.unsupported_link_layers.get(device)?)))
+            .find_map(|device| Some((device, self.underlay.unsupported_link_layers.get(device)?)))
         {
             obstacles.push((
                 ProblemCode::PEER_DEVICE_UNSUPPORTED,
@@ -373,7 +375,7 @@ impl<'a> Plan<'a> {
             ));
         }
         if self.desired.settings.esp_in_udp_port.is_some()
-            && let Some(device) = devices.find(|device| self.facts.lacks_ethernet(device))
+            && let Some(device) = devices.find(|device| self.underlay.lacks_ethernet(device))
         {
             obstacles.push((
                 ProblemCode::PEER_DEVICE_UNSUPPORTED,
@@ -386,7 +388,7 @@ impl<'a> Plan<'a> {
                     .to_owned(),
             ));
         }
-        if !local_vtep.is_ipv4() && !self.facts.features.ipv6 {
+        if !local_vtep.is_ipv4() && !self.underlay.features.ipv6 {
             obstacles.push((
                 ProblemCode::IPV6_UNAVAILABLE,
                 "IPv6 is unavailable in this kernel".to_owned(),
@@ -396,14 +398,14 @@ impl<'a> Plan<'a> {
         obstacles
     }
 
-    fn network(
+    fn plan_network(
         &mut self,
         network: &'a DesiredNetwork,
         shared: &BTreeMap<PeerIndex, BTreeSet<Vni>>,
         problems: &mut Vec<Problem>,
     ) {
         let subject = || ProblemSubject::Network(network.vni, network.name.clone());
-        for clash in self.clashes(network.vni) {
+        for clash in self.route_conflicts(network.vni) {
             problems.push(Problem::warning(
                 ProblemCode::NETWORK_ROUTE_OVERLAP,
                 subject(),
@@ -415,7 +417,11 @@ impl<'a> Plan<'a> {
                 "recreate the network with a different subnet, or change that route",
             ));
         }
-        let others = self.facts.shared_port.iter().flat_map(|port| &port.devices);
+        let others = self
+            .underlay
+            .shared_port
+            .iter()
+            .flat_map(|port| &port.devices);
         for (device, _) in others.filter(|(_, vni)| **vni == Some(network.vni.get())) {
             problems.push(Problem::warning(
                 ProblemCode::NETWORK_VNI_SHARED,
@@ -445,11 +451,12 @@ impl<'a> Plan<'a> {
             .insert(network.vni, usable.unwrap_or(MIN_INNER_IPV6));
         let mut open = true;
         if network.encrypted
-            && let Some((reason, remedy)) = super::host_policy::ipsec_forbidden(self.facts)
+            && let Some((reason, remedy)) =
+                super::host_policy::ipsec_forbidden_reason(self.underlay)
         {
             open = false;
             close(ProblemCode::NETWORK_MODULE_FORBIDDEN, reason, remedy);
-        } else if network.encrypted && !self.facts.features.ipsec {
+        } else if network.encrypted && !self.underlay.features.ipsec {
             open = false;
             close(
                 ProblemCode::NETWORK_IPSEC_UNAVAILABLE,
@@ -460,7 +467,7 @@ impl<'a> Plan<'a> {
                  xfrm_interface, or use a kernel that has them",
             );
         }
-        if network.encrypted && !self.facts.features.nft {
+        if network.encrypted && !self.underlay.features.nft {
             open = false;
             close(
                 ProblemCode::NETWORK_NFT_MISSING,
@@ -489,7 +496,7 @@ impl<'a> Plan<'a> {
         }
         if network.encrypted
             && self
-                .facts
+                .underlay
                 .xfrm_conflicts
                 .iter()
                 .any(|conflict| conflict.leaks_cleartext)
@@ -506,7 +513,7 @@ impl<'a> Plan<'a> {
         match mtu {
             Ok(Some(mtu)) => {
                 if open {
-                    self.open.insert(network.vni, mtu);
+                    self.open_networks.insert(network.vni, mtu);
                 }
             }
             Ok(None) => close(
@@ -540,18 +547,18 @@ impl<'a> Plan<'a> {
     }
 
     /// Routes of this host into the subnets of its endpoints in the network.
-    fn clashes(&self, vni: Vni) -> impl Iterator<Item = &RouteConflict> {
-        let is_of = move |clash: &&RouteConflict| {
+    fn route_conflicts(&self, vni: Vni) -> impl Iterator<Item = &RouteConflict> {
+        let is_in_network = move |conflict: &&RouteConflict| {
             let local = self.desired.local_endpoints.iter();
             let mut local = local.filter(|endpoint| endpoint.vni == vni);
-            local.any(|endpoint| endpoint.subnets().any(|subnet| subnet == clash.subnet))
+            local.any(|endpoint| endpoint.subnets().any(|subnet| subnet == conflict.subnet))
         };
-        self.facts.route_conflicts.iter().filter(is_of)
+        self.underlay.route_conflicts.iter().filter(is_in_network)
     }
 
     /// How the firewall is shared with VXLAN of other software on the port; `None` without that.
     pub fn shared_firewall(&self) -> Option<SharedFirewall> {
-        self.facts.shared_port.as_ref()?;
+        self.underlay.shared_port.as_ref()?;
         let mark = &self.desired.settings.mark;
         Some(SharedFirewall {
             mark: PacketMark {
@@ -586,7 +593,7 @@ impl<'a> Plan<'a> {
             })
             .collect();
         let devices = self.desired.node.vteps.iter().filter_map(|vtep| {
-            let device = self.facts.vteps.get(vtep)?;
+            let device = self.underlay.vteps.get(vtep)?;
             Some(Path {
                 to: &device.device,
                 family: mtu::family(*vtep),
@@ -603,27 +610,29 @@ impl<'a> Plan<'a> {
     }
 
     /// Whether the network of the endpoint can be carried to its peer.
-    pub fn reaches(&self, endpoint: &RemoteEndpoint) -> bool {
+    pub fn can_reach(&self, endpoint: &RemoteEndpoint) -> bool {
         let network = &self.desired.networks[&endpoint.vni];
         let plan = self.peers.get(&endpoint.peer);
         network.encrypted || plan.is_none_or(|plan| plan.plain)
     }
 
-    fn flood_targets(&self, vni: Vni) -> Vec<FloodTo<'a>> {
+    fn flood_targets(&self, vni: Vni) -> Vec<FloodDestination<'a>> {
         let local = self
             .desired
             .local_endpoints
             .iter()
             .filter(|endpoint| endpoint.vni == vni)
-            .map(FloodTo::Local);
+            .map(FloodDestination::Local);
         let peers: BTreeSet<PeerIndex> = self
             .desired
             .remote_endpoints
             .iter()
-            .filter(|endpoint| endpoint.vni == vni && self.reaches(endpoint))
+            .filter(|endpoint| endpoint.vni == vni && self.can_reach(endpoint))
             .map(|endpoint| endpoint.peer)
             .collect();
-        local.chain(peers.into_iter().map(FloodTo::Peer)).collect()
+        local
+            .chain(peers.into_iter().map(FloodDestination::Peer))
+            .collect()
     }
 }
 

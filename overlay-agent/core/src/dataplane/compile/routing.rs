@@ -23,38 +23,40 @@ use crate::{
 
 pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     let routing = &plan.desired.routing;
-    objects.unreachable = unreachable::desired_routes(plan.desired, plan.facts);
+    objects.unreachable = unreachable::desired_routes(plan.desired, plan.underlay);
     let owned = routing.owned.iter();
-    objects.maps.prefixes = owned.map(|it| prefix(it.vni, it.subnet, it.mac)).collect();
+    objects.maps.prefixes = owned
+        .map(|it| prefix_entry(it.vni, it.subnet, it.mac))
+        .collect();
     if routing.gateways.is_empty() {
         return;
     }
     for gateway in &routing.gateways {
-        settings(plan, gateway, objects);
+        gateway_sysctls(plan, gateway, objects);
         if gateway.forwards() {
             // IPv4 is a part of it. Other nodes have their own gateway here, and take no such source from this one.
-            let anybody = IpNet::new_assert(Ipv6Addr::UNSPECIFIED.into(), 0);
+            let any_address = IpNet::new_assert(Ipv6Addr::UNSPECIFIED.into(), 0);
             objects
                 .maps
                 .prefixes
-                .extend([prefix(gateway.vni, anybody, gateway.mac)]);
+                .extend([prefix_entry(gateway.vni, any_address, gateway.mac)]);
         }
     }
     objects.gateway_table = Some(GatewayTable {
         gateways: routing.gateways.clone(),
         inside: routing.cluster_subnets.clone(),
         port: plan.desired.settings.port,
-        opened: open_devices(plan, objects),
+        opened: enable_device_forwarding(plan, objects),
         passage: routing
             .kubernetes
             .as_ref()
             .map(|it| it.cluster_ip_rules.clone()),
-        marks_replies: (plan.facts.gateway_accepts.iter())
+        marks_replies: (plan.underlay.gateway_accepts.iter())
             .any(|chain| chain.passing == Passing::ReplyFromGateway),
     });
 }
 
-fn prefix(vni: Vni, subnet: IpNet, mac: MacAddr) -> (abi::PrefixKey, abi::Address) {
+fn prefix_entry(vni: Vni, subnet: IpNet, mac: MacAddr) -> (abi::PrefixKey, abi::Address) {
     let key = abi::PrefixKey {
         length: abi::PrefixKey::WHOLE - u32::from(subnet.max_prefix_len() - subnet.prefix_len()),
         first: abi::AddressKey {
@@ -71,7 +73,7 @@ fn prefix(vni: Vni, subnet: IpNet, mac: MacAddr) -> (abi::PrefixKey, abi::Addres
     )
 }
 
-fn settings(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
+fn gateway_sysctls(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
     let device = gateway_name(gateway.vni);
     let mut set = |family: &str, name: &str, on: bool| {
         let path = format!("net/{family}/conf/{device}/{name}");
@@ -84,23 +86,23 @@ fn settings(plan: &Plan<'_>, gateway: &Gateway, objects: &mut Objects) {
         "route_localnet",
         ports.any(|(port, _)| port.only_at().is_none_or(|at| at.is_loopback())),
     );
-    if plan.facts.features.force_forwarding && gateway.addresses.iter().any(IpAddr::is_ipv6) {
+    if plan.underlay.features.force_forwarding && gateway.addresses.iter().any(IpAddr::is_ipv6) {
         set("ipv6", "force_forwarding", gateway.forwards());
     }
 }
 
 /// Lets the host's devices forward. Returns those that would not without gateways.
-fn open_devices(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, u32)> {
+fn enable_device_forwarding(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, u32)> {
     let mut families = plan.desired.routing.forwarded_families();
-    if !plan.facts.features.force_forwarding && families.remove(&Family::V6) {
-        forward_all_ipv6(plan, objects);
+    if !plan.underlay.features.force_forwarding && families.remove(&Family::V6) {
+        enable_global_ipv6_forwarding(plan, objects);
     }
     let mut opened = BTreeSet::new();
-    for ((family, device), index) in &plan.facts.not_forwarding {
+    for ((family, device), index) in &plan.underlay.not_forwarding {
         if families.contains(family) {
             objects
                 .sysctls
-                .insert(forwarding(*family, device), "1".into());
+                .insert(forwarding_sysctl(*family, device), "1".into());
             opened.insert((*family, *index));
         }
     }
@@ -108,17 +110,17 @@ fn open_devices(plan: &Plan<'_>, objects: &mut Objects) -> BTreeSet<(Family, u32
 }
 
 /// Before Linux 6.17 no device forwards IPv6 unless all do.
-pub(super) fn forward_all_ipv6(plan: &Plan<'_>, objects: &mut Objects) {
+pub(super) fn enable_global_ipv6_forwarding(plan: &Plan<'_>, objects: &mut Objects) {
     let sysctls = &mut objects.sysctls;
     // A router ignores router advertisements unless told otherwise, and would lose its own routes.
-    for device in &plan.facts.accept_ra {
+    for device in &plan.underlay.accept_ra {
         sysctls.insert(format!("net/ipv6/conf/{device}/accept_ra"), "2".into());
     }
     sysctls.insert("net/ipv6/conf/all/forwarding".into(), "1".into());
 }
 
 /// The sysctl by which one device forwards what comes in.
-pub fn forwarding(family: Family, device: &str) -> String {
+pub fn forwarding_sysctl(family: Family, device: &str) -> String {
     match family {
         Family::V4 => format!("net/ipv4/conf/{device}/forwarding"),
         Family::V6 => format!("net/ipv6/conf/{device}/force_forwarding"),
@@ -126,14 +128,14 @@ pub fn forwarding(family: Family, device: &str) -> String {
 }
 
 /// Whether a sysctl lets a device of others forward.
-pub fn opens_device(path: &str) -> bool {
+pub fn is_foreign_forwarding_sysctl(path: &str) -> bool {
     let device = path.split('/').nth(3).unwrap_or_default();
     let mut own = [Family::V4, Family::V6].into_iter();
-    own.any(|family| path == forwarding(family, device)) && !device.starts_with("ovl")
+    own.any(|family| path == forwarding_sysctl(family, device)) && !device.starts_with("ovl")
 }
 
 /// The addresses of an endpoint's interface. A gateway has that of the network beside its own.
-pub(super) fn addresses(
+pub(super) fn interface_addresses(
     routing: &Routing,
     endpoint: &LocalEndpoint,
 ) -> impl Iterator<Item = (IpAddr, u8)> {

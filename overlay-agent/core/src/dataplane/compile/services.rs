@@ -23,10 +23,10 @@ use crate::{
 };
 
 /// Most entries of `backends`: until the old lists go, the new ones need room beside them.
-const MOST_BACKENDS: usize = BackendKey::MOST / 2;
+const MAX_BACKENDS: usize = BackendKey::MOST / 2;
 /// Entries of `services` up to which routed ones are added. Nobody has counted those before, and new ones come before
 /// the old ones go.
-const MOST_ROUTED: usize = ServiceKey::MOST / 4 * 3;
+const MAX_CLUSTER_IP_ENTRIES: usize = ServiceKey::MOST / 4 * 3;
 
 /// The entries of the maps `services` and `backends` while they are being built.
 struct ServiceTables {
@@ -42,12 +42,12 @@ impl ServiceTables {
         Self {
             entries: Vec::new(),
             lists: BTreeMap::new(),
-            room: MOST_BACKENDS,
+            room: MAX_BACKENDS,
         }
     }
 
     fn has_room_for(&self, backends: &[Ip]) -> bool {
-        backends.len() <= self.room || self.lists.contains_key(&name(backends))
+        backends.len() <= self.room || self.lists.contains_key(&backend_list_id(backends))
     }
 
     /// Adds one address of a service. There must be [room](Self::has_room_for) for `backends`.
@@ -58,7 +58,7 @@ impl ServiceTables {
         backends: Vec<Ip>,
         ports: impl Iterator<Item = (u8, u16, u16)>,
     ) {
-        let (list, count) = (name(&backends), backends.len());
+        let (list, count) = (backend_list_id(&backends), backends.len());
         if self.lists.insert(list, backends).is_none() {
             self.room -= count;
         }
@@ -74,7 +74,7 @@ impl ServiceTables {
                     list,
                     backends: count as u32,
                     target_port,
-                    affinity: pairs_of_ticks(service.affinity_seconds),
+                    affinity: seconds_to_tick_pairs(service.affinity_seconds),
                 };
                 (key, value)
             }));
@@ -92,12 +92,12 @@ impl ServiceTables {
                 continue;
             }
             for &address in &service.addresses {
-                let mut backends = backends(service, address, maps);
+                let mut backends = reachable_backends(service, address, maps);
                 if !self.has_room_for(&backends) {
                     backends.truncate(self.room);
                     truncated.insert(service.name.as_str());
                 }
-                self.insert(service, address, backends, ports(service));
+                self.insert(service, address, backends, port_entries(service));
             }
         }
         truncated
@@ -115,9 +115,9 @@ impl ServiceTables {
                 continue;
             }
             for &address in &service.addresses {
-                let backends = backends(service, address, maps);
+                let backends = reachable_backends(service, address, maps);
                 if self.has_room_for(&backends)
-                    && self.entries.len() + service.ports.len() <= MOST_ROUTED
+                    && self.entries.len() + service.ports.len() <= MAX_CLUSTER_IP_ENTRIES
                 {
                     self.insert(service, address, backends, declared_ports(service));
                 } else {
@@ -141,35 +141,35 @@ fn enable_services(vni: abi::Vni, maps: &mut MapEntries) -> bool {
 /// Adds services to maps that have their networks and addresses.
 pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Problem>) {
     let mut tables = ServiceTables::new();
-    let cut = tables.add_overlay_services(&routing.services, maps);
-    let left = tables.add_cluster_ip_services(routing.cluster_ip_services(), maps);
+    let truncated = tables.add_overlay_services(&routing.services, maps);
+    let skipped = tables.add_cluster_ip_services(routing.cluster_ip_services(), maps);
     maps.services = tables.entries.into_iter().collect();
     let backends = tables.lists.into_iter().flat_map(|(list, backends)| {
         let keys = (0..).map(move |position| BackendKey { list, position });
         keys.zip(backends)
     });
     maps.backends = backends.collect();
-    if let Some(first) = cut.first() {
+    if let Some(first) = truncated.first() {
         problems.push(Problem::warning(
             ProblemCode::SERVICE_BACKENDS_FULL,
             ProblemSubject::Node,
             format!(
-                "the BPF map `backends` is full ({MOST_BACKENDS} addresses), so {} services are \
+                "the BPF map `backends` is full ({MAX_BACKENDS} addresses), so {} services are \
                  missing backends on this node, including {first}",
-                cut.len()
+                truncated.len()
             ),
             "remove services, or attach this node to fewer networks",
         ));
     }
-    if let Some(first) = left.first() {
+    if let Some(first) = skipped.first() {
         problems.push(Problem::warning(
             ProblemCode::SERVICE_PORTS_FULL,
             ProblemSubject::Node,
             format!(
-                "the eBPF data plane is limited to {MOST_ROUTED} service ports and \
-                 {MOST_BACKENDS} backends, so the host's own rules handle {} more services, \
+                "the eBPF data plane is limited to {MAX_CLUSTER_IP_ENTRIES} service ports and \
+                 {MAX_BACKENDS} backends, so the host's own rules handle {} more services, \
                  including {first}, and their backends do not see the client addresses",
-                left.len()
+                skipped.len()
             ),
             "remove services if the backends need to see the client addresses",
         ));
@@ -177,7 +177,9 @@ pub fn compile(routing: &Routing, maps: &mut MapEntries, problems: &mut Vec<Prob
 }
 
 /// The entries of `addresses` by which endpoints find services.
-pub fn addresses(routing: &Routing) -> impl Iterator<Item = (abi::Vni, abi::MacAddr, IpAddr)> {
+pub fn address_entries(
+    routing: &Routing,
+) -> impl Iterator<Item = (abi::Vni, abi::MacAddr, IpAddr)> {
     let all = routing.services.iter().chain(routing.cluster_ip_services());
     let all = all.flat_map(|service| service.addresses.iter().map(|it| (service.vni, *it)));
     // Ports with other backends are services of their own.
@@ -186,13 +188,13 @@ pub fn addresses(routing: &Routing) -> impl Iterator<Item = (abi::Vni, abi::MacA
     distinct.into_iter().map(entry)
 }
 
-fn pairs_of_ticks(seconds: u32) -> u16 {
+fn seconds_to_tick_pairs(seconds: u32) -> u16 {
     let pairs = (u64::from(seconds) * 1_000_000_000).div_ceil(2 << 30);
     u16::try_from(pairs).unwrap_or(u16::MAX)
 }
 
 /// Those in the family of `address` that this node can send to, in the order in which programs search them.
-fn backends(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Vec<Ip> {
+fn reachable_backends(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Vec<Ip> {
     let backends = service.backends.iter().copied();
     let of_family = backends.filter(|backend| backend.is_ipv4() == address.is_ipv4());
     let mut backends: Vec<_> = of_family.map(mapped_ip).collect();
@@ -207,7 +209,7 @@ fn backends(service: &DesiredService, address: IpAddr, maps: &MapEntries) -> Vec
 }
 
 /// See [`BackendKey`].
-fn name(list: &[Ip]) -> u64 {
+fn backend_list_id(list: &[Ip]) -> u64 {
     let hash = list.iter().fold(Sha256::new(), |hash, backend| {
         hash.chain_update(backend.bytes)
     });
@@ -217,9 +219,9 @@ fn name(list: &[Ip]) -> u64 {
 }
 
 /// Protocol, port and target of each entry.
-fn ports(service: &DesiredService) -> impl Iterator<Item = (u8, u16, u16)> {
-    let each = [TCP, UDP].into_iter().filter(|_| service.ports.is_empty());
-    declared_ports(service).chain(each.chain([ICMP]).map(|protocol| (protocol, 0, 0)))
+fn port_entries(service: &DesiredService) -> impl Iterator<Item = (u8, u16, u16)> {
+    let all_ports = [TCP, UDP].into_iter().filter(|_| service.ports.is_empty());
+    declared_ports(service).chain(all_ports.chain([ICMP]).map(|protocol| (protocol, 0, 0)))
 }
 
 /// Protocol, port and target port of each port that the service declares.
@@ -268,20 +270,20 @@ mod tests {
     }
 
     #[test]
-    fn after_each_step_of_a_change_every_service_has_its_whole_list() {
-        let mut now = Objects::default();
+    fn backend_lists_are_complete_after_every_step() {
+        let mut current = Objects::default();
         for count in [1, 0, 1] {
-            let wanted = objects(count);
-            assert_eq!(wanted.maps.backends.len(), count);
-            for step in diff(&wanted, &now) {
+            let desired = objects(count);
+            assert_eq!(desired.maps.backends.len(), count);
+            for step in diff(&desired, &current) {
                 if let Step::Backend(Change::Set(key, _)) = &step {
-                    assert!(!now.maps.backends.contains_key(key), "a list changes");
+                    assert!(!current.maps.backends.contains_key(key), "a list changes");
                 }
-                now.apply(&step);
-                for (key, service) in &now.maps.services {
-                    let network = now.maps.networks[&abi::NetworkKey { vni: key.vni }];
+                current.apply(&step);
+                for (key, service) in &current.maps.services {
+                    let network = current.maps.networks[&abi::NetworkKey { vni: key.vni }];
                     assert_ne!(network.flags & NetworkFlags::SERVICES, 0, "{step}");
-                    let listed = now
+                    let listed = current
                         .maps
                         .backends
                         .keys()
@@ -289,12 +291,12 @@ mod tests {
                     assert_eq!(listed.count(), service.backends as usize, "{step}");
                 }
             }
-            assert_eq!(now.maps, wanted.maps);
+            assert_eq!(current.maps, desired.maps);
         }
     }
 
     #[test]
-    fn backends_beyond_the_map_are_left_out_by_name() {
+    fn backends_exceeding_map_capacity_are_dropped_and_reported() {
         let mut maps = objects(0).maps;
         let vni = maps.services.keys().next().unwrap().vni;
         let service = |number: u32| {
@@ -319,23 +321,23 @@ mod tests {
             ..Routing::default()
         };
         super::compile(&routing, &mut maps, &mut problems);
-        assert_eq!(maps.backends.len(), MOST_BACKENDS);
+        assert_eq!(maps.backends.len(), MAX_BACKENDS);
         assert!(problems[0].reason.contains("including s2"), "{problems:?}");
 
         // The host serves a routed one whole.
-        let routed = services.map(|service| DesiredService {
+        let cluster_ip = services.map(|service| DesiredService {
             ports: vec!["80".parse().unwrap()],
             ..service
         });
         routing.services = Default::default();
         routing.kubernetes = Some(KubernetesState {
             cluster_ip_rules: ClusterIpRules {
-                vni: routed[0].vni,
+                vni: cluster_ip[0].vni,
                 service_subnets: BTreeSet::new(),
                 estimated_service_subnets: BTreeSet::new(),
                 former_subnets: BTreeSet::new(),
             },
-            services: routed.to_vec().into(),
+            services: cluster_ip.to_vec().into(),
         });
         super::compile(&routing, &mut maps, &mut problems);
         assert_eq!((maps.services.len(), maps.backends.len()), (1, 20_000));

@@ -24,7 +24,7 @@ fn compiled(desired: &DataPlane) -> Compiled {
     compile(desired, &underlay_state(desired)).unwrap()
 }
 
-fn blue() -> abi::NetworkKey {
+fn encrypted_network_key() -> abi::NetworkKey {
     abi::NetworkKey { vni: 4096 }
 }
 
@@ -43,22 +43,25 @@ fn attached(compiled: &Compiled, program: Program) -> BTreeSet<&str> {
         .collect()
 }
 
-fn closes(compiled: &Compiled, words: &str) -> bool {
+fn has_closing_problem(compiled: &Compiled, expected: &str) -> bool {
     compiled.problems.iter().any(|problem| {
-        problem.closes && problem.reason.contains(words) && !problem.remedy.is_empty()
+        problem.closes && problem.reason.contains(expected) && !problem.remedy.is_empty()
     })
 }
 
 #[test]
-fn of_an_endpoint_without_a_namespace_nothing_is_wanted() {
+fn endpoint_without_namespace_compiles_to_no_objects() {
     let desired = example();
     let endpoint = &desired.local_endpoints[0];
     let device = host_device_name(endpoint.vni, endpoint.mac);
-    let mut facts = underlay_state(&desired);
-    let whole = compile(&desired, &facts).unwrap().objects;
-    facts.missing_endpoints.insert(device.clone());
-    let compiled = compile(&desired, &facts).unwrap();
-    assert!(closes(&compiled, "network namespace does not exist"));
+    let mut underlay = underlay_state(&desired);
+    let baseline = compile(&desired, &underlay).unwrap().objects;
+    underlay.missing_endpoints.insert(device.clone());
+    let compiled = compile(&desired, &underlay).unwrap();
+    assert!(has_closing_problem(
+        &compiled,
+        "network namespace does not exist"
+    ));
     let Objects {
         endpoints,
         attachments,
@@ -68,8 +71,8 @@ fn of_an_endpoint_without_a_namespace_nothing_is_wanted() {
     assert!(!endpoints.contains_key(&device));
     assert!(attachments.iter().all(|a| a.device != device));
     assert!(!maps.local_ports.contains_key(&device));
-    assert_eq!(maps.endpoints.len(), whole.maps.endpoints.len() - 1);
-    assert!(maps.addresses.len() < whole.maps.addresses.len());
+    assert_eq!(maps.endpoints.len(), baseline.maps.endpoints.len() - 1);
+    assert!(maps.addresses.len() < baseline.maps.addresses.len());
 }
 
 #[test]
@@ -77,7 +80,7 @@ fn example_compiles_without_a_problem() {
     let compiled = compiled(&example());
     assert_eq!(compiled.problems, []);
     let objects = &compiled.objects;
-    let network = objects.maps.networks[&blue()];
+    let network = objects.maps.networks[&encrypted_network_key()];
     assert_eq!(
         (network.flags, network.mtu),
         (NetworkFlags::ENCRYPTED, 1416)
@@ -117,7 +120,7 @@ fn example_compiles_without_a_problem() {
 }
 
 #[test]
-fn each_policy_selects_one_mark_and_names_one_sa() {
+fn each_policy_selects_one_mark_and_one_sa() {
     let desired = example();
     let compiled = compiled(&desired);
     let local = desired.node.vteps[0];
@@ -148,7 +151,7 @@ fn each_policy_selects_one_mark_and_names_one_sa() {
 }
 
 #[test]
-fn installed_slots_keep_their_policies_beside_the_one_in_use() {
+fn inactive_slots_keep_their_policies() {
     let mut desired = example();
     desired.peers.insert(index(2), peer(2, &[0, 1], 2, Some(1)));
     let compiled = compiled(&desired);
@@ -160,14 +163,20 @@ fn installed_slots_keep_their_policies_beside_the_one_in_use() {
 #[test]
 fn kernel_without_esp_keeps_encrypted_networks_closed_and_plain_ones_open() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    facts.features.ipsec = false;
-    let compiled = compile(&desired, &facts).unwrap();
-    assert!(!compiled.objects.maps.networks.contains_key(&blue()));
+    let mut underlay = underlay_state(&desired);
+    underlay.features.ipsec = false;
+    let compiled = compile(&desired, &underlay).unwrap();
+    assert!(
+        !compiled
+            .objects
+            .maps
+            .networks
+            .contains_key(&encrypted_network_key())
+    );
     assert_eq!(compiled.objects.maps.networks.len(), 1);
     assert!(compiled.objects.states.is_empty());
     assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(closes(&compiled, "IPsec is unavailable"));
+    assert!(has_closing_problem(&compiled, "IPsec is unavailable"));
     // The barriers stand all the same.
     assert_eq!(compiled.objects.policies.len(), 1);
     assert_eq!(attached(&compiled, Program::UnderlayAudit).len(), 2);
@@ -176,17 +185,20 @@ fn kernel_without_esp_keeps_encrypted_networks_closed_and_plain_ones_open() {
 #[test]
 fn device_without_a_link_layer_carries_encrypted_networks_only() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    let whole = compile(&desired, &facts).unwrap();
-    facts.layer3.insert("eth0".into());
-    let compiled = compile(&desired, &facts).unwrap();
+    let mut underlay = underlay_state(&desired);
+    let baseline = compile(&desired, &underlay).unwrap();
+    underlay.layer3.insert("eth0".into());
+    let compiled = compile(&desired, &underlay).unwrap();
     assert_eq!(
         attached(&compiled, Program::UnderlayAuditL3),
         ["eth0"].into()
     );
     assert_eq!(attached(&compiled, Program::UnderlayAudit), ["eth1"].into());
     assert!(attached(&compiled, Program::UnderlayRx).is_empty());
-    assert!(closes(&compiled, "does not carry Ethernet frames"));
+    assert!(has_closing_problem(
+        &compiled,
+        "does not carry Ethernet frames"
+    ));
     let mut neighbours = compiled.objects.neighbours.iter();
     assert!(neighbours.all(|neighbour| neighbour.device == REENTRY));
     assert_eq!(lanes(&compiled, 2), Some(2));
@@ -197,69 +209,81 @@ fn device_without_a_link_layer_carries_encrypted_networks_only() {
             .filter(|(key, entry)| key.vni == vni && matches!(entry, EndpointEntry::Remote { .. }))
             .count()
     };
-    assert_eq!((remote(&whole, 4096), remote(&whole, 4097)), (1, 2));
+    assert_eq!((remote(&baseline, 4096), remote(&baseline, 4097)), (1, 2));
     assert_eq!((remote(&compiled, 4096), remote(&compiled, 4097)), (1, 0));
 }
 
 #[test]
 fn device_that_cannot_be_audited_closes_the_peers_behind_it() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    facts
+    let mut underlay = underlay_state(&desired);
+    underlay
         .unsupported_link_layers
         .insert("eth0".into(), "INFINIBAND".into());
-    let compiled = compile(&desired, &facts).unwrap();
+    let compiled = compile(&desired, &underlay).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(closes(&compiled, "INFINIBAND header"));
-    assert!(closes(&compiled, "does not carry Ethernet frames"));
+    assert!(has_closing_problem(&compiled, "INFINIBAND header"));
+    assert!(has_closing_problem(
+        &compiled,
+        "does not carry Ethernet frames"
+    ));
     assert_eq!(attached(&compiled, Program::UnderlayAudit).len(), 2);
 }
 
 #[test]
 fn missing_firewall_tool_closes_encrypted_networks() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    facts.features.nft = false;
-    let compiled = compile(&desired, &facts).unwrap();
-    assert!(!compiled.objects.maps.networks.contains_key(&blue()));
+    let mut underlay = underlay_state(&desired);
+    underlay.features.nft = false;
+    let compiled = compile(&desired, &underlay).unwrap();
+    assert!(
+        !compiled
+            .objects
+            .maps
+            .networks
+            .contains_key(&encrypted_network_key())
+    );
     assert_eq!(compiled.objects.firewall, None);
-    assert!(closes(&compiled, "`nft` command is missing"));
+    assert!(has_closing_problem(&compiled, "`nft` command is missing"));
 }
 
 #[test]
 fn peer_without_a_route_has_no_entry() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    facts.routes.remove(&desired.peers[&index(2)].vtep);
-    let compiled = compile(&desired, &facts).unwrap();
+    let mut underlay = underlay_state(&desired);
+    underlay.routes.remove(&desired.peers[&index(2)].vtep);
+    let compiled = compile(&desired, &underlay).unwrap();
     assert_eq!(lanes(&compiled, 2), None);
     assert_eq!(lanes(&compiled, 3), Some(0));
-    assert!(closes(&compiled, "no route to the peer's VTEP 192.0.2.2"));
+    assert!(has_closing_problem(
+        &compiled,
+        "no route to the peer's VTEP 192.0.2.2"
+    ));
 }
 
 #[test]
 fn vtep_on_no_device_closes_its_peers_and_keeps_the_endpoints() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    facts.vteps.clear();
-    let compiled = compile(&desired, &facts).unwrap();
+    let mut underlay = underlay_state(&desired);
+    underlay.vteps.clear();
+    let compiled = compile(&desired, &underlay).unwrap();
     assert!(compiled.objects.maps.peers.is_empty());
     assert!(compiled.objects.maps.networks.is_empty());
     assert_eq!(compiled.objects.endpoints.len(), 2);
-    assert!(closes(
+    assert!(has_closing_problem(
         &compiled,
         "VTEP address 192.0.2.1 is not assigned to any device"
     ));
 }
 
 #[test]
-fn peer_without_transmit_slot_is_closed_and_still_heard() {
+fn peer_without_transmit_slot_is_closed_but_keeps_its_sas() {
     let mut desired = example();
     desired.peers.get_mut(&index(2)).unwrap().transmit = None;
     let compiled = compiled(&desired);
     assert_eq!(lanes(&compiled, 2), Some(0));
     assert_eq!(compiled.objects.states.len(), 4);
-    assert!(closes(&compiled, "no transmit slot"));
+    assert!(has_closing_problem(&compiled, "no transmit slot"));
 }
 
 #[test]
@@ -269,13 +293,13 @@ fn host_settings_that_break_or_bypass_ipsec_close_the_peers() {
     strict.rp_filter_all = 1;
     let compiled = compile(&desired, &strict).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(closes(&compiled, "all.rp_filter = 1"));
+    assert!(has_closing_problem(&compiled, "all.rp_filter = 1"));
 
     let mut bypass = underlay_state(&desired);
     bypass.disable_xfrm.insert("eth0".into());
     let compiled = compile(&desired, &bypass).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(closes(&compiled, "disable_xfrm"));
+    assert!(has_closing_problem(&compiled, "disable_xfrm"));
 
     let mut foreign = underlay_state(&desired);
     foreign.xfrm_conflicts.push(XfrmConflict {
@@ -284,34 +308,40 @@ fn host_settings_that_break_or_bypass_ipsec_close_the_peers() {
         effect: "matches first".into(),
     });
     let compiled = compile(&desired, &foreign).unwrap();
-    assert!(!compiled.objects.maps.networks.contains_key(&blue()));
-    assert!(closes(&compiled, "policies of other software"));
+    assert!(
+        !compiled
+            .objects
+            .maps
+            .networks
+            .contains_key(&encrypted_network_key())
+    );
+    assert!(has_closing_problem(&compiled, "policies of other software"));
 }
 
 #[test]
-fn reentry_device_has_an_address_as_any_loose_filtering_demands() {
+fn reentry_device_has_an_address_for_loose_rp_filter() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
+    let mut underlay = underlay_state(&desired);
     for filtering in [0, 2] {
-        facts.rp_filter_all = filtering;
-        let compiled = compile(&desired, &facts).unwrap();
+        underlay.rp_filter_all = filtering;
+        let compiled = compile(&desired, &underlay).unwrap();
         assert_eq!(compiled.objects.addresses.len(), 1);
         assert_eq!(lanes(&compiled, 2), Some(2));
     }
 }
 
 #[test]
-fn esp_of_peers_is_marked_where_a_chain_filters_what_the_host_receives() {
+fn peer_esp_is_marked_when_a_foreign_chain_filters_input() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    let mut chain = |passing| {
-        facts.foreign_chains.insert(ForeignChain {
+    let mut underlay = underlay_state(&desired);
+    let mut chain = |traffic| {
+        underlay.foreign_chains.insert(ForeignChain {
             family: ChainFamily::Ip,
             table: "filter".into(),
             chain: "chain".into(),
-            passing,
+            passing: traffic,
         });
-        let firewall = compile(&desired, &facts).unwrap().objects.firewall;
+        let firewall = compile(&desired, &underlay).unwrap().objects.firewall;
         firewall.unwrap().esp_from
     };
     assert_eq!(chain(Passing::Reentered), BTreeSet::new());
@@ -320,14 +350,14 @@ fn esp_of_peers_is_marked_where_a_chain_filters_what_the_host_receives() {
 }
 
 #[test]
-fn firewall_tables_that_only_their_owner_changes_are_named_with_the_remedy() {
+fn owned_firewall_tables_are_reported_with_a_remedy() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    facts.owned_tables.insert(OwnedTable {
+    let mut underlay = underlay_state(&desired);
+    underlay.owned_tables.insert(OwnedTable {
         name: "firewalld".into(),
         chains: ["filter_FORWARD".to_owned()].into(),
     });
-    let problems = compile(&desired, &facts).unwrap().problems;
+    let problems = compile(&desired, &underlay).unwrap().problems;
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].reason.contains("filter_FORWARD") && !problems[0].closes);
     assert!(problems[0].remedy.contains("--add-interface=ovl-in"));
@@ -338,22 +368,23 @@ fn ipv6_vteps_forward_globally_and_keep_router_advertisements() {
     let mut desired = example();
     desired.node.vteps.push("2001:db8::1".parse().unwrap());
     desired.peers.get_mut(&index(2)).unwrap().vtep = "2001:db8::2".parse().unwrap();
-    let mut facts = underlay_state(&desired);
-    let sysctls = |facts: &UnderlayState| compile(&desired, facts).unwrap().objects.sysctls;
-    let set = sysctls(&facts);
+    let mut underlay = underlay_state(&desired);
+    let sysctls = |underlay: &UnderlayState| compile(&desired, underlay).unwrap().objects.sysctls;
+    let set = sysctls(&underlay);
     assert_eq!(set["net/ipv6/conf/all/forwarding"], "1");
     assert_eq!(set["net/ipv6/conf/eth0/accept_ra"], "2");
     assert!(!set.contains_key("net/ipv4/ip_forward"));
-    facts.features.force_forwarding = true;
-    let set = sysctls(&facts);
+    underlay.features.force_forwarding = true;
+    let set = sysctls(&underlay);
     assert_eq!(set["net/ipv6/conf/ovl-in/force_forwarding"], "1");
     assert!(!set.contains_key("net/ipv6/conf/all/forwarding"));
-    let mtu = compile(&desired, &facts).unwrap().objects.maps.networks[&blue()].mtu;
+    let mtu =
+        compile(&desired, &underlay).unwrap().objects.maps.networks[&encrypted_network_key()].mtu;
     assert_eq!(mtu, 1396);
 }
 
 #[test]
-fn routes_reach_the_endpoint_and_go_with_the_family_that_the_mtu_takes() {
+fn endpoint_ipv6_routes_are_dropped_when_mtu_is_too_small() {
     let mut desired = example();
     let endpoint = &mut desired.local_endpoints[0];
     endpoint.addresses.push(("fd00::1".parse().unwrap(), 64));
@@ -376,12 +407,12 @@ fn routes_reach_the_endpoint_and_go_with_the_family_that_the_mtu_takes() {
 }
 
 #[test]
-fn a_derived_mtu_is_lowered_to_the_limit_and_one_that_was_chosen_is_not() {
-    let mtu = |chosen: Option<u32>, at_most: Option<u32>| {
+fn mtu_limit_caps_derived_but_not_manual_mtu() {
+    let mtu = |manual: Option<u32>, at_most: Option<u32>| {
         let mut desired = example();
         let network = desired.networks.get_mut(&vni(4096)).unwrap();
-        (network.mtu, network.mtu_at_most) = (chosen, at_most);
-        compiled(&desired).objects.maps.networks[&blue()].mtu
+        (network.mtu, network.mtu_at_most) = (manual, at_most);
+        compiled(&desired).objects.maps.networks[&encrypted_network_key()].mtu
     };
     assert_eq!(mtu(None, None), 1416);
     assert_eq!(mtu(None, Some(1400)), 1400);
@@ -428,17 +459,29 @@ fn network_with_too_many_flood_targets_stays_closed() {
             .networks
             .contains_key(&abi::NetworkKey { vni: 4097 })
     );
-    assert!(compiled.objects.maps.networks.contains_key(&blue()));
-    assert!(closes(&compiled, "the limit is 64"));
+    assert!(
+        compiled
+            .objects
+            .maps
+            .networks
+            .contains_key(&encrypted_network_key())
+    );
+    assert!(has_closing_problem(&compiled, "the limit is 64"));
 }
 
 #[test]
-fn manual_mtu_too_large_closes_the_network_with_the_arithmetic() {
+fn oversized_manual_mtu_closes_network_and_shows_calculation() {
     let mut desired = example();
     desired.networks.get_mut(&vni(4096)).unwrap().mtu = Some(1417);
     let compiled = compiled(&desired);
-    assert!(!compiled.objects.maps.networks.contains_key(&blue()));
-    assert!(closes(&compiled, "1500 − 20 (outer IP)"));
+    assert!(
+        !compiled
+            .objects
+            .maps
+            .networks
+            .contains_key(&encrypted_network_key())
+    );
+    assert!(has_closing_problem(&compiled, "1500 − 20 (outer IP)"));
     assert!(
         compiled
             .objects
@@ -449,7 +492,7 @@ fn manual_mtu_too_large_closes_the_network_with_the_arithmetic() {
 }
 
 #[test]
-fn below_the_least_mtu_of_ipv6_endpoints_have_no_ipv6_addresses_and_it_is_told() {
+fn mtu_below_ipv6_minimum_drops_ipv6_addresses_with_a_warning() {
     let mut desired = example();
     let ipv6 = ("fd00::1".parse().unwrap(), 64);
     desired.local_endpoints[0].addresses.push(ipv6);
@@ -457,29 +500,29 @@ fn below_the_least_mtu_of_ipv6_endpoints_have_no_ipv6_addresses_and_it_is_told()
         desired.local_endpoints[0].vni,
         desired.local_endpoints[0].mac,
     );
-    for (least, told) in [(1280, false), (1279, true)] {
+    for (mtu, warns) in [(1280, false), (1279, true)] {
         let network = desired.networks.values_mut();
-        network.for_each(|network| network.mtu = Some(least));
+        network.for_each(|network| network.mtu = Some(mtu));
         let compiled = compiled(&desired);
         let addresses = &compiled.objects.endpoints[&device].addresses;
-        assert_eq!(addresses.contains(&ipv6), !told);
+        assert_eq!(addresses.contains(&ipv6), !warns);
         assert!(!addresses.is_empty());
         let problem = |problem: &Problem| {
             problem
                 .reason
                 .contains("IPv6 addresses and routes are not configured")
         };
-        assert_eq!(compiled.problems.iter().any(problem), told);
+        assert_eq!(compiled.problems.iter().any(problem), warns);
     }
 }
 
 #[test]
-fn xdp_is_attached_as_the_setting_says() {
+fn xdp_attachment_follows_xdp_mode() {
     use Program::{UnderlayRxXdpGeneric as Generic, UnderlayRxXdpNative as Native};
     let mut desired = example();
-    let facts = underlay_state(&desired);
-    let compiled = |desired: &DataPlane, known: &Objects| {
-        let compiled = compile_beside(desired, &facts, known).unwrap();
+    let underlay = underlay_state(&desired);
+    let compiled = |desired: &DataPlane, observed: &Objects| {
+        let compiled = compile_reusing(desired, &underlay, observed).unwrap();
         let flags = compiled.objects.maps.config.unwrap().flags;
         assert_eq!(
             !attached(&compiled, Native).is_empty(),
@@ -513,54 +556,56 @@ fn xdp_is_attached_as_the_setting_says() {
 }
 
 #[test]
-fn auto_attaches_xdp_only_to_spread_and_only_without_a_reset() {
+fn auto_mode_attaches_xdp_only_for_steering_on_hitless_drivers() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    let mut known = Objects::default();
-    for (hitless, wanted, processors) in [(false, 4, 0), (true, 4, 4), (true, 0, 0)] {
-        facts.hitless_xdp.extend(hitless.then(|| "eth0".to_owned()));
-        facts.steering.cpus = wanted;
-        let compiled = compile_beside(&desired, &facts, &known).unwrap();
+    let mut underlay = underlay_state(&desired);
+    let mut observed = Objects::default();
+    for (hitless, requested, cpus) in [(false, 4, 0), (true, 4, 4), (true, 0, 0)] {
+        underlay
+            .hitless_xdp
+            .extend(hitless.then(|| "eth0".to_owned()));
+        underlay.steering.cpus = requested;
+        let compiled = compile_reusing(&desired, &underlay, &observed).unwrap();
         let config = compiled.objects.maps.config.unwrap();
         assert_eq!(
             (config.processors, config.flags & ConfigFlags::XDP_DECAP),
-            (processors, 0)
+            (cpus, 0)
         );
         assert_eq!(
             attached(&compiled, Program::UnderlayRxXdpNative).is_empty(),
-            processors == 0
+            cpus == 0
         );
-        known = compiled.objects;
+        observed = compiled.objects;
     }
 }
 
 #[test]
-fn device_that_refuses_xdp_is_named_and_works_without() {
+fn device_that_rejects_xdp_is_reported_and_falls_back_to_tc() {
     let mut desired = example();
     desired.settings.xdp = XdpMode::Native;
-    let mut facts = underlay_state(&desired);
-    let why = "the driver refuses an MTU of 9000".to_owned();
-    facts.xdp_errors.insert("eth0".into(), why.clone());
-    let compiled = compile(&desired, &facts).unwrap();
+    let mut underlay = underlay_state(&desired);
+    let reason = "the driver refuses an MTU of 9000".to_owned();
+    underlay.xdp_errors.insert("eth0".into(), reason.clone());
+    let compiled = compile(&desired, &underlay).unwrap();
     assert!(attached(&compiled, Program::UnderlayRxXdpNative).is_empty());
     assert_eq!(attached(&compiled, Program::UnderlayRx), ["eth0"].into());
     assert_eq!(compiled.objects.maps.networks.len(), 2);
     let mut problems = compiled.problems.iter();
-    assert!(problems.any(|problem| !problem.closes && problem.reason.contains(&why)));
+    assert!(problems.any(|problem| !problem.closes && problem.reason.contains(&reason)));
 }
 
 #[test]
-fn every_next_hop_of_an_equal_cost_route_is_ready() {
+fn every_ecmp_next_hop_is_configured() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
+    let mut underlay = underlay_state(&desired);
     let vtep = desired.peers[&index(3)].vtep;
     let hop = |device: &str, last| Neighbour {
         device: device.into(),
         address: [192, 0, 2, last].into(),
     };
     let hops = vec![hop("eth0", 253), hop("eth1", 254)];
-    facts.routes.get_mut(&vtep).unwrap().next_hops = hops.clone();
-    let objects = compile(&desired, &facts).unwrap().objects;
+    underlay.routes.get_mut(&vtep).unwrap().next_hops = hops.clone();
+    let objects = compile(&desired, &underlay).unwrap().objects;
     assert!(hops.iter().all(|hop| objects.neighbours.contains(hop)));
     for device in ["eth0", "eth1"] {
         let path = format!("net/ipv4/conf/{device}/arp_evict_nocarrier");
@@ -575,42 +620,45 @@ fn every_next_hop_of_an_equal_cost_route_is_ready() {
 #[test]
 fn encrypted_packets_follow_the_routes_for_their_mark() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
+    let mut underlay = underlay_state(&desired);
     let vtep = desired.peers[&index(2)].vtep;
-    let mut marked = facts.routes.clone();
+    let mut marked = underlay.routes.clone();
     let route = marked.get_mut(&vtep).unwrap();
     route.mtu = 1400;
     route.next_hops[0].device = "eth1".into();
-    facts.marked_routes = Some(marked);
-    let mtus = |facts: &UnderlayState| {
-        let networks = compile(&desired, facts).unwrap().objects.maps.networks;
+    underlay.marked_routes = Some(marked);
+    let mtus = |underlay: &UnderlayState| {
+        let networks = compile(&desired, underlay).unwrap().objects.maps.networks;
         networks.into_values().map(|network| network.mtu)
     };
     // Encrypted, and plain.
-    assert!(mtus(&facts).eq([1316, 1450]));
+    assert!(mtus(&underlay).eq([1316, 1450]));
 
-    facts.disable_xfrm.insert("eth0".into());
-    assert_eq!(lanes(&compile(&desired, &facts).unwrap(), 2), Some(2));
-    facts.disable_xfrm = ["eth1".to_owned()].into();
-    assert_eq!(lanes(&compile(&desired, &facts).unwrap(), 2), Some(0));
+    underlay.disable_xfrm.insert("eth0".into());
+    assert_eq!(lanes(&compile(&desired, &underlay).unwrap(), 2), Some(2));
+    underlay.disable_xfrm = ["eth1".to_owned()].into();
+    assert_eq!(lanes(&compile(&desired, &underlay).unwrap(), 2), Some(0));
 
-    facts.disable_xfrm.clear();
-    facts.marked_routes = Some(BTreeMap::new());
-    let compiled = compile(&desired, &facts).unwrap();
+    underlay.disable_xfrm.clear();
+    underlay.marked_routes = Some(BTreeMap::new());
+    let compiled = compile(&desired, &underlay).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(closes(&compiled, "192.0.2.2 for encrypted packets"));
+    assert!(has_closing_problem(
+        &compiled,
+        "192.0.2.2 for encrypted packets"
+    ));
 }
 
 #[test]
-fn subnet_that_the_host_reaches_elsewhere_is_warned_of() {
+fn subnet_overlapping_a_host_route_causes_a_warning() {
     let desired = example();
-    let mut facts = underlay_state(&desired);
-    facts.route_conflicts.push(RouteConflict {
+    let mut underlay = underlay_state(&desired);
+    underlay.route_conflicts.push(RouteConflict {
         subnet: "10.0.0.0/24".parse().unwrap(),
         route: "10.0.0.0/16".parse().unwrap(),
         what: "eth1".into(),
     });
-    let compiled = compile(&desired, &facts).unwrap();
+    let compiled = compile(&desired, &underlay).unwrap();
     assert_eq!(compiled.objects.maps.networks.len(), 2);
     let warning = |problem: &&Problem| {
         !problem.closes
@@ -622,7 +670,7 @@ fn subnet_that_the_host_reaches_elsewhere_is_warned_of() {
 }
 
 #[test]
-fn map_too_small_is_an_error_that_names_map_and_setting() {
+fn undersized_map_error_includes_map_and_setting() {
     let mut desired = example();
     desired.settings.map_sizes.endpoints = 2;
     let errors = compile(&desired, &underlay_state(&desired)).unwrap_err();
@@ -633,7 +681,7 @@ fn map_too_small_is_an_error_that_names_map_and_setting() {
 }
 
 #[test]
-fn marks_of_other_software_are_warned_of() {
+fn mark_overlapping_other_software_causes_a_warning() {
     let mut desired = example();
     desired.settings.mark.mask |= 0x4f00;
     let compiled = compiled(&desired);
@@ -648,7 +696,7 @@ fn marks_of_other_software_are_warned_of() {
 }
 
 #[test]
-fn links_carry_the_settings() {
+fn if_id_setting_applies_to_links_and_sas() {
     let mut desired = example();
     desired.settings.if_id = 5;
     let compiled = compiled(&desired);
@@ -672,7 +720,7 @@ fn esp_in_udp_gives_each_outbound_sa_a_port_and_costs_eight_bytes() {
     let compiled = compiled(&desired);
     assert_eq!(compiled.problems, []);
     let objects = &compiled.objects;
-    assert_eq!(objects.maps.networks[&blue()].mtu, 1408);
+    assert_eq!(objects.maps.networks[&encrypted_network_key()].mtu, 1408);
     assert_eq!(
         objects.maps.networks[&abi::NetworkKey { vni: 4097 }].mtu,
         1450
@@ -701,38 +749,38 @@ fn esp_in_udp_gives_each_outbound_sa_a_port_and_costs_eight_bytes() {
 #[test]
 fn esp_in_udp_needs_an_ethernet_device() {
     let mut desired = example();
-    let mut facts = underlay_state(&desired);
-    facts.layer3.insert("eth0".into());
-    assert_eq!(lanes(&compile(&desired, &facts).unwrap(), 2), Some(2));
+    let mut underlay = underlay_state(&desired);
+    underlay.layer3.insert("eth0".into());
+    assert_eq!(lanes(&compile(&desired, &underlay).unwrap(), 2), Some(2));
     desired.settings.esp_in_udp_port = Some(4500);
-    let compiled = compile(&desired, &facts).unwrap();
+    let compiled = compile(&desired, &underlay).unwrap();
     assert_eq!(lanes(&compiled, 2), Some(0));
-    assert!(closes(&compiled, "has no Ethernet header"));
+    assert!(has_closing_problem(&compiled, "has no Ethernet header"));
 }
 
 #[test]
-fn other_software_on_the_port_of_esp_in_udp_is_named() {
+fn foreign_socket_on_esp_in_udp_port_is_reported() {
     let mut desired = example();
-    let mut facts = underlay_state(&desired);
-    facts.esp_in_udp_sockets = ["0.0.0.0".parse().unwrap()].into();
-    assert_eq!(compile(&desired, &facts).unwrap().problems, []);
+    let mut underlay = underlay_state(&desired);
+    underlay.esp_in_udp_sockets = ["0.0.0.0".parse().unwrap()].into();
+    assert_eq!(compile(&desired, &underlay).unwrap().problems, []);
     desired.settings.esp_in_udp_port = Some(4500);
-    let problems = compile(&desired, &facts).unwrap().problems;
+    let problems = compile(&desired, &underlay).unwrap().problems;
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].reason.contains("0.0.0.0:4500"), "{problems:?}");
     assert!(!problems[0].closes);
 }
 
 #[test]
-fn contradictions_are_refused_by_name() {
-    type Spoil = fn(&mut DataPlane);
+fn invalid_data_planes_are_rejected_with_specific_errors() {
+    type Mutation = fn(&mut DataPlane);
     fn route(to: &str, length: u8, via: Option<&str>) -> Route {
         Route {
             to: (to.parse().unwrap(), length),
             via: via.map(|via| via.parse().unwrap()),
         }
     }
-    let cases: [(&str, Spoil); 27] = [
+    let cases: [(&str, Mutation); 27] = [
         ("already used by this node", |d| {
             let mut peer = d.peers.remove(&index(3)).unwrap();
             peer.index = index(1);
@@ -825,27 +873,27 @@ fn contradictions_are_refused_by_name() {
             d.local_endpoints[1].routes = vec![route("0.0.0.0", 0, None)];
         }),
     ];
-    for (words, spoil) in cases {
+    for (expected, mutate) in cases {
         let mut desired = example();
-        spoil(&mut desired);
+        mutate(&mut desired);
         let errors = compile(&desired, &underlay_state(&example())).unwrap_err();
         let texts: Vec<String> = errors.iter().map(ValidationError::to_string).collect();
         assert!(
-            texts.iter().any(|text| text.contains(words)),
-            "{words}: {texts:?}"
+            texts.iter().any(|text| text.contains(expected)),
+            "{expected}: {texts:?}"
         );
     }
 }
 
 #[test]
-fn large_maps_that_stay_as_they_are_are_not_made_anew() {
+fn unchanged_large_maps_are_reused() {
     let mut desired = example();
-    let facts = underlay_state(&desired);
-    let known = compile(&desired, &facts).unwrap().objects;
-    let before = &known.maps;
+    let underlay = underlay_state(&desired);
+    let observed = compile(&desired, &underlay).unwrap().objects;
+    let before = &observed.maps;
     let again = |desired: &DataPlane| {
-        let maps = compile_beside(desired, &facts, &known).unwrap();
-        let alone = compile(desired, &facts).unwrap();
+        let maps = compile_reusing(desired, &underlay, &observed).unwrap();
+        let alone = compile(desired, &underlay).unwrap();
         assert_eq!(maps, alone);
         maps.objects
     };
@@ -853,8 +901,8 @@ fn large_maps_that_stay_as_they_are_are_not_made_anew() {
         peer.transmit = None;
     }
     let closed = again(&desired);
-    assert!(closed.states.ptr_eq(&known.states));
-    assert!(closed.policies.ptr_eq(&known.policies));
+    assert!(closed.states.ptr_eq(&observed.states));
+    assert!(closed.policies.ptr_eq(&observed.policies));
     let closed = closed.maps;
     assert_ne!(closed.peers, before.peers);
     assert!(closed.endpoints.ptr_eq(&before.endpoints));
@@ -867,12 +915,12 @@ fn large_maps_that_stay_as_they_are_are_not_made_anew() {
     assert_ne!(moved.addresses, before.addresses);
 
     remotes(&mut desired).pop();
-    let gone = again(&desired).maps;
-    assert_ne!(gone.endpoints, before.endpoints);
+    let removed = again(&desired).maps;
+    assert_ne!(removed.endpoints, before.endpoints);
 
     let peer = desired.peers.values_mut().find(|peer| !peer.sas.is_empty());
     let lost = peer.unwrap().sas.pop().unwrap();
     let less = again(&desired);
-    assert_eq!(less.states.len(), known.states.len() - 1, "{lost:?}");
+    assert_eq!(less.states.len(), observed.states.len() - 1, "{lost:?}");
     assert_eq!(less.maps.sas.len(), before.sas.len() - 1);
 }
