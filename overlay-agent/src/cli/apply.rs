@@ -78,7 +78,7 @@ pub(super) fn open(
 /// The valid data plane of the file, with the keys that the file names.
 pub(super) fn read(path: &Path) -> Result<DataPlane, Failure> {
     let text = text_file::read(path, DATA_PLANE).map_err(Failure::input)?;
-    let file = File::parse(&text, Format::of(path, &text))
+    let file = File::parse(&text, Format::detect(path, &text))
         .with_context(|| format!("{}", path.display()))
         .map_err(Failure::Input)?;
     let keys: Vec<KeyEntry> = match &file.keys {
@@ -89,7 +89,7 @@ pub(super) fn read(path: &Path) -> Result<DataPlane, Failure> {
         None => Vec::new(),
     };
     let desired = file
-        .desired(&keys)
+        .to_data_plane(&keys)
         .with_context(|| format!("{}", path.display()))
         .map_err(Failure::Input)?;
     validate::validate(&desired).map_err(|errors| {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use overlay_core::dataplane::{
     desired::{self, DataPlane, Direction, Keying, SecurityAssociation},
-    file::{Each, File, FileError, FileOf, SettingsSection},
+    file::{DataPlaneAsFile, File, FileError, LazySeq, SettingsSection},
     key_id::KeyId,
     routing::Routing,
 };
@@ -109,10 +109,10 @@ impl Serialize for Record<'_> {
             sas.map(|sa| Sa::of(peer.index, sa))
         });
         let mut record = serializer.serialize_struct("LastDesired", 3)?;
-        record.serialize_field("file", &FileOf(self.desired))?;
-        record.serialize_field("sas", &Each(sas))?;
+        record.serialize_field("file", &DataPlaneAsFile(self.desired))?;
+        record.serialize_field("sas", &LazySeq(sas))?;
         let before = self.before.iter().map(SettingsSection::from);
-        record.serialize_field("before", &Each(before))?;
+        record.serialize_field("before", &LazySeq(before))?;
         if !self.desired.routing.is_empty() {
             record.serialize_field("routing", &self.desired.routing)?;
         }
@@ -135,7 +135,7 @@ impl LastDesired {
 
     /// The data plane. Its SAs count as adopted, because the file does not contain their keys.
     pub fn desired(&self) -> Result<DataPlane, FileError> {
-        let mut desired = self.file.desired(&[])?;
+        let mut desired = self.file.to_data_plane(&[])?;
         desired.routing = self.routing.clone();
         for sa in &self.sas {
             let index = PeerIndex::new(sa.peer).ok();
@@ -200,7 +200,7 @@ mod tests {
             lane: Lane::new(0).unwrap(),
             key: testing::key(Direction::Out, 2, 1, 0, 0),
         };
-        let mut desired = file.desired(std::slice::from_ref(&key)).unwrap();
+        let mut desired = file.to_data_plane(std::slice::from_ref(&key)).unwrap();
         let directory = Directory::new();
         let other = desired::DataPlaneSettings {
             port: 4790,

@@ -102,7 +102,7 @@ impl Node {
         keyring.write(self.index, &path)?;
         let keys = keys::parse(&fs::read_to_string(path)?)?;
         let file = self.desired.to_json("keys.toml").to_string();
-        Ok(File::parse(&file, Format::Json)?.desired(&keys)?)
+        Ok(File::parse(&file, Format::Json)?.to_data_plane(&keys)?)
     }
 
     /// The `overlay` command for this node, to be given a verb.

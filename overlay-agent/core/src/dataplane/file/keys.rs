@@ -72,7 +72,7 @@ fn material<'de, D: Deserializer<'de>>(deserializer: D) -> Result<KeyMaterial, D
         }
 
         fn visit_str<E: de::Error>(self, text: &str) -> Result<KeyMaterial, E> {
-            unhex(text).ok_or_else(|| E::custom("expected 72 hexadecimal digits"))
+            decode_hex_key(text).ok_or_else(|| E::custom("expected 72 hexadecimal digits"))
         }
 
         fn visit_string<E: de::Error>(self, mut text: String) -> Result<KeyMaterial, E> {
@@ -84,7 +84,7 @@ fn material<'de, D: Deserializer<'de>>(deserializer: D) -> Result<KeyMaterial, D
     deserializer.deserialize_str(Hex)
 }
 
-fn unhex(text: &str) -> Option<KeyMaterial> {
+fn decode_hex_key(text: &str) -> Option<KeyMaterial> {
     if text.len() != 2 * KeyMaterial::LEN {
         return None;
     }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_line_and_never_the_key() {
+    fn errors_report_the_line_but_never_the_key() {
         let good = write(&[entry(0xab)]);
         for (from, to, line) in [
             ("lane = 15", "lane = 16", 6),
@@ -181,18 +181,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_never_panics(text in "\\PC*") {
+        fn arbitrary_text_never_panics(text in "\\PC*") {
             let _ = parse(&text);
         }
 
         #[test]
-        fn noise_among_keys_never_panics(
+        fn corrupted_keys_file_never_panics(
             at in 0_usize..200,
-            noise in "[\\[\\]\"=a-f0-9\n é]{0,8}",
+            garbage in "[\\[\\]\"=a-f0-9\n é]{0,8}",
         ) {
             let mut text = write(&[entry(1)]).to_string();
             let at = at.min(text.len());
-            text.insert_str(at, &noise);
+            text.insert_str(at, &garbage);
             let _ = parse(&text);
         }
     }

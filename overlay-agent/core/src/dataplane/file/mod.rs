@@ -3,8 +3,8 @@
 //! Keys stand in a file of their own ([`keys`]), which `keys` names.
 
 pub mod keys;
-mod of;
 pub mod schema;
+mod serialize;
 
 use std::{
     collections::BTreeMap,
@@ -15,8 +15,8 @@ use overlay_ebpf::abi::{MacAddr, PeerIndex, Vni};
 
 use self::{keys::KeyEntry, schema as s};
 pub use self::{
-    of::{Each, FileOf},
     schema::{File, MapSizes, SettingsSection, XdpMode},
+    serialize::{DataPlaneAsFile, LazySeq},
 };
 use super::desired::{
     DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, LocalNode, Peer, RemoteEndpoint,
@@ -28,7 +28,7 @@ use crate::text::refused;
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// Never the text itself: it may be a keys file, or hold a key where none belongs.
-    #[error("line {line}, column {column}: {}", without_keys(.message))]
+    #[error("line {line}, column {column}: {}", redact_keys(.message))]
     Syntax {
         line: usize,
         column: usize,
@@ -70,7 +70,7 @@ pub enum Format {
 
 impl Format {
     /// By the extension, else by the first character.
-    pub fn of(path: &std::path::Path, text: &str) -> Self {
+    pub fn detect(path: &std::path::Path, text: &str) -> Self {
         match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => Self::Json,
             Some("toml") => Self::Toml,
@@ -81,7 +81,7 @@ impl Format {
 }
 
 /// A message of a parser, unless it quotes what could be a key.
-fn without_keys(message: &str) -> &str {
+fn redact_keys(message: &str) -> &str {
     let digits = |c: char| c.is_ascii_hexdigit();
     let longest = message.split(|c| !digits(c)).map(str::len).max();
     if longest.is_some_and(|longest| longest > 32) {
@@ -115,22 +115,22 @@ impl File {
     }
 
     /// The desired data plane with SAs for those of `keys` that are this node's.
-    pub fn desired(&self, keys: &[KeyEntry]) -> Result<DataPlane, FileError> {
+    pub fn to_data_plane(&self, keys: &[KeyEntry]) -> Result<DataPlane, FileError> {
         let own = self.node.index.0;
         let (networks, names) = self.networks()?;
-        let find = |name: &str, what: &dyn Fn() -> String| {
+        let find = |name: &str, describe: &dyn Fn() -> String| {
             names
                 .get(name)
                 .copied()
                 .ok_or_else(|| FileError::UnknownNetwork {
-                    what: what(),
+                    what: describe(),
                     name: name.to_owned(),
                 })
         };
         let mut peers: BTreeMap<PeerIndex, Peer> = BTreeMap::new();
         for peer in &self.peers {
             let index = peer.index.0;
-            let made = Peer {
+            let converted = Peer {
                 index,
                 name: peer.name.clone(),
                 vtep: peer.vtep,
@@ -145,7 +145,7 @@ impl File {
                     .filter_map(|entry| entry.security_association(own, index))
                     .collect(),
             };
-            if let Some(first) = peers.insert(index, made) {
+            if let Some(first) = peers.insert(index, converted) {
                 return Err(FileError::DuplicatePeer {
                     index,
                     first: first.name,
@@ -163,7 +163,7 @@ impl File {
                     name: endpoint.name.clone(),
                     netns: endpoint.netns.0.clone(),
                     interface: endpoint.interface.clone(),
-                    mac: mac(endpoint.mac, ips)
+                    mac: mac_or_default(endpoint.mac, ips)
                         .ok_or_else(|| FileError::NoMac(endpoint.name.clone()))?,
                     addresses: endpoint
                         .addresses
@@ -174,7 +174,7 @@ impl File {
                         .routes
                         .iter()
                         .map(|route| {
-                            self::route(route)
+                            self::resolve_route(route)
                                 .ok_or_else(|| FileError::NoFamily(endpoint.name.clone()))
                         })
                         .collect::<Result<_, _>>()?,
@@ -187,12 +187,12 @@ impl File {
             .remote_endpoints
             .iter()
             .map(|endpoint| {
-                let what = || format!("remote endpoint on peer {}", endpoint.peer.0);
+                let describe = || format!("remote endpoint on peer {}", endpoint.peer.0);
                 Ok(RemoteEndpoint {
-                    vni: find(&endpoint.network, &what)?,
+                    vni: find(&endpoint.network, &describe)?,
                     peer: endpoint.peer.0,
-                    mac: mac(endpoint.mac, endpoint.addresses.iter().copied())
-                        .ok_or_else(|| FileError::NoMac(what()))?,
+                    mac: mac_or_default(endpoint.mac, endpoint.addresses.iter().copied())
+                        .ok_or_else(|| FileError::NoMac(describe()))?,
                     addresses: endpoint.addresses.iter().copied().collect(),
                 })
             })
@@ -220,7 +220,7 @@ impl File {
         let mut names = BTreeMap::new();
         for network in &self.networks {
             let vni = network.vni.0;
-            let made = DesiredNetwork {
+            let converted = DesiredNetwork {
                 name: network.name.clone(),
                 vni,
                 encrypted: network.encrypted,
@@ -228,7 +228,7 @@ impl File {
                 mtu: network.mtu,
                 mtu_at_most: network.mtu_at_most,
             };
-            if let Some(first) = networks.insert(vni, made) {
+            if let Some(first) = networks.insert(vni, converted) {
                 return Err(FileError::DuplicateVni {
                     vni,
                     first: first.name,
@@ -244,7 +244,7 @@ impl File {
 }
 
 /// The MAC given, else `02:42:` and the first IPv4 address.
-fn mac(given: Option<s::Mac>, ips: impl Iterator<Item = IpAddr>) -> Option<MacAddr> {
+fn mac_or_default(given: Option<s::Mac>, ips: impl Iterator<Item = IpAddr>) -> Option<MacAddr> {
     given.map(|mac| mac.0).or_else(|| {
         ips.filter_map(|ip| match ip {
             IpAddr::V4(v4) => Some(MacAddr::from_ipv4(v4.octets())),
@@ -255,7 +255,7 @@ fn mac(given: Option<s::Mac>, ips: impl Iterator<Item = IpAddr>) -> Option<MacAd
 }
 
 /// `None` if nothing tells the family.
-fn route(route: &s::Route) -> Option<Route> {
+fn resolve_route(route: &s::Route) -> Option<Route> {
     let to = match (route.to, route.via) {
         (s::Destination::Network(prefix), _) => (prefix.ip, prefix.prefix_length),
         (s::Destination::Default, Some(IpAddr::V4(_))) => (Ipv4Addr::UNSPECIFIED.into(), 0),

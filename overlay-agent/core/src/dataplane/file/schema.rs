@@ -35,7 +35,7 @@ pub struct File {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSection {
-    pub index: Index,
+    pub index: NodeIndex,
     pub name: String,
     pub vteps: Vec<IpAddr>,
 }
@@ -100,7 +100,7 @@ fn is_default_connections(connections: &u32) -> bool {
 #[serde(deny_unknown_fields)]
 pub struct NetworkSection {
     pub name: String,
-    pub vni: Number,
+    pub vni: VniNumber,
     /// A network is encrypted unless the file says otherwise.
     #[serde(default = "yes")]
     pub encrypted: bool,
@@ -119,7 +119,7 @@ fn yes() -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerSection {
-    pub index: Index,
+    pub index: NodeIndex,
     pub name: String,
     pub vtep: IpAddr,
     #[serde(default)]
@@ -167,7 +167,7 @@ fn eth0() -> String {
 #[serde(deny_unknown_fields)]
 pub struct RemoteEndpoint {
     pub network: String,
-    pub peer: Index,
+    pub peer: NodeIndex,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<Mac>,
     pub addresses: Vec<IpAddr>,
@@ -176,9 +176,9 @@ pub struct RemoteEndpoint {
 /// A node index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
-pub struct Index(pub PeerIndex);
+pub struct NodeIndex(pub PeerIndex);
 
-impl TryFrom<u32> for Index {
+impl TryFrom<u32> for NodeIndex {
     type Error = overlay_ebpf::abi::IdError;
 
     fn try_from(index: u32) -> Result<Self, Self::Error> {
@@ -186,8 +186,8 @@ impl TryFrom<u32> for Index {
     }
 }
 
-impl From<Index> for u32 {
-    fn from(index: Index) -> Self {
+impl From<NodeIndex> for u32 {
+    fn from(index: NodeIndex) -> Self {
         index.0.get()
     }
 }
@@ -195,9 +195,9 @@ impl From<Index> for u32 {
 /// A VNI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
-pub struct Number(pub Vni);
+pub struct VniNumber(pub Vni);
 
-impl TryFrom<u32> for Number {
+impl TryFrom<u32> for VniNumber {
     type Error = overlay_ebpf::abi::IdError;
 
     fn try_from(vni: u32) -> Result<Self, Self::Error> {
@@ -205,8 +205,8 @@ impl TryFrom<u32> for Number {
     }
 }
 
-impl From<Number> for u32 {
-    fn from(vni: Number) -> Self {
+impl From<VniNumber> for u32 {
+    fn from(vni: VniNumber) -> Self {
         vni.0.get()
     }
 }
@@ -262,14 +262,14 @@ impl TryFrom<String> for Prefix {
             return Err(error());
         }
         let prefix_length: u8 = length.parse().map_err(|_| error())?;
-        let most = if ip.is_ipv4() {
+        let max = if ip.is_ipv4() {
             32
         } else {
             Ipv6Addr::BITS as u8
         };
-        if prefix_length > most {
+        if prefix_length > max {
             return Err(format!(
-                "prefix length {prefix_length} of `{text}` is greater than {most}"
+                "prefix length {prefix_length} of `{text}` is greater than {max}"
             ));
         }
         Ok(Self { ip, prefix_length })
@@ -311,9 +311,9 @@ impl From<Destination> for String {
 }
 
 /// Before the MAC address of an interface that a container engine will take, in files of the agent itself.
-const OF_ENGINE: &str = "engine of ";
+const RUNTIME_NETNS_PREFIX: &str = "engine of ";
 /// The namespace of a gateway, in files of the agent itself. It is neither a name nor an absolute path.
-const OF_HOST: &str = "host/";
+const HOST_NETNS: &str = "host/";
 
 /// A network namespace: `NAME` (below /run/netns), `pid:123` (or `/proc/123/ns/net`), or an
 /// absolute path.
@@ -340,10 +340,10 @@ impl TryFrom<String> for Netns {
         if text.starts_with('/') {
             return Ok(Self(NetnsRef::Path(text.into())));
         }
-        if let Some(Ok(mac)) = text.strip_prefix(OF_ENGINE).map(str::parse) {
+        if let Some(Ok(mac)) = text.strip_prefix(RUNTIME_NETNS_PREFIX).map(str::parse) {
             return Ok(Self(NetnsRef::Runtime(mac)));
         }
-        if text == OF_HOST {
+        if text == HOST_NETNS {
             return Ok(Self(NetnsRef::Host));
         }
         if text.is_empty() || text.contains('/') || text == "." || text == ".." {
@@ -362,8 +362,8 @@ impl From<Netns> for String {
             NetnsRef::Name(name) => name,
             NetnsRef::Pid(pid) => format!("pid:{pid}"),
             NetnsRef::Path(path) => path.to_string_lossy().into_owned(),
-            NetnsRef::Runtime(mac) => format!("{OF_ENGINE}{mac}"),
-            NetnsRef::Host => OF_HOST.to_owned(),
+            NetnsRef::Runtime(mac) => format!("{RUNTIME_NETNS_PREFIX}{mac}"),
+            NetnsRef::Host => HOST_NETNS.to_owned(),
         }
     }
 }

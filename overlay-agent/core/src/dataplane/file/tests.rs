@@ -6,7 +6,7 @@ use crate::dataplane::{testing, validate};
 const EXAMPLE: &str = include_str!("../../../../../docs/examples/node-1.toml");
 
 #[test]
-fn example_of_the_documentation_is_valid() {
+fn documentation_example_is_valid() {
     let file = File::parse(EXAMPLE, Format::Toml).unwrap();
     let keys: Vec<KeyEntry> = (0..2)
         .flat_map(|lane| {
@@ -20,7 +20,7 @@ fn example_of_the_documentation_is_valid() {
             })
         })
         .collect();
-    let desired = file.desired(&keys).unwrap();
+    let desired = file.to_data_plane(&keys).unwrap();
     validate::validate(&desired).unwrap();
     let peer = &desired.peers[&testing::index(2)];
     assert_eq!(peer.sas.len(), 4, "keys of other pairs are not this node's");
@@ -31,10 +31,10 @@ fn example_of_the_documentation_is_valid() {
 }
 
 #[test]
-fn default_route_is_of_the_family_of_its_next_hop() {
+fn default_route_takes_family_from_next_hop() {
     let routes = |text: &str| -> Result<Vec<String>, FileError> {
         let text = EXAMPLE.replacen("routes = [", &format!("routes = [{text}, "), 1);
-        let desired = File::parse(&text, Format::Toml)?.desired(&[])?;
+        let desired = File::parse(&text, Format::Toml)?.to_data_plane(&[])?;
         let routes = desired.local_endpoints[0].routes.iter();
         Ok(routes.map(Route::to_string).collect())
     };
@@ -46,14 +46,14 @@ fn default_route_is_of_the_family_of_its_next_hop() {
     );
     assert_eq!(first(&via("default", "fd00:1::fe")), "::/0 via fd00:1::fe");
     assert_eq!(first("{ to = \"fd00:9::/32\" }"), "fd00:9::/32");
-    let refused = routes("{ to = \"default\" }").unwrap_err().to_string();
-    assert!(refused.contains("write 0.0.0.0/0 or ::/0"), "{refused}");
-    let refused = routes("{ to = \"10.9.0.0\" }").unwrap_err().to_string();
-    assert!(refused.contains("`10.9.0.0`"), "{refused}");
+    let invalid = routes("{ to = \"default\" }").unwrap_err().to_string();
+    assert!(invalid.contains("write 0.0.0.0/0 or ::/0"), "{invalid}");
+    let invalid = routes("{ to = \"10.9.0.0\" }").unwrap_err().to_string();
+    assert!(invalid.contains("`10.9.0.0`"), "{invalid}");
 }
 
 #[test]
-fn a_namespace_is_a_name_a_process_or_a_path() {
+fn netns_parses_as_name_pid_or_path() {
     use crate::dataplane::desired::NetnsRef;
     let parse = |text: &str| s::Netns::try_from(text.to_owned()).map(|netns| netns.0);
     assert_eq!(parse("web"), Ok(NetnsRef::Name("web".into())));
@@ -62,13 +62,13 @@ fn a_namespace_is_a_name_a_process_or_a_path() {
     for path in ["/run/netns/web", "/proc/self/ns/net", "/proc/12/fd/3"] {
         assert_eq!(parse(path), Ok(NetnsRef::Path(path.into())));
     }
-    for refused in ["", "..", "a/b", "pid:0", "pid:x"] {
-        assert!(parse(refused).is_err(), "{refused}");
+    for invalid in ["", "..", "a/b", "pid:0", "pid:x"] {
+        assert!(parse(invalid).is_err(), "{invalid}");
     }
 }
 
 #[test]
-fn an_error_names_its_place_and_shows_no_key() {
+fn syntax_error_reports_position_and_redacts_keys() {
     let key = "ab".repeat(36);
     for (text, format, line) in [
         (
@@ -101,24 +101,24 @@ fn an_error_names_its_place_and_shows_no_key() {
 }
 
 #[test]
-fn json_says_the_same_as_toml() {
+fn json_and_toml_are_equivalent() {
     let file = File::parse(EXAMPLE, Format::Toml).unwrap();
     let json = serde_json::to_string(&file).unwrap();
     assert_eq!(File::parse(&json, Format::Json).unwrap(), file);
-    assert_eq!(Format::of("x".as_ref(), &json), Format::Json);
-    assert_eq!(Format::of("x.conf".as_ref(), EXAMPLE), Format::Toml);
+    assert_eq!(Format::detect("x".as_ref(), &json), Format::Json);
+    assert_eq!(Format::detect("x.conf".as_ref(), EXAMPLE), Format::Toml);
 }
 
 fn error(text: &str) -> String {
     let base = "[node]\nindex = 1\nname = \"a\"\nvteps = []\n";
     match File::parse(&format!("{base}{text}"), Format::Toml) {
-        Ok(file) => file.desired(&[]).unwrap_err().to_string(),
+        Ok(file) => file.to_data_plane(&[]).unwrap_err().to_string(),
         Err(error) => error.to_string(),
     }
 }
 
 #[test]
-fn errors_name_line_and_remedy() {
+fn errors_include_line_and_remedy() {
     assert!(error("colour = 1\n").contains("line 5"));
     assert!(error("colour = 1\n").contains("unknown field `colour`"));
     let vni = error("[[networks]]\nname = \"blue\"\nvni = 7\n");
@@ -146,7 +146,7 @@ fn errors_name_line_and_remedy() {
 }
 
 #[test]
-fn network_is_encrypted_unless_said_otherwise() {
+fn network_is_encrypted_by_default() {
     let text =
         "[node]\nindex = 1\nname = \"a\"\nvteps = []\n[[networks]]\nname = \"a\"\nvni = 5000\n";
     let file = File::parse(text, Format::Toml).unwrap();
@@ -155,23 +155,23 @@ fn network_is_encrypted_unless_said_otherwise() {
 
 proptest! {
     #[test]
-    fn noise_never_panics(text in "\\PC*") {
+    fn arbitrary_text_never_panics(text in "\\PC*") {
         let _ = File::parse(&text, Format::Toml);
         let _ = File::parse(&text, Format::Json);
     }
 
     #[test]
-    fn damaged_example_never_panics(at in 0_usize..4000, noise in "\\PC{0,4}", cut in 0_usize..8) {
+    fn damaged_example_never_panics(at in 0_usize..4000, garbage in "\\PC{0,4}", cut in 0_usize..8) {
         let chars: Vec<char> = EXAMPLE.chars().collect();
         let at = at.min(chars.len());
         let text: String = chars[..at]
             .iter()
             .copied()
-            .chain(noise.chars())
+            .chain(garbage.chars())
             .chain(chars[(at + cut).min(chars.len())..].iter().copied())
             .collect();
         if let Ok(file) = File::parse(&text, Format::Toml)
-            && let Ok(desired) = file.desired(&[])
+            && let Ok(desired) = file.to_data_plane(&[])
         {
             let _ = validate::validate(&desired);
         }

@@ -8,7 +8,7 @@ use std::{net::IpAddr, path::Path};
 use ipnet::IpNet;
 use overlay_core::{
     dataplane::{
-        file::{File, FileOf, Format, keys},
+        file::{DataPlaneAsFile, File, Format, keys},
         validate::validate,
     },
     text::{encoding, mistake::mistake, refused, subnet, visible},
@@ -156,10 +156,10 @@ pub fn dataplane_file(bytes: &[u8]) -> bool {
     let Ok(text) = encoding::decode(bytes) else {
         return false;
     };
-    let format = Format::of(Path::new("node"), &text);
+    let format = Format::detect(Path::new("node"), &text);
     let desired = |text: &str, format| {
         let keys = keys::parse(KEY_FILE).expect("a keys file");
-        File::parse(text, format).and_then(|file| file.desired(&keys))
+        File::parse(text, format).and_then(|file| file.to_data_plane(&keys))
     };
     match desired(&text, format) {
         Ok(parsed) => {
@@ -167,7 +167,8 @@ pub fn dataplane_file(bytes: &[u8]) -> bool {
             if validate(&parsed).is_err() {
                 return false;
             }
-            let encoded = serde_json::to_string(&FileOf(&parsed)).expect("plain fields encode");
+            let encoded =
+                serde_json::to_string(&DataPlaneAsFile(&parsed)).expect("plain fields encode");
             let reparsed = desired(&encoded, Format::Json).expect("the encoded file parses");
             assert_eq!(reparsed, parsed);
             true

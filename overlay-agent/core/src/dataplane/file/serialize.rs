@@ -6,26 +6,27 @@ use overlay_ebpf::abi::Vni;
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::schema::{
-    Destination, EndpointSection, Index, Mac, MapSizes, Mark, Netns, NetworkSection, NodeSection,
-    Number, PeerSection, Prefix, RemoteEndpoint, Route, SettingsSection, Transmit, XdpMode,
+    Destination, EndpointSection, Mac, MapSizes, Mark, Netns, NetworkSection, NodeIndex,
+    NodeSection, PeerSection, Prefix, RemoteEndpoint, Route, SettingsSection, Transmit, VniNumber,
+    XdpMode,
 };
 use crate::dataplane::desired::{self, DataPlane};
 
 /// A data plane that is written as its [`super::File`], entry by entry: there are tens of thousands.
 #[derive(Debug, Clone, Copy)]
-pub struct FileOf<'a>(pub &'a DataPlane);
+pub struct DataPlaneAsFile<'a>(pub &'a DataPlane);
 
-impl Serialize for FileOf<'_> {
+impl Serialize for DataPlaneAsFile<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self(desired) = self;
-        let name = |vni: &Vni| name(&desired.networks, *vni);
+        let name = |vni: &Vni| network_name(&desired.networks, *vni);
         let node = NodeSection {
-            index: Index(desired.node.index),
+            index: NodeIndex(desired.node.index),
             name: desired.node.name.clone(),
             vteps: desired.node.vteps.clone(),
         };
         let peers = desired.peers.values().map(|peer| PeerSection {
-            index: Index(peer.index),
+            index: NodeIndex(peer.index),
             name: peer.name.clone(),
             vtep: peer.vtep,
             networks: peer.networks.iter().map(name).collect(),
@@ -48,7 +49,7 @@ impl Serialize for FileOf<'_> {
             .iter()
             .map(|endpoint| RemoteEndpoint {
                 network: name(&endpoint.vni),
-                peer: Index(endpoint.peer),
+                peer: NodeIndex(endpoint.peer),
                 mac: Some(Mac(endpoint.mac)),
                 addresses: endpoint.addresses.to_vec(),
             });
@@ -56,25 +57,25 @@ impl Serialize for FileOf<'_> {
         file.serialize_field("node", &node)?;
         file.serialize_field("settings", &SettingsSection::from(&desired.settings))?;
         let networks = desired.networks.values().map(NetworkSection::from);
-        file.serialize_field("networks", &Each(networks))?;
-        file.serialize_field("peers", &Each(peers))?;
-        file.serialize_field("endpoints", &Each(endpoints))?;
-        file.serialize_field("remote_endpoints", &Each(remote_endpoints))?;
+        file.serialize_field("networks", &LazySeq(networks))?;
+        file.serialize_field("peers", &LazySeq(peers))?;
+        file.serialize_field("endpoints", &LazySeq(endpoints))?;
+        file.serialize_field("remote_endpoints", &LazySeq(remote_endpoints))?;
         file.end()
     }
 }
 
 /// A list whose entries are made when they are written.
-pub struct Each<I>(pub I);
+pub struct LazySeq<I>(pub I);
 
-impl<I: Iterator<Item: Serialize> + Clone> Serialize for Each<I> {
+impl<I: Iterator<Item: Serialize> + Clone> Serialize for LazySeq<I> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.clone())
     }
 }
 
 /// A network that is not there has no name; the number is refused where the file is read.
-fn name(networks: &BTreeMap<Vni, desired::DesiredNetwork>, vni: Vni) -> String {
+fn network_name(networks: &BTreeMap<Vni, desired::DesiredNetwork>, vni: Vni) -> String {
     networks
         .get(&vni)
         .map_or_else(|| vni.to_string(), |network| network.name.clone())
@@ -97,7 +98,7 @@ impl From<&desired::DesiredNetwork> for NetworkSection {
     fn from(network: &desired::DesiredNetwork) -> Self {
         Self {
             name: network.name.clone(),
-            vni: Number(network.vni),
+            vni: VniNumber(network.vni),
             encrypted: network.encrypted,
             replicate: network.replicate,
             mtu: network.mtu,
@@ -181,11 +182,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_file_of_a_data_plane_says_what_it_says_but_for_its_sas(desired in any_data_plane()) {
-            let text = serde_json::to_string(&FileOf(&desired)).unwrap();
+        fn data_plane_round_trips_through_file_except_sas(desired in any_data_plane()) {
+            let text = serde_json::to_string(&DataPlaneAsFile(&desired)).unwrap();
             let file: File = serde_json::from_str(&text).unwrap();
             prop_assert_eq!(&serde_json::to_string(&file).unwrap(), &text);
-            let back = file.desired(&[]).unwrap();
+            let back = file.to_data_plane(&[]).unwrap();
             // Probes are the agent's own.
             let mut without = DataPlane {
                 probes: BTreeMap::new(),
