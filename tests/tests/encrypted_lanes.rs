@@ -1,7 +1,7 @@
 //! TCP and all else have lanes of their own, and interfaces of their own behind IPsec.
 
 use anyhow::{Result, ensure};
-use overlay_core::dataplane::objects::{DATAGRAMS, XFRM};
+use overlay_core::dataplane::objects::{DATAGRAM_DEVICE, XFRM_DEVICE};
 use overlay_tests::{
     hostile::{Siege, damage},
     lab::{
@@ -14,7 +14,7 @@ use overlay_tests::{
 fn used(lab: &Lab, work: impl FnOnce() -> Result<()>) -> Result<(bool, bool)> {
     let netns = &lab.node(2)?.netns;
     let capture = |device: &str| Capture::start(netns, &[device.to_owned()], Direction::Received);
-    let (with, without) = (capture(XFRM)?, capture(DATAGRAMS)?);
+    let (with, without) = (capture(XFRM_DEVICE)?, capture(DATAGRAM_DEVICE)?);
     work()?;
     Ok((with.stop()?.largest() > 0, without.stop()?.largest() > 0))
 }
@@ -31,7 +31,7 @@ fn only_tcp_passes_gro_behind_esp() -> Result<()> {
     let features = lab
         .node(2)?
         .netns
-        .run("ethtool", &format!("-k {DATAGRAMS}"))?;
+        .run("ethtool", &format!("-k {DATAGRAM_DEVICE}"))?;
     ensure!(
         features.contains("generic-receive-offload: off"),
         "{features}"
@@ -52,14 +52,14 @@ fn datagrams_reach_nobody_past_their_interface_or_its_program() -> Result<()> {
         Ok(())
     };
     siege.strike("interface", |siege| {
-        damage::delete_device(siege.lab.node(1)?, DATAGRAMS)?;
+        damage::delete_device(siege.lab.node(1)?, DATAGRAM_DEVICE)?;
         nothing_arrives(siege)
     });
     siege.strike("program", |siege| {
         let node = siege.lab.node(1)?;
         if !damage::unpin(node, "decrypted_rx")? {
             node.netns
-                .run("tc", &format!("filter del dev {DATAGRAMS} ingress"))?;
+                .run("tc", &format!("filter del dev {DATAGRAM_DEVICE} ingress"))?;
         }
         nothing_arrives(siege)
     });

@@ -5,7 +5,7 @@ use std::{fs, io, path::Path, process::Command};
 use overlay_core::dataplane::{
     compile::host::{REENTRY_IPV4_SYSCTLS, REENTRY_IPV6_SYSCTLS},
     endpoint_name::host_device_name,
-    objects::REENTRY,
+    objects::REENTRY_DEVICE,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 
@@ -84,7 +84,7 @@ fn the_host_s_settings_for_all_devices_are_none_for_ours() {
     let of = |family: &str, settings: &[(&str, &str)]| -> Vec<String> {
         let lines = settings.iter();
         lines
-            .map(|(name, value)| format!("-net.{family}.conf.{REENTRY}.{name} = {value}"))
+            .map(|(name, value)| format!("-net.{family}.conf.{REENTRY_DEVICE}.{name} = {value}"))
             .collect()
     };
     let all = [

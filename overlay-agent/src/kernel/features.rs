@@ -7,7 +7,7 @@ use overlay_core::{
     dataplane::{
         compile::REPLAY_WINDOW,
         desired::{DataPlaneSettings, Keying},
-        objects::{Link, StateKey, StateMode, XFRM, XfrmState},
+        objects::{Link, StateKey, StateMode, XFRM_DEVICE, XfrmState},
         underlay::KernelFeatures,
     },
     secret::KeyMaterial,
@@ -165,7 +165,7 @@ async fn try_ipsec(
         if_id: settings.if_id,
         mtu: 1500,
     };
-    links::create(&rtnl, XFRM, &link)
+    links::create(&rtnl, XFRM_DEVICE, &link)
         .await
         .map_err(|error| IpsecError::Interface(Box::new(error)))
 }

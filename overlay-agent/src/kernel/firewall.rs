@@ -15,7 +15,7 @@ use std::{
 use futures_util::future::{join5, try_join_all};
 use overlay_core::{
     dataplane::{
-        objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY},
+        objects::{Firewall, FlowTable, ForeignChain, OwnedTable, REENTRY_DEVICE},
         underlay::KernelFeatures,
     },
     diagnostic::REMEDY,
@@ -435,7 +435,7 @@ async fn accept_one_by_one(
 
 /// Makes the kernel remember flows, whatever stands under the table's name.
 pub async fn set_flow_table() -> Result<(), FirewallError> {
-    nft::apply("create the flowtable", flows::replace(REENTRY)).await
+    nft::apply("create the flowtable", flows::replace(REENTRY_DEVICE)).await
 }
 
 /// Whether this kernel and its `nft` can do that, tried where nothing is sent: in the network namespace of the

@@ -6,7 +6,10 @@ use futures_util::TryStreamExt as _;
 use overlay_core::{
     dataplane::{
         endpoint_name,
-        objects::{DATAGRAMS, GRO, HOP, Link, REENTRY, SHARED_GRO, XFRM},
+        objects::{
+            DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, SHARED_GRO_DEVICE,
+            XFRM_DEVICE,
+        },
     },
     diagnostic::REMEDY,
 };
@@ -31,7 +34,14 @@ use super::{
 mod device;
 
 /// Every device name of ours in the host's namespace, endpoint devices aside.
-pub const OURS: [&str; 6] = [HOP, REENTRY, XFRM, DATAGRAMS, GRO, SHARED_GRO];
+pub const OURS: [&str; 6] = [
+    HOP_DEVICE,
+    REENTRY_DEVICE,
+    XFRM_DEVICE,
+    DATAGRAM_DEVICE,
+    GRO_DEVICE,
+    SHARED_GRO_DEVICE,
+];
 
 /// A `gso_max_size` below any worthwhile GSO packet, above the least that kernels accept.
 const SEGMENTING_SIZE: u32 = 512;
@@ -94,15 +104,15 @@ pub fn ours(devices: &BTreeMap<String, LinkDevice>) -> Result<BTreeMap<String, L
             continue;
         }
         let link = match (&device.kind, name) {
-            (Kind::Veth { peer }, HOP) => {
+            (Kind::Veth { peer }, HOP_DEVICE) => {
                 let reentry = devices
                     .values()
                     .find(|other| Some(other.index) == *peer)
-                    .filter(|other| other.name == REENTRY)
+                    .filter(|other| other.name == REENTRY_DEVICE)
                     .ok_or_else(|| foreign(device))?;
                 altered(device).or_else(|| altered(reentry)).map_or(
                     Link::Veth {
-                        peer: REENTRY.to_owned(),
+                        peer: REENTRY_DEVICE.to_owned(),
                         mtu: device.mtu.min(reentry.mtu),
                         segments_ipv6: device
                             .gso_max_size
@@ -111,28 +121,29 @@ pub fn ours(devices: &BTreeMap<String, LinkDevice>) -> Result<BTreeMap<String, L
                     Link::Altered,
                 )
             }
-            (Kind::Veth { peer }, REENTRY) => {
+            (Kind::Veth { peer }, REENTRY_DEVICE) => {
                 if !devices
                     .values()
-                    .any(|other| Some(other.index) == *peer && other.name == HOP)
+                    .any(|other| Some(other.index) == *peer && other.name == HOP_DEVICE)
                 {
                     return Err(foreign(device));
                 }
                 continue;
             }
-            (Kind::Xfrm { if_id }, XFRM | DATAGRAMS) => altered(device).map_or(
+            (Kind::Xfrm { if_id }, XFRM_DEVICE | DATAGRAM_DEVICE) => altered(device).map_or(
                 Link::Xfrm {
                     if_id: *if_id,
                     mtu: device.mtu,
                 },
                 Link::Altered,
             ),
-            (Kind::Vxlan(vxlan), GRO) if vxlan.external => altered(device)
+            (Kind::Vxlan(vxlan), GRO_DEVICE) if vxlan.external => altered(device)
                 .or_else(|| {
-                    (!vxlan.zero_checksum6_rx).then(|| format!("{GRO} rejects zero UDP checksums"))
+                    (!vxlan.zero_checksum6_rx)
+                        .then(|| format!("{GRO_DEVICE} rejects zero UDP checksums"))
                 })
                 .map_or(Link::VxlanExternal { port: vxlan.port }, Link::Altered),
-            (Kind::Vxlan(vxlan), SHARED_GRO) if !vxlan.external => {
+            (Kind::Vxlan(vxlan), SHARED_GRO_DEVICE) if !vxlan.external => {
                 altered(device).map_or(Link::VxlanShared { port: vxlan.port }, Link::Altered)
             }
             _ => return Err(foreign(device)),
@@ -204,7 +215,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
                     .build();
                 add(handle, name, message).await?;
             }
-            ethtool::set_gro(name, name != DATAGRAMS).map_err(|error| LinkError::Gro {
+            ethtool::set_gro(name, name != DATAGRAM_DEVICE).map_err(|error| LinkError::Gro {
                 device: name.to_owned(),
                 error,
             })?;
@@ -212,7 +223,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
         }
         Link::VxlanExternal { port } => {
             // It has the port for itself.
-            delete(handle, SHARED_GRO).await?;
+            delete(handle, SHARED_GRO_DEVICE).await?;
             let devices = all(handle).await?;
             if let Some(other) = devices.values().find(|other| {
                 other.name != name
@@ -240,7 +251,7 @@ pub async fn create(handle: &Handle, name: &str, link: &Link) -> Result<(), Link
         }
         Link::VxlanShared { port } => {
             // It would keep the port from all others.
-            delete(handle, GRO).await?;
+            delete(handle, GRO_DEVICE).await?;
             if !matches!(find(handle, name).await?, Some(LinkDevice { kind: Kind::Vxlan(vxlan), .. })
                 if !vxlan.external && vxlan.port == *port)
             {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use overlay_core::dataplane::objects::{
-    Change, ConfigEntry, EndpointEntry, HOP, MapEntries, PeerEntry, REENTRY, XFRM,
+    Change, ConfigEntry, EndpointEntry, HOP_DEVICE, MapEntries, PeerEntry, REENTRY_DEVICE,
+    XFRM_DEVICE,
 };
 use overlay_ebpf::abi::{
     self, Config, Endpoint, EndpointKey, FloodKey, FloodTarget, LocalPort, LocalPortKey, Location,
@@ -93,11 +94,11 @@ struct OwnDevices {
 impl OwnDevices {
     fn among(devices: &BTreeMap<String, LinkDevice>) -> Self {
         let index = |name: &str| devices.get(name).map_or(0, |device| device.index);
-        let reentry_mac = devices.get(REENTRY).and_then(|device| device.mac);
+        let reentry_mac = devices.get(REENTRY_DEVICE).and_then(|device| device.mac);
         Self {
-            hop: index(HOP),
-            reentry: index(REENTRY),
-            xfrm: index(XFRM),
+            hop: index(HOP_DEVICE),
+            reentry: index(REENTRY_DEVICE),
+            xfrm: index(XFRM_DEVICE),
             reentry_mac: reentry_mac.map_or([0; 6], |mac| mac.0),
         }
     }
@@ -115,7 +116,7 @@ impl OwnDevices {
             port: entry.port,
             reentry_mac: self.reentry_mac,
             esp_in_udp_port: entry.esp_in_udp_port,
-            processors: entry.processors,
+            processors: entry.steering_cpus,
         }
     }
 
@@ -128,7 +129,7 @@ impl OwnDevices {
             mark: config.mark,
             port: config.port,
             esp_in_udp_port: config.esp_in_udp_port,
-            processors: config.processors,
+            steering_cpus: config.processors,
         };
         (self.config(&entry) == *config).then_some(entry)
     }
@@ -143,7 +144,7 @@ pub(super) async fn config(
         return Ok(());
     };
     let mut devices = BTreeMap::new();
-    for name in [HOP, REENTRY, XFRM] {
+    for name in [HOP_DEVICE, REENTRY_DEVICE, XFRM_DEVICE] {
         let device = links::find(&host.rtnl, name).await?;
         devices.extend(device.map(|device| (name.to_owned(), device)));
     }

@@ -1,5 +1,5 @@
 //! Neighbour entries that the kernel keeps resolved without traffic (`NTF_EXT_MANAGED`, kernel
-//! 5.16), so that a packet sent straight to the NIC always finds the next hop's MAC. Those on [`REENTRY`] are permanent:
+//! 5.16), so that a packet sent straight to the NIC always finds the next hop's MAC. Those on [`REENTRY_DEVICE`] are permanent:
 //! nobody answers there.
 
 use std::{
@@ -7,7 +7,7 @@ use std::{
     net::IpAddr,
 };
 
-use overlay_core::dataplane::objects::{Neighbour, REENTRY};
+use overlay_core::dataplane::objects::{Neighbour, REENTRY_DEVICE};
 use overlay_ebpf::abi::MacAddr;
 use rtnetlink::{
     packet_core::{NetlinkMessage, NetlinkPayload},
@@ -98,8 +98,8 @@ pub(super) fn is_loss_of_ours(message: &[u8]) -> bool {
 pub async fn add(handle: &Handle, neighbour: &Neighbour) -> Result<(), NeighbourError> {
     let index = links::index(handle, &neighbour.device).await?;
     let mut request = handle.inner().neighbours().add(index, neighbour.address);
-    request = if neighbour.device == REENTRY {
-        let own = links::mac(handle, REENTRY).await?;
+    request = if neighbour.device == REENTRY_DEVICE {
+        let own = links::mac(handle, REENTRY_DEVICE).await?;
         request
             .state(NeighbourState::Permanent)
             .link_layer_address(&own.0)

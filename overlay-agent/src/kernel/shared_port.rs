@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use overlay_core::dataplane::{
-    objects::{GRO, SHARED_GRO},
+    objects::{GRO_DEVICE, SHARED_GRO_DEVICE},
     underlay::SharedPort,
 };
 
@@ -60,7 +60,7 @@ async fn is_bound(rtnl: &rtnl::Handle, port: u16) -> Result<bool, HostError> {
     if sockets.is_empty() {
         return Ok(false);
     }
-    for name in [GRO, SHARED_GRO] {
+    for name in [GRO_DEVICE, SHARED_GRO_DEVICE] {
         let device = links::find(rtnl, name).await?;
         if device.is_some_and(|device| device.up) {
             return Ok(false);

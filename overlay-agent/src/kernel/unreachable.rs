@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnet::IpNet;
 use overlay_core::dataplane::{
     desired::DataPlane,
-    objects::{Change, Unreachable, UnreachableState},
+    objects::{Change, UnreachableRoute, UnreachableState},
     underlay::Fallbacks,
     unreachable,
 };
@@ -53,7 +53,7 @@ fn stored(host: &Host) -> BTreeMap<IpNet, Option<IpNet>> {
 /// Observes the routes that are installed, stored, or both.
 pub(super) async fn observe(
     host: &Host,
-) -> Result<BTreeMap<Unreachable, UnreachableState>, HostError> {
+) -> Result<BTreeMap<UnreachableRoute, UnreachableState>, HostError> {
     let stored = stored(host);
     // A host may have a million routes.
     if stored.is_empty() && !gateways::has_routes(&host.directories.run) {
@@ -63,10 +63,10 @@ pub(super) async fn observe(
     let state = |subnet: &IpNet| UnreachableState {
         is_installed: installed.get(subnet) == Some(&KEPT_PROTOCOL),
         is_stored: stored.contains_key(subnet),
-        through: stored.get(subnet).copied().flatten(),
+        via_subnet: stored.get(subnet).copied().flatten(),
     };
     let all = installed.keys().chain(stored.keys());
-    Ok(all.map(|it| (Unreachable(*it), state(it))).collect())
+    Ok(all.map(|it| (UnreachableRoute(*it), state(it))).collect())
 }
 
 /// Finds the fallbacks for the administrator's routes through gateways, current and earlier ones.
@@ -110,7 +110,7 @@ pub async fn add(handle: &Handle, subnet: IpNet) -> Result<(), RtnlError> {
 /// The kernel is changed even if the file cannot be written, so that a full disk leaks no packet.
 pub(super) async fn change(
     host: &Host,
-    changes: &[&Change<Unreachable, UnreachableState>],
+    changes: &[&Change<UnreachableRoute, UnreachableState>],
 ) -> Vec<Result<(), HostError>> {
     let fail_all = |error: HostError| {
         let failed = || Err(HostError::UnreachableRoutes(error.to_string()));
@@ -124,11 +124,11 @@ pub(super) async fn change(
     let marked = gateways::keep_has_routes(run, true);
     let mut results = Vec::new();
     for change in changes {
-        let Unreachable(subnet) = *change.key();
+        let UnreachableRoute(subnet) = *change.key();
         let result = change_kernel(&host.rtnl, change, installed.get(&subnet).copied()).await;
         if let Some(state) = change.value() {
             installed.insert(subnet, KEPT_PROTOCOL);
-            stored.insert(subnet, state.through);
+            stored.insert(subnet, state.via_subnet);
         } else if result.is_ok() {
             installed.remove(&subnet);
             stored.remove(&subnet);
@@ -146,10 +146,10 @@ pub(super) async fn change(
 /// `current` is the protocol of the route that is installed now.
 async fn change_kernel(
     handle: &Handle,
-    change: &Change<Unreachable, UnreachableState>,
+    change: &Change<UnreachableRoute, UnreachableState>,
     current: Option<RouteProtocol>,
 ) -> Result<(), RtnlError> {
-    let (Unreachable(subnet), routes) = (*change.key(), handle.inner().route());
+    let (UnreachableRoute(subnet), routes) = (*change.key(), handle.inner().route());
     let action = || change.to_string();
     match (change.value(), current) {
         (Some(_), None) => add(handle, subnet).await?,

@@ -450,7 +450,7 @@ async fn resolve_existing(
     let same = same_key
         && found.key == Some(*key)
         && found.reqid == wanted.reqid
-        && found.state.is_like(wanted);
+        && found.state.eq_ignoring_key(wanted);
     if same {
         Ok(())
     } else {

@@ -18,7 +18,7 @@ const NAME: &str = "unreachable-routes";
 /// The content of the file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StoredRoutes {
-    /// The destinations, each with [`through`](overlay_core::dataplane::objects::UnreachableState::through).
+    /// The destinations, each with [`via_subnet`](overlay_core::dataplane::objects::UnreachableState::via_subnet).
     pub routes: BTreeMap<IpNet, Option<IpNet>>,
     /// The numbers of the lines that are not routes, starting at 1. They do not affect the other lines.
     pub invalid_lines: Vec<usize>,

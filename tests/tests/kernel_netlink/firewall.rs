@@ -14,7 +14,7 @@ use overlay_agent::kernel::{
     rtnl::Handle,
 };
 use overlay_core::dataplane::objects::{
-    ChainFamily, Firewall, ForeignChain, GRO, Link, PacketMark, Passing, SharedFirewall,
+    ChainFamily, Firewall, ForeignChain, GRO_DEVICE, Link, PacketMark, Passing, SharedFirewall,
 };
 
 use super::namespace::{Namespace, attempt, command, inside};
@@ -150,10 +150,10 @@ fn a_device_of_ours_without_its_program_hands_nothing_to_the_host() {
         command(&format!("ip link set up1 netns {netns}"));
         command("ip addr add 10.0.0.1/24 dev up0");
         command("ip link set up0 up");
-        links::create(&handle, GRO, &Link::VxlanExternal { port: 4789 })
+        links::create(&handle, GRO_DEVICE, &Link::VxlanExternal { port: 4789 })
             .await
             .unwrap();
-        let mac = links::mac(&handle, GRO).await.unwrap();
+        let mac = links::mac(&handle, GRO_DEVICE).await.unwrap();
         for line in [
             "ip addr add 10.0.0.2/24 dev up1",
             "ip link set up1 up",

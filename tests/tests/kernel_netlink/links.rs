@@ -8,13 +8,15 @@ use overlay_agent::kernel::{
     rtnl::Handle,
     sysctl,
 };
-use overlay_core::dataplane::objects::{DeviceAddress, GRO, HOP, Link, REENTRY, XFRM};
+use overlay_core::dataplane::objects::{
+    DeviceAddress, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, XFRM_DEVICE,
+};
 
 use super::namespace::{attempt, command, inside, is_up, json};
 
 fn hop() -> Link {
     Link::Veth {
-        peer: REENTRY.into(),
+        peer: REENTRY_DEVICE.into(),
         mtu: 65535,
         segments_ipv6: false,
     }
@@ -24,18 +26,21 @@ fn hop() -> Link {
 fn hop_segments_ipv6_where_asked_and_is_changed_in_place() {
     inside(|| async {
         let handle = Handle::open().unwrap();
-        links::create(&handle, HOP, &hop()).await.unwrap();
-        let index = links::index(&handle, HOP).await.unwrap();
+        links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
+        let index = links::index(&handle, HOP_DEVICE).await.unwrap();
         let segmenting = Link::Veth {
-            peer: REENTRY.into(),
+            peer: REENTRY_DEVICE.into(),
             mtu: 65535,
             segments_ipv6: true,
         };
         for link in [&segmenting, &hop()] {
-            links::create(&handle, HOP, link).await.unwrap();
-            assert_eq!(links::observe(&handle).await.unwrap().get(HOP), Some(link));
+            links::create(&handle, HOP_DEVICE, link).await.unwrap();
+            assert_eq!(
+                links::observe(&handle).await.unwrap().get(HOP_DEVICE),
+                Some(link)
+            );
         }
-        assert_eq!(links::index(&handle, HOP).await.unwrap(), index);
+        assert_eq!(links::index(&handle, HOP_DEVICE).await.unwrap(), index);
     });
 }
 
@@ -60,16 +65,16 @@ fn hop_pair_is_up_without_addresses_and_created_once() {
     inside(|| async {
         let handle = Handle::open().unwrap();
         assert!(links::observe(&handle).await.unwrap().is_empty());
-        links::create(&handle, HOP, &hop()).await.unwrap();
-        let index = links::index(&handle, HOP).await.unwrap();
-        links::create(&handle, HOP, &hop()).await.unwrap();
-        assert_eq!(links::index(&handle, HOP).await.unwrap(), index);
+        links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
+        let index = links::index(&handle, HOP_DEVICE).await.unwrap();
+        links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
+        assert_eq!(links::index(&handle, HOP_DEVICE).await.unwrap(), index);
         let observed = links::observe(&handle).await.unwrap();
         assert_eq!(
             observed.into_iter().collect::<Vec<_>>(),
-            [(HOP.into(), hop())]
+            [(HOP_DEVICE.into(), hop())]
         );
-        for name in [HOP, REENTRY] {
+        for name in [HOP_DEVICE, REENTRY_DEVICE] {
             let device = &json(&format!("ip -j -d link show {name}"))[0];
             assert_eq!(device["mtu"], 65535);
             assert!(is_up(device), "{device}");
@@ -78,23 +83,26 @@ fn hop_pair_is_up_without_addresses_and_created_once() {
             assert_eq!(command(&format!("ip -o addr show {name}")), "");
         }
         assert_eq!(
-            address_origins(&[HOP, REENTRY]),
+            address_origins(&[HOP_DEVICE, REENTRY_DEVICE]),
             "3\n3\n",
             "udev would change it"
         );
-        let mac = links::mac(&handle, REENTRY).await.unwrap().to_string();
+        let mac = links::mac(&handle, REENTRY_DEVICE)
+            .await
+            .unwrap()
+            .to_string();
         assert_eq!(json("ip -j link show ovl-in")[0]["address"], mac);
         assert_eq!(
             links::name_of(&handle, index).await.unwrap().as_deref(),
-            Some(HOP)
+            Some(HOP_DEVICE)
         );
         assert_eq!(links::name_of(&handle, 99_999).await.unwrap(), None);
 
-        links::delete(&handle, HOP).await.unwrap();
-        links::delete(&handle, HOP).await.unwrap();
+        links::delete(&handle, HOP_DEVICE).await.unwrap();
+        links::delete(&handle, HOP_DEVICE).await.unwrap();
         assert!(links::observe(&handle).await.unwrap().is_empty());
         assert!(matches!(
-            links::index(&handle, HOP).await,
+            links::index(&handle, HOP_DEVICE).await,
             Err(LinkError::Missing(_))
         ));
     });
@@ -104,8 +112,8 @@ fn hop_pair_is_up_without_addresses_and_created_once() {
 fn changed_hop_pair_is_seen_and_repaired_in_place() {
     inside(|| async {
         let handle = Handle::open().unwrap();
-        links::create(&handle, HOP, &hop()).await.unwrap();
-        let index = links::index(&handle, HOP).await.unwrap();
+        links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
+        let index = links::index(&handle, HOP_DEVICE).await.unwrap();
         command("ip link add br0 type bridge");
         for change in [
             "ip link set ovl-hop down",
@@ -116,15 +124,15 @@ fn changed_hop_pair_is_seen_and_repaired_in_place() {
         ] {
             command(change);
             let observed = links::observe(&handle).await.unwrap();
-            assert_ne!(observed[HOP], hop(), "{change}");
-            links::create(&handle, HOP, &hop()).await.unwrap();
+            assert_ne!(observed[HOP_DEVICE], hop(), "{change}");
+            links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
             assert_eq!(
-                links::observe(&handle).await.unwrap()[HOP],
+                links::observe(&handle).await.unwrap()[HOP_DEVICE],
                 hop(),
                 "{change}"
             );
         }
-        assert_eq!(links::index(&handle, HOP).await.unwrap(), index);
+        assert_eq!(links::index(&handle, HOP_DEVICE).await.unwrap(), index);
     });
 }
 
@@ -132,7 +140,7 @@ fn changed_hop_pair_is_seen_and_repaired_in_place() {
 fn hop_pair_keeps_tunnel_segmentation() {
     inside(|| async {
         let handle = Handle::open().unwrap();
-        links::create(&handle, HOP, &hop()).await.unwrap();
+        links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         if attempt("ethtool --version").status.success() {
             let features = command("ethtool -k ovl-hop");
             assert!(
@@ -151,14 +159,16 @@ fn device_of_another_with_our_name_is_refused_by_name() {
     inside(|| async {
         let handle = Handle::open().unwrap();
         command("ip link add ovl-hop type bridge");
-        let refused = links::create(&handle, HOP, &hop()).await.unwrap_err();
-        assert!(matches!(&refused, LinkError::Foreign { name, .. } if name == HOP));
+        let refused = links::create(&handle, HOP_DEVICE, &hop())
+            .await
+            .unwrap_err();
+        assert!(matches!(&refused, LinkError::Foreign { name, .. } if name == HOP_DEVICE));
         assert!(refused.to_string().contains("a bridge device"), "{refused}");
         command("ip link del ovl-hop");
         command("ip link add ovl-in type veth peer name other");
         assert!(matches!(
             links::observe(&handle).await,
-            Err(LinkError::Foreign { name, .. }) if name == REENTRY
+            Err(LinkError::Foreign { name, .. }) if name == REENTRY_DEVICE
         ));
     });
 }
@@ -168,22 +178,27 @@ fn gro_device_takes_the_port_for_both_families() {
     inside(|| async {
         let handle = Handle::open().unwrap();
         let wanted = Link::VxlanExternal { port: 4790 };
-        links::create(&handle, GRO, &wanted).await.unwrap();
-        assert_eq!(links::observe(&handle).await.unwrap()[GRO], wanted);
+        links::create(&handle, GRO_DEVICE, &wanted).await.unwrap();
+        assert_eq!(links::observe(&handle).await.unwrap()[GRO_DEVICE], wanted);
         let device = &json("ip -j -d link show ovl-gro")[0];
         let data = &device["linkinfo"]["info_data"];
         assert_eq!(data["port"], 4790);
         assert_eq!(data["external"], true);
         assert_eq!(data["udp_zero_csum6_rx"], true);
         assert_eq!(data["learning"], false);
-        assert_eq!(address_origins(&[GRO]), "3\n");
+        assert_eq!(address_origins(&[GRO_DEVICE]), "3\n");
         assert_eq!(device["inet6_addr_gen_mode"], "none");
         for socket in ["0.0.0.0:4790", "[::]:4790"] {
             assert!(UdpSocket::bind(socket).is_err(), "{socket} is free");
         }
         let other_port = Link::VxlanExternal { port: 4791 };
-        links::create(&handle, GRO, &other_port).await.unwrap();
-        assert_eq!(links::observe(&handle).await.unwrap()[GRO], other_port);
+        links::create(&handle, GRO_DEVICE, &other_port)
+            .await
+            .unwrap();
+        assert_eq!(
+            links::observe(&handle).await.unwrap()[GRO_DEVICE],
+            other_port
+        );
         assert!(UdpSocket::bind("0.0.0.0:4790").is_ok());
     });
 }
@@ -194,19 +209,23 @@ fn other_user_of_the_port_is_named() {
         let handle = Handle::open().unwrap();
         let wanted = Link::VxlanExternal { port: 4789 };
         command("ip link add flannel.1 type vxlan id 1 dstport 4789");
-        let refused = links::create(&handle, GRO, &wanted).await.unwrap_err();
+        let refused = links::create(&handle, GRO_DEVICE, &wanted)
+            .await
+            .unwrap_err();
         assert!(refused.to_string().contains("flannel.1"), "{refused}");
         assert!(matches!(refused, LinkError::PortTaken { .. }));
         command("ip link del flannel.1");
         let socket = UdpSocket::bind("0.0.0.0:4789").unwrap();
-        let refused = links::create(&handle, GRO, &wanted).await.unwrap_err();
+        let refused = links::create(&handle, GRO_DEVICE, &wanted)
+            .await
+            .unwrap_err();
         assert!(
             matches!(refused, LinkError::PortBound { port: 4789 }),
             "{refused}"
         );
         drop(socket);
-        links::create(&handle, GRO, &wanted).await.unwrap();
-        assert_eq!(links::observe(&handle).await.unwrap()[GRO], wanted);
+        links::create(&handle, GRO_DEVICE, &wanted).await.unwrap();
+        assert_eq!(links::observe(&handle).await.unwrap()[GRO_DEVICE], wanted);
     });
 }
 
@@ -218,7 +237,7 @@ fn xfrm_interface_has_the_if_id() {
             if_id: 0x6f766c,
             mtu: 65535,
         };
-        match links::create(&handle, XFRM, &wanted).await {
+        match links::create(&handle, XFRM_DEVICE, &wanted).await {
             Err(LinkError::Netlink(error)) if error.errno() == Some(libc::EOPNOTSUPP) => {
                 println!("this kernel has no xfrm interfaces: only the refusal is tested: {error}");
                 assert!(error.to_string().contains("lacks"), "{error}");
@@ -226,7 +245,7 @@ fn xfrm_interface_has_the_if_id() {
             }
             created => created.unwrap(),
         }
-        assert_eq!(links::observe(&handle).await.unwrap()[XFRM], wanted);
+        assert_eq!(links::observe(&handle).await.unwrap()[XFRM_DEVICE], wanted);
         let device = &json("ip -j -d link show ovl-xfrm")[0];
         assert_eq!(device["linkinfo"]["info_data"]["if_id"], "0x6f766c");
         assert_eq!(device["mtu"], 65535);
@@ -235,9 +254,9 @@ fn xfrm_interface_has_the_if_id() {
             if_id: 5,
             mtu: 9000,
         };
-        links::create(&handle, XFRM, &other).await.unwrap();
-        assert_eq!(links::observe(&handle).await.unwrap()[XFRM], other);
-        links::delete(&handle, XFRM).await.unwrap();
+        links::create(&handle, XFRM_DEVICE, &other).await.unwrap();
+        assert_eq!(links::observe(&handle).await.unwrap()[XFRM_DEVICE], other);
+        links::delete(&handle, XFRM_DEVICE).await.unwrap();
         assert!(links::observe(&handle).await.unwrap().is_empty());
     });
 }
@@ -246,7 +265,7 @@ fn xfrm_interface_has_the_if_id() {
 fn underlay_candidates_are_all_but_loopback_and_ours() {
     inside(|| async {
         let handle = Handle::open().unwrap();
-        links::create(&handle, HOP, &hop()).await.unwrap();
+        links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         command("ip link add up0 type veth peer name up1");
         command("ip link add ovle0123456789 type veth peer name c0");
         command("ip link add ovle-bridge type bridge");
@@ -261,9 +280,9 @@ fn underlay_candidates_are_all_but_loopback_and_ours() {
 fn host_address_is_added_observed_and_removed() {
     inside(|| async {
         let handle = Handle::open().unwrap();
-        links::create(&handle, HOP, &hop()).await.unwrap();
+        links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         let address = DeviceAddress {
-            device: REENTRY.into(),
+            device: REENTRY_DEVICE.into(),
             address: "192.0.0.8".parse().unwrap(),
             prefix_length: 32,
         };
@@ -283,7 +302,7 @@ fn host_address_is_added_observed_and_removed() {
             let holders = addresses::holders(&handle, &devices, &asked);
             holders.await.unwrap()
         };
-        assert_eq!(holders().await[&address.address].device, REENTRY);
+        assert_eq!(holders().await[&address.address].device, REENTRY_DEVICE);
         for _ in 0..2 {
             addresses::remove(&handle, &address).await.unwrap();
         }
@@ -293,7 +312,7 @@ fn host_address_is_added_observed_and_removed() {
                 .unwrap()
                 .is_empty()
         );
-        links::delete(&handle, HOP).await.unwrap();
+        links::delete(&handle, HOP_DEVICE).await.unwrap();
         addresses::remove(&handle, &address).await.unwrap();
         assert!(holders().await.is_empty());
     });
@@ -303,7 +322,7 @@ fn host_address_is_added_observed_and_removed() {
 fn sysctls_are_of_the_calling_threads_namespace() {
     inside(|| async {
         let handle = Handle::open().unwrap();
-        links::create(&handle, HOP, &hop()).await.unwrap();
+        links::create(&handle, HOP_DEVICE, &hop()).await.unwrap();
         let name = "net/ipv4/conf/ovl-in/accept_local";
         assert_eq!(sysctl::read(name).unwrap().as_deref(), Some("0"));
         sysctl::write(name, "1").unwrap();

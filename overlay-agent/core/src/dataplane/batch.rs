@@ -13,7 +13,7 @@ use std::{
 use overlay_ebpf::abi::PeerKey;
 
 use super::{
-    objects::{Change, PolicyKey, StateKey, Unreachable},
+    objects::{Change, PolicyKey, StateKey, UnreachableRoute},
     step::Step,
 };
 
@@ -26,7 +26,7 @@ enum ObjectKey {
     Policy(PolicyKey),
     State(StateKey),
     Peer(PeerKey),
-    Route(Unreachable),
+    Route(UnreachableRoute),
 }
 
 /// Steps that change the same kind in the same way do not build upon each other; `None` where they may.

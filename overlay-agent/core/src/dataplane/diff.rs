@@ -17,8 +17,8 @@ use super::{
     desired::NetnsRef,
     endpoint_name, guard,
     objects::{
-        Attachment, Change, EndpointLink, GRO, Link, Objects, PeerEntry, PolicyAction, Program,
-        SHARED_GRO, StateMode, Table,
+        Attachment, Change, EndpointLink, GRO_DEVICE, Link, Objects, PeerEntry, PolicyAction,
+        Program, SHARED_GRO_DEVICE, StateMode, Table,
     },
     step::Step,
 };
@@ -153,7 +153,7 @@ impl Diff<'_> {
         };
         // The device that registers GRO makes packets fewer, and nothing else.
         let relink = self.current.links.iter().any(|(name, link)| {
-            ![GRO, SHARED_GRO].contains(&name.as_str())
+            ![GRO_DEVICE, SHARED_GRO_DEVICE].contains(&name.as_str())
                 && needs_recreation(link, self.desired.links.get(name))
         });
         config || relink

@@ -222,7 +222,9 @@ impl CheckScheduler {
 mod tests {
     use super::*;
     use crate::dataplane::{
-        objects::{Attachment, Change, Link, PolicyAction, PolicyKey, Program, StateMode, XFRM},
+        objects::{
+            Attachment, Change, Link, PolicyAction, PolicyKey, Program, StateMode, XFRM_DEVICE,
+        },
         problem::Problem,
         reconcile::reconcile,
         step::Step,
@@ -342,7 +344,7 @@ mod tests {
         let damage: [fn(&mut Objects); 2] = [
             |objects| {
                 let altered = Link::Altered("it is down".into());
-                objects.links.insert(XFRM.into(), altered);
+                objects.links.insert(XFRM_DEVICE.into(), altered);
             },
             |objects| {
                 let firewall = objects.firewall.as_mut().unwrap();

@@ -12,8 +12,9 @@ use super::{
     desired::NetnsRef,
     endpoint_name::gateway_name,
     objects::{
-        Attachment, Change, Firewall, HOP, Link, Objects, PacketMark, PeerEntry, PolicyAction,
-        PolicyKey, Program, REENTRY, StateKey, StateMode, XFRM, policies_between,
+        Attachment, Change, Firewall, HOP_DEVICE, Link, Objects, PacketMark, PeerEntry,
+        PolicyAction, PolicyKey, Program, REENTRY_DEVICE, StateKey, StateMode, XFRM_DEVICE,
+        policies_between,
     },
     step::{Step, from_mapped_bytes},
 };
@@ -113,8 +114,8 @@ pub fn peer_block_reason(objects: &Objects, entry: &PeerEntry) -> Option<String>
     }
     // It asks where a packet comes from, and for its segment count: without it XFRM takes what anybody
     // puts on the device, and nonces may repeat.
-    if !is_attached(objects, Program::Reentry, REENTRY) {
-        return Some(format!("reentry is not attached to {REENTRY}"));
+    if !is_attached(objects, Program::Reentry, REENTRY_DEVICE) {
+        return Some(format!("reentry is not attached to {REENTRY_DEVICE}"));
     }
     for lane in 0..entry.tx.lanes {
         let key = PolicyKey {
@@ -150,7 +151,7 @@ fn is_firewall_installed(objects: &Objects, vtep: IpAddr, port: u16) -> bool {
 }
 
 fn missing_device_reason(objects: &Objects) -> Option<String> {
-    [HOP, XFRM]
+    [HOP_DEVICE, XFRM_DEVICE]
         .into_iter()
         .find_map(|device| match objects.links.get(device) {
             None => Some(format!("device {device} is missing")),
@@ -185,8 +186,8 @@ pub fn encrypted_network_block_reason(objects: &Objects) -> Option<String> {
     if let Some(reason) = missing_device_reason(objects) {
         return Some(reason);
     }
-    if !is_attached(objects, Program::DecryptedRx, XFRM) {
-        return Some(format!("decrypted_rx is not attached to {XFRM}"));
+    if !is_attached(objects, Program::DecryptedRx, XFRM_DEVICE) {
+        return Some(format!("decrypted_rx is not attached to {XFRM_DEVICE}"));
     }
     None
 }
@@ -383,7 +384,7 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
                 None
             }
         }
-        Step::Link(Change::Remove(name)) if [HOP, XFRM].contains(&name.as_str()) => {
+        Step::Link(Change::Remove(name)) if [HOP_DEVICE, XFRM_DEVICE].contains(&name.as_str()) => {
             open_peer_reason(objects, |_| true).or_else(|| open_network_reason(objects))
         }
         _ => None,

@@ -9,7 +9,7 @@ use super::{
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
         FlowTable, GatewayTable, Link, MapEntries, Neighbour, Objects, PeerEntry, Policy,
-        PolicyKey, StateKey, Table as _, Unreachable, UnreachableState, XfrmState,
+        PolicyKey, StateKey, Table as _, UnreachableRoute, UnreachableState, XfrmState,
     },
 };
 
@@ -48,7 +48,7 @@ kinds! {
     Firewall(Box<Change<(), Firewall>>) in firewall,
     FlowTable(Change<(), FlowTable>) in flow_table,
     GatewayTable(Box<Change<(), GatewayTable>>) in gateway_table,
-    Unreachable(Change<Unreachable, UnreachableState>) in unreachable,
+    Unreachable(Change<UnreachableRoute, UnreachableState>) in unreachable,
     /// Create the device, or repair it where others changed it.
     Link(Change<String, Link>) in links,
     DeviceAddress(Change<DeviceAddress>) in addresses,
@@ -84,9 +84,9 @@ impl Objects {
                 self.attachments.clear();
                 self.maps = MapEntries::default();
             }
-            Step::Link(change) => self.follow_link(change),
+            Step::Link(change) => self.apply_link_side_effects(change),
             Step::EndpointLink(change) if change.value().is_none() => {
-                self.device_gone(change.key());
+                self.remove_device_dependents(change.key());
             }
             _ => {}
         }

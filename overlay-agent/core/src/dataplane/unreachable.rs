@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::{
     desired::{DataPlane, LocalEndpoint},
-    objects::{Unreachable, UnreachableState},
+    objects::{UnreachableRoute, UnreachableState},
     underlay::{Fallbacks, UnderlayState},
 };
 use crate::address::family::nets_overlap;
@@ -51,7 +51,7 @@ pub fn update_fallbacks(
 pub fn desired_routes(
     desired: &DataPlane,
     underlay: &UnderlayState,
-) -> BTreeMap<Unreachable, UnreachableState> {
+) -> BTreeMap<UnreachableRoute, UnreachableState> {
     let gateway_subnets = &desired.routing.gateway_subnets;
     // A host that already routes a subnet elsewhere, and has no gateway in its network, keeps that route.
     let is_routed_elsewhere = |subnet: &IpNet| {
@@ -76,7 +76,12 @@ pub fn desired_routes(
         .map(|(to, network)| (*to, Some(*network)))
         .chain(networks)
         .filter(|(subnet, _)| subnet.addr().is_ipv4() || underlay.features.ipv6)
-        .map(|(subnet, via_subnet)| (Unreachable(subnet), UnreachableState::complete(via_subnet)))
+        .map(|(subnet, via_subnet)| {
+            (
+                UnreachableRoute(subnet),
+                UnreachableState::installed_and_stored(via_subnet),
+            )
+        })
         .collect()
 }
 

@@ -6,7 +6,7 @@
 use super::{Condition, Rule, Verdict};
 use crate::dataplane::{
     endpoint_name::GATEWAY_PREFIX,
-    objects::{Passing, REENTRY},
+    objects::{Passing, REENTRY_DEVICE},
 };
 
 /// The mark of ESP from peers, set by the table `inet overlay_esp`.
@@ -36,7 +36,7 @@ pub const fn comment(passing: Passing) -> &'static str {
 pub fn conditions(passing: Passing) -> Vec<Condition> {
     let gateways = || vec![format!("{GATEWAY_PREFIX}*")];
     match passing {
-        Passing::Reentered => vec![Condition::InputInterface(vec![REENTRY.into()])],
+        Passing::Reentered => vec![Condition::InputInterface(vec![REENTRY_DEVICE.into()])],
         Passing::Esp => vec![Condition::Mark(ESP_MARK)],
         Passing::FromGateway => vec![Condition::InputInterface(gateways())],
         Passing::ToGateway => vec![Condition::OutputInterface(gateways())],

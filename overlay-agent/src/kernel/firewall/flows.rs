@@ -3,7 +3,7 @@
 //!
 //! It is no part of `inet overlay`, on which the barriers rest: without this table all works as well, but slower.
 
-use overlay_core::dataplane::objects::{FlowTable, REENTRY};
+use overlay_core::dataplane::objects::{FlowTable, REENTRY_DEVICE};
 use overlay_ebpf::packet::flow::{FIRST_LANE_PORT, LAST_LANE_PORT};
 use serde_json::{Value, json};
 
@@ -32,7 +32,7 @@ pub(super) fn remove() -> Vec<Value> {
 
 /// What a listing of the table says.
 pub(super) fn read(listing: &[Value]) -> FlowTable {
-    match difference(listing, &objects(REENTRY)) {
+    match difference(listing, &objects(REENTRY_DEVICE)) {
         None => FlowTable::Stands,
         Some(difference) => FlowTable::Altered(difference),
     }
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn table_is_read_back_as_set_and_every_missing_object_is_seen() {
         let mut listing = vec![json!({ "metainfo": { "version": "1.0.6" } })];
-        for (handle, mut object) in objects(REENTRY).into_iter().enumerate() {
+        for (handle, mut object) in objects(REENTRY_DEVICE).into_iter().enumerate() {
             for body in object.as_object_mut().unwrap().values_mut() {
                 body["handle"] = json!(handle);
             }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn table_that_has_lost_its_device_is_altered() {
-        let mut listing = objects(REENTRY);
+        let mut listing = objects(REENTRY_DEVICE);
         for object in &mut listing {
             if let Some(flows) = object["flowtable"].as_object_mut() {
                 flows.remove("dev");

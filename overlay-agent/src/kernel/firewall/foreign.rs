@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use overlay_core::{
     dataplane::{
         endpoint_name::GATEWAY_PREFIX,
-        objects::{ChainFamily, ForeignChain, OwnedTable, Passing, REENTRY},
+        objects::{ChainFamily, ForeignChain, OwnedTable, Passing, REENTRY_DEVICE},
     },
     firewall::accept::comment,
 };
@@ -93,7 +93,7 @@ pub(super) fn may_drop(
         .iter()
         .filter(|chain| {
             let told = match chain.passing {
-                Passing::Reentered => REENTRY,
+                Passing::Reentered => REENTRY_DEVICE,
                 Passing::Esp => "esp accept",
                 Passing::FromGateway | Passing::ToGateway | Passing::ReplyFromGateway => {
                     GATEWAY_PREFIX

@@ -3,7 +3,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_core::dataplane::objects::{
-    DATAGRAMS, Firewall, GRO, HOP, PacketMark, REENTRY, SHARED_GRO, SharedFirewall, XFRM,
+    DATAGRAM_DEVICE, Firewall, GRO_DEVICE, HOP_DEVICE, PacketMark, REENTRY_DEVICE,
+    SHARED_GRO_DEVICE, SharedFirewall, XFRM_DEVICE,
 };
 use serde_json::{Map, Value, json};
 
@@ -89,12 +90,12 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
         let expr = [udp()].into_iter().chain(conditions).chain(drop);
         TABLE.rule(OUTPUT, INJECTED, expr.collect())
     };
-    let mut devices = vec![GRO, HOP, XFRM];
-    devices.extend((!firewall.released).then_some(DATAGRAMS));
+    let mut devices = vec![GRO_DEVICE, HOP_DEVICE, XFRM_DEVICE];
+    devices.extend((!firewall.released).then_some(DATAGRAM_DEVICE));
     match firewall.shared {
         None => objects.push(injected(Vec::new())),
         Some(shared) => {
-            devices.push(SHARED_GRO);
+            devices.push(SHARED_GRO_DEVICE);
             // What comes from another address of the host, or a forged one, is left to `underlay_audit`: XFRM
             // would encrypt for our SAs only what comes from a VTEP.
             for (protocol, vteps) in [("ip", VTEPS4), ("ip6", VTEPS6)] {
@@ -111,7 +112,10 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
                 FORWARD,
                 "what re-enters leaves encrypted",
                 vec![
-                    matches(json!({ "meta": { "key": "iifname" } }), json!(REENTRY)),
+                    matches(
+                        json!({ "meta": { "key": "iifname" } }),
+                        json!(REENTRY_DEVICE),
+                    ),
                     matches(json!({ "rt": { "key": "ipsec" } }), json!(false)),
                     json!({ "counter": CLEARTEXT }),
                     json!({ "drop": null }),

@@ -418,7 +418,7 @@ mod tests {
             let wanted = wanted(mode);
             let (found_key, found) = Found::parse(&body(&wanted)).unwrap().ours(&OURS).unwrap();
             assert_eq!(found_key, key());
-            assert!(found.is_like(&wanted), "{found:?}");
+            assert!(found.eq_ignoring_key(&wanted), "{found:?}");
             assert_eq!(found.keying, Keying::Adopted);
         }
     }
@@ -430,8 +430,8 @@ mod tests {
         assert_eq!(state.encap.map(|encap| encap.source_port), Some(0xc002));
         let mut bytes = body(&state);
         let found = Found::parse(&bytes).unwrap().state;
-        assert!(found.is_like(&state), "{found:?}");
-        assert!(!found.is_like(&wanted(StateMode::Transport)));
+        assert!(found.eq_ignoring_key(&state), "{found:?}");
+        assert!(!found.eq_ignoring_key(&wanted(StateMode::Transport)));
 
         // The attribute is the last one; its first byte is the type.
         let kind = bytes.len() - ENCAP_LEN;

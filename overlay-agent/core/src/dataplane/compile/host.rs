@@ -10,8 +10,9 @@ use crate::{
         desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
         endpoint_name::host_device_name,
         objects::{
-            Attachment, DATAGRAMS, DeviceAddress, EndpointLink, Firewall, FlowTable, GRO, HOP,
-            Link, Neighbour, Objects, Passing, Program, REENTRY, SHARED_GRO, XFRM,
+            Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FlowTable,
+            GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Passing, Program, REENTRY_DEVICE,
+            SHARED_GRO_DEVICE, XFRM_DEVICE,
         },
         problem::{Problem, ProblemSubject},
     },
@@ -79,9 +80,9 @@ fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
     // For plain networks as well: `endpoint_tx` asks for the next hop as for a packet that is
     // forwarded from `ovl-in`.
     objects.links.insert(
-        HOP.into(),
+        HOP_DEVICE.into(),
         Link::Veth {
-            peer: REENTRY.into(),
+            peer: REENTRY_DEVICE.into(),
             mtu: DEVICE_MTU,
             segments_ipv6: has_vtep_family(plan, false),
         },
@@ -90,15 +91,15 @@ fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
         return;
     }
     for (name, if_id) in [
-        (XFRM, settings.if_id),
-        (DATAGRAMS, datagrams_if_id(settings.if_id)),
+        (XFRM_DEVICE, settings.if_id),
+        (DATAGRAM_DEVICE, datagrams_if_id(settings.if_id)),
     ] {
         let mtu = DEVICE_MTU;
         objects.links.insert(name.into(), Link::Xfrm { if_id, mtu });
     }
     if has_vtep_family(plan, true) {
         objects.addresses.insert(DeviceAddress {
-            device: REENTRY.into(),
+            device: REENTRY_DEVICE.into(),
             address: DUMMY_ADDRESS.into(),
             prefix_length: 32,
         });
@@ -109,11 +110,11 @@ fn compile_links(plan: &Plan<'_>, objects: &mut Objects) {
 fn gro_device(plan: &Plan<'_>) -> Option<(&'static str, Link)> {
     let port = plan.desired.settings.port;
     let Some(shared) = &plan.underlay.shared_port else {
-        return Some((GRO, Link::VxlanExternal { port }));
+        return Some((GRO_DEVICE, Link::VxlanExternal { port }));
     };
     let none_external = shared.devices.values().all(Option::is_some);
     (none_external && has_vtep_family(plan, true))
-        .then_some((SHARED_GRO, Link::VxlanShared { port }))
+        .then_some((SHARED_GRO_DEVICE, Link::VxlanShared { port }))
 }
 
 fn has_vtep_family(plan: &Plan<'_>, ipv4: bool) -> bool {
@@ -121,7 +122,7 @@ fn has_vtep_family(plan: &Plan<'_>, ipv4: bool) -> bool {
     vteps.iter().any(|vtep| vtep.is_ipv4() == ipv4)
 }
 
-/// Settings of [`REENTRY`]. Forwarding is decided by the device a packet came in on (`IN_DEV_FORWARD` in
+/// Settings of [`REENTRY_DEVICE`]. Forwarding is decided by the device a packet came in on (`IN_DEV_FORWARD` in
 /// `ip_route_input_slow`, net/ipv4/route.c): the global switch stays as it is.
 pub const REENTRY_IPV4_SYSCTLS: [(&str, &str); 4] = [
     ("accept_local", "1"),
@@ -138,19 +139,22 @@ fn compile_sysctls(plan: &Plan<'_>, objects: &mut Objects) {
         objects.sysctls.insert(path, value.into());
     };
     for (name, value) in REENTRY_IPV4_SYSCTLS {
-        set(format!("net/ipv4/conf/{REENTRY}/{name}"), value);
+        set(format!("net/ipv4/conf/{REENTRY_DEVICE}/{name}"), value);
     }
     if !plan.underlay.features.ipv6 {
         return;
     }
     for (name, value) in REENTRY_IPV6_SYSCTLS {
-        set(format!("net/ipv6/conf/{REENTRY}/{name}"), value);
+        set(format!("net/ipv6/conf/{REENTRY_DEVICE}/{name}"), value);
     }
     if !plan.ipsec || !has_vtep_family(plan, false) {
         return;
     }
     if plan.underlay.features.force_forwarding {
-        set(format!("net/ipv6/conf/{REENTRY}/force_forwarding"), "1");
+        set(
+            format!("net/ipv6/conf/{REENTRY_DEVICE}/force_forwarding"),
+            "1",
+        );
         return;
     }
     routing::enable_global_ipv6_forwarding(plan, objects);
@@ -176,7 +180,7 @@ fn compile_neighbours(plan: &Plan<'_>, objects: &mut Objects) {
         // net/netfilter/nf_flow_table_path.c).
         let vteps = plan.desired.node.vteps.iter();
         objects.neighbours.extend(vteps.map(|vtep| Neighbour {
-            device: REENTRY.into(),
+            device: REENTRY_DEVICE.into(),
             address: *vtep,
         }));
     }
@@ -244,11 +248,11 @@ fn compile_attachments(
     if let Some((name, _)) = gro_device(plan) {
         attach(Program::Sink, name);
     }
-    attach(Program::Sink, HOP);
-    attach(Program::Reentry, REENTRY);
+    attach(Program::Sink, HOP_DEVICE);
+    attach(Program::Reentry, REENTRY_DEVICE);
     if plan.ipsec {
-        attach(Program::DecryptedRx, XFRM);
-        attach(Program::DecryptedRx, DATAGRAMS);
+        attach(Program::DecryptedRx, XFRM_DEVICE);
+        attach(Program::DecryptedRx, DATAGRAM_DEVICE);
     }
     for device in &plan.underlay.devices {
         // Where it cannot read a packet it lets nothing out that was to be encrypted.

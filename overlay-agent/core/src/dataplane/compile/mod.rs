@@ -151,7 +151,7 @@ fn config_entry(desired: &DataPlane, underlay: &UnderlayState, objects: &Objects
         mark: settings.mark,
         port: settings.port,
         esp_in_udp_port: settings.esp_in_udp_port.unwrap_or(0),
-        processors: if native { underlay.steering.cpus } else { 0 },
+        steering_cpus: if native { underlay.steering.cpus } else { 0 },
     }
 }
 

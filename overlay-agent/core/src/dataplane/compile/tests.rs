@@ -10,8 +10,9 @@ use crate::{
         endpoint_name::host_device_name,
         guard::block_policy_key,
         objects::{
-            Attachment, ChainFamily, DATAGRAMS, EndpointEntry, ForeignChain, HOP, Link, Neighbour,
-            OwnedTable, Passing, PolicyAction, Program, REENTRY, StateMode, XFRM,
+            Attachment, ChainFamily, DATAGRAM_DEVICE, EndpointEntry, ForeignChain, HOP_DEVICE,
+            Link, Neighbour, OwnedTable, Passing, PolicyAction, Program, REENTRY_DEVICE, StateMode,
+            XFRM_DEVICE,
         },
         problem::ProblemSubject,
         testing::*,
@@ -97,7 +98,7 @@ fn example_compiles_without_a_problem() {
     let (own, others): (Vec<_>, Vec<_>) = objects
         .neighbours
         .iter()
-        .partition(|neighbour| neighbour.device == REENTRY);
+        .partition(|neighbour| neighbour.device == REENTRY_DEVICE);
     assert_eq!((own.len(), others.len()), (1, 2));
     assert_eq!(objects.maps.vteps.len(), 3);
     let own = objects
@@ -113,10 +114,10 @@ fn example_compiles_without_a_problem() {
     assert_eq!(attached(&compiled, Program::UnderlayRx), ["eth0"].into());
     assert_eq!(
         attached(&compiled, Program::DecryptedRx),
-        [XFRM, DATAGRAMS].into()
+        [XFRM_DEVICE, DATAGRAM_DEVICE].into()
     );
     assert_eq!(attached(&compiled, Program::EndpointTx).len(), 2);
-    assert!(attached(&compiled, Program::Sink).contains(HOP));
+    assert!(attached(&compiled, Program::Sink).contains(HOP_DEVICE));
 }
 
 #[test]
@@ -200,7 +201,7 @@ fn device_without_a_link_layer_carries_encrypted_networks_only() {
         "does not carry Ethernet frames"
     ));
     let mut neighbours = compiled.objects.neighbours.iter();
-    assert!(neighbours.all(|neighbour| neighbour.device == REENTRY));
+    assert!(neighbours.all(|neighbour| neighbour.device == REENTRY_DEVICE));
     assert_eq!(lanes(&compiled, 2), Some(2));
     // Nothing leads to what the peers host in the plain network, and nothing comes from it.
     let remote = |compiled: &Compiled, vni| {
@@ -568,7 +569,7 @@ fn auto_mode_attaches_xdp_only_for_steering_on_hitless_drivers() {
         let compiled = compile_reusing(&desired, &underlay, &observed).unwrap();
         let config = compiled.objects.maps.config.unwrap();
         assert_eq!(
-            (config.processors, config.flags & ConfigFlags::XDP_DECAP),
+            (config.steering_cpus, config.flags & ConfigFlags::XDP_DECAP),
             (cpus, 0)
         );
         assert_eq!(
@@ -701,7 +702,7 @@ fn if_id_setting_applies_to_links_and_sas() {
     desired.settings.if_id = 5;
     let compiled = compiled(&desired);
     assert!(matches!(
-        compiled.objects.links[XFRM],
+        compiled.objects.links[XFRM_DEVICE],
         Link::Xfrm { if_id: 5, .. }
     ));
     assert!(

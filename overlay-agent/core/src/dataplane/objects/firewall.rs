@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 
-use super::{Change, Drift, REENTRY};
+use super::{Change, Drift, REENTRY_DEVICE};
 use crate::text::visible;
 
 /// The nftables table `inet overlay`. It drops what local processes send from a VTEP to the port and
@@ -75,7 +75,7 @@ pub fn alarm((): &(), drift: Drift<'_, Firewall>) -> Option<String> {
 pub struct SharedFirewall {
     /// Of what local processes send, only packets with the mark of the overlay are dropped.
     pub mark: PacketMark,
-    /// Whether what re-enters through [`REENTRY`] and is not about to be encrypted is dropped. It does
+    /// Whether what re-enters through [`REENTRY_DEVICE`] and is not about to be encrypted is dropped. It does
     /// what a block policy for the whole port does elsewhere (barrier 2).
     pub encrypted: bool,
 }
@@ -99,7 +99,7 @@ pub struct ForeignChain {
 /// Which packets of the overlay pass a [`ForeignChain`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Passing {
-    /// Those from [`REENTRY`], on their way to IPsec.
+    /// Those from [`REENTRY_DEVICE`], on their way to IPsec.
     Reentered,
     /// ESP from peers.
     Esp,
@@ -184,12 +184,12 @@ impl OwnedTable {
     pub fn remedy(&self) -> String {
         if self.name == "firewalld" {
             return format!(
-                "run `firewall-cmd --permanent --zone=trusted --add-interface={REENTRY}`, \
+                "run `firewall-cmd --permanent --zone=trusted --add-interface={REENTRY_DEVICE}`, \
                  `firewall-cmd --permanent --add-protocol=esp`, and `firewall-cmd --reload`"
             );
         }
         format!(
-            "configure the program that owns the table to accept traffic from device {REENTRY}, \
+            "configure the program that owns the table to accept traffic from device {REENTRY_DEVICE}, \
              and ESP (IP protocol 50) from the other nodes"
         )
     }

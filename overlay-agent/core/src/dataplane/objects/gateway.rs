@@ -33,9 +33,9 @@ pub struct GatewayTable {
 
 /// A route of the host, behind that of a gateway: without the gateway nothing takes the default route instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Unreachable(pub IpNet);
+pub struct UnreachableRoute(pub IpNet);
 
-/// Where an [`Unreachable`] route exists. A desired route is both installed and stored.
+/// Where an [`UnreachableRoute`] route exists. A desired route is both installed and stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnreachableState {
     /// Whether the kernel has the route in the form that this release installs.
@@ -43,15 +43,15 @@ pub struct UnreachableState {
     /// Whether the route is in the file from which the next boot restores it.
     pub is_stored: bool,
     /// For a [fallback](crate::dataplane::unreachable), a subnet of the network through whose gateway the destination was routed.
-    pub through: Option<IpNet>,
+    pub via_subnet: Option<IpNet>,
 }
 
 impl UnreachableState {
-    pub const fn complete(through: Option<IpNet>) -> Self {
+    pub const fn installed_and_stored(through: Option<IpNet>) -> Self {
         Self {
             is_installed: true,
             is_stored: true,
-            through,
+            via_subnet: through,
         }
     }
 }
@@ -63,7 +63,7 @@ impl fmt::Display for Change<(), GatewayTable> {
     }
 }
 
-impl fmt::Display for Change<Unreachable, UnreachableState> {
+impl fmt::Display for Change<UnreachableRoute, UnreachableState> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = self.value().map_or("remove", |_| "add");
         write!(f, "{verb} route unreachable {}", self.key().0)
@@ -74,7 +74,7 @@ pub fn table_alarm((): &(), drift: Drift<'_, GatewayTable>) -> Option<String> {
     Some(format!("the table inet overlay_gateway {drift}"))
 }
 
-pub fn route_alarm(route: &Unreachable, drift: Drift<'_, UnreachableState>) -> Option<String> {
+pub fn route_alarm(route: &UnreachableRoute, drift: Drift<'_, UnreachableState>) -> Option<String> {
     let drift = match drift {
         Drift::Changed(was, now) if was.is_installed && !now.is_installed => Drift::Gone(was),
         // Only the file differs, and the administrator may edit it.

@@ -6,20 +6,20 @@ use super::{Change, Drift, FlowTable, Objects};
 
 /// The device into which `endpoint_tx` sends GSO packets, because its transmit path recomputes
 /// `gso_segs`.
-pub const HOP: &str = "ovl-hop";
-/// The other end of [`HOP`], where encapsulated packets enter the IP stack again.
-pub const REENTRY: &str = "ovl-in";
+pub const HOP_DEVICE: &str = "ovl-hop";
+/// The other end of [`HOP_DEVICE`], where encapsulated packets enter the IP stack again.
+pub const REENTRY_DEVICE: &str = "ovl-in";
 /// The xfrm interface on which decrypted packets appear.
-pub const XFRM: &str = "ovl-xfrm";
+pub const XFRM_DEVICE: &str = "ovl-xfrm";
 /// The same for lanes [without TCP](overlay_ebpf::abi::Lane::carries_datagrams). It has no GRO.
-pub const DATAGRAMS: &str = "ovl-datagrams";
+pub const DATAGRAM_DEVICE: &str = "ovl-datagrams";
 /// A kernel VXLAN device that exists only to register VXLAN GRO. Packets that reach it are dropped.
-pub const GRO: &str = "ovl-gro";
+pub const GRO_DEVICE: &str = "ovl-gro";
 
-/// What stands for [`GRO`] where other software has VXLAN on the port, too. The kernel gives one socket
+/// What stands for [`GRO_DEVICE`] where other software has VXLAN on the port, too. The kernel gives one socket
 /// to all devices of the same kind, and this one is of the kind that nearly all software makes. An
 /// `external` device would keep the port from them.
-pub const SHARED_GRO: &str = "ovl-gro4";
+pub const SHARED_GRO_DEVICE: &str = "ovl-gro4";
 
 /// A device of the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,42 +57,44 @@ impl fmt::Display for Change<String, Link> {
 impl Objects {
     /// Changes what the kernel changes along with a device. The map `config` names devices by index, so it is stale once
     /// one of them is new.
-    pub(in crate::dataplane) fn follow_link(&mut self, change: &Change<String, Link>) {
-        let known = self.links.get(change.key());
+    pub(in crate::dataplane) fn apply_link_side_effects(&mut self, change: &Change<String, Link>) {
+        let current = self.links.get(change.key());
         match change {
             Change::Set(name, _) => {
-                if [HOP, XFRM].contains(&name.as_str()) && known.is_none() {
+                if [HOP_DEVICE, XFRM_DEVICE].contains(&name.as_str()) && current.is_none() {
                     self.maps.config = None;
                 }
             }
             Change::Remove(name) => {
-                if let Some(Link::Veth { peer, .. }) = known {
+                if let Some(Link::Veth { peer, .. }) = current {
                     let peer = peer.clone();
-                    self.device_gone(&peer);
+                    self.remove_device_dependents(&peer);
                 }
-                self.device_gone(name);
+                self.remove_device_dependents(name);
             }
         }
     }
 
     /// Removes what goes with a device.
-    pub(in crate::dataplane) fn device_gone(&mut self, device: &str) {
+    pub(in crate::dataplane) fn remove_device_dependents(&mut self, device: &str) {
         self.attachments.retain(|a| a.device != device);
         self.addresses.retain(|a| a.device != device);
         self.neighbours.retain(|n| n.device != device);
-        if [HOP, REENTRY, XFRM].contains(&device) {
+        if [HOP_DEVICE, REENTRY_DEVICE, XFRM_DEVICE].contains(&device) {
             self.maps.config = None;
         }
-        if device == REENTRY && self.flow_table.is_some() {
-            self.flow_table = Some(FlowTable::Altered(format!("has lost device {REENTRY}")));
+        if device == REENTRY_DEVICE && self.flow_table.is_some() {
+            self.flow_table = Some(FlowTable::Altered(format!(
+                "has lost device {REENTRY_DEVICE}"
+            )));
         }
     }
 }
 
 pub fn alarm(name: &String, drift: Drift<'_, Link>) -> Option<String> {
-    let why = match drift {
-        Drift::Changed(_, Link::Altered(why)) => format!(": {why}"),
+    let reason = match drift {
+        Drift::Changed(_, Link::Altered(reason)) => format!(": {reason}"),
         _ => String::new(),
     };
-    Some(format!("device {name} {drift}{why}"))
+    Some(format!("device {name} {drift}{reason}"))
 }

@@ -40,7 +40,7 @@ pub struct ConfigEntry {
     /// The port of ESP in UDP; 0 is plain ESP.
     pub esp_in_udp_port: u16,
     /// Over how many processors XDP spreads received ESP; 0 leaves it where it arrives.
-    pub processors: u16,
+    pub steering_cpus: u16,
 }
 
 /// [`abi::Endpoint`] and [`abi::FloodTarget`] with the name of the device instead of its index.

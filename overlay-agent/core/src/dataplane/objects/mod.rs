@@ -39,8 +39,11 @@ pub use self::{
         SharedFirewall,
     },
     flow_table::FlowTable,
-    gateway::{GatewayTable, Unreachable, UnreachableState},
-    link::{DATAGRAMS, GRO, HOP, Link, REENTRY, SHARED_GRO, XFRM},
+    gateway::{GatewayTable, UnreachableRoute, UnreachableState},
+    link::{
+        DATAGRAM_DEVICE, GRO_DEVICE, HOP_DEVICE, Link, REENTRY_DEVICE, SHARED_GRO_DEVICE,
+        XFRM_DEVICE,
+    },
     map_entry::{ConfigEntry, EndpointEntry, MapEntries, PeerEntry},
     neighbour::Neighbour,
     policy::{Policy, PolicyAction, PolicyKey, policies_between},
@@ -58,7 +61,7 @@ pub struct Objects {
     pub firewall: Option<Firewall>,
     pub flow_table: Option<FlowTable>,
     pub gateway_table: Option<GatewayTable>,
-    pub unreachable: BTreeMap<Unreachable, UnreachableState>,
+    pub unreachable: BTreeMap<UnreachableRoute, UnreachableState>,
     pub links: BTreeMap<String, Link>,
     /// The addresses of the agent's devices.
     pub addresses: BTreeSet<DeviceAddress>,

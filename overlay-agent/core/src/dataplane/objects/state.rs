@@ -33,7 +33,7 @@ pub struct XfrmState {
 
 impl XfrmState {
     /// Whether the two are equal but for the key.
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_key(&self, other: &Self) -> bool {
         let Self {
             mode,
             reqid,
@@ -108,7 +108,7 @@ impl fmt::Display for Change<StateKey, XfrmState> {
 
 pub fn alarm(key: &StateKey, drift: Drift<'_, XfrmState>) -> Option<String> {
     let state = match drift {
-        Drift::Changed(state, now) if state.is_like(now) => return None,
+        Drift::Changed(state, now) if state.eq_ignoring_key(now) => return None,
         Drift::Gone(state) | Drift::Changed(state, _) | Drift::Appeared(state) => state,
     };
     Some(format!("{} SA {key} {drift}", state.mode))

@@ -7,7 +7,7 @@ use super::*;
 use crate::dataplane::{
     compile::compile,
     desired::{Direction, Keying},
-    objects::{GRO, Program, SHARED_GRO, StateMode},
+    objects::{GRO_DEVICE, Program, SHARED_GRO_DEVICE, StateMode},
     testing::*,
     underlay::SharedPort,
 };
@@ -617,8 +617,8 @@ fn other_vxlan_on_the_port_comes_and_goes_without_closing_anything() {
         assert!(kernel.objects.maps.peers.values().any(|p| p.tx.lanes > 0));
         let links = &kernel.objects.links;
         let is_shared = facts.shared_port.is_some();
-        assert_eq!(links.contains_key(SHARED_GRO), is_shared);
-        assert_eq!(links.contains_key(GRO), !is_shared);
+        assert_eq!(links.contains_key(SHARED_GRO_DEVICE), is_shared);
+        assert_eq!(links.contains_key(GRO_DEVICE), !is_shared);
     }
     let closed = |step: &&Step| step.to_string() == "write peers[2]: no encrypted transmission";
     assert_eq!(kernel.log.iter().find(closed), None);
