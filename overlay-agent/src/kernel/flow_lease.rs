@@ -44,7 +44,8 @@ impl Host {
 
     /// Renews the lease for the peers of `objects`, which are in the kernel. Without the table there is none.
     pub async fn renew_flow_lease(&mut self, objects: &Objects) {
-        let (Some(FlowTable::Stands), Some(config)) = (&objects.flow_table, &objects.maps.config)
+        let (Some(FlowTable::Installed), Some(config)) =
+            (&objects.flow_table, &objects.maps.config)
         else {
             return self.end_flow_lease();
         };

@@ -14,7 +14,8 @@ use overlay_agent::kernel::{
     rtnl::Handle,
 };
 use overlay_core::dataplane::objects::{
-    ChainFamily, Firewall, ForeignChain, GRO_DEVICE, Link, PacketMark, Passing, SharedFirewall,
+    AcceptedTraffic, ChainFamily, Firewall, ForeignChain, GRO_DEVICE, Link, PacketMark,
+    SharedFirewall,
 };
 
 use super::namespace::{Namespace, attempt, command, inside};
@@ -233,17 +234,27 @@ fn foreign_chains_accept_packets_of_the_overlay_at_their_head() {
             family,
             table: table.into(),
             chain: chain.into(),
-            passing,
+            traffic: passing,
         };
         let expected = BTreeSet::from([
-            chain(ChainFamily::Ip, "filter", "FORWARD", Passing::Reentered),
+            chain(
+                ChainFamily::Ip,
+                "filter",
+                "FORWARD",
+                AcceptedTraffic::Reentered,
+            ),
             chain(
                 ChainFamily::Inet,
                 "firewalld",
                 "prerouting",
-                Passing::Reentered,
+                AcceptedTraffic::Reentered,
             ),
-            chain(ChainFamily::Inet, "firewalld", "input", Passing::Esp),
+            chain(
+                ChainFamily::Inet,
+                "firewalld",
+                "input",
+                AcceptedTraffic::Esp,
+            ),
         ]);
         assert_eq!(chains, expected);
 
@@ -317,7 +328,7 @@ fn a_table_that_only_its_owner_changes_is_named_and_ours_stands() {
             family: ChainFamily::Inet,
             table: "firewalld".into(),
             chain: "passing".into(),
-            passing: Passing::Reentered,
+            traffic: AcceptedTraffic::Reentered,
         }]);
         nft("delete table inet overlay");
         let refused = firewall::apply(&wanted).await.unwrap_err().to_string();

@@ -17,8 +17,8 @@ use super::{
     desired::NetnsRef,
     endpoint_name, guard,
     objects::{
-        Attachment, Change, EndpointLink, GRO_DEVICE, Link, Objects, PeerEntry, PolicyAction,
-        Program, SHARED_GRO_DEVICE, StateMode, Table,
+        Attachment, Change, EndpointLink, GRO_DEVICE, Link, ObjectTable, Objects, PeerEntry,
+        PolicyAction, Program, SHARED_GRO_DEVICE, StateMode,
     },
     step::Step,
 };
@@ -85,21 +85,27 @@ impl Diff<'_> {
     }
 
     /// Sets the objects of one kind that are missing, or have another value.
-    fn set<T: Table>(
+    fn set<T: ObjectTable>(
         &mut self,
         step: impl Fn(Change<T::Key, T::Value>) -> Step,
         table: impl Fn(&Objects) -> &T,
     ) {
-        self.set_all(step, table(self.desired).changed_in(table(&self.current)));
+        self.set_all(
+            step,
+            table(self.desired).entries_to_set(table(&self.current)),
+        );
     }
 
     /// Removes the objects of one kind that are not wanted.
-    fn remove<T: Table>(
+    fn remove<T: ObjectTable>(
         &mut self,
         step: impl Fn(Change<T::Key, T::Value>) -> Step,
         table: impl Fn(&Objects) -> &T,
     ) {
-        self.remove_all(step, table(self.desired).surplus_in(table(&self.current)));
+        self.remove_all(
+            step,
+            table(self.desired).keys_to_remove(table(&self.current)),
+        );
     }
 
     fn load_programs(&mut self) {
@@ -160,11 +166,11 @@ impl Diff<'_> {
     }
 
     fn set_barriers(&mut self) {
-        let mut blocks = self.desired.policies.changed_in(&self.current.policies);
+        let mut blocks = self.desired.policies.entries_to_set(&self.current.policies);
         blocks.retain(|(_, policy)| policy.action == PolicyAction::Block);
         self.set_all(Step::Policy, blocks);
         // Before the table lets go of them.
-        let mut opened = self.desired.sysctls.surplus_in(&self.current.sysctls);
+        let mut opened = self.desired.sysctls.keys_to_remove(&self.current.sysctls);
         opened.retain(|path| is_foreign_forwarding_sysctl(path));
         self.remove_all(Step::Sysctl, opened);
         self.set(Step::Unreachable, |it| &it.unreachable);
@@ -180,7 +186,7 @@ impl Diff<'_> {
         let missing = self
             .desired
             .attachments
-            .changed_in(&self.current.attachments);
+            .entries_to_set(&self.current.attachments);
         for (attachment, ()) in missing {
             if !is_selected(attachment.program) {
                 continue;
@@ -207,7 +213,7 @@ impl Diff<'_> {
         // Before anything else is done to the devices: until then they are devices of the host.
         self.attach(|program| !program.is_audit() && program != Program::EndpointTx);
         self.set(Step::DeviceAddress, |it| &it.addresses);
-        let mut sysctls = self.desired.sysctls.changed_in(&self.current.sysctls);
+        let mut sysctls = self.desired.sysctls.entries_to_set(&self.current.sysctls);
         sysctls.retain(|(path, _)| !path.contains(endpoint_name::GATEWAY_PREFIX));
         sysctls.sort_by_key(|(path, _)| is_global_ipv6_forwarding(path));
         self.set_all(Step::Sysctl, sysctls);
@@ -215,7 +221,11 @@ impl Diff<'_> {
     }
 
     fn set_endpoints(&mut self) {
-        for (name, link) in self.desired.endpoints.changed_in(&self.current.endpoints) {
+        for (name, link) in self
+            .desired
+            .endpoints
+            .entries_to_set(&self.current.endpoints)
+        {
             // What a container engine moves stays the same pair.
             let is_runtime_managed =
                 |link: &EndpointLink| matches!(link.netns, NetnsRef::Runtime(_));
@@ -272,7 +282,7 @@ impl Diff<'_> {
     fn remove_map_entries(&mut self) {
         self.remove(Step::LocalPort, |it| &it.maps.local_ports);
         let (desired, current) = (&self.desired.maps, &self.current.maps);
-        let mut floods = desired.flood_lists.surplus_in(&current.flood_lists);
+        let mut floods = desired.flood_lists.keys_to_remove(&current.flood_lists);
         // From the end, so that positions stay dense.
         floods.reverse();
         self.remove_all(Step::Flood, floods);
@@ -287,10 +297,10 @@ impl Diff<'_> {
     }
 
     fn remove_security_associations(&mut self) {
-        let mut policies = self.desired.policies.surplus_in(&self.current.policies);
+        let mut policies = self.desired.policies.keys_to_remove(&self.current.policies);
         policies.retain(|key| self.current.policies[key].action != PolicyAction::Block);
         self.remove_all(Step::Policy, policies);
-        let mut states = self.desired.states.surplus_in(&self.current.states);
+        let mut states = self.desired.states.keys_to_remove(&self.current.states);
         states.sort_by_key(|key| self.current.states[key].mode != StateMode::Transport);
         self.remove_all(Step::State, states);
         self.remove(Step::Sa, |it| &*it.maps.sas);
@@ -300,7 +310,7 @@ impl Diff<'_> {
         let surplus = self
             .desired
             .attachments
-            .surplus_in(&self.current.attachments);
+            .keys_to_remove(&self.current.attachments);
         let (audits, others): (Vec<_>, Vec<_>) =
             surplus.into_iter().partition(|a| a.program.is_audit());
         // The program stays in front of the endpoint until the endpoint is gone.
@@ -308,7 +318,7 @@ impl Diff<'_> {
             a.program == Program::EndpointTx && self.current.endpoints.contains_key(&a.device)
         });
         self.remove(endpoint_link_step, |it| &it.endpoints);
-        let links = self.desired.links.surplus_in(&self.current.links);
+        let links = self.desired.links.keys_to_remove(&self.current.links);
         let removed_devices = self.devices_of_links(&links);
         for attachment in endpoints.into_iter().chain(others) {
             // A device of ours has its program to the end, and takes it along.
@@ -319,7 +329,7 @@ impl Diff<'_> {
             }
         }
         self.remove(Step::FlowTable, |it| &it.flow_table);
-        let mut sysctls = self.desired.sysctls.surplus_in(&self.current.sysctls);
+        let mut sysctls = self.desired.sysctls.keys_to_remove(&self.current.sysctls);
         sysctls.sort_by_key(|path| !is_global_ipv6_forwarding(path));
         self.remove_all(Step::Sysctl, sysctls);
         self.remove(Step::DeviceAddress, |it| &it.addresses);

@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use super::{
     objects::{
-        Objects, Table as _, address, attachment, endpoint_link, firewall, flow_table, gateway,
-        link, map_entry, neighbour, policy, state, sysctl,
+        ObjectTable as _, Objects, address, attachment, endpoint_link, firewall, flow_table,
+        gateway, link, map_entry, neighbour, policy, state, sysctl,
     },
     underlay::UnderlayState,
 };

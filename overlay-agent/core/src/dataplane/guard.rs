@@ -302,7 +302,7 @@ fn block_reason(objects: &Objects, step: &Step) -> Option<String> {
         }
         Step::Sysctl(Change::Set(path, _)) if is_foreign_forwarding_sysctl(path) => {
             let table = objects.gateway_table.as_ref();
-            let is_filtered = table.is_some_and(|table| !table.opened.is_empty());
+            let is_filtered = table.is_some_and(|table| !table.forwarding_devices.is_empty());
             (!is_filtered).then(|| {
                 "without the nftables table inet overlay_gateway, the host would forward packets \
                  from any source"

@@ -8,8 +8,8 @@ use super::{
     desired::MapSizes,
     objects::{
         Attachment, Change, ConfigEntry, DeviceAddress, EndpointEntry, EndpointLink, Firewall,
-        FlowTable, GatewayTable, Link, MapEntries, Neighbour, Objects, PeerEntry, Policy,
-        PolicyKey, StateKey, Table as _, UnreachableRoute, UnreachableState, XfrmState,
+        FlowTable, GatewayTable, Link, MapEntries, Neighbour, ObjectTable as _, Objects, PeerEntry,
+        Policy, PolicyKey, StateKey, UnreachableRoute, UnreachableState, XfrmState,
     },
 };
 

@@ -6,7 +6,7 @@
 use super::{Condition, Rule, Verdict};
 use crate::dataplane::{
     endpoint_name::GATEWAY_PREFIX,
-    objects::{Passing, REENTRY_DEVICE},
+    objects::{AcceptedTraffic, REENTRY_DEVICE},
 };
 
 /// The mark of ESP from peers, set by the table `inet overlay_esp`.
@@ -15,32 +15,32 @@ pub const ESP_MARK: u32 = 0x006f_766c;
 /// none of the bits that kube-proxy, Calico, Cilium and the CNI plugin `portmap` test.
 pub const REPLY_MARK: u32 = 0x6f;
 
-const ALL: [Passing; 5] = [
-    Passing::Reentered,
-    Passing::Esp,
-    Passing::FromGateway,
-    Passing::ToGateway,
-    Passing::ReplyFromGateway,
+const ALL: [AcceptedTraffic; 5] = [
+    AcceptedTraffic::Reentered,
+    AcceptedTraffic::Esp,
+    AcceptedTraffic::FromGateway,
+    AcceptedTraffic::ToGateway,
+    AcceptedTraffic::ReplyFromGateway,
 ];
 
-pub const fn comment(passing: Passing) -> &'static str {
+pub const fn comment(passing: AcceptedTraffic) -> &'static str {
     match passing {
-        Passing::Reentered => "overlay: re-entered packets",
-        Passing::Esp => "overlay: ESP from peers",
-        Passing::FromGateway => "overlay: from gateways",
-        Passing::ToGateway => "overlay: to gateways",
-        Passing::ReplyFromGateway => "overlay: replies from gateways",
+        AcceptedTraffic::Reentered => "overlay: re-entered packets",
+        AcceptedTraffic::Esp => "overlay: ESP from peers",
+        AcceptedTraffic::FromGateway => "overlay: from gateways",
+        AcceptedTraffic::ToGateway => "overlay: to gateways",
+        AcceptedTraffic::ReplyFromGateway => "overlay: replies from gateways",
     }
 }
 
-pub fn conditions(passing: Passing) -> Vec<Condition> {
+pub fn conditions(passing: AcceptedTraffic) -> Vec<Condition> {
     let gateways = || vec![format!("{GATEWAY_PREFIX}*")];
     match passing {
-        Passing::Reentered => vec![Condition::InputInterface(vec![REENTRY_DEVICE.into()])],
-        Passing::Esp => vec![Condition::Mark(ESP_MARK)],
-        Passing::FromGateway => vec![Condition::InputInterface(gateways())],
-        Passing::ToGateway => vec![Condition::OutputInterface(gateways())],
-        Passing::ReplyFromGateway => vec![
+        AcceptedTraffic::Reentered => vec![Condition::InputInterface(vec![REENTRY_DEVICE.into()])],
+        AcceptedTraffic::Esp => vec![Condition::Mark(ESP_MARK)],
+        AcceptedTraffic::FromGateway => vec![Condition::InputInterface(gateways())],
+        AcceptedTraffic::ToGateway => vec![Condition::OutputInterface(gateways())],
+        AcceptedTraffic::ReplyFromGateway => vec![
             Condition::InputInterface(gateways()),
             Condition::Mark(REPLY_MARK),
         ],
@@ -49,7 +49,7 @@ pub fn conditions(passing: Passing) -> Vec<Condition> {
 
 impl Rule {
     /// Which of the agent's accept rules this is. A rule that an administrator wrote or edited is none of them.
-    pub fn as_own(&self) -> Option<Passing> {
+    pub fn as_own(&self) -> Option<AcceptedTraffic> {
         let found = self.comment.as_deref()?;
         let passing = ALL.into_iter().find(|passing| comment(*passing) == found)?;
         (self.verdict == Verdict::Accept && self.conditions == conditions(passing))

@@ -8,7 +8,7 @@ use std::{net::IpAddr, ops::RangeInclusive};
 use ipnet::IpNet;
 
 use super::{Condition, Rule, Table, Unlisted, Verdict, placement};
-use crate::{address::family::Family, dataplane::objects::Passing};
+use crate::{address::family::Family, dataplane::objects::AcceptedTraffic};
 
 /// The kernel's limit on nested jumps (`NFT_JUMP_STACK_SIZE`).
 const MAX_DEPTH: usize = 16;
@@ -44,7 +44,7 @@ pub fn find_drop(
 ) -> Result<Option<Dropped>, Unlisted> {
     let base = table.chain(chain)?;
     // Before the forward hook, replies still carry the host's address.
-    let directions = [Passing::FromGateway, Passing::ToGateway];
+    let directions = [AcceptedTraffic::FromGateway, AcceptedTraffic::ToGateway];
     for passing in directions.into_iter().take(1 + usize::from(base.forwards)) {
         let accepted_at = match writable {
             true => placement::position(table, chain, passing)?,
@@ -53,7 +53,7 @@ pub fn find_drop(
         let mut trace = Trace {
             table,
             path,
-            is_reply: passing == Passing::ToGateway,
+            is_reply: passing == AcceptedTraffic::ToGateway,
             is_routed: base.forwards,
             rules_left: MAX_RULES,
         };

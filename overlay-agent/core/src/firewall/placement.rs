@@ -7,7 +7,7 @@
 //! | published ports | after all rules but a catch-all drop or reject, which it overrides like a default policy |
 
 use super::{Rule, Table, Unlisted, Verdict};
-use crate::dataplane::objects::Passing;
+use crate::dataplane::objects::AcceptedTraffic;
 
 /// The chain that Docker reserves for the administrator's rules.
 const DOCKER_USER: &str = "DOCKER-USER";
@@ -22,21 +22,26 @@ enum Fallback {
 }
 
 /// The index at which the accept rule for `passing` is inserted; `None` if the chain needs no such rule.
-pub fn position(table: &Table, chain: &str, passing: Passing) -> Result<Option<usize>, Unlisted> {
-    if !passing.is_of_gateways() {
+pub fn position(
+    table: &Table,
+    chain: &str,
+    passing: AcceptedTraffic,
+) -> Result<Option<usize>, Unlisted> {
+    if !passing.is_gateway_traffic() {
         return Ok(Some(0));
     }
     Ok(match (fallback(table, chain)?, passing) {
-        (Fallback::Policy(index), Passing::FromGateway | Passing::ToGateway)
-        | (Fallback::CatchAll(index), Passing::ReplyFromGateway | Passing::ToGateway) => {
-            Some(index)
-        }
+        (Fallback::Policy(index), AcceptedTraffic::FromGateway | AcceptedTraffic::ToGateway)
+        | (
+            Fallback::CatchAll(index),
+            AcceptedTraffic::ReplyFromGateway | AcceptedTraffic::ToGateway,
+        ) => Some(index),
         _ => None,
     })
 }
 
 /// The indices of the agent's accept rules for `passing`.
-pub fn installed(rules: &[Rule], passing: Passing) -> Vec<usize> {
+pub fn installed(rules: &[Rule], passing: AcceptedTraffic) -> Vec<usize> {
     let indices = 0..rules.len();
     indices
         .filter(|index| rules[*index].as_own() == Some(passing))
@@ -44,12 +49,12 @@ pub fn installed(rules: &[Rule], passing: Passing) -> Vec<usize> {
 }
 
 /// Whether the chain has exactly one accept rule for `passing`, and it has the same effect as one at its [`position`].
-pub fn is_in_place(table: &Table, chain: &str, passing: Passing) -> Result<bool, Unlisted> {
+pub fn is_in_place(table: &Table, chain: &str, passing: AcceptedTraffic) -> Result<bool, Unlisted> {
     let rules = &table.chain(chain)?.rules;
     let [index] = installed(rules, passing)[..] else {
         return Ok(false);
     };
-    if !passing.is_of_gateways() {
+    if !passing.is_gateway_traffic() {
         return Ok(rules[..index].iter().all(|rule| rule.as_own().is_some()));
     }
     // Rules that cannot drop may follow. Calico keeps an accept rule last, and would compete for that position.

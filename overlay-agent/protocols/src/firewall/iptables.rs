@@ -1,7 +1,7 @@
 //! Parses the output of `iptables -S`, and writes rules as iptables arguments.
 
 use overlay_core::{
-    dataplane::objects::Passing,
+    dataplane::objects::AcceptedTraffic,
     firewall::{Chain, Condition, Rule, Table, Verdict, accept},
 };
 
@@ -32,7 +32,7 @@ pub fn parse(listing: &str) -> Table {
 }
 
 /// The arguments that describe the agent's accept rule for `passing`.
-pub fn accept_arguments(passing: Passing) -> Vec<String> {
+pub fn accept_arguments(passing: AcceptedTraffic) -> Vec<String> {
     let mut arguments = Vec::new();
     let mut add = |words: &[&str]| arguments.extend(words.iter().map(|word| (*word).to_owned()));
     for condition in accept::conditions(passing) {

@@ -4,7 +4,7 @@ use std::{net::IpAddr, ops::RangeInclusive};
 
 use overlay_core::{
     address::family::Family,
-    dataplane::objects::Passing,
+    dataplane::objects::AcceptedTraffic,
     firewall::{Chain, Condition, Rule, Verdict, accept},
 };
 use serde_json::{Value, json};
@@ -73,7 +73,7 @@ pub fn add_iptables_matches(chain: &mut Chain, iptables: &Chain) {
 }
 
 /// The statements of the agent's accept rule for `passing`, in the form that `iptables-nft` writes and can print.
-pub fn accept_statements(passing: Passing) -> Vec<Value> {
+pub fn accept_statements(passing: AcceptedTraffic) -> Vec<Value> {
     let conditions = accept::conditions(passing).into_iter().map(|condition| {
         let (key, value) = match condition {
             Condition::InputInterface(names) => ("iifname", json!(names[0])),

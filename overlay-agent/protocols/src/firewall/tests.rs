@@ -1,7 +1,9 @@
 //! Tests the parsers together with the decisions that are made on their output.
 
 use overlay_core::{
-    dataplane::objects::Passing::{self, Esp, FromGateway, Reentered, ReplyFromGateway, ToGateway},
+    dataplane::objects::AcceptedTraffic::{
+        self, Esp, FromGateway, Reentered, ReplyFromGateway, ToGateway,
+    },
     firewall::{
         egress::{EgressPath, find_drop},
         placement::{is_in_place, position},
@@ -255,7 +257,7 @@ fn own_rule_is_recognized_after_iptables_restore() {
     statements.insert(1, json!({ "xt": { "type": "match", "name": "comment" } }));
     let listing = nft_listing(&[json!(statements)]);
     assert!(nftables::hides_iptables_matches(&listing));
-    let own_rule = |listed: &[&str]| -> Option<Passing> {
+    let own_rule = |listed: &[&str]| -> Option<AcceptedTraffic> {
         let mut chain = nftables::parse(&listing);
         nftables::add_iptables_matches(&mut chain, &table("DROP", listed).chains["FORWARD"]);
         assert_eq!(chain.rules[0].handle, Some(1));

@@ -1,7 +1,7 @@
 //! Fuzz targets for the host's firewall listings and modprobe rules.
 
 use overlay_core::{
-    dataplane::objects::Passing,
+    dataplane::objects::AcceptedTraffic,
     firewall::{
         Rule, Table, Verdict, accept,
         egress::{self, EgressPath},
@@ -41,7 +41,10 @@ fn check_decisions(mut table: Table) -> bool {
     let chain = table.chains.entry("FORWARD".into()).or_default();
     chain.rules.retain(|rule| rule.as_own().is_none());
     let has_rules = !chain.rules.is_empty();
-    for passing in [Passing::FromGateway, Passing::ReplyFromGateway] {
+    for passing in [
+        AcceptedTraffic::FromGateway,
+        AcceptedTraffic::ReplyFromGateway,
+    ] {
         let Some(index) = placement::position(&table, "FORWARD", passing).unwrap() else {
             continue;
         };

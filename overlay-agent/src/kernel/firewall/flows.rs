@@ -33,7 +33,7 @@ pub(super) fn remove() -> Vec<Value> {
 /// What a listing of the table says.
 pub(super) fn read(listing: &[Value]) -> FlowTable {
     match difference(listing, &objects(REENTRY_DEVICE)) {
-        None => FlowTable::Stands,
+        None => FlowTable::Installed,
         Some(difference) => FlowTable::Altered(difference),
     }
 }
@@ -102,7 +102,7 @@ mod tests {
             }
             listing.push(object);
         }
-        assert_eq!(read(&listing), FlowTable::Stands);
+        assert_eq!(read(&listing), FlowTable::Installed);
         for removed in 1..listing.len() {
             let mut listing = listing.clone();
             let object = listing.remove(removed);

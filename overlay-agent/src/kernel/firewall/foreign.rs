@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use overlay_core::{
     dataplane::{
         endpoint_name::GATEWAY_PREFIX,
-        objects::{ChainFamily, ForeignChain, OwnedTable, Passing, REENTRY_DEVICE},
+        objects::{AcceptedTraffic, ChainFamily, ForeignChain, OwnedTable, REENTRY_DEVICE},
     },
     firewall::accept::comment,
 };
@@ -33,9 +33,9 @@ pub(super) fn chains(listing: &[Value]) -> BTreeSet<ForeignChain> {
         .filter(|chain| chain["type"] == "filter" && !is_ours(&chain["family"], &chain["table"]))
         .filter_map(|chain| {
             Some(ForeignChain {
-                passing: match chain["hook"].as_str()? {
-                    "prerouting" | "forward" => Passing::Reentered,
-                    "input" => Passing::Esp,
+                traffic: match chain["hook"].as_str()? {
+                    "prerouting" | "forward" => AcceptedTraffic::Reentered,
+                    "input" => AcceptedTraffic::Esp,
                     _ => return None,
                 },
                 family: match chain["family"].as_str()? {
@@ -92,12 +92,12 @@ pub(super) fn may_drop(
     let chains: BTreeSet<String> = chains
         .iter()
         .filter(|chain| {
-            let told = match chain.passing {
-                Passing::Reentered => REENTRY_DEVICE,
-                Passing::Esp => "esp accept",
-                Passing::FromGateway | Passing::ToGateway | Passing::ReplyFromGateway => {
-                    GATEWAY_PREFIX
-                }
+            let told = match chain.traffic {
+                AcceptedTraffic::Reentered => REENTRY_DEVICE,
+                AcceptedTraffic::Esp => "esp accept",
+                AcceptedTraffic::FromGateway
+                | AcceptedTraffic::ToGateway
+                | AcceptedTraffic::ReplyFromGateway => GATEWAY_PREFIX,
             };
             drops && !table.contains(told)
         })
@@ -113,11 +113,11 @@ pub(super) fn may_drop(
 pub(super) fn insert(chain: &ForeignChain, accept: &Accept) -> Option<Value> {
     let mut rule = json!({
         "family": family(chain.family)?, "table": chain.table, "chain": chain.chain,
-        "comment": comment(chain.passing),
-        "expr": nftables::accept_statements(chain.passing),
+        "comment": comment(chain.traffic),
+        "expr": nftables::accept_statements(chain.traffic),
     });
     let position = accept.position?;
-    if chain.passing.is_of_gateways() {
+    if chain.traffic.is_gateway_traffic() {
         match accept.handles.get(position) {
             Some(successor) => rule["handle"] = json!((*successor)?),
             None => return Some(json!({ "add": { "rule": rule } })),
@@ -172,11 +172,11 @@ mod tests {
             family: ChainFamily::Inet,
             table: "firewalld".into(),
             chain: name.into(),
-            passing,
+            traffic: passing,
         };
         let chains = BTreeSet::from([
-            chain("filter_FORWARD", Passing::Reentered),
-            chain("filter_INPUT", Passing::Esp),
+            chain("filter_FORWARD", AcceptedTraffic::Reentered),
+            chain("filter_INPUT", AcceptedTraffic::Esp),
         ]);
         let names = |table: &str| {
             let found = may_drop("firewalld", table, &chains)?;

@@ -62,13 +62,13 @@ impl ForeignRules {
         for chain in candidates {
             let accept = self.decide(&chain, |table| {
                 let rules = &table.chain(&chain.chain)?.rules;
-                let installed = placement::installed(rules, chain.passing);
+                let installed = placement::installed(rules, chain.traffic);
                 if installed.is_empty() && !wanted.contains(&chain) {
                     return Ok(None);
                 }
                 Ok(Some(Accept {
-                    in_force: placement::is_in_place(table, &chain.chain, chain.passing)?,
-                    position: placement::position(table, &chain.chain, chain.passing)?,
+                    in_force: placement::is_in_place(table, &chain.chain, chain.traffic)?,
+                    position: placement::position(table, &chain.chain, chain.traffic)?,
                     installed,
                     handles: rules.iter().map(|rule| rule.handle).collect(),
                 }))
@@ -84,7 +84,7 @@ impl ForeignRules {
     pub(in crate::kernel) async fn gateway_accepts(&mut self) -> BTreeSet<ForeignChain> {
         let mut needed = BTreeSet::new();
         for chain in self.writable().iter().flat_map(ForeignChain::for_gateways) {
-            let position = |table: &Table| placement::position(table, &chain.chain, chain.passing);
+            let position = |table: &Table| placement::position(table, &chain.chain, chain.traffic);
             if self.decide(&chain, position).await.is_some() {
                 needed.insert(chain);
             }

@@ -100,11 +100,16 @@ fn subnets_of(table: &GatewayTable, gateways: &[Gateway]) -> BTreeSet<IpNet> {
         let mut addresses = gateways.iter().flat_map(|gateway| &gateway.addresses);
         addresses.any(|address| subnet.contains(address))
     };
-    table.inside.iter().copied().filter(has_gateway).collect()
+    table
+        .cluster_subnets
+        .iter()
+        .copied()
+        .filter(has_gateway)
+        .collect()
 }
 
 fn passage(table: &GatewayTable) -> Option<(&ClusterIpRules, &Gateway)> {
-    let passage = table.passage.as_ref()?;
+    let passage = table.cluster_ip_rules.as_ref()?;
     let gateway = table.gateways.iter().find(|it| it.vni == passage.vni)?;
     Some((passage, gateway))
 }
@@ -140,7 +145,9 @@ fn forward(table: &GatewayTable) -> Vec<String> {
         rules.extend(estimated.map(|it| format!("{from} {it} ct status & dnat == 0 drop")));
     }
     rules.push(format!("{TO} drop"));
-    rules.extend(among("daddr", &table.inside).map(|inside| format!("{FROM} {inside} drop")));
+    rules.extend(
+        among("daddr", &table.cluster_subnets).map(|inside| format!("{FROM} {inside} drop")),
+    );
     for gateway in table.gateways.iter().filter(|gateway| gateway.forwards()) {
         let from = from(gateway);
         rules.extend(among("daddr", &gateway.granted).map(|owned| format!("{from} {owned} drop")));
@@ -151,7 +158,7 @@ fn forward(table: &GatewayTable) -> Vec<String> {
         });
     }
     rules.push(format!("{FROM} drop"));
-    for (family, index) in &table.opened {
+    for (family, index) in &table.forwarding_devices {
         let opened = format!("{} iif {index}", of_family(*family));
         // With `br_netfilter`, what a bridge passes on comes by here, too.
         rules.push(format!(

@@ -6,7 +6,7 @@ use std::{
 };
 
 use overlay_core::{
-    dataplane::objects::{ChainFamily, ForeignChain, Passing},
+    dataplane::objects::{AcceptedTraffic, ChainFamily, ForeignChain},
     firewall::{Table, placement},
 };
 use overlay_protocols::firewall::iptables;
@@ -14,13 +14,13 @@ use overlay_protocols::firewall::iptables;
 use super::{Accept, FirewallError, command, foreign_rules::Tables};
 
 /// Chains that filter where packets of the overlay pass.
-const CHAINS: [(&str, &str, Passing); 6] = [
-    ("filter", "FORWARD", Passing::Reentered),
-    ("mangle", "FORWARD", Passing::Reentered),
-    ("mangle", "PREROUTING", Passing::Reentered),
-    ("raw", "PREROUTING", Passing::Reentered),
-    ("filter", "INPUT", Passing::Esp),
-    ("mangle", "INPUT", Passing::Esp),
+const CHAINS: [(&str, &str, AcceptedTraffic); 6] = [
+    ("filter", "FORWARD", AcceptedTraffic::Reentered),
+    ("mangle", "FORWARD", AcceptedTraffic::Reentered),
+    ("mangle", "PREROUTING", AcceptedTraffic::Reentered),
+    ("raw", "PREROUTING", AcceptedTraffic::Reentered),
+    ("filter", "INPUT", AcceptedTraffic::Esp),
+    ("mangle", "INPUT", AcceptedTraffic::Esp),
 ];
 
 /// Per family: its program, and the file that names the tables in use. Listing a table that is not
@@ -61,7 +61,7 @@ fn chains_of(family: ChainFamily, names: &str) -> impl Iterator<Item = ForeignCh
             family,
             table: table.to_owned(),
             chain: chain.to_owned(),
-            passing,
+            traffic: passing,
         })
 }
 
@@ -113,8 +113,8 @@ async fn replace(chain: &ForeignChain, is_wanted: bool) -> Result<(), FirewallEr
     // Each change shifts the indices, so an earlier listing is of no use.
     let table = list_table(chain).await?;
     let rules = table.chain(&chain.chain).map_or(&[][..], |it| &it.rules);
-    let installed = placement::installed(rules, chain.passing);
-    let position = placement::position(&table, &chain.chain, chain.passing);
+    let installed = placement::installed(rules, chain.traffic);
+    let position = placement::position(&table, &chain.chain, chain.traffic);
     let position = position.ok().flatten().filter(|_| is_wanted);
     let earlier = installed.partition_point(|index| Some(*index) < position);
     // `-D` deletes the first matching rule. If all copies precede the position, the new rule goes in before they are
@@ -122,7 +122,7 @@ async fn replace(chain: &ForeignChain, is_wanted: bool) -> Result<(), FirewallEr
     let inserts_first = earlier == installed.len();
     let insert = async |shift: usize| match position {
         None => Ok(()),
-        Some(end) if end == rules.len() && chain.passing.is_of_gateways() => {
+        Some(end) if end == rules.len() && chain.traffic.is_gateway_traffic() => {
             change("-A", &[], chain).await
         }
         Some(index) => change("-I", &[&(index - shift + 1).to_string()], chain).await,
@@ -141,7 +141,7 @@ async fn replace(chain: &ForeignChain, is_wanted: bool) -> Result<(), FirewallEr
 
 async fn change(verb: &str, position: &[&str], chain: &ForeignChain) -> Result<(), FirewallError> {
     let program = program(chain.family);
-    let rule = iptables::accept_arguments(chain.passing);
+    let rule = iptables::accept_arguments(chain.traffic);
     let mut arguments = vec!["-w", "-t", &chain.table, verb, &chain.chain];
     arguments.extend(position);
     arguments.extend(rule.iter().map(String::as_str));

@@ -51,7 +51,7 @@ pub(super) fn remove() -> Vec<Value> {
     TABLE.replace(Vec::new())
 }
 
-/// The objects of the table, in nft's JSON (libnftables-json(5)); with [`Firewall::released`], those of release 0.3.
+/// The objects of the table, in nft's JSON (libnftables-json(5)); with [`Firewall::is_v0_3_layout`], those of release 0.3.
 ///
 /// An agent takes a table that it does not know for altered, and closes encrypted networks until it has set its own. So
 /// one that is updated knows the table that it finds.
@@ -68,7 +68,7 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
     ];
     let esp = || matches(json!({ "meta": { "key": "l4proto" } }), json!(ESP));
     let notrack = || json!({ "notrack": null });
-    if !firewall.released {
+    if !firewall.is_v0_3_layout {
         // First, because there is most of it: no other rule is for it.
         for vtep in &firewall.local_vteps {
             let protocol = if vtep.is_ipv4() { "ip" } else { "ip6" };
@@ -91,7 +91,7 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
         TABLE.rule(OUTPUT, INJECTED, expr.collect())
     };
     let mut devices = vec![GRO_DEVICE, HOP_DEVICE, XFRM_DEVICE];
-    devices.extend((!firewall.released).then_some(DATAGRAM_DEVICE));
+    devices.extend((!firewall.is_v0_3_layout).then_some(DATAGRAM_DEVICE));
     match firewall.shared {
         None => objects.push(injected(Vec::new())),
         Some(shared) => {
@@ -150,7 +150,7 @@ fn objects(firewall: &Firewall) -> Vec<Value> {
                 vec![vtep("daddr"), udp(), notrack()],
             ),
         ]);
-        if firewall.released {
+        if firewall.is_v0_3_layout {
             let rule = |chain, comment, field| {
                 TABLE.rule(chain, comment, vec![vtep(field), esp(), notrack()])
             };
@@ -247,9 +247,9 @@ pub(super) fn read(listing: &[Value]) -> Firewall {
         ..Firewall::default()
     };
     if let Some(found) = difference(listing, &objects(&firewall)) {
-        firewall.released = true;
+        firewall.is_v0_3_layout = true;
         if difference(listing, &objects(&firewall)).is_some() {
-            firewall.released = false;
+            firewall.is_v0_3_layout = false;
             firewall.altered = Some(format!("the nftables table inet overlay {found}"));
         }
     }
@@ -475,7 +475,7 @@ mod tests {
     #[test]
     fn table_of_release_0_3_is_known() {
         let firewall = Firewall {
-            released: true,
+            is_v0_3_layout: true,
             ..firewall()
         };
         assert_eq!(read(&listed(&firewall)), firewall);

@@ -10,8 +10,8 @@ use crate::{
         desired::{NetnsRef, Route, XdpMode, datagrams_if_id},
         endpoint_name::host_device_name,
         objects::{
-            Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall, FlowTable,
-            GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Passing, Program, REENTRY_DEVICE,
+            AcceptedTraffic, Attachment, DATAGRAM_DEVICE, DeviceAddress, EndpointLink, Firewall,
+            FlowTable, GRO_DEVICE, HOP_DEVICE, Link, Neighbour, Objects, Program, REENTRY_DEVICE,
             SHARED_GRO_DEVICE, XFRM_DEVICE,
         },
         problem::{Problem, ProblemSubject},
@@ -40,7 +40,7 @@ pub fn compile(
     if plan.underlay.features.nft {
         objects.firewall = Some(compile_firewall(plan));
         let use_flow_table = plan.ipsec && !plan.underlay.flow_table_rejected;
-        objects.flow_table = use_flow_table.then_some(FlowTable::Stands);
+        objects.flow_table = use_flow_table.then_some(FlowTable::Installed);
     }
     compile_neighbours(plan, objects);
     compile_endpoints(plan, objects, problems);
@@ -56,7 +56,9 @@ fn compile_firewall(plan: &Plan<'_>) -> Firewall {
     if !plan.desired.routing.forwarded_families().is_empty() {
         accepts.extend(plan.underlay.gateway_accepts.iter().cloned());
     }
-    let filters_esp = accepts.iter().any(|chain| chain.passing == Passing::Esp);
+    let filters_esp = accepts
+        .iter()
+        .any(|chain| chain.traffic == AcceptedTraffic::Esp);
     let peers = plan.peers.values();
     let peers = peers.filter(|peer| filters_esp && peer.encrypted);
     Firewall {
@@ -66,7 +68,7 @@ fn compile_firewall(plan: &Plan<'_>) -> Firewall {
         shared: plan.shared_firewall(),
         esp_from: peers.map(|peer| peer.peer.vtep).collect(),
         accepts,
-        released: false,
+        is_v0_3_layout: false,
         altered: None,
         displaced: BTreeSet::new(),
     }

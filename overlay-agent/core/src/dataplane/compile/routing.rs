@@ -14,7 +14,7 @@ use crate::{
     dataplane::{
         desired::{LocalEndpoint, Route},
         endpoint_name::gateway_name,
-        objects::{GatewayTable, Objects, Passing},
+        objects::{AcceptedTraffic, GatewayTable, Objects},
         routing::{Gateway, Routing},
         step::to_mapped_bytes,
         unreachable,
@@ -44,15 +44,15 @@ pub fn compile(plan: &Plan<'_>, objects: &mut Objects) {
     }
     objects.gateway_table = Some(GatewayTable {
         gateways: routing.gateways.clone(),
-        inside: routing.cluster_subnets.clone(),
+        cluster_subnets: routing.cluster_subnets.clone(),
         port: plan.desired.settings.port,
-        opened: enable_device_forwarding(plan, objects),
-        passage: routing
+        forwarding_devices: enable_device_forwarding(plan, objects),
+        cluster_ip_rules: routing
             .kubernetes
             .as_ref()
             .map(|it| it.cluster_ip_rules.clone()),
         marks_replies: (plan.underlay.gateway_accepts.iter())
-            .any(|chain| chain.passing == Passing::ReplyFromGateway),
+            .any(|chain| chain.traffic == AcceptedTraffic::ReplyFromGateway),
     });
 }
 

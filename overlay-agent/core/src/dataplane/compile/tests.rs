@@ -10,9 +10,9 @@ use crate::{
         endpoint_name::host_device_name,
         guard::block_policy_key,
         objects::{
-            Attachment, ChainFamily, DATAGRAM_DEVICE, EndpointEntry, ForeignChain, HOP_DEVICE,
-            Link, Neighbour, OwnedTable, Passing, PolicyAction, Program, REENTRY_DEVICE, StateMode,
-            XFRM_DEVICE,
+            AcceptedTraffic, Attachment, ChainFamily, DATAGRAM_DEVICE, EndpointEntry, ForeignChain,
+            HOP_DEVICE, Link, Neighbour, OwnedTable, PolicyAction, Program, REENTRY_DEVICE,
+            StateMode, XFRM_DEVICE,
         },
         problem::ProblemSubject,
         testing::*,
@@ -340,14 +340,17 @@ fn peer_esp_is_marked_when_a_foreign_chain_filters_input() {
             family: ChainFamily::Ip,
             table: "filter".into(),
             chain: "chain".into(),
-            passing: traffic,
+            traffic,
         });
         let firewall = compile(&desired, &underlay).unwrap().objects.firewall;
         firewall.unwrap().esp_from
     };
-    assert_eq!(chain(Passing::Reentered), BTreeSet::new());
+    assert_eq!(chain(AcceptedTraffic::Reentered), BTreeSet::new());
     // Not node 3, which shares a plain network only.
-    assert_eq!(chain(Passing::Esp), ["192.0.2.2".parse().unwrap()].into());
+    assert_eq!(
+        chain(AcceptedTraffic::Esp),
+        ["192.0.2.2".parse().unwrap()].into()
+    );
 }
 
 #[test]

@@ -32,7 +32,7 @@ impl<K, V> Change<K, V> {
 /// What others did to an object since the agent left it.
 #[derive(Debug, Clone, Copy)]
 pub enum Drift<'a, V> {
-    Gone(&'a V),
+    Removed(&'a V),
     /// What it was, and what it is now.
     Changed(&'a V, &'a V),
     Appeared(&'a V),
@@ -41,7 +41,7 @@ pub enum Drift<'a, V> {
 impl<V> fmt::Display for Drift<'_, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Gone(_) => "was removed",
+            Self::Removed(_) => "was removed",
             Self::Changed(..) => "was changed",
             Self::Appeared(_) => "appeared",
         })
@@ -49,32 +49,32 @@ impl<V> fmt::Display for Drift<'_, V> {
 }
 
 /// The objects of one kind.
-pub trait Table: PartialEq {
+pub trait ObjectTable: PartialEq {
     type Key: PartialEq + Clone;
     type Value: PartialEq + Clone;
 
     fn value(&self, key: &Self::Key) -> Option<&Self::Value>;
 
-    fn all(&self) -> impl Iterator<Item = (&Self::Key, &Self::Value)>;
+    fn entries(&self) -> impl Iterator<Item = (&Self::Key, &Self::Value)>;
 
     fn apply(&mut self, change: &Change<Self::Key, Self::Value>);
 
     /// Those that `current` lacks or holds with another value.
-    fn changed_in(&self, current: &Self) -> Vec<(Self::Key, Self::Value)> {
+    fn entries_to_set(&self, current: &Self) -> Vec<(Self::Key, Self::Value)> {
         // The large ones seldom differ, and this is one walk at most.
         if ptr::eq(self, current) || self == current {
             return Vec::new();
         }
-        self.all()
+        self.entries()
             .filter(|(key, value)| current.value(key) != Some(value))
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect()
     }
 
     /// The keys that `current` has beyond these.
-    fn surplus_in(&self, current: &Self) -> Vec<Self::Key> {
-        let keys = self.all().map(|(key, _)| key);
-        let others = || current.all().map(|(key, _)| key);
+    fn keys_to_remove(&self, current: &Self) -> Vec<Self::Key> {
+        let keys = self.entries().map(|(key, _)| key);
+        let others = || current.entries().map(|(key, _)| key);
         if ptr::eq(self, current) || keys.eq(others()) {
             return Vec::new();
         }
@@ -87,29 +87,29 @@ pub trait Table: PartialEq {
     /// What `alarm` says of each object that others changed since these were left. Now there are those in `found`.
     fn alarms(
         &self,
-        found: &Self,
+        observed: &Self,
         alarm: impl Fn(&Self::Key, Drift<'_, Self::Value>) -> Option<String>,
     ) -> Vec<String> {
-        if ptr::eq(self, found) || self == found {
+        if ptr::eq(self, observed) || self == observed {
             return Vec::new();
         }
-        let left = self.all().filter_map(|(key, value)| {
-            let drift = match found.value(key) {
-                None => Drift::Gone(value),
+        let changed = self.entries().filter_map(|(key, value)| {
+            let drift = match observed.value(key) {
+                None => Drift::Removed(value),
                 Some(now) if now != value => Drift::Changed(value, now),
                 Some(_) => return None,
             };
             alarm(key, drift)
         });
-        let appeared = found
-            .all()
+        let appeared = observed
+            .entries()
             .filter(|(key, _)| self.value(key).is_none())
             .filter_map(|(key, value)| alarm(key, Drift::Appeared(value)));
-        left.chain(appeared).collect()
+        changed.chain(appeared).collect()
     }
 }
 
-impl<K: Ord + Clone, V: PartialEq + Clone> Table for BTreeMap<K, V> {
+impl<K: Ord + Clone, V: PartialEq + Clone> ObjectTable for BTreeMap<K, V> {
     type Key = K;
     type Value = V;
 
@@ -117,7 +117,7 @@ impl<K: Ord + Clone, V: PartialEq + Clone> Table for BTreeMap<K, V> {
         self.get(key)
     }
 
-    fn all(&self) -> impl Iterator<Item = (&K, &V)> {
+    fn entries(&self) -> impl Iterator<Item = (&K, &V)> {
         self.iter()
     }
 
@@ -129,7 +129,7 @@ impl<K: Ord + Clone, V: PartialEq + Clone> Table for BTreeMap<K, V> {
     }
 }
 
-impl<K: Ord + Clone> Table for BTreeSet<K> {
+impl<K: Ord + Clone> ObjectTable for BTreeSet<K> {
     type Key = K;
     type Value = ();
 
@@ -137,7 +137,7 @@ impl<K: Ord + Clone> Table for BTreeSet<K> {
         self.contains(key).then_some(&())
     }
 
-    fn all(&self) -> impl Iterator<Item = (&K, &())> {
+    fn entries(&self) -> impl Iterator<Item = (&K, &())> {
         self.iter().map(|key| (key, &()))
     }
 
@@ -150,7 +150,7 @@ impl<K: Ord + Clone> Table for BTreeSet<K> {
 }
 
 /// The only object of its kind.
-impl<V: PartialEq + Clone> Table for Option<V> {
+impl<V: PartialEq + Clone> ObjectTable for Option<V> {
     type Key = ();
     type Value = V;
 
@@ -158,7 +158,7 @@ impl<V: PartialEq + Clone> Table for Option<V> {
         self.as_ref()
     }
 
-    fn all(&self) -> impl Iterator<Item = (&(), &V)> {
+    fn entries(&self) -> impl Iterator<Item = (&(), &V)> {
         self.iter().map(|value| (&(), value))
     }
 

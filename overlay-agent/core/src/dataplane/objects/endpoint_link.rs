@@ -37,18 +37,21 @@ impl fmt::Display for Change<String, EndpointLink> {
 }
 
 pub fn alarm(name: &String, drift: Drift<'_, EndpointLink>) -> Option<String> {
-    let (link, why) = match drift {
+    let (link, reason) = match drift {
         // It goes with a container that its engine starts or ends.
-        Drift::Gone(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
-        Drift::Gone(link) => (link, String::new()),
+        Drift::Removed(link) if matches!(link.netns, NetnsRef::Runtime(_)) => return None,
+        Drift::Removed(link) => (link, String::new()),
         Drift::Changed(link, now) => {
-            let why = now
+            let reason = now
                 .altered
                 .as_deref()
                 .unwrap_or("it was replaced by a different interface");
-            (link, format!(": {why}"))
+            (link, format!(": {reason}"))
         }
         Drift::Appeared(_) => return None,
     };
-    Some(format!("endpoint {name} ({}) {drift}{why}", link.interface))
+    Some(format!(
+        "endpoint {name} ({}) {drift}{reason}",
+        link.interface
+    ))
 }

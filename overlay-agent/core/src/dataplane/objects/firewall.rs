@@ -15,14 +15,14 @@ pub struct Firewall {
     pub local_vteps: BTreeSet<IpAddr>,
     /// How the table lets VXLAN of other software pass; `None` where that has another port.
     pub shared: Option<SharedFirewall>,
-    /// VTEPs of the peers whose ESP is marked for the accept rules of [`Passing::Esp`]; empty where
+    /// VTEPs of the peers whose ESP is marked for the accept rules of [`AcceptedTraffic::Esp`]; empty where
     /// there is no such rule.
     pub esp_from: BTreeSet<IpAddr>,
     /// Foreign chains with a rule that accepts packets of the overlay, because an accept rule in the
-    /// agent's own chain does not override a drop in another. [`Passing`] determines the rule's position.
+    /// agent's own chain does not override a drop in another. [`AcceptedTraffic`] determines the rule's position.
     pub accepts: BTreeSet<ForeignChain>,
     /// Whether the table is as release 0.3 sets it, which is as safe and slower; `false` in wanted objects.
-    pub released: bool,
+    pub is_v0_3_layout: bool,
     /// What others have changed in the table; `None` in wanted objects. Applying the firewall
     /// repairs it, and until then its rules count as missing.
     pub altered: Option<String>,
@@ -35,7 +35,7 @@ impl Firewall {
     fn without_gateway_accepts(&self) -> Self {
         let mut firewall = self.clone();
         for chains in [&mut firewall.accepts, &mut firewall.displaced] {
-            chains.retain(|chain| !chain.passing.is_of_gateways());
+            chains.retain(|chain| !chain.traffic.is_gateway_traffic());
         }
         firewall
     }
@@ -52,13 +52,13 @@ impl fmt::Display for Change<(), Firewall> {
 
 pub fn alarm((): &(), drift: Drift<'_, Firewall>) -> Option<String> {
     Some(match drift {
-        Drift::Gone(_) => "the firewall table inet overlay was removed".to_owned(),
+        Drift::Removed(_) => "the firewall table inet overlay was removed".to_owned(),
         Drift::Appeared(_) => "a firewall table inet overlay appeared".to_owned(),
         Drift::Changed(before, now) => {
             let now = now.without_gateway_accepts();
             match (&now.altered, now.displaced.first()) {
                 _ if now == before.without_gateway_accepts() => return None,
-                (Some(why), _) => format!("the firewall was changed: {why}"),
+                (Some(reason), _) => format!("the firewall was changed: {reason}"),
                 (None, Some(chain)) => format!(
                     "the firewall was changed: the overlay's accept rule is not the first rule \
                      of {}",
@@ -93,12 +93,12 @@ pub struct ForeignChain {
     pub family: ChainFamily,
     pub table: String,
     pub chain: String,
-    pub passing: Passing,
+    pub traffic: AcceptedTraffic,
 }
 
 /// Which packets of the overlay pass a [`ForeignChain`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Passing {
+pub enum AcceptedTraffic {
     /// Those from [`REENTRY_DEVICE`], on their way to IPsec.
     Reentered,
     /// ESP from peers.
@@ -110,8 +110,8 @@ pub enum Passing {
     ReplyFromGateway,
 }
 
-impl Passing {
-    pub const fn is_of_gateways(self) -> bool {
+impl AcceptedTraffic {
+    pub const fn is_gateway_traffic(self) -> bool {
         !matches!(self, Self::Reentered | Self::Esp)
     }
 }
@@ -120,12 +120,12 @@ impl ForeignChain {
     /// The same chain, as the packets of gateways pass it.
     pub fn for_gateways(&self) -> [Self; 3] {
         [
-            Passing::FromGateway,
-            Passing::ToGateway,
-            Passing::ReplyFromGateway,
+            AcceptedTraffic::FromGateway,
+            AcceptedTraffic::ToGateway,
+            AcceptedTraffic::ReplyFromGateway,
         ]
-        .map(|passing| Self {
-            passing,
+        .map(|traffic| Self {
+            traffic,
             ..self.clone()
         })
     }
@@ -137,7 +137,7 @@ impl ForeignChain {
             ChainFamily::Ip6 | ChainFamily::LegacyIp6 => address.is_ipv6(),
             ChainFamily::Inet => true,
         };
-        has_family && self.passing != Passing::Esp
+        has_family && self.traffic != AcceptedTraffic::Esp
     }
 
     pub fn name(&self) -> ChainName {

@@ -9,7 +9,7 @@ use super::{Change, Drift};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlowTable {
     /// As it was set.
-    Stands,
+    Installed,
     /// Others have changed it, in the way that the text says. It is only observed, and setting the table
     /// again repairs it.
     Altered(String),
@@ -26,9 +26,10 @@ impl fmt::Display for Change<(), FlowTable> {
 
 pub fn alarm((): &(), drift: Drift<'_, FlowTable>) -> Option<String> {
     Some(match drift {
-        Drift::Gone(_) => "the table inet overlay_flows was removed".to_owned(),
-        Drift::Changed(_, FlowTable::Altered(why)) | Drift::Appeared(FlowTable::Altered(why)) => {
-            format!("the table inet overlay_flows {why}")
+        Drift::Removed(_) => "the table inet overlay_flows was removed".to_owned(),
+        Drift::Changed(_, FlowTable::Altered(reason))
+        | Drift::Appeared(FlowTable::Altered(reason)) => {
+            format!("the table inet overlay_flows {reason}")
         }
         _ => "a table inet overlay_flows appeared".to_owned(),
     })

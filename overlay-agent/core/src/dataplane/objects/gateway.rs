@@ -18,15 +18,18 @@ pub struct GatewayTable {
     /// None in a table that others have changed.
     pub gateways: Vec<Gateway>,
     /// Subnets of all networks.
-    pub inside: BTreeSet<IpNet>,
+    #[serde(rename = "inside")]
+    pub cluster_subnets: BTreeSet<IpNet>,
     /// UDP port of the underlay.
     pub port: u16,
     /// Indices of the devices that forward for gateways alone.
-    pub opened: BTreeSet<(Family, u32)>,
+    #[serde(rename = "opened")]
+    pub forwarding_devices: BTreeSet<(Family, u32)>,
     #[serde(default)]
-    pub passage: Option<ClusterIpRules>,
+    #[serde(rename = "passage")]
+    pub cluster_ip_rules: Option<ClusterIpRules>,
     /// Whether replies from endpoints are marked for the accept rules of
-    /// [`Passing::ReplyFromGateway`](super::Passing::ReplyFromGateway).
+    /// [`AcceptedTraffic::ReplyFromGateway`](super::AcceptedTraffic::ReplyFromGateway).
     #[serde(default)]
     pub marks_replies: bool,
 }
@@ -47,11 +50,11 @@ pub struct UnreachableState {
 }
 
 impl UnreachableState {
-    pub const fn installed_and_stored(through: Option<IpNet>) -> Self {
+    pub const fn installed_and_stored(via_subnet: Option<IpNet>) -> Self {
         Self {
             is_installed: true,
             is_stored: true,
-            via_subnet: through,
+            via_subnet,
         }
     }
 }
@@ -76,7 +79,7 @@ pub fn table_alarm((): &(), drift: Drift<'_, GatewayTable>) -> Option<String> {
 
 pub fn route_alarm(route: &UnreachableRoute, drift: Drift<'_, UnreachableState>) -> Option<String> {
     let drift = match drift {
-        Drift::Changed(was, now) if was.is_installed && !now.is_installed => Drift::Gone(was),
+        Drift::Changed(was, now) if was.is_installed && !now.is_installed => Drift::Removed(was),
         // Only the file differs, and the administrator may edit it.
         Drift::Changed(..) => return None,
         other => other,

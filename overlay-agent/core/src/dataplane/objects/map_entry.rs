@@ -138,7 +138,7 @@ pub fn sa_alarm(
     key: &abi::SecurityAssociationKey,
     drift: Drift<'_, abi::SecurityAssociation>,
 ) -> Option<String> {
-    let (Drift::Gone(sa) | Drift::Changed(sa, _) | Drift::Appeared(sa)) = drift;
+    let (Drift::Removed(sa) | Drift::Changed(sa, _) | Drift::Appeared(sa)) = drift;
     let direction = match sa.direction {
         SaDirection::Out => "out",
         SaDirection::In => "in",

@@ -32,10 +32,10 @@ pub mod sysctl;
 pub use self::{
     address::DeviceAddress,
     attachment::{Attachment, Program},
-    change::{Change, Drift, Table},
+    change::{Change, Drift, ObjectTable},
     endpoint_link::EndpointLink,
     firewall::{
-        ChainFamily, ChainName, Firewall, ForeignChain, OwnedTable, PacketMark, Passing,
+        AcceptedTraffic, ChainFamily, ChainName, Firewall, ForeignChain, OwnedTable, PacketMark,
         SharedFirewall,
     },
     flow_table::FlowTable,

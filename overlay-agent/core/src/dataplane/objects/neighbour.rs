@@ -32,6 +32,6 @@ pub fn alarm(
 ) -> Option<String> {
     let Neighbour { device, address } = neighbour;
     let is_unused = underlay.devices.contains(device) && !underlay.is_next_hop(neighbour);
-    (!matches!(drift, Drift::Gone(())) || !is_unused)
+    (!matches!(drift, Drift::Removed(())) || !is_unused)
         .then(|| format!("neighbour {address} on {device} {drift}"))
 }

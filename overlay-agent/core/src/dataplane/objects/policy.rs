@@ -87,7 +87,7 @@ impl fmt::Display for Change<PolicyKey, Policy> {
 }
 
 pub fn alarm(key: &PolicyKey, drift: Drift<'_, Policy>) -> Option<String> {
-    let (Drift::Gone(policy) | Drift::Changed(policy, _) | Drift::Appeared(policy)) = drift;
+    let (Drift::Removed(policy) | Drift::Changed(policy, _) | Drift::Appeared(policy)) = drift;
     Some(match policy.action {
         PolicyAction::Block => format!("block policy {key} {drift}"),
         PolicyAction::Encrypt { .. } | PolicyAction::Other => format!("policy {key} {drift}"),

@@ -109,7 +109,7 @@ impl fmt::Display for Change<StateKey, XfrmState> {
 pub fn alarm(key: &StateKey, drift: Drift<'_, XfrmState>) -> Option<String> {
     let state = match drift {
         Drift::Changed(state, now) if state.eq_ignoring_key(now) => return None,
-        Drift::Gone(state) | Drift::Changed(state, _) | Drift::Appeared(state) => state,
+        Drift::Removed(state) | Drift::Changed(state, _) | Drift::Appeared(state) => state,
     };
     Some(format!("{} SA {key} {drift}", state.mode))
 }

@@ -15,7 +15,7 @@ impl fmt::Display for Change<String, String> {
 
 pub fn alarm(path: &String, drift: Drift<'_, String>) -> Option<String> {
     match drift {
-        Drift::Gone(_) => Some(format!("sysctl {path} was removed")),
+        Drift::Removed(_) => Some(format!("sysctl {path} was removed")),
         Drift::Changed(value, now) => {
             Some(format!("sysctl {path} was changed from {value} to {now}"))
         }
