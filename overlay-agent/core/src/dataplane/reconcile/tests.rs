@@ -26,9 +26,9 @@ fn apply_until(kernel: &mut SimulatedKernel, desired: &DataPlane, steps: usize) 
 }
 
 /// A kernel in which other software removes the firewall as soon as it is set.
-struct Contested(SimulatedKernel);
+struct ContestedKernel(SimulatedKernel);
 
-impl Kernel for Contested {
+impl Kernel for ContestedKernel {
     type Error = <SimulatedKernel as Kernel>::Error;
 
     async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, Self::Error> {
@@ -50,8 +50,8 @@ impl Kernel for Contested {
 }
 
 #[test]
-fn what_others_undo_again_and_again_is_reported_and_not_taken_for_done() {
-    let mut kernel = Contested(SimulatedKernel::default());
+fn repeatedly_reverted_step_is_reported_as_unsettled() {
+    let mut kernel = ContestedKernel(SimulatedKernel::default());
     let report = expect_ready(reconcile(&mut kernel, &example(), || false)).unwrap();
     let firewall = |step: &&Step| matches!(step, Step::Firewall(_));
     assert_eq!(report.done.iter().filter(firewall).count(), MAX_PASSES);
@@ -60,9 +60,9 @@ fn what_others_undo_again_and_again_is_reported_and_not_taken_for_done() {
 }
 
 /// A kernel in which a container engine takes an endpoint back meanwhile.
-struct Taking(SimulatedKernel, String);
+struct ReleasingKernel(SimulatedKernel, String);
 
-impl Kernel for Taking {
+impl Kernel for ReleasingKernel {
     type Error = <SimulatedKernel as Kernel>::Error;
 
     async fn underlay_state(&mut self, desired: &DataPlane) -> Result<UnderlayState, Self::Error> {
@@ -87,28 +87,28 @@ impl Kernel for Taking {
 }
 
 #[test]
-fn what_an_engine_takes_back_is_not_put_back() {
+fn endpoint_released_by_runtime_is_not_recreated() {
     let desired = example();
-    let mut whole = SimulatedKernel::default();
-    apply(&mut whole, &desired);
-    let taken = whole.objects.endpoints.keys().next().unwrap().clone();
-    let others = whole.objects.endpoints.len() - 1;
+    let mut baseline = SimulatedKernel::default();
+    apply(&mut baseline, &desired);
+    let released = baseline.objects.endpoints.keys().next().unwrap().clone();
+    let others = baseline.objects.endpoints.len() - 1;
 
-    let mut kernel = Taking(SimulatedKernel::default(), taken.clone());
+    let mut kernel = ReleasingKernel(SimulatedKernel::default(), released.clone());
     let report = expect_ready(reconcile(&mut kernel, &desired, || false)).unwrap();
     assert_eq!(report.failed, []);
     assert!(report.interrupted && !report.is_complete());
-    let Taking(mut kernel, _) = kernel;
-    assert!(!kernel.objects.endpoints.contains_key(&taken));
+    let ReleasingKernel(mut kernel, _) = kernel;
+    assert!(!kernel.objects.endpoints.contains_key(&released));
     assert_eq!(kernel.objects.endpoints.len(), others);
     assert!(others > 0);
 
     assert!(apply(&mut kernel, &desired).is_complete());
-    assert_eq!(held(&kernel), held(&whole));
+    assert_eq!(installed_objects(&kernel), installed_objects(&baseline));
 }
 
 /// What the kernel should hold: keys are not part of it.
-fn wanted(kernel: &SimulatedKernel, desired: &DataPlane) -> Objects {
+fn desired_objects(kernel: &SimulatedKernel, desired: &DataPlane) -> Objects {
     let mut objects = plan(
         desired,
         &underlay_state(desired),
@@ -123,7 +123,7 @@ fn wanted(kernel: &SimulatedKernel, desired: &DataPlane) -> Objects {
     objects
 }
 
-fn held(kernel: &SimulatedKernel) -> Objects {
+fn installed_objects(kernel: &SimulatedKernel) -> Objects {
     let mut objects = kernel.objects.clone();
     for state in objects.states.values_mut() {
         state.keying = Keying::Adopted;
@@ -131,11 +131,11 @@ fn held(kernel: &SimulatedKernel) -> Objects {
     objects
 }
 
-fn position(kernel: &SimulatedKernel, found: impl Fn(&Step) -> bool) -> usize {
+fn position(kernel: &SimulatedKernel, predicate: impl Fn(&Step) -> bool) -> usize {
     kernel
         .log
         .iter()
-        .position(found)
+        .position(predicate)
         .expect("the step is among those done")
 }
 
@@ -156,8 +156,8 @@ fn second_apply_changes_nothing() {
 /// What an attach costs must not depend on how many endpoints there are: each step is a system call, or
 /// several.
 #[test]
-fn an_attach_and_a_detach_are_the_same_steps_beside_many_endpoints_as_beside_none() {
-    let words = |others: u8| {
+fn attach_and_detach_steps_do_not_depend_on_endpoint_count() {
+    let step_texts = |others: u8| {
         let mut desired = example();
         for host in 100..100 + others {
             desired.local_endpoints.push(local(4096, host));
@@ -165,24 +165,24 @@ fn an_attach_and_a_detach_are_the_same_steps_beside_many_endpoints_as_beside_non
         }
         let mut kernel = SimulatedKernel::default();
         apply(&mut kernel, &desired);
-        let (facts, mut left) = (underlay_state(&desired), kernel.objects.clone());
-        let mut follow = |desired: &DataPlane| -> Vec<String> {
-            let report = apply_incremental(&mut kernel, desired, &facts, &mut left, || false);
+        let (underlay, mut left) = (underlay_state(&desired), kernel.objects.clone());
+        let mut apply_changes = |desired: &DataPlane| -> Vec<String> {
+            let report = apply_incremental(&mut kernel, desired, &underlay, &mut left, || false);
             let done = expect_ready(report).unwrap().done;
             done.iter().map(ToString::to_string).collect()
         };
         let before = desired.clone();
         desired.local_endpoints.push(local(4096, 90));
-        (follow(&desired), follow(&before))
+        (apply_changes(&desired), apply_changes(&before))
     };
-    let (attach, detach) = words(0);
+    let (attach, detach) = step_texts(0);
     assert!(!attach.is_empty() && attach.len() < 10, "{attach:?}");
     assert!(!detach.is_empty() && detach.len() < 10, "{detach:?}");
-    assert_eq!(words(100), (attach, detach));
+    assert_eq!(step_texts(100), (attach, detach));
 }
 
 #[test]
-fn barriers_stand_before_anything_is_sent() {
+fn barriers_are_installed_before_peers_open() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     let open = position(&kernel, opens_peer);
@@ -211,7 +211,7 @@ fn barriers_stand_before_anything_is_sent() {
 }
 
 #[test]
-fn new_slot_is_one_write_and_the_old_one_goes_afterwards() {
+fn slot_switch_is_one_write_before_old_slot_is_removed() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.log.clear();
@@ -272,9 +272,9 @@ fn device_that_changes_its_link_layer_is_never_without_an_audit() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &desired);
     kernel.log.clear();
-    let mut facts = underlay_state(&desired);
-    facts.layer3.insert("eth0".into());
-    kernel.facts = Some(facts);
+    let mut underlay = underlay_state(&desired);
+    underlay.layer3.insert("eth0".into());
+    kernel.facts = Some(underlay);
     let report = apply(&mut kernel, &desired);
     assert!(report.is_complete(), "{report:?}");
     let attach = position(
@@ -315,7 +315,7 @@ fn network_that_turns_plain_is_closed_in_between() {
 }
 
 #[test]
-fn key_that_was_used_before_is_refused_after_a_reboot() {
+fn used_key_is_rejected_after_reboot() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.reboot();
@@ -343,7 +343,7 @@ fn key_that_was_used_before_is_refused_after_a_reboot() {
 fn slot_in_use_with_another_key_is_not_rekeyed() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
-    let before = held(&kernel);
+    let before = installed_objects(&kernel);
     kernel.log.clear();
     let mut other = example();
     for sa in &mut other.peers.get_mut(&index(2)).unwrap().sas {
@@ -353,7 +353,7 @@ fn slot_in_use_with_another_key_is_not_rekeyed() {
     assert!(!report.is_complete());
     assert!(report.problems[0].reason.contains("a different key"));
     assert_eq!(kernel.objects.states.len(), before.states.len());
-    assert_eq!(held(&kernel).maps.sas, before.maps.sas);
+    assert_eq!(installed_objects(&kernel).maps.sas, before.maps.sas);
     assert!(!kernel.log.iter().any(|step| matches!(step, Step::State(_))));
     assert_eq!(
         kernel.objects.maps.peers[&abi::PeerKey { peer: 2 }]
@@ -364,7 +364,7 @@ fn slot_in_use_with_another_key_is_not_rekeyed() {
 }
 
 #[test]
-fn adopted_sas_stay_as_they_are() {
+fn adopted_sas_are_left_unchanged() {
     let mut kernel = SimulatedKernel::default();
     apply(&mut kernel, &example());
     kernel.log.clear();
@@ -385,7 +385,7 @@ fn adopted_sas_stay_as_they_are() {
 }
 
 #[test]
-fn esp_in_udp_comes_with_a_new_slot_and_goes_with_a_new_slot() {
+fn changing_esp_in_udp_requires_a_new_slot() {
     let outbound = |kernel: &SimulatedKernel| -> Vec<bool> {
         let states = kernel.objects.states.values();
         states
@@ -430,7 +430,7 @@ fn esp_in_udp_comes_with_a_new_slot_and_goes_with_a_new_slot() {
 }
 
 #[test]
-fn failed_sa_keeps_the_peer_closed_and_the_rest_goes_on() {
+fn failed_sa_keeps_peer_closed_while_other_steps_continue() {
     let mut kernel = SimulatedKernel::default();
     let steps = plan(
         &example(),
@@ -511,7 +511,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
     #[test]
-    fn killed_at_any_step_the_next_apply_reaches_the_same_end(
+    fn apply_converges_after_crash_at_any_step(
         a in any_data_plane(),
         b in any_data_plane(),
         kill_a in 0_usize..120,
@@ -524,7 +524,7 @@ proptest! {
         prop_assert!(report.failed.is_empty(), "{:?}", report.failed);
         prop_assert_eq!(&kernel.violations, &Vec::<String>::new());
         prop_assert_eq!(guard::violations(&kernel.objects), Vec::<String>::new());
-        prop_assert_eq!(held(&kernel), wanted(&kernel, &b));
+        prop_assert_eq!(installed_objects(&kernel), desired_objects(&kernel, &b));
         prop_assert!(apply(&mut kernel, &b).done.is_empty());
         prop_assert!(kernel.installed.values().all(|&times| times == 1));
     }
@@ -544,7 +544,7 @@ proptest! {
     }
 
     #[test]
-    fn without_key_conflicts_the_end_is_what_compile_wants(
+    fn kernel_converges_to_compiled_objects_without_key_conflicts(
         desired in any_data_plane(),
         kill in 0_usize..120,
     ) {
@@ -555,7 +555,7 @@ proptest! {
         for state in compiled.states.values_mut() {
             state.keying = Keying::Adopted;
         }
-        prop_assert_eq!(held(&kernel), compiled);
+        prop_assert_eq!(installed_objects(&kernel), compiled);
     }
 
     #[test]
@@ -601,7 +601,7 @@ fn no_step_prints_a_key() {
 
 /// The barriers change places in both directions while peers and networks are open.
 #[test]
-fn other_vxlan_on_the_port_comes_and_goes_without_closing_anything() {
+fn foreign_vxlan_on_the_port_never_closes_peers() {
     let mut kernel = SimulatedKernel::default();
     let desired = example();
     let alone = underlay_state(&desired);
@@ -609,14 +609,14 @@ fn other_vxlan_on_the_port_comes_and_goes_without_closing_anything() {
     shared.shared_port = Some(SharedPort {
         devices: [("flannel.1".to_owned(), Some(1))].into(),
     });
-    for facts in [&alone, &shared, &alone, &shared] {
-        kernel.facts = Some(facts.clone());
+    for underlay in [&alone, &shared, &alone, &shared] {
+        kernel.facts = Some(underlay.clone());
         let report = expect_ready(reconcile(&mut kernel, &desired, || false)).unwrap();
         assert!(report.is_complete(), "{report:?}");
         assert_eq!(kernel.violations, [""; 0]);
         assert!(kernel.objects.maps.peers.values().any(|p| p.tx.lanes > 0));
         let links = &kernel.objects.links;
-        let is_shared = facts.shared_port.is_some();
+        let is_shared = underlay.shared_port.is_some();
         assert_eq!(links.contains_key(SHARED_GRO_DEVICE), is_shared);
         assert_eq!(links.contains_key(GRO_DEVICE), !is_shared);
     }
