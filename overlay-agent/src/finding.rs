@@ -23,10 +23,10 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// An error without subjects. See [`Message::of`] for how `text` marks its remedy.
+    /// An error without subjects. See [`Message::from_display`] for how `text` marks its remedy.
     pub fn error(code: ProblemCode, text: impl fmt::Display) -> Self {
         Self {
-            message: Message::of(&text),
+            message: Message::from_display(&text),
             severity: Severity::Error,
             code,
             subjects: Vec::new(),

@@ -125,7 +125,7 @@ impl HostDataPath {
 
     fn open(&self, desired: &DataPlane) -> Result<Host, Message> {
         let mut host = Host::open(self.directories.clone(), &desired.settings, &self.last)
-            .map_err(|error| Message::of(&error))?;
+            .map_err(|error| Message::from_display(&error))?;
         host.keys_are_of_epochs();
         Ok(host)
     }
@@ -144,7 +144,7 @@ impl HostDataPath {
             (Some(reconciler), Some(host)) => {
                 reconciler
                     .reopen(host, desired)
-                    .map_err(|error| Message::of(&error))?;
+                    .map_err(|error| Message::from_display(&error))?;
                 self.unsettled = true;
                 return self.record();
             }
@@ -258,7 +258,7 @@ impl HostDataPath {
         };
         record
             .write(&self.directories.run)
-            .map_err(|error| Message::of(&error))?;
+            .map_err(|error| Message::from_display(&error))?;
         self.last = record.settings();
         Ok(())
     }
@@ -484,7 +484,7 @@ impl HostDataPath {
             Err(ReconcileError::Kernel(CheckError::Superseded)) => None,
             Err(error) => {
                 tracing::error!(target: LOG, "failed to check the data plane; retrying: {error:#}");
-                self.problem = Some(Message::of(&error));
+                self.problem = Some(Message::from_display(&error));
                 Some(self.outcome(None))
             }
         }
@@ -528,18 +528,20 @@ fn oldest_epoch(desired: &DataPlane) -> Option<Epoch> {
 impl DataPath for HostDataPath {
     async fn take_over(&mut self) -> Result<LeftSas, Message> {
         // The monitor opens before the first observation, so that it reports every later change.
-        self.monitor = Some(Monitor::open().map_err(|error| Message::of(&error))?);
-        let last = LastDesired::read(&self.directories.run).map_err(|error| Message::of(&error))?;
+        self.monitor = Some(Monitor::open().map_err(|error| Message::from_display(&error))?);
+        let last = LastDesired::read(&self.directories.run)
+            .map_err(|error| Message::from_display(&error))?;
         self.last = last.as_ref().map(LastDesired::settings).unwrap_or_default();
         let initial = self.initial.clone();
         let mut host = self.open(&initial)?;
-        host.take_over().map_err(|error| Message::of(&error))?;
+        host.take_over()
+            .map_err(|error| Message::from_display(&error))?;
         host.prepare_programs(initial.settings.map_sizes);
         let reconciler = self.reconciler.insert(Reconciler::new(host, initial));
         let left = reconciler
             .look()
             .await
-            .map_err(|error| Message::of(&error))?;
+            .map_err(|error| Message::from_display(&error))?;
         Ok(left_sas::found(left))
     }
 

@@ -235,7 +235,7 @@ impl ReconcilerThread {
                 match runtime {
                     Ok(runtime) => runtime.block_on(run(path(), &own, found, begun)),
                     Err(error) => {
-                        let _gone = found.send(Err(Message::of(&error)));
+                        let _gone = found.send(Err(Message::from_display(&error)));
                     }
                 }
                 // The receiver is gone if nobody waits for the end.

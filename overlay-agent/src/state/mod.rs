@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn the_advice_about_a_bad_file_is_its_remedy() {
         let error = StateError::content(Path::new("/keys"), "bad line", "correct the line");
-        let message = Message::of(&error);
+        let message = Message::from_display(&error);
         assert_eq!(message.description(), "/keys: bad line");
         assert_eq!(message.remedy(), "correct the line");
     }

@@ -365,7 +365,7 @@ async fn execute_all<K: Kernel>(
                     tracing::warn!(target: LOG, %step, %error, "reconcile step failed");
                     report.failed.push(StepFailure {
                         step,
-                        cause: FailureCause::Rejected(Message::of(&error)),
+                        cause: FailureCause::Rejected(Message::from_display(&error)),
                     });
                 }
             }

@@ -7,7 +7,7 @@
 //! #[error("network {name} exists{REMEDY}choose another name")]
 //! ```
 //!
-//! [`Message::of`] formats the error and records where that separator was written. It does not search the text, so
+//! [`Message::from_display`] formats the error and records where that separator was written. It does not search the text, so
 //! neither the wording nor a colon in a user's input moves the boundary. The boundary survives errors that wrap other
 //! errors. It does not survive `to_string`, so store a [`Message`] instead of a `String`.
 
@@ -58,7 +58,7 @@ pub struct Message {
 
 impl Message {
     /// Formats `value`. If it writes several separators, the last one starts the remedy.
-    pub fn of(value: &(impl fmt::Display + ?Sized)) -> Self {
+    pub fn from_display(value: &(impl fmt::Display + ?Sized)) -> Self {
         let mut recorder = Recorder::default();
         // The recorder never fails. If `value` does, the message is the text up to that point.
         let _partial = write!(recorder, "{value}");
@@ -179,11 +179,11 @@ mod tests {
             let cause = Inner::WithCause(what.clone(), remedy.clone());
             for (error, description, remedy) in [
                 (Outer::Transparent(inner()), what.clone(), remedy.as_str()),
-                (Outer::Prefixed(Message::of(&inner())), format!("cannot start: {what}"), remedy.as_str()),
+                (Outer::Prefixed(Message::from_display(&inner())), format!("cannot start: {what}"), remedy.as_str()),
                 (Outer::OwnRemedy(inner()), format!("cannot start ({what}: {remedy})"), "try again"),
                 (Outer::Transparent(cause), format!("cannot read {what}: {remedy}"), ""),
             ] {
-                let message = Message::of(&error);
+                let message = Message::from_display(&error);
                 prop_assert_eq!(message.description(), description);
                 prop_assert_eq!(message.remedy(), remedy);
                 prop_assert_eq!(message.to_string(), error.to_string());

@@ -115,7 +115,7 @@ impl ApiError {
 
     /// Converts any error. The remedy is the text after [`REMEDY`], if the error writes that separator.
     pub fn from_error(code: Code, error: &impl fmt::Display) -> Self {
-        let message = Message::of(error);
+        let message = Message::from_display(error);
         Self::new(code, message.description(), message.remedy())
     }
 

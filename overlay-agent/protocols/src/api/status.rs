@@ -240,7 +240,7 @@ impl Problem {
         code: ProblemCode,
         error: &impl std::fmt::Display,
     ) -> Self {
-        let message = Message::of(error);
+        let message = Message::from_display(error);
         Self {
             severity,
             code,

@@ -127,7 +127,7 @@ impl SubnetGrants {
                 drop(one);
                 let pause = if failed.is_none() { LOOK } else { RETRY };
                 let problem = failed.map(|error| {
-                    Message::of(&format_args!(
+                    Message::from_display(&format_args!(
                         "failed to register the subnets routed to this node's endpoints with the \
                          managers: {error}"
                     ))

@@ -191,7 +191,7 @@ impl Gateways {
                     }
                 }
                 let pause = if done.is_ok() { LOOK } else { RETRY };
-                let problem = done.err().map(|error| Message::of(&error));
+                let problem = done.err().map(|error| Message::from_display(&error));
                 node.problem(ProblemCode::GATEWAY_FAILED, problem);
                 tokio::time::sleep(pause).await;
             }

@@ -113,7 +113,7 @@ impl NodeLifecycle {
                 running.set_misplaced(None);
                 let _later = running.pull_view().await;
             }
-            Err(error) => running.set_misplaced(Some(Message::of(&format_args!(
+            Err(error) => running.set_misplaced(Some(Message::from_display(&format_args!(
                 "this host's address changed from {old} to {new}, but the managers have not \
                  recorded the change: {error}"
             )))),

@@ -449,7 +449,7 @@ pub(super) async fn ask_manager(
 
 /// The error of a join at which no manager answered.
 pub(super) fn no_manager(last: Option<ClientError>) -> ApiError {
-    let error = last.map_or_else(Message::default, |error| Message::of(&error));
+    let error = last.map_or_else(Message::default, |error| Message::from_display(&error));
     ApiError::from_error(Code::NoQuorum, &error)
 }
 

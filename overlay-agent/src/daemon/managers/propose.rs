@@ -208,11 +208,13 @@ impl Inner {
     ) -> Result<CommandOutcome, CommandProposalError> {
         let len = command.encode().len();
         if len > Command::MAX_LEN {
-            return Err(CommandProposalError::Majority(Message::of(&format_args!(
-                "the command is {len} bytes long, which exceeds the limit of {} \
+            return Err(CommandProposalError::Majority(Message::from_display(
+                &format_args!(
+                    "the command is {len} bytes long, which exceeds the limit of {} \
                  bytes{REMEDY}split the change into smaller requests",
-                Command::MAX_LEN
-            ))));
+                    Command::MAX_LEN
+                ),
+            )));
         }
         let Some(at) = self.time_for(&command).await else {
             let why = "cannot read the leader's clock";
@@ -267,9 +269,9 @@ impl Inner {
         if voting.voters.contains(&of) {
             if let Err(needed) = duties::without(&voting, of) {
                 let name = self.name(of);
-                return Err(CommandProposalError::Majority(Message::of(&format_args!(
-                    "cannot remove {name} from the managers: {needed}"
-                ))));
+                return Err(CommandProposalError::Majority(Message::from_display(
+                    &format_args!("cannot remove {name} from the managers: {needed}"),
+                )));
             }
             if of == id(self.setup.index) {
                 drop(changing);

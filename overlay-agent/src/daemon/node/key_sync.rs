@@ -94,7 +94,7 @@ impl KeySync {
                     if retry.failures() > 2 {
                         self.reporter.problem(
                             ProblemCode::EPOCH_SECRETS_UNAVAILABLE,
-                            Some(Message::of(&error)),
+                            Some(Message::from_display(&error)),
                         );
                     }
                     tracing::debug!(%error, "failed to fetch the epoch secrets; retrying");

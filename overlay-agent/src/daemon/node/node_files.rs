@@ -169,8 +169,8 @@ impl StateWriter {
         });
         let error = match kept.await {
             Ok(Ok(())) => None,
-            Ok(Err(error)) => Some(Message::of(&error)),
-            Err(error) => Some(Message::of(&error)),
+            Ok(Err(error)) => Some(Message::from_display(&error)),
+            Err(error) => Some(Message::from_display(&error)),
         };
         self.reporter
             .problem(ProblemCode::STATE_WRITE_FAILED, error);

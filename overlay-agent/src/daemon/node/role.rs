@@ -105,7 +105,7 @@ impl RoleController {
             }
             _ => Ok(()),
         };
-        let trouble = done.err().map(|error| Message::of(&error));
+        let trouble = done.err().map(|error| Message::from_display(&error));
         if let Some(error) = part.set_trouble(trouble) {
             tracing::error!(target: LOG, %error, "failed to run this node in its assigned role of {role}");
         }

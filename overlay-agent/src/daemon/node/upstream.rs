@@ -470,7 +470,7 @@ fn judge(refused: Box<MemberRequestError>, request: &MemberRequest) -> Attempt {
     match &*refused {
         MemberRequestError::MemberList(
             refusal @ (MemberListError::Evicted { .. } | MemberListError::HasLeft { .. }),
-        ) => Attempt::Failed(UpstreamError::Removed(Message::of(&refusal))),
+        ) => Attempt::Failed(UpstreamError::Removed(Message::from_display(&refusal))),
         // This manager lags, or has no log.
         MemberRequestError::NotManager
         | MemberRequestError::MemberList(_)
@@ -497,7 +497,7 @@ fn refused_here(error: ClientError) -> Attempt {
         ClientError::Alert {
             alert: AlertDescription::CertificateRevoked,
             ..
-        } => Attempt::Failed(UpstreamError::Removed(Message::of(&error))),
+        } => Attempt::Failed(UpstreamError::Removed(Message::from_display(&error))),
         error => Attempt::Next(error.to_string()),
     }
 }

@@ -155,8 +155,10 @@ impl ViewSync {
                     // A few failures are no problem yet, because managers restart and others
                     // answer.
                     if retry.failures() > 2 {
-                        self.reporter
-                            .problem(ProblemCode::MANAGERS_UNREACHABLE, Some(Message::of(&error)));
+                        self.reporter.problem(
+                            ProblemCode::MANAGERS_UNREACHABLE,
+                            Some(Message::from_display(&error)),
+                        );
                     }
                     tracing::debug!(%error, "failed to watch for cluster state updates");
                     self.seek_managers();
