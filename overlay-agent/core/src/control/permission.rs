@@ -127,7 +127,7 @@ fn required_permission(command: &Command) -> (CommandKind, PermissionScope) {
         | Command::RetireEpoch { .. }
         | Command::SetRotationPolicy(_) => (CommandKind::RotateKeys, Cluster),
         Command::SetSettings(_) => (CommandKind::ChangeSettings, Cluster),
-        Command::WriteRows(write) => match owned::writer(write) {
+        Command::WriteRows(write) => match owned::affected_node(write) {
             Some(node) => (CommandKind::ChangeAddresses, Own(node)),
             None => (CommandKind::ChangeSettings, Cluster),
         },

@@ -94,7 +94,7 @@ pub fn prepare(
             let members = log.roster().iter().map(|(_, member)| member);
             let members = members.filter(|member| member.is_present());
             check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
-            owned::check(log, &write)?;
+            owned::check_write(log, &write)?;
             service::decide::check(log, &write).map_err(RowRefusal::from)?;
             vec![Command::WriteRows(write)]
         }

@@ -1,6 +1,6 @@
 //! Further names of endpoints, such as that of a service with many containers.
 //!
-//! They travel in rows ([`EndpointFacts`](super::row::EndpointFacts)), which releases before 0.4 do not read.
+//! They travel in rows ([`EndpointAttributes`](super::row::EndpointAttributes)), which releases before 0.4 do not read.
 //! So while there is a member of such a release, each name also travels as an endpoint of a network that does not exist:
 //! every release stores such a record and passes it on, and none takes it for an endpoint.
 //!

@@ -24,17 +24,17 @@ use crate::{
 pub const OWNER: &str = "gateway of this host";
 
 /// By this others tell the gateway from the node's other endpoints.
-const fn mac(node: PeerIndex) -> MacAddr {
+const fn gateway_mac(node: PeerIndex) -> MacAddr {
     let [a, b, c, d] = node.get().to_be_bytes();
     let [local, gateway] = GATEWAY_MAC;
     MacAddr([local, gateway, a, b, c, d])
 }
 
 /// Whether an endpoint of a node is its gateway.
-pub fn is_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bool {
+pub fn is_gateway_of(view: &ClusterView, node: &NodeId, endpoint: MacAddr) -> bool {
     view.peers
         .get(node)
-        .is_some_and(|peer| mac(peer.index) == endpoint)
+        .is_some_and(|peer| gateway_mac(peer.index) == endpoint)
 }
 
 /// Whether an endpoint is of a network that the view has. A gateway may outlive its network, and meet another of its VNI.
@@ -107,7 +107,7 @@ impl Endpoints {
             name: name.trim_end_matches('-').to_owned(),
             netns: NetnsRef::Host,
             interface: gateway_name(vni),
-            mac: Some(mac(own.index)),
+            mac: Some(gateway_mac(own.index)),
             addresses: network.subnets.values().filter_map(address).collect(),
             all_addresses: false,
             routes: Vec::new(),

@@ -26,7 +26,7 @@ use crate::{
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
+pub struct SubnetGrant {
     pub network: Vni,
     pub subnet: IpNet,
     pub mac: MacAddr,
@@ -35,11 +35,11 @@ pub struct Grant {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct OwnedFacts {
-    grant: Option<Grant>,
+struct OwnedSubnetAttributes {
+    grant: Option<SubnetGrant>,
 }
 
-impl RowValue for OwnedFacts {
+impl RowValue for OwnedSubnetAttributes {
     const KIND: &'static str = "owned subnet";
 }
 
@@ -69,77 +69,84 @@ pub fn check_subnet<'a>(
     Ok(())
 }
 
-fn node_of(key: &RowKey) -> Option<NodeId> {
+fn grant_node(key: &RowKey) -> Option<NodeId> {
     match key.of {
-        RowSubject::Node(node) if key.kind == OwnedFacts::KIND => Some(node),
+        RowSubject::Node(node) if key.kind == OwnedSubnetAttributes::KIND => Some(node),
         _ => None,
     }
 }
 
-fn read(key: &RowKey, fields: &RowFields) -> Option<(NodeId, Grant)> {
-    Some((node_of(key)?, fields.read::<OwnedFacts>().grant?))
+fn read_grant(key: &RowKey, fields: &RowFields) -> Option<(NodeId, SubnetGrant)> {
+    Some((
+        grant_node(key)?,
+        fields.read::<OwnedSubnetAttributes>().grant?,
+    ))
 }
 
-pub fn grants(rows: &Rows) -> impl Iterator<Item = (NodeId, Grant)> {
-    rows.iter().filter_map(|(key, row)| read(key, &row.fields))
+pub fn grants(rows: &Rows) -> impl Iterator<Item = (NodeId, SubnetGrant)> {
+    rows.iter()
+        .filter_map(|(key, row)| read_grant(key, &row.fields))
 }
 
 /// The node whose grants a write changes, if it changes nothing else.
-pub fn writer(write: &RowWrite) -> Option<NodeId> {
+pub fn affected_node(write: &RowWrite) -> Option<NodeId> {
     let mut nodes = write
         .rows
         .keys()
         .chain(write.expected_versions.keys())
-        .map(node_of);
+        .map(grant_node);
     let first = nodes.next()??;
     nodes.all(|node| node == Some(first)).then_some(first)
 }
 
 /// The write after which this node has the grants for its endpoints and no others, unless it has.
-pub fn due<'a>(
+pub fn pending_write<'a>(
     view: &ClusterView,
     local: impl Iterator<Item = &'a LocalEndpoint>,
 ) -> Option<RowWrite> {
     let own = RowSubject::Node(view.node);
-    let granted = log::for_subject(&view.rows, own).filter(|(key, _)| node_of(key).is_some());
+    let granted = log::for_subject(&view.rows, own).filter(|(key, _)| grant_node(key).is_some());
     let mut rows: BTreeMap<_, _> = granted.map(|(key, _)| (key.clone(), None)).collect();
     for endpoint in local.filter(|it| view.networks.contains_key(&it.vni)) {
         for &subnet in &endpoint.exposed.owns {
-            let key = RowKey::new::<OwnedFacts>(own, &format!("{subnet} in {}", endpoint.vni));
-            let grant = Some(Grant {
+            let key =
+                RowKey::new::<OwnedSubnetAttributes>(own, &format!("{subnet} in {}", endpoint.vni));
+            let grant = Some(SubnetGrant {
                 network: endpoint.vni,
                 subnet,
                 mac: endpoint.mac,
                 endpoint: endpoint.name.clone(),
             });
             match view.rows.get(&key) {
-                Some(row) if row.fields.read::<OwnedFacts>().grant == grant => rows.remove(&key),
+                Some(row) if row.fields.read::<OwnedSubnetAttributes>().grant == grant => {
+                    rows.remove(&key)
+                }
                 _ => rows.insert(
                     key,
                     Some((
                         RowReaders::Nodes,
-                        RowFields::from_value(&OwnedFacts { grant }),
+                        RowFields::from_value(&OwnedSubnetAttributes { grant }),
                     )),
                 ),
             };
         }
     }
     let version = |key: &RowKey| (key.clone(), view.rows.get(key).map_or(0, |row| row.version));
-    let decided_on = rows.keys().map(version).collect();
+    let expected_versions = rows.keys().map(version).collect();
     (!rows.is_empty()).then_some(RowWrite {
-        expected_versions: decided_on,
+        expected_versions,
         rows,
     })
 }
 
 /// What the leader asks of a write: nodes propose their own grants.
-pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
-    let stay = log
+pub fn check_write(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
+    let unchanged = log
         .rows()
         .iter()
         .filter(|(key, _)| !write.rows.contains_key(key));
-    let mut granted: Vec<_> = stay
-        .filter_map(|(key, row)| read(key, &row.fields))
+    let mut granted: Vec<_> = unchanged
+        .filter_map(|(key, row)| read_grant(key, &row.fields))
         .collect();
     let member = |node| {
         log.roster()
@@ -147,10 +154,14 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
             .find(|(id, _)| **id == node)
             .map(|(_, it)| it)
     };
-    for (key, row) in write.rows.iter().filter(|(key, _)| node_of(key).is_some()) {
+    for (key, row) in write
+        .rows
+        .iter()
+        .filter(|(key, _)| grant_node(key).is_some())
+    {
         let Some((_, fields)) = row else { continue };
-        let sound = read(key, fields).filter(|(_, new)| is_dns_label(&new.endpoint, b"-"));
-        let (node, new) = sound.ok_or_else(|| RowRefusal::Malformed(Box::new(key.clone())))?;
+        let valid = read_grant(key, fields).filter(|(_, new)| is_dns_label(&new.endpoint, b"-"));
+        let (node, new) = valid.ok_or_else(|| RowRefusal::Malformed(Box::new(key.clone())))?;
         let network = log.networks().get(new.network).ok();
         let hosted = network
             .filter(|it| member(node).is_some_and(|member| it.may_host(&member.labels).is_ok()));
@@ -187,9 +198,9 @@ mod tests {
     };
 
     #[test]
-    fn a_worker_writes_its_own_grants_and_no_other_rows() {
+    fn worker_may_write_only_its_own_grants() {
         let [own, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
-        let grant = |node| RowKey::new::<OwnedFacts>(RowSubject::Node(node), "");
+        let grant = |node| RowKey::new::<OwnedSubnetAttributes>(RowSubject::Node(node), "");
         let may = |keys: &[RowKey]| {
             let rows = keys.iter().map(|key| (key.clone(), None)).collect();
             let write = Command::WriteRows(RowWrite {

@@ -11,23 +11,23 @@ use crate::cluster::{
 };
 
 /// Longest value of one row in bytes, so that it fits into a record. What is longer is told in several rows.
-const ROOM: usize = 768;
+const MAX_ROW_BYTES: usize = 768;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct EndpointFacts {
+pub struct EndpointAttributes {
     labels: BTreeMap<String, String>,
     /// Further names, such as that of a service with many containers.
     pub names: BTreeSet<String>,
 }
 
-impl RowValue for EndpointFacts {
+impl RowValue for EndpointAttributes {
     const KIND: &'static str = "endpoint";
 }
 
-impl NodeRowValue for EndpointFacts {}
+impl NodeRowValue for EndpointAttributes {}
 
-impl EndpointFacts {
+impl EndpointAttributes {
     pub fn new(labels: Labels, names: BTreeSet<String>) -> Self {
         Self {
             labels: labels.into(),
@@ -41,12 +41,15 @@ impl EndpointFacts {
     }
 
     /// The key of one of an endpoint's rows. `what` is told apart from the rest, because it is known at another time.
-    pub fn key(vni: Vni, mac: MacAddr, what: &str, part: usize) -> RowKey {
-        RowKey::new::<Self>(RowSubject::Endpoint { vni, mac }, &format!("{what} {part}"))
+    pub fn key(vni: Vni, mac: MacAddr, group: &str, part: usize) -> RowKey {
+        RowKey::new::<Self>(
+            RowSubject::Endpoint { vni, mac },
+            &format!("{group} {part}"),
+        )
     }
 
     /// The rows that tell all of it. Readers take them together.
-    pub fn rows(self, vni: Vni, mac: MacAddr, what: &str) -> Vec<NodeRow> {
+    pub fn into_rows(self, vni: Vni, mac: MacAddr, group: &str) -> Vec<NodeRow> {
         let labels = self.labels.into_iter().map(|(key, value)| Self {
             labels: [(key, value)].into(),
             ..Self::default()
@@ -59,22 +62,23 @@ impl EndpointFacts {
         for one in labels.chain(names) {
             match parts.last_mut() {
                 Some(last)
-                    if RowFields::from_value(&last.clone().and(one.clone())).len() <= ROOM =>
+                    if RowFields::from_value(&last.clone().merge(one.clone())).len()
+                        <= MAX_ROW_BYTES =>
                 {
-                    *last = std::mem::take(last).and(one);
+                    *last = std::mem::take(last).merge(one);
                 }
                 _ => parts.push(one),
             }
         }
         let parts = parts.iter().enumerate();
         let row = |(number, part)| NodeRow {
-            key: Self::key(vni, mac, what, number),
+            key: Self::key(vni, mac, group, number),
             fields: RowFields::from_value(part),
         };
         parts.map(row).collect()
     }
 
-    pub fn and(mut self, other: Self) -> Self {
+    pub fn merge(mut self, other: Self) -> Self {
         self.labels.extend(other.labels);
         self.names.extend(other.names);
         self
@@ -89,20 +93,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn many_labels_and_names_are_told_in_rows_that_fit(
+        fn large_attributes_are_split_into_rows_within_size_limit(
             labels in proptest::collection::btree_map("[!-<>-~]{1,64}", "[ -~]{0,128}", 0..32),
             names in proptest::collection::btree_set("[a-z]{1,63}", 0..20),
         ) {
-            let facts = EndpointFacts { labels, names };
+            let attributes = EndpointAttributes { labels, names };
             let (vni, mac) = (Vni::new(4097).expect("a VNI"), MacAddr([2; 6]));
-            let rows = facts.clone().rows(vni, mac, "all");
-            prop_assert_eq!(rows.is_empty(), facts == EndpointFacts::default());
-            let mut read = EndpointFacts::default();
+            let rows = attributes.clone().into_rows(vni, mac, "all");
+            prop_assert_eq!(rows.is_empty(), attributes == EndpointAttributes::default());
+            let mut read = EndpointAttributes::default();
             for row in &rows {
-                prop_assert!(row.fields.len() <= ROOM, "{}", row.fields.len());
-                read = read.and(row.read().expect("its kind"));
+                prop_assert!(row.fields.len() <= MAX_ROW_BYTES, "{}", row.fields.len());
+                read = read.merge(row.read().expect("its kind"));
             }
-            prop_assert_eq!(read, facts);
+            prop_assert_eq!(read, attributes);
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     dataplane::desired::LocalEndpoint,
     endpoint::{
         aliases::{ALIASES, Alias, is_name},
-        row::EndpointFacts,
+        row::EndpointAttributes,
     },
     replicated::view::held_back_by,
     time::Instant,
@@ -118,16 +118,16 @@ impl Member {
         now: Instant,
     ) -> Result<(), PublishError> {
         let mut facts = [
-            (LABELS, EndpointFacts::default()),
-            (NAMES, EndpointFacts::default()),
+            (LABELS, EndpointAttributes::default()),
+            (NAMES, EndpointAttributes::default()),
         ];
         if !self.rows_held_back {
-            facts[0].1 = EndpointFacts::new(endpoint.labels.clone(), BTreeSet::new());
+            facts[0].1 = EndpointAttributes::new(endpoint.labels.clone(), BTreeSet::new());
             let names = self.aliases.of(endpoint.vni, &endpoint.name);
-            facts[1].1 = EndpointFacts::new(Labels::default(), names);
+            facts[1].1 = EndpointAttributes::new(Labels::default(), names);
         }
         for (what, facts) in facts {
-            let rows = facts.rows(endpoint.vni, endpoint.mac, what);
+            let rows = facts.into_rows(endpoint.vni, endpoint.mac, what);
             let told = rows.len();
             for row in rows {
                 let actions = self.gossip.publish(now, RecordBody::Row(row))?;
@@ -157,7 +157,7 @@ impl Member {
         now: Instant,
     ) -> Result<(), PublishError> {
         for part in kept.. {
-            let key = EndpointFacts::key(endpoint.vni, endpoint.mac, what, part);
+            let key = EndpointAttributes::key(endpoint.vni, endpoint.mac, what, part);
             let key = RecordKey::Row(key.hash());
             if self.gossip.store().get(self.view.node, &key).is_none() {
                 break;
@@ -192,8 +192,8 @@ impl Member {
     pub fn endpoint_facts(
         &self,
         network: Option<Vni>,
-    ) -> BTreeMap<(NodeId, Vni, MacAddr), EndpointFacts> {
-        let mut all: BTreeMap<_, EndpointFacts> = BTreeMap::new();
+    ) -> BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes> {
+        let mut all: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
         for (owner, body) in self.gossip.store().live_records() {
             if let RecordBody::Row(row) = body
                 && let RowSubject::Endpoint { vni, .. } = row.key.of
@@ -201,7 +201,7 @@ impl Member {
                 && let Some((vni, mac, facts)) = facts_of(&row)
             {
                 let known = all.entry((owner, vni, mac)).or_default();
-                *known = std::mem::take(known).and(facts);
+                *known = std::mem::take(known).merge(facts);
             }
         }
         all
@@ -218,7 +218,7 @@ impl Member {
     }
 }
 
-pub(super) fn facts_of(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointFacts)> {
+pub(super) fn facts_of(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointAttributes)> {
     match row.key.of {
         RowSubject::Endpoint { vni, mac } => Some((vni, mac, row.read()?)),
         _ => None,
@@ -228,7 +228,7 @@ pub(super) fn facts_of(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointFacts)> {
 /// The further names that are told of an endpoint.
 pub(super) fn aliases_of(
     endpoint: &EndpointRecord,
-    facts: &EndpointFacts,
+    facts: &EndpointAttributes,
 ) -> impl Iterator<Item = Alias> {
     let names = facts.names.iter().filter(|name| is_name(name));
     names.map(|name| Alias {

@@ -8,7 +8,7 @@ use crate::{
     endpoint::{
         aliases::Alias,
         claims::{self, AcceptedEndpoints, RejectedEndpoint},
-        row::EndpointFacts,
+        row::EndpointAttributes,
     },
     time::Instant,
 };
@@ -81,7 +81,7 @@ impl Member {
             })
             .chain(remembered.cloned());
         let (accepted, rejected) = claims::judge(&self.view, &self.accepted, &own, told);
-        let mut for_services: BTreeMap<_, EndpointFacts> = BTreeMap::new();
+        let mut for_services: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
         for (owner, row) in rows {
             let Some((vni, mac, told)) = facts::facts_of(&row) else {
                 continue;
@@ -91,7 +91,7 @@ impl Member {
             }
             if self.services.has_network(vni) {
                 let known = for_services.entry((owner, vni, mac)).or_default();
-                *known = std::mem::take(known).and(told);
+                *known = std::mem::take(known).merge(told);
             }
         }
         // A node names its own endpoints alone.

@@ -9,7 +9,7 @@ use super::Member;
 use crate::{
     cluster::id::NodeId,
     dataplane::routing::KubernetesState,
-    endpoint::row::EndpointFacts,
+    endpoint::row::EndpointAttributes,
     probe::PathId,
     service::backends::{Backend, Candidate, Earlier, Services},
     time::Instant,
@@ -65,7 +65,7 @@ impl Member {
     /// Chooses among the accepted endpoints, of which rows have told these facts.
     pub(super) fn choose_others_backends(
         &mut self,
-        facts: &BTreeMap<(NodeId, Vni, MacAddr), EndpointFacts>,
+        facts: &BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes>,
     ) {
         let networks = self.view.networks.keys().copied();
         let networks: BTreeSet<_> = networks
@@ -85,7 +85,7 @@ impl Member {
                     addresses: endpoint.ips.clone(),
                 },
                 aliases: names.map(String::as_str).collect(),
-                labels: facts.map(EndpointFacts::labels).unwrap_or_default(),
+                labels: facts.map(EndpointAttributes::labels).unwrap_or_default(),
                 untold: (untold, untold),
             }
         });

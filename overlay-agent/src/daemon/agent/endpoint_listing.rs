@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_core::{
     dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name},
-    endpoint::{gateway, owned, row::EndpointFacts},
+    endpoint::{gateway, owned, row::EndpointAttributes},
 };
 use overlay_ebpf::abi::Vni;
 
@@ -50,8 +50,8 @@ pub(super) fn endpoints_of(running: &Node, network: Option<Vni>, all: bool) -> V
                 addresses: endpoint.ips.into_vec(),
                 netns: None,
                 interface: None,
-                labels: facts.map(EndpointFacts::labels).unwrap_or_default(),
-                gateway: gateway::is_of(&view, &node, endpoint.mac),
+                labels: facts.map(EndpointAttributes::labels).unwrap_or_default(),
+                gateway: gateway::is_gateway_of(&view, &node, endpoint.mac),
                 published: Vec::new(),
                 owns: owned
                     .remove(&(node, endpoint.vni, endpoint.mac))

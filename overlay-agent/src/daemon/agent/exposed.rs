@@ -86,7 +86,8 @@ fn bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
 
 /// Has the managers grant the subnets of this node's endpoints, and take back others. The caller holds [`SubnetGrants::lock`].
 pub(super) async fn ask_for_grants(running: &Node) -> Result<(), ApiError> {
-    let Some(write) = running.look(|member| owned::due(member.view(), member.endpoints().iter()))
+    let Some(write) =
+        running.look(|member| owned::pending_write(member.view(), member.endpoints().iter()))
     else {
         return Ok(());
     };

@@ -258,7 +258,7 @@ fn count(running: &Node, vni: Vni) -> u32 {
     let view = running.view();
     let of = everybody
         .iter()
-        .filter(|(node, it)| it.vni == vni && !gateway::is_of(&view, node, it.mac));
+        .filter(|(node, it)| it.vni == vni && !gateway::is_gateway_of(&view, node, it.mac));
     u32::try_from(of.count()).unwrap_or(u32::MAX)
 }
 

@@ -34,7 +34,7 @@ use overlay_core::{
         join::{JoinGrant, JoinParams, JoiningNode},
         member::{MemberRequest, MemberResponse},
     },
-    endpoint::row::EndpointFacts,
+    endpoint::row::EndpointAttributes,
     key::{
         rotation::{Acknowledgement, EpochState, Seen, Staged},
         schedule::{EphemeralRecord, PublicKey},
@@ -275,8 +275,8 @@ impl Member {
                 ("pod-template-hash", "7d4b9c8f6d"),
             ];
             let labels = Labels::new(labels.map(|(key, it)| (key.into(), it.into())).into())?;
-            let facts = EndpointFacts::new(labels, Default::default());
-            let rows = facts.rows(self.vni, mac(address), "labels");
+            let facts = EndpointAttributes::new(labels, Default::default());
+            let rows = facts.into_rows(self.vni, mac(address), "labels");
             all.extend(rows.into_iter().map(RecordBody::Row));
         }
         (1..)

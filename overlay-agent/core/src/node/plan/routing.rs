@@ -16,7 +16,7 @@ use crate::{
     },
     endpoint::{
         gateway::hidden_vtep,
-        owned::{self, Grant},
+        owned::{self, SubnetGrant},
     },
     network::ways::Ways,
     replicated::view::ClusterView,
@@ -61,7 +61,7 @@ fn gateway(
     view: &ClusterView,
     own: &LocalEndpoint,
     local: &[LocalEndpoint],
-    grants: &[(NodeId, Grant)],
+    grants: &[(NodeId, SubnetGrant)],
 ) -> Gateway {
     let network = &view.networks[&own.vni];
     let mut ports = Vec::new();
@@ -84,7 +84,7 @@ fn gateway(
 /// The grants whose endpoint is on the node that has them.
 fn present(
     view: &ClusterView,
-    grants: &[(NodeId, Grant)],
+    grants: &[(NodeId, SubnetGrant)],
     local: &[LocalEndpoint],
     remote: &[RemoteEndpoint],
 ) -> Vec<OwnedSubnet> {
@@ -100,8 +100,8 @@ fn present(
             *owner = Some(endpoint);
         }
     }
-    let owned = |(node, grant): &(NodeId, Grant)| {
-        let &Grant {
+    let owned = |(node, grant): &(NodeId, SubnetGrant)| {
+        let &SubnetGrant {
             network: vni,
             subnet,
             mac,

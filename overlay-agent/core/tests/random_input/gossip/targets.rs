@@ -17,7 +17,7 @@ use overlay_core::{
         },
         id::{ClusterId, EpochName, Generation, NodeId},
     },
-    endpoint::row::EndpointFacts,
+    endpoint::row::EndpointAttributes,
     key::schedule::{EphemeralRecord, PublicKey},
     secret::Secret,
 };
@@ -218,9 +218,9 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         public: PublicKey::from_bytes([3; 32]),
         lanes: 4,
     }));
-    let attributes = EndpointFacts::new(Default::default(), ["web".to_owned()].into());
+    let attributes = EndpointAttributes::new(Default::default(), ["web".to_owned()].into());
     let vni = Vni::new(4096).expect("a VNI");
-    let mut rows = attributes.rows(vni, MacAddr([2; 6]), "names");
+    let mut rows = attributes.into_rows(vni, MacAddr([2; 6]), "names");
     let row = RecordContent::Live(RecordBody::Row(rows.remove(0)));
     let floor = RecordContent::Floor(RecordVersion::default());
     let record = |content| sign(1, 7, content).bytes().to_vec();
