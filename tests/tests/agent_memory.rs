@@ -160,7 +160,7 @@ struct Held {
 fn learn(member: &mut Member, records: &[Vec<u8>]) -> Result<Held> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut now = Instant::from_start(Duration::ZERO);
-    let request = attach::Request {
+    let request = attach::EndpointRequest {
         network: "green".to_owned(),
         name: "own".to_owned(),
         netns: NetnsRef::Name("own".to_owned()),

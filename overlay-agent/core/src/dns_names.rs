@@ -420,7 +420,7 @@ mod tests {
         let announced = announced
             .iter()
             .map(|(n, endpoint)| (id(*n), endpoint.clone()));
-        let (accepted, rejected) = claims::judge(
+        let (accepted, rejected) = claims::validate_claims(
             &view,
             &AcceptedEndpoints::default(),
             &BTreeSet::new(),
@@ -479,7 +479,7 @@ mod tests {
             (3, remote(BLUE, "web", 3, 1)),
         ];
         let view = view();
-        let (accepted, _) = claims::judge(
+        let (accepted, _) = claims::validate_claims(
             &view,
             &AcceptedEndpoints::default(),
             &BTreeSet::new(),

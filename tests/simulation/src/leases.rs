@@ -8,7 +8,7 @@ use overlay_core::{
     control::prepare::{PreparedCommand, prepare},
     dataplane::desired::NetnsRef,
     endpoint::attach::{
-        EndpointError, Request,
+        EndpointError, EndpointRequest,
         leases::HEARD,
         reservation::{ReservationRequest, Wanted},
     },
@@ -40,7 +40,7 @@ const LOOK: Duration = seconds(5);
 /// What an address is for.
 #[derive(Debug, Clone)]
 enum Purpose {
-    Container(Request),
+    Container(EndpointRequest),
     Reservation(ReservationRequest),
 }
 
@@ -65,9 +65,9 @@ pub struct Surrender {
 }
 
 /// A request for a container in the first network.
-pub fn container(name: impl Into<String>) -> Request {
+pub fn container(name: impl Into<String>) -> EndpointRequest {
     let name = name.into();
-    Request {
+    EndpointRequest {
         network: BLUE.into(),
         netns: NetnsRef::Name(name.clone()),
         name,
@@ -84,7 +84,7 @@ pub fn container(name: impl Into<String>) -> Request {
 
 impl World {
     /// Starts a container. It has an address once the events say so; what fails is in [`World::failed`].
-    pub fn attach(&mut self, host: usize, request: Request) {
+    pub fn attach(&mut self, host: usize, request: EndpointRequest) {
         self.seek(host, Purpose::Container(request));
     }
 
@@ -153,7 +153,9 @@ impl World {
                 self.hold_addresses(number);
                 return self.act(number);
             }
-            Err(MemberAttachError::Endpoint(EndpointError::Lease { command, .. })) => *command,
+            Err(MemberAttachError::Endpoint(EndpointError::LeaseNeeded { command, .. })) => {
+                *command
+            }
             Err(error) => return self.fail(&search, &error.to_string()),
         };
         if now.since(search.since) > SEARCH {

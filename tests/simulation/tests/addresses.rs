@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay_core::{endpoint::attach::Request, replicated::command::Command};
+use overlay_core::{endpoint::attach::EndpointRequest, replicated::command::Command};
 use overlay_ebpf::abi::Vni;
 use overlay_simulation::{Weather, World, container, ms, seconds};
 use rand::RngExt as _;
@@ -23,7 +23,7 @@ fn containers(world: &World) -> usize {
 }
 
 /// Starts a container, and says how long it waited for its address.
-fn start(world: &mut World, host: usize, request: Request) -> std::time::Duration {
+fn start(world: &mut World, host: usize, request: EndpointRequest) -> std::time::Duration {
     let (before, begun) = (containers(world), world.now);
     world.attach(host, request);
     let attached = world.run_until(seconds(25), ms(10), |world| containers(world) > before);
@@ -111,7 +111,7 @@ fn a_fixed_address_moves_from_host_to_host() {
     let (mut world, vni) = world(3, "10.9.0.0/24");
     let address: IpAddr = [10, 9, 0, 77].into();
     for host in [0, 1, 2, 1, 0] {
-        let request = Request {
+        let request = EndpointRequest {
             addresses: vec![address],
             ..container("db")
         };
@@ -162,7 +162,7 @@ fn a_reservation_outlives_container_and_power() {
     world.lose_power(0);
     world.run(seconds(60));
     world.start(0);
-    let request = Request {
+    let request = EndpointRequest {
         addresses: vec![kept],
         ..container("db")
     };

@@ -6,7 +6,7 @@
 //!
 //! | field of the record | holds |
 //! |---|---|
-//! | `vni` | [`ALIASES`] |
+//! | `vni` | [`ALIAS_VNI`] |
 //! | `mac` | `02`, a number of the owner's (two bytes), the network of the endpoint (three bytes) |
 //! | `ips` | the addresses of the endpoint |
 //! | `name` | the further name |
@@ -24,17 +24,17 @@ use crate::cluster::gossip::record::{
 };
 
 /// The network of the records. A cluster that has a network with this number has no further names while a member reads no rows.
-pub const ALIASES: Vni = match Vni::new(Vni::MAX) {
+pub const ALIAS_VNI: Vni = match Vni::new(Vni::MAX) {
     Ok(vni) => vni,
     Err(_) => panic!("the largest VNI is one"),
 };
 
 /// The most of one node. Its endpoints need room for records of their own ([`crate::cluster::gossip::store::MAX_RECORDS_PER_OWNER`]).
-const MOST: usize = 1024;
+const MAX_ALIASES_PER_NODE: usize = 1024;
 
 /// First byte of the records' MAC addresses: ones that are nobody's by birth.
-const LOCAL: u8 = 0x02;
-const DOTTED: u8 = 0x06;
+const MAC_PREFIX_PLAIN: u8 = 0x02;
+const MAC_PREFIX_DOTTED: u8 = 0x06;
 
 /// A further name, and the addresses of the endpoint that has it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,28 +46,28 @@ pub struct Alias {
 
 impl Alias {
     /// `None` if the record is none of a further name.
-    pub fn of(record: &EndpointRecord) -> Option<Self> {
-        let [kind @ (LOCAL | DOTTED), _, _, a, b, c] = record.mac.0 else {
+    pub fn from_record(record: &EndpointRecord) -> Option<Self> {
+        let [kind @ (MAC_PREFIX_PLAIN | MAC_PREFIX_DOTTED), _, _, a, b, c] = record.mac.0 else {
             return None;
         };
         let vni = Vni::new(u32::from_be_bytes([0, a, b, c])).ok()?;
-        (record.vni == ALIASES).then(|| Self {
+        (record.vni == ALIAS_VNI).then(|| Self {
             vni,
             name: match kind {
-                DOTTED => with_dots(&record.name),
+                MAC_PREFIX_DOTTED => unescape_dots(&record.name),
                 _ => record.name.clone(),
             },
             addresses: record.ips.clone(),
         })
     }
 
-    fn record(&self, number: u16) -> EndpointRecord {
+    fn to_record(&self, number: u16) -> EndpointRecord {
         EndpointRecord {
-            vni: ALIASES,
+            vni: ALIAS_VNI,
             mac: self.mac(number),
             ips: self.addresses.clone(),
             name: match self.name.contains('.') {
-                true => without_dots(&self.name),
+                true => escape_dots(&self.name),
                 false => self.name.clone(),
             },
         }
@@ -76,18 +76,18 @@ impl Alias {
     fn mac(&self, number: u16) -> MacAddr {
         let ([_, a, b, c], [high, low]) = (self.vni.get().to_be_bytes(), number.to_be_bytes());
         let kind = match self.name.contains('.') {
-            true => DOTTED,
-            false => LOCAL,
+            true => MAC_PREFIX_DOTTED,
+            false => MAC_PREFIX_PLAIN,
         };
         MacAddr([kind, high, low, a, b, c])
     }
 }
 
-fn without_dots(name: &str) -> CompactString {
+fn escape_dots(name: &str) -> CompactString {
     name.replace('_', "__").replace('.', "_-").into()
 }
 
-fn with_dots(name: &str) -> CompactString {
+fn unescape_dots(name: &str) -> CompactString {
     let mut out = CompactString::default();
     let mut letters = name.chars();
     while let Some(letter) = letters.next() {
@@ -103,10 +103,10 @@ fn with_dots(name: &str) -> CompactString {
 }
 
 /// Whether a record can hold the name, with dots or without.
-pub fn is_name(name: &str) -> bool {
+pub fn is_valid_alias(name: &str) -> bool {
     let mut labels = name.split('.');
     labels.all(|label| is_dns_label(label, b"-_"))
-        && (!name.contains('.') || without_dots(name).len() <= MAX_NAME_LEN)
+        && (!name.contains('.') || escape_dots(name).len() <= MAX_NAME_LEN)
 }
 
 /// What changes with the further names of an endpoint.
@@ -118,19 +118,19 @@ pub struct AliasChanges {
 
 /// The further names of this node's endpoints.
 #[derive(Debug, Default)]
-pub struct OwnAliases {
+pub struct LocalAliases {
     /// By network and number.
-    records: BTreeMap<(Vni, u16), OwnAlias>,
+    records: BTreeMap<(Vni, u16), LocalAlias>,
 }
 
 #[derive(Debug)]
-struct OwnAlias {
+struct LocalAlias {
     /// Name of the endpoint.
     endpoint: String,
     alias: Alias,
 }
 
-impl OwnAliases {
+impl LocalAliases {
     /// Gives an endpoint these further names instead of those that it had. What no record can hold is left out.
     pub fn set(
         &mut self,
@@ -142,25 +142,26 @@ impl OwnAliases {
         let mut missing: BTreeSet<&str> = names
             .iter()
             .map(String::as_str)
-            .filter(|name| is_name(name))
+            .filter(|name| is_valid_alias(name))
             .collect();
         let mut changes = AliasChanges::default();
-        self.records.retain(|&(of, number), known| {
-            let is_theirs = of == vni && known.endpoint == endpoint;
-            if !is_theirs
-                || (known.alias.addresses == *addresses
-                    && missing.remove(known.alias.name.as_str()))
+        self.records.retain(|&(entry_vni, number), entry| {
+            let is_same_endpoint = entry_vni == vni && entry.endpoint == endpoint;
+            if !is_same_endpoint
+                || (entry.alias.addresses == *addresses
+                    && missing.remove(entry.alias.name.as_str()))
             {
                 return true;
             }
-            let mac = known.alias.mac(number);
-            changes
-                .withdrawn
-                .push(RecordKey::Endpoint { vni: ALIASES, mac });
+            let mac = entry.alias.mac(number);
+            changes.withdrawn.push(RecordKey::Endpoint {
+                vni: ALIAS_VNI,
+                mac,
+            });
             false
         });
         for name in missing {
-            if self.records.len() >= MOST {
+            if self.records.len() >= MAX_ALIASES_PER_NODE {
                 break;
             }
             let Some(number) = (0..=u16::MAX).find(|n| !self.records.contains_key(&(vni, *n)))
@@ -172,10 +173,10 @@ impl OwnAliases {
                 name: name.into(),
                 addresses: addresses.clone(),
             };
-            changes.published.push(alias.record(number));
+            changes.published.push(alias.to_record(number));
             let endpoint = endpoint.to_owned();
             self.records
-                .insert((vni, number), OwnAlias { endpoint, alias });
+                .insert((vni, number), LocalAlias { endpoint, alias });
         }
         // What is published again is not withdrawn.
         let AliasChanges {
@@ -195,19 +196,19 @@ impl OwnAliases {
 
     /// An endpoint has another name from now on.
     pub fn rename(&mut self, vni: Vni, from: &str, to: &str) {
-        for ((of, _), known) in &mut self.records {
-            if *of == vni && known.endpoint == from {
-                to.clone_into(&mut known.endpoint);
+        for ((entry_vni, _), entry) in &mut self.records {
+            if *entry_vni == vni && entry.endpoint == from {
+                to.clone_into(&mut entry.endpoint);
             }
         }
     }
 
     /// Those of one endpoint.
-    pub fn of(&self, vni: Vni, endpoint: &str) -> BTreeSet<String> {
-        let known = self.records.range((vni, 0)..=(vni, u16::MAX));
-        let theirs = known.filter(|(_, known)| known.endpoint == endpoint);
-        theirs
-            .map(|(_, known)| known.alias.name.to_string())
+    pub fn for_endpoint(&self, vni: Vni, endpoint: &str) -> BTreeSet<String> {
+        let entry = self.records.range((vni, 0)..=(vni, u16::MAX));
+        let matching = entry.filter(|(_, entry)| entry.endpoint == endpoint);
+        matching
+            .map(|(_, entry)| entry.alias.name.to_string())
             .collect()
     }
 
@@ -215,12 +216,12 @@ impl OwnAliases {
     pub fn records(&self) -> Vec<EndpointRecord> {
         let records = self.records.iter();
         records
-            .map(|((_, number), known)| known.alias.record(*number))
+            .map(|((_, number), entry)| entry.alias.to_record(*number))
             .collect()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Alias> {
-        self.records.values().map(|known| &known.alias)
+        self.records.values().map(|entry| &entry.alias)
     }
 }
 
@@ -244,12 +245,16 @@ mod tests {
     }
 
     #[test]
-    fn a_record_says_what_the_alias_is() {
-        let mut own = OwnAliases::default();
-        let changes = own.set(BLUE, "web-1", &addresses(2), &names(&["web", "my_app"]));
-        let read: Vec<_> = changes.published.iter().filter_map(Alias::of).collect();
+    fn alias_round_trips_through_record() {
+        let mut aliases = LocalAliases::default();
+        let changes = aliases.set(BLUE, "web-1", &addresses(2), &names(&["web", "my_app"]));
+        let read: Vec<_> = changes
+            .published
+            .iter()
+            .filter_map(Alias::from_record)
+            .collect();
         assert_eq!(read.len(), 2);
-        assert_eq!(read, own.iter().cloned().collect::<Vec<_>>());
+        assert_eq!(read, aliases.iter().cloned().collect::<Vec<_>>());
         assert!(
             read.iter()
                 .all(|alias| alias.vni == BLUE && alias.addresses == addresses(2))
@@ -258,59 +263,65 @@ mod tests {
             vni: BLUE,
             ..changes.published[0].clone()
         };
-        assert_eq!(Alias::of(&record), None, "an endpoint is no alias");
+        assert_eq!(Alias::from_record(&record), None, "an endpoint is no alias");
     }
 
     #[test]
-    fn a_name_with_dots_comes_through_a_record_without() {
-        let mut own = OwnAliases::default();
+    fn dotted_alias_is_escaped_in_its_record() {
+        let mut aliases = LocalAliases::default();
         let dotted = names(&["api.example.com", "a_-b.c_d", "_-", "x__y"]);
-        let changes = own.set(BLUE, "web-1", &addresses(2), &dotted);
+        let changes = aliases.set(BLUE, "web-1", &addresses(2), &dotted);
         let records = changes.published.iter();
         assert!(records.clone().all(|record| !record.name.contains('.')));
-        let read = records.filter_map(Alias::of).map(|alias| alias.name);
+        let read = records
+            .filter_map(Alias::from_record)
+            .map(|alias| alias.name);
         let read: BTreeSet<String> = read.map(String::from).collect();
         assert_eq!(read, names(&["api.example.com", "a_-b.c_d", "x__y"]));
     }
 
     proptest! {
         #[test]
-        fn any_name_that_a_record_can_hold_comes_through(
+        fn any_valid_alias_round_trips(
             name in "[a-z_-]{1,9}([.][a-z0-9_-]{1,9}){0,4}",
             any in "[a-z_-]{0,20}",
         ) {
-            let mut own = OwnAliases::default();
-            let changes = own.set(BLUE, "web", &addresses(2), &names(&[&name]));
-            let read = changes.published.iter().filter_map(Alias::of);
+            let mut aliases = LocalAliases::default();
+            let changes = aliases.set(BLUE, "web", &addresses(2), &names(&[&name]));
+            let read = changes.published.iter().filter_map(Alias::from_record);
             let read: Vec<_> = read.map(|alias| alias.name.to_string()).collect();
-            prop_assert_eq!(read, Vec::from_iter(is_name(&name).then_some(name)));
+            prop_assert_eq!(read, Vec::from_iter(is_valid_alias(&name).then_some(name)));
             // Of others comes anything.
-            prop_assert!(with_dots(&any).len() <= any.len());
+            prop_assert!(unescape_dots(&any).len() <= any.len());
         }
     }
 
     #[test]
-    fn only_what_changes_is_published() {
-        let mut own = OwnAliases::default();
-        own.set(BLUE, "web-1", &addresses(2), &names(&["web", "old"]));
-        own.set(BLUE, "web-2", &addresses(3), &names(&["web"]));
-        let changes = own.set(BLUE, "web-1", &addresses(2), &names(&["web"]));
+    fn only_changed_aliases_are_published() {
+        let mut aliases = LocalAliases::default();
+        aliases.set(BLUE, "web-1", &addresses(2), &names(&["web", "old"]));
+        aliases.set(BLUE, "web-2", &addresses(3), &names(&["web"]));
+        let changes = aliases.set(BLUE, "web-1", &addresses(2), &names(&["web"]));
         assert_eq!((changes.withdrawn.len(), changes.published.len()), (1, 0));
-        own.rename(BLUE, "web-1", "front");
-        let none = own.set(BLUE, "web-1", &addresses(2), &names(&[]));
+        aliases.rename(BLUE, "web-1", "front");
+        let none = aliases.set(BLUE, "web-1", &addresses(2), &names(&[]));
         assert_eq!(none, AliasChanges::default());
-        let changes = own.set(BLUE, "front", &addresses(2), &names(&[]));
+        let changes = aliases.set(BLUE, "front", &addresses(2), &names(&[]));
         assert_eq!(changes.withdrawn.len(), 1);
-        assert_eq!(own.iter().count(), 1, "that of the other container stays");
+        assert_eq!(
+            aliases.iter().count(),
+            1,
+            "that of the other container stays"
+        );
     }
 
     #[test]
-    fn a_name_that_no_record_holds_is_left_out() {
-        let mut own = OwnAliases::default();
+    fn invalid_aliases_are_skipped() {
+        let mut aliases = LocalAliases::default();
         let long = "a".repeat(MAX_NAME_LEN + 1);
         let bad = names(&["", "a..b", ".", "-a", "a.-b", "ä", &long, &"a.".repeat(40)]);
         assert_eq!(
-            own.set(BLUE, "web", &addresses(2), &bad),
+            aliases.set(BLUE, "web", &addresses(2), &bad),
             AliasChanges::default()
         );
     }

@@ -38,11 +38,11 @@ use crate::{
 
 /// Time before a released address is given again while there are others, so that whoever talks to its endpoint has
 /// noticed.
-pub const REST: Duration = Duration::from_secs(60);
+pub const ADDRESS_QUARANTINE: Duration = Duration::from_secs(60);
 
 /// A request to attach an endpoint to a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct EndpointRequest {
     /// Name of a network.
     pub network: String,
     /// A DNS label, unique in the network on this node.
@@ -84,7 +84,7 @@ pub enum EndpointError {
     Invalid(ValidationError),
     /// The rules of the network exclude the endpoint.
     #[error(transparent)]
-    Refused(#[from] AttachRefusal),
+    NotAllowed(#[from] AttachRefusal),
     #[error(transparent)]
     Exposed(#[from] exposed::ExposedError),
     /// The name is not a DNS label.
@@ -92,7 +92,7 @@ pub enum EndpointError {
         "endpoint name `{0}` is not a valid DNS label{REMEDY}use 1 to {MAX_NAME_LEN} letters, digits \
          and hyphens, with no hyphen at either end"
     )]
-    Name(String),
+    InvalidName(String),
     /// Names are unique per network and node.
     #[error(
         "this node already has an endpoint {name} in network {network}{REMEDY}choose another \
@@ -103,7 +103,7 @@ pub enum EndpointError {
         "this container is already attached to network {network} as endpoint {name}{REMEDY}to \
          change its settings, detach it first"
     )]
-    Attached { name: String, network: String },
+    AlreadyAttached { name: String, network: String },
     /// MACs are unique per network and node.
     #[error(
         "endpoint {holder} on this node already has MAC address {mac} in network \
@@ -149,7 +149,7 @@ pub enum EndpointError {
     /// The node needs another block, or a lease of the requested address. The caller proposes the
     /// command and tries again.
     #[error("{reason}")]
-    Lease {
+    LeaseNeeded {
         reason: PoolError,
         command: Box<Command>,
     },
@@ -161,20 +161,20 @@ pub enum EndpointError {
     "this node has no endpoint {name} in network {network}{REMEDY}list the endpoints with \
      `overlay endpoint ls`"
 )]
-pub struct NoEndpoint {
+pub struct EndpointNotFound {
     pub name: String,
     pub network: String,
 }
 
 /// The endpoints of this node, and the pools from which they get their addresses.
 #[derive(Debug, Default)]
-pub struct Endpoints {
+pub struct LocalEndpoints {
     pools: BTreeMap<(Vni, Family), Pool>,
     endpoints: BTreeMap<(Vni, String), LocalEndpoint>,
     reservations: BTreeMap<(Vni, IpAddr), Reservation>,
 }
 
-impl Endpoints {
+impl LocalEndpoints {
     pub fn iter(&self) -> impl Iterator<Item = &LocalEndpoint> {
         self.endpoints.values()
     }
@@ -191,27 +191,27 @@ impl Endpoints {
         mut endpoints: Vec<LocalEndpoint>,
         now: Instant,
     ) -> Vec<(LocalEndpoint, ValidationError)> {
-        let mut senseless = Vec::new();
+        let mut invalid = Vec::new();
         if !validate::validate_local_endpoints(&endpoints).is_empty() {
-            let mut sound = Vec::new();
+            let mut valid = Vec::new();
             for endpoint in endpoints {
-                sound.push(endpoint);
-                if let Some(fault) = validate::validate_local_endpoints(&sound).pop() {
-                    senseless.extend(sound.pop().map(|endpoint| (endpoint, fault)));
+                valid.push(endpoint);
+                if let Some(error) = validate::validate_local_endpoints(&valid).pop() {
+                    invalid.extend(valid.pop().map(|endpoint| (endpoint, error)));
                 }
             }
-            endpoints = sound;
+            endpoints = valid;
         }
         for endpoint in endpoints {
             let key = (endpoint.vni, endpoint.name.clone());
             self.endpoints.insert(key, endpoint);
         }
-        self.follow(view, now);
-        senseless
+        self.sync_with_view(view, now);
+        invalid
     }
 
     /// Updates the pools to the networks of the view and the blocks of this node.
-    pub fn follow(&mut self, view: &ClusterView, now: Instant) {
+    pub fn sync_with_view(&mut self, view: &ClusterView, now: Instant) {
         let blocks = view.blocks();
         let known: BTreeSet<_> = view
             .networks
@@ -224,7 +224,7 @@ impl Endpoints {
                 let pool = self
                     .pools
                     .entry((network.vni, *family))
-                    .or_insert_with(|| Pool::new(subnet.clone(), REST));
+                    .or_insert_with(|| Pool::new(subnet.clone(), ADDRESS_QUARANTINE));
                 let held = blocks.get(&network.vni).into_iter().flatten();
                 pool.set_blocks(held.copied(), now);
             }
@@ -255,8 +255,8 @@ impl Endpoints {
     pub fn attach(
         &mut self,
         view: &ClusterView,
-        request: Request,
-        rested: bool,
+        request: EndpointRequest,
+        reuse_quarantined: bool,
         now: Instant,
     ) -> Result<&LocalEndpoint, EndpointError> {
         let network = view
@@ -272,23 +272,23 @@ impl Endpoints {
         if request.netns != NetnsRef::Host {
             network.may_attach(request.managed, &view.labels, &request.labels)?;
         }
-        self.check(network, &request)?;
+        self.check_request(network, &request)?;
         self.check_ports(network, &request)?;
         self.check_owned(network, &request)?;
-        let mut given = Vec::new();
-        let wanted = (&request, rested);
+        let mut allocated = Vec::new();
+        let options = (&request, reuse_quarantined);
         let mac = self
-            .give(view, network, wanted, now, &mut given)
+            .allocate_addresses(view, network, options, now, &mut allocated)
             .and_then(|()| {
                 let mac = request
                     .mac
-                    .unwrap_or_else(|| default_mac(given.first().map(|(address, _)| *address)));
+                    .unwrap_or_else(|| default_mac(allocated.first().map(|(address, _)| *address)));
                 self.check_mac(network, mac).map(|()| mac)
             });
         let mac = match mac {
             Ok(mac) => mac,
             Err(error) => {
-                self.take_back(network.vni, &given, now);
+                self.release_addresses(network.vni, &allocated, now);
                 return Err(error);
             }
         };
@@ -298,13 +298,13 @@ impl Endpoints {
             netns: request.netns,
             interface: request.interface,
             mac,
-            addresses: given,
+            addresses: allocated,
             routes: request.routes,
             labels: request.labels,
             exposed: request.exposed,
         };
-        if let Some(fault) = self.fault_of(&endpoint) {
-            self.take_back(network.vni, &endpoint.addresses, now);
+        if let Some(fault) = self.validation_error(&endpoint) {
+            self.release_addresses(network.vni, &endpoint.addresses, now);
             return Err(EndpointError::Invalid(fault));
         }
         let key = (network.vni, request.name);
@@ -312,7 +312,7 @@ impl Endpoints {
     }
 
     /// Gives the namespace and the interface of an endpoint other names; whether there is such an endpoint.
-    pub fn known_by(&mut self, vni: Vni, name: &str, netns: NetnsRef, interface: String) -> bool {
+    pub fn set_netns(&mut self, vni: Vni, name: &str, netns: NetnsRef, interface: String) -> bool {
         let Some(endpoint) = self.endpoints.get_mut(&(vni, name.to_owned())) else {
             return false;
         };
@@ -339,20 +339,20 @@ impl Endpoints {
     }
 
     /// What is wrong with a new endpoint, by itself or beside the others in its namespace.
-    fn fault_of(&self, new: &LocalEndpoint) -> Option<ValidationError> {
-        let beside = self.iter().filter(|endpoint| endpoint.netns == new.netns);
-        let all: Vec<_> = beside.chain([new]).cloned().collect();
+    fn validation_error(&self, new: &LocalEndpoint) -> Option<ValidationError> {
+        let same_netns = self.iter().filter(|endpoint| endpoint.netns == new.netns);
+        let all: Vec<_> = same_netns.chain([new]).cloned().collect();
         validate::validate_local_endpoints(&all).pop()
     }
 
-    /// Detaches an endpoint. Its addresses are not given again for [`REST`].
+    /// Detaches an endpoint. Its addresses are not given again for [`ADDRESS_QUARANTINE`].
     pub fn detach(
         &mut self,
         view: &ClusterView,
         network: &str,
         name: &str,
         now: Instant,
-    ) -> Result<LocalEndpoint, NoEndpoint> {
+    ) -> Result<LocalEndpoint, EndpointNotFound> {
         let vni = view
             .networks
             .values()
@@ -361,23 +361,27 @@ impl Endpoints {
             // One that is gone is known by its VNI.
             .or_else(|| Vni::new(network.parse().ok()?).ok());
         let endpoint = vni.and_then(|vni| self.endpoints.remove(&(vni, name.to_owned())));
-        let endpoint = endpoint.ok_or_else(|| NoEndpoint {
+        let endpoint = endpoint.ok_or_else(|| EndpointNotFound {
             name: name.to_owned(),
             network: network.to_owned(),
         })?;
-        self.take_back(endpoint.vni, &endpoint.addresses, now);
+        self.release_addresses(endpoint.vni, &endpoint.addresses, now);
         Ok(endpoint)
     }
 
-    fn check(&self, network: &ClusterNetwork, request: &Request) -> Result<(), EndpointError> {
+    fn check_request(
+        &self,
+        network: &ClusterNetwork,
+        request: &EndpointRequest,
+    ) -> Result<(), EndpointError> {
         if !is_dns_label(&request.name, b"-") {
-            return Err(EndpointError::Name(request.name.clone()));
+            return Err(EndpointError::InvalidName(request.name.clone()));
         }
-        let named = self.endpoints.get(&(network.vni, request.name.clone()));
-        if let Some(named) = named {
+        let existing = self.endpoints.get(&(network.vni, request.name.clone()));
+        if let Some(existing) = existing {
             let (name, network) = (request.name.clone(), request.network.clone());
-            return Err(match named.netns == request.netns {
-                true => EndpointError::Attached { name, network },
+            return Err(match existing.netns == request.netns {
+                true => EndpointError::AlreadyAttached { name, network },
                 false => EndpointError::NameTaken { name, network },
             });
         }
@@ -419,37 +423,37 @@ impl Endpoints {
 
     /// Takes one address of each family that the endpoint shall have, IPv4 first, and returns it with the prefix
     /// length of its subnet.
-    fn give(
+    fn allocate_addresses(
         &mut self,
         view: &ClusterView,
         network: &ClusterNetwork,
-        (request, rested): (&Request, bool),
+        (request, reuse_quarantined): (&EndpointRequest, bool),
         now: Instant,
-        given: &mut Vec<(IpAddr, u8)>,
+        allocated: &mut Vec<(IpAddr, u8)>,
     ) -> Result<(), EndpointError> {
         for (family, subnet) in &network.subnets {
-            let mut wanted = request.addresses.iter();
-            let named = wanted.find(|ip| Family::from_address(**ip) == *family);
-            if named.is_none() && request.all_addresses {
+            let mut candidates = request.addresses.iter();
+            let requested = candidates.find(|ip| Family::from_address(**ip) == *family);
+            if requested.is_none() && request.all_addresses {
                 continue;
             }
             let pool = self
                 .pools
                 .entry((network.vni, *family))
-                .or_insert_with(|| Pool::new(subnet.clone(), REST));
-            let address = match named {
+                .or_insert_with(|| Pool::new(subnet.clone(), ADDRESS_QUARANTINE));
+            let address = match requested {
                 Some(address) => pool.take(*address).map(|()| *address),
-                None if rested => pool.pick_rested(now),
+                None if reuse_quarantined => pool.pick_rested(now),
                 None => pool.pick(now),
             };
-            let address =
-                address.map_err(|reason| lease(view, network, *family, subnet, reason))?;
-            given.push((address, subnet.net().prefix_len()));
+            let address = address
+                .map_err(|reason| to_endpoint_error(view, network, *family, subnet, reason))?;
+            allocated.push((address, subnet.net().prefix_len()));
         }
         Ok(())
     }
 
-    fn take_back(&mut self, vni: Vni, addresses: &[(IpAddr, u8)], now: Instant) {
+    fn release_addresses(&mut self, vni: Vni, addresses: &[(IpAddr, u8)], now: Instant) {
         for (address, _) in addresses {
             if let Some(pool) = self.pools.get_mut(&(vni, Family::from_address(*address))) {
                 pool.release(*address, now);
@@ -459,7 +463,7 @@ impl Endpoints {
 }
 
 /// A container's name as a DNS label.
-pub fn label(container: &str) -> String {
+pub fn to_dns_label(container: &str) -> String {
     let letters = container
         .chars()
         .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
@@ -468,7 +472,7 @@ pub fn label(container: &str) -> String {
 }
 
 /// The error of a pool, with the command that would give this node the address, if there is one.
-fn lease(
+fn to_endpoint_error(
     view: &ClusterView,
     network: &ClusterNetwork,
     family: Family,
@@ -476,7 +480,7 @@ fn lease(
     reason: PoolError,
 ) -> EndpointError {
     let command = match &reason {
-        PoolError::Empty { .. } => another_block(view, network.vni, family),
+        PoolError::Empty { .. } => lease_block_command(view, network.vni, family),
         PoolError::NotOurs { address, .. } if subnet.is_usable(*address) => {
             let address = *address;
             if let Some(service) = service::row::holder(&view.rows, network.vni, address) {
@@ -486,14 +490,14 @@ fn lease(
         }
         _ => return EndpointError::Address(reason),
     };
-    EndpointError::Lease {
+    EndpointError::LeaseNeeded {
         reason,
         command: Box::new(command),
     }
 }
 
 /// The command that leases one more block to this node.
-fn another_block(view: &ClusterView, vni: Vni, family: Family) -> Command {
+fn lease_block_command(view: &ClusterView, vni: Vni, family: Family) -> Command {
     let known = view.blocks().get(&vni).map_or(0, |blocks| {
         let of_family = |block: &&ipnet::IpNet| Family::from_address(block.addr()) == family;
         blocks.iter().filter(of_family).count()
@@ -530,8 +534,8 @@ mod tests {
 
     const NOW: Instant = Instant::from_start(Duration::from_secs(1));
 
-    pub(crate) fn request(name: &str) -> Request {
-        Request {
+    pub(crate) fn request(name: &str) -> EndpointRequest {
+        EndpointRequest {
             network: "net-4096".into(),
             name: name.into(),
             netns: NetnsRef::Name(name.into()),
@@ -546,14 +550,14 @@ mod tests {
         }
     }
 
-    fn endpoints(view: &ClusterView) -> Endpoints {
-        let mut endpoints = Endpoints::default();
-        endpoints.follow(view, NOW);
+    fn endpoints(view: &ClusterView) -> LocalEndpoints {
+        let mut endpoints = LocalEndpoints::default();
+        endpoints.sync_with_view(view, NOW);
         endpoints
     }
 
     /// The view with an IPv6 subnet of which this node has no block.
-    fn both() -> ClusterView {
+    fn dual_stack_view() -> ClusterView {
         let mut view = view();
         let subnet = SubnetRequest {
             net: "fd00:9::/64".parse().unwrap(),
@@ -568,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_gets_an_address_of_this_nodes_block_and_the_mac_of_it() {
+    fn endpoint_gets_leased_address_and_derived_mac() {
         let view = view();
         let mut all = endpoints(&view);
         let first = all
@@ -590,25 +594,25 @@ mod tests {
     }
 
     #[test]
-    fn what_a_user_names_is_taken_or_refused_with_the_reason() {
+    fn requested_address_is_assigned_or_rejected_with_reason() {
         let view = view();
         let mut all = endpoints(&view);
-        let with = |addresses: &[IpAddr]| Request {
+        let with = |addresses: &[IpAddr]| EndpointRequest {
             addresses: addresses.to_vec(),
             ..request("web-1")
         };
         let own = ip(BLUE, 1, 77);
         let error =
-            |all: &mut Endpoints, request| all.attach(&view, request, false, NOW).unwrap_err();
+            |all: &mut LocalEndpoints, request| all.attach(&view, request, false, NOW).unwrap_err();
         // An address in another node's block is asked of the managers, who know which node holds
         // it.
-        let theirs = ip(BLUE, 2, 77);
-        let EndpointError::Lease { command, .. } = error(&mut all, with(&[theirs])) else {
+        let foreign = ip(BLUE, 2, 77);
+        let EndpointError::LeaseNeeded { command, .. } = error(&mut all, with(&[foreign])) else {
             panic!("no lease");
         };
         assert_eq!(
             *command,
-            Command::claim_address(vni(BLUE), view.node, theirs)
+            Command::claim_address(vni(BLUE), view.node, foreign)
         );
         let gateway = [10, 0, 0, 1].into();
         assert!(matches!(
@@ -623,7 +627,7 @@ mod tests {
         }
         let attached = all.attach(&view, with(&[own]), false, NOW).unwrap();
         assert_eq!(attached.addresses, [(own, 16)]);
-        let again = Request {
+        let again = EndpointRequest {
             name: "web-2".into(),
             ..with(&[own])
         };
@@ -634,16 +638,16 @@ mod tests {
     }
 
     #[test]
-    fn names_and_macs_are_unique_in_a_network_and_sound() {
+    fn names_and_macs_must_be_valid_and_unique_per_network() {
         let view = view();
         let mut all = endpoints(&view);
         let mac = MacAddr([2, 0, 0, 0, 0, 9]);
-        let with_mac = |name: &str, mac| Request {
+        let with_mac = |name: &str, mac| EndpointRequest {
             mac: Some(mac),
             ..request(name)
         };
         all.attach(&view, with_mac("a", mac), false, NOW).unwrap();
-        let message = |all: &mut Endpoints, request| {
+        let message = |all: &mut LocalEndpoints, request| {
             let error = all.attach(&view, request, false, NOW).unwrap_err();
             error.to_string()
         };
@@ -651,7 +655,7 @@ mod tests {
             message(&mut all, request("a"))
                 .contains("this container is already attached to network")
         );
-        let other = Request {
+        let other = EndpointRequest {
             netns: NetnsRef::Name("other".into()),
             ..request("a")
         };
@@ -679,13 +683,13 @@ mod tests {
     }
 
     #[test]
-    fn a_managed_network_refuses_who_does_not_manage() {
+    fn managed_network_rejects_unmanaged_requests() {
         let mut view = view();
         view.networks.get_mut(&vni(BLUE)).unwrap().attachable = false;
         let mut all = endpoints(&view);
         let error = all.attach(&view, request("a"), false, NOW).unwrap_err();
         assert!(error.to_string().contains("--attachable"), "{error}");
-        let managed = Request {
+        let managed = EndpointRequest {
             managed: true,
             ..request("a")
         };
@@ -694,11 +698,11 @@ mod tests {
 
     /// Docker leaves IPv6 out where a sysctl turns it off.
     #[test]
-    fn who_names_all_addresses_gets_no_other() {
-        let view = both();
+    fn all_addresses_request_gets_no_other_family() {
+        let view = dual_stack_view();
         let mut all = endpoints(&view);
         let own = ip(BLUE, 1, 77);
-        let ipv4_alone = Request {
+        let ipv4_alone = EndpointRequest {
             addresses: vec![own],
             all_addresses: true,
             ..request("a")
@@ -708,26 +712,26 @@ mod tests {
     }
 
     #[test]
-    fn a_family_without_a_block_asks_for_one_and_takes_nothing() {
-        let view = both();
+    fn family_without_block_requests_lease_and_allocates_nothing() {
+        let view = dual_stack_view();
         let mut all = endpoints(&view);
-        let EndpointError::Lease { command, .. } =
+        let EndpointError::LeaseNeeded { command, .. } =
             all.attach(&view, request("a"), false, NOW).unwrap_err()
         else {
             panic!("no lease");
         };
-        let wanted = Command::LeaseBlock {
+        let expected = Command::LeaseBlock {
             network: vni(BLUE),
             node: view.node,
             family: Family::V6,
             known: 0,
         };
-        assert_eq!(*command, wanted);
+        assert_eq!(*command, expected);
         assert_eq!(all.pools[&(vni(BLUE), Family::V4)].used(), 0);
     }
 
     #[test]
-    fn a_detached_endpoints_address_rests_and_its_name_is_free() {
+    fn detach_quarantines_address_and_frees_name() {
         let view = view();
         let mut all = endpoints(&view);
         let first = all.attach(&view, request("a"), false, NOW).unwrap().clone();
@@ -738,17 +742,17 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_of_an_earlier_agent_keep_their_addresses() {
+    fn adopted_endpoints_keep_their_addresses() {
         let view = view();
         let mut before = endpoints(&view);
-        let kept = before
+        let existing = before
             .attach(&view, request("a"), false, NOW)
             .unwrap()
             .clone();
-        let mut after = Endpoints::default();
-        assert!(after.adopt(&view, vec![kept.clone()], NOW).is_empty());
-        assert_eq!(after.iter().collect::<Vec<_>>(), [&kept]);
+        let mut after = LocalEndpoints::default();
+        assert!(after.adopt(&view, vec![existing.clone()], NOW).is_empty());
+        assert_eq!(after.iter().collect::<Vec<_>>(), [&existing]);
         let next = after.attach(&view, request("b"), false, NOW).unwrap();
-        assert_ne!(next.addresses, kept.addresses);
+        assert_ne!(next.addresses, existing.addresses);
     }
 }

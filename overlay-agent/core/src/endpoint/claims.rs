@@ -28,20 +28,20 @@ use crate::{
 /// with the previous value, because these lists are much of an agent's memory in a large cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AcceptedEndpoints {
-    /// Endpoints by owner. Those of one owner ascend by [`place`].
+    /// Endpoints by owner. Those of one owner ascend by [`endpoint_key`].
     owners: BTreeMap<NodeId, CopyOnWrite<Vec<EndpointRecord>>>,
     /// Endpoints of all owners.
-    number: usize,
+    count: usize,
 }
 
 /// The key of an endpoint among all endpoints of its owner.
-fn place(endpoint: &EndpointRecord) -> (Vni, MacAddr) {
+fn endpoint_key(endpoint: &EndpointRecord) -> (Vni, MacAddr) {
     (endpoint.vni, endpoint.mac)
 }
 
 impl AcceptedEndpoints {
     /// The endpoints that an earlier agent accepted.
-    pub fn earlier(endpoints: &[(NodeId, EndpointRecord)]) -> Self {
+    pub fn from_restored(endpoints: &[(NodeId, EndpointRecord)]) -> Self {
         let mut owners: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (owner, endpoint) in endpoints {
             owners.entry(*owner).or_default().push(endpoint.clone());
@@ -61,7 +61,7 @@ impl AcceptedEndpoints {
     }
 
     pub const fn len(&self) -> usize {
-        self.number
+        self.count
     }
 
     pub fn is_empty(&self) -> bool {
@@ -69,30 +69,30 @@ impl AcceptedEndpoints {
     }
 
     /// The endpoint of an owner with this MAC in a network.
-    pub fn get(&self, owner: &NodeId, at: (Vni, MacAddr)) -> Option<&EndpointRecord> {
+    pub fn get(&self, owner: &NodeId, key: (Vni, MacAddr)) -> Option<&EndpointRecord> {
         let endpoints = self.owners.get(owner)?;
-        let found = endpoints.binary_search_by_key(&at, place).ok()?;
+        let found = endpoints.binary_search_by_key(&key, endpoint_key).ok()?;
         endpoints.get(found)
     }
 
     /// Whether the endpoint had this address before.
-    fn has(&self, owner: &NodeId, endpoint: &EndpointRecord, address: IpAddr) -> bool {
-        let known = self.get(owner, place(endpoint));
+    fn has_address(&self, owner: &NodeId, endpoint: &EndpointRecord, address: IpAddr) -> bool {
+        let known = self.get(owner, endpoint_key(endpoint));
         known.is_some_and(|known| known.ips.contains(&address))
     }
 
     /// Adds the endpoints of one owner, and shares the list in `before` if it is equal.
-    fn add(&mut self, owner: NodeId, mut endpoints: Vec<EndpointRecord>, before: &Self) {
+    fn add(&mut self, owner: NodeId, mut endpoints: Vec<EndpointRecord>, previous: &Self) {
         if endpoints.is_empty() {
             return;
         }
         if let Some(others) = self.owners.get(&owner) {
-            self.number -= others.len();
+            self.count -= others.len();
             endpoints.splice(0..0, others.iter().cloned());
         }
-        endpoints.sort_by_key(place);
-        endpoints.dedup_by_key(|endpoint| place(endpoint));
-        let same = before
+        endpoints.sort_by_key(endpoint_key);
+        endpoints.dedup_by_key(|endpoint| endpoint_key(endpoint));
+        let same = previous
             .owners
             .get(&owner)
             .filter(|known| ***known == endpoints);
@@ -100,15 +100,15 @@ impl AcceptedEndpoints {
             endpoints.shrink_to_fit();
             endpoints.into()
         });
-        self.number += list.len();
+        self.count += list.len();
         self.owners.insert(owner, list);
     }
 
-    fn remove(&mut self, owner: &NodeId, at: (Vni, MacAddr)) {
+    fn remove(&mut self, owner: &NodeId, key: (Vni, MacAddr)) {
         if let Some(endpoints) = self.owners.get_mut(owner) {
-            let before = endpoints.len();
-            endpoints.retain(|endpoint| place(endpoint) != at);
-            self.number -= before - endpoints.len();
+            let previous = endpoints.len();
+            endpoints.retain(|endpoint| endpoint_key(endpoint) != key);
+            self.count -= previous - endpoints.len();
             if endpoints.is_empty() {
                 self.owners.remove(owner);
             }
@@ -172,17 +172,17 @@ impl fmt::Display for RejectedEndpoint {
 /// Records of this node, of nodes that are not members and of networks that the view lacks are
 /// skipped and not rejected, because a record can arrive before the log entry that makes it valid.
 /// Of two records of one owner for the same network and MAC, the first counts.
-pub fn judge(
+pub fn validate_claims(
     view: &ClusterView,
-    before: &AcceptedEndpoints,
-    own: &BTreeSet<(Vni, MacAddr)>,
-    told: impl IntoIterator<Item = (NodeId, EndpointRecord)>,
+    previous: &AcceptedEndpoints,
+    local_macs: &BTreeSet<(Vni, MacAddr)>,
+    announced: impl IntoIterator<Item = (NodeId, EndpointRecord)>,
 ) -> (AcceptedEndpoints, Vec<RejectedEndpoint>) {
     let mut rejected = Vec::new();
     let mut accepted = AcceptedEndpoints::default();
     // Records of one owner mostly follow each other, so they are added together.
     let mut claimed: (NodeId, Vec<EndpointRecord>) = (view.node, Vec::new());
-    for (owner, endpoint) in told {
+    for (owner, endpoint) in announced {
         if owner == view.node || !view.peers.contains_key(&owner) {
             continue;
         }
@@ -200,7 +200,7 @@ pub fn judge(
                 false => Some(RejectionReason::NotUsable(address)),
                 true if view.leased(&owner, vni, address) => None,
                 // Its block is being split, or the managers were restored: it claims the address anew.
-                true if before.has(&owner, &endpoint, address)
+                true if previous.has_address(&owner, &endpoint, address)
                     && !is_leased(view, vni, address) =>
                 {
                     None
@@ -219,32 +219,32 @@ pub fn judge(
         }
         if claimed.0 != owner {
             let (owner, endpoints) = mem::replace(&mut claimed, (owner, Vec::new()));
-            accepted.add(owner, endpoints, before);
+            accepted.add(owner, endpoints, previous);
         }
         claimed.1.push(endpoint);
     }
     let (owner, endpoints) = claimed;
-    accepted.add(owner, endpoints, before);
+    accepted.add(owner, endpoints, previous);
 
     let mut claims = Vec::with_capacity(accepted.len());
     claims.extend(
         accepted
             .endpoints()
-            .map(|(owner, endpoint)| (place(endpoint), owner)),
+            .map(|(owner, endpoint)| (endpoint_key(endpoint), owner)),
     );
     claims.sort_unstable();
     let index = |owner: &NodeId| view.peers.get(owner).map(|peer| peer.index);
     let mut lost = Vec::new();
     for claimants in claims.chunk_by(|one, other| one.0 == other.0) {
-        let at = claimants[0].0;
-        let is_ours = own.contains(&at);
-        if claimants.len() == 1 && !is_ours {
+        let key = claimants[0].0;
+        let is_local = local_macs.contains(&key);
+        if claimants.len() == 1 && !is_local {
             continue;
         }
         let owners = claimants.iter().map(|(_, owner)| **owner);
-        let winner = owners.clone().filter(|_| !is_ours).min_by_key(|owner| {
-            let default = accepted.get(owner, at).is_some_and(is_default);
-            let held = before.get(owner, at).is_some();
+        let winner = owners.clone().filter(|_| !is_local).min_by_key(|owner| {
+            let default = accepted.get(owner, key).is_some_and(has_default_mac);
+            let held = previous.get(owner, key).is_some();
             (!default, !held, index(owner))
         });
         let holder = winner.unwrap_or(view.node);
@@ -253,8 +253,8 @@ pub fn judge(
                 .filter(|owner| *owner != holder)
                 .map(|owner| RejectedEndpoint {
                     owner,
-                    vni: at.0,
-                    mac: at.1,
+                    vni: key.0,
+                    mac: key.1,
                     reason: RejectionReason::MacTaken(holder),
                 }),
         );
@@ -267,7 +267,7 @@ pub fn judge(
 }
 
 /// Whether the MAC is made from an address of the endpoint.
-fn is_default(endpoint: &EndpointRecord) -> bool {
+fn has_default_mac(endpoint: &EndpointRecord) -> bool {
     endpoint.ips.iter().any(|ip| match ip {
         IpAddr::V4(v4) => MacAddr::from_ipv4(v4.octets()) == endpoint.mac,
         IpAddr::V6(_) => false,

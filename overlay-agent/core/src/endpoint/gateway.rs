@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_ebpf::abi::{GATEWAY_MAC, MacAddr, PeerIndex, Vni};
 
-use super::attach::{Endpoints, Request, leases::is_leased};
+use super::attach::{EndpointRequest, LocalEndpoints, leases::is_leased};
 use crate::{
     address::{
         family::{self, bounds},
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Owner of the reservations by which a host keeps its gateway without endpoints.
-pub const OWNER: &str = "gateway of this host";
+pub const RESERVATION_OWNER: &str = "gateway of this host";
 
 /// By this others tell the gateway from the node's other endpoints.
 const fn gateway_mac(node: PeerIndex) -> MacAddr {
@@ -55,24 +55,26 @@ pub fn hidden_vtep(view: &ClusterView, subnet: &Subnet) -> Option<IpAddr> {
     vteps.find(|vtep| subnet.net().contains(vtep))
 }
 
-impl Endpoints {
+impl LocalEndpoints {
     pub fn gateway(&self, vni: Vni) -> Option<&LocalEndpoint> {
         self.iter().find(|it| it.vni == vni && it.is_gateway())
     }
 
     /// The addresses that are kept for the gateway.
-    pub fn kept_for_gateway(&self, vni: Vni) -> impl Iterator<Item = IpAddr> {
-        let kept = self
+    pub fn reserved_gateway_addresses(&self, vni: Vni) -> impl Iterator<Item = IpAddr> {
+        let reserved = self
             .reservations()
-            .filter(move |it| it.vni == vni && it.owner == OWNER);
-        kept.map(|it| it.address)
+            .filter(move |it| it.vni == vni && it.owner == RESERVATION_OWNER);
+        reserved.map(|it| it.address)
     }
 
     /// The networks in which this host shall have a gateway.
-    pub fn wanted_gateways(&self, view: &ClusterView) -> BTreeSet<Vni> {
+    pub fn desired_gateways(&self, view: &ClusterView) -> BTreeSet<Vni> {
         let used = self.iter().filter(|it| !it.is_gateway()).map(|it| it.vni);
-        let kept = self.reservations().filter(|it| it.owner == OWNER);
-        let mut all: BTreeSet<_> = used.chain(kept.map(|it| it.vni)).collect();
+        let reserved = self
+            .reservations()
+            .filter(|it| it.owner == RESERVATION_OWNER);
+        let mut all: BTreeSet<_> = used.chain(reserved.map(|it| it.vni)).collect();
         all.retain(|vni| {
             view.networks
                 .get(vni)
@@ -82,27 +84,31 @@ impl Endpoints {
     }
 
     /// The request for this host's gateway; `None` if it is no member.
-    pub fn gateway_request(&self, view: &ClusterView, network: &ClusterNetwork) -> Option<Request> {
+    pub fn gateway_request(
+        &self,
+        view: &ClusterView,
+        network: &ClusterNetwork,
+    ) -> Option<EndpointRequest> {
         let own = view.peers.get(&view.node)?;
         let vni = network.vni;
         let address = |subnet: &Subnet| {
-            let kept = self
-                .kept_for_gateway(vni)
+            let reserved = self
+                .reserved_gateway_addresses(vni)
                 .find(|it| subnet.net().contains(it));
-            kept.or_else(|| {
-                let address = from_the_end(subnet, own.index)?;
-                let is_kept = self
+            reserved.or_else(|| {
+                let address = default_gateway_address(subnet, own.index)?;
+                let is_reserved = self
                     .reservations()
                     .any(|it| (it.vni, it.address) == (vni, address));
-                let is_ours = view.leased(&view.node, vni, address) && !is_kept;
+                let is_leased_here = view.leased(&view.node, vni, address) && !is_reserved;
                 let is_free =
                     || !is_leased(view, vni, address) && holder(&view.rows, vni, address).is_none();
-                (is_ours || is_free()).then_some(address)
+                (is_leased_here || is_free()).then_some(address)
             })
         };
         let mut name = format!("host-{}", own.name);
         name.truncate(MAX_NAME_LEN);
-        Some(Request {
+        Some(EndpointRequest {
             network: network.name.to_string(),
             name: name.trim_end_matches('-').to_owned(),
             netns: NetnsRef::Host,
@@ -119,7 +125,7 @@ impl Endpoints {
 }
 
 /// People name the first addresses for their containers, so hosts take the last.
-fn from_the_end(subnet: &Subnet, node: PeerIndex) -> Option<IpAddr> {
+fn default_gateway_address(subnet: &Subnet, node: PeerIndex) -> Option<IpAddr> {
     let (first, last) = bounds(&subnet.range());
     let number = last
         .checked_sub(node.get().into())

@@ -4,7 +4,7 @@
 pub mod aliases;
 pub mod attach;
 pub mod claims;
-pub mod doubts;
 pub mod gateway;
 pub mod owned;
+pub mod pending_rejections;
 pub mod row;

@@ -18,7 +18,7 @@ use crate::{
     },
     dataplane::desired::LocalEndpoint,
     endpoint::{
-        aliases::{ALIASES, Alias, is_name},
+        aliases::{ALIAS_VNI, Alias, is_valid_alias},
         row::EndpointAttributes,
     },
     replicated::view::held_back_by,
@@ -97,7 +97,7 @@ impl Member {
         records: Vec<EndpointRecord>,
         now: Instant,
     ) -> Result<(), PublishError> {
-        let told = self.rows_held_back && !self.view.networks.contains_key(&ALIASES);
+        let told = self.rows_held_back && !self.view.networks.contains_key(&ALIAS_VNI);
         for record in records {
             let (vni, mac) = (record.vni, record.mac);
             let actions = match told {
@@ -123,7 +123,7 @@ impl Member {
         ];
         if !self.rows_held_back {
             facts[0].1 = EndpointAttributes::new(endpoint.labels.clone(), BTreeSet::new());
-            let names = self.aliases.of(endpoint.vni, &endpoint.name);
+            let names = self.aliases.for_endpoint(endpoint.vni, &endpoint.name);
             facts[1].1 = EndpointAttributes::new(Labels::default(), names);
         }
         for (what, facts) in facts {
@@ -230,7 +230,7 @@ pub(super) fn aliases_of(
     endpoint: &EndpointRecord,
     facts: &EndpointAttributes,
 ) -> impl Iterator<Item = Alias> {
-    let names = facts.names.iter().filter(|name| is_name(name));
+    let names = facts.names.iter().filter(|name| is_valid_alias(name));
     names.map(|name| Alias {
         vni: endpoint.vni,
         name: name.into(),
@@ -304,7 +304,7 @@ mod tests {
         let (mut names, mut rows) = (Vec::new(), Vec::new());
         for body in bodies {
             match body {
-                RecordBody::Endpoint(endpoint) => names.extend(Alias::of(&endpoint)),
+                RecordBody::Endpoint(endpoint) => names.extend(Alias::from_record(&endpoint)),
                 RecordBody::Row(row) => rows.push(row),
                 _ => {}
             }

@@ -34,18 +34,18 @@ pub enum MemberAttachError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MemberDetachError {
     #[error(transparent)]
-    Endpoint(#[from] attach::NoEndpoint),
+    Endpoint(#[from] attach::EndpointNotFound),
     #[error(transparent)]
     Publish(#[from] PublishError),
 }
 
 impl Member {
-    /// Attaches an endpoint and publishes it. If the error is [`attach::EndpointError::Lease`], the
+    /// Attaches an endpoint and publishes it. If the error is [`attach::EndpointError::LeaseNeeded`], the
     /// caller proposes the command in it, pulls the view and tries again; if that is refused, an
     /// [`AddressSearch`](super::address_search::AddressSearch) says what else there is, and whether `rested` addresses are given.
     pub fn attach(
         &mut self,
-        request: attach::Request,
+        request: attach::EndpointRequest,
         rested: bool,
         now: Instant,
         rng: &mut impl CryptoRng,
@@ -100,7 +100,7 @@ impl Member {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        if self.endpoints.known_by(vni, name, netns, interface) {
+        if self.endpoints.set_netns(vni, name, netns, interface) {
             self.plan_changed = true;
             self.settle(now, rng);
         }
@@ -154,12 +154,12 @@ impl Member {
         own.chain(others).collect()
     }
 
-    /// The next change of this node's leases, if one is due, see [`Endpoints::due_lease`](attach::Endpoints::due_lease).
+    /// The next change of this node's leases, if one is due, see [`Endpoints::due_lease`](attach::LocalEndpoints::due_lease).
     pub fn due_lease(&mut self, now: Instant) -> Option<Command> {
         self.endpoints.due_lease(&self.view, now)
     }
 
-    /// What to propose so that another node gets an address that this one can do without, see [`Endpoints::give_up`](attach::Endpoints::give_up).
+    /// What to propose so that another node gets an address that this one can do without, see [`Endpoints::give_up`](attach::LocalEndpoints::give_up).
     pub fn give_up(
         &mut self,
         request: &AddressRequest,
@@ -199,7 +199,9 @@ impl Member {
         }
         let of = (endpoint.vni, endpoint.mac);
         let accepted = |(_, endpoint): (_, &EndpointRecord)| (endpoint.vni, endpoint.mac) == of;
-        if self.accepted.endpoints().any(accepted) || self.doubts.has(endpoint.vni, endpoint.mac) {
+        if self.accepted.endpoints().any(accepted)
+            || self.doubts.contains(endpoint.vni, endpoint.mac)
+        {
             self.judge_at_once();
         }
         self.reach_changed = true;

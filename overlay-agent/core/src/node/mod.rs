@@ -47,10 +47,10 @@ use crate::{
     },
     diagnostic::REMEDY,
     endpoint::{
-        aliases::{Alias, OwnAliases},
-        attach::Endpoints,
+        aliases::{Alias, LocalAliases},
+        attach::LocalEndpoints,
         claims::AcceptedEndpoints,
-        doubts::Doubts,
+        pending_rejections::PendingRejections,
     },
     key::rotation::{self, Rotation},
     replicated::view::ClusterView,
@@ -84,8 +84,8 @@ pub struct Member {
     rotation: Rotation,
     /// The gossip secrets that this node has, of epochs in the view.
     secrets: BTreeMap<EpochName, Secret>,
-    endpoints: Endpoints,
-    aliases: OwnAliases,
+    endpoints: LocalEndpoints,
+    aliases: LocalAliases,
     /// Whether there is a member of a release that reads no rows.
     rows_held_back: bool,
     accepted: AcceptedEndpoints,
@@ -100,7 +100,7 @@ pub struct Member {
     remembered: Option<(Vec<(NodeId, EndpointRecord)>, Instant)>,
     /// Whether an anti-entropy exchange has succeeded since the start.
     informed: bool,
-    doubts: Doubts,
+    doubts: PendingRejections,
     sas: Sas,
     /// The peers that the rotation knows. A new peer's ephemeral records are taken from gossip,
     /// because they may have arrived before the peer was paired.
@@ -179,8 +179,8 @@ impl Member {
         if let Some(newest) = newest {
             rotation.remember(newest);
         }
-        let mut endpoints = Endpoints::default();
-        endpoints.follow(&view, now);
+        let mut endpoints = LocalEndpoints::default();
+        endpoints.sync_with_view(&view, now);
         let mut services = Services::default();
         services.follow(&view);
         Ok(Self {
@@ -191,7 +191,7 @@ impl Member {
             view,
             secrets: BTreeMap::new(),
             endpoints,
-            aliases: OwnAliases::default(),
+            aliases: LocalAliases::default(),
             // Until the node is announced.
             rows_held_back: true,
             accepted: AcceptedEndpoints::default(),
@@ -203,7 +203,7 @@ impl Member {
             backends_changed: false,
             remembered: None,
             informed: false,
-            doubts: Doubts::default(),
+            doubts: PendingRejections::default(),
             sas: Sas::default(),
             paired: BTreeSet::new(),
             revision: 0,
@@ -221,7 +221,7 @@ impl Member {
         std::mem::take(&mut self.actions)
     }
 
-    pub const fn endpoints(&self) -> &Endpoints {
+    pub const fn endpoints(&self) -> &LocalEndpoints {
         &self.endpoints
     }
 

@@ -64,7 +64,7 @@ impl Member {
             self.judge(now);
             self.reach_changed = true;
         }
-        let doubts = self.doubts.due(now).into_iter();
+        let doubts = self.doubts.take_due(now).into_iter();
         self.actions.extend(doubts.map(MemberAction::Rejected));
         if std::mem::take(&mut self.reach_changed) {
             self.reached = Reached::of(&self.view, &self.endpoints.to_vec(), &self.accepted);

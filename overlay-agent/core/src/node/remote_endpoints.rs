@@ -32,7 +32,7 @@ impl Member {
 
     /// The endpoints of other nodes that have not been accepted for a while.
     pub fn rejected(&self) -> impl Iterator<Item = &RejectedEndpoint> {
-        self.doubts.told()
+        self.doubts.reported()
     }
 
     pub(super) fn judge_at_once(&mut self) {
@@ -74,13 +74,13 @@ impl Member {
                     None
                 }
                 RecordBody::Endpoint(endpoint) if owner != me => {
-                    aliases.extend(Alias::of(&endpoint).map(|alias| (owner, alias)));
+                    aliases.extend(Alias::from_record(&endpoint).map(|alias| (owner, alias)));
                     Some((owner, endpoint))
                 }
                 _ => None,
             })
             .chain(remembered.cloned());
-        let (accepted, rejected) = claims::judge(&self.view, &self.accepted, &own, told);
+        let (accepted, rejected) = claims::validate_claims(&self.view, &self.accepted, &own, told);
         let mut for_services: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
         for (owner, row) in rows {
             let Some((vni, mac, told)) = facts::facts_of(&row) else {

@@ -55,7 +55,7 @@ impl Member {
     ///
     /// The view on disk may be a second older than they are and lack their leases.
     pub fn remember(&mut self, endpoints: Vec<(NodeId, EndpointRecord)>, now: Instant) {
-        self.accepted = AcceptedEndpoints::earlier(&endpoints);
+        self.accepted = AcceptedEndpoints::from_restored(&endpoints);
         self.remembered = Some((endpoints, now + REMEMBER));
     }
 }

@@ -23,7 +23,7 @@ impl Member {
         if of_members {
             self.follow_members(now);
         } else if of_leases {
-            self.endpoints.follow(&self.view, now);
+            self.endpoints.sync_with_view(&self.view, now);
             self.judge_soon(now);
         }
         if of_rows && self.services.follow(&self.view) {
@@ -54,7 +54,7 @@ impl Member {
     pub(super) fn follow_members(&mut self, now: Instant) {
         let actions = self.gossip.set_member_list(now, roster(&self.view));
         self.gossiped(actions, now);
-        self.endpoints.follow(&self.view, now);
+        self.endpoints.sync_with_view(&self.view, now);
         if let Some(own) = self.view.peers.get(&self.view.node) {
             self.own = plan::node(own);
         }

@@ -53,7 +53,7 @@ pub struct EndpointAttach {
 
 impl EndpointAttach {
     /// The request to the member, with what was left out.
-    pub fn into_request(self) -> Result<attach::Request, ApiError> {
+    pub fn into_request(self) -> Result<attach::EndpointRequest, ApiError> {
         let name = match (self.name, &self.netns) {
             (Some(name), _) => name,
             (None, Netns::Name(name)) => name.clone(),
@@ -77,7 +77,7 @@ impl EndpointAttach {
             ));
         }
         let routes = self.routes.into_iter().map(RouteSpec::checked);
-        Ok(attach::Request {
+        Ok(attach::EndpointRequest {
             network: self.network,
             name,
             netns: self.netns.into(),
@@ -228,7 +228,7 @@ pub struct EndpointQuery {
 mod tests {
     use super::*;
 
-    fn attach(json: &str) -> Result<attach::Request, ApiError> {
+    fn attach(json: &str) -> Result<attach::EndpointRequest, ApiError> {
         serde_json::from_str::<EndpointAttach>(json)
             .map_err(|error| ApiError::bad_request(&error))?
             .into_request()

@@ -2,7 +2,7 @@
 
 use overlay_core::{
     cluster::{log::tokens::JoinTokenError, member_list::MemberListError},
-    endpoint::attach::{EndpointError, NoEndpoint, exposed::ExposedError},
+    endpoint::attach::{EndpointError, EndpointNotFound, exposed::ExposedError},
     key::epochs::EpochRefusal,
     network::{networks::NetworkRefusal, pool::PoolError},
     replicated::{
@@ -61,13 +61,13 @@ impl From<&EndpointError> for ApiError {
     fn from(error: &EndpointError) -> Self {
         let code = match error {
             EndpointError::UnknownNetwork(_) => Code::NotFound,
-            EndpointError::Refused(_) => Code::Forbidden,
+            EndpointError::NotAllowed(_) => Code::Forbidden,
             EndpointError::Exposed(
                 ExposedError::NoGateway(_)
                 | ExposedError::PortTaken { .. }
                 | ExposedError::Owned(OwnedRefusal::Taken { .. }),
             ) => Code::Conflict,
-            EndpointError::Name(_)
+            EndpointError::InvalidName(_)
             | EndpointError::Exposed(_)
             | EndpointError::BadMac(_)
             | EndpointError::Family { .. }
@@ -79,17 +79,17 @@ impl From<&EndpointError> for ApiError {
             | EndpointError::Reserved { .. }
             | EndpointError::Service { .. }
             | EndpointError::NameTaken { .. }
-            | EndpointError::Attached { .. }
+            | EndpointError::AlreadyAttached { .. }
             | EndpointError::MacTaken { .. }
             | EndpointError::Address(_)
-            | EndpointError::Lease { .. } => Code::Conflict,
+            | EndpointError::LeaseNeeded { .. } => Code::Conflict,
         };
         Self::from_error(code, error)
     }
 }
 
-impl From<&NoEndpoint> for ApiError {
-    fn from(error: &NoEndpoint) -> Self {
+impl From<&EndpointNotFound> for ApiError {
+    fn from(error: &EndpointNotFound) -> Self {
         Self::not_found(error)
     }
 }
@@ -109,7 +109,7 @@ mod tests {
         let managed = AttachRefusal::Managed {
             network: "n".parse().unwrap(),
         };
-        let error = ApiError::from(&EndpointError::Refused(managed));
+        let error = ApiError::from(&EndpointError::NotAllowed(managed));
         assert_eq!(error.code, Code::Forbidden);
         assert!(error.remedy.contains("--attachable"), "{error}");
         let error = ApiError::from(&CommandRefusal::NotInitialised);

@@ -15,8 +15,8 @@ use overlay_core::{
     cluster::{gossip::record::MAX_NAME_LEN, names::Labels},
     dataplane::desired::{Exposure, LocalEndpoint, NetnsRef},
     endpoint::{
-        aliases::is_name,
-        attach::{self, label},
+        aliases::is_valid_alias,
+        attach::{self, to_dns_label},
     },
     text::visible::is_control,
 };
@@ -157,7 +157,10 @@ impl Attachment {
 
 impl Add {
     /// Two containers may have one name: if it `is_taken`, the endpoint's ends with the beginning of the id.
-    pub fn request(&self, is_taken: impl Fn(&str) -> bool) -> Result<attach::Request, ApiError> {
+    pub fn request(
+        &self,
+        is_taken: impl Fn(&str) -> bool,
+    ) -> Result<attach::EndpointRequest, ApiError> {
         const SHORT_ID: usize = 12;
         if !self.netns.starts_with('/') || self.netns.contains(is_control) {
             return Err(wrong("the network namespace is not a valid absolute path"));
@@ -167,16 +170,16 @@ impl Add {
             container,
             interface,
         } = self.attachment.clone();
-        let mut name = label(&self.name);
+        let mut name = to_dns_label(&self.name);
         if name.is_empty() || is_taken(&name) {
-            name = label(&format!(
+            name = to_dns_label(&format!(
                 "{name:.0$}-{container:.SHORT_ID$}",
                 MAX_NAME_LEN - SHORT_ID - 1
             ));
         }
         let aliases = self.aliases.iter().chain([&self.name]);
         let aliases = aliases
-            .filter(|alias| **alias != name && is_name(alias))
+            .filter(|alias| **alias != name && is_valid_alias(alias))
             .cloned()
             .collect();
         let labels = [
@@ -185,7 +188,7 @@ impl Add {
         ];
         let namespace = self.namespace.iter();
         let of_pod = namespace.flat_map(|namespace| labels::naming(namespace, &self.name));
-        Ok(attach::Request {
+        Ok(attach::EndpointRequest {
             network: self.network.clone(),
             name,
             netns: NetnsRef::Path(self.netns.clone().into()),

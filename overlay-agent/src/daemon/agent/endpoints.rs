@@ -53,7 +53,7 @@ impl EndpointApi {
     pub(super) async fn attach_container(
         &self,
         running: &Arc<Node>,
-        request: attach::Request,
+        request: attach::EndpointRequest,
     ) -> Result<Endpoint, ApiError> {
         check_addresses(running, &request.network, request.addresses.iter().copied())?;
         let netns =
@@ -88,7 +88,7 @@ impl EndpointApi {
     async fn attach_granted(
         &self,
         running: &Arc<Node>,
-        request: attach::Request,
+        request: attach::EndpointRequest,
     ) -> Result<LocalEndpoint, ApiError> {
         let granting = match request.exposed.owns.is_empty() {
             true => None,

@@ -183,7 +183,7 @@ impl DockerHandle {
         let mac = request
             .mac
             .unwrap_or_else(|| attach::default_mac(request.addresses.first().copied()));
-        let request = attach::Request {
+        let request = attach::EndpointRequest {
             network: request.network,
             name: request.name,
             netns: NetnsRef::Runtime(mac),

@@ -16,7 +16,7 @@ use overlay_core::{
             exposed::ExposedError,
             reservation::{ReservationRequest, Wanted},
         },
-        gateway::{self, OWNER},
+        gateway::{self, RESERVATION_OWNER},
     },
     network::{networks::ClusterNetwork, ways::Ways},
     node::MemberAttachError,
@@ -92,7 +92,7 @@ impl Gateways {
             ) if !request.addresses.is_empty() => {
                 let addresses = Vec::new();
                 running
-                    .attach(attach::Request {
+                    .attach(attach::EndpointRequest {
                         addresses,
                         ..request
                     })
@@ -115,7 +115,7 @@ impl Gateways {
         (gateway, asked): &(LocalEndpoint, Instant),
     ) {
         let needed = self.gateways.lock().await;
-        let wanted = running.look(|member| member.endpoints().wanted_gateways(member.view()));
+        let wanted = running.look(|member| member.endpoints().desired_gateways(member.view()));
         if !wanted.contains(&gateway.vni) && needed.get(&gateway.vni) == Some(asked) {
             let _later = close(running, gateway).await;
         }
@@ -131,7 +131,7 @@ impl Gateways {
             let request = ReservationRequest {
                 network: network.clone(),
                 address: Wanted::This(address),
-                owner: OWNER.to_owned(),
+                owner: RESERVATION_OWNER.to_owned(),
             };
             running
                 .reserve(request)
@@ -164,8 +164,12 @@ impl Gateways {
                 "detach those endpoints first",
             ));
         }
-        let kept: Vec<_> =
-            running.look(|member| member.endpoints().kept_for_gateway(gateway.vni).collect());
+        let kept: Vec<_> = running.look(|member| {
+            member
+                .endpoints()
+                .reserved_gateway_addresses(gateway.vni)
+                .collect()
+        });
         for address in kept {
             running
                 .unreserve(&network, address)
@@ -181,7 +185,7 @@ impl Gateways {
         running.spawn(async move {
             loop {
                 let mut done = close_unneeded(&node, &mut *this.gateways.lock().await).await;
-                for vni in node.look(|member| member.endpoints().wanted_gateways(member.view())) {
+                for vni in node.look(|member| member.endpoints().desired_gateways(member.view())) {
                     if present(&node, vni).is_none() {
                         done = done.and(
                             this.open_gateway(&node, &network_name(&node, vni))
@@ -210,7 +214,7 @@ async fn close_unneeded(running: &Arc<Node>, needed: &mut Needed) -> Result<(), 
         needed.retain(|vni, _| view.networks.contains_key(vni));
         needed.extend(
             endpoints
-                .wanted_gateways(view)
+                .desired_gateways(view)
                 .into_iter()
                 .map(|vni| (vni, now)),
         );

@@ -142,7 +142,13 @@ impl KubernetesHandle {
     /// Makes this host a part of a network for good, with addresses in reserve, unless it is.
     pub(in crate::daemon) async fn keep_gateway(&self, vni: Vni) -> Result<(), ApiError> {
         let running = self.current.running()?;
-        if running.look(|member| member.endpoints().kept_for_gateway(vni).next().is_none()) {
+        if running.look(|member| {
+            member
+                .endpoints()
+                .reserved_gateway_addresses(vni)
+                .next()
+                .is_none()
+        }) {
             self.gateways
                 .attach_host(network_name(&running, vni))
                 .await?;

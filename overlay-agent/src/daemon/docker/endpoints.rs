@@ -12,7 +12,7 @@ use std::{
 use overlay_core::{
     cluster::names::Labels,
     dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name},
-    endpoint::attach::label,
+    endpoint::attach::to_dns_label,
     network::{networks::ClusterNetwork, ways::Ways},
 };
 use overlay_ebpf::abi::Vni;
@@ -264,7 +264,7 @@ impl Driver {
         let mut renamed: Vec<_> = known
             .filter_map(|(id, known)| {
                 let (_, container) = network.container(id)?;
-                let label = label(&container.name);
+                let label = to_dns_label(&container.name);
                 (!label.is_empty() && label != known.name).then(|| (id, container.name.clone()))
             })
             .collect();
@@ -292,7 +292,7 @@ impl Driver {
         let Some(known) = self.known.endpoint(id) else {
             return true;
         };
-        let label = label(container);
+        let label = to_dns_label(container);
         if label.is_empty() || known.name == label {
             return true;
         }
@@ -455,9 +455,9 @@ mod tests {
             ("a.b-", "a-b"),
             ("__", ""),
         ] {
-            assert_eq!(label(name), expected);
+            assert_eq!(to_dns_label(name), expected);
         }
-        assert_eq!(label(&"x".repeat(80)).len(), 63);
+        assert_eq!(to_dns_label(&"x".repeat(80)).len(), 63);
     }
 
     #[test]

@@ -80,7 +80,10 @@ impl EndpointAttacher {
     }
 
     /// Attaches an endpoint, and returns when the kernel has it.
-    pub async fn attach(&self, request: attach::Request) -> Result<LocalEndpoint, AttachError> {
+    pub async fn attach(
+        &self,
+        request: attach::EndpointRequest,
+    ) -> Result<LocalEndpoint, AttachError> {
         if self.stop.is_stopped() {
             return Err(AttachError::Stopped);
         }

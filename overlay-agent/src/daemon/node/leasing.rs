@@ -100,7 +100,7 @@ impl AddressLeaser {
         };
         match try_it(false) {
             (Ok(found), wanted) => return Ok((found, wanted)),
-            (Err(MemberAttachError::Endpoint(EndpointError::Lease { .. })), _) => {}
+            (Err(MemberAttachError::Endpoint(EndpointError::LeaseNeeded { .. })), _) => {}
             (Err(error), _) => return Err(error.into()),
         }
         // Nobody waits for managers that are known to be away.
@@ -118,9 +118,13 @@ impl AddressLeaser {
             let version = self.machine.view().version;
             let (reason, command) = match try_it(search.rested) {
                 (Ok(found), wanted) => return Ok((found, wanted)),
-                (Err(MemberAttachError::Endpoint(EndpointError::Lease { reason, command })), _) => {
-                    (reason, command)
-                }
+                (
+                    Err(MemberAttachError::Endpoint(EndpointError::LeaseNeeded {
+                        reason,
+                        command,
+                    })),
+                    _,
+                ) => (reason, command),
                 (Err(error), _) => return Err(error.into()),
             };
             if begun.elapsed() > SEARCH {

@@ -15,7 +15,7 @@ use overlay_core::{
     },
     dataplane::desired::LocalEndpoint,
     diagnostic::Message,
-    endpoint::{aliases::ALIASES, attach::reservation::Reservation},
+    endpoint::{aliases::ALIAS_VNI, attach::reservation::Reservation},
     key::rotation::{SlotKey, Usage},
     node::{Member, MemberAction},
     replicated::view::ClusterView,
@@ -339,7 +339,7 @@ impl SharedMachine {
             let others = member.accepted_endpoints().endpoints();
             let mine = member.gossip().store().records_of(own);
             let mine = mine.filter_map(|signed| match signed.record().content.into_body() {
-                Some(RecordBody::Endpoint(endpoint)) if endpoint.vni != ALIASES => {
+                Some(RecordBody::Endpoint(endpoint)) if endpoint.vni != ALIAS_VNI => {
                     Some((own, endpoint))
                 }
                 _ => None,

@@ -111,7 +111,10 @@ impl Node {
 
 /// Endpoints and their addresses.
 impl Node {
-    pub async fn attach(&self, request: attach::Request) -> Result<LocalEndpoint, AttachError> {
+    pub async fn attach(
+        &self,
+        request: attach::EndpointRequest,
+    ) -> Result<LocalEndpoint, AttachError> {
         self.attacher.attach(request).await
     }
 

@@ -553,7 +553,7 @@ impl World {
         number: u8,
         name: &str,
     ) -> Result<LocalEndpoint, AttachError> {
-        let request = attach::Request {
+        let request = attach::EndpointRequest {
             network: network.into(),
             name: name.into(),
             netns: NetnsRef::Name(name.into()),

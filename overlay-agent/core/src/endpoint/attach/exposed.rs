@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 
-use super::{Endpoints, Request};
+use super::{EndpointRequest, LocalEndpoints};
 use crate::{
     address::{
         family::{Family, nets_overlap},
@@ -41,11 +41,11 @@ pub enum ExposedError {
     Owned(#[from] OwnedRefusal),
 }
 
-impl Endpoints {
+impl LocalEndpoints {
     pub(super) fn check_ports(
         &self,
         network: &ClusterNetwork,
-        request: &Request,
+        request: &EndpointRequest,
     ) -> Result<(), ExposedError> {
         let ports = &request.exposed.ports;
         if ports.len() > MAX_PORTS {
@@ -75,7 +75,7 @@ impl Endpoints {
     pub(super) fn check_owned(
         &self,
         network: &ClusterNetwork,
-        request: &Request,
+        request: &EndpointRequest,
     ) -> Result<(), ExposedError> {
         let owns: &[IpNet] = &request.exposed.owns;
         if owns.len() > MAX_OWNED {

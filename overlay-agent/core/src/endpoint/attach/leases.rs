@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
-use super::Endpoints;
+use super::LocalEndpoints;
 use crate::{
     address::family::{Family, bounds},
     cluster::member::Availability,
@@ -23,7 +23,7 @@ pub const HEARD: Duration = Duration::from_secs(3);
 /// A node leases addresses ahead only while so many are free for each member, or the last ones would lie idle.
 const PLENTY: u128 = 4;
 
-impl Endpoints {
+impl LocalEndpoints {
     /// The next change of this node's leases, if one is due. The caller proposes the command, and asks again when it has the
     /// managers' answer.
     pub fn due_lease(&mut self, view: &ClusterView, now: Instant) -> Option<Command> {
@@ -52,7 +52,7 @@ impl Endpoints {
             pool.used() > 0 && !pool.has_free() && has_plenty(view, *vni, *family)
         });
         let ((vni, family), _) = low.filter(|_| active)?;
-        Some(super::another_block(view, *vni, *family))
+        Some(super::lease_block_command(view, *vni, *family))
     }
 
     /// The command that brings a free address closer to another node that asks for it, if this node can do without:
@@ -139,7 +139,7 @@ fn has_plenty(view: &ClusterView, vni: Vni, family: Family) -> bool {
 mod tests {
     use super::*;
     use crate::{
-        endpoint::attach::{Request, tests::request},
+        endpoint::attach::{EndpointRequest, tests::request},
         node::plan::testing::{BLUE, id, ip, vni},
     };
 
@@ -154,9 +154,9 @@ mod tests {
         view
     }
 
-    fn endpoints(view: &ClusterView) -> Endpoints {
-        let mut all = Endpoints::default();
-        all.follow(view, at(0));
+    fn endpoints(view: &ClusterView) -> LocalEndpoints {
+        let mut all = LocalEndpoints::default();
+        all.sync_with_view(view, at(0));
         all
     }
 
@@ -179,7 +179,7 @@ mod tests {
         let expected = returned(&view, vni(BLUE), blocks(&view)[0]);
         assert_eq!(command, expected);
         // It is not given again meanwhile, and proposed until it is gone.
-        let named = Request {
+        let named = EndpointRequest {
             addresses: vec![first.addresses[0].0],
             ..request("b")
         };
@@ -205,11 +205,11 @@ mod tests {
             .addresses[0]
             .0;
         let mine = view.leases.remove(&id(1)).expect("blocks");
-        all.follow(&view, at(0));
+        all.sync_with_view(&view, at(0));
         let claim = Command::claim_address(vni(BLUE), view.node, address);
         assert_eq!(all.due_lease(&view, at(0)), Some(claim));
         view.leases.insert(id(9), mine);
-        all.follow(&view, at(0));
+        all.sync_with_view(&view, at(0));
         let due = all.due_lease(&view, at(0));
         assert!(!matches!(due, Some(Command::ClaimBlock { .. })), "{due:?}");
     }

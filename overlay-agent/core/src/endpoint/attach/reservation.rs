@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_ebpf::abi::Vni;
 
-use super::{EndpointError, Endpoints, REST, lease};
+use super::{ADDRESS_QUARANTINE, EndpointError, LocalEndpoints, to_endpoint_error};
 use crate::{
     address::family::Family,
     diagnostic::REMEDY,
@@ -51,7 +51,7 @@ pub struct NoReservation {
     pub network: String,
 }
 
-impl Endpoints {
+impl LocalEndpoints {
     pub fn reservations(&self) -> impl Iterator<Item = &Reservation> {
         self.reservations.values()
     }
@@ -65,7 +65,7 @@ impl Endpoints {
     ) {
         let reservations = reservations.into_iter();
         self.reservations = reservations.map(|it| ((it.vni, it.address), it)).collect();
-        self.follow(view, now);
+        self.sync_with_view(view, now);
     }
 
     /// Keeps an address. Who asks twice for the same one gets it twice.
@@ -103,7 +103,7 @@ impl Endpoints {
         let pool = self
             .pools
             .entry((network.vni, family))
-            .or_insert_with(|| Pool::new(subnet.clone(), REST));
+            .or_insert_with(|| Pool::new(subnet.clone(), ADDRESS_QUARANTINE));
         let kept = match request.address {
             Wanted::This(address) => pool.reserve(address).map(|()| address),
             Wanted::Any(_) => {
@@ -118,7 +118,8 @@ impl Endpoints {
                 })
             }
         };
-        let address = kept.map_err(|reason| lease(view, network, family, subnet, reason))?;
+        let address =
+            kept.map_err(|reason| to_endpoint_error(view, network, family, subnet, reason))?;
         let reservation = Reservation {
             vni: network.vni,
             address,
@@ -177,8 +178,8 @@ mod tests {
     #[test]
     fn an_address_is_kept_for_one_owner_until_it_ends() {
         let view = view();
-        let mut all = Endpoints::default();
-        all.follow(&view, NOW);
+        let mut all = LocalEndpoints::default();
+        all.sync_with_view(&view, NOW);
         let any = request(Wanted::Any(None), "db");
         let first = all.reserve(&view, any.clone(), false, NOW).unwrap();
         let second = all.reserve(&view, any, false, NOW).unwrap();
@@ -189,7 +190,7 @@ mod tests {
         let other = all.reserve(&view, request(same, "web"), false, NOW);
         assert!(other.unwrap_err().to_string().contains("db"));
 
-        let mut later = Endpoints::default();
+        let mut later = LocalEndpoints::default();
         later.adopt_reservations(&view, all.reservations().cloned().collect(), NOW);
         let third = later.reserve(&view, request(Wanted::Any(None), "web"), false, NOW);
         let third = third.unwrap().address;
@@ -202,8 +203,8 @@ mod tests {
         assert!(twice.unwrap_err().to_string().contains("address ls"));
         let mut without = view.clone();
         without.networks.remove(&vni(BLUE));
-        later.follow(&without, NOW);
-        later.follow(&view, NOW);
+        later.sync_with_view(&without, NOW);
+        later.sync_with_view(&view, NOW);
         assert_eq!(
             later.reservations().count(),
             0,

@@ -10,7 +10,7 @@ use crate::{
         id::{EpochName, Generation},
     },
     dataplane::desired::NetnsRef,
-    endpoint::claims::{self, RejectedEndpoint, RejectionReason, judge},
+    endpoint::claims::{self, RejectedEndpoint, RejectionReason, validate_claims},
     key::epochs::Phase,
     secret::KeyMaterial,
 };
@@ -60,7 +60,7 @@ fn judged(
     told: &[(NodeId, EndpointRecord)],
 ) -> (AcceptedEndpoints, Vec<RejectedEndpoint>) {
     let told = told.iter().cloned();
-    judge(&view(), before, &BTreeSet::new(), told)
+    validate_claims(&view(), before, &BTreeSet::new(), told)
 }
 
 fn reasons(told: &[(NodeId, EndpointRecord)]) -> Vec<RejectionReason> {
@@ -301,7 +301,7 @@ fn an_endpoint_keeps_its_address_while_that_is_leased_to_nobody() {
     let lease = view.leases.remove(&id(2)).unwrap();
     let judged = |view: &ClusterView, before: &AcceptedEndpoints| {
         let told = [endpoint.clone()];
-        claims::judge(view, before, &BTreeSet::new(), told).0
+        claims::validate_claims(view, before, &BTreeSet::new(), told).0
     };
     assert_eq!(judged(&view, &before), before);
     assert!(
@@ -349,7 +349,7 @@ fn no_node_takes_the_mac_of_an_endpoint_of_ours() {
     let thief = (id(2), endpoint(BLUE, ip(BLUE, 2, 1), mac));
     let own = BTreeSet::from([(vni(BLUE), mac)]);
     let told = [thief];
-    let (accepted, rejected) = judge(&view(), &AcceptedEndpoints::default(), &own, told);
+    let (accepted, rejected) = validate_claims(&view(), &AcceptedEndpoints::default(), &own, told);
     assert!(accepted.is_empty());
     assert_eq!(rejected[0].reason, RejectionReason::MacTaken(id(1)));
     assert!(
