@@ -9,8 +9,8 @@ use overlay_core::{
     dataplane::desired::NetnsRef,
     endpoint::attach::{
         EndpointError, EndpointRequest,
-        leases::HEARD,
-        reservation::{ReservationRequest, Wanted},
+        leases::PROPAGATION_DELAY,
+        reservation::{RequestedAddress, ReservationRequest},
     },
     network::blocks::AddressRequest,
     node::{
@@ -90,7 +90,7 @@ impl World {
 
     /// Keeps an address of the first network on a host.
     pub fn reserve(&mut self, host: usize, address: Option<IpAddr>, owner: &str) {
-        let address = address.map_or(Wanted::Any(None), Wanted::This);
+        let address = address.map_or(RequestedAddress::Any(None), RequestedAddress::Specific);
         self.seek(
             host,
             Purpose::Reservation(ReservationRequest {
@@ -261,7 +261,7 @@ impl World {
         match command {
             Some(command) => self.propose(number, command, Then::Surrender(surrender)),
             None if now.since(surrender.since) < ASK
-                && member.can_give_up(&surrender.request, true, now + HEARD) =>
+                && member.can_give_up(&surrender.request, true, now + PROPAGATION_DELAY) =>
             {
                 self.push(ms(250), Event::Surrender(surrender));
             }

@@ -86,7 +86,7 @@ pub enum EndpointError {
     #[error(transparent)]
     NotAllowed(#[from] AttachRefusal),
     #[error(transparent)]
-    Exposed(#[from] exposed::ExposedError),
+    Exposed(#[from] exposed::ExposureError),
     /// The name is not a DNS label.
     #[error(
         "endpoint name `{0}` is not a valid DNS label{REMEDY}use 1 to {MAX_NAME_LEN} letters, digits \

@@ -14,7 +14,7 @@ use crate::{
     dataplane::desired::{LocalEndpoint, NetnsRef},
     endpoint::attach::{
         self,
-        reservation::{NoReservation, Reservation, ReservationRequest},
+        reservation::{Reservation, ReservationNotFound, ReservationRequest},
     },
     network::blocks::AddressRequest,
     replicated::command::Command,
@@ -140,7 +140,7 @@ impl Member {
         &mut self,
         network: &str,
         address: IpAddr,
-    ) -> Result<Reservation, NoReservation> {
+    ) -> Result<Reservation, ReservationNotFound> {
         self.endpoints.unreserve(&self.view, network, address)
     }
 
@@ -154,24 +154,25 @@ impl Member {
         own.chain(others).collect()
     }
 
-    /// The next change of this node's leases, if one is due, see [`Endpoints::due_lease`](attach::LocalEndpoints::due_lease).
+    /// The next change of this node's leases, if one is due, see [`Endpoints::next_lease_command`](attach::LocalEndpoints::next_lease_command).
     pub fn due_lease(&mut self, now: Instant) -> Option<Command> {
-        self.endpoints.due_lease(&self.view, now)
+        self.endpoints.next_lease_command(&self.view, now)
     }
 
-    /// What to propose so that another node gets an address that this one can do without, see [`Endpoints::give_up`](attach::LocalEndpoints::give_up).
+    /// What to propose so that another node gets an address that this one can do without, see [`Endpoints::yield_address`](attach::LocalEndpoints::yield_address).
     pub fn give_up(
         &mut self,
         request: &AddressRequest,
         split: bool,
         now: Instant,
     ) -> Option<Command> {
-        self.endpoints.give_up(&self.view, request, split, now)
+        self.endpoints
+            .yield_address(&self.view, request, split, now)
     }
 
     /// Whether [`Self::give_up`] would find an address at this time if nothing changes.
     pub fn can_give_up(&self, request: &AddressRequest, split: bool, at: Instant) -> bool {
-        self.endpoints.can_give_up(request, split, at)
+        self.endpoints.can_yield_address(request, split, at)
     }
 
     pub(super) fn publish_endpoint(

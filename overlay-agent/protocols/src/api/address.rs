@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use overlay_core::{
     address::family::Family,
-    endpoint::attach::reservation::{ReservationRequest, Wanted},
+    endpoint::attach::reservation::{RequestedAddress, ReservationRequest},
 };
 use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
@@ -63,8 +63,8 @@ impl ReserveRequest {
         Ok(ReservationRequest {
             network: self.network,
             address: match self.address {
-                Some(address) => Wanted::This(address),
-                None => Wanted::Any(self.family.map(|family| match family {
+                Some(address) => RequestedAddress::Specific(address),
+                None => RequestedAddress::Any(self.family.map(|family| match family {
                     IpFamily::Ipv4 => Family::V4,
                     IpFamily::Ipv6 => Family::V6,
                 })),
@@ -104,7 +104,7 @@ mod tests {
         let kept = request("docker · web").expect("a line");
         assert_eq!(
             (kept.owner.as_str(), kept.address),
-            ("docker · web", Wanted::Any(None))
+            ("docker · web", RequestedAddress::Any(None))
         );
         for owner in ["a\nb", &"a".repeat(257)] {
             assert!(

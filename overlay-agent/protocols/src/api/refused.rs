@@ -2,7 +2,7 @@
 
 use overlay_core::{
     cluster::{log::tokens::JoinTokenError, member_list::MemberListError},
-    endpoint::attach::{EndpointError, EndpointNotFound, exposed::ExposedError},
+    endpoint::attach::{EndpointError, EndpointNotFound, exposed::ExposureError},
     key::epochs::EpochRefusal,
     network::{networks::NetworkRefusal, pool::PoolError},
     replicated::{
@@ -63,9 +63,9 @@ impl From<&EndpointError> for ApiError {
             EndpointError::UnknownNetwork(_) => Code::NotFound,
             EndpointError::NotAllowed(_) => Code::Forbidden,
             EndpointError::Exposed(
-                ExposedError::NoGateway(_)
-                | ExposedError::PortTaken { .. }
-                | ExposedError::Owned(OwnedRefusal::Taken { .. }),
+                ExposureError::NoGateway(_)
+                | ExposureError::PortTaken { .. }
+                | ExposureError::Owned(OwnedRefusal::Taken { .. }),
             ) => Code::Conflict,
             EndpointError::InvalidName(_)
             | EndpointError::Exposed(_)

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay_core::{
     address::port::{MAX_PORTS, PublishedPort},
-    endpoint::attach::exposed::ExposedError,
+    endpoint::attach::exposed::ExposureError,
 };
 use overlay_ebpf::abi::MacAddr;
 use serde::Deserialize;
@@ -93,7 +93,7 @@ fn ports(mappings: &[Mapping]) -> Result<Vec<PublishedPort>, ApiError> {
     });
     let count = ranges.clone().map(|(.., range)| range.len()).sum();
     if count > MAX_PORTS {
-        return Err(ApiError::bad_request(&ExposedError::TooManyPorts(count)));
+        return Err(ApiError::bad_request(&ExposureError::TooManyPorts(count)));
     }
     let each = ranges.flat_map(|(it, protocol, range)| {
         let (host, container) = (u32::from(it.host_port), u32::from(it.container_port));

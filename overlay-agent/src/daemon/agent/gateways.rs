@@ -13,8 +13,8 @@ use overlay_core::{
     endpoint::{
         attach::{
             self, EndpointError,
-            exposed::ExposedError,
-            reservation::{ReservationRequest, Wanted},
+            exposed::ExposureError,
+            reservation::{RequestedAddress, ReservationRequest},
         },
         gateway::{self, RESERVATION_OWNER},
     },
@@ -126,11 +126,11 @@ impl Gateways {
         let vni = lookup::vni(&running, &network)?;
         self.open_gateway(&running, &network).await?;
         let gateway = present(&running, vni)
-            .ok_or_else(|| ApiError::conflict(&ExposedError::NoGateway(network.clone())))?;
+            .ok_or_else(|| ApiError::conflict(&ExposureError::NoGateway(network.clone())))?;
         for &(address, _) in &gateway.addresses {
             let request = ReservationRequest {
                 network: network.clone(),
-                address: Wanted::This(address),
+                address: RequestedAddress::Specific(address),
                 owner: RESERVATION_OWNER.to_owned(),
             };
             running

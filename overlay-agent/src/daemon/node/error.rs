@@ -5,7 +5,7 @@ use std::time::Duration;
 use overlay_core::{
     cluster::{gossip::engine::PublishError, member_list::MemberListError},
     diagnostic::{Message, REMEDY},
-    endpoint::attach::reservation::NoReservation,
+    endpoint::attach::reservation::ReservationNotFound,
     network::pool::PoolError,
     node::{self, MemberError},
 };
@@ -112,7 +112,7 @@ pub enum DetachError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReleaseError {
     #[error(transparent)]
-    None(#[from] NoReservation),
+    None(#[from] ReservationNotFound),
     #[error(transparent)]
     State(#[from] StateError),
 }

@@ -11,7 +11,7 @@ use overlay_core::{
     cluster::id::NodeId,
     endpoint::attach::{
         EndpointError,
-        leases::{HEARD, shows},
+        leases::{PROPAGATION_DELAY, view_reflects_outcome},
     },
     network::blocks::AddressRequest,
     node::{
@@ -194,7 +194,7 @@ impl AddressLeaser {
     async fn change(&self, command: &Command) -> Result<CommandOutcome, UpstreamError> {
         let outcome = self.upstream.propose(command.clone()).await?;
         self.views
-            .comes(|view| shows(view, command, &outcome))
+            .comes(|view| view_reflects_outcome(view, command, &outcome))
             .await;
         Ok(outcome)
     }
@@ -252,7 +252,7 @@ impl AddressLeaser {
             };
             let Some(command) = command else {
                 // An address that was released a moment ago is free when all have heard of it.
-                let soon = self.machine.clock.now() + HEARD;
+                let soon = self.machine.clock.now() + PROPAGATION_DELAY;
                 if !self
                     .machine
                     .look(|member| member.can_give_up(&request, split, soon))

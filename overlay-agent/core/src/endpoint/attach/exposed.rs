@@ -15,7 +15,7 @@ use crate::{
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ExposedError {
+pub enum ExposureError {
     #[error(
         "network {0} has no gateway, so it cannot be reached from hosts or through published \
          ports{REMEDY}create the network with `--opt gateway`"
@@ -46,22 +46,22 @@ impl LocalEndpoints {
         &self,
         network: &ClusterNetwork,
         request: &EndpointRequest,
-    ) -> Result<(), ExposedError> {
+    ) -> Result<(), ExposureError> {
         let ports = &request.exposed.ports;
         if ports.len() > MAX_PORTS {
-            return Err(ExposedError::TooManyPorts(ports.len()));
+            return Err(ExposureError::TooManyPorts(ports.len()));
         }
-        for (before, &port) in ports.iter().enumerate() {
+        for (index, &port) in ports.iter().enumerate() {
             if !Ways::of(&network.labels).gateway {
-                return Err(ExposedError::NoGateway(request.network.clone()));
+                return Err(ExposureError::NoGateway(request.network.clone()));
             }
             if let Some(address) = port.address {
-                has_family(network, Family::from_address(address), &port)?;
+                check_family(network, Family::from_address(address), &port)?;
             }
             let others = self.iter().map(|it| (&it.name, &it.exposed.ports[..]));
-            for (holder, ports) in others.chain([(&request.name, &ports[..before])]) {
+            for (holder, ports) in others.chain([(&request.name, &ports[..index])]) {
                 if let Some(&other) = ports.iter().find(|other| other.overlaps(&port)) {
-                    return Err(ExposedError::PortTaken {
+                    return Err(ExposureError::PortTaken {
                         port,
                         other,
                         holder: holder.clone(),
@@ -76,16 +76,16 @@ impl LocalEndpoints {
         &self,
         network: &ClusterNetwork,
         request: &EndpointRequest,
-    ) -> Result<(), ExposedError> {
+    ) -> Result<(), ExposureError> {
         let owns: &[IpNet] = &request.exposed.owns;
         if owns.len() > MAX_OWNED {
             return Err(OwnedRefusal::TooMany.into());
         }
-        for (before, &subnet) in owns.iter().enumerate() {
+        for (index, &subnet) in owns.iter().enumerate() {
             owned::check_subnet(subnet, [network])?;
-            has_family(network, Family::from_address(subnet.addr()), &subnet)?;
+            check_family(network, Family::from_address(subnet.addr()), &subnet)?;
             let others = self.iter().map(|it| (&it.name, &it.exposed.owns[..]));
-            for (holder, owns) in others.chain([(&request.name, &owns[..before])]) {
+            for (holder, owns) in others.chain([(&request.name, &owns[..index])]) {
                 if let Some(&other) = owns.iter().find(|other| nets_overlap(other, &subnet)) {
                     let owner = format!("endpoint {holder}");
                     return Err(OwnedRefusal::Taken {
@@ -101,15 +101,15 @@ impl LocalEndpoints {
     }
 }
 
-fn has_family(
+fn check_family(
     network: &ClusterNetwork,
     family: Family,
-    what: &impl ToString,
-) -> Result<(), ExposedError> {
+    subject: &impl ToString,
+) -> Result<(), ExposureError> {
     match network.subnets.contains_key(&family) {
         true => Ok(()),
-        false => Err(ExposedError::Family {
-            what: what.to_string(),
+        false => Err(ExposureError::Family {
+            what: subject.to_string(),
             family,
         }),
     }

@@ -18,15 +18,15 @@ use crate::{
 };
 
 /// Time in which every node that is up learns that an endpoint is gone. Its address is then free for other nodes.
-pub const HEARD: Duration = Duration::from_secs(3);
+pub const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 
 /// A node leases addresses ahead only while so many are free for each member, or the last ones would lie idle.
-const PLENTY: u128 = 4;
+const MIN_FREE_PER_MEMBER: u128 = 4;
 
 impl LocalEndpoints {
     /// The next change of this node's leases, if one is due. The caller proposes the command, and asks again when it has the
     /// managers' answer.
-    pub fn due_lease(&mut self, view: &ClusterView, now: Instant) -> Option<Command> {
+    pub fn next_lease_command(&mut self, view: &ClusterView, now: Instant) -> Option<Command> {
         let own = view.peers.get(&view.node)?;
         let active = own.availability == Availability::Active;
         // What endpoints have or may want back: the managers were restored from a backup, or another command failed half
@@ -41,15 +41,15 @@ impl LocalEndpoints {
             return unleased;
         }
         for ((vni, _), pool) in &mut self.pools {
-            let leaving = pool.leaving().first().copied();
-            if let Some(block) = leaving.or_else(|| pool.surplus(now)) {
+            let returning = pool.leaving().first().copied();
+            if let Some(block) = returning.or_else(|| pool.surplus(now)) {
                 pool.leave(block);
-                return Some(returned(view, *vni, block));
+                return Some(return_block_command(view, *vni, block));
             }
         }
         let mut pools = self.pools.iter();
         let low = pools.find(|((vni, family), pool)| {
-            pool.used() > 0 && !pool.has_free() && has_plenty(view, *vni, *family)
+            pool.used() > 0 && !pool.has_free() && has_ample_free_addresses(view, *vni, *family)
         });
         let ((vni, family), _) = low.filter(|_| active)?;
         Some(super::lease_block_command(view, *vni, *family))
@@ -57,7 +57,7 @@ impl LocalEndpoints {
 
     /// The command that brings a free address closer to another node that asks for it, if this node can do without:
     /// it returns a block, or if it may `split` one it makes a part of it a block, after which the caller asks again.
-    pub fn give_up(
+    pub fn yield_address(
         &mut self,
         view: &ClusterView,
         request: &AddressRequest,
@@ -65,10 +65,10 @@ impl LocalEndpoints {
         now: Instant,
     ) -> Option<Command> {
         let pool = self.pools.get_mut(&(request.network, request.family))?;
-        let spare = pool.spare(request.address, split, now, HEARD)?;
+        let spare = pool.spare(request.address, split, now, PROPAGATION_DELAY)?;
         if spare.piece == spare.block {
             pool.leave(spare.block);
-            return Some(returned(view, request.network, spare.block));
+            return Some(return_block_command(view, request.network, spare.block));
         }
         Some(Command::ClaimBlock {
             network: request.network,
@@ -78,18 +78,24 @@ impl LocalEndpoints {
     }
 
     /// Whether an address is free at that time, or on its way to the managers already.
-    pub fn can_give_up(&self, request: &AddressRequest, split: bool, at: Instant) -> bool {
+    pub fn can_yield_address(&self, request: &AddressRequest, split: bool, at: Instant) -> bool {
         let Some(pool) = self.pools.get(&(request.network, request.family)) else {
             return false;
         };
-        let is_wanted = |block: &IpNet| request.address.is_none_or(|ip| block.contains(&ip));
-        pool.leaving().iter().any(is_wanted)
-            || pool.spare(request.address, split, at, HEARD).is_some()
+        let is_requested = |block: &IpNet| request.address.is_none_or(|ip| block.contains(&ip));
+        pool.leaving().iter().any(is_requested)
+            || pool
+                .spare(request.address, split, at, PROPAGATION_DELAY)
+                .is_some()
     }
 }
 
 /// Whether a view has what the managers decided about the leases of its node.
-pub fn shows(view: &ClusterView, command: &Command, outcome: &CommandOutcome) -> bool {
+pub fn view_reflects_outcome(
+    view: &ClusterView,
+    command: &Command,
+    outcome: &CommandOutcome,
+) -> bool {
     let has = |network: &Vni, block: &IpNet| {
         let own = view.leases.get(&view.node);
         let blocks = own.and_then(|leases| leases.get(network));
@@ -105,7 +111,7 @@ pub fn shows(view: &ClusterView, command: &Command, outcome: &CommandOutcome) ->
     }
 }
 
-fn returned(view: &ClusterView, network: Vni, block: IpNet) -> Command {
+fn return_block_command(view: &ClusterView, network: Vni, block: IpNet) -> Command {
     Command::ReturnBlock {
         network,
         node: view.node,
@@ -120,7 +126,7 @@ pub fn is_leased(view: &ClusterView, vni: Vni, address: IpAddr) -> bool {
 }
 
 /// Whether most of the network is free.
-fn has_plenty(view: &ClusterView, vni: Vni, family: Family) -> bool {
+fn has_ample_free_addresses(view: &ClusterView, vni: Vni, family: Family) -> bool {
     let network = view.networks.get(&vni);
     let Some(subnet) = network.and_then(|network| network.subnets.get(&family)) else {
         return false;
@@ -132,7 +138,7 @@ fn has_plenty(view: &ClusterView, vni: Vni, family: Family) -> bool {
     let leased: u128 = blocks.map(size).sum();
     let (first, last) = bounds(&subnet.range());
     let members = view.peers.len() as u128;
-    (last - first).saturating_sub(leased) / PLENTY >= members
+    (last - first).saturating_sub(leased) / MIN_FREE_PER_MEMBER >= members
 }
 
 #[cfg(test)]
@@ -150,7 +156,7 @@ mod tests {
     /// Node 1 of five, with one network.
     fn view() -> ClusterView {
         let mut view = crate::node::plan::testing::view();
-        view.networks.retain(|of, _| *of == vni(BLUE));
+        view.networks.retain(|network, _| *network == vni(BLUE));
         view
     }
 
@@ -165,38 +171,48 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_endpoints_returns_its_blocks_and_one_with_them_does_not() {
+    fn node_returns_only_blocks_without_endpoints() {
         let view = view();
         let mut all = endpoints(&view);
         let first = all
             .attach(&view, request("a"), false, at(0))
             .unwrap()
             .clone();
-        assert_eq!(all.due_lease(&view, at(0)), None);
+        assert_eq!(all.next_lease_command(&view, at(0)), None);
         all.detach(&view, "net-4096", "a", at(0)).unwrap();
-        assert_eq!(all.due_lease(&view, at(59)), None, "others may talk to it");
-        let command = all.due_lease(&view, at(60)).expect("it is idle");
-        let expected = returned(&view, vni(BLUE), blocks(&view)[0]);
+        assert_eq!(
+            all.next_lease_command(&view, at(59)),
+            None,
+            "others may talk to it"
+        );
+        let command = all.next_lease_command(&view, at(60)).expect("it is idle");
+        let expected = return_block_command(&view, vni(BLUE), blocks(&view)[0]);
         assert_eq!(command, expected);
         // It is not given again meanwhile, and proposed until it is gone.
-        let named = EndpointRequest {
+        let explicit = EndpointRequest {
             addresses: vec![first.addresses[0].0],
             ..request("b")
         };
-        assert!(all.attach(&view, named.clone(), false, at(60)).is_err());
-        assert_eq!(all.due_lease(&view, at(61)), Some(command.clone()));
-        let wanted = AddressRequest {
+        assert!(all.attach(&view, explicit.clone(), false, at(60)).is_err());
+        assert_eq!(all.next_lease_command(&view, at(61)), Some(command.clone()));
+        let address_request = AddressRequest {
             network: vni(BLUE),
             family: Family::V4,
             address: None,
         };
-        assert_eq!(all.give_up(&view, &wanted, true, at(61)), None);
-        assert!(all.can_give_up(&wanted, true, at(61)), "it is on its way");
-        assert!(all.attach(&view, named, false, at(61)).is_err());
+        assert_eq!(
+            all.yield_address(&view, &address_request, true, at(61)),
+            None
+        );
+        assert!(
+            all.can_yield_address(&address_request, true, at(61)),
+            "it is on its way"
+        );
+        assert!(all.attach(&view, explicit, false, at(61)).is_err());
     }
 
     #[test]
-    fn what_endpoints_have_is_claimed_unless_another_node_has_it() {
+    fn used_address_is_claimed_unless_leased_to_another_node() {
         let mut view = view();
         let mut all = endpoints(&view);
         let address = all
@@ -207,15 +223,15 @@ mod tests {
         let mine = view.leases.remove(&id(1)).expect("blocks");
         all.sync_with_view(&view, at(0));
         let claim = Command::claim_address(vni(BLUE), view.node, address);
-        assert_eq!(all.due_lease(&view, at(0)), Some(claim));
+        assert_eq!(all.next_lease_command(&view, at(0)), Some(claim));
         view.leases.insert(id(9), mine);
         all.sync_with_view(&view, at(0));
-        let due = all.due_lease(&view, at(0));
+        let due = all.next_lease_command(&view, at(0));
         assert!(!matches!(due, Some(Command::ClaimBlock { .. })), "{due:?}");
     }
 
     #[test]
-    fn another_node_gets_what_is_free() {
+    fn free_addresses_are_yielded_to_another_node() {
         let view = view();
         let mut all = endpoints(&view);
         let address = all
@@ -223,31 +239,37 @@ mod tests {
             .unwrap()
             .addresses[0]
             .0;
-        let mut wanted = AddressRequest {
+        let mut address_request = AddressRequest {
             network: vni(BLUE),
             family: Family::V4,
             address: Some(address),
         };
-        assert_eq!(all.give_up(&view, &wanted, true, at(9)), None);
-        wanted.address = None;
+        assert_eq!(
+            all.yield_address(&view, &address_request, true, at(9)),
+            None
+        );
+        address_request.address = None;
         let split = all
-            .give_up(&view, &wanted, true, at(9))
+            .yield_address(&view, &address_request, true, at(9))
             .expect("a part is free");
         assert!(matches!(split, Command::ClaimBlock { block, .. } if !block.contains(&address)));
         all.detach(&view, "net-4096", "a", at(10)).unwrap();
-        wanted.address = Some(address);
+        address_request.address = Some(address);
         assert_eq!(
-            all.give_up(&view, &wanted, true, at(12)),
+            all.yield_address(&view, &address_request, true, at(12)),
             None,
             "not all have heard"
         );
-        let whole = all.give_up(&view, &wanted, true, at(13));
-        assert_eq!(whole, Some(returned(&view, vni(BLUE), blocks(&view)[0])));
+        let whole = all.yield_address(&view, &address_request, true, at(13));
+        assert_eq!(
+            whole,
+            Some(return_block_command(&view, vni(BLUE), blocks(&view)[0]))
+        );
         assert_ne!(address, ip(BLUE, 2, 1));
     }
 
     #[test]
-    fn a_newer_view_may_be_older_than_what_was_decided() {
+    fn view_reflects_outcome_only_after_lease_change_arrives() {
         let view = view();
         let (mine, other) = (
             blocks(&view)[0],
@@ -262,14 +284,14 @@ mod tests {
             blocks: vec![block],
         };
         let part = other.unwrap();
-        assert!(!shows(&view, &claim(part), &leased(part)));
+        assert!(!view_reflects_outcome(&view, &claim(part), &leased(part)));
         assert!(
-            shows(&view, &claim(part), &leased(mine)),
+            view_reflects_outcome(&view, &claim(part), &leased(mine)),
             "the managers left the block whole"
         );
-        let back = returned(&view, vni(BLUE), mine);
-        assert!(!shows(&view, &back, &CommandOutcome::Done));
-        let back = returned(&view, vni(BLUE), part);
-        assert!(shows(&view, &back, &CommandOutcome::Done));
+        let back = return_block_command(&view, vni(BLUE), mine);
+        assert!(!view_reflects_outcome(&view, &back, &CommandOutcome::Done));
+        let back = return_block_command(&view, vni(BLUE), part);
+        assert!(view_reflects_outcome(&view, &back, &CommandOutcome::Done));
     }
 }

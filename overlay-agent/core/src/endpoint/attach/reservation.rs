@@ -28,14 +28,14 @@ pub struct Reservation {
 pub struct ReservationRequest {
     /// Name of a network.
     pub network: String,
-    pub address: Wanted,
+    pub address: RequestedAddress,
     pub owner: String,
 }
 
 /// Which address to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
-    This(IpAddr),
+pub enum RequestedAddress {
+    Specific(IpAddr),
     /// Any free one of a family; of the network's first if there is none.
     Any(Option<Family>),
 }
@@ -46,7 +46,7 @@ pub enum Wanted {
     "this node has no reservation for address {address} in network {network}{REMEDY}list the \
      reservations with `overlay address ls`"
 )]
-pub struct NoReservation {
+pub struct ReservationNotFound {
     pub address: IpAddr,
     pub network: String,
 }
@@ -73,14 +73,14 @@ impl LocalEndpoints {
         &mut self,
         view: &ClusterView,
         request: ReservationRequest,
-        rested: bool,
+        reuse_quarantined: bool,
         now: Instant,
     ) -> Result<Reservation, EndpointError> {
-        let network = named(view, &request.network)
+        let network = network_by_name(view, &request.network)
             .ok_or_else(|| EndpointError::UnknownNetwork(request.network.clone()))?;
         let family = match request.address {
-            Wanted::This(address) => Some(Family::from_address(address)),
-            Wanted::Any(family) => family,
+            RequestedAddress::Specific(address) => Some(Family::from_address(address)),
+            RequestedAddress::Any(family) => family,
         };
         let family = family.or_else(|| network.subnets.keys().next().copied());
         let Some((family, subnet)) =
@@ -88,15 +88,15 @@ impl LocalEndpoints {
         else {
             return Err(EndpointError::NoFamily(request.network));
         };
-        if let Wanted::This(address) = request.address
-            && let Some(held) = self.reservations.get(&(network.vni, address))
+        if let RequestedAddress::Specific(address) = request.address
+            && let Some(existing) = self.reservations.get(&(network.vni, address))
         {
-            return if held.owner == request.owner {
-                Ok(held.clone())
+            return if existing.owner == request.owner {
+                Ok(existing.clone())
             } else {
                 Err(EndpointError::Reserved {
                     address,
-                    owner: held.owner.clone(),
+                    owner: existing.owner.clone(),
                 })
             };
         }
@@ -104,22 +104,22 @@ impl LocalEndpoints {
             .pools
             .entry((network.vni, family))
             .or_insert_with(|| Pool::new(subnet.clone(), ADDRESS_QUARANTINE));
-        let kept = match request.address {
-            Wanted::This(address) => pool.reserve(address).map(|()| address),
-            Wanted::Any(_) => {
-                let picked = if rested {
+        let reserved = match request.address {
+            RequestedAddress::Specific(address) => pool.reserve(address).map(|()| address),
+            RequestedAddress::Any(_) => {
+                let allocated = if reuse_quarantined {
                     pool.pick_rested(now)
                 } else {
                     pool.pick(now)
                 };
-                picked.and_then(|address| {
+                allocated.and_then(|address| {
                     pool.release(address, now);
                     pool.reserve(address).map(|()| address)
                 })
             }
         };
         let address =
-            kept.map_err(|reason| to_endpoint_error(view, network, family, subnet, reason))?;
+            reserved.map_err(|reason| to_endpoint_error(view, network, family, subnet, reason))?;
         let reservation = Reservation {
             vni: network.vni,
             address,
@@ -136,24 +136,24 @@ impl LocalEndpoints {
         view: &ClusterView,
         network: &str,
         address: IpAddr,
-    ) -> Result<Reservation, NoReservation> {
-        let vni = named(view, network).map(|network| network.vni);
-        let ended = vni.and_then(|vni| self.reservations.remove(&(vni, address)));
-        let ended = ended.ok_or_else(|| NoReservation {
+    ) -> Result<Reservation, ReservationNotFound> {
+        let vni = network_by_name(view, network).map(|network| network.vni);
+        let removed = vni.and_then(|vni| self.reservations.remove(&(vni, address)));
+        let removed = removed.ok_or_else(|| ReservationNotFound {
             address,
             network: network.to_owned(),
         })?;
         if let Some(pool) = self
             .pools
-            .get_mut(&(ended.vni, Family::from_address(address)))
+            .get_mut(&(removed.vni, Family::from_address(address)))
         {
             pool.unreserve(address);
         }
-        Ok(ended)
+        Ok(removed)
     }
 }
 
-fn named<'a>(view: &'a ClusterView, name: &str) -> Option<&'a ClusterNetwork> {
+fn network_by_name<'a>(view: &'a ClusterView, name: &str) -> Option<&'a ClusterNetwork> {
     let mut networks = view.networks.values();
     networks.find(|network| network.name.as_str() == name)
 }
@@ -167,7 +167,7 @@ mod tests {
 
     const NOW: Instant = Instant::from_start(Duration::from_secs(1));
 
-    fn request(address: Wanted, owner: &str) -> ReservationRequest {
+    fn request(address: RequestedAddress, owner: &str) -> ReservationRequest {
         ReservationRequest {
             network: "net-4096".into(),
             address,
@@ -176,15 +176,15 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_kept_for_one_owner_until_it_ends() {
+    fn address_is_reserved_for_one_owner_until_released() {
         let view = view();
         let mut all = LocalEndpoints::default();
         all.sync_with_view(&view, NOW);
-        let any = request(Wanted::Any(None), "db");
+        let any = request(RequestedAddress::Any(None), "db");
         let first = all.reserve(&view, any.clone(), false, NOW).unwrap();
         let second = all.reserve(&view, any, false, NOW).unwrap();
         assert_ne!(first.address, second.address);
-        let same = Wanted::This(first.address);
+        let same = RequestedAddress::Specific(first.address);
         let again = all.reserve(&view, request(same, "db"), false, NOW);
         assert_eq!(again, Ok(first.clone()));
         let other = all.reserve(&view, request(same, "web"), false, NOW);
@@ -192,7 +192,12 @@ mod tests {
 
         let mut later = LocalEndpoints::default();
         later.adopt_reservations(&view, all.reservations().cloned().collect(), NOW);
-        let third = later.reserve(&view, request(Wanted::Any(None), "web"), false, NOW);
+        let third = later.reserve(
+            &view,
+            request(RequestedAddress::Any(None), "web"),
+            false,
+            NOW,
+        );
         let third = third.unwrap().address;
         assert!(third != first.address && third != second.address);
         assert_eq!(
