@@ -23,8 +23,8 @@ const ALL: [AcceptedTraffic; 5] = [
     AcceptedTraffic::ReplyFromGateway,
 ];
 
-pub const fn comment(passing: AcceptedTraffic) -> &'static str {
-    match passing {
+pub const fn comment(traffic: AcceptedTraffic) -> &'static str {
+    match traffic {
         AcceptedTraffic::Reentered => "overlay: re-entered packets",
         AcceptedTraffic::Esp => "overlay: ESP from peers",
         AcceptedTraffic::FromGateway => "overlay: from gateways",
@@ -33,9 +33,9 @@ pub const fn comment(passing: AcceptedTraffic) -> &'static str {
     }
 }
 
-pub fn conditions(passing: AcceptedTraffic) -> Vec<Condition> {
+pub fn conditions(traffic: AcceptedTraffic) -> Vec<Condition> {
     let gateways = || vec![format!("{GATEWAY_PREFIX}*")];
-    match passing {
+    match traffic {
         AcceptedTraffic::Reentered => vec![Condition::InputInterface(vec![REENTRY_DEVICE.into()])],
         AcceptedTraffic::Esp => vec![Condition::Mark(ESP_MARK)],
         AcceptedTraffic::FromGateway => vec![Condition::InputInterface(gateways())],
@@ -49,10 +49,10 @@ pub fn conditions(passing: AcceptedTraffic) -> Vec<Condition> {
 
 impl Rule {
     /// Which of the agent's accept rules this is. A rule that an administrator wrote or edited is none of them.
-    pub fn as_own(&self) -> Option<AcceptedTraffic> {
+    pub fn as_agent_rule(&self) -> Option<AcceptedTraffic> {
         let found = self.comment.as_deref()?;
-        let passing = ALL.into_iter().find(|passing| comment(*passing) == found)?;
-        (self.verdict == Verdict::Accept && self.conditions == conditions(passing))
-            .then_some(passing)
+        let traffic = ALL.into_iter().find(|traffic| comment(*traffic) == found)?;
+        (self.verdict == Verdict::Accept && self.conditions == conditions(traffic))
+            .then_some(traffic)
     }
 }

@@ -7,7 +7,7 @@ use std::{net::IpAddr, ops::RangeInclusive};
 
 use ipnet::IpNet;
 
-use super::{Condition, Rule, Table, Unlisted, Verdict, placement};
+use super::{Condition, Rule, Table, UnlistedChain, Verdict, placement};
 use crate::{address::family::Family, dataplane::objects::AcceptedTraffic};
 
 /// The kernel's limit on nested jumps (`NFT_JUMP_STACK_SIZE`).
@@ -27,7 +27,7 @@ pub struct EgressPath {
 
 /// Where egress traffic is dropped.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Dropped {
+pub struct DropLocation {
     pub chain: String,
     /// Whether the chain's default policy drops it, and not a rule.
     pub by_policy: bool,
@@ -41,30 +41,35 @@ pub fn find_drop(
     chain: &str,
     path: &EgressPath,
     writable: bool,
-) -> Result<Option<Dropped>, Unlisted> {
+) -> Result<Option<DropLocation>, UnlistedChain> {
     let base = table.chain(chain)?;
     // Before the forward hook, replies still carry the host's address.
     let directions = [AcceptedTraffic::FromGateway, AcceptedTraffic::ToGateway];
-    for passing in directions.into_iter().take(1 + usize::from(base.forwards)) {
+    for traffic in directions
+        .into_iter()
+        .take(1 + usize::from(base.is_forward_hook))
+    {
         let accepted_at = match writable {
-            true => placement::position(table, chain, passing)?,
+            true => placement::position(table, chain, traffic)?,
             false => None,
         };
         let mut trace = Trace {
             table,
             path,
-            is_reply: passing == AcceptedTraffic::ToGateway,
-            is_routed: base.forwards,
+            is_reply: traffic == AcceptedTraffic::ToGateway,
+            is_routed: base.is_forward_hook,
             rules_left: MAX_RULES,
         };
         let rules = &base.rules[..accepted_at.unwrap_or(base.rules.len())];
         let (chain, by_policy) = match trace.run(chain, rules, 0, false)? {
-            Outcome::Dropped(chain) => (chain, false),
-            Outcome::End if accepted_at.is_some() => continue,
-            Outcome::End | Outcome::Returned if base.policy_drops => (chain.to_owned(), true),
+            TraceOutcome::Dropped(chain) => (chain, false),
+            TraceOutcome::End if accepted_at.is_some() => continue,
+            TraceOutcome::End | TraceOutcome::Returned if base.policy_drops => {
+                (chain.to_owned(), true)
+            }
             _ => continue,
         };
-        return Ok(Some(Dropped { chain, by_policy }));
+        return Ok(Some(DropLocation { chain, by_policy }));
     }
     Ok(None)
 }
@@ -83,7 +88,7 @@ impl From<bool> for Matches {
     }
 }
 
-enum Outcome {
+enum TraceOutcome {
     /// At least some packets pass, or their fate is unknown.
     Passes,
     /// A rule in this chain drops the packets.
@@ -110,10 +115,10 @@ impl Trace<'_> {
         rules: &[Rule],
         depth: usize,
         selected: bool,
-    ) -> Result<Outcome, Unlisted> {
-        for rule in rules.iter().filter(|rule| rule.as_own().is_none()) {
+    ) -> Result<TraceOutcome, UnlistedChain> {
+        for rule in rules.iter().filter(|rule| rule.as_agent_rule().is_none()) {
             if self.rules_left == 0 || depth > MAX_DEPTH {
-                return Ok(Outcome::Passes);
+                return Ok(TraceOutcome::Passes);
             }
             self.rules_left -= 1;
             let matches = rule.conditions.iter().map(|it| self.matches(it)).min();
@@ -122,25 +127,31 @@ impl Trace<'_> {
                 (Matches::None, _) | (_, Verdict::Continue) | (Matches::Some, Verdict::Drop) => {}
                 // The administrator allows this network specific traffic. Exceptions for all forwarded traffic, such
                 // as ufw's for ICMP, do not count: the network's other traffic is still dropped.
-                (Matches::Some, _) if selected => return Ok(Outcome::Passes),
-                (Matches::Some, Verdict::Accept) if self.is_reply => return Ok(Outcome::Passes),
+                (Matches::Some, _) if selected => return Ok(TraceOutcome::Passes),
+                (Matches::Some, Verdict::Accept) if self.is_reply => {
+                    return Ok(TraceOutcome::Passes);
+                }
                 (Matches::Some, _) => {}
-                (Matches::All, Verdict::Accept | Verdict::Unknown) => return Ok(Outcome::Passes),
-                (Matches::All, Verdict::Drop) => return Ok(Outcome::Dropped(chain.to_owned())),
-                (Matches::All, Verdict::Return) => return Ok(Outcome::Returned),
+                (Matches::All, Verdict::Accept | Verdict::Unknown) => {
+                    return Ok(TraceOutcome::Passes);
+                }
+                (Matches::All, Verdict::Drop) => {
+                    return Ok(TraceOutcome::Dropped(chain.to_owned()));
+                }
+                (Matches::All, Verdict::Return) => return Ok(TraceOutcome::Returned),
                 (Matches::All, Verdict::Jump(to) | Verdict::Goto(to)) => {
                     let table = self.table;
                     match self.run(to, table.jump_target(to)?, depth + 1, selected)? {
-                        Outcome::Returned | Outcome::End => {}
+                        TraceOutcome::Returned | TraceOutcome::End => {}
                         outcome => return Ok(outcome),
                     }
                     if matches!(rule.verdict, Verdict::Goto(_)) {
-                        return Ok(Outcome::Returned);
+                        return Ok(TraceOutcome::Returned);
                     }
                 }
             }
         }
-        Ok(Outcome::End)
+        Ok(TraceOutcome::End)
     }
 
     fn selects_network(&self, condition: &Condition) -> bool {

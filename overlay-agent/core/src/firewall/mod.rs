@@ -23,23 +23,23 @@ pub struct Table {
 ///
 /// Chains are listed on demand because a whole ruleset can hold tens of thousands of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unlisted(pub String);
+pub struct UnlistedChain(pub String);
 
 impl Table {
-    pub fn chain(&self, name: &str) -> Result<&Chain, Unlisted> {
+    pub fn chain(&self, name: &str) -> Result<&Chain, UnlistedChain> {
         static EMPTY: Chain = Chain {
-            forwards: false,
+            is_forward_hook: false,
             policy_drops: false,
             rules: Vec::new(),
         };
         let chain = self.chains.get(name).or(self.complete.then_some(&EMPTY));
-        chain.ok_or_else(|| Unlisted(name.to_owned()))
+        chain.ok_or_else(|| UnlistedChain(name.to_owned()))
     }
 
     /// The rules of a chain that another chain jumps to.
     ///
     /// kube-proxy's chains count as empty. They grow with the number of services, and drop packets of single services only.
-    fn jump_target(&self, name: &str) -> Result<&[Rule], Unlisted> {
+    fn jump_target(&self, name: &str) -> Result<&[Rule], UnlistedChain> {
         if name.starts_with("KUBE-") {
             return Ok(&[]);
         }
@@ -50,7 +50,7 @@ impl Table {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chain {
     /// Whether this is a base chain at the forward hook.
-    pub forwards: bool,
+    pub is_forward_hook: bool,
     /// Whether this is a base chain whose default policy is to drop.
     pub policy_drops: bool,
     pub rules: Vec<Rule>,

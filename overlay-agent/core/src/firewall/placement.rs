@@ -6,7 +6,7 @@
 //! | egress | after all rules, so that it overrides only a default policy of drop |
 //! | published ports | after all rules but a catch-all drop or reject, which it overrides like a default policy |
 
-use super::{Rule, Table, Unlisted, Verdict};
+use super::{Rule, Table, UnlistedChain, Verdict};
 use crate::dataplane::objects::AcceptedTraffic;
 
 /// The chain that Docker reserves for the administrator's rules.
@@ -25,12 +25,12 @@ enum Fallback {
 pub fn position(
     table: &Table,
     chain: &str,
-    passing: AcceptedTraffic,
-) -> Result<Option<usize>, Unlisted> {
-    if !passing.is_gateway_traffic() {
+    traffic: AcceptedTraffic,
+) -> Result<Option<usize>, UnlistedChain> {
+    if !traffic.is_gateway_traffic() {
         return Ok(Some(0));
     }
-    Ok(match (fallback(table, chain)?, passing) {
+    Ok(match (fallback(table, chain)?, traffic) {
         (Fallback::Policy(index), AcceptedTraffic::FromGateway | AcceptedTraffic::ToGateway)
         | (
             Fallback::CatchAll(index),
@@ -41,31 +41,37 @@ pub fn position(
 }
 
 /// The indices of the agent's accept rules for `passing`.
-pub fn installed(rules: &[Rule], passing: AcceptedTraffic) -> Vec<usize> {
+pub fn installed_indices(rules: &[Rule], traffic: AcceptedTraffic) -> Vec<usize> {
     let indices = 0..rules.len();
     indices
-        .filter(|index| rules[*index].as_own() == Some(passing))
+        .filter(|index| rules[*index].as_agent_rule() == Some(traffic))
         .collect()
 }
 
 /// Whether the chain has exactly one accept rule for `passing`, and it has the same effect as one at its [`position`].
-pub fn is_in_place(table: &Table, chain: &str, passing: AcceptedTraffic) -> Result<bool, Unlisted> {
+pub fn is_in_place(
+    table: &Table,
+    chain: &str,
+    traffic: AcceptedTraffic,
+) -> Result<bool, UnlistedChain> {
     let rules = &table.chain(chain)?.rules;
-    let [index] = installed(rules, passing)[..] else {
+    let [index] = installed_indices(rules, traffic)[..] else {
         return Ok(false);
     };
-    if !passing.is_gateway_traffic() {
-        return Ok(rules[..index].iter().all(|rule| rule.as_own().is_some()));
+    if !traffic.is_gateway_traffic() {
+        return Ok(rules[..index]
+            .iter()
+            .all(|rule| rule.as_agent_rule().is_some()));
     }
     // Rules that cannot drop may follow. Calico keeps an accept rule last, and would compete for that position.
     let is_harmless = |rule: &Rule| matches!(rule.verdict, Verdict::Accept | Verdict::Continue);
-    let position = position(table, chain, passing)?;
+    let position = position(table, chain, traffic)?;
     Ok(position.is_some_and(|end| index < end && rules[index..end].iter().all(is_harmless)))
 }
 
-fn fallback(table: &Table, name: &str) -> Result<Fallback, Unlisted> {
+fn fallback(table: &Table, name: &str) -> Result<Fallback, UnlistedChain> {
     let chain = table.chain(name)?;
-    if !chain.forwards {
+    if !chain.is_forward_hook {
         return Ok(Fallback::Accept);
     }
     let enters_docker_user = |rule: &Rule| matches!(&rule.verdict, Verdict::Jump(to) | Verdict::Goto(to) if to == DOCKER_USER);

@@ -19,7 +19,7 @@ pub fn parse(listing: &str) -> Table {
             continue;
         };
         let chain = table.chains.entry(name.clone()).or_insert_with(|| Chain {
-            forwards: name == "FORWARD",
+            is_forward_hook: name == "FORWARD",
             ..Chain::default()
         });
         match command.as_str() {

@@ -16,7 +16,7 @@ pub fn parse(listing: &[Value]) -> Chain {
     let header = listing.iter().find_map(|object| object.get("chain"));
     let rules = listing.iter().filter_map(|object| object.get("rule"));
     Chain {
-        forwards: header.is_some_and(|chain| chain["hook"] == "forward"),
+        is_forward_hook: header.is_some_and(|chain| chain["hook"] == "forward"),
         policy_drops: header.is_some_and(|chain| chain["policy"] == "drop"),
         rules: rules.flat_map(parse_rule).collect(),
     }

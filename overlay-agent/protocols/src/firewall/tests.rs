@@ -126,7 +126,10 @@ fn rules_of_the_administrator_are_not_taken_for_own_rules() {
     let rules = &table.chains["FORWARD"].rules;
     assert_eq!(rules.len(), 3);
     for rule in rules {
-        assert_eq!((rule.as_own(), &rule.verdict), (None, &Verdict::Accept));
+        assert_eq!(
+            (rule.as_agent_rule(), &rule.verdict),
+            (None, &Verdict::Accept)
+        );
     }
 }
 
@@ -207,7 +210,7 @@ fn only_chains_on_the_path_are_requested() {
     let mut table = table("DROP", &rules);
     table.complete = false;
     let found = find_drop(&table, "FORWARD", &path(), true);
-    assert_eq!(found, Err(Unlisted("needed".into())));
+    assert_eq!(found, Err(UnlistedChain("needed".into())));
 }
 
 fn nft_listing(rules: &[Value]) -> Vec<Value> {
@@ -261,7 +264,7 @@ fn own_rule_is_recognized_after_iptables_restore() {
         let mut chain = nftables::parse(&listing);
         nftables::add_iptables_matches(&mut chain, &table("DROP", listed).chains["FORWARD"]);
         assert_eq!(chain.rules[0].handle, Some(1));
-        chain.rules[0].as_own()
+        chain.rules[0].as_agent_rule()
     };
     assert_eq!(own_rule(&["FORWARD FromGateway"]), Some(FromGateway));
     // The chain has changed between the two listings.

@@ -39,7 +39,7 @@ fn check_decisions(mut table: Table) -> bool {
     };
     egress::find_drop(&table, "FORWARD", &path, true).unwrap();
     let chain = table.chains.entry("FORWARD".into()).or_default();
-    chain.rules.retain(|rule| rule.as_own().is_none());
+    chain.rules.retain(|rule| rule.as_agent_rule().is_none());
     let has_rules = !chain.rules.is_empty();
     for passing in [
         AcceptedTraffic::FromGateway,

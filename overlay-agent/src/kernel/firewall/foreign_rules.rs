@@ -8,7 +8,7 @@ use std::{
 use overlay_core::{
     dataplane::objects::{ChainFamily, ChainName, ForeignChain},
     firewall::{
-        Chain, Table, Unlisted,
+        Chain, Table, UnlistedChain,
         egress::{self, EgressPath},
         placement,
     },
@@ -62,7 +62,7 @@ impl ForeignRules {
         for chain in candidates {
             let accept = self.decide(&chain, |table| {
                 let rules = &table.chain(&chain.chain)?.rules;
-                let installed = placement::installed(rules, chain.traffic);
+                let installed = placement::installed_indices(rules, chain.traffic);
                 if installed.is_empty() && !wanted.contains(&chain) {
                     return Ok(None);
                 }
@@ -124,7 +124,7 @@ impl ForeignRules {
     async fn decide<T>(
         &mut self,
         base: &ForeignChain,
-        decision: impl Fn(&Table) -> Result<T, Unlisted>,
+        decision: impl Fn(&Table) -> Result<T, UnlistedChain>,
     ) -> T {
         let key = (base.family, base.table.clone());
         let table = self.tables.entry(key.clone()).or_default();
@@ -132,7 +132,7 @@ impl ForeignRules {
         loop {
             let chain = match decision(table) {
                 Ok(decided) => return decided,
-                Err(Unlisted(chain)) => chain,
+                Err(UnlistedChain(chain)) => chain,
             };
             let name = ChainName {
                 chain,

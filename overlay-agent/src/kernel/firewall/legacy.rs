@@ -113,7 +113,7 @@ async fn replace(chain: &ForeignChain, is_wanted: bool) -> Result<(), FirewallEr
     // Each change shifts the indices, so an earlier listing is of no use.
     let table = list_table(chain).await?;
     let rules = table.chain(&chain.chain).map_or(&[][..], |it| &it.rules);
-    let installed = placement::installed(rules, chain.traffic);
+    let installed = placement::installed_indices(rules, chain.traffic);
     let position = placement::position(&table, &chain.chain, chain.traffic);
     let position = position.ok().flatten().filter(|_| is_wanted);
     let earlier = installed.partition_point(|index| Some(*index) < position);
