@@ -12,7 +12,7 @@ use overlay_core::{
         step::from_mapped_bytes,
     },
     key::rotation::{AdoptedSa, Direction, SlotKey, Transmit, Usage},
-    node::HeldSa,
+    node::InstalledSa,
 };
 use overlay_ebpf::abi::{
     Epoch, Lane, PeerIndex, SaDirection, SecurityAssociation, SecurityAssociationKey, Slot,
@@ -24,7 +24,7 @@ use crate::kernel::xfrm;
 
 /// The SAs among the objects in `left`. `vteps` adds addresses of peers to those in the map
 /// `vteps`.
-pub fn held(left: &Objects, vteps: &BTreeMap<PeerIndex, IpAddr>) -> BTreeSet<HeldSa> {
+pub fn held(left: &Objects, vteps: &BTreeMap<PeerIndex, IpAddr>) -> BTreeSet<InstalledSa> {
     let found = Lookup::new(left, vteps);
     left.maps
         .sas
@@ -187,7 +187,7 @@ mod tests {
         kernel.objects
     }
 
-    fn wanted(desired: &DataPlane) -> BTreeSet<HeldSa> {
+    fn wanted(desired: &DataPlane) -> BTreeSet<InstalledSa> {
         let sas = |(peer, of): (&PeerIndex, &overlay_core::dataplane::desired::Peer)| {
             let peer = *peer;
             let name = move |sa: &overlay_core::dataplane::desired::SecurityAssociation| {

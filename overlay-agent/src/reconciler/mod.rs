@@ -23,7 +23,7 @@ use overlay_core::{
     },
     diagnostic::Message,
     key::rotation::{AdoptedSa, SlotKey, Transmit, Usage},
-    node::HeldSa,
+    node::InstalledSa,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use tokio::sync::{Notify, oneshot, watch};
@@ -46,7 +46,7 @@ pub type LeftSas = BTreeMap<PeerIndex, (Vec<AdoptedSa>, Option<Transmit>)>;
 pub struct ApplyOutcome {
     /// The newest attempt that this outcome includes; 0 before the first.
     pub attempt: u64,
-    pub held: BTreeSet<HeldSa>,
+    pub held: BTreeSet<InstalledSa>,
     pub local_endpoints: usize,
     pub remote_endpoints: usize,
     /// What differs from the desired data plane, and why.

@@ -11,7 +11,7 @@ use overlay_core::{
     cluster::id::Generation,
     dataplane::desired::{DataPlane, Keying, Peer},
     key::rotation::{AdoptedSa, Direction, SlotKey, Transmit},
-    node::HeldSa,
+    node::InstalledSa,
     time::Instant,
 };
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Vni};
@@ -111,7 +111,7 @@ impl Kernel {
     }
 
     /// All SAs that the kernel holds.
-    pub fn held(&self) -> BTreeSet<HeldSa> {
+    pub fn held(&self) -> BTreeSet<InstalledSa> {
         let peers = self.peers.iter();
         let held = peers.flat_map(|(peer, state)| {
             state.slots.iter().flat_map(move |(key, slot)| {

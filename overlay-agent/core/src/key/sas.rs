@@ -12,64 +12,64 @@ use overlay_ebpf::abi::{Lane, PeerIndex};
 use super::rotation::{KernelEvent, Keying, PeerSas, Sa, SlotKey};
 
 /// One SA that the kernel holds.
-pub type HeldSa = (PeerIndex, SlotKey, Lane);
+pub type InstalledSa = (PeerIndex, SlotKey, Lane);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum InstallState {
     /// The rotation has handed out the keys, and the kernel has not reported a result.
-    Asked,
+    Pending,
     Installed,
     /// The kernel has refused or lost an SA, and the rotation has been informed.
     Broken,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Sas {
-    wanted: BTreeMap<PeerIndex, PeerSas>,
-    slots: BTreeMap<(PeerIndex, SlotKey), State>,
+pub struct SaTracker {
+    desired: BTreeMap<PeerIndex, PeerSas>,
+    slots: BTreeMap<(PeerIndex, SlotKey), InstallState>,
     /// The first attempt that includes the present SAs of a peer.
-    since: BTreeMap<PeerIndex, u64>,
+    first_attempt: BTreeMap<PeerIndex, u64>,
     attempt: u64,
 }
 
-impl Sas {
+impl SaTracker {
     /// The SAs that the kernel should hold for each peer.
-    pub const fn wanted(&self) -> &BTreeMap<PeerIndex, PeerSas> {
-        &self.wanted
+    pub const fn desired(&self) -> &BTreeMap<PeerIndex, PeerSas> {
+        &self.desired
     }
 
     /// Replaces the SAs that the kernel should hold for a peer.
-    pub fn want(&mut self, peer: PeerIndex, mut sas: PeerSas) {
-        let before = self.wanted.remove(&peer).unwrap_or_default();
+    pub fn set_desired(&mut self, peer: PeerIndex, mut sas: PeerSas) {
+        let before = self.desired.remove(&peer).unwrap_or_default();
         for sa in &mut sas.sas {
-            let kept = before.sas.iter().find(|old| is_same(old, sa));
+            let kept = before.sas.iter().find(|old| is_same_sa(old, sa));
             if let (Keying::Adopted, Some(old)) = (&sa.keying, kept) {
                 sa.keying = old.keying.clone();
             }
             // An SA that an earlier agent has installed comes without a key and is already in the
             // kernel.
             let state = match sa.keying {
-                Keying::Adopted => State::Installed,
-                Keying::Keyed(_) => State::Asked,
+                Keying::Adopted => InstallState::Installed,
+                Keying::Keyed(_) => InstallState::Pending,
             };
-            self.slots.entry((peer, slot_of(sa))).or_insert(state);
+            self.slots.entry((peer, slot_key(sa))).or_insert(state);
         }
-        self.since.insert(peer, self.attempt + 1);
-        self.wanted.insert(peer, sas);
+        self.first_attempt.insert(peer, self.attempt + 1);
+        self.desired.insert(peer, sas);
     }
 
     /// Begins an attempt to install the wanted SAs, and returns its number.
-    pub const fn begin(&mut self) -> u64 {
+    pub const fn start_attempt(&mut self) -> u64 {
         self.attempt += 1;
         self.attempt
     }
 
     /// The events that follow from an attempt, where `held` are all SAs that the kernel holds after
     /// it. Peers whose SAs were replaced after the attempt began are left to the next attempt.
-    pub fn found(
+    pub fn finish_attempt(
         &mut self,
         attempt: u64,
-        held: &BTreeSet<HeldSa>,
+        held: &BTreeSet<InstalledSa>,
     ) -> Vec<(PeerIndex, SlotKey, KernelEvent)> {
         let mut events = Vec::new();
         let slots: Vec<_> = self
@@ -78,7 +78,11 @@ impl Sas {
             .map(|(key, state)| (*key, *state))
             .collect();
         for ((peer, slot), state) in slots {
-            if self.since.get(&peer).is_none_or(|since| *since > attempt) {
+            if self
+                .first_attempt
+                .get(&peer)
+                .is_none_or(|since| *since > attempt)
+            {
                 continue;
             }
             let lanes = self.lanes(peer, slot);
@@ -88,10 +92,10 @@ impl Sas {
                 gone.then_some(KernelEvent::Removed)
             } else {
                 match (state, lanes.iter().all(is_held)) {
-                    (State::Asked, true) => Some(KernelEvent::Installed),
-                    (State::Asked, false) => Some(KernelEvent::Failed),
-                    (State::Installed, false) => Some(KernelEvent::Lost),
-                    (State::Installed, true) | (State::Broken, _) => None,
+                    (InstallState::Pending, true) => Some(KernelEvent::Installed),
+                    (InstallState::Pending, false) => Some(KernelEvent::Failed),
+                    (InstallState::Installed, false) => Some(KernelEvent::Lost),
+                    (InstallState::Installed, true) | (InstallState::Broken, _) => None,
                 }
             };
             let Some(event) = event else { continue };
@@ -100,51 +104,52 @@ impl Sas {
                     self.slots.remove(&(peer, slot));
                 }
                 KernelEvent::Installed => {
-                    self.slots.insert((peer, slot), State::Installed);
+                    self.slots.insert((peer, slot), InstallState::Installed);
                 }
                 KernelEvent::Failed | KernelEvent::Lost => {
-                    self.slots.insert((peer, slot), State::Broken);
+                    self.slots.insert((peer, slot), InstallState::Broken);
                 }
             }
-            self.forget_keys(peer, slot);
+            self.drop_keys(peer, slot);
             events.push((peer, slot, event));
         }
         let known: BTreeSet<_> = self.slots.keys().map(|(peer, _)| *peer).collect();
-        self.wanted
+        self.desired
             .retain(|peer, sas| known.contains(peer) || !sas.sas.is_empty());
-        let wanted = &self.wanted;
-        self.since.retain(|peer, _| wanted.contains_key(peer));
+        let wanted = &self.desired;
+        self.first_attempt
+            .retain(|peer, _| wanted.contains_key(peer));
         events
     }
 
     fn lanes(&self, peer: PeerIndex, slot: SlotKey) -> Vec<Lane> {
-        let sas = self.wanted.get(&peer).map_or(&[][..], |sas| &sas.sas);
+        let sas = self.desired.get(&peer).map_or(&[][..], |sas| &sas.sas);
         sas.iter()
-            .filter(|sa| slot_of(sa) == slot)
+            .filter(|sa| slot_key(sa) == slot)
             .map(|sa| sa.lane)
             .collect()
     }
 
     /// Drops the keys of a slot, which nothing needs once the kernel has installed or refused them.
-    fn forget_keys(&mut self, peer: PeerIndex, slot: SlotKey) {
-        let sas = self.wanted.get_mut(&peer).map(|sas| sas.sas.iter_mut());
+    fn drop_keys(&mut self, peer: PeerIndex, slot: SlotKey) {
+        let sas = self.desired.get_mut(&peer).map(|sas| sas.sas.iter_mut());
         for sa in sas.into_iter().flatten() {
-            if slot_of(sa) == slot {
+            if slot_key(sa) == slot {
                 sa.keying = Keying::Adopted;
             }
         }
     }
 }
 
-fn slot_of(sa: &Sa) -> SlotKey {
+fn slot_key(sa: &Sa) -> SlotKey {
     SlotKey {
         direction: sa.direction,
         slot: sa.slot,
     }
 }
 
-fn is_same(a: &Sa, b: &Sa) -> bool {
-    (slot_of(a), a.lane, a.epoch) == (slot_of(b), b.lane, b.epoch)
+fn is_same_sa(a: &Sa, b: &Sa) -> bool {
+    (slot_key(a), a.lane, a.epoch) == (slot_key(b), b.lane, b.epoch)
         && (a.sender_generation, a.receiver_generation)
             == (b.sender_generation, b.receiver_generation)
 }
@@ -195,86 +200,96 @@ mod tests {
         }
     }
 
-    fn held(slots: &[(u8, u8)]) -> BTreeSet<HeldSa> {
+    fn installed(slots: &[(u8, u8)]) -> BTreeSet<InstalledSa> {
         slots
             .iter()
             .map(|&(number, of)| (peer(), slot(number), lane(of)))
             .collect()
     }
 
-    fn keys(sas: &Sas) -> usize {
-        let all = sas.wanted().values().flat_map(|sas| &sas.sas);
+    fn keys(sas: &SaTracker) -> usize {
+        let all = sas.desired().values().flat_map(|sas| &sas.sas);
         all.filter(|sa| matches!(sa.keying, Keying::Keyed(_)))
             .count()
     }
 
     #[test]
     fn a_key_is_kept_until_the_kernel_has_it() {
-        let mut all = Sas::default();
-        all.want(peer(), sas(&[(1, keyed())]));
+        let mut all = SaTracker::default();
+        all.set_desired(peer(), sas(&[(1, keyed())]));
         assert_eq!(keys(&all), 2);
         // The rotation repeats the SA without its key before the kernel has answered.
-        all.want(peer(), sas(&[(1, Keying::Adopted)]));
+        all.set_desired(peer(), sas(&[(1, Keying::Adopted)]));
         assert_eq!(keys(&all), 2);
-        let attempt = all.begin();
-        let events = all.found(attempt, &held(&[(1, 0), (1, 1)]));
+        let attempt = all.start_attempt();
+        let events = all.finish_attempt(attempt, &installed(&[(1, 0), (1, 1)]));
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Installed)]);
         assert_eq!(keys(&all), 0);
-        assert_eq!(all.found(attempt, &held(&[(1, 0), (1, 1)])), []);
+        assert_eq!(
+            all.finish_attempt(attempt, &installed(&[(1, 0), (1, 1)])),
+            []
+        );
     }
 
     #[test]
-    fn a_slot_of_which_a_lane_is_missing_has_failed_and_is_said_once() {
-        let mut all = Sas::default();
-        all.want(peer(), sas(&[(1, keyed())]));
-        let attempt = all.begin();
-        let events = all.found(attempt, &held(&[(1, 0)]));
+    fn missing_lane_reports_the_slot_failed_once() {
+        let mut all = SaTracker::default();
+        all.set_desired(peer(), sas(&[(1, keyed())]));
+        let attempt = all.start_attempt();
+        let events = all.finish_attempt(attempt, &installed(&[(1, 0)]));
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Failed)]);
         assert_eq!(keys(&all), 0, "a refused key is not tried again");
-        assert_eq!(all.found(attempt, &held(&[(1, 0)])), []);
+        assert_eq!(all.finish_attempt(attempt, &installed(&[(1, 0)])), []);
         // The rotation does not want the slot any more.
-        all.want(peer(), sas(&[]));
-        let attempt = all.begin();
-        assert_eq!(all.found(attempt, &held(&[(1, 0)])), [], "still there");
-        let events = all.found(attempt, &held(&[]));
+        all.set_desired(peer(), sas(&[]));
+        let attempt = all.start_attempt();
+        assert_eq!(
+            all.finish_attempt(attempt, &installed(&[(1, 0)])),
+            [],
+            "still there"
+        );
+        let events = all.finish_attempt(attempt, &installed(&[]));
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Removed)]);
         assert_eq!(
             all,
-            Sas {
+            SaTracker {
                 attempt,
-                ..Sas::default()
+                ..SaTracker::default()
             }
         );
     }
 
     #[test]
-    fn what_is_wanted_since_an_attempt_began_is_not_judged_by_it() {
-        let mut all = Sas::default();
-        let attempt = all.begin();
-        all.want(peer(), sas(&[(1, keyed())]));
-        assert_eq!(all.found(attempt, &held(&[])), []);
-        let attempt = all.begin();
-        let events = all.found(attempt, &held(&[]));
+    fn sas_desired_after_an_attempt_started_wait_for_the_next() {
+        let mut all = SaTracker::default();
+        let attempt = all.start_attempt();
+        all.set_desired(peer(), sas(&[(1, keyed())]));
+        assert_eq!(all.finish_attempt(attempt, &installed(&[])), []);
+        let attempt = all.start_attempt();
+        let events = all.finish_attempt(attempt, &installed(&[]));
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Failed)]);
     }
 
     #[test]
-    fn what_was_adopted_is_there_until_it_is_lost() {
-        let mut all = Sas::default();
-        all.want(peer(), sas(&[(1, Keying::Adopted)]));
-        let attempt = all.begin();
-        assert_eq!(all.found(attempt, &held(&[(1, 0), (1, 1)])), []);
-        let events = all.found(attempt, &held(&[(1, 1)]));
+    fn adopted_sa_counts_as_installed_until_lost() {
+        let mut all = SaTracker::default();
+        all.set_desired(peer(), sas(&[(1, Keying::Adopted)]));
+        let attempt = all.start_attempt();
+        assert_eq!(
+            all.finish_attempt(attempt, &installed(&[(1, 0), (1, 1)])),
+            []
+        );
+        let events = all.finish_attempt(attempt, &installed(&[(1, 1)]));
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Lost)]);
     }
 
     #[test]
-    fn a_slot_that_was_taken_back_before_it_was_installed_ends_too() {
-        let mut all = Sas::default();
-        all.want(peer(), sas(&[(1, keyed())]));
-        all.want(peer(), sas(&[]));
-        let attempt = all.begin();
-        let events = all.found(attempt, &held(&[]));
+    fn slot_withdrawn_before_install_is_reported_removed() {
+        let mut all = SaTracker::default();
+        all.set_desired(peer(), sas(&[(1, keyed())]));
+        all.set_desired(peer(), sas(&[]));
+        let attempt = all.start_attempt();
+        let events = all.finish_attempt(attempt, &installed(&[]));
         assert_eq!(events, [(peer(), slot(1), KernelEvent::Removed)]);
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     },
     key::{
         rotation::{self, Acknowledgement, RotationError, SlotKey, Usage},
-        sas::HeldSa,
+        sas::InstalledSa,
         schedule::EpochSecrets,
     },
     time::Instant,
@@ -55,11 +55,11 @@ impl Member {
     pub fn applied(
         &mut self,
         attempt: u64,
-        held: &BTreeSet<HeldSa>,
+        held: &BTreeSet<InstalledSa>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        for (peer, slot, event) in self.sas.found(attempt, held) {
+        for (peer, slot, event) in self.sas.finish_attempt(attempt, held) {
             self.rotation.kernel(peer, slot, event, now);
         }
         self.settle(now, rng);
@@ -130,7 +130,7 @@ impl Member {
                     }
                 }
                 rotation::RotationAction::Apply { peer, sas } => {
-                    self.sas.want(peer, sas);
+                    self.sas.set_desired(peer, sas);
                     self.plan_changed = true;
                 }
                 rotation::RotationAction::Send { peer, message } => {

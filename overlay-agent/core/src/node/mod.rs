@@ -32,7 +32,7 @@ pub use self::{
     action::MemberAction,
     local_endpoints::{MemberAttachError, MemberDetachError},
 };
-pub use crate::key::sas::{HeldSa, Sas};
+pub use crate::key::sas::{InstalledSa, SaTracker};
 use crate::{
     cluster::{
         gossip::{self, engine::Gossip, envelope::BootNonce, record::EndpointRecord},
@@ -101,7 +101,7 @@ pub struct Member {
     /// Whether an anti-entropy exchange has succeeded since the start.
     informed: bool,
     doubts: PendingRejections,
-    sas: Sas,
+    sas: SaTracker,
     /// The peers that the rotation knows. A new peer's ephemeral records are taken from gossip,
     /// because they may have arrived before the peer was paired.
     paired: BTreeSet<PeerIndex>,
@@ -204,7 +204,7 @@ impl Member {
             remembered: None,
             informed: false,
             doubts: PendingRejections::default(),
-            sas: Sas::default(),
+            sas: SaTracker::default(),
             paired: BTreeSet::new(),
             revision: 0,
             claims_changed: true,

@@ -85,7 +85,7 @@ impl Member {
                 &self.host,
                 &self.endpoints.to_vec(),
                 &self.reached,
-                self.sas.wanted(),
+                self.sas.desired(),
             );
             let data_plane = data_plane.map(|mut data_plane| {
                 data_plane.routing.services = self.desired_services.clone();
@@ -100,7 +100,7 @@ impl Member {
             self.actions
                 .retain(|action| !matches!(action, MemberAction::Apply { .. }));
             self.actions.push(MemberAction::Apply {
-                attempt: self.sas.begin(),
+                attempt: self.sas.start_attempt(),
                 data_plane: Box::new(data_plane),
             });
         }

@@ -43,7 +43,7 @@ use overlay_core::{
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
-    node::{HeldSa, Member, plan::HostSettings},
+    node::{InstalledSa, Member, plan::HostSettings},
     replicated::{
         command::{CommandOutcome, Genesis},
         state::{Cluster, LogState},
@@ -94,7 +94,7 @@ impl TimeProvider for At {
 /// The simulated kernel of a node. It outlives the agent.
 #[derive(Default)]
 struct Kernel {
-    sas: BTreeMap<HeldSa, (KeyMaterial, SecurityAssociation)>,
+    sas: BTreeMap<InstalledSa, (KeyMaterial, SecurityAssociation)>,
     transmit: BTreeMap<PeerIndex, Transmit>,
     plan: Option<DataPlane>,
     /// The endpoints that it refuses.
