@@ -37,7 +37,7 @@ use overlay_core::{
     },
     endpoint::attach,
     key::{
-        epochs::{NewEpoch, Reason, RotationPolicy},
+        epochs::{NewEpoch, RotationPolicy, RotationReason},
         rotation::{self, KernelEvent, Keying, LogView, Rotation, RotationIdentity, Sa, SlotKey},
         schedule::{EphemeralRecord, EpochSecrets},
     },
@@ -433,7 +433,7 @@ impl Cluster {
         let command = Command::StageEpoch {
             expected,
             next: NewEpoch { name, secrets },
-            reason: Reason::Operator,
+            reason: RotationReason::Operator,
         };
         self.state.apply(TIME, command)?;
         Ok(name)

@@ -6,7 +6,7 @@ use overlay_core::{
     cluster::id::{EpochName, NodeId},
     control::prepare::{GossipObservations, PreparedCommand, prepare},
     key::{
-        epochs::{NewEpoch, Phase, Reason},
+        epochs::{NewEpoch, RotationPhase, RotationReason},
         rotation::schedule,
         schedule::EpochSecrets,
     },
@@ -240,7 +240,7 @@ impl World {
         self.decide(command);
     }
 
-    pub(crate) fn next_epoch(&mut self, reason: Reason) -> Command {
+    pub(crate) fn next_epoch(&mut self, reason: RotationReason) -> Command {
         let expected = self.cluster().epochs().current();
         let secrets = EpochSecrets::random(&mut self.rng);
         let name = secrets.name(expected.incarnation, expected.number + 1);
@@ -280,8 +280,10 @@ impl World {
         let prepared = match prepare(self.cluster(), proposal.command.clone(), &heard) {
             Ok(prepared) => prepared,
             Err(unprepared) => {
-                if unprepared.needs_rotation && self.cluster().epochs().phase() == Phase::Stable {
-                    self.rotate_by(schedule::RotationStep::Stage(Reason::Operator));
+                if unprepared.needs_rotation
+                    && self.cluster().epochs().phase() == RotationPhase::Stable
+                {
+                    self.rotate_by(schedule::RotationStep::Stage(RotationReason::Operator));
                 }
                 return refused(unprepared.error);
             }
@@ -312,8 +314,8 @@ impl World {
 
     /// Begins a rotation, as an operator does.
     pub fn request_rotation(&mut self) {
-        if self.cluster().epochs().phase() == Phase::Stable {
-            self.rotate_by(schedule::RotationStep::Stage(Reason::Operator));
+        if self.cluster().epochs().phase() == RotationPhase::Stable {
+            self.rotate_by(schedule::RotationStep::Stage(RotationReason::Operator));
         }
     }
 
@@ -323,7 +325,7 @@ impl World {
         self.request_rotation();
         let ended = self.run_until(seconds(600), ms(100), |world| {
             let epochs = world.cluster().epochs();
-            epochs.phase() == Phase::Stable && epochs.current().number > before
+            epochs.phase() == RotationPhase::Stable && epochs.current().number > before
         });
         assert!(
             ended,

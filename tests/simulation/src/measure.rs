@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_core::{
     key::{
-        epochs::Phase,
+        epochs::RotationPhase,
         rotation::schedule::{self, RotationStep},
     },
     time::Instant,
@@ -279,7 +279,7 @@ fn evict(world: &mut World) -> Duration {
     let took = world.now.since(begun);
     let follows = world.run_until(LIMIT, ms(100), |world| {
         let epochs = world.cluster().epochs();
-        epochs.phase() == Phase::Stable && epochs.current().number > known
+        epochs.phase() == RotationPhase::Stable && epochs.current().number > known
     });
     assert!(follows, "an urgent rotation follows");
     took

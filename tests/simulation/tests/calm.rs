@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use overlay_core::key::{
-    epochs::Phase,
+    epochs::RotationPhase,
     rotation::{SlotKey, Usage, schedule::RotationStep},
 };
 use overlay_simulation::{Weather, World, ms, seconds};
@@ -75,7 +75,7 @@ fn an_sa_near_its_limit_begins_a_rotation() {
     let epochs = world.cluster().epochs();
     assert_eq!(
         (epochs.current().number, epochs.phase()),
-        (2, Phase::Stable),
+        (2, RotationPhase::Stable),
         "one is enough"
     );
     assert_whole(&world, "volume");

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use overlay_core::key::{
-    epochs::{Phase, Readiness},
+    epochs::{Readiness, RotationPhase},
     rotation::{Alarm, schedule::RotationStep},
 };
 use overlay_simulation::{Weather, World, container, ms, seconds};
@@ -36,7 +36,7 @@ fn evict(hosts: usize, after: Option<u64>, weather: Weather) -> World {
     assert!(closed, "within two seconds no kernel has an SA of it");
     let follows = world.run_until(seconds(180), ms(100), |world| {
         let epochs = world.cluster().epochs();
-        epochs.phase() == Phase::Stable && epochs.current().number > known
+        epochs.phase() == RotationPhase::Stable && epochs.current().number > known
     });
     assert!(
         follows,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use overlay_core::{
     dataplane::desired::DataPlane,
-    key::{epochs::Phase, rotation::Alarm},
+    key::{epochs::RotationPhase, rotation::Alarm},
 };
 use overlay_simulation::{Weather, World, container, ms, seconds};
 
@@ -24,7 +24,7 @@ fn dies_after(seed: u64, actions: usize, down: u64, weather: Weather) -> bool {
     world.start(2);
     let ends = world.run_until(seconds(180), ms(100), |world| {
         let epochs = world.cluster().epochs();
-        epochs.phase() == Phase::Stable && epochs.current().number == 2
+        epochs.phase() == RotationPhase::Stable && epochs.current().number == 2
     });
     assert!(
         ends,

@@ -24,7 +24,7 @@ use crate::{
         member_list::{JoinCandidate, MemberListError},
     },
     key::{
-        epochs::EpochRefusal,
+        epochs::EpochError,
         rotation::{Acknowledgement, Digest},
     },
     network::blocks::AddressRequest,
@@ -378,7 +378,7 @@ fn secrets_response(
     }
     match missing {
         Some(requested) if secrets.is_empty() => {
-            Err(MemberRequestError::Epoch(EpochRefusal::Unknown {
+            Err(MemberRequestError::Epoch(EpochError::Unknown {
                 wanted: requested,
                 current: log.epochs().current(),
             }))

@@ -20,7 +20,7 @@ use crate::{
     },
     diagnostic::{self, REMEDY},
     key::{
-        epochs::EpochRefusal,
+        epochs::EpochError,
         rotation::{Acknowledgement, Digest},
     },
     network::blocks::AddressRequest,
@@ -147,7 +147,7 @@ pub enum MemberRequestError {
     NotManager,
     /// The secrets of none of the epochs are kept.
     #[error(transparent)]
-    Epoch(EpochRefusal),
+    Epoch(EpochError),
     #[error(transparent)]
     Renewal(CertificateRenewalError),
     /// The acknowledgement is not from the sender of the request, or not for this node.

@@ -25,7 +25,7 @@ use crate::{
         names::NodeName,
     },
     key::{
-        epochs::Reason,
+        epochs::RotationReason,
         rotation::{Acknowledgement, Digest},
     },
     network::blocks::AddressRequest,
@@ -522,7 +522,7 @@ fn workers_propose_only_for_themselves_and_restore_is_local_only() {
     let stage = Command::StageEpoch {
         expected: epoch(1).name,
         next: epoch(2),
-        reason: Reason::Operator,
+        reason: RotationReason::Operator,
     };
     let denied = check_permission(node(2), Role::Worker, &stage).expect_err("denied");
     assert!(
@@ -641,7 +641,7 @@ fn all_messages_round_trip() {
     let command = Box::new(Command::StageEpoch {
         expected: epoch(1).name,
         next: epoch(2),
-        reason: Reason::Operator,
+        reason: RotationReason::Operator,
     });
     for request in [
         MemberRequest::PullView { have },

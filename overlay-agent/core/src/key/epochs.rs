@@ -32,7 +32,7 @@ impl NewEpoch {
 
 /// Why a rotation has begun.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
+pub enum RotationReason {
     /// The interval has passed.
     Schedule,
     /// An operator has run `overlay keys rotate`.
@@ -43,7 +43,7 @@ pub enum Reason {
     Eviction,
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for RotationReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Schedule => "schedule",
@@ -66,12 +66,12 @@ pub enum Readiness {
 
 /// The progress of the rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
+pub enum RotationPhase {
     Stable,
     /// All nodes install the inbound SAs of `next`.
     Staging {
         next: EpochName,
-        reason: Reason,
+        reason: RotationReason,
         since: Timestamp,
     },
     /// All nodes send in the current epoch, and still receive in `retiring`.
@@ -109,24 +109,24 @@ impl Default for RotationPolicy {
 }
 
 impl RotationPolicy {
-    pub const SHORTEST: Duration = Duration::from_secs(600);
-    pub const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
+    pub const MIN_INTERVAL: Duration = Duration::from_secs(600);
+    pub const MAX_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
 
-    pub fn check(&self) -> Result<(), EpochRefusal> {
-        if !(Self::SHORTEST..=Self::LONGEST).contains(&self.interval) {
-            return Err(EpochRefusal::Interval {
+    pub fn check(&self) -> Result<(), EpochError> {
+        if !(Self::MIN_INTERVAL..=Self::MAX_INTERVAL).contains(&self.interval) {
+            return Err(EpochError::Interval {
                 given: self.interval,
             });
         }
         let rotation = self.deadline.saturating_add(self.grace);
         if rotation >= self.interval {
-            return Err(EpochRefusal::TooSlow {
+            return Err(EpochError::TooSlow {
                 rotation,
                 interval: self.interval,
             });
         }
         if self.urgent_deadline > self.deadline || self.urgent_grace > self.grace {
-            return Err(EpochRefusal::UrgentSlower);
+            return Err(EpochError::UrgentSlower);
         }
         Ok(())
     }
@@ -134,13 +134,13 @@ impl RotationPolicy {
 
 /// Why a change of the epochs is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum EpochRefusal {
+pub enum EpochError {
     /// Another command has changed the current epoch before this one (compare-and-set).
     #[error(
         "the current epoch has changed: the command expected epoch {expected:?}, but the cluster \
          state has {found:?}{REMEDY}check `overlay keys status` and try again"
     )]
-    Expected {
+    EpochChanged {
         expected: EpochName,
         found: EpochName,
     },
@@ -155,7 +155,7 @@ pub enum EpochRefusal {
         "no epoch is {wanted}, because the key rotation is in a different phase{REMEDY}check \
          `overlay keys status`"
     )]
-    NotInPhase { wanted: WantedPhase },
+    NotInPhase { wanted: RequiredPhase },
     /// The new epoch does not have the next number of the same incarnation.
     #[error("epoch {given:?} cannot follow epoch {after:?}: a new epoch must have the next number")]
     NotNext { given: EpochName, after: EpochName },
@@ -164,7 +164,7 @@ pub enum EpochRefusal {
         "epoch {given:?} reuses a secret or hash of epoch {of:?}{REMEDY}generate new random \
          secrets"
     )]
-    Repeated { given: EpochName, of: EpochName },
+    ReusedSecret { given: EpochName, of: EpochName },
     /// The secrets for gossip and for data are the same.
     #[error(
         "the gossip secret and the data secret of epoch {given:?} are identical{REMEDY}generate \
@@ -181,7 +181,7 @@ pub enum EpochRefusal {
     #[error("epoch {epoch} cannot be {wanted} before {due}{REMEDY}wait until then")]
     TooEarly {
         epoch: EpochName,
-        wanted: WantedPhase,
+        wanted: RequiredPhase,
         due: Timestamp,
     },
     /// The command names an eviction as its reason, but no evicted node knows the current epoch.
@@ -189,7 +189,7 @@ pub enum EpochRefusal {
         "the reason given for the key rotation is an eviction, but no evicted node has the \
          secrets of epoch {current}{REMEDY}specify a different reason"
     )]
-    NobodyEvicted { current: EpochName },
+    NoEviction { current: EpochName },
     /// The interval is out of bounds.
     #[error(
         "a key rotation interval of {given:?} is outside the allowed range{REMEDY}use an \
@@ -224,13 +224,13 @@ pub enum EpochRefusal {
 
 /// The phase of an epoch that a command needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WantedPhase {
+pub enum RequiredPhase {
     Staged,
     Activated,
     Retired,
 }
 
-impl fmt::Display for WantedPhase {
+impl fmt::Display for RequiredPhase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Staged => "staged",
@@ -242,12 +242,12 @@ impl fmt::Display for WantedPhase {
 
 /// The next step of the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Due {
+pub enum EpochAction {
     /// Draw secrets and propose the epoch after the current one.
-    Stage(Reason),
+    Stage(RotationReason),
     /// Propose the activation of the epoch, because the deadline has passed.
     Activate(EpochName),
-    /// Propose the retirement of the epoch, unless a live node delays it ([`Epochs::retires_by`]).
+    /// Propose the retirement of the epoch, unless a live node delays it ([`Epochs::retirement_deadline`]).
     Retire(EpochName),
     /// Do nothing before `until`, but activate a staged epoch earlier if all live nodes are ready.
     Wait { until: Timestamp },
@@ -255,7 +255,7 @@ pub enum Due {
 
 /// An epoch that is not retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Held {
+struct StoredEpoch {
     name: EpochName,
     secrets: EpochSecrets,
     since: Timestamp,
@@ -265,13 +265,13 @@ struct Held {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Epochs {
     current: EpochName,
-    phase: Phase,
+    phase: RotationPhase,
     /// The epochs by number: the current one, and the one that is staged or retires.
-    held: BTreeMap<u32, Held>,
+    live: BTreeMap<u32, StoredEpoch>,
     /// When the last rotation began.
     rotated: Timestamp,
     /// The largest number of an epoch that an evicted node may know, while such an epoch is kept.
-    known_outside: Option<u32>,
+    newest_compromised: Option<u32>,
     policy: RotationPolicy,
 }
 
@@ -281,7 +281,7 @@ impl Epochs {
         now: Timestamp,
         first: NewEpoch,
         policy: RotationPolicy,
-    ) -> Result<Self, EpochRefusal> {
+    ) -> Result<Self, EpochError> {
         policy.check()?;
         check_secrets(&first)?;
         let NewEpoch { name, secrets } = first;
@@ -291,19 +291,19 @@ impl Epochs {
                 number: 0,
                 hash: [0; 8],
             };
-            return Err(EpochRefusal::NotNext { given: name, after });
+            return Err(EpochError::NotNext { given: name, after });
         }
-        let held = Held {
+        let stored = StoredEpoch {
             name,
             secrets,
             since: now,
         };
         Ok(Self {
             current: name,
-            phase: Phase::Stable,
-            held: BTreeMap::from([(name.number, held)]),
+            phase: RotationPhase::Stable,
+            live: BTreeMap::from([(name.number, stored)]),
             rotated: now,
-            known_outside: None,
+            newest_compromised: None,
             policy,
         })
     }
@@ -312,15 +312,15 @@ impl Epochs {
         self.current
     }
 
-    pub const fn phase(&self) -> Phase {
+    pub const fn phase(&self) -> RotationPhase {
         self.phase
     }
 
     /// The epoch for which nodes exchange keys: the staged one, or else the current one.
     pub const fn target(&self) -> EpochName {
         match self.phase {
-            Phase::Staging { next, .. } => next,
-            Phase::Stable | Phase::Activated { .. } => self.current,
+            RotationPhase::Staging { next, .. } => next,
+            RotationPhase::Stable | RotationPhase::Activated { .. } => self.current,
         }
     }
 
@@ -332,12 +332,14 @@ impl Epochs {
     /// learn the new incarnation and claim the blocks that they hold.
     pub fn restoring(&self) -> Option<EpochName> {
         match self.phase {
-            Phase::Activated { retiring, .. }
+            RotationPhase::Activated { retiring, .. }
                 if retiring.incarnation != self.current.incarnation =>
             {
                 Some(retiring)
             }
-            Phase::Stable | Phase::Staging { .. } | Phase::Activated { .. } => None,
+            RotationPhase::Stable
+            | RotationPhase::Staging { .. }
+            | RotationPhase::Activated { .. } => None,
         }
     }
 
@@ -348,22 +350,22 @@ impl Epochs {
 
     /// Epochs that are not retired, the oldest first.
     pub fn names(&self) -> impl Iterator<Item = EpochName> {
-        self.held.values().map(|held| held.name)
+        self.live.values().map(|stored| stored.name)
     }
 
     /// When an epoch was staged.
-    pub fn since(&self, name: EpochName) -> Option<Timestamp> {
-        let held = self.held.get(&name.number)?;
-        (held.name == name).then_some(held.since)
+    pub fn staged_at(&self, name: EpochName) -> Option<Timestamp> {
+        let stored = self.live.get(&name.number)?;
+        (stored.name == name).then_some(stored.since)
     }
 
     /// The secrets of an epoch that is not retired. The caller has checked the requester.
-    pub fn secrets(&self, name: EpochName) -> Result<&EpochSecrets, EpochRefusal> {
-        self.held
+    pub fn secrets(&self, name: EpochName) -> Result<&EpochSecrets, EpochError> {
+        self.live
             .get(&name.number)
-            .filter(|held| held.name == name)
-            .map(|held| &held.secrets)
-            .ok_or(EpochRefusal::Unknown {
+            .filter(|stored| stored.name == name)
+            .map(|stored| &stored.secrets)
+            .ok_or(EpochError::Unknown {
                 wanted: name,
                 current: self.current,
             })
@@ -371,21 +373,21 @@ impl Epochs {
 
     /// Number of the newest epoch whose secrets a node may have.
     pub fn newest(&self) -> u32 {
-        self.held
+        self.live
             .last_key_value()
             .map_or(self.current.number, |(number, _)| *number)
     }
 
     /// Number of the oldest epoch that is not retired.
     pub fn oldest(&self) -> u32 {
-        self.held
+        self.live
             .first_key_value()
             .map_or(self.current.number, |(number, _)| *number)
     }
 
     /// Whether an evicted node knows an epoch that is not retired.
     pub const fn is_urgent(&self) -> bool {
-        self.known_outside.is_some()
+        self.newest_compromised.is_some()
     }
 
     fn deadline(&self) -> Duration {
@@ -407,44 +409,48 @@ impl Epochs {
     /// The time until which live nodes that are not ready in the current epoch delay the retirement
     /// of the last one, because it is the only epoch in which they can send. Nothing delays it
     /// while an evicted node knows it. It is `None` if no epoch retires.
-    pub fn retires_by(&self) -> Option<Timestamp> {
-        let Phase::Activated { since, .. } = self.phase else {
+    pub fn retirement_deadline(&self) -> Option<Timestamp> {
+        let RotationPhase::Activated { since, .. } = self.phase else {
             return None;
         };
-        let patience = if self.is_urgent() {
+        let extension = if self.is_urgent() {
             Duration::ZERO
         } else {
             self.policy.deadline
         };
-        Some(since.saturating_add(self.grace().saturating_add(patience)))
+        Some(since.saturating_add(self.grace().saturating_add(extension)))
     }
 
     /// Whether the current epoch is known to an evicted node.
-    fn must_advance(&self) -> bool {
-        self.known_outside
+    fn is_current_compromised(&self) -> bool {
+        self.newest_compromised
             .is_some_and(|number| self.current.number <= number)
     }
 
     /// The step that is due at `at`. It depends only on this record and the time, so every new
     /// leader finds the same step.
-    pub fn due(&self, at: Timestamp) -> Due {
-        let (until, then) = match self.phase {
-            Phase::Stable if self.must_advance() => return Due::Stage(Reason::Eviction),
-            Phase::Stable => (
+    pub fn due_action(&self, at: Timestamp) -> EpochAction {
+        let (until, action) = match self.phase {
+            RotationPhase::Stable if self.is_current_compromised() => {
+                return EpochAction::Stage(RotationReason::Eviction);
+            }
+            RotationPhase::Stable => (
                 self.rotated.saturating_add(self.policy.interval),
-                Due::Stage(Reason::Schedule),
+                EpochAction::Stage(RotationReason::Schedule),
             ),
-            Phase::Staging { next, since, .. } => {
-                (since.saturating_add(self.deadline()), Due::Activate(next))
-            }
-            Phase::Activated { retiring, since } => {
-                (since.saturating_add(self.grace()), Due::Retire(retiring))
-            }
+            RotationPhase::Staging { next, since, .. } => (
+                since.saturating_add(self.deadline()),
+                EpochAction::Activate(next),
+            ),
+            RotationPhase::Activated { retiring, since } => (
+                since.saturating_add(self.grace()),
+                EpochAction::Retire(retiring),
+            ),
         };
         if at >= until {
-            then
+            action
         } else {
-            Due::Wait { until }
+            EpochAction::Wait { until }
         }
     }
 
@@ -454,51 +460,51 @@ impl Epochs {
         now: Timestamp,
         expected: EpochName,
         next: NewEpoch,
-        reason: Reason,
-    ) -> Result<(), EpochRefusal> {
+        reason: RotationReason,
+    ) -> Result<(), EpochError> {
         match self.phase {
-            Phase::Stable => {}
-            Phase::Staging { next, .. } => return Err(EpochRefusal::Rotating { to: next }),
-            Phase::Activated { .. } => {
-                return Err(EpochRefusal::Rotating { to: self.current });
+            RotationPhase::Stable => {}
+            RotationPhase::Staging { next, .. } => return Err(EpochError::Rotating { to: next }),
+            RotationPhase::Activated { .. } => {
+                return Err(EpochError::Rotating { to: self.current });
             }
         }
         if expected != self.current {
-            return Err(EpochRefusal::Expected {
+            return Err(EpochError::EpochChanged {
                 expected,
                 found: self.current,
             });
         }
-        let follows = next.name.incarnation == self.current.incarnation
+        let is_successor = next.name.incarnation == self.current.incarnation
             && self.current.number.checked_add(1) == Some(next.name.number);
-        if !follows {
-            return Err(EpochRefusal::NotNext {
+        if !is_successor {
+            return Err(EpochError::NotNext {
                 given: next.name,
                 after: self.current,
             });
         }
         self.check_new(&next)?;
         match reason {
-            Reason::Schedule => {
+            RotationReason::Schedule => {
                 let due = self.rotated.saturating_add(self.policy.interval);
                 if now < due {
-                    return Err(EpochRefusal::NotDue { due });
+                    return Err(EpochError::NotDue { due });
                 }
             }
-            Reason::Eviction if !self.must_advance() => {
-                return Err(EpochRefusal::NobodyEvicted {
+            RotationReason::Eviction if !self.is_current_compromised() => {
+                return Err(EpochError::NoEviction {
                     current: self.current,
                 });
             }
-            Reason::Operator | Reason::Volume | Reason::Eviction => {}
+            RotationReason::Operator | RotationReason::Volume | RotationReason::Eviction => {}
         }
-        self.phase = Phase::Staging {
+        self.phase = RotationPhase::Staging {
             next: next.name,
             reason,
             since: now,
         };
         self.rotated = now;
-        self.hold(now, next);
+        self.insert(now, next);
         Ok(())
     }
 
@@ -508,26 +514,26 @@ impl Epochs {
         now: Timestamp,
         expected: EpochName,
         readiness: Readiness,
-    ) -> Result<(), EpochRefusal> {
-        let wanted = WantedPhase::Staged;
-        let Phase::Staging { next, since, .. } = self.phase else {
-            return Err(EpochRefusal::NotInPhase { wanted });
+    ) -> Result<(), EpochError> {
+        let wanted = RequiredPhase::Staged;
+        let RotationPhase::Staging { next, since, .. } = self.phase else {
+            return Err(EpochError::NotInPhase { wanted });
         };
         if next != expected {
-            return Err(EpochRefusal::Expected {
+            return Err(EpochError::EpochChanged {
                 expected,
                 found: next,
             });
         }
         let due = since.saturating_add(self.deadline());
         if readiness == Readiness::Deadline && now < due {
-            return Err(EpochRefusal::TooEarly {
+            return Err(EpochError::TooEarly {
                 epoch: next,
-                wanted: WantedPhase::Activated,
+                wanted: RequiredPhase::Activated,
                 due,
             });
         }
-        self.phase = Phase::Activated {
+        self.phase = RotationPhase::Activated {
             retiring: self.current,
             since: now,
         };
@@ -537,44 +543,44 @@ impl Epochs {
 
     /// Forgets the secrets of the epoch that retires, and returns the number of the oldest epoch
     /// that is kept.
-    pub fn retire(&mut self, now: Timestamp, expected: EpochName) -> Result<u32, EpochRefusal> {
-        let wanted = WantedPhase::Activated;
-        let Phase::Activated { retiring, since } = self.phase else {
-            return Err(EpochRefusal::NotInPhase { wanted });
+    pub fn retire(&mut self, now: Timestamp, expected: EpochName) -> Result<u32, EpochError> {
+        let wanted = RequiredPhase::Activated;
+        let RotationPhase::Activated { retiring, since } = self.phase else {
+            return Err(EpochError::NotInPhase { wanted });
         };
         if retiring != expected {
-            return Err(EpochRefusal::Expected {
+            return Err(EpochError::EpochChanged {
                 expected,
                 found: retiring,
             });
         }
         let due = since.saturating_add(self.grace());
         if now < due {
-            return Err(EpochRefusal::TooEarly {
+            return Err(EpochError::TooEarly {
                 epoch: retiring,
-                wanted: WantedPhase::Retired,
+                wanted: RequiredPhase::Retired,
                 due,
             });
         }
-        self.held.remove(&retiring.number);
-        self.phase = Phase::Stable;
-        self.close_outside();
+        self.live.remove(&retiring.number);
+        self.phase = RotationPhase::Stable;
+        self.clear_retired_compromise();
         Ok(self.oldest())
     }
 
     /// Ends the urgent rotation once no kept epoch is known to an evicted node.
-    fn close_outside(&mut self) {
+    fn clear_retired_compromise(&mut self) {
         let oldest = self.oldest();
-        self.known_outside = self.known_outside.filter(|number| *number >= oldest);
+        self.newest_compromised = self.newest_compromised.filter(|number| *number >= oldest);
     }
 
     /// Notes that an evicted node may know every epoch that is kept, so that the next one is due at
     /// once.
-    pub fn evicted(&mut self) {
-        self.known_outside = Some(self.newest());
+    pub fn mark_compromised(&mut self) {
+        self.newest_compromised = Some(self.newest());
     }
 
-    pub fn set_policy(&mut self, policy: RotationPolicy) -> Result<(), EpochRefusal> {
+    pub fn set_policy(&mut self, policy: RotationPolicy) -> Result<(), EpochError> {
         policy.check()?;
         self.policy = policy;
         Ok(())
@@ -582,65 +588,65 @@ impl Epochs {
 
     /// Continues under the next incarnation, after this state was restored from a backup. Nodes may
     /// use epochs that the backup lacks, so all epochs of the older incarnation retire together.
-    pub fn restore(&mut self, now: Timestamp, next: NewEpoch) -> Result<(), EpochRefusal> {
-        let follows = self.current.incarnation.checked_add(1) == Some(next.name.incarnation)
+    pub fn restore(&mut self, now: Timestamp, next: NewEpoch) -> Result<(), EpochError> {
+        let is_successor = self.current.incarnation.checked_add(1) == Some(next.name.incarnation)
             && next.name.number > self.newest();
-        if !follows {
-            return Err(EpochRefusal::NotNext {
+        if !is_successor {
+            return Err(EpochError::NotNext {
                 given: next.name,
                 after: self.current,
             });
         }
         self.check_new(&next)?;
         let retiring = self.current;
-        self.held.retain(|number, _| *number == retiring.number);
-        self.close_outside();
-        self.phase = Phase::Activated {
+        self.live.retain(|number, _| *number == retiring.number);
+        self.clear_retired_compromise();
+        self.phase = RotationPhase::Activated {
             retiring,
             since: now,
         };
         self.current = next.name;
         self.rotated = now;
-        self.hold(now, next);
+        self.insert(now, next);
         Ok(())
     }
 
-    fn hold(&mut self, now: Timestamp, epoch: NewEpoch) {
+    fn insert(&mut self, now: Timestamp, epoch: NewEpoch) {
         let NewEpoch { name, secrets } = epoch;
-        let held = Held {
+        let stored = StoredEpoch {
             name,
             secrets,
             since: now,
         };
-        self.held.insert(name.number, held);
+        self.live.insert(name.number, stored);
     }
 
-    fn check_new(&self, next: &NewEpoch) -> Result<(), EpochRefusal> {
+    fn check_new(&self, next: &NewEpoch) -> Result<(), EpochError> {
         check_secrets(next)?;
-        let repeats = |held: &&Held| {
-            let old = [&held.secrets.gossip, &held.secrets.data];
-            held.name.hash == next.name.hash
+        let repeats = |stored: &&StoredEpoch| {
+            let old = [&stored.secrets.gossip, &stored.secrets.data];
+            stored.name.hash == next.name.hash
                 || old.contains(&&next.secrets.gossip)
                 || old.contains(&&next.secrets.data)
         };
-        match self.held.values().find(repeats) {
-            Some(held) => Err(EpochRefusal::Repeated {
+        match self.live.values().find(repeats) {
+            Some(stored) => Err(EpochError::ReusedSecret {
                 given: next.name,
-                of: held.name,
+                of: stored.name,
             }),
             None => Ok(()),
         }
     }
 
     /// Describes an inconsistency of the epochs.
-    pub fn fault(&self) -> Option<String> {
-        if let Err(refusal) = self.policy.check() {
-            return Some(refusal.to_string());
+    pub fn find_inconsistency(&self) -> Option<String> {
+        if let Err(error) = self.policy.check() {
+            return Some(error.to_string());
         }
         let other = match self.phase {
-            Phase::Stable => None,
-            Phase::Staging { next, .. } => Some((next, next > self.current)),
-            Phase::Activated { retiring, .. } => Some((retiring, retiring < self.current)),
+            RotationPhase::Stable => None,
+            RotationPhase::Staging { next, .. } => Some((next, next > self.current)),
+            RotationPhase::Activated { retiring, .. } => Some((retiring, retiring < self.current)),
         };
         if let Some((other, false)) = other {
             return Some(format!(
@@ -660,13 +666,13 @@ impl Epochs {
             ));
         }
         if self
-            .held
+            .live
             .iter()
-            .any(|(number, held)| held.name.number != *number)
+            .any(|(number, stored)| stored.name.number != *number)
         {
             return Some("an epoch is stored under the wrong number".into());
         }
-        self.known_outside
+        self.newest_compromised
             .filter(|number| !(self.oldest()..=self.newest()).contains(number))
             .map(|number| {
                 format!("epoch {number} is marked as known outside the cluster, but is not stored")
@@ -674,9 +680,9 @@ impl Epochs {
     }
 }
 
-fn check_secrets(epoch: &NewEpoch) -> Result<(), EpochRefusal> {
+fn check_secrets(epoch: &NewEpoch) -> Result<(), EpochError> {
     if epoch.secrets.gossip == epoch.secrets.data {
-        Err(EpochRefusal::SameSecrets { given: epoch.name })
+        Err(EpochError::SameSecrets { given: epoch.name })
     } else {
         Ok(())
     }
@@ -701,7 +707,7 @@ mod tests {
         let mut epochs = epochs();
         let (first, second) = (epoch(0, 1).name, epoch(0, 2).name);
         epochs
-            .stage(now(5), first, epoch(0, 2), Reason::Operator)
+            .stage(now(5), first, epoch(0, 2), RotationReason::Operator)
             .expect("stages");
         assert_eq!(epochs.current(), first);
         assert_eq!(epochs.names().collect::<Vec<_>>(), [first, second]);
@@ -709,51 +715,57 @@ mod tests {
             .activate(now(6), second, Readiness::All)
             .expect("activates");
         assert_eq!(epochs.current(), second);
-        assert_eq!(epochs.due(now(65)), Due::Wait { until: now(66) });
-        assert_eq!(epochs.due(now(66)), Due::Retire(first));
-        assert_eq!(epochs.retires_by(), Some(now(6 + 60 + 60)));
+        assert_eq!(
+            epochs.due_action(now(65)),
+            EpochAction::Wait { until: now(66) }
+        );
+        assert_eq!(epochs.due_action(now(66)), EpochAction::Retire(first));
+        assert_eq!(epochs.retirement_deadline(), Some(now(6 + 60 + 60)));
         assert!(epochs.secrets(first).is_ok());
         assert_eq!(epochs.retire(now(66), first), Ok(2));
         assert!(epochs.secrets(first).is_err());
-        assert_eq!(epochs.fault(), None);
+        assert_eq!(epochs.find_inconsistency(), None);
     }
 
     #[test]
-    fn the_schedule_counts_from_the_log() {
+    fn schedule_uses_log_time() {
         let mut epochs = epochs();
         let due = now(12 * HOUR);
-        assert_eq!(epochs.due(now(1)), Due::Wait { until: due });
-        assert_eq!(epochs.due(due), Due::Stage(Reason::Schedule));
+        assert_eq!(epochs.due_action(now(1)), EpochAction::Wait { until: due });
+        assert_eq!(
+            epochs.due_action(due),
+            EpochAction::Stage(RotationReason::Schedule)
+        );
         let first = epochs.current();
         assert_eq!(
-            epochs.stage(now(1), first, epoch(0, 2), Reason::Schedule),
-            Err(EpochRefusal::NotDue { due })
+            epochs.stage(now(1), first, epoch(0, 2), RotationReason::Schedule),
+            Err(EpochError::NotDue { due })
         );
         epochs
-            .stage(due, first, epoch(0, 2), Reason::Schedule)
+            .stage(due, first, epoch(0, 2), RotationReason::Schedule)
             .expect("stages");
         assert_eq!(epochs.rotated(), due);
     }
 
     #[test]
-    fn of_two_leaders_one_rotates() {
+    fn only_one_of_two_concurrent_rotations_succeeds() {
         let mut epochs = epochs();
         let first = epochs.current();
         let mut other = epoch(0, 2);
         other.name.hash = [0xee; 8];
         other.secrets.data = Secret::new([0xee; 32]);
         epochs
-            .stage(now(1), first, epoch(0, 2), Reason::Operator)
+            .stage(now(1), first, epoch(0, 2), RotationReason::Operator)
             .expect("stages");
         assert_eq!(
-            epochs.stage(now(1), first, other.clone(), Reason::Operator),
-            Err(EpochRefusal::Rotating {
+            epochs.stage(now(1), first, other.clone(), RotationReason::Operator),
+            Err(EpochError::Rotating {
                 to: epoch(0, 2).name
             })
         );
-        let refusal = epochs.activate(now(2), other.name, Readiness::All);
-        assert!(matches!(refusal, Err(EpochRefusal::Expected { .. })));
-        assert_eq!(epochs.fault(), None);
+        let error = epochs.activate(now(2), other.name, Readiness::All);
+        assert!(matches!(error, Err(EpochError::EpochChanged { .. })));
+        assert_eq!(epochs.find_inconsistency(), None);
     }
 
     #[test]
@@ -761,79 +773,92 @@ mod tests {
         let mut epochs = epochs();
         let (first, second) = (epochs.current(), epoch(0, 2).name);
         epochs
-            .stage(now(0), first, epoch(0, 2), Reason::Operator)
+            .stage(now(0), first, epoch(0, 2), RotationReason::Operator)
             .expect("stages");
         let early = epochs.activate(now(59), second, Readiness::Deadline);
-        assert!(matches!(early, Err(EpochRefusal::TooEarly { .. })));
-        assert_eq!(epochs.due(now(60)), Due::Activate(second));
+        assert!(matches!(early, Err(EpochError::TooEarly { .. })));
+        assert_eq!(epochs.due_action(now(60)), EpochAction::Activate(second));
         epochs
             .activate(now(60), second, Readiness::Deadline)
             .expect("activates");
     }
 
     #[test]
-    fn an_eviction_makes_the_next_epoch_due_at_once() {
+    fn eviction_triggers_an_immediate_rotation() {
         let mut epochs = epochs();
         let (first, second) = (epochs.current(), epoch(0, 2).name);
-        epochs.evicted();
-        assert_eq!(epochs.due(now(0)), Due::Stage(Reason::Eviction));
+        epochs.mark_compromised();
+        assert_eq!(
+            epochs.due_action(now(0)),
+            EpochAction::Stage(RotationReason::Eviction)
+        );
         epochs
-            .stage(now(0), first, epoch(0, 2), Reason::Eviction)
+            .stage(now(0), first, epoch(0, 2), RotationReason::Eviction)
             .expect("stages");
-        assert_eq!(epochs.due(now(2)), Due::Activate(second));
+        assert_eq!(epochs.due_action(now(2)), EpochAction::Activate(second));
         epochs
             .activate(now(2), second, Readiness::Deadline)
             .expect("activates");
         assert!(epochs.is_urgent(), "the old epoch still opens packets");
-        assert_eq!(epochs.retires_by(), Some(now(4)), "nobody is waited for");
+        assert_eq!(
+            epochs.retirement_deadline(),
+            Some(now(4)),
+            "nobody is waited for"
+        );
         epochs.retire(now(4), first).expect("retires");
         assert!(!epochs.is_urgent());
-        assert!(matches!(epochs.due(now(4)), Due::Wait { .. }));
+        assert!(matches!(
+            epochs.due_action(now(4)),
+            EpochAction::Wait { .. }
+        ));
     }
 
     #[test]
-    fn an_eviction_while_staging_ends_that_rotation_fast_and_makes_another() {
+    fn eviction_while_staging_expedites_and_repeats_the_rotation() {
         let mut epochs = epochs();
         let (first, second) = (epochs.current(), epoch(0, 2).name);
         epochs
-            .stage(now(0), first, epoch(0, 2), Reason::Operator)
+            .stage(now(0), first, epoch(0, 2), RotationReason::Operator)
             .expect("stages");
-        epochs.evicted();
-        assert_eq!(epochs.due(now(2)), Due::Activate(second));
+        epochs.mark_compromised();
+        assert_eq!(epochs.due_action(now(2)), EpochAction::Activate(second));
         epochs
             .activate(now(2), second, Readiness::Deadline)
             .expect("activates");
         epochs.retire(now(4), first).expect("retires");
-        assert_eq!(epochs.due(now(4)), Due::Stage(Reason::Eviction));
+        assert_eq!(
+            epochs.due_action(now(4)),
+            EpochAction::Stage(RotationReason::Eviction)
+        );
     }
 
     #[test]
-    fn an_epoch_follows_its_predecessor_with_new_secrets() {
+    fn next_epoch_needs_next_number_and_fresh_secrets() {
         let mut epochs = epochs();
         let first = epochs.current();
         let mut stage = |next| {
             epochs
-                .stage(now(1), first, next, Reason::Operator)
+                .stage(now(1), first, next, RotationReason::Operator)
                 .expect_err("refused")
         };
         for (incarnation, number) in [(0, 1), (0, 3), (1, 2)] {
-            let refusal = stage(epoch(incarnation, number));
-            assert!(matches!(refusal, EpochRefusal::NotNext { .. }), "{refusal}");
+            let error = stage(epoch(incarnation, number));
+            assert!(matches!(error, EpochError::NotNext { .. }), "{error}");
         }
         let mut next = epoch(0, 2);
         next.secrets.gossip = epoch(0, 1).secrets.data.clone();
-        assert!(matches!(stage(next), EpochRefusal::Repeated { .. }));
+        assert!(matches!(stage(next), EpochError::ReusedSecret { .. }));
         let mut next = epoch(0, 2);
         next.secrets.gossip = next.secrets.data.clone();
-        assert!(matches!(stage(next), EpochRefusal::SameSecrets { .. }));
+        assert!(matches!(stage(next), EpochError::SameSecrets { .. }));
     }
 
     #[test]
-    fn a_restored_state_goes_on_under_the_next_incarnation() {
+    fn restore_starts_the_next_incarnation() {
         let mut epochs = epochs();
         let first = epochs.current();
         epochs
-            .stage(now(0), first, epoch(0, 2), Reason::Operator)
+            .stage(now(0), first, epoch(0, 2), RotationReason::Operator)
             .expect("stages");
         assert!(
             epochs.restore(now(1), epoch(1, 2)).is_err(),
@@ -842,25 +867,25 @@ mod tests {
         epochs.restore(now(1), epoch(1, 3)).expect("restored");
         assert_eq!(epochs.current(), epoch(1, 3).name);
         assert!(epochs.secrets(epoch(0, 2).name).is_err());
-        assert_eq!(epochs.fault(), None);
+        assert_eq!(epochs.find_inconsistency(), None);
         epochs.retire(now(61), first).expect("retires");
-        assert_eq!(epochs.fault(), None);
+        assert_eq!(epochs.find_inconsistency(), None);
     }
 
     #[test]
-    fn a_restored_state_forgets_what_an_evicted_node_knew_of_retired_epochs() {
+    fn restore_clears_compromise_of_dropped_epochs() {
         let mut epochs = epochs();
         let (first, second) = (epochs.current(), epoch(0, 2).name);
-        epochs.evicted();
+        epochs.mark_compromised();
         epochs
-            .stage(now(0), first, epoch(0, 2), Reason::Eviction)
+            .stage(now(0), first, epoch(0, 2), RotationReason::Eviction)
             .expect("stages");
         epochs
             .activate(now(0), second, Readiness::All)
             .expect("activates");
         epochs.restore(now(1), epoch(1, 3)).expect("restored");
         assert!(!epochs.is_urgent());
-        assert_eq!(epochs.fault(), None);
+        assert_eq!(epochs.find_inconsistency(), None);
     }
 
     #[test]
@@ -877,7 +902,7 @@ mod tests {
             grace: Duration::from_secs(600),
             ..policy(10)
         };
-        assert!(matches!(slow.check(), Err(EpochRefusal::TooSlow { .. })));
+        assert!(matches!(slow.check(), Err(EpochError::TooSlow { .. })));
     }
 
     #[test]

@@ -42,8 +42,8 @@ impl SaTracker {
     pub fn set_desired(&mut self, peer: PeerIndex, mut sas: PeerSas) {
         let before = self.desired.remove(&peer).unwrap_or_default();
         for sa in &mut sas.sas {
-            let kept = before.sas.iter().find(|old| is_same_sa(old, sa));
-            if let (Keying::Adopted, Some(old)) = (&sa.keying, kept) {
+            let previous = before.sas.iter().find(|old| is_same_sa(old, sa));
+            if let (Keying::Adopted, Some(old)) = (&sa.keying, previous) {
                 sa.keying = old.keying.clone();
             }
             // An SA that an earlier agent has installed comes without a key and is already in the
@@ -69,7 +69,7 @@ impl SaTracker {
     pub fn finish_attempt(
         &mut self,
         attempt: u64,
-        held: &BTreeSet<InstalledSa>,
+        installed: &BTreeSet<InstalledSa>,
     ) -> Vec<(PeerIndex, SlotKey, KernelEvent)> {
         let mut events = Vec::new();
         let slots: Vec<_> = self
@@ -86,12 +86,14 @@ impl SaTracker {
                 continue;
             }
             let lanes = self.lanes(peer, slot);
-            let is_held = |lane: &Lane| held.contains(&(peer, slot, *lane));
+            let is_installed = |lane: &Lane| installed.contains(&(peer, slot, *lane));
             let event = if lanes.is_empty() {
-                let gone = !held.iter().any(|(of, at, _)| (*of, *at) == (peer, slot));
-                gone.then_some(KernelEvent::Removed)
+                let is_removed = !installed
+                    .iter()
+                    .any(|(of, at, _)| (*of, *at) == (peer, slot));
+                is_removed.then_some(KernelEvent::Removed)
             } else {
-                match (state, lanes.iter().all(is_held)) {
+                match (state, lanes.iter().all(is_installed)) {
                     (InstallState::Pending, true) => Some(KernelEvent::Installed),
                     (InstallState::Pending, false) => Some(KernelEvent::Failed),
                     (InstallState::Installed, false) => Some(KernelEvent::Lost),
@@ -116,9 +118,9 @@ impl SaTracker {
         let known: BTreeSet<_> = self.slots.keys().map(|(peer, _)| *peer).collect();
         self.desired
             .retain(|peer, sas| known.contains(peer) || !sas.sas.is_empty());
-        let wanted = &self.desired;
+        let desired = &self.desired;
         self.first_attempt
-            .retain(|peer, _| wanted.contains_key(peer));
+            .retain(|peer, _| desired.contains_key(peer));
         events
     }
 

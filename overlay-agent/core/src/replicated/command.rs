@@ -22,7 +22,7 @@ use crate::{
         names::{Labels, NodeName},
         rows::log::RowWrite,
     },
-    key::epochs::{NewEpoch, Readiness, Reason, RotationPolicy},
+    key::epochs::{NewEpoch, Readiness, RotationPolicy, RotationReason},
     network::networks::NetworkRequest,
 };
 
@@ -166,7 +166,7 @@ pub enum Command {
     StageEpoch {
         expected: EpochName,
         next: NewEpoch,
-        reason: Reason,
+        reason: RotationReason,
     },
     /// Makes the staged epoch the current one, in which all nodes then send.
     ActivateEpoch {

@@ -10,7 +10,7 @@ use crate::{
         names::{NetworkName, NodeName},
     },
     diagnostic::REMEDY,
-    key::epochs::EpochRefusal,
+    key::epochs::EpochError,
     network::{
         blocks::BlockRefusal,
         networks::{AttachRefusal, NetworkRefusal},
@@ -53,7 +53,7 @@ pub enum CommandRefusal {
     #[error(transparent)]
     Block(#[from] BlockRefusal),
     #[error(transparent)]
-    Epoch(#[from] EpochRefusal),
+    Epoch(#[from] EpochError),
     #[error(transparent)]
     Settings(#[from] SettingsError),
     /// The node is drained, so it gets no addresses for new endpoints.

@@ -204,7 +204,7 @@ impl Cluster {
         &self.changes
     }
 
-    /// The time of the log for a leader with this clock, which [`Epochs::due`] needs.
+    /// The time of the log for a leader with this clock, which [`Epochs::due_action`] needs.
     pub fn now(&self, clock: Timestamp) -> Timestamp {
         self.time.max(clock)
     }
@@ -448,7 +448,7 @@ impl Cluster {
         self.tokens.check_replace(&tokens, now)?;
         let index = self.roster.evict(now, node)?;
         self.tokens = tokens;
-        self.epochs.evicted();
+        self.epochs.mark_compromised();
         self.changed(LogChange::Epochs);
         self.gone(node);
         Ok(CommandOutcome::Evicted { index })
@@ -612,7 +612,7 @@ impl Cluster {
             .or_else(labels)
             .or_else(hidden)
             .or_else(tokens)
-            .or_else(|| self.epochs.fault())
+            .or_else(|| self.epochs.find_inconsistency())
             .or_else(|| self.settings.check().err().map(|e| e.to_string()))
             .or_else(|| self.changes.fault(self.revision))
             .or_else(|| {

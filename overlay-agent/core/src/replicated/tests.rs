@@ -27,7 +27,7 @@ use crate::{
         rows::{RowFields, RowKey, RowReaders, RowSubject, RowValue, log::RowWrite},
     },
     key::{
-        epochs::{NewEpoch, Phase, Readiness, Reason},
+        epochs::{NewEpoch, Readiness, RotationPhase, RotationReason},
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
@@ -321,16 +321,16 @@ pub(super) fn command(cluster: &Cluster, step: &Step, fresh: u8) -> Command {
             expected: if right { current } else { epoch(0, 99).name },
             next: next_epoch(cluster, current.incarnation),
             reason: [
-                Reason::Schedule,
-                Reason::Operator,
-                Reason::Volume,
-                Reason::Eviction,
+                RotationReason::Schedule,
+                RotationReason::Operator,
+                RotationReason::Volume,
+                RotationReason::Eviction,
             ][usize::from(reason)],
         },
         Step::Activate { deadline } => Command::ActivateEpoch {
             expected: match cluster.epochs().phase() {
-                Phase::Staging { next, .. } => next,
-                Phase::Stable | Phase::Activated { .. } => current,
+                RotationPhase::Staging { next, .. } => next,
+                RotationPhase::Stable | RotationPhase::Activated { .. } => current,
             },
             readiness: if deadline {
                 Readiness::Deadline
@@ -340,8 +340,8 @@ pub(super) fn command(cluster: &Cluster, step: &Step, fresh: u8) -> Command {
         },
         Step::Retire => Command::RetireEpoch {
             expected: match cluster.epochs().phase() {
-                Phase::Activated { retiring, .. } => retiring,
-                Phase::Stable | Phase::Staging { .. } => current,
+                RotationPhase::Activated { retiring, .. } => retiring,
+                RotationPhase::Stable | RotationPhase::Staging { .. } => current,
             },
         },
         Step::Restore => Command::Restore {

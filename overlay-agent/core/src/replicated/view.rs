@@ -27,7 +27,7 @@ use crate::{
         },
     },
     diagnostic::REMEDY,
-    key::epochs::{Phase, RotationPolicy},
+    key::epochs::{RotationPhase, RotationPolicy},
     network::networks::ClusterNetwork,
     time::Timestamp,
 };
@@ -84,7 +84,7 @@ pub fn held_back_by<'a>(
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochsView {
     pub current: EpochName,
-    pub phase: Phase,
+    pub phase: RotationPhase,
     /// The epochs that are not retired, the oldest first.
     pub kept: Vec<EpochName>,
     /// When the last rotation began.

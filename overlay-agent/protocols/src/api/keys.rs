@@ -3,7 +3,7 @@
 use overlay_core::{
     cluster::id::EpochName,
     key::{
-        epochs::Phase as LogPhase,
+        epochs::RotationPhase as LogPhase,
         rotation::{
             schedule::Laggard as Lagging,
             status::{ClusterStatus, PeerStatus},
@@ -228,7 +228,7 @@ mod tests {
 
     use overlay_core::{
         key::{
-            epochs::Reason,
+            epochs::RotationReason,
             rotation::{Lag, status::Blame},
         },
         time::Timestamp,
@@ -253,7 +253,7 @@ mod tests {
             epoch: epoch(7),
             phase: LogPhase::Staging {
                 next: epoch(8),
-                reason: Reason::Operator,
+                reason: RotationReason::Operator,
                 since,
             },
             age: Duration::from_secs(3),

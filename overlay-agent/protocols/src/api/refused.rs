@@ -3,7 +3,7 @@
 use overlay_core::{
     cluster::{log::tokens::JoinTokenError, member_list::MemberListError},
     endpoint::attach::{EndpointError, EndpointNotFound, exposed::ExposureError},
-    key::epochs::EpochRefusal,
+    key::epochs::EpochError,
     network::{networks::NetworkRefusal, pool::PoolError},
     replicated::{
         refusal::CommandRefusal,
@@ -27,7 +27,7 @@ impl From<&CommandRefusal> for ApiError {
             ))
             | CommandRefusal::Settings(_)
             | CommandRefusal::Token(JoinTokenError::AlreadyExpired { .. })
-            | CommandRefusal::Epoch(EpochRefusal::Interval { .. } | EpochRefusal::TooSlow { .. }) => {
+            | CommandRefusal::Epoch(EpochError::Interval { .. } | EpochError::TooSlow { .. }) => {
                 Code::BadRequest
             }
             _ => Code::Conflict,

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use overlay_core::{key::epochs::Reason, replicated::command::Command};
+use overlay_core::{key::epochs::RotationReason, replicated::command::Command};
 use overlay_ebpf::abi::PeerIndex;
 
 use super::{errors, manager_access::manager};
@@ -44,7 +44,7 @@ impl KeyApi {
         let running = &self.running;
         let managers = manager(running)?;
         let command = managers
-            .next_epoch(Reason::Operator)
+            .next_epoch(RotationReason::Operator)
             .map_err(|refused| errors::propose(&refused))?;
         let Command::StageEpoch { next, .. } = &command else {
             return Err(ApiError::unavailable("cannot start a key rotation"));

@@ -12,7 +12,7 @@ use overlay_core::{
     cluster::{gossip::engine::GossipCounters, id::NodeId, member::Availability},
     dataplane::step::from_mapped_bytes,
     diagnostic::ProblemCode,
-    key::{epochs::Phase as LogPhase, rotation::status::PeerStatus},
+    key::{epochs::RotationPhase as LogPhase, rotation::status::PeerStatus},
     network::{networks::ClusterNetwork, ways::Ways},
     replicated::view::{ClusterView, held_back_by},
 };

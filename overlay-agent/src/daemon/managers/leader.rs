@@ -10,7 +10,7 @@ use overlay_core::{
         raft::{RaftRequest, RaftResponse},
     },
     key::{
-        epochs::{NewEpoch, Reason},
+        epochs::{NewEpoch, RotationReason},
         rotation::schedule::{self, Input, RotationStep},
     },
     replicated::{command::Command, state::Cluster},
@@ -123,7 +123,10 @@ impl Inner {
     }
 
     /// The command that stages the epoch after the current one, with fresh secrets.
-    pub(super) fn next_epoch(&self, reason: Reason) -> Result<Command, CommandProposalError> {
+    pub(super) fn next_epoch(
+        &self,
+        reason: RotationReason,
+    ) -> Result<Command, CommandProposalError> {
         let current = self.with_log(|log| log.map(|log| log.epochs().current()));
         let expected = current.ok_or_else(|| {
             CommandProposalError::NoLeader("this manager has no cluster state yet".into())

@@ -10,7 +10,7 @@ use overlay_core::{
         prepare::{self, GossipObservations, PrepareError, PreparedCommand, prepare},
     },
     diagnostic::{Message, REMEDY},
-    key::epochs::{Phase, Reason},
+    key::epochs::{RotationPhase, RotationReason},
     network::blocks::BlockRefusal,
     replicated::{
         command::{Command, CommandOutcome},
@@ -61,7 +61,10 @@ impl Managers {
 
     /// Begins a rotation to the next epoch, whichever manager leads. [`CommandOutcome::Done`] means
     /// that it has begun; the leader completes it.
-    pub async fn rotate(&self, reason: Reason) -> Result<CommandOutcome, CommandProposalError> {
+    pub async fn rotate(
+        &self,
+        reason: RotationReason,
+    ) -> Result<CommandOutcome, CommandProposalError> {
         let command = self.0.next_epoch(reason)?;
         match self.propose(command.clone()).await {
             Err(CommandProposalError::NotLeader {
@@ -73,7 +76,7 @@ impl Managers {
 
     /// The command that begins a rotation, with fresh secrets, for callers that propose it
     /// themselves.
-    pub fn next_epoch(&self, reason: Reason) -> Result<Command, CommandProposalError> {
+    pub fn next_epoch(&self, reason: RotationReason) -> Result<Command, CommandProposalError> {
         self.0.next_epoch(reason)
     }
 }
@@ -146,10 +149,10 @@ impl Inner {
     /// Begins a rotation, at whose end the addresses of nodes that are gone are free.
     async fn rotate_for_addresses(&self) {
         let stable = self.with_log(|log| log.map(|log| log.epochs().phase()));
-        if stable != Some(Phase::Stable) {
+        if stable != Some(RotationPhase::Stable) {
             return;
         }
-        let begun = match self.next_epoch(Reason::Operator) {
+        let begun = match self.next_epoch(RotationReason::Operator) {
             Ok(command) => self.write(command).await,
             Err(error) => Err(error),
         };

@@ -10,7 +10,7 @@ use std::{
 use overlay_core::{
     dataplane::endpoint_name::host_device_name,
     diagnostic::Message,
-    key::{epochs::Phase, rotation::status::PeerStatus},
+    key::{epochs::RotationPhase, rotation::status::PeerStatus},
     probe::PathKind,
     replicated::view::ClusterView,
     time::Timestamp,
@@ -358,10 +358,9 @@ fn key_readings(running: &Node, view: &ClusterView, own: Option<&RaftStatus>) ->
         age: since(view.epochs.rotated),
         interval: view.epochs.policy.interval,
         phase: match view.epochs.phase {
-            Phase::Stable => Duration::ZERO,
-            Phase::Staging { since: begun, .. } | Phase::Activated { since: begun, .. } => {
-                since(begun)
-            }
+            RotationPhase::Stable => Duration::ZERO,
+            RotationPhase::Staging { since: begun, .. }
+            | RotationPhase::Activated { since: begun, .. } => since(begun),
         },
         lagging: lagging.into_iter().collect(),
     }

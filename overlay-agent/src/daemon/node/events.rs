@@ -14,7 +14,7 @@ use overlay_core::{
     },
     dataplane::dropped::Flow,
     diagnostic::Message,
-    key::epochs::Phase,
+    key::epochs::RotationPhase,
     network::networks::ClusterNetwork,
     replicated::view::ClusterView,
     service::row::ServiceFacts,
@@ -349,7 +349,7 @@ pub fn changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
     }
     out.extend(service_changes(before, now));
     let staged = |view: &ClusterView| match view.epochs.phase {
-        Phase::Staging { next, .. } => Some(next),
+        RotationPhase::Staging { next, .. } => Some(next),
         _ => None,
     };
     if let Some(epoch) = staged(now).filter(|epoch| staged(before) != Some(*epoch)) {

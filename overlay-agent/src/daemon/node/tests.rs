@@ -36,7 +36,7 @@ use overlay_core::{
     },
     endpoint::attach,
     key::{
-        epochs::{NewEpoch, Readiness, Reason, RotationPolicy},
+        epochs::{NewEpoch, Readiness, RotationPolicy, RotationReason},
         rotation::{
             Acknowledgement, AdoptedSa, Digest, Direction, RotationSettings, SlotKey, Transmit,
         },
@@ -814,7 +814,7 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
                     name: next,
                     secrets,
                 },
-                reason: Reason::Operator,
+                reason: RotationReason::Operator,
             })
             .unwrap();
         eventually("it hears of the epoch", || {

@@ -6,7 +6,7 @@ use overlay_ebpf::abi::PeerIndex;
 
 use crate::{
     cluster::id::{EpochName, NodeId},
-    key::epochs::Phase,
+    key::epochs::RotationPhase,
 };
 
 /// How an epoch is used.
@@ -44,11 +44,11 @@ impl LogView {
     pub const EPOCHS: usize = 3;
 
     /// The role of each epoch while the rotation is in `phase`.
-    pub fn roles(current: EpochName, phase: Phase) -> BTreeMap<EpochName, Role> {
+    pub fn roles(current: EpochName, phase: RotationPhase) -> BTreeMap<EpochName, Role> {
         let other = match phase {
-            Phase::Stable => None,
-            Phase::Staging { next, .. } => Some((next, Role::Staged)),
-            Phase::Activated { retiring, .. } => Some((retiring, Role::Retiring)),
+            RotationPhase::Stable => None,
+            RotationPhase::Staging { next, .. } => Some((next, Role::Staged)),
+            RotationPhase::Activated { retiring, .. } => Some((retiring, Role::Retiring)),
         };
         [(current, Role::Active)].into_iter().chain(other).collect()
     }

@@ -12,7 +12,7 @@ use overlay_ebpf::abi::PeerIndex;
 use super::Digest;
 use crate::{
     cluster::id::EpochName,
-    key::epochs::{Due, Epochs, Phase, Readiness, Reason},
+    key::epochs::{EpochAction, Epochs, Readiness, RotationPhase, RotationReason},
     time::Timestamp,
 };
 
@@ -32,7 +32,7 @@ pub struct Input<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RotationStep {
     /// Draw the secrets of the next epoch and stage it.
-    Stage(Reason),
+    Stage(RotationReason),
     Activate(EpochName, Readiness),
     Retire(EpochName),
     /// Do nothing until this time, unless an input changes.
@@ -45,9 +45,9 @@ pub enum RotationStep {
 pub fn step(input: &Input<'_>) -> RotationStep {
     let Input { epochs, now, .. } = *input;
     let is_ready = || laggards(input).is_empty();
-    let until = match epochs.due(now) {
-        Due::Stage(reason) => return RotationStep::Stage(reason),
-        Due::Activate(epoch) => {
+    let until = match epochs.due_action(now) {
+        EpochAction::Stage(reason) => return RotationStep::Stage(reason),
+        EpochAction::Activate(epoch) => {
             let readiness = if is_ready() {
                 Readiness::All
             } else {
@@ -55,15 +55,19 @@ pub fn step(input: &Input<'_>) -> RotationStep {
             };
             return RotationStep::Activate(epoch, readiness);
         }
-        Due::Retire(epoch) => match epochs.retires_by().filter(|until| now < *until) {
-            Some(until) if !is_ready() => until,
-            _ => return RotationStep::Retire(epoch),
-        },
-        Due::Wait { until } => until,
+        EpochAction::Retire(epoch) => {
+            match epochs.retirement_deadline().filter(|until| now < *until) {
+                Some(until) if !is_ready() => until,
+                _ => return RotationStep::Retire(epoch),
+            }
+        }
+        EpochAction::Wait { until } => until,
     };
     match epochs.phase() {
-        Phase::Stable if is_exhausted(input) => RotationStep::Stage(Reason::Volume),
-        Phase::Staging { next, .. } if is_ready() => RotationStep::Activate(next, Readiness::All),
+        RotationPhase::Stable if is_exhausted(input) => RotationStep::Stage(RotationReason::Volume),
+        RotationPhase::Staging { next, .. } if is_ready() => {
+            RotationStep::Activate(next, Readiness::All)
+        }
         _ => RotationStep::Wait { until },
     }
 }

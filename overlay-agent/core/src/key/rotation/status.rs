@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     cluster::id::EpochName,
-    key::epochs::Phase,
+    key::epochs::RotationPhase,
     time::{Instant, Timestamp},
 };
 
@@ -19,7 +19,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterStatus {
     pub epoch: EpochName,
-    pub phase: Phase,
+    pub phase: RotationPhase,
     /// The time since the newest epoch was staged.
     pub age: Duration,
     /// When the interval ends. A rotation under way ends first.
@@ -135,7 +135,7 @@ mod tests {
     use crate::{
         cluster::id::Generation,
         key::{
-            epochs::{Epochs, Readiness, Reason, RotationPolicy},
+            epochs::{Epochs, Readiness, RotationPolicy, RotationReason},
             rotation::Digest,
         },
         replicated::samples,
@@ -149,7 +149,7 @@ mod tests {
         let start = Timestamp::from_secs(1_800_000_000);
         let policy = RotationPolicy::default();
         let mut epochs = Epochs::new(start, epoch(1), policy).expect("a first epoch");
-        let staged = epochs.stage(start, first, epoch(2), Reason::Operator);
+        let staged = epochs.stage(start, first, epoch(2), RotationReason::Operator);
         staged.expect("stages");
         let digest = |ready, laggards, oldest| Digest {
             generation: Generation(1),

@@ -22,7 +22,7 @@ use crate::{
         member::{Availability, Contact, MemberKey, Role, Vteps},
         names::{Labels, NetworkName, NodeName, SoftwareVersion},
     },
-    key::epochs::{Phase, RotationPolicy},
+    key::epochs::{RotationPhase, RotationPolicy},
     network::networks::ClusterNetwork,
     replicated::view::{ClusterView, EpochsView, Version, ViewPeer},
     time::Timestamp,
@@ -119,7 +119,7 @@ pub fn view() -> ClusterView {
         leases: (1..=5).map(|n| (id(n), leases(n))).collect(),
         epochs: EpochsView {
             current,
-            phase: Phase::Stable,
+            phase: RotationPhase::Stable,
             kept: vec![current],
             rotated: TIME,
             policy: RotationPolicy::default(),

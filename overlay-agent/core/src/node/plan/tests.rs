@@ -11,7 +11,7 @@ use crate::{
     },
     dataplane::desired::NetnsRef,
     endpoint::claims::{self, RejectedEndpoint, RejectionReason, validate_claims},
-    key::epochs::Phase,
+    key::epochs::RotationPhase,
     secret::KeyMaterial,
 };
 
@@ -155,14 +155,14 @@ fn the_rotation_makes_sas_with_those_that_share_an_encrypted_network() {
     };
     use rotation::Role::{Active, Retiring, Staged};
     assert_eq!(roles(&view), [(name(1), Active)]);
-    view.epochs.phase = Phase::Staging {
+    view.epochs.phase = RotationPhase::Staging {
         next: name(2),
-        reason: crate::key::epochs::Reason::Schedule,
+        reason: crate::key::epochs::RotationReason::Schedule,
         since: TIME,
     };
     assert_eq!(roles(&view), [(name(1), Active), (name(2), Staged)]);
     view.epochs.current = name(2);
-    view.epochs.phase = Phase::Activated {
+    view.epochs.phase = RotationPhase::Activated {
         retiring: name(1),
         since: TIME,
     };

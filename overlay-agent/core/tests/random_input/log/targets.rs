@@ -18,7 +18,7 @@ use overlay_core::{
         rows::{ManagerRowValue, RowReaders, RowSubject, RowValue, log::RowWrite},
     },
     key::{
-        epochs::{NewEpoch, Reason, RotationPolicy},
+        epochs::{NewEpoch, RotationPolicy, RotationReason},
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
@@ -82,7 +82,7 @@ pub fn snapshot(bytes: &[u8]) -> bool {
     };
     assert_eq!(LogState::decode(&state.encode()).as_ref(), Ok(&state));
     if let Some(cluster) = state.cluster() {
-        let _ = cluster.epochs().due(NOW);
+        let _ = cluster.epochs().due_action(NOW);
         for (node, _) in cluster.roster().iter() {
             let _ = cluster.update(node, None);
         }
@@ -230,7 +230,7 @@ fn setup_commands() -> Vec<Command> {
         Command::StageEpoch {
             expected: epoch(1).name,
             next: epoch(2),
-            reason: Reason::Operator,
+            reason: RotationReason::Operator,
         },
         Command::IntroduceRoot {
             expected: authority(1).root().digest(),

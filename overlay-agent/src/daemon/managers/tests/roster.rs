@@ -8,7 +8,7 @@ use overlay_core::{
         member::CommandProposalError,
         raft::{RaftPayload, RaftRequest},
     },
-    key::epochs::Phase,
+    key::epochs::RotationPhase,
     replicated::{command::Command, refusal::CommandRefusal, state::LogState},
 };
 use overlay_ebpf::abi::PeerIndex;
@@ -65,7 +65,7 @@ async fn a_manager_is_demoted_promoted_again_and_evicted() {
         .wait("the next epoch is staged at once", |world| {
             world.log(leader, |log| {
                 log.epochs().current().number > 1
-                    || matches!(log.epochs().phase(), Phase::Staging { .. })
+                    || matches!(log.epochs().phase(), RotationPhase::Staging { .. })
             })
         })
         .await;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use overlay_core::{
-    key::epochs::{Phase, Reason},
+    key::epochs::{RotationPhase, RotationReason},
     replicated::command::CommandOutcome,
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex};
@@ -21,8 +21,8 @@ async fn a_rotation_by_schedule_goes_on_under_the_next_leader() {
             world.log(leader, |log| {
                 matches!(
                     log.epochs().phase(),
-                    Phase::Staging {
-                        reason: Reason::Schedule,
+                    RotationPhase::Staging {
+                        reason: RotationReason::Schedule,
                         ..
                     }
                 )
@@ -34,7 +34,7 @@ async fn a_rotation_by_schedule_goes_on_under_the_next_leader() {
     world
         .wait("it has ended", |world| {
             world.log(next, |log| {
-                log.epochs().current().number == 2 && log.epochs().phase() == Phase::Stable
+                log.epochs().current().number == 2 && log.epochs().phase() == RotationPhase::Stable
             })
         })
         .await;
@@ -58,7 +58,7 @@ async fn a_rotation_at_will_waits_for_nobody_when_all_that_live_are_ready() {
     *world.alive.0.write().unwrap() = None;
     let begun = world.nodes[&follower]
         .managers()
-        .rotate(Reason::Operator)
+        .rotate(RotationReason::Operator)
         .await;
     assert_eq!(begun, Ok(CommandOutcome::Done));
     let status = world.nodes[&leader].managers().rotation();
@@ -66,7 +66,7 @@ async fn a_rotation_at_will_waits_for_nobody_when_all_that_live_are_ready() {
     assert_eq!(counted, Some((3, 0)), "all count as alive");
     let staged = |n: u8| {
         world.log(n, |log| match log.epochs().phase() {
-            Phase::Staging { next, .. } => Some(next),
+            RotationPhase::Staging { next, .. } => Some(next),
             _ => None,
         })
     };
@@ -90,7 +90,7 @@ async fn a_rotation_at_will_waits_for_nobody_when_all_that_live_are_ready() {
     // A second one has to wait for the end of the first.
     let again = world.nodes[&leader]
         .managers()
-        .rotate(Reason::Operator)
+        .rotate(RotationReason::Operator)
         .await;
     if let Err(refused) = again {
         assert!(
@@ -125,14 +125,14 @@ async fn an_sa_at_its_limit_and_no_other_begins_a_rotation() {
     world.log(1, |log| {
         assert!(!matches!(
             log.epochs().phase(),
-            Phase::Staging { reason, .. } if reason != Reason::Volume
+            RotationPhase::Staging { reason, .. } if reason != RotationReason::Volume
         ));
     });
     // It is said once more, and is not of the epoch of today any longer.
     world
         .wait("it has ended", |world| {
             world.log(1, |log| {
-                log.epochs().current().number == 2 && log.epochs().phase() == Phase::Stable
+                log.epochs().current().number == 2 && log.epochs().phase() == RotationPhase::Stable
             })
         })
         .await;
@@ -152,7 +152,10 @@ async fn the_log_forgets_the_secrets_of_an_epoch_that_has_retired() {
         let epochs = log.epochs();
         epochs.secrets(epochs.current()).expect("kept").clone()
     });
-    managers.rotate(Reason::Operator).await.expect("begins");
+    managers
+        .rotate(RotationReason::Operator)
+        .await
+        .expect("begins");
     world
         .wait("it has ended", |world| {
             world.log(1, |log| log.epochs().oldest() == 2)

@@ -56,9 +56,12 @@ impl Cluster {
 
     fn staging() -> Self {
         let mut cluster = Self::new();
-        let staged = cluster
-            .epochs
-            .stage(at(0), name(1), samples::epoch(0, 2), Reason::Operator);
+        let staged = cluster.epochs.stage(
+            at(0),
+            name(1),
+            samples::epoch(0, 2),
+            RotationReason::Operator,
+        );
         staged.expect("stages");
         cluster
     }
@@ -101,7 +104,7 @@ fn a_rotation_is_due_twelve_hours_after_the_last_by_the_log() {
     assert_eq!(cluster.step(interval - 1), wait(interval));
     assert_eq!(
         cluster.step(interval),
-        RotationStep::Stage(Reason::Schedule)
+        RotationStep::Stage(RotationReason::Schedule)
     );
 }
 
@@ -111,7 +114,7 @@ fn an_exhausted_sa_of_the_current_epoch_does_not_wait_for_the_interval() {
     cluster.digest(2).exhausted = Some(Epoch::new(0));
     assert_eq!(cluster.step(1), wait(12 * 3600), "that epoch is over");
     cluster.digest(2).exhausted = Some(Epoch::new(1));
-    assert_eq!(cluster.step(1), RotationStep::Stage(Reason::Volume));
+    assert_eq!(cluster.step(1), RotationStep::Stage(RotationReason::Volume));
 }
 
 #[test]
@@ -194,11 +197,17 @@ fn a_live_node_that_is_not_ready_holds_the_old_epoch_for_a_deadline_more() {
 #[test]
 fn an_eviction_stages_at_once_and_waits_for_nobody() {
     let mut cluster = Cluster::new();
-    cluster.epochs.evicted();
-    assert_eq!(cluster.step(0), RotationStep::Stage(Reason::Eviction));
-    let staged = cluster
-        .epochs
-        .stage(at(0), name(1), samples::epoch(0, 2), Reason::Eviction);
+    cluster.epochs.mark_compromised();
+    assert_eq!(
+        cluster.step(0),
+        RotationStep::Stage(RotationReason::Eviction)
+    );
+    let staged = cluster.epochs.stage(
+        at(0),
+        name(1),
+        samples::epoch(0, 2),
+        RotationReason::Eviction,
+    );
     staged.expect("stages");
     assert_eq!(cluster.step(1), wait(2));
     let activate = RotationStep::Activate(name(2), Readiness::Deadline);
@@ -213,13 +222,16 @@ fn an_eviction_stages_at_once_and_waits_for_nobody() {
 fn an_eviction_while_staging_makes_that_rotation_urgent_and_another_follows() {
     let mut cluster = Cluster::staging();
     assert_eq!(cluster.step(2), wait(60));
-    cluster.epochs.evicted();
+    cluster.epochs.mark_compromised();
     let activate = RotationStep::Activate(name(2), Readiness::Deadline);
     assert_eq!(cluster.step(2), activate);
     let activated = cluster.epochs.activate(at(2), name(2), Readiness::Deadline);
     activated.expect("activates");
     cluster.epochs.retire(at(4), name(1)).expect("retires");
-    assert_eq!(cluster.step(4), RotationStep::Stage(Reason::Eviction));
+    assert_eq!(
+        cluster.step(4),
+        RotationStep::Stage(RotationReason::Eviction)
+    );
     let policy = RotationPolicy::default();
     assert_eq!(policy.urgent_deadline, Duration::from_secs(2));
 }
