@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use overlay_core::{
     cluster::id::NodeId,
-    key::rotation::Digest,
+    key::rotation::RotationDigest,
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
@@ -40,7 +40,7 @@ pub struct Managers {
     replicas: BTreeMap<NodeId, Replica>,
     pub leader: Option<NodeId>,
     /// What nodes have reported to the leader.
-    pub digests: BTreeMap<PeerIndex, Digest>,
+    pub digests: BTreeMap<PeerIndex, RotationDigest>,
 }
 
 impl Managers {
@@ -149,8 +149,8 @@ impl Managers {
         }
     }
 
-    pub fn report(&mut self, from: PeerIndex, digest: Digest) {
-        let order = |digest: &Digest| (digest.generation, digest.sequence);
+    pub fn report(&mut self, from: PeerIndex, digest: RotationDigest) {
+        let order = |digest: &RotationDigest| (digest.generation, digest.sequence);
         let known = self.digests.get(&from);
         if known.is_none_or(|known| order(known) < order(&digest)) {
             self.digests.insert(from, digest);

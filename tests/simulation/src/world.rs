@@ -22,7 +22,7 @@ use overlay_core::{
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
-        rotation::{Acknowledgement, Alarm, Digest, RotationSettings, SlotKey, schedule},
+        rotation::{Acknowledgement, Alarm, RotationDigest, RotationSettings, SlotKey, schedule},
         schedule::EpochSecrets,
     },
     network::{blocks::AddressRequest, networks::NetworkRequest},
@@ -79,7 +79,7 @@ pub(crate) enum Event {
     },
     Report {
         from: usize,
-        digest: Box<Digest>,
+        digest: Box<RotationDigest>,
     },
     /// The kernel of a host has what this start of the agent wanted.
     Applied(usize, u64),

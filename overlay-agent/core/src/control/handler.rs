@@ -25,7 +25,7 @@ use crate::{
     },
     key::{
         epochs::EpochError,
-        rotation::{Acknowledgement, Digest},
+        rotation::{Acknowledgement, RotationDigest},
     },
     network::blocks::AddressRequest,
     replicated::{
@@ -99,7 +99,7 @@ pub enum RequestDecision {
     /// Pass the acknowledgement to the rotation.
     Acknowledge(Acknowledgement),
     /// Pass the digest to the managers' schedule.
-    ReportDigest(NodeId, Digest),
+    ReportDigest(NodeId, RotationDigest),
     /// Pass the message to gossip and answer with its reply.
     Sync(NodeId, Vec<u8>),
     /// Return such an address to the managers, if this node can do without.

@@ -21,7 +21,7 @@ use crate::{
     diagnostic::{self, REMEDY},
     key::{
         epochs::EpochError,
-        rotation::{Acknowledgement, Digest},
+        rotation::{Acknowledgement, RotationDigest},
     },
     network::blocks::AddressRequest,
     replicated::{
@@ -43,7 +43,7 @@ pub enum MemberRequest {
     /// Acknowledges something to the peer that the message names.
     Acknowledge(#[serde(with = "nested::acknowledgement")] Acknowledgement),
     /// Reports to a manager how far the sender is with an epoch.
-    ReportDigest(#[serde(with = "nested::digest")] Digest),
+    ReportDigest(#[serde(with = "nested::digest")] RotationDigest),
     /// Carries one message of an anti-entropy exchange to any member.
     Sync(Vec<u8>),
     /// Asks a manager to propose a command for the log.
@@ -75,7 +75,7 @@ impl ControlMessage for MemberRequest {
         16 + 18 * MAX_EPOCHS,
         1024,
         16 + Acknowledgement::MAX_LEN,
-        16 + Digest::MAX_LEN,
+        16 + RotationDigest::MAX_LEN,
         16 + anti_entropy::MAX_MESSAGE_LEN,
         16 + Command::MAX_LEN,
         32,

@@ -26,4 +26,4 @@ macro_rules! nested {
 }
 
 nested!(acknowledgement, crate::key::rotation::Acknowledgement);
-nested!(digest, crate::key::rotation::Digest);
+nested!(digest, crate::key::rotation::RotationDigest);

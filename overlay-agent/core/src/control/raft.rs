@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 use super::{message::ControlMessage, nested};
 use crate::{
     cluster::id::{ClusterId, NodeId},
-    key::rotation::Digest,
+    key::rotation::RotationDigest,
     replicated::state::Cluster,
     time::Timestamp,
 };
@@ -132,7 +132,7 @@ pub enum RaftRequest {
 pub struct ReportedDigest {
     pub node: NodeId,
     #[serde(with = "nested::digest")]
-    pub digest: Digest,
+    pub digest: RotationDigest,
 }
 
 impl RaftRequest {
@@ -153,7 +153,7 @@ impl ControlMessage for RaftRequest {
         64 + MAX_PAYLOAD_LEN,
         64 + 1024,
         64 + MAX_PAYLOAD_LEN,
-        64 + (18 + Digest::MAX_LEN) * MAX_DIGESTS,
+        64 + (18 + RotationDigest::MAX_LEN) * MAX_DIGESTS,
         64,
     ];
 
@@ -292,8 +292,8 @@ mod tests {
         }
     }
 
-    fn digest(sequence: u64) -> Digest {
-        Digest {
+    fn digest(sequence: u64) -> RotationDigest {
+        RotationDigest {
             generation: Generation(sequence),
             sequence,
             epoch: EpochName {

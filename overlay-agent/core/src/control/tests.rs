@@ -26,7 +26,7 @@ use crate::{
     },
     key::{
         epochs::RotationReason,
-        rotation::{Acknowledgement, Digest},
+        rotation::{Acknowledgement, RotationDigest},
     },
     network::blocks::AddressRequest,
     replicated::{
@@ -547,8 +547,8 @@ fn acknowledgement(from: NodeId, to: NodeId) -> Acknowledgement {
     }
 }
 
-fn digest() -> Digest {
-    Digest {
+fn digest() -> RotationDigest {
+    RotationDigest {
         generation: Generation(1),
         sequence: 1,
         epoch: epoch(1).name,

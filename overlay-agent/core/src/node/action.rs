@@ -6,7 +6,7 @@ use crate::{
     cluster::id::{EpochName, Generation, NodeId},
     dataplane::desired::DataPlane,
     endpoint::claims::RejectedEndpoint,
-    key::rotation::{Acknowledgement, Alarm, Digest},
+    key::rotation::{Acknowledgement, Alarm, RotationDigest},
 };
 
 /// What the caller of [`Member`](super::Member) must do.
@@ -28,7 +28,7 @@ pub enum MemberAction {
         message: Acknowledgement,
     },
     /// Report a digest to a manager.
-    Report(Digest),
+    Report(RotationDigest),
     /// Make the kernel equal to this data plane, and pass the SAs that the kernel then holds to
     /// [`Member::applied`](super::Member::applied). A later action of this kind replaces this one.
     Apply {

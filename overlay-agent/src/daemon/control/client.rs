@@ -25,7 +25,7 @@ use overlay_core::{
     },
     diagnostic::REMEDY,
     key::{
-        rotation::{Acknowledgement, Digest},
+        rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
     network::blocks::AddressRequest,
@@ -460,7 +460,7 @@ impl Connection {
         }
     }
 
-    pub async fn report(&mut self, digest: Digest) -> Result<(), ClientError> {
+    pub async fn report(&mut self, digest: RotationDigest) -> Result<(), ClientError> {
         match self
             .ask_manager(&MemberRequest::ReportDigest(digest))
             .await?

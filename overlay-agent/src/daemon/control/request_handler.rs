@@ -20,7 +20,7 @@ use overlay_core::{
         raft::{RaftRequest, RaftRequestError, RaftResponse},
         renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
     },
-    key::rotation::{Acknowledgement, Digest},
+    key::rotation::{Acknowledgement, RotationDigest},
     network::blocks::AddressRequest,
     replicated::{
         command::{Command, CommandOutcome},
@@ -101,7 +101,7 @@ pub trait ControlBackend: Send + Sync + 'static {
     /// from the peer that it names.
     fn acknowledged(&self, message: Acknowledgement);
     /// Passes a node's report to the schedule of rotations.
-    fn reported(&self, node: NodeId, digest: Digest);
+    fn reported(&self, node: NodeId, digest: RotationDigest);
     /// Answers one message of an anti-entropy exchange.
     fn sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
     /// Returns such an address to the managers, if this node can do without; whether it has.

@@ -37,7 +37,7 @@ use overlay_core::{
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
-        rotation::{Acknowledgement, Digest},
+        rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
     replicated::{
@@ -147,7 +147,7 @@ impl ControlBackend for Manager {
         self.heard.lock().unwrap().push(message.from);
     }
 
-    fn reported(&self, node: NodeId, _: Digest) {
+    fn reported(&self, node: NodeId, _: RotationDigest) {
         self.heard.lock().unwrap().push(node);
     }
 

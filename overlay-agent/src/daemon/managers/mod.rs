@@ -38,7 +38,7 @@ use openraft::{Raft, RaftMetrics, ServerState};
 use overlay_core::{
     cluster::id::NodeId,
     diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject},
-    key::rotation::{Digest, schedule::Input, status::ClusterStatus},
+    key::rotation::{RotationDigest, schedule::Input, status::ClusterStatus},
     replicated::state::{Cluster, LogState},
 };
 pub use overlay_protocols::managers::address;
@@ -144,7 +144,7 @@ impl Managers {
     }
 
     /// Takes a digest that a node has reported to this manager. The node may be this one.
-    pub fn reported(&self, node: NodeId, digest: Digest) {
+    pub fn reported(&self, node: NodeId, digest: RotationDigest) {
         self.0.with_log(|log| {
             if let Some(log) = log {
                 self.0.reports.take(log, node, digest, true);

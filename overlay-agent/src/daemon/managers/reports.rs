@@ -9,7 +9,7 @@ use std::{
 use overlay_core::{
     cluster::id::NodeId,
     control::raft::{MAX_DIGESTS, ReportedDigest},
-    key::rotation::Digest,
+    key::rotation::RotationDigest,
     replicated::state::Cluster,
 };
 use overlay_ebpf::abi::PeerIndex;
@@ -27,7 +27,7 @@ pub struct Reports {
 
 #[derive(Debug, Default)]
 struct Known {
-    by_index: BTreeMap<PeerIndex, Digest>,
+    by_index: BTreeMap<PeerIndex, RotationDigest>,
     /// The nodes that reported to this manager itself.
     direct: BTreeMap<NodeId, PeerIndex>,
     /// Those of the nodes in `direct` whose digest the leader does not have.
@@ -41,13 +41,13 @@ impl Reports {
 
     /// Takes the digest of a node, which reported it to this manager or, if `direct` is false, to
     /// another. Digests of nodes that are not members are ignored, and so are old ones.
-    pub fn take(&self, log: &Cluster, node: NodeId, digest: Digest, direct: bool) {
+    pub fn take(&self, log: &Cluster, node: NodeId, digest: RotationDigest, direct: bool) {
         let Ok(member) = log.roster().present_member(&node) else {
             return;
         };
         let index = member.index;
         let mut known = self.lock();
-        let order = |digest: &Digest| (digest.generation, digest.sequence);
+        let order = |digest: &RotationDigest| (digest.generation, digest.sequence);
         let newer = known
             .by_index
             .get(&index)
@@ -110,7 +110,7 @@ impl Reports {
     pub fn with<T>(
         &self,
         log: &Cluster,
-        read: impl FnOnce(&BTreeMap<PeerIndex, Digest>) -> T,
+        read: impl FnOnce(&BTreeMap<PeerIndex, RotationDigest>) -> T,
     ) -> T {
         let present: BTreeSet<PeerIndex> = log
             .roster()

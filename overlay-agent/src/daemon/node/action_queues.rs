@@ -7,7 +7,7 @@ use std::{
 
 use overlay_core::{
     cluster::id::{EpochName, Generation},
-    key::rotation::Digest,
+    key::rotation::RotationDigest,
 };
 use tokio::sync::Notify;
 
@@ -51,7 +51,7 @@ pub(super) struct PendingActions {
     /// The epochs whose secrets must be fetched.
     pub secrets: BTreeSet<EpochName>,
     /// The newest key digest to send to the managers.
-    pub report: Option<Digest>,
+    pub report: Option<RotationDigest>,
     /// The newest generation to write to disk.
     pub generation: Option<Generation>,
 }

@@ -28,7 +28,7 @@ use overlay_core::{
         raft::{RaftRequest, RaftRequestError, RaftResponse},
     },
     diagnostic::Message,
-    key::rotation::{Acknowledgement, Digest},
+    key::rotation::{Acknowledgement, RotationDigest},
     network::blocks::AddressRequest,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
@@ -377,7 +377,7 @@ impl ControlBackend for ManagerPart {
         }
     }
 
-    fn reported(&self, node: NodeId, digest: Digest) {
+    fn reported(&self, node: NodeId, digest: RotationDigest) {
         if let Some(managers) = self.managers() {
             managers.reported(node, digest);
         }

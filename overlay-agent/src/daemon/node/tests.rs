@@ -38,7 +38,8 @@ use overlay_core::{
     key::{
         epochs::{NewEpoch, Readiness, RotationPolicy, RotationReason},
         rotation::{
-            Acknowledgement, AdoptedSa, Digest, Direction, RotationSettings, SlotKey, Transmit,
+            Acknowledgement, AdoptedSa, Direction, RotationDigest, RotationSettings, SlotKey,
+            Transmit,
         },
         schedule::EpochSecrets,
     },
@@ -221,7 +222,7 @@ struct Log {
     authority: Authority,
     state: RwLock<LogState>,
     changes: watch::Sender<u64>,
-    reports: Mutex<BTreeMap<NodeId, Digest>>,
+    reports: Mutex<BTreeMap<NodeId, RotationDigest>>,
 }
 
 impl Log {
@@ -309,7 +310,7 @@ impl ControlBackend for TestBackend {
         }
     }
 
-    fn reported(&self, node: NodeId, digest: Digest) {
+    fn reported(&self, node: NodeId, digest: RotationDigest) {
         if let Some(log) = &self.log {
             log.reports.lock().unwrap().insert(node, digest);
         }

@@ -21,7 +21,7 @@ use overlay_core::{
         secrets::SecretsResponseError,
     },
     diagnostic::{LABELLED_REMEDY, Message, REMEDY},
-    key::{rotation::Digest, schedule::EpochSecrets},
+    key::{rotation::RotationDigest, schedule::EpochSecrets},
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
@@ -269,7 +269,7 @@ impl Upstream {
         }
     }
 
-    pub async fn report(&self, digest: Digest) -> Result<(), UpstreamError> {
+    pub async fn report(&self, digest: RotationDigest) -> Result<(), UpstreamError> {
         match self.ask(MemberRequest::ReportDigest(digest)).await? {
             MemberResponse::Accepted => Ok(()),
             _ => Err(UpstreamError::Unexpected),

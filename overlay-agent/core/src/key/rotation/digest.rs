@@ -37,7 +37,7 @@ impl fmt::Display for Lag {
 
 /// A report of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Digest {
+pub struct RotationDigest {
     pub generation: Generation,
     /// Grows with every digest of a generation.
     pub sequence: u64,
@@ -57,12 +57,12 @@ pub struct Digest {
     pub exhausted: Option<Epoch>,
 }
 
-/// Why bytes are not a [`Digest`].
+/// Why bytes are not a [`RotationDigest`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
     /// The first byte names a version that this release does not read.
     #[error("the key rotation report has format version {0}, but this release supports version \
-         {version}; upgrade the older node", version = Digest::VERSION)]
+         {version}; upgrade the older node", version = RotationDigest::VERSION)]
     Version(u8),
     /// The bytes are empty or do not decode.
     #[error("the key rotation report is malformed: {0}")]
@@ -71,7 +71,7 @@ pub enum DigestError {
     #[error("the key rotation report has {0} unexpected bytes at its end")]
     Trailing(usize),
     /// The digest is longer than any that this release writes.
-    #[error("the key rotation report is too large: {0} bytes, and the limit is {max}", max = Digest::MAX_LEN)]
+    #[error("the key rotation report is too large: {0} bytes, and the limit is {max}", max = RotationDigest::MAX_LEN)]
     TooLong(usize),
     /// The list is too long, not ascending, or does not fit the counts.
     #[error(
@@ -81,7 +81,7 @@ pub enum DigestError {
     Laggards { ready: u32, peers: u32 },
 }
 
-impl Digest {
+impl RotationDigest {
     pub const VERSION: u8 = 1;
     /// Most peers that one digest names. If more are not ready, their names do not help an operator
     /// yet.
@@ -154,14 +154,14 @@ mod tests {
             laggards in btree_map(
                 1..=PeerIndex::MAX,
                 select(vec![Lag::NoKey, Lag::BrokenKey, Lag::NotInstalled, Lag::NotAcknowledged]),
-                0..=Digest::LAGGARDS,
+                0..=RotationDigest::LAGGARDS,
             ),
             more in prop_oneof![Just(0), Just(300)],
             oldest: Option<u32>,
             exhausted: Option<u32>,
-        ) -> Digest {
+        ) -> RotationDigest {
             let lagging = if more > 0 { more } else { laggards.len() as u32 };
-            Digest {
+            RotationDigest {
                 generation: Generation(generation),
                 sequence,
                 epoch: EpochName { incarnation, number, hash },
@@ -183,10 +183,10 @@ mod tests {
         #[test]
         fn digests_are_read_as_they_are_written(digest in any_digest()) {
             let bytes = digest.to_bytes();
-            prop_assert!(bytes.len() <= Digest::MAX_LEN, "{} bytes", bytes.len());
-            prop_assert_eq!(Digest::from_bytes(&bytes), Ok(digest));
+            prop_assert!(bytes.len() <= RotationDigest::MAX_LEN, "{} bytes", bytes.len());
+            prop_assert_eq!(RotationDigest::from_bytes(&bytes), Ok(digest));
             for len in 0..bytes.len() {
-                prop_assert!(Digest::from_bytes(&bytes[..len]).is_err());
+                prop_assert!(RotationDigest::from_bytes(&bytes[..len]).is_err());
             }
         }
 
@@ -195,10 +195,10 @@ mod tests {
             mut bytes in proptest::collection::vec(any::<u8>(), 0..200), versioned: bool,
         ) {
             if versioned && !bytes.is_empty() {
-                bytes[0] = Digest::VERSION;
+                bytes[0] = RotationDigest::VERSION;
             }
-            if let Ok(digest) = Digest::from_bytes(&bytes) {
-                prop_assert_eq!(Digest::from_bytes(&digest.to_bytes()), Ok(digest));
+            if let Ok(digest) = RotationDigest::from_bytes(&bytes) {
+                prop_assert_eq!(RotationDigest::from_bytes(&digest.to_bytes()), Ok(digest));
             }
         }
     }

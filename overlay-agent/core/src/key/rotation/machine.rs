@@ -9,7 +9,7 @@ use super::{
     acknowledgement::Acknowledgement,
     alarm::Alarm,
     alarms::Alarms,
-    digest::{Digest, Lag},
+    digest::{Lag, RotationDigest},
     epochs::{Epochs, LiveEpoch, Material},
     log_view::{LogView, Role},
     peer::{Context, PeerRotation},
@@ -52,7 +52,7 @@ pub enum RotationAction {
         message: Acknowledgement,
     },
     /// Report a digest to the managers.
-    Digest(Digest),
+    Digest(RotationDigest),
 }
 
 /// Why the node refuses an input.
@@ -110,7 +110,7 @@ pub struct Rotation {
 struct DigestClock {
     sequence: u64,
     last: Option<Instant>,
-    said: Option<Digest>,
+    said: Option<RotationDigest>,
     news: bool,
 }
 
@@ -520,7 +520,7 @@ impl Rotation {
         }
     }
 
-    fn next_digest(&mut self) -> Option<Digest> {
+    fn next_digest(&mut self) -> Option<RotationDigest> {
         if self.digest_at()? > self.now {
             return None;
         }
@@ -536,24 +536,26 @@ impl Rotation {
         }
         self.digest.said = Some(digest.clone());
         self.digest.sequence += 1;
-        Some(Digest {
+        Some(RotationDigest {
             sequence: self.digest.sequence,
             ..digest
         })
     }
 
-    fn make_digest(&self) -> Option<Digest> {
+    fn make_digest(&self) -> Option<RotationDigest> {
         let epoch = self.epochs.target()?;
         let (mut peers, mut ready, mut laggards) = (0, 0, Vec::new());
         for (index, _, lag) in self.peers() {
             peers += 1;
             match lag {
                 None => ready += 1,
-                Some(lag) if laggards.len() <= Digest::LAGGARDS => laggards.push((index, lag)),
+                Some(lag) if laggards.len() <= RotationDigest::LAGGARDS => {
+                    laggards.push((index, lag))
+                }
                 Some(_) => {}
             }
         }
-        if laggards.len() > Digest::LAGGARDS {
+        if laggards.len() > RotationDigest::LAGGARDS {
             laggards.clear();
         }
         let oldest = self
@@ -562,7 +564,7 @@ impl Rotation {
             .flat_map(|peer| peer.slots.iter())
             .map(|state| state.epoch)
             .min();
-        Some(Digest {
+        Some(RotationDigest {
             generation: self.identity.generation,
             sequence: 0,
             epoch,

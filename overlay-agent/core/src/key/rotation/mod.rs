@@ -30,7 +30,7 @@
 //!
 //! # The managers
 //!
-//! [`schedule`] decides from the log, the clock and the [`Digest`]s of the nodes when an epoch is
+//! [`schedule`] decides from the log, the clock and the [`RotationDigest`]s of the nodes when an epoch is
 //! staged, activated and retired. [`status`] describes the same for an operator.
 
 mod acknowledgement;
@@ -51,7 +51,7 @@ pub use acknowledgement::{
     Acknowledgement, AcknowledgementError, EpochState, Refused, Seen, Staged,
 };
 pub use alarm::Alarm;
-pub use digest::{Digest, DigestError, Lag};
+pub use digest::{DigestError, Lag, RotationDigest};
 pub use log_view::{LogView, Role, RotationMember};
 pub use machine::{Rotation, RotationAction, RotationError, RotationIdentity, Usage};
 pub use sa::{AdoptedSa, Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey, Transmit};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_ebpf::abi::PeerIndex;
 
-use super::Digest;
+use super::RotationDigest;
 use crate::{
     cluster::id::EpochName,
     key::epochs::{EpochAction, Epochs, Readiness, RotationPhase, RotationReason},
@@ -25,7 +25,7 @@ pub struct Input<'a> {
     /// The members of the roster that gossip considers up.
     pub live: &'a BTreeSet<PeerIndex>,
     /// The last digest of each node.
-    pub digests: &'a BTreeMap<PeerIndex, Digest>,
+    pub digests: &'a BTreeMap<PeerIndex, RotationDigest>,
 }
 
 /// The step that the leader proposes.
@@ -75,7 +75,8 @@ pub fn step(input: &Input<'_>) -> RotationStep {
 /// Whether an SA of the current epoch approaches its limit of packets or bytes.
 fn is_exhausted(input: &Input<'_>) -> bool {
     let current = input.epochs.current().number;
-    let exhausted = |digest: &Digest| digest.exhausted.is_some_and(|epoch| epoch.get() == current);
+    let exhausted =
+        |digest: &RotationDigest| digest.exhausted.is_some_and(|epoch| epoch.get() == current);
     input.digests.values().any(exhausted)
 }
 

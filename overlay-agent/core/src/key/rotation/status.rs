@@ -136,7 +136,7 @@ mod tests {
         cluster::id::Generation,
         key::{
             epochs::{Epochs, Readiness, RotationPolicy, RotationReason},
-            rotation::Digest,
+            rotation::RotationDigest,
         },
         replicated::samples,
     };
@@ -151,7 +151,7 @@ mod tests {
         let mut epochs = Epochs::new(start, epoch(1), policy).expect("a first epoch");
         let staged = epochs.stage(start, first, epoch(2), RotationReason::Operator);
         staged.expect("stages");
-        let digest = |ready, laggards, oldest| Digest {
+        let digest = |ready, laggards, oldest| RotationDigest {
             generation: Generation(1),
             sequence: 1,
             epoch: second,

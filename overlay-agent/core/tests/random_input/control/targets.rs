@@ -14,7 +14,7 @@ use overlay_core::{
         },
         renew::{CertificateRenewalError, RenewRequest, RenewResponse},
     },
-    key::rotation::Digest,
+    key::rotation::RotationDigest,
     replicated::{
         command::{Command, CommandOutcome},
         view::Version,
@@ -88,7 +88,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let body = || RaftPayload::new(vec![1; 40].into());
     let raft_request = |request: RaftRequest| ("raft_request", encode_seed(&request));
     let raft_response = |response: RaftResponse| ("raft_response", encode_seed(&response));
-    let digest = Digest {
+    let digest = RotationDigest {
         generation: Generation(3),
         sequence: 300,
         epoch,

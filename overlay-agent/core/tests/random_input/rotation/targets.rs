@@ -6,8 +6,8 @@ use overlay_core::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
     key::{
         rotation::{
-            Acknowledgement, Digest, Direction, EpochState, KernelEvent, Keying, Lag, LogView,
-            Refused, Role, Rotation, RotationAction, RotationIdentity, RotationMember,
+            Acknowledgement, Direction, EpochState, KernelEvent, Keying, Lag, LogView, Refused,
+            Role, Rotation, RotationAction, RotationDigest, RotationIdentity, RotationMember,
             RotationSettings, Seen, SlotKey, Staged,
         },
         schedule::{EphemeralRecord, EpochSecrets, PublicKey},
@@ -52,14 +52,14 @@ pub fn acknowledgement(bytes: &[u8]) -> bool {
 
 /// Checks that a digest is within its bounds and round-trips.
 pub fn digest(bytes: &[u8]) -> bool {
-    let Ok(digest) = Digest::from_bytes(bytes) else {
+    let Ok(digest) = RotationDigest::from_bytes(bytes) else {
         return false;
     };
-    assert!(digest.laggards.len() <= Digest::LAGGARDS);
+    assert!(digest.laggards.len() <= RotationDigest::LAGGARDS);
     assert!(digest.ready <= digest.peers);
     let encoded = digest.to_bytes();
-    assert!(encoded.len() <= Digest::MAX_LEN);
-    assert_eq!(Digest::from_bytes(&encoded), Ok(digest));
+    assert!(encoded.len() <= RotationDigest::MAX_LEN);
+    assert_eq!(RotationDigest::from_bytes(&encoded), Ok(digest));
     true
 }
 
@@ -236,7 +236,7 @@ impl Fixture {
                     assert!(Acknowledgement::from_bytes(&message.to_bytes()).is_ok());
                 }
                 RotationAction::Digest(digest) => {
-                    assert!(Digest::from_bytes(&digest.to_bytes()).is_ok())
+                    assert!(RotationDigest::from_bytes(&digest.to_bytes()).is_ok())
                 }
                 RotationAction::Alarm(_) | RotationAction::Pull(_) | RotationAction::Publish(_) => {
                 }
@@ -336,7 +336,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         held: vec![Slot::new(9), Slot::new(10)],
         transmit: Some((Slot::new(10), Epoch::new(299))),
     };
-    let digest = Digest {
+    let digest = RotationDigest {
         generation: Generation(1_800_000_000),
         sequence: 3,
         epoch,

@@ -37,7 +37,7 @@ use overlay_core::{
     },
     key::{
         epochs::{NewEpoch, RotationPolicy},
-        rotation::{Acknowledgement, Digest},
+        rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
     replicated::{
@@ -281,7 +281,7 @@ impl ControlBackend for TestBackend {
 
     fn acknowledged(&self, _: Acknowledgement) {}
 
-    fn reported(&self, node: NodeId, digest: Digest) {
+    fn reported(&self, node: NodeId, digest: RotationDigest) {
         if let Some(managers) = self.managers() {
             managers.reported(node, digest);
         }
@@ -650,8 +650,8 @@ impl World {
     }
 
     /// A node says that it is ready in an epoch.
-    pub fn ready(epoch: EpochName, sequence: u64) -> Digest {
-        Digest {
+    pub fn ready(epoch: EpochName, sequence: u64) -> RotationDigest {
+        RotationDigest {
             generation: Generation(1),
             sequence,
             epoch,

@@ -23,8 +23,8 @@ fn index(index: u32) -> PeerIndex {
     PeerIndex::new(index).expect("an index")
 }
 
-fn ready(epoch: u32) -> Digest {
-    Digest {
+fn ready(epoch: u32) -> RotationDigest {
+    RotationDigest {
         generation: Generation(1),
         sequence: 1,
         epoch: name(epoch),
@@ -40,7 +40,7 @@ fn ready(epoch: u32) -> Digest {
 struct Cluster {
     epochs: Epochs,
     live: BTreeSet<PeerIndex>,
-    digests: BTreeMap<PeerIndex, Digest>,
+    digests: BTreeMap<PeerIndex, RotationDigest>,
 }
 
 impl Cluster {
@@ -88,7 +88,7 @@ impl Cluster {
         step(&self.input(seconds))
     }
 
-    fn digest(&mut self, node: u32) -> &mut Digest {
+    fn digest(&mut self, node: u32) -> &mut RotationDigest {
         self.digests.get_mut(&index(node)).expect("a digest")
     }
 }
