@@ -134,7 +134,7 @@ fn a_peer_in_the_middle_of_a_rotation_costs_no_more_than_its_budget() -> Result<
 /// Memory matters where a node has more than few peers.
 fn as_in_a_large_cluster() -> rotation::RotationSettings {
     rotation::RotationSettings {
-        few_peers: 0,
+        max_peers_for_double_lanes: 0,
         ..Default::default()
     }
 }
@@ -244,7 +244,7 @@ impl Other {
         };
         rotation.log(&log, now, rng);
         for (name, secrets) in secrets {
-            rotation.secrets(*name, secrets.clone(), now, rng)?;
+            rotation.handle_secrets(*name, secrets.clone(), now, rng)?;
         }
         Ok(Self {
             key,
@@ -300,7 +300,7 @@ fn exchange(
     let records: Vec<_> = member.rotation().records().collect();
     for other in others {
         for record in &records {
-            other.rotation.record(own, record, now)?;
+            other.rotation.handle_record(own, record, now)?;
         }
         other.rotation.advance(now);
         while let Some(action) = other.rotation.next_action() {

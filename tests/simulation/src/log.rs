@@ -217,7 +217,7 @@ impl World {
         let present = roster.filter(|(_, member)| member.is_present());
         let live = present.filter(|(id, _)| !heard || **id == host.id || up.is_up(**id));
         let live = live.map(|(_, member)| member.index).collect();
-        let step = schedule::step(&schedule::Input {
+        let step = schedule::next_step(&schedule::ScheduleInput {
             epochs: self.cluster().epochs(),
             now: self.cluster().now(self.clock()),
             live: &live,

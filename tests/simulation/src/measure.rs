@@ -229,13 +229,13 @@ pub fn rotation(hosts: usize, seed: u64, loss: f64) -> RotationReport {
             .iter()
             .map(|(_, member)| member.index)
             .collect();
-        let input = schedule::Input {
+        let input = schedule::ScheduleInput {
             epochs: world.cluster().epochs(),
             now: world.clock(),
             live: &live,
             digests: &world.managers.digests,
         };
-        schedule::keepers(&input) == 0
+        schedule::count_old_sa_holders(&input) == 0
     };
     let removed = world.run_until(LIMIT, ms(100), stable);
     assert!(removed, "the epoch before goes");

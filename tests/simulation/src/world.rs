@@ -277,7 +277,7 @@ impl World {
             holders: BTreeMap::new(),
             settings: RotationSettings {
                 lanes: 2,
-                few_peers: 0,
+                max_peers_for_double_lanes: 0,
                 ..RotationSettings::default()
             },
             by_id: BTreeMap::new(),

@@ -149,7 +149,7 @@ impl Member {
                 if let Some(RecordBody::Ephemeral(record)) = self.gossip.store().get(owner, &key) {
                     // The rotation refuses the record of a node that shares no encrypted network
                     // with this one. [`Self::pair`] passes it again if that changes.
-                    let _unpaired = self.rotation.record(owner, &record, now);
+                    let _unpaired = self.rotation.handle_record(owner, &record, now);
                 }
             }
             // A manager has moved, and the view may come from there alone.

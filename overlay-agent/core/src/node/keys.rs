@@ -29,7 +29,7 @@ impl Member {
         rng: &mut impl CryptoRng,
     ) -> Result<(), RotationError> {
         let gossip = secrets.gossip.clone();
-        self.rotation.secrets(name, secrets, now, rng)?;
+        self.rotation.handle_secrets(name, secrets, now, rng)?;
         if self.view.epochs.kept.contains(&name) {
             self.secrets.insert(name, gossip);
         }
@@ -67,7 +67,7 @@ impl Member {
 
     /// Takes the kernel's counters for the SAs of a slot.
     pub fn usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: Usage) {
-        self.rotation.usage(peer, slot, usage);
+        self.rotation.handle_usage(peer, slot, usage);
     }
 
     /// Makes gossip use the secrets of the view's epochs.
@@ -105,7 +105,7 @@ impl Member {
             }
             for signed in self.gossip.store().records_of(member.node) {
                 if let Some(RecordBody::Ephemeral(record)) = signed.record().content.body() {
-                    let _known = self.rotation.record(member.node, record, now);
+                    let _known = self.rotation.handle_record(member.node, record, now);
                 }
             }
         }

@@ -177,7 +177,7 @@ impl Member {
         };
         let mut rotation = Rotation::new(rotation, identity, now);
         if let Some(newest) = newest {
-            rotation.remember(newest);
+            rotation.restore_newest_epoch(newest);
         }
         let mut endpoints = LocalEndpoints::default();
         endpoints.sync_with_view(&view, now);

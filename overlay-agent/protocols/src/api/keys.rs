@@ -6,7 +6,7 @@ use overlay_core::{
         epochs::RotationPhase as LogPhase,
         rotation::{
             schedule::Laggard as Lagging,
-            status::{ClusterStatus, PeerStatus},
+            status::{ClusterRotationStatus, PeerRotationStatus},
         },
     },
 };
@@ -123,12 +123,12 @@ pub struct Sends {
 
 impl ClusterKeys {
     pub fn new(
-        status: &ClusterStatus,
+        status: &ClusterRotationStatus,
         interval_seconds: u64,
         name: impl Fn(PeerIndex) -> String,
     ) -> Self {
         let (phase, next, since) = match status.phase {
-            LogPhase::Stable if status.keepers > 0 => (Phase::Retiring, None, None),
+            LogPhase::Stable if status.old_sa_holders > 0 => (Phase::Retiring, None, None),
             LogPhase::Stable => (Phase::Stable, None, None),
             LogPhase::Staging { next, since, .. } => (Phase::Staging, Some(next), Some(since)),
             LogPhase::Activated { since, .. } => (Phase::Activated, None, Some(since)),
@@ -140,21 +140,24 @@ impl ClusterKeys {
                 index: *index,
                 name: name(*index),
                 reason: match laggard {
-                    Lagging::Silent => "has not reported its status in this epoch".into(),
+                    Lagging::NoDigest => "has not reported its status in this epoch".into(),
                     Lagging::NoSecrets => "has not fetched the secrets for this epoch".into(),
                     Lagging::Pairs(1) => "is waiting for one peer".into(),
                     Lagging::Pairs(pairs) => format!("is waiting for {pairs} peers"),
                 },
-                blamed_by: status.blamed.get(index).map_or(0, |blame| blame.by),
+                blamed_by: status
+                    .reported_lagging
+                    .get(index)
+                    .map_or(0, |blame| blame.reporters),
             })
             .collect();
-        for (index, blame) in &status.blamed {
+        for (index, blame) in &status.reported_lagging {
             if !status.laggards.contains_key(index) {
                 laggards.push(Laggard {
                     index: *index,
                     name: name(*index),
                     reason: blame.reason.to_string(),
-                    blamed_by: blame.by,
+                    blamed_by: blame.reporters,
                 });
             }
         }
@@ -169,17 +172,17 @@ impl ClusterKeys {
             live: status.live,
             staged: status.staged,
             laggards,
-            keepers: status.keepers,
+            keepers: status.old_sa_holders,
         }
     }
 }
 
 impl PeerKeys {
-    pub fn new(status: &PeerStatus, name: impl Fn(PeerIndex) -> String) -> Self {
+    pub fn new(status: &PeerRotationStatus, name: impl Fn(PeerIndex) -> String) -> Self {
         Self {
             index: status.peer,
             name: name(status.peer),
-            sends: status.sends.map(|sends| Sends {
+            sends: status.transmit.map(|sends| Sends {
                 epoch: sends.epoch.get(),
                 slot: sends.slot.get(),
                 lanes: sends.lanes,
@@ -229,7 +232,7 @@ mod tests {
     use overlay_core::{
         key::{
             epochs::RotationReason,
-            rotation::{Lag, status::Blame},
+            rotation::{Lag, status::LagReport},
         },
         time::Timestamp,
     };
@@ -245,11 +248,11 @@ mod tests {
             hash: [0xab; 8],
         };
         let since = Timestamp::from_secs(1_796_000_000);
-        let blame = |by| Blame {
-            by,
+        let blame = |by| LagReport {
+            reporters: by,
             reason: Lag::NoKey,
         };
-        let status = ClusterStatus {
+        let status = ClusterRotationStatus {
             epoch: epoch(7),
             phase: LogPhase::Staging {
                 next: epoch(8),
@@ -261,8 +264,8 @@ mod tests {
             live: 3,
             staged: 2,
             laggards: BTreeMap::from([(index(2), Lagging::Pairs(2))]),
-            blamed: BTreeMap::from([(index(2), blame(1)), (index(9), blame(2))]),
-            keepers: 0,
+            reported_lagging: BTreeMap::from([(index(2), blame(1)), (index(9), blame(2))]),
+            old_sa_holders: 0,
         };
         let keys = ClusterKeys::new(&status, 43_200, |index| format!("n{index}"));
         assert_eq!(keys.phase, Phase::Staging);
@@ -280,9 +283,9 @@ mod tests {
                 ("n9", "has published no key for the epoch", 2)
             ]
         );
-        let over = |keepers| ClusterStatus {
+        let over = |keepers| ClusterRotationStatus {
             phase: LogPhase::Stable,
-            keepers,
+            old_sa_holders: keepers,
             ..status.clone()
         };
         let phase = |keepers| ClusterKeys::new(&over(keepers), 43_200, |_| String::new()).phase;

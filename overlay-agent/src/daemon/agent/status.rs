@@ -12,7 +12,7 @@ use overlay_core::{
     cluster::{gossip::engine::GossipCounters, id::NodeId, member::Availability},
     dataplane::step::from_mapped_bytes,
     diagnostic::ProblemCode,
-    key::{epochs::RotationPhase as LogPhase, rotation::status::PeerStatus},
+    key::{epochs::RotationPhase as LogPhase, rotation::status::PeerRotationStatus},
     network::{networks::ClusterNetwork, ways::Ways},
     replicated::view::{ClusterView, held_back_by},
 };
@@ -369,8 +369,8 @@ pub(super) fn epoch(view: &ClusterView) -> EpochStatus {
 }
 
 /// Why this node sends a peer nothing of encrypted networks; `None` if it does.
-fn closed(peer: &PeerStatus) -> Option<String> {
-    if peer.sends.is_some() {
+fn closed(peer: &PeerRotationStatus) -> Option<String> {
+    if peer.transmit.is_some() {
         return None;
     }
     Some(peer.lag.map_or_else(

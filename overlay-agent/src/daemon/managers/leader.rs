@@ -11,7 +11,7 @@ use overlay_core::{
     },
     key::{
         epochs::{NewEpoch, RotationReason},
-        rotation::schedule::{self, Input, RotationStep},
+        rotation::schedule::{self, RotationStep, ScheduleInput},
     },
     replicated::{command::Command, state::Cluster},
 };
@@ -97,7 +97,7 @@ impl Inner {
             let live = live(log, alive.as_ref(), self.setup.index);
             let now = log.now(clock);
             Some(self.reports.with(log, |digests| {
-                schedule::step(&Input {
+                schedule::next_step(&ScheduleInput {
                     epochs: log.epochs(),
                     now,
                     live: &live,

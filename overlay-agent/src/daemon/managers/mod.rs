@@ -38,7 +38,7 @@ use openraft::{Raft, RaftMetrics, ServerState};
 use overlay_core::{
     cluster::id::NodeId,
     diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject},
-    key::rotation::{RotationDigest, schedule::Input, status::ClusterStatus},
+    key::rotation::{RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus},
     replicated::state::{Cluster, LogState},
 };
 pub use overlay_protocols::managers::address;
@@ -159,13 +159,13 @@ impl Managers {
 
     /// The status of the epochs, for the operator: which nodes have staged, which lag, and why.
     /// Only the leader has all digests.
-    pub fn rotation(&self) -> Option<ClusterStatus> {
+    pub fn rotation(&self) -> Option<ClusterRotationStatus> {
         let clock = self.0.now()?;
         let alive = self.0.setup.liveness.alive();
         self.0.with_log(|log| {
             let log = log?;
             Some(self.0.reports.with(log, |digests| {
-                ClusterStatus::new(&Input {
+                ClusterRotationStatus::new(&ScheduleInput {
                     epochs: log.epochs(),
                     now: log.now(clock),
                     live: &leader::live(log, alive.as_ref(), self.0.setup.index),

@@ -10,7 +10,7 @@ use std::{
 use overlay_core::{
     dataplane::endpoint_name::host_device_name,
     diagnostic::Message,
-    key::{epochs::RotationPhase, rotation::status::PeerStatus},
+    key::{epochs::RotationPhase, rotation::status::PeerRotationStatus},
     probe::PathKind,
     replicated::view::ClusterView,
     time::Timestamp,
@@ -241,7 +241,7 @@ fn peer_readings(
     meters: &Meters,
 ) -> Vec<PeerReading> {
     let names = names(view);
-    let sas: BTreeMap<u32, &PeerStatus> = node
+    let sas: BTreeMap<u32, &PeerRotationStatus> = node
         .peers
         .iter()
         .map(|peer| (peer.peer.get(), peer))
@@ -276,8 +276,8 @@ fn peer_readings(
         Some(PeerReading {
             name: (*names.get(&key.peer)?).to_owned(),
             traffic: stats.into(),
-            closed: sas.map(|peer| peer.sends.is_none()),
-            sas: sas.and_then(|peer| peer.sends).map(|sends| SaReading {
+            closed: sas.map(|peer| peer.transmit.is_none()),
+            sas: sas.and_then(|peer| peer.transmit).map(|sends| SaReading {
                 epoch: sends.epoch.get(),
                 age: sends.age,
                 sequence: sends.sequence_share(),
@@ -349,7 +349,9 @@ fn key_readings(running: &Node, view: &ClusterView, own: Option<&RaftStatus>) ->
     let name = |index: &PeerIndex| names.get(&index.get()).map(|name| (*name).to_owned());
     let lagging = rotation.iter().flat_map(|rotation| {
         let lagging = rotation.laggards.keys();
-        lagging.chain(rotation.blamed.keys()).filter_map(name)
+        lagging
+            .chain(rotation.reported_lagging.keys())
+            .filter_map(name)
     });
     // Nodes that lag are often blamed, too.
     let lagging: BTreeSet<String> = lagging.collect();

@@ -10,7 +10,7 @@ use overlay_core::{
     diagnostic::{Message, ProblemCode},
     key::rotation::{
         Direction, SlotKey,
-        status::{PeerStatus, peers},
+        status::{PeerRotationStatus, peers},
     },
     node::Member,
     probe::cause::PathProblem,
@@ -32,7 +32,7 @@ pub struct RunningStatus {
     pub time: Timestamp,
     pub epochs: EpochsView,
     /// The other nodes with which this one shares an encrypted network.
-    pub peers: Vec<PeerStatus>,
+    pub peers: Vec<PeerRotationStatus>,
     pub gossip: GossipStatus,
     pub kernel: KernelStatus,
     pub managers: ManagersStatus,

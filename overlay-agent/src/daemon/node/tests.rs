@@ -638,7 +638,7 @@ fn endpoints_are_seen_by_the_others_encrypted_and_outlive_their_agent() {
         eventually("every pair is open", || world.open() == 6).await;
         let status = world.node(2).status();
         assert_eq!(status.peers.len(), 2, "{status:?}");
-        assert!(status.peers.iter().all(|peer| peer.sends.is_some()));
+        assert!(status.peers.iter().all(|peer| peer.transmit.is_some()));
         assert_eq!(status.kernel.local_endpoints, 1);
         assert!(
             status.alarms.is_empty() && status.problems.is_empty(),

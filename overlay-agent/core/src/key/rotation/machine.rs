@@ -38,7 +38,7 @@ pub enum RotationAction {
     /// Show an alarm to the operator.
     Alarm(Alarm),
     /// Ask managers for the secrets of an epoch until one returns them, and pass them to
-    /// [`Rotation::secrets`].
+    /// [`Rotation::handle_secrets`].
     Pull(EpochName),
     /// Sign a record and publish it by gossip.
     Publish(EphemeralRecord),
@@ -139,7 +139,7 @@ impl Rotation {
 
     /// Sets the newest epoch that an earlier agent has seen, so that epochs of an older incarnation
     /// are refused.
-    pub fn remember(&mut self, newest: EpochName) {
+    pub fn restore_newest_epoch(&mut self, newest: EpochName) {
         self.newest = self.newest.max(Some(newest));
     }
 
@@ -155,7 +155,7 @@ impl Rotation {
             self.alarms.raise(Alarm::GenerationBehind { ours, known });
             self.ended = true;
         }
-        self.with_peer(peer, 0, |peer, ctx| peer.adopt(sas, transmit, ctx));
+        self.update_peer(peer, 0, |peer, ctx| peer.adopt(sas, transmit, ctx));
     }
 
     /// Takes a view of the log, unless it is older than the last one.
@@ -175,7 +175,7 @@ impl Rotation {
         if epochs_changed {
             let all: Vec<_> = self.peers.keys().copied().collect();
             for peer in all {
-                self.with_peer(peer, 0, |peer, _| peer.epochs_changed());
+                self.update_peer(peer, 0, |peer, _| peer.epochs_changed());
             }
         }
     }
@@ -190,7 +190,7 @@ impl Rotation {
         self.publish.clear();
         let all: Vec<_> = self.peers.keys().copied().collect();
         for peer in all {
-            self.with_peer(peer, 0, |peer, ctx| peer.leave(ctx));
+            self.update_peer(peer, 0, |peer, ctx| peer.leave(ctx));
         }
     }
 
@@ -276,13 +276,13 @@ impl Rotation {
             .map(|peer| peer.index)
             .collect();
         for peer in gone {
-            self.with_peer(peer, 0, |peer, ctx| peer.leave(ctx));
+            self.update_peer(peer, 0, |peer, ctx| peer.leave(ctx));
         }
         for (index, member) in &view.peers {
             let known = self.peers.get(index);
             if known.is_none_or(|peer| peer.gone || peer.node.is_none()) {
                 let first_slot = rng.next_u32().to_le_bytes()[0];
-                self.with_peer(*index, first_slot, |peer, ctx| {
+                self.update_peer(*index, first_slot, |peer, ctx| {
                     peer.join(member.node, ctx);
                 });
             }
@@ -291,7 +291,7 @@ impl Rotation {
 
     /// Takes the secrets of an epoch that a manager returned. Secrets that the log does not ask for
     /// are dropped.
-    pub fn secrets(
+    pub fn handle_secrets(
         &mut self,
         name: EpochName,
         secrets: EpochSecrets,
@@ -316,13 +316,13 @@ impl Rotation {
         self.digest.news = true;
         let all: Vec<_> = self.peers.keys().copied().collect();
         for peer in all {
-            self.with_peer(peer, 0, |peer, _| peer.epochs_changed());
+            self.update_peer(peer, 0, |peer, _| peer.epochs_changed());
         }
         Ok(())
     }
 
     /// Takes an ephemeral record from gossip, whose signature was checked.
-    pub fn record(
+    pub fn handle_record(
         &mut self,
         signer: NodeId,
         record: &EphemeralRecord,
@@ -334,7 +334,7 @@ impl Rotation {
             return Ok(());
         }
         let peer = self.peer_of(signer)?;
-        self.with_peer(peer, 0, |peer, ctx| peer.record(record, ctx));
+        self.update_peer(peer, 0, |peer, ctx| peer.record(record, ctx));
         Ok(())
     }
 
@@ -374,7 +374,7 @@ impl Rotation {
         if named != (cluster, signer, node, peer) {
             return Err(RotationError::Misdirected { signer });
         }
-        self.with_peer(peer, 0, |peer, ctx| peer.receive(message, ctx));
+        self.update_peer(peer, 0, |peer, ctx| peer.receive(message, ctx));
         Ok(())
     }
 
@@ -389,12 +389,12 @@ impl Rotation {
     pub fn kernel(&mut self, peer: PeerIndex, slot: SlotKey, event: KernelEvent, now: Instant) {
         self.now = self.now.max(now);
         if self.peers.contains_key(&peer) {
-            self.with_peer(peer, 0, |peer, ctx| peer.kernel(slot, event, ctx));
+            self.update_peer(peer, 0, |peer, ctx| peer.kernel(slot, event, ctx));
         }
     }
 
     /// Takes the kernel's counters of an SA.
-    pub fn usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: Usage) {
+    pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: Usage) {
         let over = usage.sequence >= self.settings.sequence_limit
             || usage.bytes >= self.settings.byte_limit;
         let state = self
@@ -421,7 +421,7 @@ impl Rotation {
             .map(|(_, peer)| *peer)
             .collect();
         for peer in due {
-            self.with_peer(peer, 0, |_, _| {});
+            self.update_peer(peer, 0, |_, _| {});
         }
     }
 
@@ -511,7 +511,7 @@ impl Rotation {
     fn digest_at(&self) -> Option<Instant> {
         self.epochs.target().filter(|_| !self.ended)?;
         let changing = self.epochs.live.len() > 1;
-        let every = self.settings.digest;
+        let every = self.settings.digest_interval;
         match self.digest.last {
             None => Some(self.now),
             Some(last) if self.digest.news => Some(last + every),
@@ -527,7 +527,7 @@ impl Rotation {
         let repeated = self
             .digest
             .last
-            .is_none_or(|last| last + self.settings.digest * 10 <= self.now);
+            .is_none_or(|last| last + self.settings.digest_interval * 10 <= self.now);
         self.digest.last = Some(self.now);
         self.digest.news = false;
         let digest = self.make_digest()?;
@@ -578,7 +578,7 @@ impl Rotation {
     }
 
     /// Passes an input to a peer and then updates the peer's SAs.
-    fn with_peer(
+    fn update_peer(
         &mut self,
         index: PeerIndex,
         first_slot: u8,

@@ -1,6 +1,6 @@
 //! The step of a rotation that the managers must take next.
 //!
-//! [`step`] is a pure function of the log's record of epochs, the clock, the live nodes and their
+//! [`next_step`] is a pure function of the log's record of epochs, the clock, the live nodes and their
 //! digests. Any manager may call it, but only the log commits a step, by compare-and-set on the one
 //! before. The times of a step are times in the log, so a change of the leader neither hastens nor
 //! delays it.
@@ -18,7 +18,7 @@ use crate::{
 
 /// Everything on which a step depends.
 #[derive(Debug, Clone, Copy)]
-pub struct Input<'a> {
+pub struct ScheduleInput<'a> {
     pub epochs: &'a Epochs,
     /// The time of the log, which never goes back.
     pub now: Timestamp,
@@ -42,8 +42,8 @@ pub enum RotationStep {
 }
 
 /// The step that is due now.
-pub fn step(input: &Input<'_>) -> RotationStep {
-    let Input { epochs, now, .. } = *input;
+pub fn next_step(input: &ScheduleInput<'_>) -> RotationStep {
+    let ScheduleInput { epochs, now, .. } = *input;
     let is_ready = || laggards(input).is_empty();
     let until = match epochs.due_action(now) {
         EpochAction::Stage(reason) => return RotationStep::Stage(reason),
@@ -73,7 +73,7 @@ pub fn step(input: &Input<'_>) -> RotationStep {
 }
 
 /// Whether an SA of the current epoch approaches its limit of packets or bytes.
-fn is_exhausted(input: &Input<'_>) -> bool {
+fn is_exhausted(input: &ScheduleInput<'_>) -> bool {
     let current = input.epochs.current().number;
     let exhausted =
         |digest: &RotationDigest| digest.exhausted.is_some_and(|epoch| epoch.get() == current);
@@ -84,7 +84,7 @@ fn is_exhausted(input: &Input<'_>) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Laggard {
     /// No digest of the node about this epoch has arrived.
-    Silent,
+    NoDigest,
     /// The node has not pulled the secrets.
     NoSecrets,
     /// This many of the node's pairs with live nodes are not ready.
@@ -93,7 +93,7 @@ pub enum Laggard {
 
 /// The live nodes that are not ready in the newest epoch. Pairs with nodes that are down do not
 /// count.
-pub fn laggards(input: &Input<'_>) -> BTreeMap<PeerIndex, Laggard> {
+pub fn laggards(input: &ScheduleInput<'_>) -> BTreeMap<PeerIndex, Laggard> {
     let target = input.epochs.target();
     input
         .live
@@ -104,7 +104,7 @@ pub fn laggards(input: &Input<'_>) -> BTreeMap<PeerIndex, Laggard> {
                 .get(index)
                 .filter(|digest| digest.epoch == target);
             let reason = match digest {
-                None => Some(Laggard::Silent),
+                None => Some(Laggard::NoDigest),
                 Some(digest) if !digest.secrets => Some(Laggard::NoSecrets),
                 Some(digest) => {
                     let waiting = if digest.laggards.is_empty() {
@@ -124,13 +124,13 @@ pub fn laggards(input: &Input<'_>) -> BTreeMap<PeerIndex, Laggard> {
 
 /// The number of live nodes that report SAs of an epoch before the current one. Receivers keep
 /// theirs for a while after the epoch has retired.
-pub fn keepers(input: &Input<'_>) -> usize {
+pub fn count_old_sa_holders(input: &ScheduleInput<'_>) -> usize {
     let current = input.epochs.current().number;
-    let keeps = |index: &&PeerIndex| {
+    let has_old_sas = |index: &&PeerIndex| {
         let oldest = input.digests.get(index).and_then(|digest| digest.oldest);
         oldest.is_some_and(|oldest| oldest.get() < current)
     };
-    input.live.iter().filter(keeps).count()
+    input.live.iter().filter(has_old_sas).count()
 }
 
 #[cfg(test)]

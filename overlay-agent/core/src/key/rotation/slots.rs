@@ -15,17 +15,17 @@ use super::{
 
 /// The progress of the SAs of a slot.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub(crate) enum SlotProgress {
     /// The keys by lane, which the executor has not received.
     New(Vec<KeyMaterial>),
     /// The executor has the keys, and no copy is left here.
-    HandedOut,
+    Installing,
     /// The kernel has installed the SAs.
     Ready,
     /// The slot is not desired any more. Its number is free once the executor has removed the SAs.
-    Leaving,
+    Removing,
     /// The slot was dropped before the executor received it, so no removal will be reported.
-    Void,
+    Cancelled,
 }
 
 /// The SAs of one slot and direction.
@@ -42,30 +42,35 @@ pub(crate) struct SlotState {
     pub session: u64,
     /// Age among the slots of this peer and direction: larger is newer.
     pub order: u64,
-    pub progress: Progress,
+    pub progress: SlotProgress,
     /// When the slot was made or began to carry the traffic.
     pub since: Instant,
     /// Since when no packet is sent in the slot, as far as this node knows.
-    pub idle: Option<Instant>,
+    pub idle_since: Option<Instant>,
     /// When the slot ends although the sender has not reported it as idle.
     pub expires: Option<Instant>,
 }
 
 impl SlotState {
-    pub fn is_leaving(&self) -> bool {
-        matches!(self.progress, Progress::Leaving | Progress::Void)
+    pub fn is_released(&self) -> bool {
+        matches!(
+            self.progress,
+            SlotProgress::Removing | SlotProgress::Cancelled
+        )
     }
 
     /// Ends the use of the slot, and drops keys that the executor has not received.
-    pub fn let_go(&mut self) {
+    pub fn release(&mut self) {
         self.progress = match self.progress {
-            Progress::New(_) | Progress::Void => Progress::Void,
-            Progress::HandedOut | Progress::Ready | Progress::Leaving => Progress::Leaving,
+            SlotProgress::New(_) | SlotProgress::Cancelled => SlotProgress::Cancelled,
+            SlotProgress::Installing | SlotProgress::Ready | SlotProgress::Removing => {
+                SlotProgress::Removing
+            }
         };
     }
 
     pub fn is_ready(&self) -> bool {
-        self.progress == Progress::Ready
+        self.progress == SlotProgress::Ready
     }
 }
 
@@ -85,13 +90,16 @@ impl Slots {
         self.0.iter_mut()
     }
 
-    pub fn of(&self, direction: Direction) -> impl Iterator<Item = &SlotState> {
+    pub fn in_direction(&self, direction: Direction) -> impl Iterator<Item = &SlotState> {
         self.0
             .iter()
             .filter(move |state| state.key.direction == direction)
     }
 
-    pub fn of_mut(&mut self, direction: Direction) -> impl Iterator<Item = &mut SlotState> {
+    pub fn in_direction_mut(
+        &mut self,
+        direction: Direction,
+    ) -> impl Iterator<Item = &mut SlotState> {
         self.0
             .iter_mut()
             .filter(move |state| state.key.direction == direction)
@@ -111,33 +119,36 @@ impl Slots {
 
     /// Forgets a slot that the executor has removed, unless the slot is still desired. Returns
     /// whether it did.
-    pub fn removed(&mut self, key: SlotKey) -> bool {
+    pub fn confirm_removal(&mut self, key: SlotKey) -> bool {
         let before = self.0.len();
         self.0
-            .retain(|state| state.key != key || !state.is_leaving());
+            .retain(|state| state.key != key || !state.is_released());
         self.0.len() < before
     }
 
     /// Makes room for one more slot of a direction. If there is none, the oldest slot that is not
     /// `needed` begins to be removed, and the result is `false` until it is gone.
     pub fn make_room(&mut self, direction: Direction, needed: impl Fn(&SlotState) -> bool) -> bool {
-        if self.of(direction).count() < Self::MAX {
+        if self.in_direction(direction).count() < Self::MAX {
             return true;
         }
-        if self.of(direction).all(|state| !state.is_leaving())
+        if self
+            .in_direction(direction)
+            .all(|state| !state.is_released())
             && let Some(oldest) = self
-                .of_mut(direction)
+                .in_direction_mut(direction)
                 .filter(|state| !needed(state))
                 .min_by_key(|state| state.order)
         {
-            oldest.let_go();
+            oldest.release();
         }
         false
     }
 
     /// Forgets slots that were dropped before the executor received them.
-    pub fn sweep(&mut self) {
-        self.0.retain(|state| state.progress != Progress::Void);
+    pub fn drop_cancelled(&mut self) {
+        self.0
+            .retain(|state| state.progress != SlotProgress::Cancelled);
     }
 
     pub fn push(&mut self, state: SlotState) {
@@ -149,17 +160,20 @@ impl Slots {
     pub fn newest(
         &self,
         direction: Direction,
-        fits: impl Fn(&SlotState) -> bool,
+        predicate: impl Fn(&SlotState) -> bool,
     ) -> Option<&SlotState> {
-        self.of(direction)
-            .filter(|state| !state.is_leaving() && fits(state))
+        self.in_direction(direction)
+            .filter(|state| !state.is_released() && predicate(state))
             .max_by_key(|state| state.order)
     }
 
     /// The next slot number after `last` that neither node still uses.
-    pub fn free_inbound(&self, last: Slot, held: &[Slot]) -> Slot {
+    pub fn next_free_inbound(&self, last: Slot, peer_slots: &[Slot]) -> Slot {
         let taken = |slot: Slot| {
-            held.contains(&slot) || self.of(Direction::In).any(|state| state.key.slot == slot)
+            peer_slots.contains(&slot)
+                || self
+                    .in_direction(Direction::In)
+                    .any(|state| state.key.slot == slot)
         };
         let mut slot = last;
         loop {
@@ -188,37 +202,40 @@ mod tests {
             receiver_generation: Generation(1),
             session: 0,
             order: u64::from(slot),
-            progress: Progress::Ready,
+            progress: SlotProgress::Ready,
             since: Instant::default(),
-            idle: None,
+            idle_since: None,
             expires: None,
         }
     }
 
     #[test]
-    fn a_number_that_either_end_knows_is_passed_over() {
+    fn slot_numbers_in_use_on_either_node_are_skipped() {
         let mut slots = Slots::default();
         slots.push(state(Direction::In, 0));
         slots.push(state(Direction::Out, 2));
-        let held = [Slot::new(1)];
-        assert_eq!(slots.free_inbound(Slot::new(255), &held), Slot::new(2));
+        let peer_slots = [Slot::new(1)];
+        assert_eq!(
+            slots.next_free_inbound(Slot::new(255), &peer_slots),
+            Slot::new(2)
+        );
     }
 
     #[test]
-    fn the_oldest_slot_that_is_not_needed_makes_room_once() {
+    fn make_room_releases_only_the_oldest_unneeded_slot() {
         let mut slots = Slots::default();
         (0..4).for_each(|slot| slots.push(state(Direction::In, slot)));
         let needed = |state: &SlotState| state.key.slot == Slot::new(0);
         assert!(!slots.make_room(Direction::In, needed));
         assert!(!slots.make_room(Direction::In, needed), "one at a time");
-        let leaving: Vec<_> = slots
+        let released: Vec<_> = slots
             .iter()
-            .filter(|state| state.is_leaving())
+            .filter(|state| state.is_released())
             .map(|state| state.key)
             .collect();
-        assert_eq!(leaving.len(), 1);
-        assert_eq!(leaving[0].slot, Slot::new(1));
-        assert!(slots.removed(leaving[0]));
+        assert_eq!(released.len(), 1);
+        assert_eq!(released[0].slot, Slot::new(1));
+        assert!(slots.confirm_removal(released[0]));
         assert!(slots.make_room(Direction::In, needed));
         assert!(slots.make_room(Direction::Out, needed));
     }

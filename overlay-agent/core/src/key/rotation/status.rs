@@ -7,7 +7,7 @@ use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 
 use super::{
     Lag, Rotation, Usage,
-    schedule::{self, Input, Laggard},
+    schedule::{self, Laggard, ScheduleInput},
 };
 use crate::{
     cluster::id::EpochName,
@@ -17,7 +17,7 @@ use crate::{
 
 /// The state of the cluster's epochs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterStatus {
+pub struct ClusterRotationStatus {
     pub epoch: EpochName,
     pub phase: RotationPhase,
     /// The time since the newest epoch was staged.
@@ -30,31 +30,31 @@ pub struct ClusterStatus {
     /// The live nodes that are not ready in the newest epoch, and why.
     pub laggards: BTreeMap<PeerIndex, Laggard>,
     /// The nodes that ready nodes report as not ready.
-    pub blamed: BTreeMap<PeerIndex, Blame>,
+    pub reported_lagging: BTreeMap<PeerIndex, LagReport>,
     /// The number of live nodes that still hold SAs of an epoch before `epoch`.
-    pub keepers: usize,
+    pub old_sa_holders: usize,
 }
 
 /// How many nodes report a node as not ready, and the first reason that they give.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Blame {
-    pub by: u32,
+pub struct LagReport {
+    pub reporters: u32,
     pub reason: Lag,
 }
 
-impl ClusterStatus {
-    pub fn new(input: &Input<'_>) -> Self {
-        let Input { epochs, now, .. } = *input;
+impl ClusterRotationStatus {
+    pub fn new(input: &ScheduleInput<'_>) -> Self {
+        let ScheduleInput { epochs, now, .. } = *input;
         let target = epochs.target();
         let laggards = schedule::laggards(input);
-        let mut blamed = BTreeMap::new();
+        let mut reported_lagging = BTreeMap::new();
         for digest in input.digests.values() {
             for (peer, reason) in digest.laggards.iter().filter(|_| digest.epoch == target) {
-                let blame = blamed.entry(*peer).or_insert(Blame {
-                    by: 0,
+                let report = reported_lagging.entry(*peer).or_insert(LagReport {
+                    reporters: 0,
                     reason: *reason,
                 });
-                blame.by += 1;
+                report.reporters += 1;
             }
         }
         Self {
@@ -65,25 +65,25 @@ impl ClusterStatus {
             live: input.live.len(),
             staged: input.live.len() - laggards.len(),
             laggards,
-            blamed,
-            keepers: schedule::keepers(input),
+            reported_lagging,
+            old_sa_holders: schedule::count_old_sa_holders(input),
         }
     }
 }
 
 /// The state of one peer, as a node sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PeerStatus {
+pub struct PeerRotationStatus {
     pub peer: PeerIndex,
     /// The SAs in which the node sends; `None` if encrypted networks to the peer are closed.
-    pub sends: Option<SendStatus>,
+    pub transmit: Option<TransmitStatus>,
     /// What is missing in the newest epoch.
     pub lag: Option<Lag>,
 }
 
 /// The SAs that carry the traffic to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SendStatus {
+pub struct TransmitStatus {
     pub epoch: Epoch,
     pub slot: Slot,
     pub lanes: u8,
@@ -96,7 +96,7 @@ pub struct SendStatus {
     pub sequence: u64,
 }
 
-impl SendStatus {
+impl TransmitStatus {
     /// Used part of the sequence numbers, 0 to 1.
     pub fn sequence_share(&self) -> f64 {
         self.sequence as f64 / u64::MAX as f64
@@ -109,12 +109,12 @@ pub fn peers(
     rotation: &Rotation,
     usage: &BTreeMap<PeerIndex, Usage>,
     now: Instant,
-) -> Vec<PeerStatus> {
+) -> Vec<PeerRotationStatus> {
     rotation
         .peers()
         .map(|(peer, sends, lag)| {
             let used = usage.get(&peer);
-            let sends = sends.map(|(transmit, since)| SendStatus {
+            let sends = sends.map(|(transmit, since)| TransmitStatus {
                 epoch: transmit.epoch,
                 slot: transmit.slot,
                 lanes: transmit.lanes,
@@ -122,7 +122,11 @@ pub fn peers(
                 bytes: used.map_or(0, |used| used.bytes),
                 sequence: used.map_or(0, |used| used.sequence),
             });
-            PeerStatus { peer, sends, lag }
+            PeerRotationStatus {
+                peer,
+                transmit: sends,
+                lag,
+            }
         })
         .collect()
 }
@@ -142,7 +146,7 @@ mod tests {
     };
 
     #[test]
-    fn the_status_names_who_lags_and_why() {
+    fn status_lists_laggards_with_reasons() {
         let index = |index| PeerIndex::new(index).expect("an index");
         let epoch = |number| samples::epoch(0, number);
         let (first, second) = (epoch(1).name, epoch(2).name);
@@ -162,15 +166,15 @@ mod tests {
             oldest: Some(Epoch::new(oldest)),
             exhausted: None,
         };
-        let blame = vec![(index(3), Lag::NoKey)];
-        let waits = [vec![(index(1), Lag::NotAcknowledged)], blame.clone()].concat();
+        let report = vec![(index(3), Lag::NoKey)];
+        let waits = [vec![(index(1), Lag::NotAcknowledged)], report.clone()].concat();
         let digests = BTreeMap::from([
-            (index(1), digest(1, blame, 1)),
+            (index(1), digest(1, report, 1)),
             (index(2), digest(0, waits, 2)),
         ]);
         let live = BTreeSet::from([index(1), index(2)]);
         let status = |epochs: &Epochs| {
-            ClusterStatus::new(&Input {
+            ClusterRotationStatus::new(&ScheduleInput {
                 epochs,
                 now: start.saturating_add(Duration::from_secs(7)),
                 live: &live,
@@ -179,19 +183,32 @@ mod tests {
         };
         let staging = status(&epochs);
         assert_eq!(staging.age, Duration::from_secs(7));
-        assert_eq!((staging.live, staging.staged, staging.keepers), (2, 1, 0));
+        assert_eq!(
+            (staging.live, staging.staged, staging.old_sa_holders),
+            (2, 1, 0)
+        );
         assert_eq!(
             staging.laggards,
             BTreeMap::from([(index(2), Laggard::Pairs(1))])
         );
         let reason = Lag::NoKey;
-        assert_eq!(staging.blamed[&index(3)], Blame { by: 2, reason });
+        assert_eq!(
+            staging.reported_lagging[&index(3)],
+            LagReport {
+                reporters: 2,
+                reason
+            }
+        );
         assert_eq!(
             staging.next_rotation.since(start),
             Duration::from_secs(12 * 3600)
         );
         let activated = epochs.activate(start, second, Readiness::All);
         activated.expect("activates");
-        assert_eq!(status(&epochs).keepers, 1, "node 1 has SAs of epoch 1");
+        assert_eq!(
+            status(&epochs).old_sa_holders,
+            1,
+            "node 1 has SAs of epoch 1"
+        );
     }
 }

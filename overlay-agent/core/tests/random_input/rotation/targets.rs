@@ -126,7 +126,7 @@ impl Fixture {
         for (name, secrets) in epoch_names.into_iter().zip(secrets) {
             fixture
                 .rotation
-                .secrets(name, secrets, now, &mut rng)
+                .handle_secrets(name, secrets, now, &mut rng)
                 .expect("the secrets of the epoch");
         }
         fixture.local_keys = fixture

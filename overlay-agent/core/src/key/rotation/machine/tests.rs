@@ -36,7 +36,7 @@ fn machine(node: usize, generation: u64) -> Rotation {
     };
     let settings = RotationSettings {
         lanes: 2,
-        few_peers: 0,
+        max_peers_for_double_lanes: 0,
         ..RotationSettings::default()
     };
     Rotation::new(settings, identity, Instant::default())
@@ -82,7 +82,7 @@ impl Pair {
             if *role != Role::Retiring {
                 let secrets = self.secrets[name].clone();
                 self.nodes[node]
-                    .secrets(*name, secrets, self.now, &mut self.rng)
+                    .handle_secrets(*name, secrets, self.now, &mut self.rng)
                     .expect("the epoch's secrets");
             }
         }
@@ -93,7 +93,7 @@ impl Pair {
             let records: Vec<_> = self.nodes[node].records().collect();
             for record in records {
                 self.nodes[1 - node]
-                    .record(id(node), &record, self.now)
+                    .handle_record(id(node), &record, self.now)
                     .expect("of a peer");
             }
         }
@@ -194,7 +194,7 @@ fn a_key_leaves_the_machine_once() {
     let (sas, _) = pair.actions(0);
     assert_eq!(new(sas.as_ref()).len(), 1);
     // Anything that makes the machine say it all again.
-    pair.nodes[0].usage(
+    pair.nodes[0].handle_usage(
         index(1),
         new(sas.as_ref())[0],
         Usage {
@@ -244,7 +244,7 @@ fn many_inputs_before_one_look_at_the_actions_leave_no_slot_behind() {
             ..pair.nodes[1].records().next().expect("its key")
         };
         pair.nodes[0]
-            .record(id(1), &record, pair.now)
+            .handle_record(id(1), &record, pair.now)
             .expect("of a peer");
     }
     let (sas, _) = pair.actions(0);
@@ -288,10 +288,10 @@ fn traffic_to_a_peer_that_is_slow_goes_on_for_a_while_after_its_epoch_has_retire
     let epoch = |pair: &Pair| pair.nodes[0].transmit(index(1)).map(|now| now.epoch.get());
     let settings = RotationSettings::default();
     assert!(
-        settings.overtime < settings.linger,
+        settings.transmit_grace < settings.linger,
         "the peer still receives"
     );
-    pair.wait(settings.overtime - Duration::from_millis(1));
+    pair.wait(settings.transmit_grace - Duration::from_millis(1));
     assert_eq!(epoch(&pair), Some(1));
     pair.wait(Duration::from_millis(1));
     assert_eq!(epoch(&pair), None);
@@ -337,8 +337,8 @@ fn what_an_earlier_agent_left_stays_until_it_is_replaced() {
     assert_ne!(Some(now), transmit);
     let slots = &pair.nodes[0].peers[&index(1)].slots;
     let generations: Vec<_> = slots
-        .of(Direction::Out)
-        .filter(|state| !state.is_leaving())
+        .in_direction(Direction::Out)
+        .filter(|state| !state.is_released())
         .map(|state| state.sender_generation)
         .collect();
     assert_eq!(
@@ -436,7 +436,7 @@ fn sas_refused_at_different_times_are_made_again_together() {
 fn a_node_with_few_peers_receives_on_twice_as_many_lanes() {
     let mut pair = Pair::new();
     pair.nodes[1] = machine(1, 2);
-    pair.nodes[1].settings.few_peers = 1;
+    pair.nodes[1].settings.max_peers_for_double_lanes = 1;
     pair.see(1);
     pair.run();
     let lanes = |from: usize, to| pair.nodes[from].transmit(index(to)).map(|it| it.lanes);

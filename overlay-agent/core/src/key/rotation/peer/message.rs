@@ -105,17 +105,17 @@ impl PeerRotation {
         };
         let Some(order) = self
             .slots
-            .of(Direction::In)
+            .in_direction(Direction::In)
             .find(|state| state.key.slot == slot)
             .map(|state| state.order)
         else {
             return;
         };
-        for state in self.slots.of_mut(Direction::In) {
+        for state in self.slots.in_direction_mut(Direction::In) {
             if state.order < order && !self.their_held.contains(&state.key.slot) {
-                state.idle.get_or_insert(now);
+                state.idle_since.get_or_insert(now);
             } else {
-                state.idle = None;
+                state.idle_since = None;
             }
         }
     }
@@ -150,7 +150,7 @@ impl PeerRotation {
             epochs: self.epoch_states(ctx),
             held: self
                 .slots
-                .of(Direction::Out)
+                .in_direction(Direction::Out)
                 .map(|state| state.key.slot)
                 .collect(),
             transmit: self

@@ -15,7 +15,7 @@ use super::{
     epochs::Epochs,
     sa::{AdoptedSa, Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey, Transmit},
     settings::RotationSettings,
-    slots::{Progress, SlotState, Slots},
+    slots::{SlotProgress, SlotState, Slots},
 };
 use crate::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
@@ -219,7 +219,7 @@ impl PeerRotation {
                     state.lanes += 1;
                 } else {
                     // The earlier agent stopped between two lanes, or a lane was removed by hand.
-                    state.let_go();
+                    state.release();
                 }
                 continue;
             }
@@ -245,15 +245,15 @@ impl PeerRotation {
                 receiver_generation: sa.receiver_generation,
                 session: 0,
                 order: ctx.count(),
-                progress: Progress::Ready,
+                progress: SlotProgress::Ready,
                 since: ctx.now,
-                idle: (sa.direction == Direction::Out && !sends(sa)).then_some(ctx.now),
+                idle_since: (sa.direction == Direction::Out && !sends(sa)).then_some(ctx.now),
                 expires: None,
             });
             if sa.lane.get() != 0
                 && let Some(state) = self.slots.get_mut(key(sa))
             {
-                state.let_go();
+                state.release();
             }
         }
         self.transmit = transmit
@@ -281,7 +281,7 @@ impl PeerRotation {
         *self = Self::new(self.index, self.last_inbound.get());
         (self.slots, self.node, self.gone, self.changed) = (slots, node, true, true);
         for state in self.slots.iter_mut() {
-            state.let_go();
+            state.release();
         }
     }
 
@@ -377,10 +377,10 @@ impl PeerRotation {
         };
         match event {
             KernelEvent::Installed => {
-                if state.progress != Progress::HandedOut {
+                if state.progress != SlotProgress::Installing {
                     return;
                 }
-                state.progress = Progress::Ready;
+                state.progress = SlotProgress::Ready;
                 state.since = ctx.now;
                 *retry = Retry::default();
                 if inbound {
@@ -388,12 +388,12 @@ impl PeerRotation {
                 }
             }
             KernelEvent::Failed => {
-                if state.is_leaving() {
+                if state.is_released() {
                     return;
                 }
-                state.let_go();
+                state.release();
                 retry.failed(ctx.settings, ctx.now);
-                if retry.failures == ctx.settings.failures_alarm {
+                if retry.failures == ctx.settings.failure_alarm_threshold {
                     ctx.alarms.raise(Alarm::KernelRefuses {
                         peer: self.index,
                         direction: key.direction,
@@ -404,16 +404,16 @@ impl PeerRotation {
                 self.changed = true;
             }
             KernelEvent::Lost => {
-                if state.is_leaving() {
+                if state.is_released() {
                     return;
                 }
-                state.let_go();
+                state.release();
                 self.changed = true;
                 self.send_soon(ctx);
             }
             KernelEvent::Removed => {
                 let live = ctx.epochs.role(state.epoch, state.name).is_some();
-                if self.slots.removed(key) && !inbound {
+                if self.slots.confirm_removal(key) && !inbound {
                     self.outbox.news = true;
                     if live {
                         // The peer drops SAs of a retired epoch without a message. Those of a live
@@ -435,15 +435,15 @@ impl PeerRotation {
         for direction in [Direction::In, Direction::Out] {
             for state in self
                 .slots
-                .of_mut(direction)
-                .filter(|state| !state.is_leaving())
+                .in_direction_mut(direction)
+                .filter(|state| !state.is_released())
             {
                 let mut keys = match &mut state.progress {
-                    Progress::New(keys) => std::mem::take(keys).into_iter(),
+                    SlotProgress::New(keys) => std::mem::take(keys).into_iter(),
                     _ => Vec::new().into_iter(),
                 };
-                if matches!(state.progress, Progress::New(_)) {
-                    state.progress = Progress::HandedOut;
+                if matches!(state.progress, SlotProgress::New(_)) {
+                    state.progress = SlotProgress::Installing;
                 }
                 for lane in 0..state.lanes {
                     sas.push(Sa {

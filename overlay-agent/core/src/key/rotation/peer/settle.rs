@@ -14,7 +14,7 @@ use crate::{
             epochs::Used,
             log_view::Role,
             sa::{Direction, SlotKey},
-            slots::{Progress, SlotState},
+            slots::{SlotProgress, SlotState},
         },
         schedule::{PairError, PairSecret, SaName, Side},
     },
@@ -25,7 +25,7 @@ use crate::{
 impl PeerRotation {
     pub fn settle(&mut self, ctx: &mut Context<'_>) {
         self.settle_at = None;
-        self.slots.sweep();
+        self.slots.drop_cancelled();
         if self.gone {
             return;
         }
@@ -48,7 +48,7 @@ impl PeerRotation {
             // The slot that carried the traffic may have been dropped.
             self.choose(ctx);
         }
-        self.slots.sweep();
+        self.slots.drop_cancelled();
     }
 
     fn wake(&mut self, at: Instant) {
@@ -145,7 +145,9 @@ impl PeerRotation {
             self.wake(at);
             return;
         }
-        let slot = self.slots.free_inbound(self.last_inbound, &self.their_held);
+        let slot = self
+            .slots
+            .next_free_inbound(self.last_inbound, &self.their_held);
         let Some((secret, public, lanes)) = self.pair_secret(name, ctx) else {
             return;
         };
@@ -190,11 +192,11 @@ impl PeerRotation {
         if offer.sender_generation != ctx.generation || offer.sender_public != our_public {
             return;
         }
-        let taken = self.slots.of(Direction::Out).any(|state| {
+        let taken = self.slots.in_direction(Direction::Out).any(|state| {
             state.name == Some(name)
                 && state.session == offer.session
                 && state.receiver_generation == generation
-                && !state.is_leaving()
+                && !state.is_released()
         });
         if taken {
             return;
@@ -228,21 +230,25 @@ impl PeerRotation {
         if let Some(state) = self.slots.get_mut(key) {
             // The peer has given the number to new SAs, so it does not hold the old ones, and
             // packets on them are lost already.
-            if !state.is_leaving() {
-                state.let_go();
+            if !state.is_released() {
+                state.release();
                 self.changed = true;
             }
             return;
         }
         // Packets on a slot that was in use may not have left this host yet.
         let (sends_in, now, drain) = (self.transmit, ctx.now, ctx.settings.drain);
-        let drained = |state: &SlotState| state.idle.map(|idle| idle + drain);
+        let drained = |state: &SlotState| state.idle_since.map(|idle| idle + drain);
         let room = self.slots.make_room(Direction::Out, |state| {
             Some(state.key.slot) == sends_in || drained(state).is_none_or(|at| at > now)
         });
         if !room {
             self.changed = true;
-            let next = self.slots.of(Direction::Out).filter_map(drained).min();
+            let next = self
+                .slots
+                .in_direction(Direction::Out)
+                .filter_map(drained)
+                .min();
             if let Some(at) = next.filter(|at| *at > now) {
                 self.wake(at);
             }
@@ -312,9 +318,9 @@ impl PeerRotation {
             receiver_generation: name.receiver.generation,
             session: name.session,
             order: ctx.count(),
-            progress: Progress::New(keys),
+            progress: SlotProgress::New(keys),
             since: ctx.now,
-            idle: (direction == Direction::Out).then_some(ctx.now),
+            idle_since: (direction == Direction::Out).then_some(ctx.now),
             expires: None,
         });
         self.changed = true;
@@ -333,7 +339,7 @@ impl PeerRotation {
         let ahead = self.their_transmit.map(|(_, epoch)| epoch);
         let best = self
             .slots
-            .of(Direction::Out)
+            .in_direction(Direction::Out)
             .filter(|state| state.is_ready())
             .filter_map(|state| {
                 let role = match ctx.epochs.role(state.epoch, state.name) {
@@ -351,12 +357,12 @@ impl PeerRotation {
             return;
         }
         let before = self.transmit_epoch();
-        for state in self.slots.of_mut(Direction::Out) {
+        for state in self.slots.in_direction_mut(Direction::Out) {
             if Some(state.key.slot) == self.transmit {
-                state.idle = Some(ctx.now);
+                state.idle_since = Some(ctx.now);
             }
             if Some(state.key.slot) == best {
-                (state.idle, state.since) = (None, ctx.now);
+                (state.idle_since, state.since) = (None, ctx.now);
             }
         }
         self.transmit = best;
@@ -378,7 +384,7 @@ impl PeerRotation {
         let (drain, linger, overtime) = (
             ctx.settings.drain,
             ctx.settings.linger,
-            ctx.settings.overtime,
+            ctx.settings.transmit_grace,
         );
         // Whether the epoch of each slot is live, and whether a newer slot of that epoch is
         // installed.
@@ -387,7 +393,7 @@ impl PeerRotation {
             .iter()
             .map(|state| {
                 let live = ctx.epochs.role(state.epoch, state.name).is_some();
-                let replaced = self.slots.of(state.key.direction).any(|newer| {
+                let replaced = self.slots.in_direction(state.key.direction).any(|newer| {
                     newer.order > state.order && newer.epoch == state.epoch && newer.is_ready()
                 });
                 (live, replaced)
@@ -396,7 +402,7 @@ impl PeerRotation {
         let mut wake = None;
         let mut changed = false;
         for (state, (live, replaced)) in self.slots.iter_mut().zip(fate) {
-            if state.is_leaving() || (live && !replaced) {
+            if state.is_released() || (live && !replaced) {
                 continue;
             }
             if !live && state.expires.is_none() {
@@ -406,10 +412,10 @@ impl PeerRotation {
                 });
             }
             let unused = !live && !state.is_ready();
-            let drained = state.idle.map(|idle| idle + drain);
+            let drained = state.idle_since.map(|idle| idle + drain);
             let end = [drained, state.expires].into_iter().flatten().min();
             if unused || end.is_some_and(|end| end <= ctx.now) {
-                state.let_go();
+                state.release();
                 changed = true;
             } else if let Some(end) = end {
                 wake = Some(wake.map_or(end, |set: Instant| set.min(end)));

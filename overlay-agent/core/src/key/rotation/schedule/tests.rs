@@ -75,8 +75,8 @@ impl Cluster {
         cluster
     }
 
-    fn input(&self, seconds: u64) -> Input<'_> {
-        Input {
+    fn input(&self, seconds: u64) -> ScheduleInput<'_> {
+        ScheduleInput {
             epochs: &self.epochs,
             now: at(seconds),
             live: &self.live,
@@ -85,7 +85,7 @@ impl Cluster {
     }
 
     fn step(&self, seconds: u64) -> RotationStep {
-        step(&self.input(seconds))
+        next_step(&self.input(seconds))
     }
 
     fn digest(&mut self, node: u32) -> &mut RotationDigest {
@@ -125,7 +125,7 @@ fn activation_follows_at_once_when_all_live_nodes_have_staged() {
     assert_eq!(cluster.step(1), wait(60));
     assert_eq!(
         laggards(&cluster.input(1)),
-        BTreeMap::from([(index(3), Laggard::Silent)])
+        BTreeMap::from([(index(3), Laggard::NoDigest)])
     );
     cluster.digests.insert(index(3), ready(2));
     let activate = RotationStep::Activate(name(2), Readiness::All);
@@ -177,9 +177,13 @@ fn the_old_epoch_retires_after_the_grace_and_is_kept_a_while_by_receivers() {
     assert_eq!(cluster.step(60), RotationStep::Retire(name(1)));
     cluster.epochs.retire(at(60), name(1)).expect("retires");
     assert_eq!(cluster.step(60), wait(12 * 3600));
-    assert_eq!(keepers(&cluster.input(60)), 1);
+    assert_eq!(count_old_sa_holders(&cluster.input(60)), 1);
     cluster.live.remove(&index(3));
-    assert_eq!(keepers(&cluster.input(60)), 0, "nobody waits for the dead");
+    assert_eq!(
+        count_old_sa_holders(&cluster.input(60)),
+        0,
+        "nobody waits for the dead"
+    );
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn hears(pair: &mut Pair, from: usize, generation: u64, public: PublicKey) {
         lanes: 2,
     };
     pair.nodes[0]
-        .record(id(from), &record, pair.now)
+        .handle_record(id(from), &record, pair.now)
         .expect("of a member");
 }
 
@@ -138,7 +138,7 @@ fn an_epoch_with_two_secrets_is_refused() {
 fn secrets_of_another_epoch_are_refused() {
     let mut pair = Pair::new();
     let name = *pair.epochs.keys().next().expect("epoch 1");
-    let taken = pair.nodes[0].secrets(name, other_secrets(), pair.now, &mut pair.rng);
+    let taken = pair.nodes[0].handle_secrets(name, other_secrets(), pair.now, &mut pair.rng);
     assert!(matches!(taken, Err(RotationError::WrongSecrets(_))));
 }
 
