@@ -62,10 +62,10 @@ impl Finding {
             Alarm::GenerationBehind { .. } => (ProblemCode::NODE_STATE_OUTDATED, None),
             Alarm::PeerCloned { peer, .. } => (ProblemCode::PEER_CLONED, Some(*peer)),
             Alarm::OldIncarnation { .. } => (ProblemCode::MANAGER_STATE_OUTDATED, None),
-            Alarm::TwoSecrets { .. } => (ProblemCode::EPOCH_SECRETS_CONFLICT, None),
+            Alarm::ConflictingSecrets { .. } => (ProblemCode::EPOCH_SECRETS_CONFLICT, None),
             Alarm::TooManyEpochs(_) => (ProblemCode::TOO_MANY_EPOCHS, None),
-            Alarm::BrokenKey { peer, .. } => (ProblemCode::PEER_KEY_INVALID, Some(*peer)),
-            Alarm::KernelRefuses { peer, .. } => (ProblemCode::SA_INSTALL_FAILED, Some(*peer)),
+            Alarm::InvalidPeerKey { peer, .. } => (ProblemCode::PEER_KEY_INVALID, Some(*peer)),
+            Alarm::SaInstallFailed { peer, .. } => (ProblemCode::SA_INSTALL_FAILED, Some(*peer)),
             Alarm::Evicted => (ProblemCode::NODE_REMOVED, None),
         };
         let peer = view.peers.values().find(|peer| Some(peer.index) == index);

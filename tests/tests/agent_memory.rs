@@ -242,7 +242,7 @@ impl Other {
             peers: peers.into(),
             ..epochs::log_view(view, 1, &Reached::default())
         };
-        rotation.log(&log, now, rng);
+        rotation.handle_log_view(&log, now, rng);
         for (name, secrets) in secrets {
             rotation.handle_secrets(*name, secrets.clone(), now, rng)?;
         }
@@ -277,7 +277,7 @@ fn exchange(
             MemberAction::Acknowledge { peer, message, .. } => {
                 let to = others.iter_mut().find(|it| it.key.node_id() == peer);
                 let to = &mut to.context("a peer")?.rotation;
-                to.acknowledgement(own, &message, now)?;
+                to.handle_acknowledgement(own, &message, now)?;
             }
             MemberAction::Apply {
                 attempt,
@@ -302,7 +302,7 @@ fn exchange(
         for record in &records {
             other.rotation.handle_record(own, record, now)?;
         }
-        other.rotation.advance(now);
+        other.rotation.handle_timeout(now);
         while let Some(action) = other.rotation.next_action() {
             let node = other.key.node_id();
             match action {
@@ -316,7 +316,7 @@ fn exchange(
                         let (direction, slot) = (sa.direction, sa.slot);
                         let slot = SlotKey { direction, slot };
                         let event = KernelEvent::Installed;
-                        other.rotation.kernel(index, slot, event, now);
+                        other.rotation.handle_kernel_event(index, slot, event, now);
                     }
                 }
                 rotation::RotationAction::Send { message, .. } => {

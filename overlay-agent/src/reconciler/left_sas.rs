@@ -11,7 +11,7 @@ use overlay_core::{
         objects::{Objects, StateKey, StateMode},
         step::from_mapped_bytes,
     },
-    key::rotation::{AdoptedSa, Direction, SlotKey, Transmit, Usage},
+    key::rotation::{AdoptedSa, Direction, SaUsage, SlotKey, Transmit},
     node::InstalledSa,
 };
 use overlay_ebpf::abi::{
@@ -69,9 +69,9 @@ pub fn found(left: &Objects) -> LeftSas {
 pub fn usage(
     left: &Objects,
     used: &BTreeMap<StateKey, xfrm::Usage>,
-) -> BTreeMap<(PeerIndex, SlotKey), Usage> {
+) -> BTreeMap<(PeerIndex, SlotKey), SaUsage> {
     let lookup = Lookup::new(left, &BTreeMap::new());
-    let mut out: BTreeMap<(PeerIndex, SlotKey), Usage> = BTreeMap::new();
+    let mut out: BTreeMap<(PeerIndex, SlotKey), SaUsage> = BTreeMap::new();
     for (key, sa) in &left.maps.sas {
         let (Some(state), Some((peer, sa))) = (lookup.state(key, sa), adopted(sa)) else {
             continue;
@@ -79,7 +79,7 @@ pub fn usage(
         let Some(used) = used.get(state) else {
             continue;
         };
-        let slot = out.entry((peer, slot_of(&sa))).or_insert(Usage {
+        let slot = out.entry((peer, slot_of(&sa))).or_insert(SaUsage {
             sequence: 0,
             bytes: 0,
         });

@@ -22,7 +22,7 @@ use overlay_core::{
         path::PathId,
     },
     diagnostic::Message,
-    key::rotation::{AdoptedSa, SlotKey, Transmit, Usage},
+    key::rotation::{AdoptedSa, SaUsage, SlotKey, Transmit},
     node::InstalledSa,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
@@ -76,7 +76,7 @@ pub enum ReconcilerEvent {
     /// What other software changed, or what was repaired.
     Drift(DriftEvent),
     /// The usage of outbound and inbound SAs, by slot.
-    Usage(BTreeMap<(PeerIndex, SlotKey), Usage>),
+    Usage(BTreeMap<(PeerIndex, SlotKey), SaUsage>),
 }
 
 /// The kernel of a node, as [`ReconcilerThread`] drives it. All methods run on that thread.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_core::key::{
     epochs::RotationPhase,
-    rotation::{SlotKey, Usage, schedule::RotationStep},
+    rotation::{SaUsage, SlotKey, schedule::RotationStep},
 };
 use overlay_simulation::{Weather, World, ms, seconds};
 
@@ -65,7 +65,7 @@ fn an_sa_near_its_limit_begins_a_rotation() {
     let mut world = started(1, 3, Weather::default());
     let peer = world.hosts[1].index.expect("joined");
     let slot: SlotKey = world.sends_in(0, 1).expect("open");
-    let usage = Usage {
+    let usage = SaUsage {
         sequence: 1,
         bytes: 1 << 45,
     };

@@ -301,7 +301,7 @@ mod tests {
                 number: 1,
                 hash: [1; 8],
             },
-            secrets: true,
+            has_secrets: true,
             peers: 0,
             ready: 0,
             laggards: Vec::new(),

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Most epochs in one request, which is as many as are live.
-pub const MAX_EPOCHS: usize = LogView::EPOCHS;
+pub const MAX_EPOCHS: usize = LogView::MAX_EPOCHS;
 
 /// Secrets by epoch, which are zeroized when dropped and never printed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

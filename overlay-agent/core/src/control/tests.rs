@@ -542,7 +542,7 @@ fn acknowledgement(from: NodeId, to: NodeId) -> Acknowledgement {
         seen: None,
         wants_reply: false,
         epochs: Vec::new(),
-        held: Vec::new(),
+        outbound_slots: Vec::new(),
         transmit: None,
     }
 }
@@ -552,7 +552,7 @@ fn digest() -> RotationDigest {
         generation: Generation(1),
         sequence: 1,
         epoch: epoch(1).name,
-        secrets: true,
+        has_secrets: true,
         peers: 0,
         ready: 0,
         laggards: Vec::new(),

@@ -12,7 +12,7 @@ use crate::{
         id::{EpochName, NodeId},
     },
     key::{
-        rotation::{self, Acknowledgement, RotationError, SlotKey, Usage},
+        rotation::{self, Acknowledgement, RotationError, SaUsage, SlotKey},
         sas::InstalledSa,
         schedule::EpochSecrets,
     },
@@ -46,7 +46,7 @@ impl Member {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<(), RotationError> {
-        self.rotation.acknowledgement(peer, message, now)?;
+        self.rotation.handle_acknowledgement(peer, message, now)?;
         self.settle(now, rng);
         Ok(())
     }
@@ -60,13 +60,13 @@ impl Member {
         rng: &mut impl CryptoRng,
     ) {
         for (peer, slot, event) in self.sas.finish_attempt(attempt, held) {
-            self.rotation.kernel(peer, slot, event, now);
+            self.rotation.handle_kernel_event(peer, slot, event, now);
         }
         self.settle(now, rng);
     }
 
     /// Takes the kernel's counters for the SAs of a slot.
-    pub fn usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: Usage) {
+    pub fn usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
         self.rotation.handle_usage(peer, slot, usage);
     }
 
@@ -96,7 +96,7 @@ impl Member {
     pub(super) fn pair(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         self.revision += 1;
         let view = epochs::log_view(&self.view, self.revision, &self.reached);
-        self.rotation.log(&view, now, rng);
+        self.rotation.handle_log_view(&view, now, rng);
         self.withdraw_keys(now);
         let paired: BTreeSet<_> = view.peers.keys().copied().collect();
         for (index, member) in &view.peers {
@@ -119,7 +119,7 @@ impl Member {
                 rotation::RotationAction::Alarm(alarm) => {
                     self.actions.push(MemberAction::Alarm(alarm))
                 }
-                rotation::RotationAction::Pull(name) => {
+                rotation::RotationAction::PullSecrets(name) => {
                     self.actions.push(MemberAction::PullSecrets(name))
                 }
                 rotation::RotationAction::Publish(record) => {

@@ -27,7 +27,7 @@ impl Member {
             let actions = self.gossip.handle_timeout(now);
             self.gossiped(actions, now);
         }
-        self.rotation.advance(now);
+        self.rotation.handle_timeout(now);
         if self
             .remembered
             .as_ref()

@@ -232,7 +232,7 @@ mod tests {
     use overlay_core::{
         key::{
             epochs::RotationReason,
-            rotation::{Lag, status::LagReport},
+            rotation::{LagReason, status::LagReport},
         },
         time::Timestamp,
     };
@@ -250,7 +250,7 @@ mod tests {
         let since = Timestamp::from_secs(1_796_000_000);
         let blame = |by| LagReport {
             reporters: by,
-            reason: Lag::NoKey,
+            reason: LagReason::NoKey,
         };
         let status = ClusterRotationStatus {
             epoch: epoch(7),

@@ -16,7 +16,7 @@ use overlay_core::{
     dataplane::desired::LocalEndpoint,
     diagnostic::Message,
     endpoint::{aliases::ALIAS_VNI, attach::reservation::Reservation},
-    key::rotation::{SlotKey, Usage},
+    key::rotation::{SaUsage, SlotKey},
     node::{Member, MemberAction},
     replicated::view::ClusterView,
     time::Instant,
@@ -69,7 +69,7 @@ pub(super) struct NodeState {
     unsynced: BTreeSet<NodeId>,
     /// The newest attempt that the member asked for.
     pub wanted: u64,
-    pub usage: BTreeMap<(PeerIndex, SlotKey), Usage>,
+    pub usage: BTreeMap<(PeerIndex, SlotKey), SaUsage>,
     pub alarms: VecDeque<Finding>,
     pub put_out: Option<Message>,
 }

@@ -36,7 +36,7 @@ use overlay_core::{
     },
     endpoint::row::EndpointAttributes,
     key::{
-        rotation::{Acknowledgement, EpochState, Seen, Staged},
+        rotation::{Acknowledgement, EpochState, MessageId, StagedSas},
         schedule::{EphemeralRecord, PublicKey},
     },
     replicated::command::{Command, CommandOutcome},
@@ -308,14 +308,14 @@ impl Member {
                 epoch: own.epoch,
                 public: own.public,
                 lanes: LANES,
-                staged: Some(Staged {
+                staged: Some(StagedSas {
                     sender_generation: theirs.generation,
                     sender_public: theirs.public,
                     slot: Slot::new(number as u8),
                     lanes: LANES,
                     session: number.into(),
                 }),
-                refused: None,
+                rejected: None,
             })
         });
         let message = Acknowledgement {
@@ -325,13 +325,13 @@ impl Member {
             index: self.joined.index,
             generation: GENERATION,
             sequence: self.ephemerals.len() as u64,
-            seen: Some(Seen {
+            seen: Some(MessageId {
                 generation,
                 sequence: 0,
             }),
             wants_reply: false,
             epochs: epochs.collect(),
-            held: Vec::new(),
+            outbound_slots: Vec::new(),
             transmit: None,
         };
         let mut connection = self.connect(node).await?;

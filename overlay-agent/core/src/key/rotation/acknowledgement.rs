@@ -26,21 +26,21 @@ pub struct Acknowledgement {
     /// Grows within a generation whenever one of the next fields changes.
     pub sequence: u64,
     /// The last message of the receiver that the sender has received.
-    pub seen: Option<Seen>,
+    pub seen: Option<MessageId>,
     /// Whether the sender repeats the message until a message of the receiver names it in `seen`.
     pub wants_reply: bool,
-    /// The state of each live epoch, at most [`Self::EPOCHS`].
+    /// The state of each live epoch, at most [`Self::MAX_EPOCHS`].
     pub epochs: Vec<EpochState>,
     /// The slots of SAs towards the receiver that the sender's kernel holds, at most
-    /// [`Self::SLOTS`].
-    pub held: Vec<Slot>,
+    /// [`Self::MAX_SLOTS`].
+    pub outbound_slots: Vec<Slot>,
     /// The slot among `held` in which the sender sends, and its epoch.
     pub transmit: Option<(Slot, Epoch)>,
 }
 
 /// Names one message of the other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Seen {
+pub struct MessageId {
     pub generation: Generation,
     pub sequence: u64,
 }
@@ -53,15 +53,15 @@ pub struct EpochState {
     pub public: PublicKey,
     pub lanes: u8,
     /// The SAs on which the sender can receive now.
-    pub staged: Option<Staged>,
+    pub staged: Option<StagedSas>,
     /// The last staging of the receiver that the sender cannot use.
-    pub refused: Option<Refused>,
+    pub rejected: Option<RejectedStaging>,
 }
 
 /// Inbound SAs that are installed for exactly these keys, so the receiver of the message may send
 /// on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Staged {
+pub struct StagedSas {
     /// The agent start of the message's receiver, which will send on these SAs.
     pub sender_generation: Generation,
     /// The ephemeral key of the message's receiver.
@@ -76,7 +76,7 @@ pub struct Staged {
 /// A staging whose SAs the kernel of the sending side has refused or lost, so their keys cannot be
 /// used again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refused {
+pub struct RejectedStaging {
     /// The agent start of the node that staged the SAs.
     pub receiver_generation: Generation,
     pub session: u64,
@@ -115,9 +115,9 @@ pub enum AcknowledgementError {
 impl Acknowledgement {
     pub const VERSION: u8 = 1;
     /// Most epochs in one message: the active and the staged one.
-    pub const EPOCHS: usize = 2;
+    pub const MAX_EPOCHS: usize = 2;
     /// Most slots of one direction of a pair at one time.
-    pub const SLOTS: usize = 4;
+    pub const MAX_SLOTS: usize = 4;
     /// Longest message in bytes, which fits one datagram.
     pub const MAX_LEN: usize = 400;
 
@@ -150,11 +150,13 @@ impl Acknowledgement {
     fn check(&self) -> Result<(), AcknowledgementError> {
         use AcknowledgementError as E;
         let ascending = self.epochs.is_sorted_by(|a, b| a.epoch < b.epoch);
-        if self.epochs.len() > Self::EPOCHS || !ascending {
+        if self.epochs.len() > Self::MAX_EPOCHS || !ascending {
             return Err(E::List("epochs"));
         }
-        let twice = |(i, slot): (usize, &Slot)| self.held[..i].contains(slot);
-        if self.held.len() > Self::SLOTS || self.held.iter().enumerate().any(twice) {
+        let is_duplicate = |(i, slot): (usize, &Slot)| self.outbound_slots[..i].contains(slot);
+        if self.outbound_slots.len() > Self::MAX_SLOTS
+            || self.outbound_slots.iter().enumerate().any(is_duplicate)
+        {
             return Err(E::List("slots"));
         }
         let lanes =
@@ -169,7 +171,7 @@ impl Acknowledgement {
             return Err(E::Lanes(lanes));
         }
         match self.transmit {
-            Some((slot, _)) if !self.held.contains(&slot) => Err(E::Transmit(slot)),
+            Some((slot, _)) if !self.outbound_slots.contains(&slot) => Err(E::Transmit(slot)),
             _ => Ok(()),
         }
     }
@@ -188,8 +190,8 @@ pub(crate) mod tests {
     }
 
     prop_compose! {
-        fn any_staged()(generation: u64, public: [u8; 32], slot: u8, lanes in 1..=16u8, session: u64) -> Staged {
-            Staged {
+        fn any_staged()(generation: u64, public: [u8; 32], slot: u8, lanes in 1..=16u8, session: u64) -> StagedSas {
+            StagedSas {
                 sender_generation: Generation(generation),
                 sender_public: PublicKey::from_bytes(public),
                 slot: Slot::new(slot),
@@ -205,14 +207,14 @@ pub(crate) mod tests {
             public: [u8; 32],
             lanes in 1..=16u8,
             staged in option::of(any_staged()),
-            refused: Option<(u64, u64)>,
+            rejected: Option<(u64, u64)>,
         ) -> EpochState {
             EpochState {
                 epoch,
                 public: PublicKey::from_bytes(public),
                 lanes,
                 staged,
-                refused: refused.map(|(generation, session)| Refused {
+                rejected: rejected.map(|(generation, session)| RejectedStaging {
                     receiver_generation: Generation(generation),
                     session,
                 }),
@@ -226,13 +228,13 @@ pub(crate) mod tests {
             index in 1..=PeerIndex::MAX,
             (generation, sequence, wants_reply) in any::<(u64, u64, bool)>(),
             seen: Option<(u64, u64)>,
-            mut epochs in vec(any_state(), 0..=Acknowledgement::EPOCHS),
-            held in proptest::collection::btree_set(any::<u8>(), 0..=Acknowledgement::SLOTS),
+            mut epochs in vec(any_state(), 0..=Acknowledgement::MAX_EPOCHS),
+            outbound_slots in proptest::collection::btree_set(any::<u8>(), 0..=Acknowledgement::MAX_SLOTS),
             epoch: u32,
             sends: bool,
         ) -> Acknowledgement {
             epochs.sort_by_key(|state| state.epoch);
-            let held: Vec<_> = held.into_iter().map(Slot::new).collect();
+            let outbound_slots: Vec<_> = outbound_slots.into_iter().map(Slot::new).collect();
             Acknowledgement {
                 cluster: ClusterId::from_bytes(cluster),
                 from: NodeId::from_bytes(from),
@@ -240,18 +242,18 @@ pub(crate) mod tests {
                 index: PeerIndex::new(index).expect("in range"),
                 generation: Generation(generation),
                 sequence,
-                seen: seen.map(|(generation, sequence)| Seen { generation: Generation(generation), sequence }),
+                seen: seen.map(|(generation, sequence)| MessageId { generation: Generation(generation), sequence }),
                 wants_reply,
                 epochs,
-                transmit: held.first().filter(|_| sends).map(|slot| (*slot, Epoch::new(epoch))),
-                held,
+                transmit: outbound_slots.first().filter(|_| sends).map(|slot| (*slot, Epoch::new(epoch))),
+                outbound_slots,
             }
         }
     }
 
     proptest! {
         #[test]
-        fn acknowledgements_are_read_as_they_are_written(message in any_acknowledgement()) {
+        fn acknowledgements_round_trip(message in any_acknowledgement()) {
             let bytes = message.to_bytes();
             prop_assert!(bytes.len() <= Acknowledgement::MAX_LEN, "{} bytes", bytes.len());
             prop_assert_eq!(Acknowledgement::from_bytes(&bytes), Ok(message));
@@ -261,7 +263,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn noise_is_refused_or_read_without_panic(mut bytes in vec(any::<u8>(), 0..500), versioned: bool) {
+        fn random_input_never_panics(mut bytes in vec(any::<u8>(), 0..500), versioned: bool) {
             if versioned && !bytes.is_empty() {
                 bytes[0] = Acknowledgement::VERSION;
             }
@@ -269,7 +271,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn a_changed_byte_never_makes_an_impossible_message(
+        fn mutated_message_is_rejected_or_round_trips(
             message in any_acknowledgement(), at: prop::sample::Index, byte: u8,
         ) {
             let mut bytes = message.to_bytes();

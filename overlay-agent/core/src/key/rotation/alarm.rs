@@ -52,7 +52,7 @@ pub enum Alarm {
          {kept:?} and {refused:?}, which means that two groups of managers are running \
          independently{REMEDY}stop one of the groups"
     )]
-    TwoSecrets { kept: EpochName, refused: EpochName },
+    ConflictingSecrets { kept: EpochName, refused: EpochName },
     /// The log names more epochs than can be live.
     #[error(
         "the cluster state lists {0} versions of the encryption keys (epochs) in use at the same \
@@ -64,14 +64,14 @@ pub enum Alarm {
         "node {peer} published the invalid public key {public}, from which no encryption keys \
          can be derived{REMEDY}treat the node as compromised and evict it"
     )]
-    BrokenKey { peer: PeerIndex, public: PublicKey },
+    InvalidPeerKey { peer: PeerIndex, public: PublicKey },
     /// The kernel has refused the SAs of a peer several times in a row.
     #[error(
         "the kernel rejected the IPsec keys for encrypted traffic with node {peer} {failures} \
          times in a row ({direction:?}, key set {slot}){REMEDY}check the agent's log for data \
          plane errors"
     )]
-    KernelRefuses {
+    SaInstallFailed {
         peer: PeerIndex,
         direction: Direction,
         slot: Slot,
@@ -90,12 +90,12 @@ impl Alarm {
     pub const fn peer(&self) -> Option<PeerIndex> {
         match self {
             Self::PeerCloned { peer, .. }
-            | Self::BrokenKey { peer, .. }
-            | Self::KernelRefuses { peer, .. } => Some(*peer),
+            | Self::InvalidPeerKey { peer, .. }
+            | Self::SaInstallFailed { peer, .. } => Some(*peer),
             Self::Cloned { .. }
             | Self::GenerationBehind { .. }
             | Self::OldIncarnation { .. }
-            | Self::TwoSecrets { .. }
+            | Self::ConflictingSecrets { .. }
             | Self::TooManyEpochs(_)
             | Self::Evicted => None,
         }

@@ -9,16 +9,16 @@ use super::alarm::Alarm;
 /// Keeps one alarm per kind and peer, so that a hostile peer cannot hide the alarms of others.
 #[derive(Debug, Default)]
 pub(crate) struct Alarms {
-    own: Vec<Alarm>,
-    of_peers: BTreeMap<PeerIndex, Vec<Alarm>>,
-    new: Vec<Alarm>,
+    local: Vec<Alarm>,
+    by_peer: BTreeMap<PeerIndex, Vec<Alarm>>,
+    unreported: Vec<Alarm>,
 }
 
 impl Alarms {
     pub fn raise(&mut self, alarm: Alarm) {
         let open = match alarm.peer() {
-            Some(peer) => self.of_peers.entry(peer).or_default(),
-            None => &mut self.own,
+            Some(peer) => self.by_peer.entry(peer).or_default(),
+            None => &mut self.local,
         };
         let same = |known: &Alarm| discriminant(known) == discriminant(&alarm);
         match open.iter_mut().find(|known| same(known)) {
@@ -28,23 +28,23 @@ impl Alarms {
             Some(_) => return,
             None => open.push(alarm),
         }
-        self.new
+        self.unreported
             .retain(|known| !(same(known) && known.peer() == alarm.peer()));
-        self.new.push(alarm);
+        self.unreported.push(alarm);
     }
 
     /// Closes the alarms of a peer, because it has a new agent or is not a peer any more.
     pub fn clear(&mut self, peer: PeerIndex) {
-        self.of_peers.remove(&peer);
-        self.new.retain(|alarm| alarm.peer() != Some(peer));
+        self.by_peer.remove(&peer);
+        self.unreported.retain(|alarm| alarm.peer() != Some(peer));
     }
 
-    pub fn take(&mut self) -> Option<Alarm> {
-        self.new.pop()
+    pub fn pop_unreported(&mut self) -> Option<Alarm> {
+        self.unreported.pop()
     }
 
     pub fn open(&self) -> impl Iterator<Item = &Alarm> {
-        self.own.iter().chain(self.of_peers.values().flatten())
+        self.local.iter().chain(self.by_peer.values().flatten())
     }
 }
 
@@ -54,18 +54,18 @@ mod tests {
     use crate::key::schedule::PublicKey;
 
     #[test]
-    fn a_peer_has_one_alarm_of_a_kind_however_often_it_offends() {
+    fn alarms_are_deduplicated_per_peer_and_kind() {
         let mut alarms = Alarms::default();
         let peer = PeerIndex::new(7).expect("an index");
         for byte in 0..200 {
             let public = PublicKey::from_bytes([byte; 32]);
-            alarms.raise(Alarm::BrokenKey { peer, public });
+            alarms.raise(Alarm::InvalidPeerKey { peer, public });
         }
         alarms.raise(Alarm::Evicted);
         assert_eq!(alarms.open().count(), 2);
-        assert_eq!(alarms.take(), Some(Alarm::Evicted));
-        assert!(alarms.take().is_some());
-        assert_eq!(alarms.take(), None);
+        assert_eq!(alarms.pop_unreported(), Some(Alarm::Evicted));
+        assert!(alarms.pop_unreported().is_some());
+        assert_eq!(alarms.pop_unreported(), None);
         alarms.clear(peer);
         assert_eq!(alarms.open().collect::<Vec<_>>(), [&Alarm::Evicted]);
     }

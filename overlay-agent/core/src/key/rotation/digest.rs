@@ -10,7 +10,7 @@ use crate::cluster::id::{EpochName, Generation};
 
 /// Why a pair is not ready in an epoch, as one of its two nodes sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Lag {
+pub enum LagReason {
     /// The peer has published no key for the epoch, because its agent does not run or does not know
     /// the epoch.
     NoKey,
@@ -22,7 +22,7 @@ pub enum Lag {
     NotAcknowledged,
 }
 
-impl fmt::Display for Lag {
+impl fmt::Display for LagReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoKey => "has published no key for the epoch",
@@ -44,13 +44,13 @@ pub struct RotationDigest {
     /// The staged epoch, or else the active one.
     pub epoch: EpochName,
     /// Whether the node has the secrets of the epoch.
-    pub secrets: bool,
+    pub has_secrets: bool,
     /// Peers that share an encrypted network with the node.
     pub peers: u32,
     /// The number of those peers that are ready in both directions.
     pub ready: u32,
-    /// The other peers, or an empty list if they are more than [`Self::LAGGARDS`].
-    pub laggards: Vec<(PeerIndex, Lag)>,
+    /// The other peers, or an empty list if they are more than [`Self::MAX_LAGGARDS`].
+    pub laggards: Vec<(PeerIndex, LagReason)>,
     /// The oldest epoch of which the node's kernel holds an SA.
     pub oldest: Option<Epoch>,
     /// An epoch with an SA that approaches its limit of packets or bytes.
@@ -85,7 +85,7 @@ impl RotationDigest {
     pub const VERSION: u8 = 1;
     /// Most peers that one digest names. If more are not ready, their names do not help an operator
     /// yet.
-    pub const LAGGARDS: usize = 256;
+    pub const MAX_LAGGARDS: usize = 256;
     pub const MAX_LEN: usize = 1200;
 
     /// Encodes the version byte and the digest in postcard.
@@ -122,14 +122,14 @@ impl RotationDigest {
     fn check(&self) -> Result<(), DigestError> {
         let listed = self.laggards.len();
         let all = usize::try_from(self.lagging()).unwrap_or(usize::MAX);
-        let fits = self.ready <= self.peers
+        let is_consistent = self.ready <= self.peers
             && self.laggards.is_sorted_by(|(a, _), (b, _)| a < b)
-            && if all <= Self::LAGGARDS {
+            && if all <= Self::MAX_LAGGARDS {
                 listed == all
             } else {
                 listed == 0
             };
-        if fits {
+        if is_consistent {
             Ok(())
         } else {
             Err(DigestError::Laggards {
@@ -148,13 +148,13 @@ mod tests {
 
     prop_compose! {
         fn any_digest()(
-            (generation, sequence, secrets) in any::<(u64, u64, bool)>(),
+            (generation, sequence, has_secrets) in any::<(u64, u64, bool)>(),
             (incarnation, number, hash) in any::<(u32, u32, [u8; 8])>(),
             ready in 0..100_000u32,
             laggards in btree_map(
                 1..=PeerIndex::MAX,
-                select(vec![Lag::NoKey, Lag::BrokenKey, Lag::NotInstalled, Lag::NotAcknowledged]),
-                0..=RotationDigest::LAGGARDS,
+                select(vec![LagReason::NoKey, LagReason::BrokenKey, LagReason::NotInstalled, LagReason::NotAcknowledged]),
+                0..=RotationDigest::MAX_LAGGARDS,
             ),
             more in prop_oneof![Just(0), Just(300)],
             oldest: Option<u32>,
@@ -165,7 +165,7 @@ mod tests {
                 generation: Generation(generation),
                 sequence,
                 epoch: EpochName { incarnation, number, hash },
-                secrets,
+                has_secrets,
                 peers: ready + lagging,
                 ready,
                 laggards: laggards
@@ -181,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn digests_are_read_as_they_are_written(digest in any_digest()) {
+        fn digests_round_trip(digest in any_digest()) {
             let bytes = digest.to_bytes();
             prop_assert!(bytes.len() <= RotationDigest::MAX_LEN, "{} bytes", bytes.len());
             prop_assert_eq!(RotationDigest::from_bytes(&bytes), Ok(digest));
@@ -191,7 +191,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_is_refused_or_read_without_panic(
+        fn random_input_never_panics(
             mut bytes in proptest::collection::vec(any::<u8>(), 0..200), versioned: bool,
         ) {
             if versioned && !bytes.is_empty() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use overlay_ebpf::abi::{Epoch, PeerIndex};
 
-use super::log_view::Role;
+use super::log_view::EpochRole;
 use crate::{
     cluster::id::{EpochName, Generation},
     key::schedule::{EphemeralKey, EpochSecrets},
@@ -13,52 +13,52 @@ use crate::{
 /// One live epoch.
 #[derive(Debug)]
 pub(crate) struct LiveEpoch {
-    pub role: Role,
+    pub role: EpochRole,
     /// The secrets and this node's ephemeral key. It is `None` before the secrets are pulled, and
     /// once the epoch retires.
-    pub material: Option<Material>,
+    pub material: Option<EpochKeyMaterial>,
 }
 
 /// The material from which the keys of an epoch are derived. All of it is dropped together.
 #[derive(Debug)]
-pub(crate) struct Material {
+pub(crate) struct EpochKeyMaterial {
     pub secrets: EpochSecrets,
     pub ephemeral: EphemeralKey,
     /// For each peer, the last of its stagings from which outbound keys were derived. Only later
     /// stagings are accepted, so no key is derived twice. The entry of a peer that has left is
     /// kept, because the peer may come back while `ephemeral` lives.
-    pub used: BTreeMap<PeerIndex, Used>,
+    pub last_used_staging: BTreeMap<PeerIndex, StagingId>,
 }
 
 /// The generation and the session of a staging. They are ordered, because the sessions of a later
 /// generation start again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Used {
+pub(crate) struct StagingId {
     pub generation: Generation,
     pub session: u64,
 }
 
 /// The live epochs by name. Before the first view of the log, no epoch counts as retired.
 #[derive(Debug, Default)]
-pub(crate) struct Epochs {
-    pub known: bool,
+pub(crate) struct LiveEpochs {
+    pub is_synced: bool,
     pub live: BTreeMap<EpochName, LiveEpoch>,
 }
 
-impl Epochs {
+impl LiveEpochs {
     /// The role of the epoch of an SA; `None` if the epoch has retired. An adopted SA has only the
     /// number of its epoch, which then decides.
-    pub fn role(&self, number: Epoch, name: Option<EpochName>) -> Option<Role> {
+    pub fn role(&self, number: Epoch, name: Option<EpochName>) -> Option<EpochRole> {
         if let Some(name) = name {
             return self.live.get(&name).map(|epoch| epoch.role);
         }
-        if !self.known {
-            return Some(Role::Active);
+        if !self.is_synced {
+            return Some(EpochRole::Active);
         }
         let last = self.live.keys().next_back()?;
         if number.get() > last.number {
             // The earlier agent that installed the SA had read a newer log.
-            return Some(Role::Staged);
+            return Some(EpochRole::Staged);
         }
         self.live
             .iter()
@@ -72,12 +72,12 @@ impl Epochs {
         self.live
             .iter()
             .rev()
-            .find(|(_, epoch)| epoch.role != Role::Retiring)
+            .find(|(_, epoch)| epoch.role != EpochRole::Retiring)
             .map(|(name, _)| *name)
     }
 
     /// Whether messages about an epoch are kept, because it is live or newer than every known one.
-    pub fn may_come(&self, name: EpochName) -> bool {
+    pub fn is_live_or_future(&self, name: EpochName) -> bool {
         match self.live.keys().next_back() {
             Some(last) => self.live.contains_key(&name) || name > *last,
             None => true,
@@ -97,9 +97,9 @@ mod tests {
         }
     }
 
-    fn epochs(live: &[(EpochName, Role)]) -> Epochs {
-        Epochs {
-            known: true,
+    fn epochs(live: &[(EpochName, EpochRole)]) -> LiveEpochs {
+        LiveEpochs {
+            is_synced: true,
             live: live
                 .iter()
                 .map(|(name, role)| {
@@ -112,27 +112,34 @@ mod tests {
 
     #[test]
     fn an_adopted_sa_has_the_role_of_its_number() {
-        let epochs = epochs(&[(name(0, 4), Role::Retiring), (name(0, 5), Role::Active)]);
+        let epochs = epochs(&[
+            (name(0, 4), EpochRole::Retiring),
+            (name(0, 5), EpochRole::Active),
+        ]);
         let role = |number| epochs.role(Epoch::new(number), None);
         assert_eq!(role(3), None);
-        assert_eq!(role(4), Some(Role::Retiring));
-        assert_eq!(role(5), Some(Role::Active));
-        assert_eq!(role(6), Some(Role::Staged), "the log that we see is behind");
-    }
-
-    #[test]
-    fn before_the_log_is_known_nothing_has_retired() {
+        assert_eq!(role(4), Some(EpochRole::Retiring));
+        assert_eq!(role(5), Some(EpochRole::Active));
         assert_eq!(
-            Epochs::default().role(Epoch::new(1), None),
-            Some(Role::Active)
+            role(6),
+            Some(EpochRole::Staged),
+            "the log that we see is behind"
         );
     }
 
     #[test]
-    fn of_two_epochs_of_one_name_only_the_live_one_counts() {
-        let epochs = epochs(&[(name(1, 5), Role::Active)]);
+    fn no_epoch_is_retired_before_the_first_log_view() {
+        assert_eq!(
+            LiveEpochs::default().role(Epoch::new(1), None),
+            Some(EpochRole::Active)
+        );
+    }
+
+    #[test]
+    fn same_number_in_an_older_incarnation_is_retired() {
+        let epochs = epochs(&[(name(1, 5), EpochRole::Active)]);
         assert_eq!(epochs.role(Epoch::new(5), Some(name(0, 5))), None);
-        assert!(!epochs.may_come(name(0, 5)));
-        assert!(epochs.may_come(name(1, 6)));
+        assert!(!epochs.is_live_or_future(name(0, 5)));
+        assert!(epochs.is_live_or_future(name(1, 6)));
     }
 }

@@ -11,7 +11,7 @@ use crate::{
 
 /// How an epoch is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Role {
+pub enum EpochRole {
     /// Traffic leaves the epoch as soon as a peer is ready in the active one. No SA is made in it,
     /// because its secrets are dropped.
     Retiring,
@@ -32,24 +32,27 @@ pub struct RotationMember {
 pub struct LogView {
     /// Grows with every view. A view that is older than the last one is ignored.
     pub revision: u64,
-    /// The epochs that are not retired, at most [`Self::EPOCHS`].
-    pub epochs: BTreeMap<EpochName, Role>,
+    /// The epochs that are not retired, at most [`Self::MAX_EPOCHS`].
+    pub epochs: BTreeMap<EpochName, EpochRole>,
     /// Whether this node is in the roster.
-    pub member: bool,
+    pub is_member: bool,
     pub peers: BTreeMap<PeerIndex, RotationMember>,
 }
 
 impl LogView {
     /// Most epochs at one time: the retiring, the active and the staged one.
-    pub const EPOCHS: usize = 3;
+    pub const MAX_EPOCHS: usize = 3;
 
     /// The role of each epoch while the rotation is in `phase`.
-    pub fn roles(current: EpochName, phase: RotationPhase) -> BTreeMap<EpochName, Role> {
+    pub fn roles(current: EpochName, phase: RotationPhase) -> BTreeMap<EpochName, EpochRole> {
         let other = match phase {
             RotationPhase::Stable => None,
-            RotationPhase::Staging { next, .. } => Some((next, Role::Staged)),
-            RotationPhase::Activated { retiring, .. } => Some((retiring, Role::Retiring)),
+            RotationPhase::Staging { next, .. } => Some((next, EpochRole::Staged)),
+            RotationPhase::Activated { retiring, .. } => Some((retiring, EpochRole::Retiring)),
         };
-        [(current, Role::Active)].into_iter().chain(other).collect()
+        [(current, EpochRole::Active)]
+            .into_iter()
+            .chain(other)
+            .collect()
     }
 }

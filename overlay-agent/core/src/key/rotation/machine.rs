@@ -9,9 +9,9 @@ use super::{
     acknowledgement::Acknowledgement,
     alarm::Alarm,
     alarms::Alarms,
-    digest::{Lag, RotationDigest},
-    epochs::{Epochs, LiveEpoch, Material},
-    log_view::{LogView, Role},
+    digest::{LagReason, RotationDigest},
+    epochs::{EpochKeyMaterial, LiveEpoch, LiveEpochs},
+    log_view::{EpochRole, LogView},
     peer::{Context, PeerRotation},
     sa::{AdoptedSa, Direction, KernelEvent, PeerSas, SlotKey, Transmit},
     settings::RotationSettings,
@@ -39,11 +39,11 @@ pub enum RotationAction {
     Alarm(Alarm),
     /// Ask managers for the secrets of an epoch until one returns them, and pass them to
     /// [`Rotation::handle_secrets`].
-    Pull(EpochName),
+    PullSecrets(EpochName),
     /// Sign a record and publish it by gossip.
     Publish(EphemeralRecord),
     /// Replace the kernel's SAs of this peer by these, and report the result for each slot to
-    /// [`Rotation::kernel`]. A key is in only one such action, so the executor keeps it until the
+    /// [`Rotation::handle_kernel_event`]. A key is in only one such action, so the executor keeps it until the
     /// kernel has installed or refused it, and then forgets it.
     Apply { peer: PeerIndex, sas: PeerSas },
     /// Sign a message and send it to this peer. It may be lost, because it is repeated.
@@ -74,7 +74,7 @@ pub enum RotationError {
 
 /// The kernel's counters of one SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usage {
+pub struct SaUsage {
     /// The packets that were sent, or the highest sequence number that was received.
     pub sequence: u64,
     pub bytes: u64,
@@ -85,33 +85,33 @@ pub struct Usage {
 pub struct Rotation {
     settings: RotationSettings,
     identity: RotationIdentity,
-    epochs: Epochs,
+    epochs: LiveEpochs,
     revision: Option<u64>,
     /// The newest epoch that this node has seen.
     newest: Option<EpochName>,
     /// Whether the rotation has ended until the agent starts again, because the node was removed or
     /// a later start of it exists.
-    ended: bool,
+    stopped: bool,
     nodes: BTreeMap<NodeId, PeerIndex>,
     peers: BTreeMap<PeerIndex, PeerRotation>,
     counter: u64,
     alarms: Alarms,
-    pull: BTreeSet<EpochName>,
-    publish: BTreeSet<EpochName>,
+    pending_pulls: BTreeSet<EpochName>,
+    pending_publishes: BTreeSet<EpochName>,
     /// The peers that may have SAs to apply or a message to send.
-    touched: BTreeSet<PeerIndex>,
+    dirty_peers: BTreeSet<PeerIndex>,
     deadlines: BTreeSet<(Instant, PeerIndex)>,
     exhausted: Option<Epoch>,
-    digest: DigestClock,
+    digest: DigestSchedule,
     now: Instant,
 }
 
 #[derive(Debug, Default)]
-struct DigestClock {
+struct DigestSchedule {
     sequence: u64,
-    last: Option<Instant>,
-    said: Option<RotationDigest>,
-    news: bool,
+    last_checked: Option<Instant>,
+    last_sent: Option<RotationDigest>,
+    dirty: bool,
 }
 
 impl Rotation {
@@ -119,20 +119,20 @@ impl Rotation {
         Self {
             settings,
             identity,
-            epochs: Epochs::default(),
+            epochs: LiveEpochs::default(),
             revision: None,
             newest: None,
-            ended: false,
+            stopped: false,
             nodes: BTreeMap::new(),
             peers: BTreeMap::new(),
             counter: 0,
             alarms: Alarms::default(),
-            pull: BTreeSet::new(),
-            publish: BTreeSet::new(),
-            touched: BTreeSet::new(),
+            pending_pulls: BTreeSet::new(),
+            pending_publishes: BTreeSet::new(),
+            dirty_peers: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             exhausted: None,
-            digest: DigestClock::default(),
+            digest: DigestSchedule::default(),
             now,
         }
     }
@@ -147,31 +147,36 @@ impl Rotation {
     /// map entry names. It must be called before the first view of the log.
     pub fn adopt(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
         let ours = self.identity.generation;
-        let of_us = |sa: &AdoptedSa| match sa.direction {
+        let local_generation = |sa: &AdoptedSa| match sa.direction {
             Direction::In => sa.receiver_generation,
             Direction::Out => sa.sender_generation,
         };
-        if let Some(known) = sas.iter().map(of_us).max().filter(|known| *known >= ours) {
+        if let Some(known) = sas
+            .iter()
+            .map(local_generation)
+            .max()
+            .filter(|known| *known >= ours)
+        {
             self.alarms.raise(Alarm::GenerationBehind { ours, known });
-            self.ended = true;
+            self.stopped = true;
         }
         self.update_peer(peer, 0, |peer, ctx| peer.adopt(sas, transmit, ctx));
     }
 
     /// Takes a view of the log, unless it is older than the last one.
-    pub fn log(&mut self, view: &LogView, now: Instant, rng: &mut impl CryptoRng) {
+    pub fn handle_log_view(&mut self, view: &LogView, now: Instant, rng: &mut impl CryptoRng) {
         self.now = self.now.max(now);
-        if self.ended || self.revision.is_some_and(|known| view.revision <= known) {
+        if self.stopped || self.revision.is_some_and(|known| view.revision <= known) {
             return;
         }
         self.revision = Some(view.revision);
-        if !view.member {
-            self.end();
+        if !view.is_member {
+            self.handle_eviction();
             return;
         }
-        let epochs_changed = self.follow_epochs(view);
-        self.follow_roster(view, rng);
-        self.digest.news = true;
+        let epochs_changed = self.sync_epochs(view);
+        self.sync_peers(view, rng);
+        self.digest.dirty = true;
         if epochs_changed {
             let all: Vec<_> = self.peers.keys().copied().collect();
             for peer in all {
@@ -181,21 +186,21 @@ impl Rotation {
     }
 
     /// Drops every secret and every SA, because this node was removed from the cluster.
-    fn end(&mut self) {
-        self.ended = true;
+    fn handle_eviction(&mut self) {
+        self.stopped = true;
         self.alarms.raise(Alarm::Evicted);
         self.epochs.live.clear();
         self.nodes.clear();
-        self.pull.clear();
-        self.publish.clear();
+        self.pending_pulls.clear();
+        self.pending_publishes.clear();
         let all: Vec<_> = self.peers.keys().copied().collect();
         for peer in all {
             self.update_peer(peer, 0, |peer, ctx| peer.leave(ctx));
         }
     }
 
-    fn follow_epochs(&mut self, view: &LogView) -> bool {
-        if view.epochs.len() > LogView::EPOCHS {
+    fn sync_epochs(&mut self, view: &LogView) -> bool {
+        if view.epochs.len() > LogView::MAX_EPOCHS {
             self.alarms.raise(Alarm::TooManyEpochs(view.epochs.len()));
             return false;
         }
@@ -209,11 +214,11 @@ impl Rotation {
         }
         self.newest = self.newest.max(newest);
         for name in view.epochs.keys() {
-            let twin = self.epochs.live.keys().find(|live| {
+            let conflicting = self.epochs.live.keys().find(|live| {
                 (live.incarnation, live.number) == (name.incarnation, name.number) && *live != name
             });
-            if let Some(kept) = twin.copied() {
-                self.alarms.raise(Alarm::TwoSecrets {
+            if let Some(kept) = conflicting.copied() {
+                self.alarms.raise(Alarm::ConflictingSecrets {
                     kept,
                     refused: *name,
                 });
@@ -221,7 +226,7 @@ impl Rotation {
             }
         }
         let before: Vec<_> = self.roles().collect();
-        self.epochs.known = true;
+        self.epochs.is_synced = true;
         self.epochs
             .live
             .retain(|name, _| view.epochs.contains_key(name));
@@ -231,20 +236,20 @@ impl Rotation {
                 material: None,
             });
             epoch.role = *role;
-            if *role == Role::Retiring {
+            if *role == EpochRole::Retiring {
                 epoch.material = None;
             }
         }
-        let wanted = |name: &EpochName, epoch: &LiveEpoch| {
-            (epoch.role != Role::Retiring && epoch.material.is_none()).then_some(*name)
+        let needs_secrets = |name: &EpochName, epoch: &LiveEpoch| {
+            (epoch.role != EpochRole::Retiring && epoch.material.is_none()).then_some(*name)
         };
-        self.pull = self
+        self.pending_pulls = self
             .epochs
             .live
             .iter()
-            .filter_map(|(name, epoch)| wanted(name, epoch))
+            .filter_map(|(name, epoch)| needs_secrets(name, epoch))
             .collect();
-        self.publish
+        self.pending_publishes
             .retain(|name| self.epochs.live.contains_key(name));
         let live = |epoch: &Epoch| {
             self.epochs
@@ -256,26 +261,26 @@ impl Rotation {
         !before.into_iter().eq(self.roles())
     }
 
-    fn roles(&self) -> impl Iterator<Item = (EpochName, Role)> {
+    fn roles(&self) -> impl Iterator<Item = (EpochName, EpochRole)> {
         self.epochs
             .live
             .iter()
             .map(|(name, epoch)| (*name, epoch.role))
     }
 
-    fn follow_roster(&mut self, view: &LogView, rng: &mut impl CryptoRng) {
+    fn sync_peers(&mut self, view: &LogView, rng: &mut impl CryptoRng) {
         self.nodes = view
             .peers
             .iter()
             .map(|(index, member)| (member.node, *index))
             .collect();
-        let gone: Vec<_> = self
+        let removed: Vec<_> = self
             .peers
             .values()
             .filter(|peer| !peer.gone && !view.peers.contains_key(&peer.index))
             .map(|peer| peer.index)
             .collect();
-        for peer in gone {
+        for peer in removed {
             self.update_peer(peer, 0, |peer, ctx| peer.leave(ctx));
         }
         for (index, member) in &view.peers {
@@ -303,17 +308,17 @@ impl Rotation {
         let Some(epoch) = self.epochs.live.get_mut(&name) else {
             return Ok(());
         };
-        if epoch.material.is_some() || epoch.role == Role::Retiring || self.ended {
+        if epoch.material.is_some() || epoch.role == EpochRole::Retiring || self.stopped {
             return Ok(());
         }
-        epoch.material = Some(Material {
+        epoch.material = Some(EpochKeyMaterial {
             secrets,
             ephemeral: EphemeralKey::random(rng),
-            used: BTreeMap::new(),
+            last_used_staging: BTreeMap::new(),
         });
-        self.pull.remove(&name);
-        self.publish.insert(name);
-        self.digest.news = true;
+        self.pending_pulls.remove(&name);
+        self.pending_publishes.insert(name);
+        self.digest.dirty = true;
         let all: Vec<_> = self.peers.keys().copied().collect();
         for peer in all {
             self.update_peer(peer, 0, |peer, _| peer.epochs_changed());
@@ -330,17 +335,17 @@ impl Rotation {
     ) -> Result<(), RotationError> {
         self.now = self.now.max(now);
         if signer == self.identity.node {
-            self.own_record(record);
+            self.check_own_record(record);
             return Ok(());
         }
-        let peer = self.peer_of(signer)?;
+        let peer = self.peer_index(signer)?;
         self.update_peer(peer, 0, |peer, ctx| peer.record(record, ctx));
         Ok(())
     }
 
     /// Checks a record of this node that another node sent. Only this agent or an earlier one can
     /// have written it, unless the node was cloned or has lost its generation.
-    fn own_record(&mut self, record: &EphemeralRecord) {
+    fn check_own_record(&mut self, record: &EphemeralRecord) {
         let RotationIdentity { generation, .. } = self.identity;
         if record.generation > generation {
             self.alarms.raise(Alarm::GenerationBehind {
@@ -361,14 +366,14 @@ impl Rotation {
     }
 
     /// Takes a message of a peer, whose signature was checked.
-    pub fn acknowledgement(
+    pub fn handle_acknowledgement(
         &mut self,
         signer: NodeId,
         message: &Acknowledgement,
         now: Instant,
     ) -> Result<(), RotationError> {
         self.now = self.now.max(now);
-        let peer = self.peer_of(signer)?;
+        let peer = self.peer_index(signer)?;
         let RotationIdentity { cluster, node, .. } = self.identity;
         let named = (message.cluster, message.from, message.to, message.index);
         if named != (cluster, signer, node, peer) {
@@ -378,7 +383,7 @@ impl Rotation {
         Ok(())
     }
 
-    fn peer_of(&self, node: NodeId) -> Result<PeerIndex, RotationError> {
+    fn peer_index(&self, node: NodeId) -> Result<PeerIndex, RotationError> {
         self.nodes
             .get(&node)
             .copied()
@@ -386,7 +391,13 @@ impl Rotation {
     }
 
     /// Takes what the executor has done to a slot of a peer, or what it has found.
-    pub fn kernel(&mut self, peer: PeerIndex, slot: SlotKey, event: KernelEvent, now: Instant) {
+    pub fn handle_kernel_event(
+        &mut self,
+        peer: PeerIndex,
+        slot: SlotKey,
+        event: KernelEvent,
+        now: Instant,
+    ) {
         self.now = self.now.max(now);
         if self.peers.contains_key(&peer) {
             self.update_peer(peer, 0, |peer, ctx| peer.kernel(slot, event, ctx));
@@ -394,25 +405,25 @@ impl Rotation {
     }
 
     /// Takes the kernel's counters of an SA.
-    pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: Usage) {
-        let over = usage.sequence >= self.settings.sequence_limit
+    pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
+        let is_over_limit = usage.sequence >= self.settings.sequence_limit
             || usage.bytes >= self.settings.byte_limit;
         let state = self
             .peers
             .get(&peer)
             .and_then(|peer| peer.slots.get(slot))
-            .filter(|_| over);
+            .filter(|_| is_over_limit);
         if let Some(state) = state
             && self.exhausted.is_none_or(|epoch| epoch < state.epoch)
-            && self.epochs.role(state.epoch, state.name) != Some(Role::Retiring)
+            && self.epochs.role(state.epoch, state.name) != Some(EpochRole::Retiring)
         {
             self.exhausted = Some(state.epoch);
-            self.digest.news = true;
+            self.digest.dirty = true;
         }
     }
 
     /// Does everything that is due at `now`.
-    pub fn advance(&mut self, now: Instant) {
+    pub fn handle_timeout(&mut self, now: Instant) {
         self.now = self.now.max(now);
         let due: Vec<_> = self
             .deadlines
@@ -425,33 +436,33 @@ impl Rotation {
         }
     }
 
-    /// When [`Self::advance`] is due if no input arrives before.
+    /// When [`Self::handle_timeout`] is due if no input arrives before.
     pub fn deadline(&self) -> Option<Instant> {
         let peers = self.deadlines.first().map(|(at, _)| *at);
-        let digest = self.digest_at();
+        let digest = self.next_digest_at();
         [peers, digest].into_iter().flatten().min()
     }
 
     /// Takes the next action; `None` if there is none.
     pub fn next_action(&mut self) -> Option<RotationAction> {
-        if let Some(alarm) = self.alarms.take() {
+        if let Some(alarm) = self.alarms.pop_unreported() {
             return Some(RotationAction::Alarm(alarm));
         }
-        if let Some(name) = self.pull.pop_first() {
-            return Some(RotationAction::Pull(name));
+        if let Some(name) = self.pending_pulls.pop_first() {
+            return Some(RotationAction::PullSecrets(name));
         }
-        while let Some(name) = self.publish.pop_first() {
-            if let Some(record) = self.own(name) {
+        while let Some(name) = self.pending_publishes.pop_first() {
+            if let Some(record) = self.local_record(name) {
                 return Some(RotationAction::Publish(record));
             }
         }
-        while let Some(index) = self.touched.first().copied() {
+        while let Some(index) = self.dirty_peers.first().copied() {
             let now = self.now;
             if let Some(sas) = self.peers.get_mut(&index).and_then(PeerRotation::take_sas) {
                 return Some(RotationAction::Apply { peer: index, sas });
             }
             let mut message = None;
-            self.lend(index, |peer, ctx| {
+            self.with_peer_context(index, |peer, ctx| {
                 if peer.deadline().is_some_and(|at| at <= now) {
                     message = peer.next_message(ctx);
                 }
@@ -462,12 +473,12 @@ impl Rotation {
                     message,
                 });
             }
-            self.touched.remove(&index);
+            self.dirty_peers.remove(&index);
         }
         self.next_digest().map(RotationAction::Digest)
     }
 
-    fn own(&self, epoch: EpochName) -> Option<EphemeralRecord> {
+    fn local_record(&self, epoch: EpochName) -> Option<EphemeralRecord> {
         let material = self.epochs.live.get(&epoch)?.material.as_ref()?;
         Some(EphemeralRecord {
             epoch,
@@ -479,7 +490,10 @@ impl Rotation {
 
     /// The records of this node that gossip should hold.
     pub fn records(&self) -> impl Iterator<Item = EphemeralRecord> {
-        self.epochs.live.keys().filter_map(|name| self.own(*name))
+        self.epochs
+            .live
+            .keys()
+            .filter_map(|name| self.local_record(*name))
     }
 
     /// The open alarms.
@@ -496,7 +510,7 @@ impl Rotation {
     /// what is missing in the newest epoch.
     pub fn peers(
         &self,
-    ) -> impl Iterator<Item = (PeerIndex, Option<(Transmit, Instant)>, Option<Lag>)> {
+    ) -> impl Iterator<Item = (PeerIndex, Option<(Transmit, Instant)>, Option<LagReason>)> {
         let target = self.epochs.target();
         self.peers
             .values()
@@ -508,33 +522,33 @@ impl Rotation {
             })
     }
 
-    fn digest_at(&self) -> Option<Instant> {
-        self.epochs.target().filter(|_| !self.ended)?;
+    fn next_digest_at(&self) -> Option<Instant> {
+        self.epochs.target().filter(|_| !self.stopped)?;
         let changing = self.epochs.live.len() > 1;
-        let every = self.settings.digest_interval;
-        match self.digest.last {
+        let interval = self.settings.digest_interval;
+        match self.digest.last_checked {
             None => Some(self.now),
-            Some(last) if self.digest.news => Some(last + every),
-            Some(last) if changing => Some(last + every * 10),
+            Some(last) if self.digest.dirty => Some(last + interval),
+            Some(last) if changing => Some(last + interval * 10),
             Some(_) => None,
         }
     }
 
     fn next_digest(&mut self) -> Option<RotationDigest> {
-        if self.digest_at()? > self.now {
+        if self.next_digest_at()? > self.now {
             return None;
         }
         let repeated = self
             .digest
-            .last
+            .last_checked
             .is_none_or(|last| last + self.settings.digest_interval * 10 <= self.now);
-        self.digest.last = Some(self.now);
-        self.digest.news = false;
-        let digest = self.make_digest()?;
-        if !repeated && self.digest.said.as_ref() == Some(&digest) {
+        self.digest.last_checked = Some(self.now);
+        self.digest.dirty = false;
+        let digest = self.build_digest()?;
+        if !repeated && self.digest.last_sent.as_ref() == Some(&digest) {
             return None;
         }
-        self.digest.said = Some(digest.clone());
+        self.digest.last_sent = Some(digest.clone());
         self.digest.sequence += 1;
         Some(RotationDigest {
             sequence: self.digest.sequence,
@@ -542,20 +556,20 @@ impl Rotation {
         })
     }
 
-    fn make_digest(&self) -> Option<RotationDigest> {
+    fn build_digest(&self) -> Option<RotationDigest> {
         let epoch = self.epochs.target()?;
         let (mut peers, mut ready, mut laggards) = (0, 0, Vec::new());
         for (index, _, lag) in self.peers() {
             peers += 1;
             match lag {
                 None => ready += 1,
-                Some(lag) if laggards.len() <= RotationDigest::LAGGARDS => {
+                Some(lag) if laggards.len() <= RotationDigest::MAX_LAGGARDS => {
                     laggards.push((index, lag))
                 }
                 Some(_) => {}
             }
         }
-        if laggards.len() > RotationDigest::LAGGARDS {
+        if laggards.len() > RotationDigest::MAX_LAGGARDS {
             laggards.clear();
         }
         let oldest = self
@@ -568,7 +582,7 @@ impl Rotation {
             generation: self.identity.generation,
             sequence: 0,
             epoch,
-            secrets: self.own(epoch).is_some(),
+            has_secrets: self.local_record(epoch).is_some(),
             peers,
             ready,
             laggards,
@@ -587,16 +601,20 @@ impl Rotation {
         self.peers
             .entry(index)
             .or_insert_with(|| PeerRotation::new(index, first_slot));
-        self.lend(index, |peer, ctx| {
+        self.with_peer_context(index, |peer, ctx| {
             input(peer, ctx);
             peer.settle(ctx);
         });
-        self.touched.insert(index);
-        self.digest.news = true;
+        self.dirty_peers.insert(index);
+        self.digest.dirty = true;
     }
 
     /// Runs `work` with a peer and its context, and then updates the peer's deadline.
-    fn lend(&mut self, index: PeerIndex, work: impl FnOnce(&mut PeerRotation, &mut Context<'_>)) {
+    fn with_peer_context(
+        &mut self,
+        index: PeerIndex,
+        work: impl FnOnce(&mut PeerRotation, &mut Context<'_>),
+    ) {
         let inbound_lanes = self.settings.inbound_lanes(self.peers.len());
         let Some(peer) = self.peers.get_mut(&index) else {
             return;
@@ -628,7 +646,7 @@ impl Rotation {
         }
         if peer.gone && peer.slots.is_empty() && !peer.has_message() {
             self.peers.remove(&index);
-            self.deadlines.retain(|(_, of)| *of != index);
+            self.deadlines.retain(|(_, owner)| *owner != index);
         }
     }
 }

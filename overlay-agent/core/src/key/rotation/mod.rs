@@ -48,11 +48,11 @@ mod slots;
 pub mod status;
 
 pub use acknowledgement::{
-    Acknowledgement, AcknowledgementError, EpochState, Refused, Seen, Staged,
+    Acknowledgement, AcknowledgementError, EpochState, MessageId, RejectedStaging, StagedSas,
 };
 pub use alarm::Alarm;
-pub use digest::{DigestError, Lag, RotationDigest};
-pub use log_view::{LogView, Role, RotationMember};
-pub use machine::{Rotation, RotationAction, RotationError, RotationIdentity, Usage};
+pub use digest::{DigestError, LagReason, RotationDigest};
+pub use log_view::{EpochRole, LogView, RotationMember};
+pub use machine::{Rotation, RotationAction, RotationError, RotationIdentity, SaUsage};
 pub use sa::{AdoptedSa, Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey, Transmit};
 pub use settings::RotationSettings;

@@ -105,7 +105,7 @@ pub fn laggards(input: &ScheduleInput<'_>) -> BTreeMap<PeerIndex, Laggard> {
                 .filter(|digest| digest.epoch == target);
             let reason = match digest {
                 None => Some(Laggard::NoDigest),
-                Some(digest) if !digest.secrets => Some(Laggard::NoSecrets),
+                Some(digest) if !digest.has_secrets => Some(Laggard::NoSecrets),
                 Some(digest) => {
                     let waiting = if digest.laggards.is_empty() {
                         digest.lagging()

@@ -80,7 +80,7 @@ pub(crate) struct Slots(Vec<SlotState>);
 
 impl Slots {
     /// Most slots of one direction, including those that are being removed.
-    pub const MAX: usize = Acknowledgement::SLOTS;
+    pub const MAX: usize = Acknowledgement::MAX_SLOTS;
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &SlotState> {
         self.0.iter()

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 
 use super::{
-    Lag, Rotation, Usage,
+    LagReason, Rotation, SaUsage,
     schedule::{self, Laggard, ScheduleInput},
 };
 use crate::{
@@ -39,7 +39,7 @@ pub struct ClusterRotationStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LagReport {
     pub reporters: u32,
-    pub reason: Lag,
+    pub reason: LagReason,
 }
 
 impl ClusterRotationStatus {
@@ -78,7 +78,7 @@ pub struct PeerRotationStatus {
     /// The SAs in which the node sends; `None` if encrypted networks to the peer are closed.
     pub transmit: Option<TransmitStatus>,
     /// What is missing in the newest epoch.
-    pub lag: Option<Lag>,
+    pub lag: Option<LagReason>,
 }
 
 /// The SAs that carry the traffic to a peer.
@@ -107,7 +107,7 @@ impl TransmitStatus {
 /// the traffic.
 pub fn peers(
     rotation: &Rotation,
-    usage: &BTreeMap<PeerIndex, Usage>,
+    usage: &BTreeMap<PeerIndex, SaUsage>,
     now: Instant,
 ) -> Vec<PeerRotationStatus> {
     rotation
@@ -159,15 +159,15 @@ mod tests {
             generation: Generation(1),
             sequence: 1,
             epoch: second,
-            secrets: true,
+            has_secrets: true,
             peers: 2,
             ready,
             laggards,
             oldest: Some(Epoch::new(oldest)),
             exhausted: None,
         };
-        let report = vec![(index(3), Lag::NoKey)];
-        let waits = [vec![(index(1), Lag::NotAcknowledged)], report.clone()].concat();
+        let report = vec![(index(3), LagReason::NoKey)];
+        let waits = [vec![(index(1), LagReason::NotAcknowledged)], report.clone()].concat();
         let digests = BTreeMap::from([
             (index(1), digest(1, report, 1)),
             (index(2), digest(0, waits, 2)),
@@ -191,7 +191,7 @@ mod tests {
             staging.laggards,
             BTreeMap::from([(index(2), Laggard::Pairs(1))])
         );
-        let reason = Lag::NoKey;
+        let reason = LagReason::NoKey;
         assert_eq!(
             staging.reported_lagging[&index(3)],
             LagReport {

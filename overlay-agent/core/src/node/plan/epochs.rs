@@ -17,7 +17,7 @@ pub fn log_view(view: &ClusterView, revision: u64, reached: &Reached) -> LogView
     LogView {
         revision,
         epochs: LogView::roles(view.epochs.current, view.epochs.phase),
-        member: view.peers.contains_key(&view.node),
+        is_member: view.peers.contains_key(&view.node),
         peers: encrypted
             .filter_map(|(node, _)| {
                 Some((view.peers.get(node)?.index, RotationMember { node: *node }))

@@ -149,11 +149,11 @@ fn the_rotation_makes_sas_with_those_that_share_an_encrypted_network() {
     };
     let roles = |view: &ClusterView| {
         let told = epochs::log_view(view, 5, &Reached::of(view, &local, &accepted));
-        assert_eq!((told.revision, told.member), (5, true));
+        assert_eq!((told.revision, told.is_member), (5, true));
         assert_eq!(told.peers.keys().copied().collect::<Vec<_>>(), [index(2)]);
         Vec::from_iter(told.epochs)
     };
-    use rotation::Role::{Active, Retiring, Staged};
+    use rotation::EpochRole::{Active, Retiring, Staged};
     assert_eq!(roles(&view), [(name(1), Active)]);
     view.epochs.phase = RotationPhase::Staging {
         next: name(2),
@@ -169,7 +169,7 @@ fn the_rotation_makes_sas_with_those_that_share_an_encrypted_network() {
     assert_eq!(roles(&view), [(name(1), Retiring), (name(2), Active)]);
     view.peers.remove(&id(1));
     let reached = Reached::of(&view, &local, &accepted);
-    assert!(!epochs::log_view(&view, 6, &reached).member);
+    assert!(!epochs::log_view(&view, 6, &reached).is_member);
 }
 
 #[test]

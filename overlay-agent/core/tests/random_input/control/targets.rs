@@ -92,7 +92,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         generation: Generation(3),
         sequence: 300,
         epoch,
-        secrets: true,
+        has_secrets: true,
         peers: 2,
         ready: 2,
         laggards: Vec::new(),

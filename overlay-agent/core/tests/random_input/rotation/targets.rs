@@ -6,9 +6,9 @@ use overlay_core::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
     key::{
         rotation::{
-            Acknowledgement, Direction, EpochState, KernelEvent, Keying, Lag, LogView, Refused,
-            Role, Rotation, RotationAction, RotationDigest, RotationIdentity, RotationMember,
-            RotationSettings, Seen, SlotKey, Staged,
+            Acknowledgement, Direction, EpochRole, EpochState, KernelEvent, Keying, LagReason,
+            LogView, MessageId, RejectedStaging, Rotation, RotationAction, RotationDigest,
+            RotationIdentity, RotationMember, RotationSettings, SlotKey, StagedSas,
         },
         schedule::{EphemeralRecord, EpochSecrets, PublicKey},
     },
@@ -42,8 +42,8 @@ pub fn acknowledgement(bytes: &[u8]) -> bool {
     let Ok(message) = Acknowledgement::from_bytes(bytes) else {
         return false;
     };
-    assert!(message.epochs.len() <= Acknowledgement::EPOCHS);
-    assert!(message.held.len() <= Acknowledgement::SLOTS);
+    assert!(message.epochs.len() <= Acknowledgement::MAX_EPOCHS);
+    assert!(message.outbound_slots.len() <= Acknowledgement::MAX_SLOTS);
     let encoded = message.to_bytes();
     assert!(encoded.len() <= Acknowledgement::MAX_LEN);
     assert_eq!(Acknowledgement::from_bytes(&encoded), Ok(message));
@@ -55,7 +55,7 @@ pub fn digest(bytes: &[u8]) -> bool {
     let Ok(digest) = RotationDigest::from_bytes(bytes) else {
         return false;
     };
-    assert!(digest.laggards.len() <= RotationDigest::LAGGARDS);
+    assert!(digest.laggards.len() <= RotationDigest::MAX_LAGGARDS);
     assert!(digest.ready <= digest.peers);
     let encoded = digest.to_bytes();
     assert!(encoded.len() <= RotationDigest::MAX_LEN);
@@ -143,18 +143,19 @@ impl Fixture {
         self.revision += 1;
         let [first, second] = self.epoch_names;
         let epochs = match bits & 3 {
-            0 | 1 => vec![(first, Role::Active), (second, Role::Staged)],
-            2 => vec![(first, Role::Retiring), (second, Role::Active)],
-            _ => vec![(second, Role::Active)],
+            0 | 1 => vec![(first, EpochRole::Active), (second, EpochRole::Staged)],
+            2 => vec![(first, EpochRole::Retiring), (second, EpochRole::Active)],
+            _ => vec![(second, EpochRole::Active)],
         };
         let peer = (index(2), RotationMember { node: PEER });
         let view = LogView {
             revision: self.revision,
             epochs: epochs.into_iter().collect(),
-            member: true,
+            is_member: true,
             peers: [peer].into_iter().filter(|_| bits & 4 == 0).collect(),
         };
-        self.rotation.log(&view, self.now, &mut self.rng);
+        self.rotation
+            .handle_log_view(&view, self.now, &mut self.rng);
     }
 
     fn step(&mut self, [kind, a, b, c, d, e, f, g]: [u8; 8]) {
@@ -172,14 +173,14 @@ impl Fixture {
                     epoch: name,
                     public,
                     lanes: 1 + d % 16,
-                    staged: offer.then(|| Staged {
+                    staged: offer.then(|| StagedSas {
                         sender_generation: Generation(5 - u64::from(a & 4) / 4),
                         sender_public: self.local_keys[&name],
                         slot,
                         lanes: 1 + e % 16,
                         session: u64::from(f),
                     }),
-                    refused: (a & 8 != 0).then_some(Refused {
+                    rejected: (a & 8 != 0).then_some(RejectedStaging {
                         receiver_generation: Generation(5),
                         session: u64::from(e),
                     }),
@@ -194,7 +195,7 @@ impl Fixture {
                     index: index(2),
                     generation: Generation(u64::from(b % 4)),
                     sequence: u64::from(g) * 256 + u64::from(f),
-                    seen: (a & 16 != 0).then_some(Seen {
+                    seen: (a & 16 != 0).then_some(MessageId {
                         generation: Generation(5),
                         sequence: u64::from(e),
                     }),
@@ -203,21 +204,23 @@ impl Fixture {
                     transmit: held
                         .first()
                         .map(|slot| (*slot, Epoch::new(u32::from(c % 3)))),
-                    held,
+                    outbound_slots: held,
                 };
                 assert!(Acknowledgement::from_bytes(&message.to_bytes()).is_ok());
                 // The message is rejected if the current view lacks the peer.
-                let _ = self.rotation.acknowledgement(PEER, &message, self.now);
+                let _ = self
+                    .rotation
+                    .handle_acknowledgement(PEER, &message, self.now);
             }
             5 => self.apply_view(a),
             6 => {
                 let slots: Vec<_> = self.kernel.iter().copied().collect();
                 if let Some(key) = slots.get(usize::from(a) % slots.len().max(1)) {
                     self.rotation
-                        .kernel(index(2), *key, KernelEvent::Lost, self.now);
+                        .handle_kernel_event(index(2), *key, KernelEvent::Lost, self.now);
                 }
             }
-            _ => self.rotation.advance(self.now),
+            _ => self.rotation.handle_timeout(self.now),
         }
         // With the top bit set, further events arrive before the pending actions are performed.
         if kind & 0x80 == 0 {
@@ -238,8 +241,9 @@ impl Fixture {
                 RotationAction::Digest(digest) => {
                     assert!(RotationDigest::from_bytes(&digest.to_bytes()).is_ok())
                 }
-                RotationAction::Alarm(_) | RotationAction::Pull(_) | RotationAction::Publish(_) => {
-                }
+                RotationAction::Alarm(_)
+                | RotationAction::PullSecrets(_)
+                | RotationAction::Publish(_) => {}
             }
         }
     }
@@ -274,7 +278,7 @@ impl Fixture {
         self.kernel.extend(&new);
         for direction in [Direction::In, Direction::Out] {
             let held = self.kernel.iter().filter(|key| key.direction == direction);
-            assert!(held.count() <= Acknowledgement::SLOTS, "too many SAs");
+            assert!(held.count() <= Acknowledgement::MAX_SLOTS, "too many SAs");
         }
         for key in new {
             let event = if fault_bits & 0x81 == 0x81 {
@@ -282,12 +286,13 @@ impl Fixture {
             } else {
                 KernelEvent::Installed
             };
-            self.rotation.kernel(index(2), key, event, self.now);
+            self.rotation
+                .handle_kernel_event(index(2), key, event, self.now);
         }
         for key in removed {
             self.kernel.remove(&key);
             self.rotation
-                .kernel(index(2), key, KernelEvent::Removed, self.now);
+                .handle_kernel_event(index(2), key, KernelEvent::Removed, self.now);
         }
     }
 }
@@ -312,7 +317,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         index: index(70_000),
         generation: Generation(1_800_000_000),
         sequence: 12,
-        seen: Some(Seen {
+        seen: Some(MessageId {
             generation: Generation(1_700_000_000),
             sequence: 11,
         }),
@@ -321,29 +326,32 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
             epoch,
             public: record.public,
             lanes: 4,
-            staged: Some(Staged {
+            staged: Some(StagedSas {
                 sender_generation: Generation(1_700_000_000),
                 sender_public: PublicKey::from_bytes([8; 32]),
                 slot: Slot::new(200),
                 lanes: 4,
                 session: 77,
             }),
-            refused: Some(Refused {
+            rejected: Some(RejectedStaging {
                 receiver_generation: Generation(1_700_000_000),
                 session: 5,
             }),
         }],
-        held: vec![Slot::new(9), Slot::new(10)],
+        outbound_slots: vec![Slot::new(9), Slot::new(10)],
         transmit: Some((Slot::new(10), Epoch::new(299))),
     };
     let digest = RotationDigest {
         generation: Generation(1_800_000_000),
         sequence: 3,
         epoch,
-        secrets: true,
+        has_secrets: true,
         peers: 999,
         ready: 997,
-        laggards: vec![(index(4), Lag::NoKey), (index(900), Lag::NotAcknowledged)],
+        laggards: vec![
+            (index(4), LagReason::NoKey),
+            (index(900), LagReason::NotAcknowledged),
+        ],
         oldest: Some(Epoch::new(299)),
         exhausted: None,
     };

@@ -655,7 +655,7 @@ impl World {
             generation: Generation(1),
             sequence,
             epoch,
-            secrets: true,
+            has_secrets: true,
             peers: 0,
             ready: 0,
             laggards: Vec::new(),

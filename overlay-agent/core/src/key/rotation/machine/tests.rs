@@ -14,7 +14,7 @@ struct Pair {
     rng: StdRng,
     now: Instant,
     revision: u64,
-    epochs: BTreeMap<EpochName, Role>,
+    epochs: BTreeMap<EpochName, EpochRole>,
     secrets: BTreeMap<EpochName, EpochSecrets>,
     nodes: [Rotation; 2],
 }
@@ -53,13 +53,13 @@ impl Pair {
             secrets: BTreeMap::new(),
             nodes: [machine(0, 1), machine(1, 1)],
         };
-        pair.begin(1, Role::Active);
+        pair.begin(1, EpochRole::Active);
         (0..2).for_each(|node| pair.see(node));
         pair.spread();
         pair
     }
 
-    fn begin(&mut self, number: u32, role: Role) -> EpochName {
+    fn begin(&mut self, number: u32, role: EpochRole) -> EpochName {
         let secrets = EpochSecrets::random(&mut self.rng);
         let name = secrets.name(0, number);
         self.secrets.insert(name, secrets);
@@ -74,12 +74,12 @@ impl Pair {
         let view = LogView {
             revision: self.revision,
             epochs: self.epochs.clone(),
-            member: true,
+            is_member: true,
             peers: [(index(1 - node), peer)].into(),
         };
-        self.nodes[node].log(&view, self.now, &mut self.rng);
+        self.nodes[node].handle_log_view(&view, self.now, &mut self.rng);
         for (name, role) in &self.epochs {
-            if *role != Role::Retiring {
+            if *role != EpochRole::Retiring {
                 let secrets = self.secrets[name].clone();
                 self.nodes[node]
                     .handle_secrets(*name, secrets, self.now, &mut self.rng)
@@ -103,7 +103,7 @@ impl Pair {
         self.now = self.now + duration;
         self.nodes
             .iter_mut()
-            .for_each(|node| node.advance(self.now));
+            .for_each(|node| node.handle_timeout(self.now));
     }
 
     /// What a node wants now: the last SAs, and all messages.
@@ -120,13 +120,13 @@ impl Pair {
     }
 
     fn report(&mut self, node: usize, key: SlotKey, event: KernelEvent) {
-        self.nodes[node].kernel(index(1 - node), key, event, self.now);
+        self.nodes[node].handle_kernel_event(index(1 - node), key, event, self.now);
     }
 
     fn hear(&mut self, node: usize, messages: &[Acknowledgement]) {
         for message in messages {
             self.nodes[node]
-                .acknowledgement(id(1 - node), message, self.now)
+                .handle_acknowledgement(id(1 - node), message, self.now)
                 .expect("of a peer");
         }
     }
@@ -197,7 +197,7 @@ fn a_key_leaves_the_machine_once() {
     pair.nodes[0].handle_usage(
         index(1),
         new(sas.as_ref())[0],
-        Usage {
+        SaUsage {
             sequence: 0,
             bytes: 0,
         },
@@ -258,13 +258,13 @@ fn traffic_changes_to_the_staged_epoch_when_the_log_activates_it() {
     let mut pair = Pair::new();
     pair.run();
     let old = *pair.epochs.keys().next().expect("epoch 1");
-    let next = pair.begin(2, Role::Staged);
+    let next = pair.begin(2, EpochRole::Staged);
     (0..2).for_each(|node| pair.see(node));
     pair.spread();
     pair.run();
     let epoch = |pair: &Pair| pair.nodes[0].transmit(index(1)).map(|now| now.epoch.get());
     assert_eq!(epoch(&pair), Some(1));
-    pair.epochs = [(old, Role::Retiring), (next, Role::Active)].into();
+    pair.epochs = [(old, EpochRole::Retiring), (next, EpochRole::Active)].into();
     (0..2).for_each(|node| pair.see(node));
     assert_eq!(epoch(&pair), Some(2));
     let live = &pair.nodes[0].epochs.live[&old];
@@ -281,8 +281,8 @@ fn traffic_changes_to_the_staged_epoch_when_the_log_activates_it() {
 fn traffic_to_a_peer_that_is_slow_goes_on_for_a_while_after_its_epoch_has_retired() {
     let mut pair = Pair::new();
     pair.run();
-    let next = pair.begin(2, Role::Active);
-    pair.epochs = [(next, Role::Active)].into();
+    let next = pair.begin(2, EpochRole::Active);
+    pair.epochs = [(next, EpochRole::Active)].into();
     // The other node hears of nothing.
     pair.see(0);
     let epoch = |pair: &Pair| pair.nodes[0].transmit(index(1)).map(|now| now.epoch.get());
@@ -356,11 +356,11 @@ fn a_message_for_another_is_refused() {
     message.to = id(7);
     let signer = id(0);
     assert_eq!(
-        pair.nodes[1].acknowledgement(signer, &message, pair.now),
+        pair.nodes[1].handle_acknowledgement(signer, &message, pair.now),
         Err(RotationError::Misdirected { signer })
     );
     assert_eq!(
-        pair.nodes[1].acknowledgement(id(7), &message, pair.now),
+        pair.nodes[1].handle_acknowledgement(id(7), &message, pair.now),
         Err(RotationError::UnknownPeer(id(7)))
     );
 }

@@ -3,9 +3,9 @@
 use super::{Context, PeerRotation};
 use crate::{
     key::rotation::{
-        acknowledgement::{Acknowledgement, EpochState, Refused, Seen, Staged},
+        acknowledgement::{Acknowledgement, EpochState, MessageId, RejectedStaging, StagedSas},
         alarm::Alarm,
-        log_view::Role,
+        log_view::EpochRole,
         sa::Direction,
         slots::SlotState,
     },
@@ -33,7 +33,7 @@ impl PeerRotation {
             self.outbox.by(answer_at);
             return;
         }
-        let this = Seen {
+        let this = MessageId {
             generation: message.generation,
             sequence: message.sequence,
         };
@@ -49,7 +49,7 @@ impl PeerRotation {
             return;
         }
         let confirms = message.seen
-            == Some(Seen {
+            == Some(MessageId {
                 generation: ctx.generation,
                 sequence: self.outbox.sequence,
             });
@@ -73,7 +73,7 @@ impl PeerRotation {
         for state in &message.epochs {
             self.hear_epoch(state, ctx);
         }
-        self.their_held.clone_from(&message.held);
+        self.their_held.clone_from(&message.outbound_slots);
         self.knows_us = message
             .seen
             .is_some_and(|seen| seen.generation == ctx.generation);
@@ -87,7 +87,7 @@ impl PeerRotation {
         };
         let theirs = &mut self.theirs[at];
         theirs.offer = state.staged;
-        if let Some(refused) = state.refused
+        if let Some(refused) = state.rejected
             && refused.receiver_generation == ctx.generation
             // A session with a higher number has not been staged yet, so the peer cannot have
             // refused it.
@@ -142,13 +142,13 @@ impl PeerRotation {
             index: ctx.index,
             generation: ctx.generation,
             sequence: self.outbox.sequence,
-            seen: self.seen.or(self.generation.map(|generation| Seen {
+            seen: self.seen.or(self.generation.map(|generation| MessageId {
                 generation,
                 sequence: 0,
             })),
             wants_reply,
             epochs: self.epoch_states(ctx),
-            held: self
+            outbound_slots: self
                 .slots
                 .in_direction(Direction::Out)
                 .map(|state| state.key.slot)
@@ -165,7 +165,7 @@ impl PeerRotation {
             .live
             .iter()
             .rev()
-            .filter(|(_, epoch)| epoch.role != Role::Retiring)
+            .filter(|(_, epoch)| epoch.role != EpochRole::Retiring)
             .filter_map(|(name, epoch)| {
                 let material = epoch.material.as_ref()?;
                 let theirs = self.theirs.iter().find(|theirs| theirs.epoch == *name);
@@ -178,7 +178,7 @@ impl PeerRotation {
                             && state.is_ready()
                     })
                     .zip(theirs)
-                    .map(|(state, theirs): (&SlotState, _)| Staged {
+                    .map(|(state, theirs): (&SlotState, _)| StagedSas {
                         sender_generation: state.sender_generation,
                         sender_public: theirs.public,
                         slot: state.key.slot,
@@ -188,7 +188,7 @@ impl PeerRotation {
                 let refused = theirs
                     .and_then(|theirs| theirs.refused_by_us)
                     .zip(self.generation)
-                    .map(|(session, receiver_generation)| Refused {
+                    .map(|(session, receiver_generation)| RejectedStaging {
                         receiver_generation,
                         session,
                     });
@@ -197,10 +197,10 @@ impl PeerRotation {
                     public: material.ephemeral.public(),
                     lanes: ctx.settings.lanes,
                     staged,
-                    refused,
+                    rejected: refused,
                 })
             })
-            .take(Acknowledgement::EPOCHS)
+            .take(Acknowledgement::MAX_EPOCHS)
             .collect();
         states.reverse();
         states

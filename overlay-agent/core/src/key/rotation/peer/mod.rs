@@ -8,11 +8,11 @@ use std::{collections::BTreeSet, time::Duration};
 use overlay_ebpf::abi::{Epoch, Lane, PeerIndex, Slot};
 
 use super::{
-    acknowledgement::{Seen, Staged},
+    acknowledgement::{MessageId, StagedSas},
     alarm::Alarm,
     alarms::Alarms,
-    digest::Lag,
-    epochs::Epochs,
+    digest::LagReason,
+    epochs::LiveEpochs,
     sa::{AdoptedSa, Direction, KernelEvent, Keying, PeerSas, Sa, SlotKey, Transmit},
     settings::RotationSettings,
     slots::{SlotProgress, SlotState, Slots},
@@ -31,7 +31,7 @@ pub(crate) struct Context<'a> {
     pub node: NodeId,
     pub index: PeerIndex,
     pub generation: Generation,
-    pub epochs: &'a mut Epochs,
+    pub epochs: &'a mut LiveEpochs,
     /// Numbers stagings, messages and slots. One counter serves all peers, so that a peer which
     /// leaves and comes back never gets a number twice.
     pub counter: &'a mut u64,
@@ -58,7 +58,7 @@ struct PeerSide {
     /// Whether the peer's key is of small order.
     broken: bool,
     /// The SAs that the peer has staged for this node.
-    offer: Option<Staged>,
+    offer: Option<StagedSas>,
     /// The last session of this node's stagings that the peer cannot use.
     refused_by_them: u64,
     /// The last session of the peer's stagings that this node cannot use.
@@ -145,7 +145,7 @@ pub(crate) struct PeerRotation {
     pub gone: bool,
     generation: Option<Generation>,
     /// The newest message that was received.
-    seen: Option<Seen>,
+    seen: Option<MessageId>,
     theirs: Vec<PeerSide>,
     their_held: Vec<Slot>,
     /// Whether the newest message is from the peer's present agent to the present agent of this
@@ -330,7 +330,7 @@ impl PeerRotation {
         lanes: u8,
         ctx: &mut Context<'_>,
     ) -> Option<usize> {
-        if !ctx.epochs.may_come(epoch) {
+        if !ctx.epochs.is_live_or_future(epoch) {
             return None;
         }
         if let Some(at) = self.theirs.iter().position(|theirs| theirs.epoch == epoch) {
@@ -346,7 +346,7 @@ impl PeerRotation {
             return None;
         }
         self.theirs
-            .retain(|theirs| ctx.epochs.may_come(theirs.epoch));
+            .retain(|theirs| ctx.epochs.is_live_or_future(theirs.epoch));
         if self.theirs.len() == Self::EPOCHS {
             let oldest = (0..self.theirs.len()).min_by_key(|at| self.theirs[*at].epoch)?;
             self.theirs.swap_remove(oldest);
@@ -394,7 +394,7 @@ impl PeerRotation {
                 state.release();
                 retry.failed(ctx.settings, ctx.now);
                 if retry.failures == ctx.settings.failure_alarm_threshold {
-                    ctx.alarms.raise(Alarm::KernelRefuses {
+                    ctx.alarms.raise(Alarm::SaInstallFailed {
                         peer: self.index,
                         direction: key.direction,
                         slot: key.slot,
@@ -487,12 +487,12 @@ impl PeerRotation {
     }
 
     /// What is missing before both directions are ready in an epoch.
-    pub fn lag(&self, epoch: EpochName, generation: Generation) -> Option<Lag> {
+    pub fn lag(&self, epoch: EpochName, generation: Generation) -> Option<LagReason> {
         let Some(theirs) = self.theirs.iter().find(|theirs| theirs.epoch == epoch) else {
-            return Some(Lag::NoKey);
+            return Some(LagReason::NoKey);
         };
         if theirs.broken {
-            return Some(Lag::BrokenKey);
+            return Some(LagReason::BrokenKey);
         }
         let fits = |state: &SlotState, sender, receiver| {
             state.name == Some(epoch)
@@ -506,7 +506,7 @@ impl PeerRotation {
             .newest(Direction::In, |state| fits(state, self.generation, ours))
             .is_none()
         {
-            return Some(Lag::NotInstalled);
+            return Some(LagReason::NotInstalled);
         }
         if self
             .slots
@@ -519,9 +519,9 @@ impl PeerRotation {
             .offer
             .is_some_and(|offer| offer.sender_generation == generation);
         Some(if offered {
-            Lag::NotInstalled
+            LagReason::NotInstalled
         } else {
-            Lag::NotAcknowledged
+            LagReason::NotAcknowledged
         })
     }
 

@@ -11,8 +11,8 @@ use crate::{
     key::{
         rotation::{
             alarm::Alarm,
-            epochs::Used,
-            log_view::Role,
+            epochs::StagingId,
+            log_view::EpochRole,
             sa::{Direction, SlotKey},
             slots::{SlotProgress, SlotState},
         },
@@ -80,7 +80,7 @@ impl PeerRotation {
             Ok(secret) => theirs.secret = Some(secret),
             Err(PairError::ZeroSharedSecret(public)) => {
                 theirs.broken = true;
-                ctx.alarms.raise(Alarm::BrokenKey {
+                ctx.alarms.raise(Alarm::InvalidPeerKey {
                     peer: self.index,
                     public,
                 });
@@ -207,12 +207,12 @@ impl PeerRotation {
             }
             return;
         }
-        let use_of = Used {
+        let use_of = StagingId {
             generation,
             session: offer.session,
         };
         if material
-            .used
+            .last_used_staging
             .get(&self.index)
             .is_some_and(|used| *used >= use_of)
         {
@@ -282,7 +282,7 @@ impl PeerRotation {
         if let Some(epoch) = ctx.epochs.live.get_mut(&name)
             && let Some(material) = &mut epoch.material
         {
-            material.used.insert(self.index, use_of);
+            material.last_used_staging.insert(self.index, use_of);
         }
         self.push(Direction::Out, sa_name, keys, ctx);
     }
@@ -332,7 +332,7 @@ impl PeerRotation {
     /// stays in its slot until [`Self::retire`] drops that.
     fn choose(&mut self, ctx: &mut Context<'_>) {
         let sends = self.transmit.and_then(|slot| self.outbound(slot));
-        if !ctx.epochs.known && sends.is_some_and(SlotState::is_ready) {
+        if !ctx.epochs.is_synced && sends.is_some_and(SlotState::is_ready) {
             // The log was not read yet, and the earlier agent that chose the slot had read it.
             return;
         }
@@ -345,7 +345,9 @@ impl PeerRotation {
                 let role = match ctx.epochs.role(state.epoch, state.name) {
                     // The peer sends in this epoch already, so the log of one of the two nodes is
                     // behind.
-                    Some(Role::Staged) if ahead == Some(state.epoch) => Some(Role::Active),
+                    Some(EpochRole::Staged) if ahead == Some(state.epoch) => {
+                        Some(EpochRole::Active)
+                    }
                     None if Some(state.key.slot) != self.transmit => return None,
                     role => role,
                 };

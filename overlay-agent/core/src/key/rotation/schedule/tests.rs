@@ -5,7 +5,7 @@ use overlay_ebpf::abi::Epoch;
 use super::*;
 use crate::{
     cluster::id::Generation,
-    key::{epochs::RotationPolicy, rotation::Lag},
+    key::{epochs::RotationPolicy, rotation::LagReason},
     replicated::samples,
 };
 
@@ -28,7 +28,7 @@ fn ready(epoch: u32) -> RotationDigest {
         generation: Generation(1),
         sequence: 1,
         epoch: name(epoch),
-        secrets: true,
+        has_secrets: true,
         peers: 2,
         ready: 2,
         laggards: Vec::new(),
@@ -144,7 +144,7 @@ fn pairs_with_dead_nodes_do_not_delay_activation() {
     cluster.live.remove(&index(3));
     for node in [1, 2] {
         let mut digest = ready(2);
-        (digest.ready, digest.laggards) = (1, vec![(index(3), Lag::NoKey)]);
+        (digest.ready, digest.laggards) = (1, vec![(index(3), LagReason::NoKey)]);
         cluster.digests.insert(index(node), digest);
     }
     assert_eq!(
@@ -191,7 +191,7 @@ fn a_live_node_that_is_not_ready_holds_the_old_epoch_for_a_deadline_more() {
     let mut cluster = Cluster::activated();
     // It was taken for dead when the epoch became active, and lives.
     let late = cluster.digest(2);
-    (late.ready, late.laggards) = (1, vec![(index(3), Lag::NotAcknowledged)]);
+    (late.ready, late.laggards) = (1, vec![(index(3), LagReason::NotAcknowledged)]);
     assert_eq!(cluster.step(60), wait(120));
     assert_eq!(cluster.step(120), RotationStep::Retire(name(1)));
     cluster.live.remove(&index(3));

@@ -22,15 +22,15 @@ fn hears(pair: &mut Pair, from: usize, generation: u64, public: PublicKey) {
 
 /// The managers' log has this epoch and no other.
 fn sees(pair: &mut Pair, name: EpochName) {
-    pair.epochs = [(name, Role::Active)].into();
+    pair.epochs = [(name, EpochRole::Active)].into();
     pair.revision += 1;
     let view = LogView {
         revision: pair.revision,
         epochs: pair.epochs.clone(),
-        member: true,
+        is_member: true,
         peers: [(index(1), RotationMember { node: id(1) })].into(),
     };
-    pair.nodes[0].log(&view, pair.now, &mut pair.rng);
+    pair.nodes[0].handle_log_view(&view, pair.now, &mut pair.rng);
 }
 
 fn other_secrets() -> EpochSecrets {
@@ -125,7 +125,7 @@ fn an_epoch_with_two_secrets_is_refused() {
     );
     let refused = other_secrets().name(0, kept.number);
     sees(&mut pair, refused);
-    assert_eq!(alarms(&pair), [Alarm::TwoSecrets { kept, refused }]);
+    assert_eq!(alarms(&pair), [Alarm::ConflictingSecrets { kept, refused }]);
     pair.run();
     assert_eq!(
         pair.nodes[0].transmit(index(1)),
@@ -148,7 +148,7 @@ fn a_peer_with_a_key_of_small_order_gets_no_keys() {
     let public = PublicKey::from_bytes([0; 32]);
     hears(&mut pair, 1, 7, public);
     let peer = index(1);
-    assert_eq!(alarms(&pair), [Alarm::BrokenKey { peer, public }]);
+    assert_eq!(alarms(&pair), [Alarm::InvalidPeerKey { peer, public }]);
     assert_eq!(pair.nodes[0].transmit(peer), None);
 }
 
@@ -162,6 +162,6 @@ fn a_kernel_that_refuses_everything_calls_a_human() {
         }
         pair.wait(Duration::from_millis(100));
     }
-    let refuses = |alarm: &Alarm| matches!(alarm, Alarm::KernelRefuses { .. });
+    let refuses = |alarm: &Alarm| matches!(alarm, Alarm::SaInstallFailed { .. });
     assert!(alarms(&pair).iter().any(refuses), "{:?}", alarms(&pair));
 }
