@@ -53,13 +53,13 @@ impl Pair {
             secrets: BTreeMap::new(),
             nodes: [machine(0, 1), machine(1, 1)],
         };
-        pair.begin(1, EpochRole::Active);
-        (0..2).for_each(|node| pair.see(node));
-        pair.spread();
+        pair.add_epoch(1, EpochRole::Active);
+        (0..2).for_each(|node| pair.deliver_log_view(node));
+        pair.exchange_records();
         pair
     }
 
-    fn begin(&mut self, number: u32, role: EpochRole) -> EpochName {
+    fn add_epoch(&mut self, number: u32, role: EpochRole) -> EpochName {
         let secrets = EpochSecrets::random(&mut self.rng);
         let name = secrets.name(0, number);
         self.secrets.insert(name, secrets);
@@ -68,7 +68,7 @@ impl Pair {
     }
 
     /// A node hears of the log, and has the secrets at once.
-    fn see(&mut self, node: usize) {
+    fn deliver_log_view(&mut self, node: usize) {
         self.revision += 1;
         let peer = RotationMember { node: id(1 - node) };
         let view = LogView {
@@ -88,7 +88,7 @@ impl Pair {
         }
     }
 
-    fn spread(&mut self) {
+    fn exchange_records(&mut self) {
         for node in 0..2 {
             let records: Vec<_> = self.nodes[node].records().collect();
             for record in records {
@@ -99,7 +99,7 @@ impl Pair {
         }
     }
 
-    fn wait(&mut self, duration: Duration) {
+    fn advance(&mut self, duration: Duration) {
         self.now = self.now + duration;
         self.nodes
             .iter_mut()
@@ -123,7 +123,7 @@ impl Pair {
         self.nodes[node].handle_kernel_event(index(1 - node), key, event, self.now);
     }
 
-    fn hear(&mut self, node: usize, messages: &[Acknowledgement]) {
+    fn deliver_messages(&mut self, node: usize, messages: &[Acknowledgement]) {
         for message in messages {
             self.nodes[node]
                 .handle_acknowledgement(id(1 - node), message, self.now)
@@ -147,9 +147,9 @@ impl Pair {
         for _ in 0..20 {
             for node in 0..2 {
                 let (_, messages) = self.install(node);
-                self.hear(1 - node, &messages);
+                self.deliver_messages(1 - node, &messages);
             }
-            self.wait(Duration::from_millis(200));
+            self.advance(Duration::from_millis(200));
         }
     }
 }
@@ -166,13 +166,13 @@ fn new(sas: Option<&PeerSas>) -> Vec<SlotKey> {
 }
 
 #[test]
-fn a_slot_is_named_only_when_the_kernel_can_receive_in_it() {
+fn slot_is_advertised_only_after_inbound_install() {
     let mut pair = Pair::new();
     let (sas, before) = pair.actions(0);
     let keys = new(sas.as_ref());
     assert_eq!(keys.len(), 1, "inbound, before anything was heard");
     assert_eq!(keys[0].direction, Direction::In);
-    pair.wait(Duration::from_secs(5));
+    pair.advance(Duration::from_secs(5));
     let staged = |messages: &[Acknowledgement]| {
         let states = messages.iter().flat_map(|message| &message.epochs);
         states
@@ -180,16 +180,16 @@ fn a_slot_is_named_only_when_the_kernel_can_receive_in_it() {
             .map(|staged| staged.slot)
             .next_back()
     };
-    let said = [before, pair.actions(0).1].concat();
-    assert!(!said.is_empty(), "it talks");
-    assert_eq!(staged(&said), None);
+    let sent = [before, pair.actions(0).1].concat();
+    assert!(!sent.is_empty(), "it talks");
+    assert_eq!(staged(&sent), None);
     pair.report(0, keys[0], KernelEvent::Installed);
-    let said = pair.actions(0).1;
-    assert_eq!(staged(&said), Some(keys[0].slot));
+    let sent = pair.actions(0).1;
+    assert_eq!(staged(&sent), Some(keys[0].slot));
 }
 
 #[test]
-fn a_key_leaves_the_machine_once() {
+fn each_key_is_emitted_only_once() {
     let mut pair = Pair::new();
     let (sas, _) = pair.actions(0);
     assert_eq!(new(sas.as_ref()).len(), 1);
@@ -216,7 +216,7 @@ fn a_key_leaves_the_machine_once() {
 }
 
 #[test]
-fn a_lost_sa_is_replaced_by_another_and_never_by_itself() {
+fn lost_sa_is_replaced_in_a_new_slot() {
     let mut pair = Pair::new();
     pair.run();
     let before = pair.nodes[0].transmit(index(1)).expect("open").slot;
@@ -227,18 +227,18 @@ fn a_lost_sa_is_replaced_by_another_and_never_by_itself() {
     pair.report(0, key, KernelEvent::Lost);
     let (_, messages) = pair.actions(0);
     pair.report(0, key, KernelEvent::Removed);
-    pair.hear(1, &messages);
+    pair.deliver_messages(1, &messages);
     pair.run();
     let after = pair.nodes[0].transmit(index(1)).expect("open again").slot;
     assert_eq!(after, Slot::new(before.get().wrapping_add(1)));
 }
 
 #[test]
-fn many_inputs_before_one_look_at_the_actions_leave_no_slot_behind() {
+fn unpolled_inputs_do_not_leak_slots() {
     let mut pair = Pair::new();
     let _ = pair.actions(0);
     for generation in 2..200 {
-        pair.wait(Duration::from_secs(1));
+        pair.advance(Duration::from_secs(1));
         let record = EphemeralRecord {
             generation: Generation(generation),
             ..pair.nodes[1].records().next().expect("its key")
@@ -258,52 +258,52 @@ fn traffic_changes_to_the_staged_epoch_when_the_log_activates_it() {
     let mut pair = Pair::new();
     pair.run();
     let old = *pair.epochs.keys().next().expect("epoch 1");
-    let next = pair.begin(2, EpochRole::Staged);
-    (0..2).for_each(|node| pair.see(node));
-    pair.spread();
+    let next = pair.add_epoch(2, EpochRole::Staged);
+    (0..2).for_each(|node| pair.deliver_log_view(node));
+    pair.exchange_records();
     pair.run();
     let epoch = |pair: &Pair| pair.nodes[0].transmit(index(1)).map(|now| now.epoch.get());
     assert_eq!(epoch(&pair), Some(1));
     pair.epochs = [(old, EpochRole::Retiring), (next, EpochRole::Active)].into();
-    (0..2).for_each(|node| pair.see(node));
+    (0..2).for_each(|node| pair.deliver_log_view(node));
     assert_eq!(epoch(&pair), Some(2));
     let live = &pair.nodes[0].epochs.live[&old];
     assert!(live.material.is_none(), "no key can be made of it any more");
     pair.epochs.remove(&old);
-    (0..2).for_each(|node| pair.see(node));
-    pair.wait(Duration::from_secs(16));
+    (0..2).for_each(|node| pair.deliver_log_view(node));
+    pair.advance(Duration::from_secs(16));
     let (sas, _) = pair.actions(0);
     let sas = sas.expect("the old ones go");
     assert!(sas.sas.iter().all(|sa| sa.epoch.get() == 2));
 }
 
 #[test]
-fn traffic_to_a_peer_that_is_slow_goes_on_for_a_while_after_its_epoch_has_retired() {
+fn traffic_to_a_slow_peer_continues_briefly_after_retirement() {
     let mut pair = Pair::new();
     pair.run();
-    let next = pair.begin(2, EpochRole::Active);
+    let next = pair.add_epoch(2, EpochRole::Active);
     pair.epochs = [(next, EpochRole::Active)].into();
     // The other node hears of nothing.
-    pair.see(0);
+    pair.deliver_log_view(0);
     let epoch = |pair: &Pair| pair.nodes[0].transmit(index(1)).map(|now| now.epoch.get());
     let settings = RotationSettings::default();
     assert!(
         settings.transmit_grace < settings.linger,
         "the peer still receives"
     );
-    pair.wait(settings.transmit_grace - Duration::from_millis(1));
+    pair.advance(settings.transmit_grace - Duration::from_millis(1));
     assert_eq!(epoch(&pair), Some(1));
-    pair.wait(Duration::from_millis(1));
+    pair.advance(Duration::from_millis(1));
     assert_eq!(epoch(&pair), None);
     // It comes.
-    pair.see(1);
-    pair.spread();
+    pair.deliver_log_view(1);
+    pair.exchange_records();
     pair.run();
     assert_eq!(epoch(&pair), Some(2));
 }
 
 #[test]
-fn what_an_earlier_agent_left_stays_until_it_is_replaced() {
+fn adopted_sas_are_used_until_replaced() {
     let mut pair = Pair::new();
     pair.run();
     let transmit = pair.nodes[0].transmit(index(1));
@@ -325,13 +325,13 @@ fn what_an_earlier_agent_left_stays_until_it_is_replaced() {
     pair.nodes[0] = machine(0, 2);
     pair.nodes[0].adopt(index(1), &adopted, transmit);
     assert_eq!(pair.nodes[0].transmit(index(1)), transmit);
-    pair.see(0);
+    pair.deliver_log_view(0);
     assert_eq!(
         pair.nodes[0].transmit(index(1)),
         transmit,
         "the log changes nothing"
     );
-    pair.spread();
+    pair.exchange_records();
     pair.run();
     let now = pair.nodes[0].transmit(index(1)).expect("open");
     assert_ne!(Some(now), transmit);
@@ -349,7 +349,7 @@ fn what_an_earlier_agent_left_stays_until_it_is_replaced() {
 }
 
 #[test]
-fn a_message_for_another_is_refused() {
+fn misdirected_message_is_rejected() {
     let mut pair = Pair::new();
     let (_, messages) = pair.install(0);
     let mut message = messages[0].clone();
@@ -366,7 +366,7 @@ fn a_message_for_another_is_refused() {
 }
 
 #[test]
-fn of_more_adopted_slots_than_can_be_the_newest_are_kept() {
+fn adoption_keeps_only_the_newest_slots() {
     let mut node = machine(0, 9);
     let lane = overlay_ebpf::abi::Lane::new(0).expect("a lane");
     let adopted: Vec<_> = (0..7)
@@ -388,7 +388,7 @@ fn of_more_adopted_slots_than_can_be_the_newest_are_kept() {
 }
 
 #[test]
-fn a_slot_with_a_missing_lane_is_not_sent_in() {
+fn slot_with_a_missing_lane_is_not_used_for_transmit() {
     let mut node = machine(0, 9);
     let adopted = [0, 2].map(|lane| AdoptedSa {
         direction: Direction::Out,
@@ -408,10 +408,10 @@ fn a_slot_with_a_missing_lane_is_not_sent_in() {
 }
 
 #[test]
-fn sas_refused_at_different_times_are_made_again_together() {
+fn failed_sa_installs_are_retried_together() {
     let mut pair = Pair::new();
     for node in 0..2 {
-        pair.wait(Duration::from_millis(300));
+        pair.advance(Duration::from_millis(300));
         let (sas, _) = pair.actions(node);
         for key in new(sas.as_ref()) {
             pair.report(node, key, KernelEvent::Failed);
@@ -421,7 +421,7 @@ fn sas_refused_at_different_times_are_made_again_together() {
     }
     let mut again = [None; 2];
     for _ in 0..30 {
-        pair.wait(Duration::from_millis(100));
+        pair.advance(Duration::from_millis(100));
         for (node, again) in again.iter_mut().enumerate() {
             if !new(pair.actions(node).0.as_ref()).is_empty() {
                 again.get_or_insert(pair.now);
@@ -437,7 +437,7 @@ fn a_node_with_few_peers_receives_on_twice_as_many_lanes() {
     let mut pair = Pair::new();
     pair.nodes[1] = machine(1, 2);
     pair.nodes[1].settings.max_peers_for_double_lanes = 1;
-    pair.see(1);
+    pair.deliver_log_view(1);
     pair.run();
     let lanes = |from: usize, to| pair.nodes[from].transmit(index(to)).map(|it| it.lanes);
     assert_eq!((lanes(0, 1), lanes(1, 0)), (Some(4), Some(2)));

@@ -94,8 +94,8 @@ fn an_agent_with_a_generation_that_the_kernel_knows_does_nothing() {
     pair.nodes[0] = node;
     let (ours, known) = (Generation(3), Generation(3));
     assert_eq!(alarms(&pair), [Alarm::GenerationBehind { ours, known }]);
-    pair.see(0);
-    pair.wait(Duration::from_secs(5));
+    pair.deliver_log_view(0);
+    pair.advance(Duration::from_secs(5));
     assert_eq!(pair.nodes[0].records().count(), 0, "it says nothing");
     assert_eq!(
         pair.nodes[0].transmit(index(1)),
@@ -160,7 +160,7 @@ fn a_kernel_that_refuses_everything_calls_a_human() {
             pair.report(0, key, KernelEvent::Failed);
             pair.report(0, key, KernelEvent::Removed);
         }
-        pair.wait(Duration::from_millis(100));
+        pair.advance(Duration::from_millis(100));
     }
     let refuses = |alarm: &Alarm| matches!(alarm, Alarm::SaInstallFailed { .. });
     assert!(alarms(&pair).iter().any(refuses), "{:?}", alarms(&pair));
