@@ -8,7 +8,7 @@ fn alarms(pair: &Pair) -> Vec<Alarm> {
 }
 
 /// A record that node 0 hears, of an agent that has another key than the one it knows.
-fn hears(pair: &mut Pair, from: usize, generation: u64, public: PublicKey) {
+fn deliver_record(pair: &mut Pair, from: usize, generation: u64, public: PublicKey) {
     let record = EphemeralRecord {
         epoch: *pair.epochs.keys().next().expect("epoch 1"),
         generation: Generation(generation),
@@ -21,7 +21,7 @@ fn hears(pair: &mut Pair, from: usize, generation: u64, public: PublicKey) {
 }
 
 /// The managers' log has this epoch and no other.
-fn sees(pair: &mut Pair, name: EpochName) {
+fn deliver_single_epoch(pair: &mut Pair, name: EpochName) {
     pair.epochs = [(name, EpochRole::Active)].into();
     pair.revision += 1;
     let view = LogView {
@@ -38,17 +38,17 @@ fn other_secrets() -> EpochSecrets {
 }
 
 #[test]
-fn a_cloned_disk_is_seen_by_the_node_and_by_its_peers() {
+fn cloned_node_raises_alarms_locally_and_on_peers() {
     let mut pair = Pair::new();
     pair.run();
     let (before, clone) = (
         pair.nodes[0].transmit(index(1)),
         PublicKey::from_bytes([9; 32]),
     );
-    hears(&mut pair, 0, 1, clone);
+    deliver_record(&mut pair, 0, 1, clone);
     let generation = Generation(1);
     assert_eq!(alarms(&pair), [Alarm::Cloned { generation }]);
-    hears(&mut pair, 1, 1, clone);
+    deliver_record(&mut pair, 1, 1, clone);
     let kept = pair.nodes[1].records().next().expect("its key").public;
     let (peer, refused) = (index(1), clone);
     let known = Alarm::PeerCloned {
@@ -66,15 +66,15 @@ fn a_cloned_disk_is_seen_by_the_node_and_by_its_peers() {
 }
 
 #[test]
-fn a_node_that_was_set_back_hears_of_its_later_generation() {
+fn rolled_back_node_raises_generation_alarm() {
     let mut pair = Pair::new();
-    hears(&mut pair, 0, 4, PublicKey::from_bytes([9; 32]));
+    deliver_record(&mut pair, 0, 4, PublicKey::from_bytes([9; 32]));
     let (ours, known) = (Generation(1), Generation(4));
     assert_eq!(alarms(&pair), [Alarm::GenerationBehind { ours, known }]);
 }
 
 #[test]
-fn an_agent_with_a_generation_that_the_kernel_knows_does_nothing() {
+fn reused_generation_stops_the_rotation() {
     let mut node = machine(0, 3);
     let sa = AdoptedSa {
         direction: Direction::Out,
@@ -105,18 +105,18 @@ fn an_agent_with_a_generation_that_the_kernel_knows_does_nothing() {
 }
 
 #[test]
-fn managers_of_an_older_incarnation_are_refused() {
+fn older_incarnation_is_rejected() {
     let mut pair = Pair::new();
     let (newer, older) = (other_secrets().name(2, 5), other_secrets().name(1, 9));
-    sees(&mut pair, newer);
+    deliver_single_epoch(&mut pair, newer);
     assert_eq!(alarms(&pair), []);
-    sees(&mut pair, older);
+    deliver_single_epoch(&mut pair, older);
     let (offered, seen) = (older, 2);
     assert_eq!(alarms(&pair), [Alarm::OldIncarnation { offered, seen }]);
 }
 
 #[test]
-fn an_epoch_with_two_secrets_is_refused() {
+fn conflicting_epoch_secrets_are_rejected() {
     let mut pair = Pair::new();
     pair.run();
     let (before, kept) = (
@@ -124,7 +124,7 @@ fn an_epoch_with_two_secrets_is_refused() {
         *pair.epochs.keys().next().expect("epoch 1"),
     );
     let refused = other_secrets().name(0, kept.number);
-    sees(&mut pair, refused);
+    deliver_single_epoch(&mut pair, refused);
     assert_eq!(alarms(&pair), [Alarm::ConflictingSecrets { kept, refused }]);
     pair.run();
     assert_eq!(
@@ -135,25 +135,25 @@ fn an_epoch_with_two_secrets_is_refused() {
 }
 
 #[test]
-fn secrets_of_another_epoch_are_refused() {
+fn secrets_of_another_epoch_are_rejected() {
     let mut pair = Pair::new();
     let name = *pair.epochs.keys().next().expect("epoch 1");
-    let taken = pair.nodes[0].handle_secrets(name, other_secrets(), pair.now, &mut pair.rng);
-    assert!(matches!(taken, Err(RotationError::WrongSecrets(_))));
+    let result = pair.nodes[0].handle_secrets(name, other_secrets(), pair.now, &mut pair.rng);
+    assert!(matches!(result, Err(RotationError::WrongSecrets(_))));
 }
 
 #[test]
 fn a_peer_with_a_key_of_small_order_gets_no_keys() {
     let mut pair = Pair::new();
     let public = PublicKey::from_bytes([0; 32]);
-    hears(&mut pair, 1, 7, public);
+    deliver_record(&mut pair, 1, 7, public);
     let peer = index(1);
     assert_eq!(alarms(&pair), [Alarm::InvalidPeerKey { peer, public }]);
     assert_eq!(pair.nodes[0].transmit(peer), None);
 }
 
 #[test]
-fn a_kernel_that_refuses_everything_calls_a_human() {
+fn repeated_install_failures_raise_an_alarm() {
     let mut pair = Pair::new();
     for _ in 0..1200 {
         for key in new(pair.actions(0).0.as_ref()) {
@@ -162,6 +162,10 @@ fn a_kernel_that_refuses_everything_calls_a_human() {
         }
         pair.advance(Duration::from_millis(100));
     }
-    let refuses = |alarm: &Alarm| matches!(alarm, Alarm::SaInstallFailed { .. });
-    assert!(alarms(&pair).iter().any(refuses), "{:?}", alarms(&pair));
+    let is_install_failure = |alarm: &Alarm| matches!(alarm, Alarm::SaInstallFailed { .. });
+    assert!(
+        alarms(&pair).iter().any(is_install_failure),
+        "{:?}",
+        alarms(&pair)
+    );
 }
