@@ -12,7 +12,7 @@ use super::{
     digest::{LagReason, RotationDigest},
     epochs::{EpochKeyMaterial, LiveEpoch, LiveEpochs},
     log_view::{EpochRole, LogView},
-    peer::{Context, PeerRotation},
+    peer::{PeerContext, PeerRotation},
     sa::{AdoptedSa, Direction, KernelEvent, PeerSas, SlotKey, Transmit},
     settings::RotationSettings,
 };
@@ -277,7 +277,7 @@ impl Rotation {
         let removed: Vec<_> = self
             .peers
             .values()
-            .filter(|peer| !peer.gone && !view.peers.contains_key(&peer.index))
+            .filter(|peer| !peer.removed && !view.peers.contains_key(&peer.index))
             .map(|peer| peer.index)
             .collect();
         for peer in removed {
@@ -285,7 +285,7 @@ impl Rotation {
         }
         for (index, member) in &view.peers {
             let known = self.peers.get(index);
-            if known.is_none_or(|peer| peer.gone || peer.node.is_none()) {
+            if known.is_none_or(|peer| peer.removed || peer.node.is_none()) {
                 let first_slot = rng.next_u32().to_le_bytes()[0];
                 self.update_peer(*index, first_slot, |peer, ctx| {
                     peer.join(member.node, ctx);
@@ -339,7 +339,7 @@ impl Rotation {
             return Ok(());
         }
         let peer = self.peer_index(signer)?;
-        self.update_peer(peer, 0, |peer, ctx| peer.record(record, ctx));
+        self.update_peer(peer, 0, |peer, ctx| peer.handle_record(record, ctx));
         Ok(())
     }
 
@@ -400,7 +400,9 @@ impl Rotation {
     ) {
         self.now = self.now.max(now);
         if self.peers.contains_key(&peer) {
-            self.update_peer(peer, 0, |peer, ctx| peer.kernel(slot, event, ctx));
+            self.update_peer(peer, 0, |peer, ctx| {
+                peer.handle_kernel_event(slot, event, ctx)
+            });
         }
     }
 
@@ -514,7 +516,7 @@ impl Rotation {
         let target = self.epochs.target();
         self.peers
             .values()
-            .filter(|peer| !peer.gone && peer.node.is_some())
+            .filter(|peer| !peer.removed && peer.node.is_some())
             .map(move |peer| {
                 let lag = target.and_then(|name| peer.lag(name, self.identity.generation));
                 let sends = peer.transmit().zip(peer.transmit_since());
@@ -596,14 +598,14 @@ impl Rotation {
         &mut self,
         index: PeerIndex,
         first_slot: u8,
-        input: impl FnOnce(&mut PeerRotation, &mut Context<'_>),
+        input: impl FnOnce(&mut PeerRotation, &mut PeerContext<'_>),
     ) {
         self.peers
             .entry(index)
             .or_insert_with(|| PeerRotation::new(index, first_slot));
         self.with_peer_context(index, |peer, ctx| {
             input(peer, ctx);
-            peer.settle(ctx);
+            peer.reconcile(ctx);
         });
         self.dirty_peers.insert(index);
         self.digest.dirty = true;
@@ -613,7 +615,7 @@ impl Rotation {
     fn with_peer_context(
         &mut self,
         index: PeerIndex,
-        work: impl FnOnce(&mut PeerRotation, &mut Context<'_>),
+        work: impl FnOnce(&mut PeerRotation, &mut PeerContext<'_>),
     ) {
         let inbound_lanes = self.settings.inbound_lanes(self.peers.len());
         let Some(peer) = self.peers.get_mut(&index) else {
@@ -628,7 +630,7 @@ impl Rotation {
             index: own,
             generation,
         } = self.identity;
-        let mut context = Context {
+        let mut context = PeerContext {
             settings: &self.settings,
             inbound_lanes,
             cluster,
@@ -644,7 +646,7 @@ impl Rotation {
         if let Some(at) = peer.deadline() {
             self.deadlines.insert((at, index));
         }
-        if peer.gone && peer.slots.is_empty() && !peer.has_message() {
+        if peer.removed && peer.slots.is_empty() && !peer.has_sa_changes() {
             self.peers.remove(&index);
             self.deadlines.retain(|(_, owner)| *owner != index);
         }

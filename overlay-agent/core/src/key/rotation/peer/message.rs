@@ -1,6 +1,6 @@
 //! The exchange of messages with one peer.
 
-use super::{Context, PeerRotation};
+use super::{PeerContext, PeerRotation};
 use crate::{
     key::rotation::{
         acknowledgement::{Acknowledgement, EpochState, MessageId, RejectedStaging, StagedSas},
@@ -14,26 +14,26 @@ use crate::{
 
 impl PeerRotation {
     /// Sends the next message at once, because the peer waits for what has changed.
-    pub(crate) fn send_soon(&mut self, ctx: &Context<'_>) {
-        self.outbox.news = true;
-        self.outbox.wait = ctx.settings.resend;
-        self.outbox.by(ctx.now);
+    pub(crate) fn send_soon(&mut self, ctx: &PeerContext<'_>) {
+        self.outbox.dirty = true;
+        self.outbox.resend_delay = ctx.settings.resend;
+        self.outbox.schedule(ctx.now);
     }
 
     /// Takes a message whose signature and names were checked.
-    pub fn receive(&mut self, message: &Acknowledgement, ctx: &mut Context<'_>) {
+    pub fn receive(&mut self, message: &Acknowledgement, ctx: &mut PeerContext<'_>) {
         // The answer is delayed a little, because other changes can then go into the same message.
-        let answer_at = ctx.now + ctx.settings.resend / 4;
+        let reply_at = ctx.now + ctx.settings.resend / 4;
         if message.wants_reply {
-            self.outbox.by(answer_at);
+            self.outbox.schedule(reply_at);
         }
-        if !self.see_generation(message.generation, ctx) {
+        if !self.observe_generation(message.generation, ctx) {
             // The message is from an earlier agent of the peer or from a restored one, which learns
             // the newer generation from the answer.
-            self.outbox.by(answer_at);
+            self.outbox.schedule(reply_at);
             return;
         }
-        let this = MessageId {
+        let id = MessageId {
             generation: message.generation,
             sequence: message.sequence,
         };
@@ -45,7 +45,7 @@ impl PeerRotation {
                 known: seen.generation,
             });
         }
-        if self.seen.is_some_and(|seen| seen > this) {
+        if self.seen.is_some_and(|seen| seen > id) {
             return;
         }
         let confirms = message.seen
@@ -56,51 +56,51 @@ impl PeerRotation {
         if !confirms && self.outbox.confirmed {
             // The peer has lost the last message, because it has a new agent or was unpaired in
             // between.
-            self.outbox.wait = ctx.settings.resend;
-            self.outbox.by(answer_at);
+            self.outbox.resend_delay = ctx.settings.resend;
+            self.outbox.schedule(reply_at);
         }
         self.outbox.confirmed = confirms;
-        if confirms && !self.outbox.news && !message.wants_reply {
-            self.outbox.at = None;
+        if confirms && !self.outbox.dirty && !message.wants_reply {
+            self.outbox.send_at = None;
         }
-        if self.seen == Some(this) {
+        if self.seen == Some(id) {
             return;
         }
-        self.seen = Some(this);
-        for theirs in &mut self.theirs {
-            theirs.offer = None;
+        self.seen = Some(id);
+        for remote in &mut self.peer_epochs {
+            remote.offer = None;
         }
         for state in &message.epochs {
-            self.hear_epoch(state, ctx);
+            self.handle_epoch_state(state, ctx);
         }
-        self.their_held.clone_from(&message.outbound_slots);
-        self.knows_us = message
+        self.peer_outbound_slots.clone_from(&message.outbound_slots);
+        self.peer_knows_generation = message
             .seen
             .is_some_and(|seen| seen.generation == ctx.generation);
-        self.their_transmit = message.transmit;
-        self.see_idle(ctx.now);
+        self.peer_transmit = message.transmit;
+        self.mark_idle_inbound_slots(ctx.now);
     }
 
-    fn hear_epoch(&mut self, state: &EpochState, ctx: &mut Context<'_>) {
-        let Some(at) = self.learn(state.epoch, state.public, state.lanes, ctx) else {
+    fn handle_epoch_state(&mut self, state: &EpochState, ctx: &mut PeerContext<'_>) {
+        let Some(at) = self.record_peer_key(state.epoch, state.public, state.lanes, ctx) else {
             return;
         };
-        let theirs = &mut self.theirs[at];
-        theirs.offer = state.staged;
-        if let Some(refused) = state.rejected
-            && refused.receiver_generation == ctx.generation
+        let remote = &mut self.peer_epochs[at];
+        remote.offer = state.staged;
+        if let Some(rejected) = state.rejected
+            && rejected.receiver_generation == ctx.generation
             // A session with a higher number has not been staged yet, so the peer cannot have
             // refused it.
-            && refused.session <= *ctx.counter
+            && rejected.session <= *ctx.counter
         {
-            theirs.refused_by_them = refused.session;
+            remote.rejected_by_peer = rejected.session;
         }
     }
 
     /// Marks inbound slots as idle that are older than the slot in which the peer sends and that
     /// the peer's kernel does not hold any more.
-    fn see_idle(&mut self, now: Instant) {
-        let Some((slot, _)) = self.their_transmit else {
+    fn mark_idle_inbound_slots(&mut self, now: Instant) {
+        let Some((slot, _)) = self.peer_transmit else {
             return;
         };
         let Some(order) = self
@@ -112,7 +112,7 @@ impl PeerRotation {
             return;
         };
         for state in self.slots.in_direction_mut(Direction::In) {
-            if state.order < order && !self.their_held.contains(&state.key.slot) {
+            if state.order < order && !self.peer_outbound_slots.contains(&state.key.slot) {
                 state.idle_since.get_or_insert(now);
             } else {
                 state.idle_since = None;
@@ -121,20 +121,21 @@ impl PeerRotation {
     }
 
     /// The message to send, if one is due.
-    pub fn next_message(&mut self, ctx: &mut Context<'_>) -> Option<Acknowledgement> {
-        if self.outbox.at.is_none_or(|at| at > ctx.now) || self.gone {
+    pub fn next_message(&mut self, ctx: &mut PeerContext<'_>) -> Option<Acknowledgement> {
+        if self.outbox.send_at.is_none_or(|at| at > ctx.now) || self.removed {
             return None;
         }
         let to = self.node?;
-        if self.outbox.news || self.outbox.sequence == 0 {
-            self.outbox.sequence = ctx.count();
-            self.outbox.news = false;
+        if self.outbox.dirty || self.outbox.sequence == 0 {
+            self.outbox.sequence = ctx.next_sequence();
+            self.outbox.dirty = false;
             self.outbox.confirmed = false;
         }
         let wants_reply = !self.outbox.confirmed;
-        self.outbox.at = wants_reply.then(|| ctx.now + self.outbox.wait.max(ctx.settings.resend));
-        self.outbox.wait =
-            (self.outbox.wait.max(ctx.settings.resend) * 2).min(ctx.settings.resend_max);
+        self.outbox.send_at =
+            wants_reply.then(|| ctx.now + self.outbox.resend_delay.max(ctx.settings.resend));
+        self.outbox.resend_delay =
+            (self.outbox.resend_delay.max(ctx.settings.resend) * 2).min(ctx.settings.resend_max);
         Some(Acknowledgement {
             cluster: ctx.cluster,
             from: ctx.node,
@@ -159,7 +160,7 @@ impl PeerRotation {
         })
     }
 
-    fn epoch_states(&self, ctx: &Context<'_>) -> Vec<EpochState> {
+    fn epoch_states(&self, ctx: &PeerContext<'_>) -> Vec<EpochState> {
         let mut states: Vec<_> = ctx
             .epochs
             .live
@@ -168,7 +169,7 @@ impl PeerRotation {
             .filter(|(_, epoch)| epoch.role != EpochRole::Retiring)
             .filter_map(|(name, epoch)| {
                 let material = epoch.material.as_ref()?;
-                let theirs = self.theirs.iter().find(|theirs| theirs.epoch == *name);
+                let remote = self.peer_epochs.iter().find(|remote| remote.epoch == *name);
                 let staged = self
                     .slots
                     .newest(Direction::In, |state| {
@@ -177,16 +178,16 @@ impl PeerRotation {
                             && state.receiver_generation == ctx.generation
                             && state.is_ready()
                     })
-                    .zip(theirs)
-                    .map(|(state, theirs): (&SlotState, _)| StagedSas {
+                    .zip(remote)
+                    .map(|(state, remote): (&SlotState, _)| StagedSas {
                         sender_generation: state.sender_generation,
-                        sender_public: theirs.public,
+                        sender_public: remote.public,
                         slot: state.key.slot,
                         lanes: state.lanes,
                         session: state.session,
                     });
-                let refused = theirs
-                    .and_then(|theirs| theirs.refused_by_us)
+                let rejected = remote
+                    .and_then(|remote| remote.rejected_locally)
                     .zip(self.generation)
                     .map(|(session, receiver_generation)| RejectedStaging {
                         receiver_generation,
@@ -197,7 +198,7 @@ impl PeerRotation {
                     public: material.ephemeral.public(),
                     lanes: ctx.settings.lanes,
                     staged,
-                    rejected: refused,
+                    rejected,
                 })
             })
             .take(Acknowledgement::MAX_EPOCHS)

@@ -1,7 +1,7 @@
 //! The rotation with one peer: the state of both nodes, and the SAs between them.
 
 mod message;
-mod settle;
+mod reconcile;
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The parts of the node's state machine that each peer uses.
-pub(crate) struct Context<'a> {
+pub(crate) struct PeerContext<'a> {
     pub settings: &'a RotationSettings,
     pub inbound_lanes: u8,
     pub cluster: ClusterId,
@@ -39,8 +39,8 @@ pub(crate) struct Context<'a> {
     pub now: Instant,
 }
 
-impl Context<'_> {
-    fn count(&mut self) -> u64 {
+impl PeerContext<'_> {
+    fn next_sequence(&mut self) -> u64 {
         *self.counter += 1;
         *self.counter
     }
@@ -48,7 +48,7 @@ impl Context<'_> {
 
 /// The state of one epoch that the peer has reported in its present generation.
 #[derive(Debug)]
-struct PeerSide {
+struct PeerEpoch {
     epoch: EpochName,
     public: PublicKey,
     lanes: u8,
@@ -56,27 +56,27 @@ struct PeerSide {
     /// node's key material.
     secret: Option<PairSecret>,
     /// Whether the peer's key is of small order.
-    broken: bool,
+    has_invalid_key: bool,
     /// The SAs that the peer has staged for this node.
     offer: Option<StagedSas>,
     /// The last session of this node's stagings that the peer cannot use.
-    refused_by_them: u64,
+    rejected_by_peer: u64,
     /// The last session of the peer's stagings that this node cannot use.
-    refused_by_us: Option<u64>,
+    rejected_locally: Option<u64>,
 }
 
 /// The delay before something that failed is tried again.
 #[derive(Debug, Default)]
-struct Retry {
+struct RetryBackoff {
     failures: u32,
     at: Option<Instant>,
 }
 
-impl Retry {
+impl RetryBackoff {
     /// Schedules the next attempt. It is at a whole multiple of the delay, because a kernel that
     /// refuses the SAs of one peer mostly refuses those of others too: all are then tried together,
     /// with one plan for all.
-    fn failed(&mut self, settings: &RotationSettings, now: Instant) {
+    fn record_failure(&mut self, settings: &RotationSettings, now: Instant) {
         let wait = settings.retry * 2u32.saturating_pow(self.failures.min(16));
         let wait = wait.min(settings.retry_max);
         self.failures += 1;
@@ -91,22 +91,24 @@ impl Retry {
 /// Limits the work that a peer can cause in this node's kernel to this many new slots per
 /// [`RotationSettings::retry`]. A valid peer needs one per direction and epoch.
 #[derive(Debug, Default)]
-struct Budget {
-    since: Option<Instant>,
+struct SlotBudget {
+    window_start: Option<Instant>,
     spent: u32,
 }
 
-impl Budget {
-    const SLOTS: u32 = 8;
+impl SlotBudget {
+    const MAX_SLOTS: u32 = 8;
 
     /// Takes one slot from the budget, or returns when the next is available.
     fn spend(&mut self, settings: &RotationSettings, now: Instant) -> Result<(), Instant> {
         let over = |since: Instant| now.since(since) >= settings.retry;
-        if self.since.is_none_or(over) {
-            (self.since, self.spent) = (Some(now), 0);
+        if self.window_start.is_none_or(over) {
+            (self.window_start, self.spent) = (Some(now), 0);
         }
-        if self.spent == Self::SLOTS {
-            return Err(self.since.map_or(now, |since| since + settings.retry));
+        if self.spent == Self::MAX_SLOTS {
+            return Err(self
+                .window_start
+                .map_or(now, |since| since + settings.retry));
         }
         self.spent += 1;
         Ok(())
@@ -121,16 +123,16 @@ struct Outbox {
     /// Whether the peer has received that message.
     confirmed: bool,
     /// Whether something has changed since the last message.
-    news: bool,
+    dirty: bool,
     /// When the next message is sent; `None` if there is none.
-    at: Option<Instant>,
+    send_at: Option<Instant>,
     /// The delay from that message to its repetition.
-    wait: Duration,
+    resend_delay: Duration,
 }
 
 impl Outbox {
-    fn by(&mut self, at: Instant) {
-        self.at = Some(self.at.map_or(at, |set| set.min(at)));
+    fn schedule(&mut self, at: Instant) {
+        self.send_at = Some(self.send_at.map_or(at, |set| set.min(at)));
     }
 }
 
@@ -142,32 +144,32 @@ pub(crate) struct PeerRotation {
     pub node: Option<NodeId>,
     /// Whether the log does not pair the two nodes any more. The peer is then forgotten once its
     /// SAs are gone.
-    pub gone: bool,
+    pub removed: bool,
     generation: Option<Generation>,
     /// The newest message that was received.
     seen: Option<MessageId>,
-    theirs: Vec<PeerSide>,
-    their_held: Vec<Slot>,
+    peer_epochs: Vec<PeerEpoch>,
+    peer_outbound_slots: Vec<Slot>,
     /// Whether the newest message is from the peer's present agent to the present agent of this
     /// node. Neither accepts what an earlier agent has staged.
-    knows_us: bool,
-    their_transmit: Option<(Slot, Epoch)>,
+    peer_knows_generation: bool,
+    peer_transmit: Option<(Slot, Epoch)>,
     pub slots: Slots,
     last_inbound: Slot,
     transmit: Option<Slot>,
-    budget: Budget,
-    inbound_retry: Retry,
-    outbound_retry: Retry,
+    budget: SlotBudget,
+    inbound_retry: RetryBackoff,
+    outbound_retry: RetryBackoff,
     outbox: Outbox,
     /// Whether the desired SAs differ from those that were handed out last.
-    changed: bool,
-    /// When [`Self::settle`] is due if no input arrives before.
-    settle_at: Option<Instant>,
+    sas_changed: bool,
+    /// When [`Self::reconcile`] is due if no input arrives before.
+    reconcile_at: Option<Instant>,
 }
 
 impl PeerRotation {
     /// Most epochs that are known of a peer at one time.
-    const EPOCHS: usize = 3;
+    const MAX_EPOCHS: usize = 3;
 
     /// `first_slot` should be random, because a random number is seldom one that the peer still
     /// holds.
@@ -175,27 +177,32 @@ impl PeerRotation {
         Self {
             index,
             node: None,
-            gone: false,
+            removed: false,
             generation: None,
             seen: None,
-            theirs: Vec::with_capacity(2),
-            their_held: Vec::new(),
-            knows_us: false,
-            their_transmit: None,
+            peer_epochs: Vec::with_capacity(2),
+            peer_outbound_slots: Vec::new(),
+            peer_knows_generation: false,
+            peer_transmit: None,
             slots: Slots::default(),
             last_inbound: Slot::new(first_slot),
             transmit: None,
-            budget: Budget::default(),
-            inbound_retry: Retry::default(),
-            outbound_retry: Retry::default(),
+            budget: SlotBudget::default(),
+            inbound_retry: RetryBackoff::default(),
+            outbound_retry: RetryBackoff::default(),
             outbox: Outbox::default(),
-            changed: false,
-            settle_at: None,
+            sas_changed: false,
+            reconcile_at: None,
         }
     }
 
     /// Takes over the SAs that an earlier agent installed.
-    pub fn adopt(&mut self, sas: &[AdoptedSa], transmit: Option<Transmit>, ctx: &mut Context<'_>) {
+    pub fn adopt(
+        &mut self,
+        sas: &[AdoptedSa],
+        transmit: Option<Transmit>,
+        ctx: &mut PeerContext<'_>,
+    ) {
         let mut sas: Vec<_> = sas.to_vec();
         let sends = |sa: &AdoptedSa| {
             sa.direction == Direction::Out && transmit.is_some_and(|now| now.slot == sa.slot)
@@ -244,7 +251,7 @@ impl PeerRotation {
                 sender_generation: sa.sender_generation,
                 receiver_generation: sa.receiver_generation,
                 session: 0,
-                order: ctx.count(),
+                order: ctx.next_sequence(),
                 progress: SlotProgress::Ready,
                 since: ctx.now,
                 idle_since: (sa.direction == Direction::Out && !sends(sa)).then_some(ctx.now),
@@ -259,27 +266,27 @@ impl PeerRotation {
         self.transmit = transmit
             .map(|transmit| transmit.slot)
             .filter(|slot| self.outbound(*slot).is_some_and(SlotState::is_ready));
-        self.changed = true;
+        self.sas_changed = true;
     }
 
     /// Pairs the peer with this node, as the log does. A message is scheduled even if nothing
     /// changes, because two nodes that were paired before may not receive each other's records
     /// again.
-    pub fn join(&mut self, node: NodeId, ctx: &Context<'_>) {
+    pub fn join(&mut self, node: NodeId, ctx: &PeerContext<'_>) {
         self.node = Some(node);
-        self.gone = false;
-        self.outbox.news = true;
-        self.outbox.by(ctx.now + ctx.settings.resend * 4);
+        self.removed = false;
+        self.outbox.dirty = true;
+        self.outbox.schedule(ctx.now + ctx.settings.resend * 4);
     }
 
     /// Ends the pairing, as the log does. All SAs are dropped, and nothing that the peer has
     /// reported counts if it is paired again.
-    pub fn leave(&mut self, ctx: &mut Context<'_>) {
+    pub fn leave(&mut self, ctx: &mut PeerContext<'_>) {
         ctx.alarms.clear(self.index);
         let slots = std::mem::take(&mut self.slots);
         let node = self.node;
         *self = Self::new(self.index, self.last_inbound.get());
-        (self.slots, self.node, self.gone, self.changed) = (slots, node, true, true);
+        (self.slots, self.node, self.removed, self.sas_changed) = (slots, node, true, true);
         for state in self.slots.iter_mut() {
             state.release();
         }
@@ -287,24 +294,24 @@ impl PeerRotation {
 
     /// Notes that this node's keys for the peer have changed, so the last message is out of date.
     pub fn epochs_changed(&mut self) {
-        self.outbox.news = true;
+        self.outbox.dirty = true;
     }
 
     /// Whether the desired SAs have changed.
-    pub fn has_message(&self) -> bool {
-        self.changed
+    pub fn has_sa_changes(&self) -> bool {
+        self.sas_changed
     }
 
     /// Takes the ephemeral key in a record of the peer.
-    pub fn record(&mut self, record: &EphemeralRecord, ctx: &mut Context<'_>) {
-        if self.see_generation(record.generation, ctx) {
-            self.learn(record.epoch, record.public, record.lanes, ctx);
+    pub fn handle_record(&mut self, record: &EphemeralRecord, ctx: &mut PeerContext<'_>) {
+        if self.observe_generation(record.generation, ctx) {
+            self.record_peer_key(record.epoch, record.public, record.lanes, ctx);
         }
     }
 
     /// Whether a message of this generation counts. A higher generation is a new agent of the peer,
     /// which voids everything that the earlier one reported; only the SAs in both kernels stay.
-    fn see_generation(&mut self, generation: Generation, ctx: &mut Context<'_>) -> bool {
+    fn observe_generation(&mut self, generation: Generation, ctx: &mut PeerContext<'_>) -> bool {
         match self.generation {
             Some(known) if generation < known => return false,
             Some(known) if generation == known => return true,
@@ -313,28 +320,32 @@ impl PeerRotation {
         self.generation = Some(generation);
         ctx.alarms.clear(self.index);
         self.seen = None;
-        self.knows_us = false;
-        self.theirs.clear();
-        self.inbound_retry = Retry::default();
-        self.outbound_retry = Retry::default();
+        self.peer_knows_generation = false;
+        self.peer_epochs.clear();
+        self.inbound_retry = RetryBackoff::default();
+        self.outbound_retry = RetryBackoff::default();
         self.outbox.confirmed = false;
-        self.outbox.wait = ctx.settings.resend;
+        self.outbox.resend_delay = ctx.settings.resend;
         true
     }
 
     /// The index in `theirs` of an epoch, if its key is the known one or the first.
-    fn learn(
+    fn record_peer_key(
         &mut self,
         epoch: EpochName,
         public: PublicKey,
         lanes: u8,
-        ctx: &mut Context<'_>,
+        ctx: &mut PeerContext<'_>,
     ) -> Option<usize> {
         if !ctx.epochs.is_live_or_future(epoch) {
             return None;
         }
-        if let Some(at) = self.theirs.iter().position(|theirs| theirs.epoch == epoch) {
-            let kept = self.theirs[at].public;
+        if let Some(at) = self
+            .peer_epochs
+            .iter()
+            .position(|remote| remote.epoch == epoch)
+        {
+            let kept = self.peer_epochs[at].public;
             if kept == public {
                 return Some(at);
             }
@@ -345,27 +356,33 @@ impl PeerRotation {
             });
             return None;
         }
-        self.theirs
-            .retain(|theirs| ctx.epochs.is_live_or_future(theirs.epoch));
-        if self.theirs.len() == Self::EPOCHS {
-            let oldest = (0..self.theirs.len()).min_by_key(|at| self.theirs[*at].epoch)?;
-            self.theirs.swap_remove(oldest);
+        self.peer_epochs
+            .retain(|remote| ctx.epochs.is_live_or_future(remote.epoch));
+        if self.peer_epochs.len() == Self::MAX_EPOCHS {
+            let oldest =
+                (0..self.peer_epochs.len()).min_by_key(|at| self.peer_epochs[*at].epoch)?;
+            self.peer_epochs.swap_remove(oldest);
         }
-        self.theirs.push(PeerSide {
+        self.peer_epochs.push(PeerEpoch {
             epoch,
             public,
             lanes,
             secret: None,
-            broken: false,
+            has_invalid_key: false,
             offer: None,
-            refused_by_them: 0,
-            refused_by_us: None,
+            rejected_by_peer: 0,
+            rejected_locally: None,
         });
-        Some(self.theirs.len() - 1)
+        Some(self.peer_epochs.len() - 1)
     }
 
     /// Takes what the executor has done to a slot, or what it has found.
-    pub fn kernel(&mut self, key: SlotKey, event: KernelEvent, ctx: &mut Context<'_>) {
+    pub fn handle_kernel_event(
+        &mut self,
+        key: SlotKey,
+        event: KernelEvent,
+        ctx: &mut PeerContext<'_>,
+    ) {
         let Some(state) = self.slots.get_mut(key) else {
             return;
         };
@@ -382,7 +399,7 @@ impl PeerRotation {
                 }
                 state.progress = SlotProgress::Ready;
                 state.since = ctx.now;
-                *retry = Retry::default();
+                *retry = RetryBackoff::default();
                 if inbound {
                     self.send_soon(ctx);
                 }
@@ -392,7 +409,7 @@ impl PeerRotation {
                     return;
                 }
                 state.release();
-                retry.failed(ctx.settings, ctx.now);
+                retry.record_failure(ctx.settings, ctx.now);
                 if retry.failures == ctx.settings.failure_alarm_threshold {
                     ctx.alarms.raise(Alarm::SaInstallFailed {
                         peer: self.index,
@@ -401,25 +418,25 @@ impl PeerRotation {
                         failures: retry.failures,
                     });
                 }
-                self.changed = true;
+                self.sas_changed = true;
             }
             KernelEvent::Lost => {
                 if state.is_released() {
                     return;
                 }
                 state.release();
-                self.changed = true;
+                self.sas_changed = true;
                 self.send_soon(ctx);
             }
             KernelEvent::Removed => {
                 let live = ctx.epochs.role(state.epoch, state.name).is_some();
                 if self.slots.confirm_removal(key) && !inbound {
-                    self.outbox.news = true;
+                    self.outbox.dirty = true;
                     if live {
                         // The peer drops SAs of a retired epoch without a message. Those of a live
                         // epoch would stay until it retires, so the message is sent soon.
-                        self.outbox.wait = ctx.settings.resend;
-                        self.outbox.by(ctx.now + ctx.settings.resend);
+                        self.outbox.resend_delay = ctx.settings.resend;
+                        self.outbox.schedule(ctx.now + ctx.settings.resend);
                     }
                 }
             }
@@ -428,7 +445,7 @@ impl PeerRotation {
 
     /// The desired SAs, with the keys that were not handed out before.
     pub fn take_sas(&mut self) -> Option<PeerSas> {
-        if !std::mem::take(&mut self.changed) {
+        if !std::mem::take(&mut self.sas_changed) {
             return None;
         }
         let mut sas = Vec::new();
@@ -488,34 +505,38 @@ impl PeerRotation {
 
     /// What is missing before both directions are ready in an epoch.
     pub fn lag(&self, epoch: EpochName, generation: Generation) -> Option<LagReason> {
-        let Some(theirs) = self.theirs.iter().find(|theirs| theirs.epoch == epoch) else {
+        let Some(remote) = self.peer_epochs.iter().find(|remote| remote.epoch == epoch) else {
             return Some(LagReason::NoKey);
         };
-        if theirs.broken {
+        if remote.has_invalid_key {
             return Some(LagReason::BrokenKey);
         }
-        let fits = |state: &SlotState, sender, receiver| {
+        let is_match = |state: &SlotState, sender, receiver| {
             state.name == Some(epoch)
                 && Some(state.sender_generation) == sender
                 && Some(state.receiver_generation) == receiver
                 && state.is_ready()
         };
-        let ours = Some(generation);
+        let local = Some(generation);
         if self
             .slots
-            .newest(Direction::In, |state| fits(state, self.generation, ours))
+            .newest(Direction::In, |state| {
+                is_match(state, self.generation, local)
+            })
             .is_none()
         {
             return Some(LagReason::NotInstalled);
         }
         if self
             .slots
-            .newest(Direction::Out, |state| fits(state, ours, self.generation))
+            .newest(Direction::Out, |state| {
+                is_match(state, local, self.generation)
+            })
             .is_some()
         {
             return None;
         }
-        let offered = theirs
+        let offered = remote
             .offer
             .is_some_and(|offer| offer.sender_generation == generation);
         Some(if offered {
@@ -527,7 +548,7 @@ impl PeerRotation {
 
     /// When the peer is due for an update or a message if no input arrives before.
     pub fn deadline(&self) -> Option<Instant> {
-        let speaks = self.outbox.at.filter(|_| self.node.is_some());
-        [self.settle_at, speaks].into_iter().flatten().min()
+        let send_at = self.outbox.send_at.filter(|_| self.node.is_some());
+        [self.reconcile_at, send_at].into_iter().flatten().min()
     }
 }

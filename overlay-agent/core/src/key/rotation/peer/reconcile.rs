@@ -1,11 +1,11 @@
 //! The rules by which the SAs of one peer are staged, switched and retired.
 //!
-//! [`PeerRotation::settle`] is idempotent. It is called after every input and at every deadline, so
+//! [`PeerRotation::reconcile`] is idempotent. It is called after every input and at every deadline, so
 //! no rule depends on the order in which inputs arrive.
 
 use overlay_ebpf::abi::{Epoch, Lane};
 
-use super::{Context, PeerRotation};
+use super::{PeerContext, PeerRotation};
 use crate::{
     cluster::id::EpochName,
     key::{
@@ -23,13 +23,13 @@ use crate::{
 };
 
 impl PeerRotation {
-    pub fn settle(&mut self, ctx: &mut Context<'_>) {
-        self.settle_at = None;
+    pub fn reconcile(&mut self, ctx: &mut PeerContext<'_>) {
+        self.reconcile_at = None;
         self.slots.drop_cancelled();
-        if self.gone {
+        if self.removed {
             return;
         }
-        self.forget_secrets(ctx);
+        self.drop_stale_secrets(ctx);
         let names: Vec<EpochName> = ctx
             .epochs
             .live
@@ -38,86 +38,90 @@ impl PeerRotation {
             .map(|(name, _)| *name)
             .collect();
         for name in names {
-            if self.agree(name, ctx) {
-                self.stage(name, ctx);
-                self.accept(name, ctx);
+            if self.ensure_pair_secret(name, ctx) {
+                self.stage_inbound(name, ctx);
+                self.stage_outbound(name, ctx);
             }
         }
-        self.choose(ctx);
-        if self.retire(ctx) {
+        self.select_transmit_slot(ctx);
+        if self.retire_slots(ctx) {
             // The slot that carried the traffic may have been dropped.
-            self.choose(ctx);
+            self.select_transmit_slot(ctx);
         }
         self.slots.drop_cancelled();
     }
 
-    fn wake(&mut self, at: Instant) {
-        self.settle_at = Some(self.settle_at.map_or(at, |set| set.min(at)));
+    fn schedule_reconcile(&mut self, at: Instant) {
+        self.reconcile_at = Some(self.reconcile_at.map_or(at, |set| set.min(at)));
     }
 
     /// Drops pair secrets whose epoch has no key material any more.
-    fn forget_secrets(&mut self, ctx: &Context<'_>) {
-        for theirs in &mut self.theirs {
-            let live = ctx.epochs.live.get(&theirs.epoch);
+    fn drop_stale_secrets(&mut self, ctx: &PeerContext<'_>) {
+        for remote in &mut self.peer_epochs {
+            let live = ctx.epochs.live.get(&remote.epoch);
             if live.is_none_or(|epoch| epoch.material.is_none()) {
-                theirs.secret = None;
+                remote.secret = None;
             }
         }
     }
 
     /// Derives the pair secret of the epoch if it is missing, and returns whether there is one.
-    fn agree(&mut self, name: EpochName, ctx: &mut Context<'_>) -> bool {
-        let Some(theirs) = self.theirs.iter_mut().find(|theirs| theirs.epoch == name) else {
+    fn ensure_pair_secret(&mut self, name: EpochName, ctx: &mut PeerContext<'_>) -> bool {
+        let Some(remote) = self
+            .peer_epochs
+            .iter_mut()
+            .find(|remote| remote.epoch == name)
+        else {
             return false;
         };
-        if theirs.secret.is_some() || theirs.broken {
-            return !theirs.broken;
+        if remote.secret.is_some() || remote.has_invalid_key {
+            return !remote.has_invalid_key;
         }
         let Some(material) = &ctx.epochs.live[&name].material else {
             return false;
         };
-        match PairSecret::new(&material.secrets, &material.ephemeral, theirs.public) {
-            Ok(secret) => theirs.secret = Some(secret),
+        match PairSecret::new(&material.secrets, &material.ephemeral, remote.public) {
+            Ok(secret) => remote.secret = Some(secret),
             Err(PairError::ZeroSharedSecret(public)) => {
-                theirs.broken = true;
+                remote.has_invalid_key = true;
                 ctx.alarms.raise(Alarm::InvalidPeerKey {
                     peer: self.index,
                     public,
                 });
             }
         }
-        !theirs.broken
+        !remote.has_invalid_key
     }
 
     /// Installs inbound SAs for the peer's present key, unless there are some already.
-    fn stage(&mut self, name: EpochName, ctx: &mut Context<'_>) {
+    fn stage_inbound(&mut self, name: EpochName, ctx: &mut PeerContext<'_>) {
         let (Some(node), Some(generation)) = (self.node, self.generation) else {
             return;
         };
-        let Some(theirs) = self.theirs.iter().find(|theirs| theirs.epoch == name) else {
+        let Some(remote) = self.peer_epochs.iter().find(|remote| remote.epoch == name) else {
             return;
         };
-        let refused = theirs.refused_by_them;
-        let ours = ctx.generation;
+        let rejected = remote.rejected_by_peer;
+        let local_generation = ctx.generation;
         let present = |state: &SlotState| {
             state.name == Some(name)
                 && state.sender_generation == generation
-                && state.receiver_generation == ours
+                && state.receiver_generation == local_generation
         };
         if self
             .slots
             .newest(Direction::In, present)
-            .is_some_and(|state| state.session > refused)
+            .is_some_and(|state| state.session > rejected)
         {
             return;
         }
         if !self.inbound_retry.is_due(ctx.now) {
             if let Some(at) = self.inbound_retry.at {
-                self.wake(at);
+                self.schedule_reconcile(at);
             }
             return;
         }
-        let sends_in = self.their_transmit.map(|(slot, _)| slot);
+        let transmit_slot = self.peer_transmit.map(|(slot, _)| slot);
         let newest: Vec<_> = ctx
             .epochs
             .live
@@ -129,29 +133,30 @@ impl PeerRotation {
             .collect();
         // The peer may send in any slot that its kernel holds, and only a message of its present
         // agent to this one says which slots those are.
-        let (knows_us, held) = (self.knows_us, &self.their_held);
+        let (peer_knows_generation, peer_slots) =
+            (self.peer_knows_generation, &self.peer_outbound_slots);
         let room = self.slots.make_room(Direction::In, |state| {
-            Some(state.key.slot) == sends_in
-                || held.contains(&state.key.slot)
-                || !knows_us
+            Some(state.key.slot) == transmit_slot
+                || peer_slots.contains(&state.key.slot)
+                || !peer_knows_generation
                 || (newest.contains(&state.key.slot)
-                    && !(present(state) && state.session <= refused))
+                    && !(present(state) && state.session <= rejected))
         });
         if !room {
-            self.changed = true;
+            self.sas_changed = true;
             return;
         }
         if let Err(at) = self.budget.spend(ctx.settings, ctx.now) {
-            self.wake(at);
+            self.schedule_reconcile(at);
             return;
         }
         let slot = self
             .slots
-            .next_free_inbound(self.last_inbound, &self.their_held);
+            .next_free_inbound(self.last_inbound, &self.peer_outbound_slots);
         let Some((secret, public, lanes)) = self.pair_secret(name, ctx) else {
             return;
         };
-        let session = ctx.count();
+        let session = ctx.next_sequence();
         let material = ctx.epochs.live[&name].material.as_ref();
         let our_public = material.map(|material| material.ephemeral.public());
         let sa_name = SaName {
@@ -164,27 +169,31 @@ impl PeerRotation {
             },
             receiver: Side {
                 node: ctx.node,
-                generation: ours,
+                generation: local_generation,
                 public: our_public.expect("a pair secret was made of it"),
             },
             session,
             slot,
             lane: FIRST_LANE,
         };
-        let keys = keys(secret, sa_name, lanes);
+        let keys = derive_lane_keys(secret, sa_name, lanes);
         self.last_inbound = slot;
-        self.push(Direction::In, sa_name, keys, ctx);
+        self.push_slot(Direction::In, sa_name, keys, ctx);
     }
 
     /// Installs outbound SAs once for what the peer has staged for this node's present key.
-    fn accept(&mut self, name: EpochName, ctx: &mut Context<'_>) {
+    fn stage_outbound(&mut self, name: EpochName, ctx: &mut PeerContext<'_>) {
         let (Some(node), Some(generation)) = (self.node, self.generation) else {
             return;
         };
-        let Some(theirs) = self.theirs.iter_mut().find(|theirs| theirs.epoch == name) else {
+        let Some(remote) = self
+            .peer_epochs
+            .iter_mut()
+            .find(|remote| remote.epoch == name)
+        else {
             return;
         };
-        let Some(offer) = theirs.offer else { return };
+        let Some(offer) = remote.offer else { return };
         let Some(material) = &ctx.epochs.live[&name].material else {
             return;
         };
@@ -192,33 +201,33 @@ impl PeerRotation {
         if offer.sender_generation != ctx.generation || offer.sender_public != our_public {
             return;
         }
-        let taken = self.slots.in_direction(Direction::Out).any(|state| {
+        let is_staged = self.slots.in_direction(Direction::Out).any(|state| {
             state.name == Some(name)
                 && state.session == offer.session
                 && state.receiver_generation == generation
                 && !state.is_released()
         });
-        if taken {
+        if is_staged {
             return;
         }
         if !self.outbound_retry.is_due(ctx.now) {
             if let Some(at) = self.outbound_retry.at {
-                self.wake(at);
+                self.schedule_reconcile(at);
             }
             return;
         }
-        let use_of = StagingId {
+        let staging = StagingId {
             generation,
             session: offer.session,
         };
         if material
             .last_used_staging
             .get(&self.index)
-            .is_some_and(|used| *used >= use_of)
+            .is_some_and(|used| *used >= staging)
         {
             // These keys were handed out before, so the peer is asked for another staging.
-            if theirs.refused_by_us != Some(offer.session) {
-                theirs.refused_by_us = Some(offer.session);
+            if remote.rejected_locally != Some(offer.session) {
+                remote.rejected_locally = Some(offer.session);
                 self.send_soon(ctx);
             }
             return;
@@ -232,30 +241,30 @@ impl PeerRotation {
             // packets on them are lost already.
             if !state.is_released() {
                 state.release();
-                self.changed = true;
+                self.sas_changed = true;
             }
             return;
         }
         // Packets on a slot that was in use may not have left this host yet.
-        let (sends_in, now, drain) = (self.transmit, ctx.now, ctx.settings.drain);
+        let (transmit_slot, now, drain) = (self.transmit, ctx.now, ctx.settings.drain);
         let drained = |state: &SlotState| state.idle_since.map(|idle| idle + drain);
         let room = self.slots.make_room(Direction::Out, |state| {
-            Some(state.key.slot) == sends_in || drained(state).is_none_or(|at| at > now)
+            Some(state.key.slot) == transmit_slot || drained(state).is_none_or(|at| at > now)
         });
         if !room {
-            self.changed = true;
+            self.sas_changed = true;
             let next = self
                 .slots
                 .in_direction(Direction::Out)
                 .filter_map(drained)
                 .min();
             if let Some(at) = next.filter(|at| *at > now) {
-                self.wake(at);
+                self.schedule_reconcile(at);
             }
             return;
         }
         if let Err(at) = self.budget.spend(ctx.settings, ctx.now) {
-            self.wake(at);
+            self.schedule_reconcile(at);
             return;
         }
         let Some((secret, public, _)) = self.pair_secret(name, ctx) else {
@@ -278,32 +287,35 @@ impl PeerRotation {
             slot: offer.slot,
             lane: FIRST_LANE,
         };
-        let keys = keys(secret, sa_name, offer.lanes);
+        let keys = derive_lane_keys(secret, sa_name, offer.lanes);
         if let Some(epoch) = ctx.epochs.live.get_mut(&name)
             && let Some(material) = &mut epoch.material
         {
-            material.last_used_staging.insert(self.index, use_of);
+            material.last_used_staging.insert(self.index, staging);
         }
-        self.push(Direction::Out, sa_name, keys, ctx);
+        self.push_slot(Direction::Out, sa_name, keys, ctx);
     }
 
     /// The pair secret, the peer's public key, and the number of lanes from the peer.
     fn pair_secret(
         &self,
         name: EpochName,
-        ctx: &Context<'_>,
+        ctx: &PeerContext<'_>,
     ) -> Option<(&PairSecret, crate::key::schedule::PublicKey, u8)> {
-        let theirs = self.theirs.iter().find(|theirs| theirs.epoch == name)?;
-        let lanes = theirs.lanes.max(ctx.inbound_lanes);
-        Some((theirs.secret.as_ref()?, theirs.public, lanes))
+        let remote = self
+            .peer_epochs
+            .iter()
+            .find(|remote| remote.epoch == name)?;
+        let lanes = remote.lanes.max(ctx.inbound_lanes);
+        Some((remote.secret.as_ref()?, remote.public, lanes))
     }
 
-    fn push(
+    fn push_slot(
         &mut self,
         direction: Direction,
         name: SaName,
         keys: Vec<KeyMaterial>,
-        ctx: &mut Context<'_>,
+        ctx: &mut PeerContext<'_>,
     ) {
         let lanes = u8::try_from(keys.len()).expect("at most 16 lanes");
         self.slots.push(SlotState {
@@ -317,26 +329,26 @@ impl PeerRotation {
             sender_generation: name.sender.generation,
             receiver_generation: name.receiver.generation,
             session: name.session,
-            order: ctx.count(),
+            order: ctx.next_sequence(),
             progress: SlotProgress::New(keys),
             since: ctx.now,
             idle_since: (direction == Direction::Out).then_some(ctx.now),
             expires: None,
         });
-        self.changed = true;
-        self.outbox.news |= direction == Direction::Out;
+        self.sas_changed = true;
+        self.outbox.dirty |= direction == Direction::Out;
     }
 
     /// Chooses the slot in which this node sends: one of the active epoch before a staged before a
     /// retiring one, and in each epoch the newest that is installed. If there is none, traffic
-    /// stays in its slot until [`Self::retire`] drops that.
-    fn choose(&mut self, ctx: &mut Context<'_>) {
+    /// stays in its slot until [`Self::retire_slots`] drops that.
+    fn select_transmit_slot(&mut self, ctx: &mut PeerContext<'_>) {
         let sends = self.transmit.and_then(|slot| self.outbound(slot));
         if !ctx.epochs.is_synced && sends.is_some_and(SlotState::is_ready) {
             // The log was not read yet, and the earlier agent that chose the slot had read it.
             return;
         }
-        let ahead = self.their_transmit.map(|(_, epoch)| epoch);
+        let ahead = self.peer_transmit.map(|(_, epoch)| epoch);
         let best = self
             .slots
             .in_direction(Direction::Out)
@@ -368,8 +380,8 @@ impl PeerRotation {
             }
         }
         self.transmit = best;
-        self.changed = true;
-        self.outbox.news = true;
+        self.sas_changed = true;
+        self.outbox.dirty = true;
         if before == self.transmit_epoch() {
             // Without this message the peer would keep the replaced SAs until the epoch retires.
             self.send_soon(ctx);
@@ -382,7 +394,7 @@ impl PeerRotation {
 
     /// Drops slots that were replaced or whose epoch has retired, once they are unused or their
     /// time is over. Returns whether it dropped any.
-    fn retire(&mut self, ctx: &mut Context<'_>) -> bool {
+    fn retire_slots(&mut self, ctx: &mut PeerContext<'_>) -> bool {
         let (drain, linger, overtime) = (
             ctx.settings.drain,
             ctx.settings.linger,
@@ -390,7 +402,7 @@ impl PeerRotation {
         );
         // Whether the epoch of each slot is live, and whether a newer slot of that epoch is
         // installed.
-        let fate: Vec<_> = self
+        let slot_status: Vec<_> = self
             .slots
             .iter()
             .map(|state| {
@@ -403,7 +415,7 @@ impl PeerRotation {
             .collect();
         let mut wake = None;
         let mut changed = false;
-        for (state, (live, replaced)) in self.slots.iter_mut().zip(fate) {
+        for (state, (live, replaced)) in self.slots.iter_mut().zip(slot_status) {
             if state.is_released() || (live && !replaced) {
                 continue;
             }
@@ -423,9 +435,9 @@ impl PeerRotation {
                 wake = Some(wake.map_or(end, |set: Instant| set.min(end)));
             }
         }
-        self.changed |= changed;
+        self.sas_changed |= changed;
         if let Some(at) = wake {
-            self.wake(at);
+            self.schedule_reconcile(at);
         }
         changed
     }
@@ -436,7 +448,7 @@ const FIRST_LANE: Lane = match Lane::new(0) {
     Err(_) => panic!("lane 0 exists"),
 };
 
-fn keys(secret: &PairSecret, name: SaName, lanes: u8) -> Vec<KeyMaterial> {
+fn derive_lane_keys(secret: &PairSecret, name: SaName, lanes: u8) -> Vec<KeyMaterial> {
     (0..lanes)
         .map(|lane| {
             let lane = Lane::new(lane).expect("lanes are checked where they are read");
