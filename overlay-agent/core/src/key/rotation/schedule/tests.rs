@@ -37,13 +37,13 @@ fn ready(epoch: u32) -> RotationDigest {
     }
 }
 
-struct Cluster {
+struct ScheduleFixture {
     epochs: Epochs,
     live: BTreeSet<PeerIndex>,
     digests: BTreeMap<PeerIndex, RotationDigest>,
 }
 
-impl Cluster {
+impl ScheduleFixture {
     /// Three nodes, all ready in epoch 1.
     fn new() -> Self {
         let policy = RotationPolicy::default();
@@ -98,8 +98,8 @@ fn wait(seconds: u64) -> RotationStep {
 }
 
 #[test]
-fn a_rotation_is_due_twelve_hours_after_the_last_by_the_log() {
-    let cluster = Cluster::new();
+fn rotation_is_due_after_twelve_hours_of_log_time() {
+    let cluster = ScheduleFixture::new();
     let interval = 12 * 3600;
     assert_eq!(cluster.step(interval - 1), wait(interval));
     assert_eq!(
@@ -110,7 +110,7 @@ fn a_rotation_is_due_twelve_hours_after_the_last_by_the_log() {
 
 #[test]
 fn an_exhausted_sa_of_the_current_epoch_does_not_wait_for_the_interval() {
-    let mut cluster = Cluster::new();
+    let mut cluster = ScheduleFixture::new();
     cluster.digest(2).exhausted = Some(Epoch::new(0));
     assert_eq!(cluster.step(1), wait(12 * 3600), "that epoch is over");
     cluster.digest(2).exhausted = Some(Epoch::new(1));
@@ -118,8 +118,8 @@ fn an_exhausted_sa_of_the_current_epoch_does_not_wait_for_the_interval() {
 }
 
 #[test]
-fn activation_follows_at_once_when_all_live_nodes_have_staged() {
-    let mut cluster = Cluster::staging();
+fn epoch_activates_as_soon_as_all_live_nodes_have_staged() {
+    let mut cluster = ScheduleFixture::staging();
     cluster.digests.insert(index(1), ready(2));
     cluster.digests.insert(index(2), ready(2));
     assert_eq!(cluster.step(1), wait(60));
@@ -140,7 +140,7 @@ fn activation_follows_at_once_when_all_live_nodes_have_staged() {
 
 #[test]
 fn pairs_with_dead_nodes_do_not_delay_activation() {
-    let mut cluster = Cluster::staging();
+    let mut cluster = ScheduleFixture::staging();
     cluster.live.remove(&index(3));
     for node in [1, 2] {
         let mut digest = ready(2);
@@ -160,8 +160,8 @@ fn pairs_with_dead_nodes_do_not_delay_activation() {
 }
 
 #[test]
-fn a_node_that_lags_holds_activation_up_to_the_deadline() {
-    let cluster = Cluster::staging();
+fn lagging_node_delays_activation_until_the_deadline() {
+    let cluster = ScheduleFixture::staging();
     assert_eq!(cluster.step(59), wait(60));
     assert_eq!(
         cluster.step(60),
@@ -170,8 +170,8 @@ fn a_node_that_lags_holds_activation_up_to_the_deadline() {
 }
 
 #[test]
-fn the_old_epoch_retires_after_the_grace_and_is_kept_a_while_by_receivers() {
-    let mut cluster = Cluster::activated();
+fn old_epoch_retires_after_grace_while_receivers_linger() {
+    let mut cluster = ScheduleFixture::activated();
     cluster.digest(3).oldest = Some(Epoch::new(1));
     assert_eq!(cluster.step(59), wait(60));
     assert_eq!(cluster.step(60), RotationStep::Retire(name(1)));
@@ -187,8 +187,8 @@ fn the_old_epoch_retires_after_the_grace_and_is_kept_a_while_by_receivers() {
 }
 
 #[test]
-fn a_live_node_that_is_not_ready_holds_the_old_epoch_for_a_deadline_more() {
-    let mut cluster = Cluster::activated();
+fn unready_live_node_delays_retirement_by_one_deadline() {
+    let mut cluster = ScheduleFixture::activated();
     // It was taken for dead when the epoch became active, and lives.
     let late = cluster.digest(2);
     (late.ready, late.laggards) = (1, vec![(index(3), LagReason::NotAcknowledged)]);
@@ -199,8 +199,8 @@ fn a_live_node_that_is_not_ready_holds_the_old_epoch_for_a_deadline_more() {
 }
 
 #[test]
-fn an_eviction_stages_at_once_and_waits_for_nobody() {
-    let mut cluster = Cluster::new();
+fn eviction_rotates_without_waiting_for_laggards() {
+    let mut cluster = ScheduleFixture::new();
     cluster.epochs.mark_compromised();
     assert_eq!(
         cluster.step(0),
@@ -224,7 +224,7 @@ fn an_eviction_stages_at_once_and_waits_for_nobody() {
 
 #[test]
 fn an_eviction_while_staging_makes_that_rotation_urgent_and_another_follows() {
-    let mut cluster = Cluster::staging();
+    let mut cluster = ScheduleFixture::staging();
     assert_eq!(cluster.step(2), wait(60));
     cluster.epochs.mark_compromised();
     let activate = RotationStep::Activate(name(2), Readiness::Deadline);
