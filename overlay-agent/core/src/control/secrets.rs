@@ -9,7 +9,7 @@ use crate::{
     diagnostic::REMEDY,
     key::{
         rotation::LogView,
-        schedule::{EpochSecrets, WrongSecrets},
+        schedule::{EpochSecrets, SecretsMismatchError},
     },
 };
 
@@ -37,7 +37,7 @@ pub enum SecretsResponseError {
     Duplicate(EpochName),
     /// The secrets do not match the name of the epoch, which is their hash.
     #[error(transparent)]
-    Mismatch(#[from] WrongSecrets),
+    Mismatch(#[from] SecretsMismatchError),
 }
 
 impl SecretsResponse {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     cluster::id::{ClusterId, EpochName, Generation, NodeId},
-    key::schedule::{EphemeralKey, EphemeralRecord, EpochSecrets, WrongSecrets},
+    key::schedule::{EphemeralKey, EphemeralRecord, EpochSecrets, SecretsMismatchError},
     time::Instant,
 };
 
@@ -60,7 +60,7 @@ pub enum RotationAction {
 pub enum RotationError {
     /// The secrets are not those that the log names.
     #[error(transparent)]
-    WrongSecrets(#[from] WrongSecrets),
+    WrongSecrets(#[from] SecretsMismatchError),
     /// The sender shares no encrypted network with this node, or is not a member.
     #[error("node {0} shares no encrypted network with this node, or was removed")]
     UnknownPeer(NodeId),

@@ -25,7 +25,7 @@ pub struct EpochSecrets {
     "the secrets received for epoch {expected:?} belong to epoch {found:?}{REMEDY}fetch them \
      again from a manager of this cluster"
 )]
-pub struct WrongSecrets {
+pub struct SecretsMismatchError {
     pub expected: EpochName,
     pub found: EpochName,
 }
@@ -57,12 +57,12 @@ impl EpochSecrets {
     }
 
     /// Whether these are the secrets of the epoch `expected`.
-    pub fn check(&self, expected: EpochName) -> Result<(), WrongSecrets> {
+    pub fn check(&self, expected: EpochName) -> Result<(), SecretsMismatchError> {
         let found = self.name(expected.incarnation, expected.number);
         if found == expected {
             Ok(())
         } else {
-            Err(WrongSecrets { expected, found })
+            Err(SecretsMismatchError { expected, found })
         }
     }
 }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_an_epoch_tells_secrets_of_one_number_apart() {
+    fn epoch_name_distinguishes_secrets_with_the_same_number() {
         let mut rng = StdRng::seed_from_u64(1);
         let (ours, others) = (
             EpochSecrets::random(&mut rng),
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(ours.check(name), Ok(()));
         assert_eq!(
             others.check(name),
-            Err(WrongSecrets {
+            Err(SecretsMismatchError {
                 expected: name,
                 found: others.name(0, 7)
             })
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_read_as_they_are_written() {
+    fn secrets_round_trip() {
         let secrets = EpochSecrets::random(&mut StdRng::seed_from_u64(2));
         let bytes = postcard::to_stdvec(&secrets).expect("encodes");
         assert_eq!(bytes.len(), 64);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_prints_no_byte_of_the_secrets() {
+    fn debug_redacts_the_secrets() {
         let secrets = EpochSecrets {
             gossip: Secret::new([0xab; 32]),
             data: Secret::new([0xcd; 32]),

@@ -10,5 +10,5 @@ pub mod pair;
 pub use crate::cluster::ephemeral::{
     EphemeralKey, EphemeralRecord, EphemeralRecordError, PublicKey,
 };
-pub use epoch_secrets::{EpochSecrets, WrongSecrets};
-pub use pair::{PairError, PairSecret, SaName, Side};
+pub use epoch_secrets::{EpochSecrets, SecretsMismatchError};
+pub use pair::{PairError, PairSecret, SaParty, SaTranscript};

@@ -43,7 +43,7 @@ use crate::{
 /// First bytes of `info`: no other use of these PRKs has them.
 pub const LABEL: &[u8; 24] = b"overlay-cluster/esp-sa/1";
 
-const INFO_LEN: usize = LABEL.len() + 16 + 16 + 2 * Side::LEN + 8 + 1 + 1;
+const INFO_LEN: usize = LABEL.len() + 16 + 16 + 2 * SaParty::LEN + 8 + 1 + 1;
 
 /// Why two nodes have no keys in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -59,30 +59,30 @@ pub enum PairError {
 
 /// One end of an SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Side {
+pub struct SaParty {
     pub node: NodeId,
     pub generation: Generation,
     pub public: PublicKey,
 }
 
-impl Side {
+impl SaParty {
     const LEN: usize = 16 + 8 + PublicKey::LEN;
 }
 
 /// All that tells one SA from another: the transcript of the derivation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SaName {
+pub struct SaTranscript {
     pub cluster: ClusterId,
     pub epoch: EpochName,
-    pub sender: Side,
-    pub receiver: Side,
+    pub sender: SaParty,
+    pub receiver: SaParty,
     /// Number of this staging among all of the receiver's agent.
     pub session: u64,
     pub slot: Slot,
     pub lane: Lane,
 }
 
-impl SaName {
+impl SaTranscript {
     fn info(&self) -> [u8; INFO_LEN] {
         let mut info = [0; INFO_LEN];
         let mut rest = info.as_mut_slice();
@@ -115,14 +115,14 @@ pub struct PairSecret([u8; 32]);
 impl PairSecret {
     pub fn new(
         secrets: &EpochSecrets,
-        ours: &EphemeralKey,
-        theirs: PublicKey,
+        local: &EphemeralKey,
+        remote: PublicKey,
     ) -> Result<Self, PairError> {
-        let shared = ours
+        let shared = local
             .secret
-            .diffie_hellman(&x25519_dalek::PublicKey::from(*theirs.as_bytes()));
+            .diffie_hellman(&x25519_dalek::PublicKey::from(*remote.as_bytes()));
         if !shared.was_contributory() {
-            return Err(PairError::ZeroSharedSecret(theirs));
+            return Err(PairError::ZeroSharedSecret(remote));
         }
         let (prk, _) = Hkdf::<Sha256>::extract(Some(secrets.data.expose()), shared.as_bytes());
         let mut prk = Zeroizing::new(<[u8; 32]>::from(prk));
@@ -132,11 +132,11 @@ impl PairSecret {
     }
 
     /// The keying material of one SA.
-    pub fn key(&self, name: &SaName) -> KeyMaterial {
+    pub fn derive_key(&self, transcript: &SaTranscript) -> KeyMaterial {
         let mut okm = Zeroizing::new([0; KeyMaterial::LEN]);
         Hkdf::<Sha256>::from_prk(&self.0)
             .expect("32 bytes are a SHA-256 PRK")
-            .expand(&name.info(), okm.as_mut_slice())
+            .expand(&transcript.info(), okm.as_mut_slice())
             .expect("36 bytes are below 255 blocks");
         KeyMaterial::new(*okm)
     }

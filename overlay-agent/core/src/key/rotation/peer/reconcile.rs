@@ -16,7 +16,7 @@ use crate::{
             sa::{Direction, SlotKey},
             slots::{SlotProgress, SlotState},
         },
-        schedule::{PairError, PairSecret, SaName, Side},
+        schedule::{PairError, PairSecret, SaParty, SaTranscript},
     },
     secret::KeyMaterial,
     time::Instant,
@@ -159,15 +159,15 @@ impl PeerRotation {
         let session = ctx.next_sequence();
         let material = ctx.epochs.live[&name].material.as_ref();
         let our_public = material.map(|material| material.ephemeral.public());
-        let sa_name = SaName {
+        let sa_name = SaTranscript {
             cluster: ctx.cluster,
             epoch: name,
-            sender: Side {
+            sender: SaParty {
                 node,
                 generation,
                 public,
             },
-            receiver: Side {
+            receiver: SaParty {
                 node: ctx.node,
                 generation: local_generation,
                 public: our_public.expect("a pair secret was made of it"),
@@ -270,15 +270,15 @@ impl PeerRotation {
         let Some((secret, public, _)) = self.pair_secret(name, ctx) else {
             return;
         };
-        let sa_name = SaName {
+        let sa_name = SaTranscript {
             cluster: ctx.cluster,
             epoch: name,
-            sender: Side {
+            sender: SaParty {
                 node: ctx.node,
                 generation: ctx.generation,
                 public: our_public,
             },
-            receiver: Side {
+            receiver: SaParty {
                 node,
                 generation,
                 public,
@@ -313,7 +313,7 @@ impl PeerRotation {
     fn push_slot(
         &mut self,
         direction: Direction,
-        name: SaName,
+        name: SaTranscript,
         keys: Vec<KeyMaterial>,
         ctx: &mut PeerContext<'_>,
     ) {
@@ -448,11 +448,11 @@ const FIRST_LANE: Lane = match Lane::new(0) {
     Err(_) => panic!("lane 0 exists"),
 };
 
-fn derive_lane_keys(secret: &PairSecret, name: SaName, lanes: u8) -> Vec<KeyMaterial> {
+fn derive_lane_keys(secret: &PairSecret, name: SaTranscript, lanes: u8) -> Vec<KeyMaterial> {
     (0..lanes)
         .map(|lane| {
             let lane = Lane::new(lane).expect("lanes are checked where they are read");
-            secret.key(&SaName { lane, ..name })
+            secret.derive_key(&SaTranscript { lane, ..name })
         })
         .collect()
 }

@@ -44,16 +44,16 @@ impl<'a> Vector<'a> {
         }
     }
 
-    fn side(&self, role: &str) -> Side {
-        Side {
+    fn side(&self, role: &str) -> SaParty {
+        SaParty {
             node: NodeId::from_bytes(self.bytes(role)),
             generation: Generation(self.number(&format!("{role}-generation"))),
             public: PublicKey::from_bytes(self.bytes(&format!("{role}-public"))),
         }
     }
 
-    fn name(&self) -> SaName {
-        SaName {
+    fn name(&self) -> SaTranscript {
+        SaTranscript {
             cluster: ClusterId::from_bytes(self.bytes("cluster")),
             epoch: EpochName {
                 incarnation: self.number("incarnation"),
@@ -100,7 +100,7 @@ fn the_published_vectors_hold_for_both_sides() {
             let pair =
                 PairSecret::new(&secrets, &ours, vector.side(other).public).expect("honest keys");
             assert_eq!(pair.0, vector.bytes("prk"));
-            assert_eq!(*pair.key(&name).expose(), vector.bytes("okm"));
+            assert_eq!(*pair.derive_key(&name).expose(), vector.bytes("okm"));
         }
     }
     assert_eq!(Vector::all().count(), 4);
@@ -146,7 +146,7 @@ fn a_peer_of_small_order_has_no_key_with_anyone() {
 fn every_field_of_the_transcript_changes_the_key() {
     let vector = Vector::all().next().expect("a vector");
     let (base, pair) = (vector.name(), PairSecret(vector.bytes("prk")));
-    type Change = fn(&mut SaName);
+    type Change = fn(&mut SaTranscript);
     let changes: [Change; 14] = [
         |_| {},
         |name| name.cluster = ClusterId::from_bytes([0; 16]),
@@ -168,14 +168,14 @@ fn every_field_of_the_transcript_changes_the_key() {
         .map(|change| {
             let mut name = base;
             change(&mut name);
-            *pair.key(&name).expose()
+            *pair.derive_key(&name).expose()
         })
         .collect();
     assert_eq!(keys.len(), changes.len());
     let lanes: BTreeSet<_> = (0..16)
         .map(|lane| {
             let lane = Lane::new(lane).expect("a lane");
-            *pair.key(&SaName { lane, ..base }).expose()
+            *pair.derive_key(&SaTranscript { lane, ..base }).expose()
         })
         .collect();
     assert_eq!(lanes.len(), 16);
