@@ -52,7 +52,7 @@ impl<'a> Vector<'a> {
         }
     }
 
-    fn name(&self) -> SaTranscript {
+    fn transcript(&self) -> SaTranscript {
         SaTranscript {
             cluster: ClusterId::from_bytes(self.bytes("cluster")),
             epoch: EpochName {
@@ -85,9 +85,9 @@ fn hmac(key: &[u8; 32], message: &[&[u8]]) -> [u8; 32] {
 }
 
 #[test]
-fn the_published_vectors_hold_for_both_sides() {
+fn both_sides_match_published_test_vectors() {
     for vector in Vector::all() {
-        let (secrets, name) = (vector.secrets(), vector.name());
+        let (secrets, name) = (vector.secrets(), vector.transcript());
         secrets.check(name.epoch).expect("the epoch's hash");
         assert_eq!(
             HEXLOWER.encode(&name.info()),
@@ -95,10 +95,10 @@ fn the_published_vectors_hold_for_both_sides() {
             "the encoding of the transcript"
         );
         for (own, other) in [("sender", "receiver"), ("receiver", "sender")] {
-            let ours = EphemeralKey::from_bytes(vector.bytes(&format!("{own}-private")));
-            assert_eq!(ours.public(), vector.side(own).public);
+            let local = EphemeralKey::from_bytes(vector.bytes(&format!("{own}-private")));
+            assert_eq!(local.public(), vector.side(own).public);
             let pair =
-                PairSecret::new(&secrets, &ours, vector.side(other).public).expect("honest keys");
+                PairSecret::new(&secrets, &local, vector.side(other).public).expect("honest keys");
             assert_eq!(pair.0, vector.bytes("prk"));
             assert_eq!(*pair.derive_key(&name).expose(), vector.bytes("okm"));
         }
@@ -107,9 +107,9 @@ fn the_published_vectors_hold_for_both_sides() {
 }
 
 #[test]
-fn the_schedule_is_hkdf_as_rfc_5869_writes_it() {
+fn key_schedule_matches_rfc_5869_hkdf() {
     for vector in Vector::all() {
-        let info = vector.name().info();
+        let info = vector.transcript().info();
         let prk = hmac(
             vector.secrets().data.expose(),
             &[&vector.bytes::<32>("shared-secret")],
@@ -123,9 +123,9 @@ fn the_schedule_is_hkdf_as_rfc_5869_writes_it() {
 }
 
 #[test]
-fn a_peer_of_small_order_has_no_key_with_anyone() {
+fn small_order_peer_key_is_rejected() {
     let mut rng = StdRng::seed_from_u64(1);
-    let (secrets, ours) = (
+    let (secrets, local) = (
         EpochSecrets::random(&mut rng),
         EphemeralKey::random(&mut rng),
     );
@@ -136,7 +136,7 @@ fn a_peer_of_small_order_has_no_key_with_anyone() {
     one[0] = 1;
     for small in [[0; 32], one, last].map(PublicKey::from_bytes) {
         assert_eq!(
-            PairSecret::new(&secrets, &ours, small).err(),
+            PairSecret::new(&secrets, &local, small).err(),
             Some(PairError::ZeroSharedSecret(small))
         );
     }
@@ -145,7 +145,7 @@ fn a_peer_of_small_order_has_no_key_with_anyone() {
 #[test]
 fn every_field_of_the_transcript_changes_the_key() {
     let vector = Vector::all().next().expect("a vector");
-    let (base, pair) = (vector.name(), PairSecret(vector.bytes("prk")));
+    let (base, pair) = (vector.transcript(), PairSecret(vector.bytes("prk")));
     type Change = fn(&mut SaTranscript);
     let changes: [Change; 14] = [
         |_| {},
