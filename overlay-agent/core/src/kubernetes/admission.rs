@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use super::members::Machine;
+use super::members::KubernetesNode;
 use crate::cluster::{identity::Role, names::NodeName};
 
 /// Why a host with a valid token may not join.
@@ -32,10 +32,10 @@ pub fn check(
     name: &NodeName,
     role: Role,
     from: IpAddr,
-    machine: Option<&Machine>,
+    kube_node: Option<&KubernetesNode>,
 ) -> Result<(), AdmissionError> {
     let (name, from) = (name.clone(), from.to_canonical());
-    match machine {
+    match kube_node {
         None => Err(AdmissionError::NoNode { name }),
         Some(it) if !it.addresses.contains(&from) => {
             Err(AdmissionError::WrongAddress { name, from })
@@ -50,22 +50,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_host_of_a_node_joins_under_its_name_and_only_as_a_worker() {
+    fn join_requires_matching_node_address_and_worker_role() {
         let name = NodeName::new("node-1").unwrap();
-        let machine = Machine {
+        let kube_node = KubernetesNode {
             addresses: vec!["192.0.2.1".parse().unwrap()],
-            ..Machine::default()
+            ..KubernetesNode::default()
         };
-        let join = |role, from: &str, machine| check(&name, role, from.parse().unwrap(), machine);
+        let join =
+            |role, from: &str, kube_node| check(&name, role, from.parse().unwrap(), kube_node);
         for own in ["192.0.2.1", "::ffff:192.0.2.1"] {
-            assert_eq!(join(Role::Worker, own, Some(&machine)), Ok(()));
+            assert_eq!(join(Role::Worker, own, Some(&kube_node)), Ok(()));
         }
         assert!(matches!(
-            join(Role::Worker, "192.0.2.2", Some(&machine)),
+            join(Role::Worker, "192.0.2.2", Some(&kube_node)),
             Err(AdmissionError::WrongAddress { .. })
         ));
         assert!(matches!(
-            join(Role::Manager, "192.0.2.1", Some(&machine)),
+            join(Role::Manager, "192.0.2.1", Some(&kube_node)),
             Err(AdmissionError::ManagerToken { .. })
         ));
         assert!(matches!(

@@ -2,19 +2,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::members::{Member, MemberStatus};
+use super::members::{MemberInfo, MemberStatus};
 use crate::cluster::id::NodeId;
 
 /// Time until a member that may still be running is evicted. If its kubelet registers the Node again within this time,
 /// its pods keep their network.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Time until a member that is down is evicted. Nodes that are deleted together then share a batch.
-const COLLECTION_TIME: Duration = Duration::from_secs(3);
+const BATCH_DELAY: Duration = Duration::from_secs(3);
 /// The interval between batches starts at this value and doubles with each batch.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// After this time without a batch, the interval returns to its minimum.
-const QUIET_TIME: Duration = Duration::from_secs(300);
+const BACKOFF_RESET_TIME: Duration = Duration::from_secs(300);
 
 /// The members that wait for eviction. All times are offsets on one monotonic clock.
 #[derive(Debug, Default)]
@@ -27,10 +27,14 @@ pub struct EvictionQueue {
 impl EvictionQueue {
     /// Returns the batch that is due at `now`. `candidates` are all members that should be evicted: a member that is
     /// missing from the list leaves the queue.
-    pub fn next_batch<'a>(&mut self, now: Duration, candidates: &[&'a Member]) -> Vec<&'a Member> {
+    pub fn next_batch<'a>(
+        &mut self,
+        now: Duration,
+        candidates: &[&'a MemberInfo],
+    ) -> Vec<&'a MemberInfo> {
         let since = |id| self.waiting_since.get(id).copied().unwrap_or(now);
         self.waiting_since = candidates.iter().map(|it| (it.id, since(&it.id))).collect();
-        let waited = |member: &Member| now.saturating_sub(self.waiting_since[&member.id]);
+        let waited = |member: &MemberInfo| now.saturating_sub(self.waiting_since[&member.id]);
         let mut batch = candidates.to_vec();
         batch.retain(|it| {
             matches!(it.status, MemberStatus::Down | MemberStatus::Left)
@@ -39,11 +43,11 @@ impl EvictionQueue {
         let is_early = self
             .last_batch
             .is_some_and(|(at, interval)| now < at + interval);
-        if is_early || batch.iter().all(|it| waited(it) < COLLECTION_TIME) {
+        if is_early || batch.iter().all(|it| waited(it) < BATCH_DELAY) {
             return Vec::new();
         }
         let interval = match self.last_batch {
-            Some((at, interval)) if now < at + QUIET_TIME => MAX_INTERVAL.min(interval * 2),
+            Some((at, interval)) if now < at + BACKOFF_RESET_TIME => MAX_INTERVAL.min(interval * 2),
             _ => MIN_INTERVAL,
         };
         self.last_batch = Some((now, interval));
@@ -55,13 +59,13 @@ impl EvictionQueue {
 mod tests {
     use super::*;
 
-    fn member(number: u8, status: MemberStatus) -> Member {
-        Member {
+    fn member(number: u8, status: MemberStatus) -> MemberInfo {
+        MemberInfo {
             id: NodeId::from_bytes([number; 16]),
             node: number.to_string(),
             status,
             is_manager: false,
-            has_vote: false,
+            is_voter: false,
         }
     }
 
@@ -85,10 +89,13 @@ mod tests {
 
     #[test]
     fn removing_a_hundred_nodes_takes_few_batches_and_bounded_time() {
-        for (gap, most) in [(0, 1), (20, 2), (1000, 6), (6000, 14)] {
+        for (gap, max_batches) in [(0, 1), (20, 2), (1000, 6), (6000, 14)] {
             for (status, limit) in [(MemberStatus::Down, 60), (MemberStatus::Ready, 120)] {
                 let (batches, longest) = scale_down(gap, status);
-                assert!(batches <= most, "{gap} ms, {status:?}: {batches} batches");
+                assert!(
+                    batches <= max_batches,
+                    "{gap} ms, {status:?}: {batches} batches"
+                );
                 assert!(longest <= limit, "{gap} ms, {status:?}: {longest} s");
             }
         }
@@ -97,7 +104,7 @@ mod tests {
     #[test]
     fn a_node_that_registers_again_restarts_its_grace_period() {
         let (running, mut queue) = (member(1, MemberStatus::Ready), EvictionQueue::default());
-        let mut batch = |seconds, candidates: &[&Member]| {
+        let mut batch = |seconds, candidates: &[&MemberInfo]| {
             let batch = queue.next_batch(Duration::from_secs(seconds), candidates);
             batch.len()
         };

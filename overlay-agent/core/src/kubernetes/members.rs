@@ -14,15 +14,15 @@ use crate::cluster::{
 };
 
 /// The member label that holds the name of the member's Node.
-pub const NODE: &str = "kubernetes.node";
+pub const NODE_NAME_LABEL: &str = "kubernetes.node";
 /// The Node label, `manager` or `worker`, that decides whether the managers' pods run on a Node outside the control
 /// plane. The NodeRestriction admission plugin stops kubelets from changing labels with this prefix.
 pub const ROLE_LABEL: &str = "node-restriction.kubernetes.io/overlay-role";
-const MOST_MANAGERS: usize = 7;
+const MAX_MANAGERS: usize = 7;
 
 /// The fields of a Node that membership depends on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Machine {
+pub struct KubernetesNode {
     pub is_control_plane: bool,
     /// The value of [`ROLE_LABEL`].
     pub role: Option<Role>,
@@ -33,7 +33,7 @@ pub struct Machine {
     /// Whether the Node is cordoned or about to be deleted.
     pub is_leaving: bool,
     /// Whether the condition `NetworkUnavailable` is true.
-    pub is_unavailable: bool,
+    pub is_network_unavailable: bool,
 }
 
 /// A member's liveness according to gossip.
@@ -49,21 +49,21 @@ pub enum MemberStatus {
 
 /// A member of the overlay that must have a Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct MemberInfo {
     pub id: NodeId,
     pub node: String,
     pub status: MemberStatus,
     pub is_manager: bool,
-    pub has_vote: bool,
+    pub is_voter: bool,
 }
 
 /// The changes that the leader makes next.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Plan<'a> {
+pub struct MembershipPlan<'a> {
     /// One promotion or demotion.
-    pub role_change: Option<(&'a Member, Role)>,
+    pub role_change: Option<(&'a MemberInfo, Role)>,
     /// Workers without a Node. A manager without a Node is demoted first.
-    pub evictions: Vec<&'a Member>,
+    pub evictions: Vec<&'a MemberInfo>,
     /// New values of [`ROLE_LABEL`], by Node name.
     pub labels: Vec<(&'a str, Role)>,
     /// Nodes whose member is up although their network is marked as unavailable.
@@ -71,7 +71,7 @@ pub struct Plan<'a> {
 }
 
 /// The member name for a Node name. Node names may contain dots and may be longer than member names.
-pub fn name(node: &str) -> Result<NodeName, NameError> {
+pub fn member_name(node: &str) -> Result<NodeName, NameError> {
     NodeName::new(node).or_else(|_| {
         let hash = data_encoding::HEXLOWER.encode(&Sha256::digest(node)[..4]);
         let first = node.split('.').next().unwrap_or_default();
@@ -79,16 +79,22 @@ pub fn name(node: &str) -> Result<NodeName, NameError> {
     })
 }
 
-/// The Node name for a member. A member chooses its own labels, so the label [`NODE`] counts only if it matches the
+/// The Node name for a member. A member chooses its own labels, so the label [`NODE_NAME_LABEL`] counts only if it matches the
 /// member's name, which is unique.
-pub fn node_of<'a>(member: &'a NodeName, labels: &'a Labels) -> &'a str {
-    let matches = |node: &&str| name(node).is_ok_and(|name| name == *member);
-    labels.get(NODE).filter(matches).unwrap_or(member.as_str())
+pub fn kubernetes_node_name<'a>(member: &'a NodeName, labels: &'a Labels) -> &'a str {
+    let matches = |node: &&str| member_name(node).is_ok_and(|name| name == *member);
+    labels
+        .get(NODE_NAME_LABEL)
+        .filter(matches)
+        .unwrap_or(member.as_str())
 }
 
 /// Plans the leader's next changes. `members` are in the order in which they joined. Roles change one at a time, and a
 /// manager is demoted only when the remaining managers have a vote.
-pub fn plan<'a>(members: &'a [Member], nodes: &BTreeMap<&'a str, &'a Machine>) -> Plan<'a> {
+pub fn plan<'a>(
+    members: &'a [MemberInfo],
+    nodes: &BTreeMap<&'a str, &'a KubernetesNode>,
+) -> MembershipPlan<'a> {
     let (mut present, mut orphans) = (BTreeMap::new(), Vec::new());
     for member in members {
         match nodes.get(member.node.as_str()) {
@@ -98,99 +104,104 @@ pub fn plan<'a>(members: &'a [Member], nodes: &BTreeMap<&'a str, &'a Machine>) -
             _ => orphans.push(member),
         }
     }
-    let is_awaiting = nodes
-        .iter()
-        .any(|(name, it)| it.may_manage() && !it.is_leaving && !present.contains_key(name));
+    let is_awaiting = nodes.iter().any(|(name, it)| {
+        it.is_manager_eligible() && !it.is_leaving && !present.contains_key(name)
+    });
     let candidates = members.iter().filter(|it| it.status != MemberStatus::Left);
     let candidates = candidates.filter_map(|it| Some((it, *nodes.get(it.node.as_str())?)));
     // No worker gets the CA key to fill the seat of a Node that has yet to join.
-    let candidates =
-        candidates.filter(|(member, it)| !is_awaiting || member.is_manager || it.may_manage());
-    let wanted = managers(candidates.collect());
+    let candidates = candidates
+        .filter(|(member, it)| !is_awaiting || member.is_manager || it.is_manager_eligible());
+    let desired = select_managers(candidates.collect());
 
-    let labels = nodes.iter().filter_map(|(name, machine)| {
+    let labels = nodes.iter().filter_map(|(name, kube_node)| {
         let role = match present.get(name) {
-            _ if machine.is_control_plane => return None,
-            Some(member) if member.is_manager || wanted.contains(member) => Role::Manager,
+            _ if kube_node.is_control_plane => return None,
+            Some(member) if member.is_manager || desired.contains(member) => Role::Manager,
             // The administrator, or the bootstrap pod, has chosen this Node before it joined.
-            None if machine.role == Some(Role::Manager) => return None,
+            None if kube_node.role == Some(Role::Manager) => return None,
             _ => Role::Worker,
         };
-        (machine.role != Some(role)).then_some((*name, role))
+        (kube_node.role != Some(role)).then_some((*name, role))
     });
     let available = present
         .iter()
-        .filter(|(name, member)| member.is_up() && nodes[**name].is_unavailable);
+        .filter(|(name, member)| member.is_up() && nodes[**name].is_network_unavailable);
     orphans.retain(|it| !it.is_manager);
-    Plan {
-        role_change: role_change(members, &wanted, nodes),
+    MembershipPlan {
+        role_change: next_role_change(members, &desired, nodes),
         evictions: orphans,
         labels: labels.collect(),
         available: available.map(|(name, _)| *name).collect(),
     }
 }
 
-fn role_change<'a>(
-    members: &'a [Member],
-    wanted: &[&'a Member],
-    nodes: &BTreeMap<&str, &Machine>,
-) -> Option<(&'a Member, Role)> {
-    let up = || wanted.iter().filter(|it| it.is_up());
-    let is_proven = |member: &Member| {
-        let machine = nodes[member.node.as_str()];
-        machine.may_manage() && machine.agent == Some(member.id)
+fn next_role_change<'a>(
+    members: &'a [MemberInfo],
+    desired: &[&'a MemberInfo],
+    nodes: &BTreeMap<&str, &KubernetesNode>,
+) -> Option<(&'a MemberInfo, Role)> {
+    let up = || desired.iter().filter(|it| it.is_up());
+    let is_proven = |member: &MemberInfo| {
+        let kube_node = nodes[member.node.as_str()];
+        kube_node.is_manager_eligible() && kube_node.agent == Some(member.id)
     };
     if let Some(member) = up().find(|it| !it.is_manager && is_proven(it)) {
         return Some((member, Role::Manager));
     }
-    if up().count() * 2 <= wanted.len() || !up().all(|it| it.is_manager && it.has_vote) {
+    if up().count() * 2 <= desired.len() || !up().all(|it| it.is_manager && it.is_voter) {
         return None;
     }
     // A manager that is down goes first: the others may be needed for the quorum until then.
     let surplus = members
         .iter()
-        .filter(|it| it.is_manager && !wanted.contains(it));
+        .filter(|it| it.is_manager && !desired.contains(it));
     let first = surplus.min_by_key(|it| it.is_up());
     first.map(|member| (member, Role::Worker))
 }
 
 /// The members that should be managers: those of the control plane. Workers fill up to three where the control plane
 /// has no Node, or two, of which neither could fail.
-fn managers<'a>(mut able: Vec<(&'a Member, &Machine)>) -> Vec<&'a Member> {
+fn select_managers<'a>(
+    mut candidates: Vec<(&'a MemberInfo, &KubernetesNode)>,
+) -> Vec<&'a MemberInfo> {
     // A manager that is only unreachable keeps its role.
-    able.retain(|(member, machine)| {
-        member.is_up() || (member.is_manager && (machine.is_control_plane || machine.is_ready))
+    candidates.retain(|(member, kube_node)| {
+        member.is_up() || (member.is_manager && (kube_node.is_control_plane || kube_node.is_ready))
     });
-    able.sort_by_key(|(member, it)| {
+    candidates.sort_by_key(|(member, it)| {
         (
             !it.is_control_plane,
             it.is_leaving,
             !member.is_manager,
-            !it.may_manage(),
+            !it.is_manager_eligible(),
         )
     });
-    let of_control_plane = able.iter().filter(|(_, it)| it.is_control_plane).count();
-    able.truncate(match of_control_plane {
+    let control_plane_count = candidates
+        .iter()
+        .filter(|(_, it)| it.is_control_plane)
+        .count();
+    candidates.truncate(match control_plane_count {
         0 | 2 => 3,
-        count => count.min(MOST_MANAGERS),
+        count => count.min(MAX_MANAGERS),
     });
     // Nodes that are leaving must not take the majority with them.
-    let staying = || able.iter().filter(|(_, it)| !it.is_leaving);
-    let is_fit = |(_, it): &(_, &Machine)| it.is_control_plane || of_control_plane == 0;
-    if staying().count() * 2 <= able.len() && staying().any(is_fit) {
-        able.retain(|(_, it)| !it.is_leaving);
+    let staying = || candidates.iter().filter(|(_, it)| !it.is_leaving);
+    let is_fit = |(_, it): &(_, &KubernetesNode)| it.is_control_plane || control_plane_count == 0;
+    if staying().count() * 2 <= candidates.len() && staying().any(is_fit) {
+        candidates.retain(|(_, it)| !it.is_leaving);
     }
-    able.into_iter().map(|(member, _)| member).collect()
+    candidates.into_iter().map(|(member, _)| member).collect()
 }
 
-impl Machine {
+impl KubernetesNode {
     /// Whether Kubernetes gives this Node the managers' token.
-    pub fn may_manage(&self) -> bool {
+    pub fn is_manager_eligible(&self) -> bool {
         self.is_control_plane || self.role == Some(Role::Manager)
     }
 }
 
-impl Member {
+impl MemberInfo {
     pub fn is_up(&self) -> bool {
         self.status == MemberStatus::Ready
     }

@@ -10,4 +10,4 @@ pub mod service_cidr;
 pub mod services;
 
 /// Namespace and name of an object.
-pub type Name = (String, String);
+pub type NamespacedName = (String, String);

@@ -14,7 +14,7 @@ const MAX_HOST_BITS: u8 = 20;
 
 /// What a node knows about the Service CIDR.
 #[derive(Debug, Default)]
-pub struct Evidence {
+pub struct ServiceCidrEvidence {
     pub cluster_ips: Vec<IpAddr>,
     /// The ClusterIP of the Service `default/kubernetes`.
     pub api_service: Option<IpAddr>,
@@ -22,7 +22,7 @@ pub struct Evidence {
     pub outside: Vec<IpNet>,
 }
 
-impl Evidence {
+impl ServiceCidrEvidence {
     /// The subnets in which pods may reach only Services, for each family that `configured` does not cover.
     ///
     /// An encrypted network fails closed with the upper bound. A plain network has nothing to protect, and gets the lower bound.
@@ -41,8 +41,8 @@ impl Evidence {
             true => self.upper_bound(),
             false => self.lower_bound(),
         };
-        let kept = earlier.iter().filter(|it| !has_family(&current, it));
-        let all = current.iter().chain(kept).copied();
+        let retained = earlier.iter().filter(|it| !has_family(&current, it));
+        let all = current.iter().chain(retained).copied();
         all.filter(|it| !has_family(configured, it)).collect()
     }
 
@@ -106,7 +106,7 @@ mod tests {
     fn bounds(cluster_ips: &str, outside: &str) -> [String; 2] {
         let cluster_ips = cluster_ips.split_whitespace().map(|it| it.parse().unwrap());
         let cluster_ips: Vec<IpAddr> = cluster_ips.collect();
-        let evidence = Evidence {
+        let evidence = ServiceCidrEvidence {
             api_service: cluster_ips.first().copied(),
             cluster_ips,
             outside: outside
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn the_estimate_fails_closed_unless_the_network_is_plain_or_the_cidr_is_configured() {
         let api = "10.96.0.1".parse().unwrap();
-        let evidence = Evidence {
+        let evidence = ServiceCidrEvidence {
             cluster_ips: vec![api, "10.96.0.10".parse().unwrap()],
             api_service: Some(api),
             outside: Vec::new(),
@@ -173,7 +173,7 @@ mod tests {
             let cidr = IpNet::new_assert(ip(start), prefix);
             let offsets = offsets.iter().map(|it| (it & host_mask).max(1)).chain([1]);
             let nearby = distances.iter().map(|it| IpNet::from(ip(address ^ it)));
-            let evidence = Evidence {
+            let evidence = ServiceCidrEvidence {
                 cluster_ips: offsets.map(|it| ip(start + it)).collect(),
                 api_service: is_primary.then(|| ip(start + 1)),
                 outside: nearby.filter(|it| !cidr.contains(it)).collect(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
-use super::Name;
+use super::NamespacedName;
 use crate::{
     address::{port::Protocol, service_port::ServicePort},
     dataplane::routing::DesiredService,
@@ -13,55 +13,59 @@ use crate::{
 
 /// A Service with a ClusterIP.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Service {
+pub struct ServiceInfo {
     pub addresses: Vec<IpAddr>,
     /// Those of TCP and UDP, with their names.
     pub ports: Vec<(String, Protocol, NonZeroU16)>,
     /// 0 without affinity.
     pub affinity_seconds: u32,
     /// Whether clients reach the backends of their own node alone.
-    pub is_local: bool,
+    pub has_local_traffic_policy: bool,
 }
 
 /// Backends with the same ports: an EndpointSlice, or a subset of Endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Slice {
-    pub service: Name,
+pub struct EndpointSliceInfo {
+    pub service: NamespacedName,
     /// By the names that they have in the service.
     pub ports: Vec<(String, NonZeroU16)>,
-    pub backends: Vec<Backend>,
+    pub backends: Vec<SliceBackend>,
 }
 
 /// One that serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Backend {
+pub struct SliceBackend {
     pub address: IpAddr,
     /// Else it is terminating.
     pub is_ready: bool,
-    pub is_here: bool,
+    pub is_local: bool,
     /// Whether it is meant for this node, and for its zone; `None` without such hints.
     pub hints: [Option<bool>; 2],
 }
 
 /// What the kernel needs of them in a network with these subnets.
-pub fn desired<'a>(
+pub fn cluster_ip_services<'a>(
     vni: Vni,
     subnets: &[IpNet],
-    services: &BTreeMap<Name, Service>,
-    slices: impl Iterator<Item = &'a Slice>,
+    services: &BTreeMap<NamespacedName, ServiceInfo>,
+    slices: impl Iterator<Item = &'a EndpointSliceInfo>,
 ) -> Vec<DesiredService> {
-    let mut of_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut slices_by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for slice in slices {
-        of_service.entry(&slice.service).or_default().push(slice);
+        slices_by_service
+            .entry(&slice.service)
+            .or_default()
+            .push(slice);
     }
     let is_inside = |address: &IpAddr| subnets.iter().any(|subnet| subnet.contains(address));
     let mut desired = Vec::new();
     for (name, service) in services {
-        let slices = of_service.remove(name).unwrap_or_default();
+        let slices = slices_by_service.remove(name).unwrap_or_default();
         for &address in service.addresses.iter().filter(|it| !is_inside(it)) {
             let mut by_backends: BTreeMap<Vec<IpAddr>, Vec<ServicePort>> = BTreeMap::new();
             for (port_name, protocol, port) in &service.ports {
-                let chosen = choose(service, offered(&slices, port_name, address));
+                let chosen =
+                    select_backends(service, backends_for_port(&slices, port_name, address));
                 let target = chosen.first().map_or(*port, |(_, target)| *target);
                 // The programs reach endpoints alone, and have one target for a port.
                 if chosen
@@ -95,71 +99,86 @@ pub fn desired<'a>(
 }
 
 /// A backend, with the port at which it listens.
-type Offer = (Backend, NonZeroU16);
+type BackendTarget = (SliceBackend, NonZeroU16);
 
-fn offered(slices: &[&Slice], port: &str, family: IpAddr) -> Vec<Offer> {
-    let of_slices = slices.iter().filter_map(|slice| {
+fn backends_for_port(
+    slices: &[&EndpointSliceInfo],
+    port: &str,
+    family: IpAddr,
+) -> Vec<BackendTarget> {
+    let per_slice = slices.iter().filter_map(|slice| {
         let (_, target) = slice.ports.iter().find(|(name, _)| name == port)?;
         Some(slice.backends.iter().map(|backend| (*backend, *target)))
     });
-    let is_of_family = |(it, _): &Offer| it.address.is_ipv4() == family.is_ipv4();
-    of_slices.flatten().filter(is_of_family).collect()
+    let is_of_family = |(it, _): &BackendTarget| it.address.is_ipv4() == family.is_ipv4();
+    per_slice.flatten().filter(is_of_family).collect()
 }
 
 /// Those that get new connections, by kube-proxy's rules.
-fn choose(service: &Service, mut offers: Vec<Offer>) -> Vec<Offer> {
-    offers.retain(|(it, _)| it.is_here || !service.is_local);
-    if !offers.iter().any(|(it, _)| it.is_ready) {
-        return offers;
+fn select_backends(
+    service: &ServiceInfo,
+    mut candidates: Vec<BackendTarget>,
+) -> Vec<BackendTarget> {
+    candidates.retain(|(it, _)| it.is_local || !service.has_local_traffic_policy);
+    if !candidates.iter().any(|(it, _)| it.is_ready) {
+        return candidates;
     }
-    offers.retain(|(it, _)| it.is_ready);
-    let counts = |kind: &usize| {
-        let hints = || offers.iter().map(|(it, _)| it.hints[*kind]);
+    candidates.retain(|(it, _)| it.is_ready);
+    let hint_applies = |kind: &usize| {
+        let hints = || candidates.iter().map(|(it, _)| it.hints[*kind]);
         hints().all(|hint| hint.is_some()) && hints().any(|hint| hint == Some(true))
     };
-    if let Some(kind) = (0..2).find(counts).filter(|_| !service.is_local) {
-        offers.retain(|(it, _)| it.hints[kind] == Some(true));
+    if let Some(kind) = (0..2)
+        .find(hint_applies)
+        .filter(|_| !service.has_local_traffic_policy)
+    {
+        candidates.retain(|(it, _)| it.hints[kind] == Some(true));
     }
-    offers
+    candidates
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn number(port: u16) -> NonZeroU16 {
+    fn port_number(port: u16) -> NonZeroU16 {
         NonZeroU16::new(port).unwrap()
     }
 
-    fn backend(address: &str) -> Backend {
-        Backend {
+    fn backend(address: &str) -> SliceBackend {
+        SliceBackend {
             address: address.parse().unwrap(),
             is_ready: true,
-            is_here: false,
+            is_local: false,
             hints: [None; 2],
         }
     }
 
     /// For each entry: its address, ports and backends.
-    fn served(is_local: bool, slices: &[(&str, u16, &[Backend])]) -> Vec<String> {
+    fn served(
+        has_local_traffic_policy: bool,
+        slices: &[(&str, u16, &[SliceBackend])],
+    ) -> Vec<String> {
         let name = ("shop".to_owned(), "web".to_owned());
-        let service = Service {
+        let service = ServiceInfo {
             addresses: vec!["10.96.0.7".parse().unwrap()],
             ports: vec![
-                ("http".into(), Protocol::Tcp, number(80)),
-                ("dns".into(), Protocol::Udp, number(53)),
+                ("http".into(), Protocol::Tcp, port_number(80)),
+                ("dns".into(), Protocol::Udp, port_number(53)),
             ],
             affinity_seconds: 0,
-            is_local,
+            has_local_traffic_policy,
         };
-        let slices = slices.iter().map(|&(port, target, backends)| Slice {
-            service: name.clone(),
-            ports: vec![(port.into(), number(target))],
-            backends: backends.to_vec(),
-        });
+        let slices = slices
+            .iter()
+            .map(|&(port, target, backends)| EndpointSliceInfo {
+                service: name.clone(),
+                ports: vec![(port.into(), port_number(target))],
+                backends: backends.to_vec(),
+            });
         let slices: Vec<_> = slices.collect();
         let (vni, subnets) = (Vni::new(4097).unwrap(), ["10.0.0.0/24".parse().unwrap()]);
-        let all = desired(vni, &subnets, &[(name, service)].into(), slices.iter());
+        let all = cluster_ip_services(vni, &subnets, &[(name, service)].into(), slices.iter());
         let text = |it: &DesiredService| {
             let ports: Vec<_> = it.ports.iter().map(ToString::to_string).collect();
             format!("{} {:?}", ports.join(" "), it.backends)
@@ -168,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn each_port_has_its_own_backends_of_the_family_and_one_without_any_refuses() {
+    fn backends_are_selected_per_port_and_ip_family() {
         let [a, b, six] = ["10.0.0.1", "10.0.0.2", "fd00::1"].map(backend);
         assert_eq!(
             served(false, &[("http", 8080, &[a, six]), ("http", 8080, &[b])]),
@@ -181,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_with_a_backend_elsewhere_or_with_two_targets_is_left_to_the_host() {
+    fn port_with_outside_backend_or_two_targets_is_left_to_kube_proxy() {
         let [a, b, host] = ["10.0.0.1", "10.0.0.2", "192.0.2.1"].map(backend);
         let slices: [(_, _, &[_]); 3] =
             [("http", 1, &[a, host]), ("dns", 1, &[a]), ("dns", 2, &[b])];
@@ -191,20 +210,24 @@ mod tests {
     #[test]
     fn backends_are_chosen_by_readiness_policy_and_hints() {
         let [a, b] = ["10.0.0.1", "10.0.0.2"].map(backend);
-        let ending = |it| Backend {
+        let terminating = |it| SliceBackend {
             is_ready: false,
             ..it
         };
-        let here = |it| Backend {
-            is_here: true,
+        let here = |it| SliceBackend {
+            is_local: true,
             ..it
         };
-        let hinted = |it, hints| Backend { hints, ..it };
+        let hinted = |it, hints| SliceBackend { hints, ..it };
         let (yes, no) = (Some(true), Some(false));
         for (is_local, backends, chosen) in [
-            (false, [ending(a), b], "[10.0.0.2]"),
-            (false, [ending(a), ending(b)], "[10.0.0.1, 10.0.0.2]"),
-            (true, [ending(here(a)), b], "[10.0.0.1]"),
+            (false, [terminating(a), b], "[10.0.0.2]"),
+            (
+                false,
+                [terminating(a), terminating(b)],
+                "[10.0.0.1, 10.0.0.2]",
+            ),
+            (true, [terminating(here(a)), b], "[10.0.0.1]"),
             (true, [a, b], "[]"),
             (
                 false,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use overlay_core::{
     cluster::names::{Labels, check_label},
-    kubernetes::Name,
+    kubernetes::NamespacedName,
 };
 
 /// Labels by which the endpoints of runtimes are found again.
@@ -33,7 +33,7 @@ pub fn naming(namespace: &str, pod: &str) -> [(String, String); 2] {
 }
 
 /// The pod of an endpoint, by its [`shortened`] name.
-pub fn pod_of(endpoint: &Labels) -> Option<Name> {
+pub fn pod_of(endpoint: &Labels) -> Option<NamespacedName> {
     Some((endpoint.get(NAMESPACE)?.into(), endpoint.get(POD)?.into()))
 }
 

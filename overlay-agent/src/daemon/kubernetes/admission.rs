@@ -13,7 +13,7 @@ use overlay_core::{
     control::join::{JoinAdmissionError, JoinParams},
     kubernetes::{
         admission,
-        members::{self, Machine},
+        members::{self, KubernetesNode},
     },
 };
 use overlay_protocols::config::Kubernetes;
@@ -32,7 +32,7 @@ pub struct Admission {
 
 #[derive(Default)]
 struct State {
-    nodes: Option<Arc<Mirror<Machine>>>,
+    nodes: Option<Arc<Mirror<KubernetesNode>>>,
     /// When the host of each member last tried to join with another key.
     attempts: BTreeMap<NodeId, Instant>,
 }
@@ -48,7 +48,7 @@ impl Admission {
         })
     }
 
-    pub(super) fn set_nodes(&self, nodes: Option<Arc<Mirror<Machine>>>) {
+    pub(super) fn set_nodes(&self, nodes: Option<Arc<Mirror<KubernetesNode>>>) {
         self.state().nodes = nodes;
     }
 
@@ -74,7 +74,7 @@ impl JoinPolicy for Admission {
         if self.external_members.contains(&join.name) {
             return Ok(());
         }
-        let node = members::node_of(&join.name, &join.labels);
+        let node = members::kubernetes_node_name(&join.name, &join.labels);
         let mut state = self.state();
         let checked = state.nodes.as_ref().and_then(|nodes| {
             nodes.look(|all| {

@@ -67,14 +67,16 @@ impl Door {
                 return Ok(());
             };
             if let Holder::Silent(since) = self.lease_holder(lease).await? {
-                return match own.machine.may_manage() && self.are_all_nodes_newer(since).await? {
+                return match own.machine.is_manager_eligible()
+                    && self.are_all_nodes_newer(since).await?
+                {
                     true => self.withdraw(&invitation).await,
                     false => Err(without_leader()),
                 };
             }
             return Err(error).context("failed to join the overlay cluster");
         }
-        if !own.machine.may_manage() {
+        if !own.machine.is_manager_eligible() {
             return Err(trouble(
                 Severity::Warning,
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
@@ -147,9 +149,13 @@ impl Door {
                 "check kubelet's `--node-ip` option",
             ));
         }
-        let labels = Labels::new([(members::NODE.into(), self.node.clone())].into());
+        let labels = Labels::new([(members::NODE_NAME_LABEL.into(), self.node.clone())].into());
         let labels = labels.context("the name of this Node is too long")?;
-        Ok((own.addresses.clone(), members::name(&self.node)?, labels))
+        Ok((
+            own.addresses.clone(),
+            members::member_name(&self.node)?,
+            labels,
+        ))
     }
 
     fn join_request(&self, own: &OwnNode, invitation: &Invitation) -> Result<JoinRequest> {

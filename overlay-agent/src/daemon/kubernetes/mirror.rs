@@ -18,7 +18,7 @@ use kube::{
         watcher::{self, Event},
     },
 };
-use overlay_core::kubernetes::Name;
+use overlay_core::kubernetes::NamespacedName;
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
 
@@ -39,7 +39,7 @@ pub struct Mirror<T> {
 
 struct Known<T> {
     /// `None` until all are listed.
-    all: Option<Arc<BTreeMap<Name, T>>>,
+    all: Option<Arc<BTreeMap<NamespacedName, T>>>,
     failed: Option<(Instant, String)>,
 }
 
@@ -70,13 +70,13 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Mirror<T> {
     }
 
     /// `None` until all are listed.
-    pub fn look<R>(&self, look: impl FnOnce(&BTreeMap<Name, T>) -> R) -> Option<R> {
+    pub fn look<R>(&self, look: impl FnOnce(&BTreeMap<NamespacedName, T>) -> R) -> Option<R> {
         self.known.borrow().all.as_deref().map(look)
     }
 
     /// All objects as they are now, or `None` until they are listed. The map is copied only if it changes while a
     /// snapshot is held.
-    pub fn snapshot(&self) -> Option<Arc<BTreeMap<Name, T>>> {
+    pub fn snapshot(&self) -> Option<Arc<BTreeMap<NamespacedName, T>>> {
         self.known.borrow().all.clone()
     }
 
@@ -110,7 +110,7 @@ impl<T: Clone + PartialEq> Known<T> {
     fn take<K: Resource>(
         &mut self,
         event: watcher::Result<Event<K>>,
-        listed: &mut BTreeMap<Name, T>,
+        listed: &mut BTreeMap<NamespacedName, T>,
         matters: &impl Fn(K) -> Option<T>,
     ) -> bool {
         let name = |object: &K| (object.namespace().unwrap_or_default(), object.name_any());

@@ -12,7 +12,7 @@ use overlay_core::{
     cluster::{id::NodeId, identity::Role},
     kubernetes::{
         evictions::EvictionQueue,
-        members::{self, Machine, Member, MemberStatus, Plan},
+        members::{self, KubernetesNode, MemberInfo, MemberStatus, MembershipPlan},
     },
 };
 
@@ -28,21 +28,23 @@ const HELPER_PODS: &str = "spec.serviceAccountName=ovl-manager";
 const MAX_PATCHES: usize = 50;
 
 struct NodeSync {
-    nodes: Arc<Mirror<Machine>>,
+    nodes: Arc<Mirror<KubernetesNode>>,
     /// The Node of each helper pod.
     helper_pods: Mirror<String>,
     evictions: EvictionQueue,
     started: Instant,
 }
 
-type Nodes<'a> = BTreeMap<&'a str, &'a Machine>;
+type Nodes<'a> = BTreeMap<&'a str, &'a KubernetesNode>;
 
 impl Door {
     pub(super) async fn sync_nodes(&self) {
         let mut sync = None;
         loop {
             let has_token = self.manager_token.exists()
-                && self.own().is_some_and(|own| own.machine.may_manage());
+                && self
+                    .own()
+                    .is_some_and(|own| own.machine.is_manager_eligible());
             let result = match self.agent.standing() {
                 Standing::Member {
                     id,
@@ -94,7 +96,7 @@ impl Door {
         let members = self.members(voters.unwrap_or_default()).await?;
         let plan = match voters {
             Some(_) => members::plan(&members, &nodes),
-            None => Plan::default(),
+            None => MembershipPlan::default(),
         };
         let mut result = sync.nodes.check();
         if let Some((member, role)) = plan.role_change {
@@ -122,12 +124,12 @@ impl Door {
     }
 
     /// The members that must have a Node, in the order in which they joined.
-    async fn members(&self, voters: &[NodeId]) -> Result<Vec<Member>> {
+    async fn members(&self, voters: &[NodeId]) -> Result<Vec<MemberInfo>> {
         let mut all = self.api.nodes().await?;
         all.retain(|it| !self.settings.external_members.contains(&it.name));
-        let members = all.iter().map(|it| Member {
+        let members = all.iter().map(|it| MemberInfo {
             id: it.id,
-            node: members::node_of(&it.name, &it.labels).to_owned(),
+            node: members::kubernetes_node_name(&it.name, &it.labels).to_owned(),
             status: match it.status {
                 NodeStatus::Ready => MemberStatus::Ready,
                 NodeStatus::Suspect | NodeStatus::Unknown => MemberStatus::Uncertain,
@@ -135,14 +137,19 @@ impl Door {
                 NodeStatus::Left => MemberStatus::Left,
             },
             is_manager: it.role == Role::Manager && it.status != NodeStatus::Left,
-            has_vote: voters.contains(&it.id),
+            is_voter: voters.contains(&it.id),
         });
         Ok(members.collect())
     }
 
     /// Evicts the batch that is due: members without a Node, and members whose host now joins with another key.
-    async fn evict(&self, sync: &mut NodeSync, members: &[Member], plan: &Plan<'_>) -> Result<()> {
-        let is_replaced = |it: &Member| !it.is_up() && self.admission.is_replaced(it.id);
+    async fn evict(
+        &self,
+        sync: &mut NodeSync,
+        members: &[MemberInfo],
+        plan: &MembershipPlan<'_>,
+    ) -> Result<()> {
+        let is_replaced = |it: &MemberInfo| !it.is_up() && self.admission.is_replaced(it.id);
         let mut candidates = plan.evictions.clone();
         candidates.retain(|it| !is_replaced(it));
         candidates.extend(members.iter().filter(|it| is_replaced(it)));
@@ -170,7 +177,7 @@ impl Door {
 
     /// Proves that member `id` is this Node's agent, and gets the token to the managers that lack it. The leader may
     /// be among them, after an upgrade or when its Node has lost a label.
-    async fn announce(&self, id: NodeId, members: &[Member], nodes: &Nodes<'_>) -> Result<()> {
+    async fn announce(&self, id: NodeId, members: &[MemberInfo], nodes: &Nodes<'_>) -> Result<()> {
         let writer = self.writer()?;
         let own = nodes.get(self.node.as_str());
         if own.is_some_and(|own| own.agent != Some(id)) {
@@ -178,9 +185,9 @@ impl Door {
         }
         let managers = members.iter().filter(|it| it.is_manager);
         let managers = Vec::from_iter(managers.map(|it| it.node.as_str()));
-        for (node, _) in nodes.iter().filter(|(_, it)| !it.may_manage()) {
+        for (node, _) in nodes.iter().filter(|(_, it)| !it.is_manager_eligible()) {
             // A worker does not see the labels of other members, and so knows only their member names.
-            let name = members::name(node);
+            let name = members::member_name(node);
             if managers.contains(node) || name.is_ok_and(|it| managers.contains(&it.as_str())) {
                 writer.set_role_label(node, Role::Manager).await?;
             }
@@ -192,7 +199,7 @@ impl Door {
     async fn update_nodes(
         &self,
         sync: &NodeSync,
-        plan: &Plan<'_>,
+        plan: &MembershipPlan<'_>,
         nodes: &Nodes<'_>,
     ) -> Result<()> {
         let writer = self.writer()?;
@@ -202,7 +209,7 @@ impl Door {
         let is_worker = |node: &str| {
             nodes
                 .get(node)
-                .is_some_and(|it| !it.may_manage() && it.role.is_some())
+                .is_some_and(|it| !it.is_manager_eligible() && it.role.is_some())
         };
         let misplaced = sync.helper_pods.look(|all| {
             let misplaced = all.iter().filter(|(_, node)| is_worker(node));

@@ -13,8 +13,8 @@ use overlay_core::{
     address::port::Protocol,
     cluster::identity::Role,
     kubernetes::{
-        members::{Machine, ROLE_LABEL},
-        services::{Backend, Service, Slice},
+        members::{KubernetesNode, ROLE_LABEL},
+        services::{EndpointSliceInfo, ServiceInfo, SliceBackend},
     },
 };
 use serde::Deserialize;
@@ -25,7 +25,7 @@ pub const CONTROL_PLANE: [&str; 2] = [
 ];
 /// The condition that keeps pods off a Node.
 pub const UNAVAILABLE: &str = "NetworkUnavailable";
-/// The Node annotation for [`Machine::agent`].
+/// The Node annotation for [`KubernetesNode::agent`].
 pub const AGENT: &str = "overlay/member-id";
 /// Label of a Node whose new pods take this network while there is a former one.
 const MOVED: &str = "overlay/moved";
@@ -35,7 +35,7 @@ const ENDING: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disru
 /// The Node of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnNode {
-    pub machine: Machine,
+    pub machine: KubernetesNode,
     /// At most one of each family.
     pub addresses: Vec<IpAddr>,
     /// An address of each family that its pods are to have.
@@ -71,9 +71,9 @@ impl OwnNode {
     }
 }
 
-pub fn machine(node: &Node) -> Machine {
+pub fn machine(node: &Node) -> KubernetesNode {
     let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
-    Machine {
+    KubernetesNode {
         is_control_plane: CONTROL_PLANE
             .iter()
             .any(|it| node.labels().contains_key(*it)),
@@ -92,7 +92,7 @@ pub fn machine(node: &Node) -> Machine {
         is_leaving: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true)
             || node.metadata.deletion_timestamp.is_some()
             || taints.any(|it| ENDING.contains(&it.key.as_str())),
-        is_unavailable: holds(node, UNAVAILABLE),
+        is_network_unavailable: holds(node, UNAVAILABLE),
     }
 }
 
@@ -114,7 +114,7 @@ fn holds(node: &Node, condition: &str) -> bool {
 }
 
 /// `None` if it has no ClusterIP, or is for another than kube-proxy.
-pub fn service(service: core::Service) -> Option<Service> {
+pub fn service(service: core::Service) -> Option<ServiceInfo> {
     const USUAL_AFFINITY: i32 = 10_800;
     if service
         .labels()
@@ -133,14 +133,14 @@ pub fn service(service: core::Service) -> Option<Service> {
     let seconds = spec
         .session_affinity_config
         .and_then(|it| it.client_ip?.timeout_seconds);
-    (!addresses.is_empty()).then(|| Service {
+    (!addresses.is_empty()).then(|| ServiceInfo {
         addresses,
         ports: ports.collect(),
         affinity_seconds: match spec.session_affinity.as_deref() {
             Some("ClientIP") => seconds.unwrap_or(USUAL_AFFINITY).unsigned_abs(),
             _ => 0,
         },
-        is_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
+        has_local_traffic_policy: spec.internal_traffic_policy.as_deref() == Some("Local"),
     })
 }
 
@@ -153,7 +153,11 @@ fn named(name: Option<String>, port: i32) -> Option<(String, NonZeroU16)> {
 }
 
 /// As the Node `node` in `zone` sees it.
-pub fn slice(slice: EndpointSlice, node: &str, zone: Option<&str>) -> Option<Vec<Slice>> {
+pub fn slice(
+    slice: EndpointSlice,
+    node: &str,
+    zone: Option<&str>,
+) -> Option<Vec<EndpointSliceInfo>> {
     let service = slice.labels().get("kubernetes.io/service-name")?.clone();
     let backend = |endpoint: &Endpoint| {
         let conditions = endpoint.conditions.clone().unwrap_or_default();
@@ -162,10 +166,10 @@ pub fn slice(slice: EndpointSlice, node: &str, zone: Option<&str>) -> Option<Vec
         let hints = endpoint.hints.as_ref();
         let nodes = hints.and_then(|it| it.for_nodes.as_ref());
         let zones = hints.and_then(|it| it.for_zones.as_ref());
-        (is_ready || drains).then_some(Backend {
+        (is_ready || drains).then_some(SliceBackend {
             address: endpoint.addresses.first()?.parse().ok()?,
             is_ready,
-            is_here: endpoint.node_name.as_deref() == Some(node),
+            is_local: endpoint.node_name.as_deref() == Some(node),
             hints: [
                 nodes.map(|all| all.iter().any(|it| it.name == node)),
                 zones.map(|all| all.iter().any(|it| Some(it.name.as_str()) == zone)),
@@ -174,7 +178,7 @@ pub fn slice(slice: EndpointSlice, node: &str, zone: Option<&str>) -> Option<Vec
     };
     let ports = slice.ports.iter().flatten();
     let ports = ports.filter_map(|it| named(it.name.clone(), it.port?));
-    Some(vec![Slice {
+    Some(vec![EndpointSliceInfo {
         service: (slice.namespace()?, service),
         ports: ports.collect(),
         backends: slice.endpoints.iter().filter_map(backend).collect(),
@@ -182,20 +186,20 @@ pub fn slice(slice: EndpointSlice, node: &str, zone: Option<&str>) -> Option<Vec
 }
 
 /// The same before Kubernetes 1.21.
-pub fn subsets(endpoints: Endpoints, node: &str) -> Option<Vec<Slice>> {
+pub fn subsets(endpoints: Endpoints, node: &str) -> Option<Vec<EndpointSliceInfo>> {
     let service = (endpoints.namespace()?, endpoints.name_any());
     let slices = endpoints.subsets?.into_iter().map(|subset| {
         let ports = subset.ports.into_iter().flatten();
         let ports = ports.filter_map(|it| named(it.name, it.port));
         let backends = subset.addresses.into_iter().flatten().filter_map(|it| {
-            Some(Backend {
+            Some(SliceBackend {
                 address: it.ip.parse().ok()?,
                 is_ready: true,
-                is_here: it.node_name.as_deref() == Some(node),
+                is_local: it.node_name.as_deref() == Some(node),
                 hints: [None; 2],
             })
         });
-        Slice {
+        EndpointSliceInfo {
             service: service.clone(),
             ports: ports.collect(),
             backends: backends.collect(),
@@ -251,7 +255,7 @@ mod tests {
         assert_eq!(format!("{:?}", read.ports), r#"[("http", 8080), ("", 53)]"#);
         let backends = read.backends.iter();
         let backends =
-            backends.map(|it| (it.address.to_string(), it.is_ready, it.is_here, it.hints));
+            backends.map(|it| (it.address.to_string(), it.is_ready, it.is_local, it.hints));
         assert_eq!(
             Vec::from_iter(backends),
             [

@@ -14,8 +14,8 @@ use overlay_core::{
     dataplane::routing::{ClusterIpRules, KubernetesState},
     diagnostic::ProblemCode,
     kubernetes::{
-        service_cidr::Evidence,
-        services::{self, Service, Slice},
+        service_cidr::ServiceCidrEvidence,
+        services::{self, EndpointSliceInfo, ServiceInfo},
     },
 };
 use serde::de::DeserializeOwned;
@@ -28,8 +28,8 @@ use crate::api::{network::Network, status::Severity};
 const GATHER: Duration = Duration::from_millis(20);
 
 struct Mirrors {
-    services: Mirror<Service>,
-    slices: Mirror<Vec<Slice>>,
+    services: Mirror<ServiceInfo>,
+    slices: Mirror<Vec<EndpointSliceInfo>>,
     /// Kubernetes tells them since 1.33.
     subnets: Option<Mirror<Vec<IpNet>>>,
 }
@@ -128,7 +128,9 @@ impl Door {
         let subnets = Vec::from_iter(network.subnets.iter().map(|it| it.subnet));
         let services = mirrors.services.look(|all| {
             let slices = &mirrors.slices;
-            slices.look(|it| services::desired(network.vni, &subnets, all, it.values().flatten()))
+            slices.look(|it| {
+                services::cluster_ip_services(network.vni, &subnets, all, it.values().flatten())
+            })
         })??;
         let mut service_subnets = self.settings.service_subnets.clone();
         let mut estimated = Vec::new();
@@ -152,7 +154,7 @@ impl Door {
     /// Estimates the Service CIDR of each family that the settings do not cover.
     fn estimate_service_subnets(&self, network: &Network, mirrors: &Mirrors) -> Option<Vec<IpNet>> {
         let api_name = ("default".to_owned(), "kubernetes".to_owned());
-        let mut evidence = mirrors.services.look(|all| Evidence {
+        let mut evidence = mirrors.services.look(|all| ServiceCidrEvidence {
             cluster_ips: all.values().flat_map(|it| it.addresses.clone()).collect(),
             api_service: all
                 .get(&api_name)

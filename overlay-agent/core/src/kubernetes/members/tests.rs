@@ -6,8 +6,8 @@ use super::*;
 /// yet, labelled as a manager by the `a`dministrator.
 #[derive(Debug, Clone)]
 struct World {
-    members: Vec<Member>,
-    nodes: BTreeMap<String, Machine>,
+    members: Vec<MemberInfo>,
+    nodes: BTreeMap<String, KubernetesNode>,
 }
 
 impl World {
@@ -15,7 +15,7 @@ impl World {
         let (mut members, mut nodes) = (Vec::new(), BTreeMap::new());
         for (number, letters) in (0..).zip(letters) {
             let has = |letter| letters.as_ref().contains(letter);
-            members.extend((!has('j')).then(|| Member {
+            members.extend((!has('j')).then(|| MemberInfo {
                 id: NodeId::from_bytes([number; 16]),
                 node: number.to_string(),
                 status: if has('d') {
@@ -24,14 +24,14 @@ impl World {
                     MemberStatus::Ready
                 },
                 is_manager: has('m'),
-                has_vote: has('m'),
+                is_voter: has('m'),
             }));
-            let machine = Machine {
+            let machine = KubernetesNode {
                 is_control_plane: has('c'),
                 role: has('a').then_some(Role::Manager),
                 is_ready: !has('d'),
                 is_leaving: has('l'),
-                ..Machine::default()
+                ..KubernetesNode::default()
             };
             nodes.extend((!has('g')).then_some((number.to_string(), machine)));
         }
@@ -42,7 +42,7 @@ impl World {
     fn prove_agents(&mut self) {
         for member in self.members.iter().filter(|it| it.is_up()) {
             let machine = self.nodes.get_mut(&member.node);
-            if let Some(machine) = machine.filter(|it| it.may_manage()) {
+            if let Some(machine) = machine.filter(|it| it.is_manager_eligible()) {
                 machine.agent = Some(member.id);
             }
         }
@@ -56,13 +56,13 @@ impl World {
         if let Some((changed, role)) = plan.role_change {
             let member = self.members.iter_mut().find(|it| it.id == changed.id);
             let member = member.unwrap();
-            (member.is_manager, member.has_vote) = (role == Role::Manager, role == Role::Manager);
+            (member.is_manager, member.is_voter) = (role == Role::Manager, role == Role::Manager);
         }
         self.members.retain(|it| !plan.evictions.contains(&it));
         for (name, role) in &plan.labels {
             self.nodes.get_mut(*name).unwrap().role = Some(*role);
         }
-        plan != Plan::default()
+        plan != MembershipPlan::default()
     }
 
     fn settle(&mut self) {
@@ -157,19 +157,23 @@ fn a_member_with_the_name_of_a_control_plane_node_is_not_promoted_without_proof(
 
 #[test]
 fn a_member_cannot_choose_its_node_by_a_label() {
-    let labelled = |node: &str| Labels::new([(NODE.into(), node.into())].into()).unwrap();
-    let (plain, dotted) = (name("a").unwrap(), name("a.east").unwrap());
-    assert_eq!(node_of(&plain, &Labels::default()), "a");
-    assert_eq!(node_of(&plain, &labelled("b")), "a");
-    assert_eq!(node_of(&dotted, &labelled("a.east")), "a.east");
-    assert_eq!(node_of(&dotted, &labelled("a.west")), dotted.as_str());
+    let labelled =
+        |node: &str| Labels::new([(NODE_NAME_LABEL.into(), node.into())].into()).unwrap();
+    let (plain, dotted) = (member_name("a").unwrap(), member_name("a.east").unwrap());
+    assert_eq!(kubernetes_node_name(&plain, &Labels::default()), "a");
+    assert_eq!(kubernetes_node_name(&plain, &labelled("b")), "a");
+    assert_eq!(kubernetes_node_name(&dotted, &labelled("a.east")), "a.east");
+    assert_eq!(
+        kubernetes_node_name(&dotted, &labelled("a.west")),
+        dotted.as_str()
+    );
 }
 
 #[test]
 fn each_node_has_a_name_of_its_own() {
-    assert_eq!(name("node-1").unwrap().as_str(), "node-1");
+    assert_eq!(member_name("node-1").unwrap().as_str(), "node-1");
     let long = "n".repeat(100);
-    let names = ["a.east", "a.west", &long, &long[1..]].map(|it| name(it).unwrap());
+    let names = ["a.east", "a.west", &long, &long[1..]].map(|it| member_name(it).unwrap());
     assert!(names[0].as_str().starts_with("a-"));
     assert_eq!(std::collections::BTreeSet::from(names).len(), 4);
 }
@@ -186,19 +190,19 @@ proptest! {
         prop_assume!(world.has_quorum());
         world.settle();
         let worker = (others.len() + 1).to_string();
-        if world.nodes[&worker].may_manage() {
+        if world.nodes[&worker].is_manager_eligible() {
             return Ok(());
         }
         let before = world.clone();
         let machine = world.nodes.get_mut(&worker).unwrap();
         machine.agent = agent.map(|it| NodeId::from_bytes([it; 16]));
         (machine.is_ready, machine.is_leaving) = (is_ready, is_leaving);
-        machine.is_unavailable = is_unavailable;
+        machine.is_network_unavailable = is_unavailable;
         for _ in 0..10 {
             world.prove_agents();
             world.step();
         }
         prop_assert_eq!(world.managers(), before.managers());
-        prop_assert!(!world.nodes[&worker].may_manage());
+        prop_assert!(!world.nodes[&worker].is_manager_eligible());
     }
 }
