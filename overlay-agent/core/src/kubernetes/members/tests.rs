@@ -5,12 +5,12 @@ use super::*;
 /// Members and Nodes, described by letters: `c`ontrol plane, `m`anager, `d`own, `l`eaving, Node `g`one, not `j`oined
 /// yet, labelled as a manager by the `a`dministrator.
 #[derive(Debug, Clone)]
-struct World {
+struct MembershipFixture {
     members: Vec<MemberInfo>,
     nodes: BTreeMap<String, KubernetesNode>,
 }
 
-impl World {
+impl MembershipFixture {
     fn new(letters: &[impl AsRef<str>]) -> Self {
         let (mut members, mut nodes) = (Vec::new(), BTreeMap::new());
         for (number, letters) in (0..).zip(letters) {
@@ -26,14 +26,14 @@ impl World {
                 is_manager: has('m'),
                 is_voter: has('m'),
             }));
-            let machine = KubernetesNode {
+            let kube_node = KubernetesNode {
                 is_control_plane: has('c'),
                 role: has('a').then_some(Role::Manager),
                 is_ready: !has('d'),
                 is_leaving: has('l'),
                 ..KubernetesNode::default()
             };
-            nodes.extend((!has('g')).then_some((number.to_string(), machine)));
+            nodes.extend((!has('g')).then_some((number.to_string(), kube_node)));
         }
         Self { members, nodes }
     }
@@ -41,9 +41,9 @@ impl World {
     /// Lets the agents that have the managers' token annotate their Nodes.
     fn prove_agents(&mut self) {
         for member in self.members.iter().filter(|it| it.is_up()) {
-            let machine = self.nodes.get_mut(&member.node);
-            if let Some(machine) = machine.filter(|it| it.is_manager_eligible()) {
-                machine.agent = Some(member.id);
+            let kube_node = self.nodes.get_mut(&member.node);
+            if let Some(kube_node) = kube_node.filter(|it| it.is_manager_eligible()) {
+                kube_node.agent = Some(member.id);
             }
         }
     }
@@ -90,11 +90,11 @@ impl World {
 
 /// The letters after all changes, with `-` for an evicted member.
 fn settled(before: &[&str]) -> Vec<String> {
-    let mut world = World::new(before);
-    world.settle();
+    let mut fixture = MembershipFixture::new(before);
+    fixture.settle();
     let letters = |(number, letters): (usize, &&str)| {
         let node = number.to_string();
-        match world.members.iter().find(|it| it.node == node) {
+        match fixture.members.iter().find(|it| it.node == node) {
             Some(it) if it.is_manager => letters.replace('m', "") + "m",
             None if !letters.contains('j') => "-".into(),
             _ => letters.replace('m', ""),
@@ -104,7 +104,7 @@ fn settled(before: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn managers_are_the_control_plane_and_never_two_where_a_third_is() {
+fn managers_follow_the_control_plane_and_fill_up_to_three() {
     for (before, after) in [
         (&["m", "c", ""][..], &["", "cm", ""][..]),
         (&["cm", "c", "", ""], &["cm", "cm", "m", ""]),
@@ -148,10 +148,10 @@ fn members_without_a_node_are_evicted_and_members_that_are_down_stay() {
 #[test]
 fn a_member_with_the_name_of_a_control_plane_node_is_not_promoted_without_proof() {
     for agent in [None, Some(NodeId::from_bytes([9; 16]))] {
-        let mut world = World::new(&["cm", "c"]);
-        world.nodes.get_mut("1").unwrap().agent = agent;
-        world.step();
-        assert_eq!(world.managers(), ["0"]);
+        let mut fixture = MembershipFixture::new(&["cm", "c"]);
+        fixture.nodes.get_mut("1").unwrap().agent = agent;
+        fixture.step();
+        assert_eq!(fixture.managers(), ["0"]);
     }
 }
 
@@ -170,7 +170,7 @@ fn a_member_cannot_choose_its_node_by_a_label() {
 }
 
 #[test]
-fn each_node_has_a_name_of_its_own() {
+fn distinct_nodes_get_distinct_member_names() {
     assert_eq!(member_name("node-1").unwrap().as_str(), "node-1");
     let long = "n".repeat(100);
     let names = ["a.east", "a.west", &long, &long[1..]].map(|it| member_name(it).unwrap());
@@ -186,23 +186,23 @@ proptest! {
         (is_ready, is_leaving, is_unavailable) in any::<[bool; 3]>().prop_map(|[a, b, c]| (a, b, c)),
         agent in proptest::option::of(0..8u8),
     ) {
-        let mut world = World::new(&[&["m".into()], &others[..], &[String::new()]].concat());
-        prop_assume!(world.has_quorum());
-        world.settle();
+        let mut fixture = MembershipFixture::new(&[&["m".into()], &others[..], &[String::new()]].concat());
+        prop_assume!(fixture.has_quorum());
+        fixture.settle();
         let worker = (others.len() + 1).to_string();
-        if world.nodes[&worker].is_manager_eligible() {
+        if fixture.nodes[&worker].is_manager_eligible() {
             return Ok(());
         }
-        let before = world.clone();
-        let machine = world.nodes.get_mut(&worker).unwrap();
-        machine.agent = agent.map(|it| NodeId::from_bytes([it; 16]));
-        (machine.is_ready, machine.is_leaving) = (is_ready, is_leaving);
-        machine.is_network_unavailable = is_unavailable;
+        let before = fixture.clone();
+        let kube_node = fixture.nodes.get_mut(&worker).unwrap();
+        kube_node.agent = agent.map(|it| NodeId::from_bytes([it; 16]));
+        (kube_node.is_ready, kube_node.is_leaving) = (is_ready, is_leaving);
+        kube_node.is_network_unavailable = is_unavailable;
         for _ in 0..10 {
-            world.prove_agents();
-            world.step();
+            fixture.prove_agents();
+            fixture.step();
         }
-        prop_assert_eq!(world.managers(), before.managers());
-        prop_assert!(!world.nodes[&worker].is_manager_eligible());
+        prop_assert_eq!(fixture.managers(), before.managers());
+        prop_assert!(!fixture.nodes[&worker].is_manager_eligible());
     }
 }
