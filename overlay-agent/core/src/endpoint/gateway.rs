@@ -15,7 +15,7 @@ use crate::{
         desired::{Exposure, LocalEndpoint, NetnsRef},
         endpoint_name::gateway_name,
     },
-    network::{networks::ClusterNetwork, ways::Ways},
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::ClusterView,
     service::row::holder,
 };
@@ -42,7 +42,8 @@ pub fn has_network(view: &ClusterView, endpoint: &LocalEndpoint) -> bool {
     view.networks.get(&endpoint.vni).is_some_and(|network| {
         let subnets = network.subnets.values().map(Subnet::net);
         !endpoint.is_gateway()
-            || (Ways::of(&network.labels).gateway && subnets.eq(endpoint.subnets()))
+            || (ConnectivityOptions::from_labels(&network.labels).gateway
+                && subnets.eq(endpoint.subnets()))
     })
 }
 
@@ -78,7 +79,7 @@ impl LocalEndpoints {
         all.retain(|vni| {
             view.networks
                 .get(vni)
-                .is_some_and(|it| Ways::of(&it.labels).gateway)
+                .is_some_and(|it| ConnectivityOptions::from_labels(&it.labels).gateway)
         });
         all
     }

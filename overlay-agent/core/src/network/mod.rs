@@ -1,9 +1,9 @@
 //! Networks: their replicated state, their attachment rules, and the address blocks that nodes lease in them.
 
 pub mod blocks;
+pub mod connectivity;
 pub mod networks;
 pub mod pool;
 pub mod row;
 pub mod rules;
 pub mod vnis;
-pub mod ways;

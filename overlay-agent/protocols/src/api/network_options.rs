@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use overlay_core::{
     cluster::names::{Labels, NameError},
-    network::ways::Ways,
+    network::connectivity::ConnectivityOptions,
     service::{decide, row::MADE_WITH},
 };
 use overlay_ebpf::abi::Vni;
@@ -116,8 +116,8 @@ impl NetworkOptions {
     }
 
     /// `internal` is Docker's `--internal`.
-    pub fn ways(&self, internal: bool) -> Ways {
-        Ways {
+    pub fn ways(&self, internal: bool) -> ConnectivityOptions {
+        ConnectivityOptions {
             egress: self.egress,
             internal,
             gateway: self

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use overlay_core::{
     cluster::names::{Labels, NameError, NetworkName},
-    network::ways::Ways,
+    network::connectivity::ConnectivityOptions,
 };
 
 use super::Kubernetes;
@@ -22,7 +22,7 @@ const USUAL: [IpNet; 2] = [
     ),
 ];
 
-const WAYS: Ways = Ways {
+const WAYS: ConnectivityOptions = ConnectivityOptions {
     egress: Some(true),
     internal: false,
     gateway: true,
@@ -58,7 +58,7 @@ pub fn request(
         mtu: None,
         subnets: subnets.collect(),
         rules: Vec::new(),
-        labels: WAYS.label(Labels::default())?,
+        labels: WAYS.add_to_labels(Labels::default())?,
     })
 }
 
@@ -71,7 +71,7 @@ pub fn difference(settings: &Kubernetes, network: &Network) -> Option<&'static s
         _ if !settings.subnets.iter().all(has) => {
             Some("is missing one of the subnets in `kubernetes.subnets`")
         }
-        _ if Ways::of(&network.labels) != WAYS => {
+        _ if ConnectivityOptions::from_labels(&network.labels) != WAYS => {
             Some("was created without `--opt egress` or without `--opt dns=false`")
         }
         _ => None,

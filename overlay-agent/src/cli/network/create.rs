@@ -247,7 +247,7 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, Failure> {
         rules: arguments.rules,
         labels: options
             .ways(false)
-            .label(values::labels(&arguments.labels)?)
+            .add_to_labels(values::labels(&arguments.labels)?)
             .and_then(|labels| options.label_services(labels))
             .map_err(Failure::input)?,
     };

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use overlay_core::{
     address::family::Family,
     dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name},
-    network::ways::Ways,
+    network::connectivity::ConnectivityOptions,
 };
 use overlay_protocols::cni::{Add, Added, Attachment, Operation, PluginAnswer, PluginCall};
 
@@ -134,7 +134,7 @@ impl CniHandler {
             .networks
             .get(&endpoint.vni)
             .ok_or_else(|| ApiError::unavailable("the network was deleted"))?;
-        let ways = Ways::of(&network.labels);
+        let ways = ConnectivityOptions::from_labels(&network.labels);
         let addresses = endpoint.addresses.iter().filter_map(|address| {
             let subnet = network.subnets.get(&Family::from_address(*address))?;
             let address = IpNet::new(*address, subnet.net().prefix_len()).ok()?;
@@ -150,7 +150,7 @@ impl CniHandler {
             mac: endpoint.mac,
             mtu: device.mtu,
             addresses: addresses.collect(),
-            has_default_route: ways.gateway_leads_out() || !endpoint.published.is_empty(),
+            has_default_route: ways.has_gateway_egress() || !endpoint.published.is_empty(),
             resolver: self
                 .resolvers
                 .resolves_in(endpoint.vni)

@@ -17,7 +17,7 @@ use overlay_core::{
         endpoint_name::{host_device_name, pending_device_name},
     },
     endpoint::attach,
-    network::{networks::ClusterNetwork, ways::Ways},
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::ClusterView,
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
@@ -217,7 +217,9 @@ impl DockerHandle {
         let view = running.view();
         let network =
             gateways::present(&running, endpoint.vni).and_then(|it| view.networks.get(&it.vni));
-        let network = network.filter(|network| Ways::of(&network.labels).gateway_leads_out());
+        let network = network.filter(|network| {
+            ConnectivityOptions::from_labels(&network.labels).has_gateway_egress()
+        });
         let subnets = network
             .into_iter()
             .flat_map(|network| network.subnets.values());

@@ -18,7 +18,7 @@ use overlay_core::{
         },
         gateway::{self, RESERVATION_OWNER},
     },
-    network::{networks::ClusterNetwork, ways::Ways},
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     node::MemberAttachError,
 };
 use overlay_ebpf::abi::Vni;
@@ -71,7 +71,9 @@ impl Gateways {
             .networks
             .values()
             .find(|known| known.name.as_str() == network);
-        let Some(network) = network.filter(|network| Ways::of(&network.labels).gateway) else {
+        let Some(network) =
+            network.filter(|network| ConnectivityOptions::from_labels(&network.labels).gateway)
+        else {
             return Ok(None);
         };
         let mut needed = self.gateways.lock().await;

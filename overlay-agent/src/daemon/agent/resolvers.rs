@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use overlay_core::{
     dataplane::desired::{LocalEndpoint, NetnsRef},
-    network::ways::Ways,
+    network::connectivity::ConnectivityOptions,
 };
 use overlay_ebpf::abi::Vni;
 use tokio::runtime::Handle;
@@ -64,11 +64,11 @@ impl Resolvers {
 
     /// Whether containers of a network get a resolver.
     pub(super) fn resolves_in(&self, vni: Vni) -> bool {
-        let ways = self
-            .current
-            .running()
-            .ok()
-            .and_then(|running| Some(Ways::of(&running.view().networks.get(&vni)?.labels)));
+        let ways = self.current.running().ok().and_then(|running| {
+            Some(ConnectivityOptions::from_labels(
+                &running.view().networks.get(&vni)?.labels,
+            ))
+        });
         self.dns.is_some() && !ways.unwrap_or_default().without_dns
     }
 

@@ -13,7 +13,7 @@ use overlay_core::{
     dataplane::step::from_mapped_bytes,
     diagnostic::ProblemCode,
     key::{epochs::RotationPhase as LogPhase, rotation::status::PeerRotationStatus},
-    network::{networks::ClusterNetwork, ways::Ways},
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::{ClusterView, held_back_by},
 };
 use overlay_ebpf::abi::{DropReason, Vni};
@@ -468,7 +468,9 @@ fn encryption(
         [BLOCK_POLICY, CLEARTEXT].contains(&drop.reason.as_str())
             || drop.reason == DropReason::CleartextEncryptedVni.name()
     };
-    let has_way_out = |network: &&&ClusterNetwork| Ways::of(&network.labels).is_open(true);
+    let has_way_out = |network: &&&ClusterNetwork| {
+        ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(true)
+    };
     Encryption {
         encrypted_networks: encrypted.len(),
         egress: encrypted

@@ -13,7 +13,7 @@ use overlay_core::{
     cluster::names::Labels,
     dataplane::{desired::LocalEndpoint, endpoint_name::pending_device_name},
     endpoint::attach::to_dns_label,
-    network::{networks::ClusterNetwork, ways::Ways},
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
 };
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
@@ -431,7 +431,7 @@ fn unknown(id: &EngineId) -> ApiError {
 }
 
 fn has_way_out(network: &ClusterNetwork) -> bool {
-    Ways::of(&network.labels).is_open(network.encrypted)
+    ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(network.encrypted)
 }
 
 /// Where a container's namespace is: the engine names it below `/var/run`, which leads to `/run`.

@@ -8,7 +8,7 @@ use overlay_core::{
         id::NodeId,
         names::{Labels, NetworkName},
     },
-    network::{networks::ClusterNetwork, ways::Ways},
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     service::row::MADE_WITH,
 };
 use overlay_ebpf::abi::Vni;
@@ -40,7 +40,7 @@ const STANDS_FOR: &str = "overlay.vni";
 pub struct Wanted {
     pub id: EngineId,
     options: NetworkOptions,
-    ways: Ways,
+    ways: ConnectivityOptions,
     pools: Vec<PoolData>,
     stands_for: Option<Vni>,
 }
@@ -103,20 +103,18 @@ impl Wanted {
                  subnet",
             )
         };
-        let is_open = |ways: Ways| ways.is_open(network.encrypted);
+        let is_open = |ways: ConnectivityOptions| ways.allows_docker_egress(network.encrypted);
         if self.options.encrypted && !network.encrypted {
             return Err(differs("it is not encrypted"));
         }
-        if is_open(self.ways) != is_open(Ways::of(&network.labels)) {
+        if is_open(self.ways) != is_open(ConnectivityOptions::from_labels(&network.labels)) {
             return Err(differs(
                 "its egress setting differs (`--opt egress`, `--internal`)",
             ));
         }
-        if self
-            .options
-            .gateway
-            .is_some_and(|wanted| wanted != Ways::of(&network.labels).gateway)
-        {
+        if self.options.gateway.is_some_and(|wanted| {
+            wanted != ConnectivityOptions::from_labels(&network.labels).gateway
+        }) {
             return Err(differs("its `--opt gateway` setting differs"));
         }
         let services = self.options.made_with();
@@ -178,7 +176,7 @@ impl Wanted {
             self.ways.gateway = false;
             labels.insert(SWARM.into(), "true".into());
         }
-        let labels = Labels::new(labels).and_then(|labels| self.ways.label(labels));
+        let labels = Labels::new(labels).and_then(|labels| self.ways.add_to_labels(labels));
         let labels = labels.and_then(|labels| self.options.label_services(labels));
         let name = NetworkName::new(format!("engine-{}", self.id.short()));
         let subnets = self.pools.into_iter().map(|pool| SubnetSpec {
@@ -257,7 +255,7 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
         }
         config
     });
-    let ways = Ways::of(&network.labels);
+    let ways = ConnectivityOptions::from_labels(&network.labels);
     let mut options = BTreeMap::from([(STANDS_FOR, network.vni.to_string())]);
     if let Some(egress) = ways.egress {
         options.insert("egress", egress.to_string());
@@ -286,7 +284,8 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
 /// Labels that people gave.
 fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
-        !Ways::is_label(key) && ![UNNAMED, SWARM, SHARED, MADE_WITH].contains(key)
+        !ConnectivityOptions::is_option_label(key)
+            && ![UNNAMED, SWARM, SHARED, MADE_WITH].contains(key)
     })
 }
 
@@ -315,7 +314,7 @@ pub fn named(
         tracing::warn!(network = %known.name, %error, "cannot copy the Docker network's labels to the cluster network");
         Labels::default()
     });
-    let labels = Ways::of(&unnamed.labels).label(labels);
+    let labels = ConnectivityOptions::from_labels(&unnamed.labels).add_to_labels(labels);
     let subnets = unnamed.subnets.values().map(|subnet| {
         let mut configured = known.ipam.config.iter();
         let engines = configured.find(|config| config.subnet == Some(subnet.net()));

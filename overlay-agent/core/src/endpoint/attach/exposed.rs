@@ -10,7 +10,7 @@ use crate::{
     },
     diagnostic::REMEDY,
     endpoint::owned,
-    network::{networks::ClusterNetwork, ways::Ways},
+    network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::row_error::{MAX_OWNED, OwnedRefusal},
 };
 
@@ -52,7 +52,7 @@ impl LocalEndpoints {
             return Err(ExposureError::TooManyPorts(ports.len()));
         }
         for (index, &port) in ports.iter().enumerate() {
-            if !Ways::of(&network.labels).gateway {
+            if !ConnectivityOptions::from_labels(&network.labels).gateway {
                 return Err(ExposureError::NoGateway(request.network.clone()));
             }
             if let Some(address) = port.address {

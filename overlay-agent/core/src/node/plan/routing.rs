@@ -18,7 +18,7 @@ use crate::{
         gateway::hidden_vtep,
         owned::{self, SubnetGrant},
     },
-    network::ways::Ways,
+    network::connectivity::ConnectivityOptions,
     replicated::view::ClusterView,
 };
 
@@ -50,7 +50,7 @@ pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]
 pub fn enclosed(view: &ClusterView) -> BTreeSet<IpNet> {
     let networks = view.networks.values();
     networks
-        .filter(|it| Ways::of(&it.labels).gateway)
+        .filter(|it| ConnectivityOptions::from_labels(&it.labels).gateway)
         .flat_map(|it| it.subnets.values())
         .filter(|it| hidden_vtep(view, it).is_none())
         .map(Subnet::net)
@@ -75,7 +75,7 @@ fn gateway(
         vni: own.vni,
         mac: own.mac,
         addresses: network.subnets.values().map(Subnet::gateway).collect(),
-        egress: Ways::of(&network.labels).gateway_leads_out(),
+        egress: ConnectivityOptions::from_labels(&network.labels).has_gateway_egress(),
         ports,
         granted: grants.iter().map(|(_, grant)| grant.subnet).collect(),
     }

@@ -11,7 +11,7 @@ use overlay_core::{
     cluster::id::NodeId,
     control::handler::Caller,
     diagnostic::{ProblemCode, Subject},
-    network::ways::Ways,
+    network::connectivity::ConnectivityOptions,
     text::visible,
 };
 use overlay_protocols::overview::{
@@ -190,7 +190,7 @@ fn network_names(running: &Node) -> NetworkNames {
     for network in lookup::known(running).values() {
         if !network.encrypted {
             names.plain.push(network.name.to_string());
-        } else if Ways::of(&network.labels).is_open(true) {
+        } else if ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(true) {
             names.egress.push(network.name.to_string());
         }
     }

@@ -1,0 +1,118 @@
+//! What leads into and out of a network. The managers keep it as labels, which every release has.
+
+use std::collections::BTreeMap;
+
+use crate::cluster::names::{Labels, NameError};
+
+const EGRESS_LABEL: &str = "overlay.egress";
+const INTERNAL_LABEL: &str = "overlay.internal";
+const GATEWAY_LABEL: &str = "overlay.gateway";
+const DNS_LABEL: &str = "overlay.dns";
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ConnectivityOptions {
+    /// Whether endpoints reach the outside; `None` if nobody has said.
+    pub egress: Option<bool>,
+    /// `docker network create --internal` made it.
+    pub internal: bool,
+    /// Hosts are part of it.
+    pub gateway: bool,
+    /// Its endpoints get no resolver.
+    pub without_dns: bool,
+}
+
+impl ConnectivityOptions {
+    pub fn from_labels(labels: &Labels) -> Self {
+        let is_true = |key| labels.get(key).map(|value| value == "true");
+        Self {
+            egress: is_true(EGRESS_LABEL),
+            internal: is_true(INTERNAL_LABEL) == Some(true),
+            gateway: is_true(GATEWAY_LABEL) == Some(true),
+            without_dns: is_true(DNS_LABEL) == Some(false),
+        }
+    }
+
+    /// Whether containers of Docker have a way out. In an encrypted network they have none unless somebody asked for it.
+    pub fn allows_docker_egress(self, encrypted: bool) -> bool {
+        !self.internal && self.egress.unwrap_or(!encrypted)
+    }
+
+    /// Whether the gateway is a way out for all endpoints.
+    pub fn has_gateway_egress(self) -> bool {
+        self.gateway && !self.internal && self.egress == Some(true)
+    }
+
+    /// Adds the labels that say so.
+    pub fn add_to_labels(self, labels: Labels) -> Result<Labels, NameError> {
+        let mut labels = BTreeMap::from(labels);
+        for (key, value) in [
+            (EGRESS_LABEL, self.egress),
+            (INTERNAL_LABEL, self.internal.then_some(true)),
+            (GATEWAY_LABEL, self.gateway.then_some(true)),
+            (DNS_LABEL, self.without_dns.then_some(false)),
+        ] {
+            labels.extend(value.map(|value| (key.into(), value.to_string())));
+        }
+        Labels::new(labels)
+    }
+
+    /// Whether a label is one of these.
+    pub fn is_option_label(key: &str) -> bool {
+        [EGRESS_LABEL, INTERNAL_LABEL, GATEWAY_LABEL, DNS_LABEL].contains(&key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_round_trip_through_labels() {
+        for egress in [None, Some(false), Some(true)] {
+            for bits in 0..8 {
+                let ways = ConnectivityOptions {
+                    egress,
+                    internal: bits & 1 != 0,
+                    gateway: bits & 2 != 0,
+                    without_dns: bits & 4 != 0,
+                };
+                let labels = ways.add_to_labels(Labels::default()).unwrap();
+                assert_eq!(ConnectivityOptions::from_labels(&labels), ways);
+                assert!(
+                    labels
+                        .iter()
+                        .all(|(key, _)| ConnectivityOptions::is_option_label(key))
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn encrypted_network_has_egress_only_on_request() {
+        let silent = ConnectivityOptions {
+            gateway: true,
+            ..ConnectivityOptions::default()
+        };
+        assert!(
+            silent.allows_docker_egress(false)
+                && !silent.allows_docker_egress(true)
+                && !silent.has_gateway_egress()
+        );
+        let asked = ConnectivityOptions {
+            egress: Some(true),
+            ..silent
+        };
+        assert!(asked.allows_docker_egress(true) && asked.has_gateway_egress());
+        let internal = ConnectivityOptions {
+            internal: true,
+            ..asked
+        };
+        assert!(!internal.allows_docker_egress(false) && !internal.has_gateway_egress());
+        // As release 0.3 stored `--opt egress`.
+        let stored = ConnectivityOptions {
+            gateway: false,
+            ..asked
+        };
+        assert!(stored.allows_docker_egress(true) && !stored.has_gateway_egress());
+    }
+}
