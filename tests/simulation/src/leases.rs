@@ -12,7 +12,7 @@ use overlay_core::{
         leases::PROPAGATION_DELAY,
         reservation::{RequestedAddress, ReservationRequest},
     },
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     node::{
         MemberAttachError,
         address_search::{AddressSearch, SearchStep},
@@ -59,7 +59,7 @@ pub struct Search {
 pub struct Surrender {
     host: usize,
     generation: u64,
-    request: AddressRequest,
+    request: AddressReleaseRequest,
     since: Instant,
     search: Box<Search>,
 }
@@ -231,7 +231,7 @@ impl World {
         }
     }
 
-    pub(crate) fn asked(&mut self, search: Box<Search>, to: usize, request: AddressRequest) {
+    pub(crate) fn asked(&mut self, search: Box<Search>, to: usize, request: AddressReleaseRequest) {
         let host = &self.hosts[to];
         let surrender = Surrender {
             host: to,

@@ -25,7 +25,7 @@ use overlay_core::{
         rotation::{Acknowledgement, Alarm, RotationDigest, RotationSettings, SlotKey, schedule},
         schedule::EpochSecrets,
     },
-    network::{blocks::AddressRequest, networks::NetworkRequest},
+    network::{blocks::AddressReleaseRequest, networks::NetworkRequest},
     node::{Member, MemberAction, MemberSettings, plan::HostSettings},
     replicated::{
         command::{Command, CommandOutcome, Genesis},
@@ -92,7 +92,7 @@ pub(crate) enum Event {
     Ask {
         search: Box<Search>,
         to: usize,
-        request: AddressRequest,
+        request: AddressReleaseRequest,
     },
     Surrender(Box<Surrender>),
     /// It has answered.

@@ -27,7 +27,7 @@ use crate::{
         epochs::EpochError,
         rotation::{Acknowledgement, RotationDigest},
     },
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     replicated::{
         command::Command,
         refusal::CommandRefusal,
@@ -103,7 +103,7 @@ pub enum RequestDecision {
     /// Pass the message to gossip and answer with its reply.
     Sync(NodeId, Vec<u8>),
     /// Return such an address to the managers, if this node can do without.
-    ReleaseAddress(AddressRequest),
+    ReleaseAddress(AddressReleaseRequest),
     /// Answer the question about this node.
     Overview(Vec<u8>),
     /// Wait until the log has a version newer than this one, which the caller has, and decide

@@ -23,7 +23,7 @@ use crate::{
         epochs::EpochError,
         rotation::{Acknowledgement, RotationDigest},
     },
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
@@ -59,7 +59,7 @@ pub enum MemberRequest {
     WatchView { have: Version },
     /// Asks any member to return an address that it can do without, because the managers have none left. The answer comes
     /// when it is free.
-    ReleaseAddress(AddressRequest),
+    ReleaseAddress(AddressReleaseRequest),
     /// Asks any member about itself, for somebody who looks at the cluster. Question and answer are JSON.
     Overview(Vec<u8>),
 }

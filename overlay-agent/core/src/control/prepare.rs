@@ -16,8 +16,8 @@ use crate::{
     },
     endpoint::owned,
     network::{
-        blocks::{BlockRefusal, Blocks, has_usable},
-        networks::{NetworkRefusal, NetworkRequest},
+        blocks::{AddressBlocks, BlockError, has_usable_address},
+        networks::{NetworkError, NetworkRequest},
     },
     replicated::{
         command::{Command, CommandOutcome},
@@ -148,7 +148,7 @@ fn prepare_lease(
     let blocks = log.blocks().held_in(vni, family, node);
     if !log
         .blocks()
-        .needs_more(network, family, blocks.len(), known)?
+        .needs_another_block(network, family, blocks.len(), known)?
     {
         return Ok(PreparedCommand::AlreadyApplied(CommandOutcome::Leased {
             blocks,
@@ -167,9 +167,9 @@ fn prepare_lease(
             block,
         }])),
         None => {
-            let error = log.blocks().none_free(network, family);
+            let error = log.blocks().no_free_address_error(network, family);
             Err(PrepareError {
-                needs_rotation: matches!(error, BlockRefusal::Closing { .. }),
+                needs_rotation: matches!(error, BlockError::Closing { .. }),
                 error: error.into(),
             })
         }
@@ -191,7 +191,8 @@ fn prepare_claim(log: &Cluster, network: Vni, node: NodeId, block: IpNet) -> Vec
             .iter()
             .find(|parent| **parent != block && parent.contains(&block))?;
         let pieces = split_block(subnet, parent, block);
-        let fits = leased.len() + pieces.len() <= Blocks::MAX_PER_NODE && is_active(log, &node);
+        let fits =
+            leased.len() + pieces.len() <= AddressBlocks::MAX_PER_NODE && is_active(log, &node);
         fits.then_some((parent, pieces))
     });
     let Some((parent, pieces)) = pieces else {
@@ -217,7 +218,7 @@ fn split_block(subnet: &Subnet, parent: IpNet, part: IpNet) -> Vec<IpNet> {
             let (first, last) = crate::address::family::bounds(&half);
             if half.contains(&part) {
                 rest = half;
-            } else if has_usable(subnet, first, last) {
+            } else if has_usable_address(subnet, first, last) {
                 pieces.push(half);
             }
         }
@@ -273,7 +274,7 @@ fn prepare_set_contact(
 }
 
 /// Names that differ in letter case only are one name to DNS and to people. Networks of earlier releases may have such.
-fn check_network_name(log: &Cluster, request: &NetworkRequest) -> Result<(), NetworkRefusal> {
+fn check_network_name(log: &Cluster, request: &NetworkRequest) -> Result<(), NetworkError> {
     let requested = request.name.as_str();
     let existing = log
         .networks()
@@ -281,7 +282,7 @@ fn check_network_name(log: &Cluster, request: &NetworkRequest) -> Result<(), Net
         .find(|network| network.name.as_str().eq_ignore_ascii_case(requested));
     match existing {
         None => Ok(()),
-        Some(existing) => Err(NetworkRefusal::NameTaken {
+        Some(existing) => Err(NetworkError::NameTaken {
             name: existing.name.clone(),
             holder: existing.vni,
         }),

@@ -28,7 +28,7 @@ use crate::{
         epochs::RotationReason,
         rotation::{Acknowledgement, RotationDigest},
     },
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
@@ -662,7 +662,7 @@ fn all_messages_round_trip() {
             have: fixture.log().version(),
         },
         MemberRequest::Overview(vec![7; 300]),
-        MemberRequest::ReleaseAddress(AddressRequest {
+        MemberRequest::ReleaseAddress(AddressReleaseRequest {
             network: Vni::new(Vni::MAX).expect("a VNI"),
             family: Family::V6,
             address: Some([0xff; 16].into()),

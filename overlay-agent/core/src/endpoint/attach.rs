@@ -28,8 +28,8 @@ use crate::{
     },
     diagnostic::REMEDY,
     network::{
-        networks::{AttachRefusal, ClusterNetwork},
-        pool::{Pool, PoolError},
+        networks::{AttachPolicyError, ClusterNetwork},
+        pool::{AddressPool, PoolError},
     },
     replicated::{command::Command, view::ClusterView},
     service,
@@ -84,7 +84,7 @@ pub enum EndpointError {
     Invalid(ValidationError),
     /// The rules of the network exclude the endpoint.
     #[error(transparent)]
-    NotAllowed(#[from] AttachRefusal),
+    NotAllowed(#[from] AttachPolicyError),
     #[error(transparent)]
     Exposed(#[from] exposed::ExposureError),
     /// The name is not a DNS label.
@@ -169,7 +169,7 @@ pub struct EndpointNotFound {
 /// The endpoints of this node, and the pools from which they get their addresses.
 #[derive(Debug, Default)]
 pub struct LocalEndpoints {
-    pools: BTreeMap<(Vni, Family), Pool>,
+    pools: BTreeMap<(Vni, Family), AddressPool>,
     endpoints: BTreeMap<(Vni, String), LocalEndpoint>,
     reservations: BTreeMap<(Vni, IpAddr), Reservation>,
 }
@@ -224,7 +224,7 @@ impl LocalEndpoints {
                 let pool = self
                     .pools
                     .entry((network.vni, *family))
-                    .or_insert_with(|| Pool::new(subnet.clone(), ADDRESS_QUARANTINE));
+                    .or_insert_with(|| AddressPool::new(subnet.clone(), ADDRESS_QUARANTINE));
                 let held = blocks.get(&network.vni).into_iter().flatten();
                 pool.set_blocks(held.copied(), now);
             }
@@ -440,11 +440,11 @@ impl LocalEndpoints {
             let pool = self
                 .pools
                 .entry((network.vni, *family))
-                .or_insert_with(|| Pool::new(subnet.clone(), ADDRESS_QUARANTINE));
+                .or_insert_with(|| AddressPool::new(subnet.clone(), ADDRESS_QUARANTINE));
             let address = match requested {
-                Some(address) => pool.take(*address).map(|()| *address),
-                None if reuse_quarantined => pool.pick_rested(now),
-                None => pool.pick(now),
+                Some(address) => pool.allocate_specific(*address).map(|()| *address),
+                None if reuse_quarantined => pool.allocate_or_reuse(now),
+                None => pool.allocate(now),
             };
             let address = address
                 .map_err(|reason| to_endpoint_error(view, network, *family, subnet, reason))?;
@@ -481,7 +481,7 @@ fn to_endpoint_error(
 ) -> EndpointError {
     let command = match &reason {
         PoolError::Empty { .. } => lease_block_command(view, network.vni, family),
-        PoolError::NotOurs { address, .. } if subnet.is_usable(*address) => {
+        PoolError::NotLeased { address, .. } if subnet.is_usable(*address) => {
             let address = *address;
             if let Some(service) = service::row::holder(&view.rows, network.vni, address) {
                 return EndpointError::Service { address, service };
@@ -727,7 +727,7 @@ mod tests {
             known: 0,
         };
         assert_eq!(*command, expected);
-        assert_eq!(all.pools[&(vni(BLUE), Family::V4)].used(), 0);
+        assert_eq!(all.pools[&(vni(BLUE), Family::V4)].used_count(), 0);
     }
 
     #[test]

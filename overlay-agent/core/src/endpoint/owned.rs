@@ -193,8 +193,8 @@ pub fn check_write(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
 mod tests {
     use super::*;
     use crate::{
-        cluster::identity::Role, control::permission::check_permission, network::row::NetworkFacts,
-        replicated::command::Command,
+        cluster::identity::Role, control::permission::check_permission,
+        network::row::NetworkAttributes, replicated::command::Command,
     };
 
     #[test]
@@ -213,7 +213,7 @@ mod tests {
         assert!(!may(&[]) && !may(&[grant(other)]) && !may(&[grant(own), grant(other)]));
         assert!(!may(&[
             grant(own),
-            RowKey::new::<NetworkFacts>(RowSubject::Node(own), "")
+            RowKey::new::<NetworkAttributes>(RowSubject::Node(own), "")
         ]));
     }
 }

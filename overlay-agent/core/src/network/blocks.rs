@@ -25,7 +25,7 @@ pub use choose::size;
 
 /// An address that a node asks another one for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddressRequest {
+pub struct AddressReleaseRequest {
     pub network: Vni,
     pub family: Family,
     /// `None` for any.
@@ -34,7 +34,7 @@ pub struct AddressRequest {
 
 /// Why a node gets no block.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum BlockRefusal {
+pub enum BlockError {
     /// The network has no subnet of the family.
     #[error(
         "network {network} has no {family} subnet{REMEDY}request an address of the other IP \
@@ -158,33 +158,39 @@ impl SubnetBlocks {
     }
 
     /// The last lease that shares an address with `first` to `last`.
-    fn overlapping(&self, first: u128, last: u128) -> Option<&Lease> {
+    fn overlapping_lease(&self, first: u128, last: u128) -> Option<&Lease> {
         let (_, lease) = self.leases.range(..=last).next_back()?;
         (bounds(&lease.block).1 >= first).then_some(lease)
     }
 
     /// The next free block of the subnet, with the largest size that is still available.
-    fn find(&self, subnet: &Subnet) -> Option<IpNet> {
+    fn find_free_block(&self, subnet: &Subnet) -> Option<IpNet> {
         let (first, last) = bounds(&subnet.range());
         let cursor = self.cursor.clamp(first, last);
         (subnet.block_prefix()..=subnet.family().bits()).find_map(|prefix| {
-            self.search(subnet, prefix, cursor, last)
-                .or_else(|| self.search(subnet, prefix, first, last))
+            self.first_free_block(subnet, prefix, cursor, last)
+                .or_else(|| self.first_free_block(subnet, prefix, first, last))
         })
     }
 
     /// The first free block of `prefix` bits from `from`.
-    fn search(&self, subnet: &Subnet, prefix: u8, from: u128, last: u128) -> Option<IpNet> {
+    fn first_free_block(
+        &self,
+        subnet: &Subnet,
+        prefix: u8,
+        from: u128,
+        last: u128,
+    ) -> Option<IpNet> {
         let size = 1_u128.checked_shl((subnet.family().bits() - prefix).into())?;
         let mut at = from.checked_next_multiple_of(size)?;
         while at <= last && last - at >= size - 1 {
             let end = at + (size - 1);
-            if let Some(lease) = self.overlapping(at, end) {
+            if let Some(lease) = self.overlapping_lease(at, end) {
                 at = bounds(&lease.block)
                     .1
                     .checked_add(1)?
                     .checked_next_multiple_of(size)?;
-            } else if has_usable(subnet, at, end) {
+            } else if has_usable_address(subnet, at, end) {
                 return family::net(subnet.family(), at, prefix);
             } else {
                 at = end.checked_add(1)?;
@@ -196,7 +202,7 @@ impl SubnetBlocks {
 
 /// Whether a range has an address that endpoints may use. At most three addresses of a subnet are
 /// reserved.
-pub fn has_usable(subnet: &Subnet, first: u128, last: u128) -> bool {
+pub fn has_usable_address(subnet: &Subnet, first: u128, last: u128) -> bool {
     (first..=last)
         .take(4)
         .any(|number| subnet.is_usable(family::address_from_u128(subnet.family(), number)))
@@ -204,11 +210,11 @@ pub fn has_usable(subnet: &Subnet, first: u128, last: u128) -> bool {
 
 /// The blocks of all networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Blocks {
+pub struct AddressBlocks {
     networks: BTreeMap<Vni, BTreeMap<Family, SubnetBlocks>>,
 }
 
-impl Blocks {
+impl AddressBlocks {
     /// Most blocks of one node in one network and family.
     pub const MAX_PER_NODE: usize = 1024;
     /// Most blocks of all networks.
@@ -223,21 +229,21 @@ impl Blocks {
         node: &NodeId,
         family: Family,
         known: u32,
-    ) -> Result<Vec<IpNet>, BlockRefusal> {
+    ) -> Result<Vec<IpNet>, BlockError> {
         let mut held = self.held_in(network.vni, family, node);
-        if !self.needs_more(network, family, held.len(), known)? {
+        if !self.needs_another_block(network, family, held.len(), known)? {
             return Ok(held);
         }
-        let subnet = subnet_of(network, family)?;
-        let of_subnet = self.of(network.vni, family);
-        let free = match of_subnet {
-            Some(blocks) => blocks.find(subnet),
-            None => SubnetBlocks::default().find(subnet),
+        let subnet = subnet_for_family(network, family)?;
+        let subnet_blocks = self.subnet_blocks(network.vni, family);
+        let free = match subnet_blocks {
+            Some(blocks) => blocks.find_free_block(subnet),
+            None => SubnetBlocks::default().find_free_block(subnet),
         };
         let Some(block) = free else {
-            return Err(self.exhausted(network, subnet));
+            return Err(self.exhausted_error(network, subnet));
         };
-        let blocks = self.of_mut(network.vni, family);
+        let blocks = self.subnet_blocks_mut(network.vni, family);
         blocks.cursor = bounds(&block).1.saturating_add(1);
         blocks.insert(block, *node);
         held.push(block);
@@ -247,47 +253,47 @@ impl Blocks {
 
     /// Whether a node that knows of `known` blocks and holds `held` needs one more, and may have it. If it holds more than
     /// it knows of, it has missed an answer.
-    pub fn needs_more(
+    pub fn needs_another_block(
         &self,
         network: &ClusterNetwork,
         family: Family,
         held: usize,
         known: u32,
-    ) -> Result<bool, BlockRefusal> {
-        subnet_of(network, family)?;
+    ) -> Result<bool, BlockError> {
+        subnet_for_family(network, family)?;
         match held.cmp(&usize::try_from(known).unwrap_or(usize::MAX)) {
             std::cmp::Ordering::Greater => Ok(false),
-            std::cmp::Ordering::Less => Err(BlockRefusal::Unknown {
+            std::cmp::Ordering::Less => Err(BlockError::Unknown {
                 network: network.name.clone(),
                 known,
                 leased: held,
             }),
-            std::cmp::Ordering::Equal => self.check_room(network, held).map(|()| true),
+            std::cmp::Ordering::Equal => self.check_limits(network, held).map(|()| true),
         }
     }
 
     /// The refusal where no address is free. If some wait for an epoch to retire, it names one of them.
-    pub fn none_free(&self, network: &ClusterNetwork, family: Family) -> BlockRefusal {
-        let subnet = match subnet_of(network, family) {
+    pub fn no_free_address_error(&self, network: &ClusterNetwork, family: Family) -> BlockError {
+        let subnet = match subnet_for_family(network, family) {
             Ok(subnet) => subnet,
-            Err(refusal) => return refusal,
+            Err(error) => return error,
         };
-        let leases = self.of(network.vni, family).into_iter();
+        let leases = self.subnet_blocks(network.vni, family).into_iter();
         let mut leases = leases.flat_map(|blocks| blocks.leases.values());
         match leases.find_map(|lease| Some((lease, lease.closing?))) {
-            Some((lease, epoch)) => BlockRefusal::Closing {
+            Some((lease, epoch)) => BlockError::Closing {
                 wanted: lease.block,
                 block: lease.block,
                 holder: lease.node,
                 epoch,
             },
-            None => self.exhausted(network, subnet),
+            None => self.exhausted_error(network, subnet),
         }
     }
 
-    fn exhausted(&self, network: &ClusterNetwork, subnet: &Subnet) -> BlockRefusal {
-        let blocks = self.of(network.vni, subnet.family());
-        BlockRefusal::Exhausted {
+    fn exhausted_error(&self, network: &ClusterNetwork, subnet: &Subnet) -> BlockError {
+        let blocks = self.subnet_blocks(network.vni, subnet.family());
+        BlockError::Exhausted {
             network: network.name.clone(),
             range: subnet.range(),
             blocks: blocks.map_or(0, |blocks| blocks.leases.len()),
@@ -301,13 +307,13 @@ impl Blocks {
         network: &ClusterNetwork,
         node: &NodeId,
         block: IpNet,
-    ) -> Result<IpNet, BlockRefusal> {
+    ) -> Result<IpNet, BlockError> {
         let family = Family::from_address(block.addr());
-        let subnet = subnet_of(network, family)?;
+        let subnet = subnet_for_family(network, family)?;
         let block = block.trunc();
         let (first, last) = bounds(&block);
-        if !subnet.net().contains(&block) || !has_usable(subnet, first, last) {
-            return Err(BlockRefusal::NotUsable {
+        if !subnet.net().contains(&block) || !has_usable_address(subnet, first, last) {
+            return Err(BlockError::NotUsable {
                 block,
                 network: network.name.clone(),
                 subnet: subnet.net(),
@@ -315,15 +321,15 @@ impl Blocks {
             });
         }
         if block.prefix_len() < subnet.block_prefix() {
-            return Err(BlockRefusal::TooLarge {
+            return Err(BlockError::TooLarge {
                 block,
                 network: network.name.clone(),
                 prefix: subnet.block_prefix(),
             });
         }
-        let of_subnet = self.of(network.vni, family);
-        let clash = of_subnet.and_then(|blocks| blocks.overlapping(first, last));
-        match clash {
+        let subnet_blocks = self.subnet_blocks(network.vni, family);
+        let conflict = subnet_blocks.and_then(|blocks| blocks.overlapping_lease(first, last));
+        match conflict {
             None => {}
             Some(lease)
                 if lease.node == *node
@@ -333,38 +339,39 @@ impl Blocks {
                 return Ok(lease.block);
             }
             Some(Lease {
-                block: theirs,
+                block: other_block,
                 node: holder,
                 closing: Some(epoch),
             }) => {
-                return Err(BlockRefusal::Closing {
+                return Err(BlockError::Closing {
                     wanted: block,
-                    block: *theirs,
+                    block: *other_block,
                     holder: *holder,
                     epoch: *epoch,
                 });
             }
             Some(lease) => {
-                return Err(BlockRefusal::Taken {
+                return Err(BlockError::Taken {
                     wanted: block,
                     block: lease.block,
                     holder: lease.node,
                 });
             }
         }
-        let held = of_subnet.map_or(0, |blocks| blocks.held_by(node).count());
-        self.check_room(network, held)?;
-        self.of_mut(network.vni, family).insert(block, *node);
+        let held = subnet_blocks.map_or(0, |blocks| blocks.held_by(node).count());
+        self.check_limits(network, held)?;
+        self.subnet_blocks_mut(network.vni, family)
+            .insert(block, *node);
         Ok(block)
     }
 
     /// Takes back a block in which the node has no endpoint.
-    pub fn give_back(
+    pub fn release(
         &mut self,
         network: &ClusterNetwork,
         node: &NodeId,
         block: IpNet,
-    ) -> Result<(), BlockRefusal> {
+    ) -> Result<(), BlockError> {
         let family = Family::from_address(block.addr());
         let first = address_to_u128(block.network());
         let is_held =
@@ -380,7 +387,7 @@ impl Blocks {
                 leases.remove(&first);
                 Ok(())
             }
-            None => Err(BlockRefusal::NotHeld {
+            None => Err(BlockError::NotHeld {
                 node: *node,
                 block,
                 network: network.name.clone(),
@@ -390,8 +397,8 @@ impl Blocks {
 
     /// Closes the blocks of a node that is gone until `epoch` has retired. It returns their
     /// networks.
-    pub fn close(&mut self, node: &NodeId, epoch: u32) -> Vec<Vni> {
-        let mut touched = Vec::new();
+    pub fn close_node_blocks(&mut self, node: &NodeId, epoch: u32) -> Vec<Vni> {
+        let mut affected = Vec::new();
         for (vni, families) in &mut self.networks {
             let mut any = false;
             for lease in families
@@ -403,14 +410,14 @@ impl Blocks {
                 any = true;
             }
             if any {
-                touched.push(*vni);
+                affected.push(*vni);
             }
         }
-        touched
+        affected
     }
 
     /// Frees the blocks that wait for an epoch below `oldest`.
-    pub fn retired(&mut self, oldest: u32) {
+    pub fn free_retired(&mut self, oldest: u32) {
         for blocks in self.networks.values_mut().flat_map(BTreeMap::values_mut) {
             blocks
                 .leases
@@ -441,7 +448,7 @@ impl Blocks {
     }
 
     /// Forgets a network with all its blocks.
-    pub fn remove(&mut self, vni: Vni) {
+    pub fn remove_network(&mut self, vni: Vni) {
         self.networks.remove(&vni);
     }
 
@@ -474,16 +481,16 @@ impl Blocks {
 
     /// The blocks that a node holds in one network and family.
     pub fn held_in(&self, vni: Vni, family: Family, node: &NodeId) -> Vec<IpNet> {
-        let blocks = self.of(vni, family).into_iter();
+        let blocks = self.subnet_blocks(vni, family).into_iter();
         let held = blocks.flat_map(|blocks| blocks.held_by(node));
         held.map(|lease| lease.block).collect()
     }
 
-    fn of(&self, vni: Vni, family: Family) -> Option<&SubnetBlocks> {
+    fn subnet_blocks(&self, vni: Vni, family: Family) -> Option<&SubnetBlocks> {
         self.networks.get(&vni)?.get(&family)
     }
 
-    fn of_mut(&mut self, vni: Vni, family: Family) -> &mut SubnetBlocks {
+    fn subnet_blocks_mut(&mut self, vni: Vni, family: Family) -> &mut SubnetBlocks {
         self.networks
             .entry(vni)
             .or_default()
@@ -491,25 +498,25 @@ impl Blocks {
             .or_default()
     }
 
-    fn check_room(&self, network: &ClusterNetwork, held: usize) -> Result<(), BlockRefusal> {
+    fn check_limits(&self, network: &ClusterNetwork, held: usize) -> Result<(), BlockError> {
         if held >= Self::MAX_PER_NODE {
-            return Err(BlockRefusal::TooMany {
+            return Err(BlockError::TooMany {
                 network: network.name.clone(),
                 limit: Self::MAX_PER_NODE,
             });
         }
         let all: usize = self.networks.keys().map(|vni| self.count(*vni)).sum();
         if all >= Self::MAX {
-            return Err(BlockRefusal::Full { limit: Self::MAX });
+            return Err(BlockError::Full { limit: Self::MAX });
         }
         Ok(())
     }
 
     /// Describes an inconsistency of the blocks.
-    pub fn fault<'a>(
+    pub fn find_inconsistency<'a>(
         &self,
         network: impl Fn(Vni) -> Option<&'a ClusterNetwork>,
-        present: impl Fn(&NodeId) -> bool,
+        is_member: impl Fn(&NodeId) -> bool,
     ) -> Option<String> {
         for (vni, families) in &self.networks {
             let Some(network) = network(*vni) else {
@@ -537,14 +544,14 @@ impl Blocks {
                     let fits = subnet.net().contains(&lease.block)
                         && lease.block == lease.block.trunc()
                         && lease.block.prefix_len() >= subnet.block_prefix()
-                        && has_usable(subnet, first, last);
+                        && has_usable_address(subnet, first, last);
                     if !fits {
                         return Some(format!(
                             "address block {} is not valid for its subnet",
                             lease.block
                         ));
                     }
-                    if lease.closing.is_none() && !present(&lease.node) {
+                    if lease.closing.is_none() && !is_member(&lease.node) {
                         return Some(format!(
                             "address block {} is leased to a node that is not in the cluster",
                             lease.block
@@ -568,11 +575,11 @@ impl SubnetBlocks {
     }
 }
 
-fn subnet_of(network: &ClusterNetwork, family: Family) -> Result<&Subnet, BlockRefusal> {
+fn subnet_for_family(network: &ClusterNetwork, family: Family) -> Result<&Subnet, BlockError> {
     network
         .subnets
         .get(&family)
-        .ok_or_else(|| BlockRefusal::NoSubnet {
+        .ok_or_else(|| BlockError::NoSubnet {
             network: network.name.clone(),
             family,
         })
@@ -589,7 +596,7 @@ mod tests {
         replicated::samples::{network, node, now},
     };
 
-    pub(crate) fn made(subnet: &str) -> ClusterNetwork {
+    pub(crate) fn network_with_subnet(subnet: &str) -> ClusterNetwork {
         let mut networks = Networks::default();
         let vni = networks
             .create(
@@ -607,24 +614,24 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_blocks_of_their_own() {
-        let network = made("10.0.9.0/24");
-        let mut blocks = Blocks::default();
+    fn nodes_lease_disjoint_blocks_idempotently() {
+        let network = network_with_subnet("10.0.9.0/24");
+        let mut blocks = AddressBlocks::default();
         let mut lease = |n, known| blocks.lease(&network, &node(n), Family::V4, known);
         assert_eq!(lease(1, 0), Ok(vec![net("10.0.9.0/28")]));
         assert_eq!(lease(2, 0), Ok(vec![net("10.0.9.16/28")]));
         assert_eq!(lease(1, 0), Ok(vec![net("10.0.9.0/28")]), "asked again");
         let both = vec![net("10.0.9.0/28"), net("10.0.9.32/28")];
         assert_eq!(lease(1, 1), Ok(both));
-        assert!(matches!(lease(1, 3), Err(BlockRefusal::Unknown { .. })));
+        assert!(matches!(lease(1, 3), Err(BlockError::Unknown { .. })));
         let v6 = blocks.lease(&network, &node(1), Family::V6, 0);
-        assert!(matches!(v6, Err(BlockRefusal::NoSubnet { .. })));
+        assert!(matches!(v6, Err(BlockError::NoSubnet { .. })));
     }
 
     #[test]
-    fn a_full_network_gives_smaller_blocks_and_then_says_so() {
-        let network = made("10.0.9.0/27");
-        let mut blocks = Blocks::default();
+    fn nearly_full_network_leases_smaller_blocks_until_exhausted() {
+        let network = network_with_subnet("10.0.9.0/27");
+        let mut blocks = AddressBlocks::default();
         blocks
             .claim(&network, &node(9), net("10.0.9.20/32"))
             .expect("claimed");
@@ -632,11 +639,8 @@ mod tests {
         for n in 1..=9 {
             match blocks.lease(&network, &node(n), Family::V4, u32::from(n == 9)) {
                 Ok(held) => sizes.push(held[held.len() - 1].prefix_len()),
-                Err(refusal) => {
-                    assert!(
-                        matches!(refusal, BlockRefusal::Exhausted { .. }),
-                        "{refusal}"
-                    );
+                Err(error) => {
+                    assert!(matches!(error, BlockError::Exhausted { .. }), "{error}");
                     break;
                 }
             }
@@ -645,29 +649,27 @@ mod tests {
     }
 
     #[test]
-    fn a_returned_block_rests_until_the_others_were_given() {
-        let network = made("10.0.9.0/26");
-        let mut blocks = Blocks::default();
-        let next = |blocks: &mut Blocks, n: u8| {
+    fn released_block_is_leased_again_last() {
+        let network = network_with_subnet("10.0.9.0/26");
+        let mut blocks = AddressBlocks::default();
+        let next = |blocks: &mut AddressBlocks, n: u8| {
             let held = blocks
                 .lease(&network, &node(n), Family::V4, 0)
                 .expect("leased");
             held[0]
         };
         let first = next(&mut blocks, 1);
-        blocks
-            .give_back(&network, &node(1), first)
-            .expect("returned");
-        assert!(blocks.give_back(&network, &node(1), first).is_err());
+        blocks.release(&network, &node(1), first).expect("returned");
+        assert!(blocks.release(&network, &node(1), first).is_err());
         let others = [2, 3, 4].map(|n| next(&mut blocks, n));
         assert!(!others.contains(&first));
         assert_eq!(next(&mut blocks, 5), first);
     }
 
     #[test]
-    fn an_explicit_address_is_leased_alone_or_refused_with_its_holder() {
-        let network = made("10.0.9.0/24");
-        let mut blocks = Blocks::default();
+    fn claim_leases_single_address_or_reports_its_holder() {
+        let network = network_with_subnet("10.0.9.0/24");
+        let mut blocks = AddressBlocks::default();
         blocks
             .lease(&network, &node(1), Family::V4, 0)
             .expect("leased");
@@ -675,38 +677,29 @@ mod tests {
         assert_eq!(claim(1, "10.0.9.5/32"), Ok(net("10.0.9.0/28")));
         assert_eq!(claim(1, "10.0.9.100/32"), Ok(net("10.0.9.100/32")));
         assert_eq!(claim(1, "10.0.9.100/32"), Ok(net("10.0.9.100/32")));
-        let refusal = claim(2, "10.0.9.5/32").expect_err("taken").to_string();
-        assert!(refusal.contains(&node(1).to_string()), "{refusal}");
+        let error = claim(2, "10.0.9.5/32").expect_err("taken").to_string();
+        assert!(error.contains(&node(1).to_string()), "{error}");
         for unusable in ["10.0.9.0/32", "10.0.9.1/32", "10.0.9.255/32", "10.0.8.1/32"] {
-            let refusal = claim(1, unusable).expect_err(unusable);
-            assert!(
-                matches!(refusal, BlockRefusal::NotUsable { .. }),
-                "{refusal}"
-            );
+            let error = claim(1, unusable).expect_err(unusable);
+            assert!(matches!(error, BlockError::NotUsable { .. }), "{error}");
         }
-        let refusal = claim(1, "10.0.9.128/27").expect_err("large");
-        assert!(
-            matches!(refusal, BlockRefusal::TooLarge { .. }),
-            "{refusal}"
-        );
+        let error = claim(1, "10.0.9.128/27").expect_err("large");
+        assert!(matches!(error, BlockError::TooLarge { .. }), "{error}");
     }
 
     #[test]
-    fn blocks_of_a_node_that_is_gone_wait_for_its_epoch() {
-        let network = made("10.0.9.0/24");
-        let mut blocks = Blocks::default();
+    fn blocks_of_removed_node_are_freed_when_epoch_retires() {
+        let network = network_with_subnet("10.0.9.0/24");
+        let mut blocks = AddressBlocks::default();
         let held = blocks
             .lease(&network, &node(1), Family::V4, 0)
             .expect("leased");
-        assert_eq!(blocks.close(&node(1), 7), [network.vni]);
-        let refusal = blocks.claim(&network, &node(2), net("10.0.9.5/32"));
-        assert!(matches!(
-            refusal,
-            Err(BlockRefusal::Closing { epoch: 7, .. })
-        ));
-        blocks.retired(7);
+        assert_eq!(blocks.close_node_blocks(&node(1), 7), [network.vni]);
+        let error = blocks.claim(&network, &node(2), net("10.0.9.5/32"));
+        assert!(matches!(error, Err(BlockError::Closing { epoch: 7, .. })));
+        blocks.free_retired(7);
         assert_eq!(blocks.count(network.vni), 1);
-        blocks.retired(8);
+        blocks.free_retired(8);
         assert_eq!(blocks.count(network.vni), 0);
         blocks
             .claim(&network, &node(2), held[0])
@@ -717,7 +710,7 @@ mod tests {
     enum Step {
         Lease(u8, u32),
         Claim(u8, u8, u8),
-        GiveBack(u8, usize),
+        Release(u8, usize),
         Close(u8, u32),
         Retired(u32),
     }
@@ -727,7 +720,7 @@ mod tests {
         prop_oneof![
             4 => (n.clone(), 0_u32..4).prop_map(|(n, known)| Step::Lease(n, known)),
             4 => (n.clone(), 0_u8..80, 26_u8..=32).prop_map(|(n, at, len)| Step::Claim(n, at, len)),
-            3 => (n.clone(), 0_usize..4).prop_map(|(n, at)| Step::GiveBack(n, at)),
+            3 => (n.clone(), 0_usize..4).prop_map(|(n, at)| Step::Release(n, at)),
             1 => (n, 0_u32..4).prop_map(|(n, epoch)| Step::Close(n, epoch)),
             1 => (0_u32..5).prop_map(Step::Retired),
         ]
@@ -735,12 +728,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_address_is_given_twice(steps in proptest::collection::vec(step(), 0..60)) {
-            let network = made("10.0.9.0/26");
-            let mut blocks = Blocks::default();
+        fn no_address_is_leased_twice(steps in proptest::collection::vec(step(), 0..60)) {
+            let network = network_with_subnet("10.0.9.0/26");
+            let mut blocks = AddressBlocks::default();
             for step in steps {
                 let before = blocks.clone();
-                let refused = match step {
+                let failed = match step {
                     Step::Lease(n, known) => {
                         blocks.lease(&network, &node(n), Family::V4, known).is_err()
                     }
@@ -748,22 +741,22 @@ mod tests {
                         let block = IpNet::new(IpAddr::from([10, 0, 9, at]), len).expect("a net");
                         blocks.claim(&network, &node(n), block).is_err()
                     }
-                    Step::GiveBack(n, at) => {
+                    Step::Release(n, at) => {
                         let held = blocks.held_by(&node(n)).remove(&network.vni);
                         let block = held.and_then(|held| held.get(at).copied());
                         let block = block.unwrap_or_else(|| net("10.0.9.16/28"));
-                        blocks.give_back(&network, &node(n), block).is_err()
+                        blocks.release(&network, &node(n), block).is_err()
                     }
                     Step::Close(n, epoch) => {
-                        blocks.close(&node(n), epoch);
+                        blocks.close_node_blocks(&node(n), epoch);
                         false
                     }
                     Step::Retired(oldest) => {
-                        blocks.retired(oldest);
+                        blocks.free_retired(oldest);
                         false
                     }
                 };
-                if refused {
+                if failed {
                     prop_assert_eq!(&blocks, &before);
                 }
                 let mut owners = BTreeMap::new();
@@ -776,8 +769,8 @@ mod tests {
                     }
                 }
                 let vni = network.vni;
-                let fault = blocks.fault(|of| (of == vni).then_some(&network), |_| true);
-                prop_assert_eq!(fault, None);
+                let inconsistency = blocks.find_inconsistency(|other_vni| (other_vni == vni).then_some(&network), |_| true);
+                prop_assert_eq!(inconsistency, None);
             }
         }
     }

@@ -70,14 +70,14 @@ mod tests {
     fn options_round_trip_through_labels() {
         for egress in [None, Some(false), Some(true)] {
             for bits in 0..8 {
-                let ways = ConnectivityOptions {
+                let options = ConnectivityOptions {
                     egress,
                     internal: bits & 1 != 0,
                     gateway: bits & 2 != 0,
                     without_dns: bits & 4 != 0,
                 };
-                let labels = ways.add_to_labels(Labels::default()).unwrap();
-                assert_eq!(ConnectivityOptions::from_labels(&labels), ways);
+                let labels = options.add_to_labels(Labels::default()).unwrap();
+                assert_eq!(ConnectivityOptions::from_labels(&labels), options);
                 assert!(
                     labels
                         .iter()
@@ -89,29 +89,29 @@ mod tests {
 
     #[test]
     fn encrypted_network_has_egress_only_on_request() {
-        let silent = ConnectivityOptions {
+        let unspecified = ConnectivityOptions {
             gateway: true,
             ..ConnectivityOptions::default()
         };
         assert!(
-            silent.allows_docker_egress(false)
-                && !silent.allows_docker_egress(true)
-                && !silent.has_gateway_egress()
+            unspecified.allows_docker_egress(false)
+                && !unspecified.allows_docker_egress(true)
+                && !unspecified.has_gateway_egress()
         );
-        let asked = ConnectivityOptions {
+        let requested = ConnectivityOptions {
             egress: Some(true),
-            ..silent
+            ..unspecified
         };
-        assert!(asked.allows_docker_egress(true) && asked.has_gateway_egress());
+        assert!(requested.allows_docker_egress(true) && requested.has_gateway_egress());
         let internal = ConnectivityOptions {
             internal: true,
-            ..asked
+            ..requested
         };
         assert!(!internal.allows_docker_egress(false) && !internal.has_gateway_egress());
         // As release 0.3 stored `--opt egress`.
         let stored = ConnectivityOptions {
             gateway: false,
-            ..asked
+            ..requested
         };
         assert!(stored.allows_docker_egress(true) && !stored.has_gateway_egress());
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     rules::{Rule, RuleSubject},
-    vnis::{VniRefusal, Vnis},
+    vnis::{VniAllocator, VniError},
 };
 use crate::{
     address::{
@@ -59,7 +59,7 @@ pub struct ClusterNetwork {
 
 /// Why a change of the networks is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum NetworkRefusal {
+pub enum NetworkError {
     /// No network has this VNI.
     #[error("no network has VNI {0}{REMEDY}list the networks with `overlay network ls`")]
     Unknown(Vni),
@@ -68,7 +68,7 @@ pub enum NetworkRefusal {
     NameTaken { name: NetworkName, holder: Vni },
     /// The VNI is not available.
     #[error(transparent)]
-    Vni(#[from] VniRefusal),
+    Vni(#[from] VniError),
     /// A subnet is not valid.
     #[error(transparent)]
     Subnet(#[from] SubnetError),
@@ -140,12 +140,12 @@ pub enum NetworkRefusal {
     },
     /// The node may not host endpoints of the network.
     #[error(transparent)]
-    Attach(#[from] AttachRefusal),
+    Attach(#[from] AttachPolicyError),
 }
 
 /// Why an endpoint may not attach.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum AttachRefusal {
+pub enum AttachPolicyError {
     /// The network was created without `--attachable`, so only an orchestrator may attach
     /// endpoints.
     #[error(
@@ -166,7 +166,7 @@ impl ClusterNetwork {
     pub const MAX_RULES: usize = 16;
 
     /// Whether a node with these labels may host endpoints of the network.
-    pub fn may_host(&self, node: &Labels) -> Result<(), AttachRefusal> {
+    pub fn may_host(&self, node: &Labels) -> Result<(), AttachPolicyError> {
         self.check_rules(RuleSubject::Node, node)
     }
 
@@ -176,23 +176,23 @@ impl ClusterNetwork {
         managed: bool,
         node: &Labels,
         endpoint: &Labels,
-    ) -> Result<(), AttachRefusal> {
+    ) -> Result<(), AttachPolicyError> {
         if !managed && !self.attachable {
             let network = self.name.clone();
-            return Err(AttachRefusal::Managed { network });
+            return Err(AttachPolicyError::Managed { network });
         }
         self.may_host(node)?;
         self.check_rules(RuleSubject::Endpoint, endpoint)
     }
 
-    fn check_rules(&self, subject: RuleSubject, labels: &Labels) -> Result<(), AttachRefusal> {
-        let broken = self
+    fn check_rules(&self, subject: RuleSubject, labels: &Labels) -> Result<(), AttachPolicyError> {
+        let violated = self
             .rules
             .iter()
             .find(|rule| rule.subject() == subject && !rule.holds(labels));
-        match broken {
+        match violated {
             None => Ok(()),
-            Some(rule) => Err(AttachRefusal::Rule {
+            Some(rule) => Err(AttachPolicyError::Rule {
                 network: self.name.clone(),
                 rule: rule.clone(),
             }),
@@ -204,7 +204,7 @@ impl ClusterNetwork {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Networks {
     networks: BTreeMap<Vni, ClusterNetwork>,
-    vnis: Vnis,
+    vnis: VniAllocator,
 }
 
 impl Networks {
@@ -213,8 +213,8 @@ impl Networks {
     /// Most VNIs of removed networks that wait for the retirement of an epoch.
     pub const MAX_CLOSING: usize = 65_536;
 
-    pub fn get(&self, vni: Vni) -> Result<&ClusterNetwork, NetworkRefusal> {
-        self.networks.get(&vni).ok_or(NetworkRefusal::Unknown(vni))
+    pub fn get(&self, vni: Vni) -> Result<&ClusterNetwork, NetworkError> {
+        self.networks.get(&vni).ok_or(NetworkError::Unknown(vni))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &ClusterNetwork> {
@@ -248,17 +248,18 @@ impl Networks {
         request: NetworkRequest,
         nodes: impl IntoIterator<Item = (IpAddr, &'a NodeName)>,
         vnis: (Vni, Vni),
-    ) -> Result<Vni, NetworkRefusal> {
-        let subnets = self.check(&request, nodes)?;
+    ) -> Result<Vni, NetworkError> {
+        let subnets = self.check_request(&request, nodes)?;
         let vni = match request.vni {
             Some(vni) => {
                 let holder = self.networks.get(&vni).map(|network| &network.name);
-                self.vnis.name(vni, holder)?;
+                self.vnis.allocate_specific(vni, holder)?;
                 vni
             }
             None => {
                 let networks = &self.networks;
-                self.vnis.give(vnis, |vni| networks.contains_key(&vni))?
+                self.vnis
+                    .allocate(vnis, |vni| networks.contains_key(&vni))?
             }
         };
         let network = ClusterNetwork {
@@ -278,27 +279,27 @@ impl Networks {
     }
 
     /// Checks all of `request` except for the VNI.
-    fn check<'a>(
+    fn check_request<'a>(
         &self,
         request: &NetworkRequest,
         nodes: impl IntoIterator<Item = (IpAddr, &'a NodeName)>,
-    ) -> Result<BTreeMap<Family, Subnet>, NetworkRefusal> {
+    ) -> Result<BTreeMap<Family, Subnet>, NetworkError> {
         if let Some(holder) = self.by_name(&request.name) {
-            return Err(NetworkRefusal::NameTaken {
+            return Err(NetworkError::NameTaken {
                 name: request.name.clone(),
                 holder: holder.vni,
             });
         }
         if self.networks.len() >= Self::MAX {
-            return Err(NetworkRefusal::Full { limit: Self::MAX });
+            return Err(NetworkError::Full { limit: Self::MAX });
         }
         if self.vnis.closing().count() >= Self::MAX_CLOSING {
             let limit = Self::MAX_CLOSING;
-            return Err(NetworkRefusal::TooManyClosing { limit });
+            return Err(NetworkError::TooManyClosing { limit });
         }
         if request.rules.len() > ClusterNetwork::MAX_RULES {
             let given = request.rules.len();
-            return Err(NetworkRefusal::TooManyRules { given });
+            return Err(NetworkError::TooManyRules { given });
         }
         let mut subnets = BTreeMap::new();
         for subnet in &request.subnets {
@@ -310,14 +311,14 @@ impl Networks {
         }
         if subnets.is_empty() || subnets.len() != request.subnets.len() {
             let name = request.name.clone();
-            return Err(NetworkRefusal::Subnets { name });
+            return Err(NetworkError::Subnets { name });
         }
         for subnet in subnets.values() {
-            let clash = self
+            let conflict = self
                 .subnets()
                 .find(|(_, other)| nets_overlap(&other.net(), &subnet.net()));
-            if let Some((holder, other)) = clash {
-                return Err(NetworkRefusal::Overlap {
+            if let Some((holder, other)) = conflict {
+                return Err(NetworkError::Overlap {
                     subnet: subnet.net(),
                     other: other.net(),
                     holder: holder.name.clone(),
@@ -325,11 +326,11 @@ impl Networks {
             }
         }
         for (address, holder) in nodes {
-            let hides = subnets
+            let containing = subnets
                 .values()
                 .find(|subnet| subnet.net().contains(&address));
-            if let Some(subnet) = hides {
-                return Err(NetworkRefusal::HidesNode {
+            if let Some(subnet) = containing {
+                return Err(NetworkError::HidesNode {
                     subnet: subnet.net(),
                     address,
                     holder: holder.clone(),
@@ -340,16 +341,16 @@ impl Networks {
     }
 
     /// Whether a node may have these addresses, none of which may be inside a subnet of a network.
-    pub fn check_node(
+    pub fn check_node_addresses(
         &self,
         addresses: impl IntoIterator<Item = IpAddr>,
-    ) -> Result<(), NetworkRefusal> {
+    ) -> Result<(), NetworkError> {
         for address in addresses {
-            let hides = self
+            let containing = self
                 .subnets()
                 .find(|(_, subnet)| subnet.net().contains(&address));
-            if let Some((holder, subnet)) = hides {
-                return Err(NetworkRefusal::HiddenNode {
+            if let Some((holder, subnet)) = containing {
+                return Err(NetworkError::HiddenNode {
                     address,
                     subnet: subnet.net(),
                     holder: holder.name.clone(),
@@ -367,13 +368,13 @@ impl Networks {
         endpoints: u32,
         blocks: usize,
         discarded: usize,
-    ) -> Result<(), NetworkRefusal> {
+    ) -> Result<(), NetworkError> {
         let name = self.get(vni)?.name.clone();
         if endpoints > 0 {
-            return Err(NetworkRefusal::HasEndpoints { name, endpoints });
+            return Err(NetworkError::HasEndpoints { name, endpoints });
         }
         if blocks != discarded {
-            return Err(NetworkRefusal::HasBlocks {
+            return Err(NetworkError::HasBlocks {
                 name,
                 blocks,
                 discarded,
@@ -392,16 +393,16 @@ impl Networks {
     }
 
     /// Frees the VNIs that wait for an epoch below `oldest`.
-    pub fn retired(&mut self, oldest: u32) {
-        self.vnis.retired(oldest);
+    pub fn free_retired(&mut self, oldest: u32) {
+        self.vnis.free_retired(oldest);
     }
 
-    pub fn restored(&mut self) {
-        self.vnis.restored();
+    pub fn skip_vnis_after_restore(&mut self) {
+        self.vnis.skip_after_restore();
     }
 
     /// Describes an inconsistency of the networks.
-    pub fn fault(&self) -> Option<String> {
+    pub fn find_inconsistency(&self) -> Option<String> {
         if self.networks.len() > Self::MAX {
             return Some(format!(
                 "there are too many networks ({})",
@@ -460,48 +461,48 @@ mod tests {
         replicated::samples::{labels, network, now},
     };
 
-    fn create(networks: &mut Networks, request: NetworkRequest) -> Result<Vni, NetworkRefusal> {
+    fn create(networks: &mut Networks, request: NetworkRequest) -> Result<Vni, NetworkError> {
         networks.create(now(0), request, [], ClusterSettings::default().vnis)
     }
 
     #[test]
-    fn a_network_gets_the_next_vni_or_its_own() {
+    fn network_gets_next_free_or_requested_vni() {
         let mut networks = Networks::default();
         let first = create(&mut networks, network("a", "10.0.1.0/24")).expect("created");
         assert_eq!(first.get(), 4096);
-        let named = NetworkRequest {
+        let explicit = NetworkRequest {
             vni: Vni::new(4097).ok(),
             ..network("b", "10.0.2.0/24")
         };
-        create(&mut networks, named.clone()).expect("created");
+        create(&mut networks, explicit.clone()).expect("created");
         let third = create(&mut networks, network("c", "10.0.3.0/24")).expect("created");
         assert_eq!(third.get(), 4098);
         let again = NetworkRequest {
             name: NetworkName::new("d").expect("a name"),
-            ..named
+            ..explicit
         };
         let again = NetworkRequest {
             subnets: network("d", "10.0.4.0/24").subnets,
             ..again
         };
-        let refusal = create(&mut networks, again).expect_err("taken").to_string();
-        assert!(refusal.contains("belongs to network b"), "{refusal}");
-        assert_eq!(networks.fault(), None);
+        let error = create(&mut networks, again).expect_err("taken").to_string();
+        assert!(error.contains("belongs to network b"), "{error}");
+        assert_eq!(networks.find_inconsistency(), None);
     }
 
     #[test]
-    fn overlaps_are_refused_with_the_name_of_the_clash() {
+    fn overlap_error_identifies_conflicting_network_or_node() {
         let mut networks = Networks::default();
         create(&mut networks, network("web", "10.0.0.0/16")).expect("created");
         for subnet in ["10.0.9.0/24", "10.0.0.0/8", "10.0.0.0/16"] {
-            let refusal = create(&mut networks, network("db", subnet))
+            let error = create(&mut networks, network("db", subnet))
                 .expect_err(subnet)
                 .to_string();
-            assert!(refusal.contains("10.0.0.0/16 of network web"), "{refusal}");
+            assert!(error.contains("10.0.0.0/16 of network web"), "{error}");
         }
         let name = NodeName::new("node-1").expect("a name");
         let vtep: IpAddr = [192, 168, 0, 7].into();
-        let refusal = networks
+        let error = networks
             .create(
                 now(0),
                 network("db", "192.168.0.0/24"),
@@ -511,17 +512,17 @@ mod tests {
             .expect_err("hides a node")
             .to_string();
         assert!(
-            refusal.contains("192.168.0.7, the address of node node-1"),
-            "{refusal}"
+            error.contains("192.168.0.7, the address of node node-1"),
+            "{error}"
         );
-        let refusal = networks
-            .check_node([[10, 0, 3, 3].into()])
+        let error = networks
+            .check_node_addresses([[10, 0, 3, 3].into()])
             .expect_err("hidden");
-        assert!(refusal.to_string().contains("network web"), "{refusal}");
+        assert!(error.to_string().contains("network web"), "{error}");
     }
 
     #[test]
-    fn a_refused_network_takes_no_vni() {
+    fn rejected_network_consumes_no_vni() {
         let mut networks = Networks::default();
         let before = networks.clone();
         for request in [
@@ -547,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_with_endpoints_or_blocks_stays() {
+    fn network_with_endpoints_or_blocks_cannot_be_removed() {
         let mut networks = Networks::default();
         let vni = create(&mut networks, network("a", "10.0.0.0/24")).expect("created");
         assert!(networks.check_remove(vni, 1, 0, 0).is_err());
@@ -556,12 +557,12 @@ mod tests {
         assert_eq!(networks.check_remove(vni, 0, 2, 2), Ok(()));
         networks.remove(vni, true, 3).expect("removed");
         assert_eq!(networks.closing().collect::<Vec<_>>(), [vni]);
-        networks.retired(4);
+        networks.free_retired(4);
         assert_eq!(networks.closing().count(), 0);
     }
 
     #[test]
-    fn a_managed_network_refuses_an_unmanaged_attach_with_the_reason() {
+    fn attach_policy_violations_are_rejected_with_reason() {
         let mut networks = Networks::default();
         let request = NetworkRequest {
             attachable: false,
@@ -574,16 +575,16 @@ mod tests {
         let vni = create(&mut networks, request).expect("created");
         let network = networks.get(vni).expect("exists");
         let (node, endpoint) = (labels(&[("zone", "a")]), labels(&[]));
-        let refusal = network
+        let error = network
             .may_attach(false, &node, &endpoint)
             .expect_err("managed");
-        assert!(refusal.to_string().contains("--attachable"), "{refusal}");
+        assert!(error.to_string().contains("--attachable"), "{error}");
         assert_eq!(network.may_attach(true, &node, &endpoint), Ok(()));
-        let refusal = network.may_host(&labels(&[])).expect_err("another zone");
-        assert!(refusal.to_string().contains("`node.zone==a`"), "{refusal}");
-        let refusal = network
+        let error = network.may_host(&labels(&[])).expect_err("another zone");
+        assert!(error.to_string().contains("`node.zone==a`"), "{error}");
+        let error = network
             .may_attach(true, &node, &labels(&[("tier", "db")]))
             .expect_err("a database");
-        assert!(refusal.to_string().contains("the endpoint"), "{refusal}");
+        assert!(error.to_string().contains("the endpoint"), "{error}");
     }
 }

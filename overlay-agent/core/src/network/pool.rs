@@ -14,7 +14,7 @@ use crate::{
         subnet::Subnet,
     },
     diagnostic::REMEDY,
-    network::blocks::{has_usable, size},
+    network::blocks::{has_usable_address, size},
     time::Instant,
 };
 
@@ -37,7 +37,7 @@ pub enum PoolError {
         "{address} is not in any address block that this node holds in {subnet}{REMEDY}claim the \
          address from the managers first"
     )]
-    NotOurs { address: IpAddr, subnet: IpNet },
+    NotLeased { address: IpAddr, subnet: IpNet },
     /// The address is reserved in the network.
     #[error(
         "{address} cannot be assigned to an endpoint: the first and last addresses of {subnet} \
@@ -61,43 +61,43 @@ pub enum PoolError {
 struct Block {
     last: u128,
     /// When it came. Whoever asked for it has not taken an address yet.
-    since: Instant,
+    leased_at: Instant,
 }
 
 /// The addresses that a node assigns in one subnet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pool {
+pub struct AddressPool {
     subnet: Subnet,
     /// By their first address.
     blocks: BTreeMap<u128, Block>,
     /// The blocks that this node is returning, and assigns nothing from.
-    leaving: BTreeSet<IpNet>,
+    returning: BTreeSet<IpNet>,
     used: BTreeSet<u128>,
     /// Addresses that are assigned only to who names them, whether an endpoint has them or not.
     reserved: BTreeSet<u128>,
     /// Released addresses with the time of that. Other nodes may not know yet that an address was released.
-    resting: BTreeMap<u128, Instant>,
-    rest: Duration,
+    quarantined: BTreeMap<u128, Instant>,
+    quarantine: Duration,
     /// The address at which the next search begins, so that the address released last is assigned
     /// last.
     cursor: u128,
 }
 
-impl Pool {
+impl AddressPool {
     /// Most released addresses that are kept back. Beyond them, the one that was released first is
     /// free.
-    pub const MAX_RESTING: usize = 65_536;
+    pub const MAX_QUARANTINED: usize = 65_536;
 
     /// An empty pool; released addresses rest for `rest`.
-    pub fn new(subnet: Subnet, rest: Duration) -> Self {
+    pub fn new(subnet: Subnet, quarantine: Duration) -> Self {
         Self {
             subnet,
             blocks: BTreeMap::new(),
-            leaving: BTreeSet::new(),
+            returning: BTreeSet::new(),
             used: BTreeSet::new(),
             reserved: BTreeSet::new(),
-            resting: BTreeMap::new(),
-            rest,
+            quarantined: BTreeMap::new(),
+            quarantine,
             cursor: 0,
         }
     }
@@ -117,26 +117,28 @@ impl Pool {
             .map(|block| {
                 let (first, last) = bounds(&block);
                 // A part of a block is as old as the whole was.
-                let since = holding(&before, first).map_or(now, |whole| whole.since);
-                (first, Block { last, since })
+                let leased_at =
+                    block_containing(&before, first).map_or(now, |whole| whole.leased_at);
+                (first, Block { last, leased_at })
             })
             .collect();
         let blocks = &self.blocks;
-        self.leaving.retain(|block| {
+        self.returning.retain(|block| {
             let (first, last) = bounds(block);
             blocks.get(&first).is_some_and(|block| block.last == last)
         });
-        self.resting.retain(|number, _| within(blocks, *number));
+        self.quarantined
+            .retain(|number, _| is_in_blocks(blocks, *number));
         self.used
             .iter()
-            .filter(|number| !within(&self.blocks, **number))
+            .filter(|number| !is_in_blocks(&self.blocks, **number))
             .map(|number| address_from_u128(family, *number))
             .collect()
     }
 
     /// Assigns a free address.
-    pub fn pick(&mut self, now: Instant) -> Result<IpAddr, PoolError> {
-        self.wake(now);
+    pub fn allocate(&mut self, now: Instant) -> Result<IpAddr, PoolError> {
+        self.expire_quarantine(now);
         let cursor = self.cursor;
         let free = self
             .first_free(cursor, u128::MAX)
@@ -153,13 +155,17 @@ impl Pool {
     }
 
     /// Assigns a free address, or the one that has rested longest if there is no other in the network.
-    pub fn pick_rested(&mut self, now: Instant) -> Result<IpAddr, PoolError> {
-        self.pick(now).or_else(|empty| {
-            let left = |number: &u128| !self.is_leaving(*number) && !self.reserved.contains(number);
-            let resting = self.resting.iter().filter(|(number, _)| left(number));
-            let longest = resting.min_by_key(|(_, released)| **released);
-            let number = *longest.ok_or(empty)?.0;
-            self.resting.remove(&number);
+    pub fn allocate_or_reuse(&mut self, now: Instant) -> Result<IpAddr, PoolError> {
+        self.allocate(now).or_else(|empty| {
+            let is_available =
+                |number: &u128| !self.is_returning(*number) && !self.reserved.contains(number);
+            let quarantined = self
+                .quarantined
+                .iter()
+                .filter(|(number, _)| is_available(number));
+            let oldest = quarantined.min_by_key(|(_, released)| **released);
+            let number = *oldest.ok_or(empty)?.0;
+            self.quarantined.remove(&number);
             self.used.insert(number);
             Ok(address_from_u128(self.subnet.family(), number))
         })
@@ -171,7 +177,7 @@ impl Pool {
             .iter()
             .find_map(|(&first, &Block { last, .. })| {
                 let (first, last) = (first.max(from), last.min(until));
-                if first > last || self.is_leaving(first) {
+                if first > last || self.is_returning(first) {
                     return None;
                 }
                 // The search skips used addresses in order, so it costs at most as much as the block
@@ -183,25 +189,25 @@ impl Pool {
     fn is_free(&self, number: u128) -> bool {
         !self.used.contains(&number)
             && !self.reserved.contains(&number)
-            && !self.resting.contains_key(&number)
+            && !self.quarantined.contains_key(&number)
             && self
                 .subnet
                 .is_usable(address_from_u128(self.subnet.family(), number))
     }
 
-    fn is_leaving(&self, number: u128) -> bool {
+    fn is_returning(&self, number: u128) -> bool {
         let address = address_from_u128(self.subnet.family(), number);
-        self.leaving.iter().any(|block| block.contains(&address))
+        self.returning.iter().any(|block| block.contains(&address))
     }
 
     /// Assigns the address that a user has requested, even if it was released only just now,
     /// because the user knows about it.
-    pub fn take(&mut self, wanted: IpAddr) -> Result<(), PoolError> {
-        let number = self.check(wanted)?;
+    pub fn allocate_specific(&mut self, requested: IpAddr) -> Result<(), PoolError> {
+        let number = self.check_assignable(requested)?;
         if !self.used.insert(number) {
-            return Err(PoolError::InUse { address: wanted });
+            return Err(PoolError::InUse { address: requested });
         }
-        self.resting.remove(&number);
+        self.quarantined.remove(&number);
         Ok(())
     }
 
@@ -210,7 +216,7 @@ impl Pool {
         if self.subnet.net().contains(&address) {
             let number = address_to_u128(address);
             self.used.insert(number);
-            self.resting.remove(&number);
+            self.quarantined.remove(&number);
         }
     }
 
@@ -222,10 +228,10 @@ impl Pool {
     }
 
     /// Keeps an address for who names it. One that an endpoint has may be reserved, too.
-    pub fn reserve(&mut self, wanted: IpAddr) -> Result<(), PoolError> {
-        let number = self.check(wanted)?;
+    pub fn reserve(&mut self, requested: IpAddr) -> Result<(), PoolError> {
+        let number = self.check_assignable(requested)?;
         self.reserved.insert(number);
-        self.resting.remove(&number);
+        self.quarantined.remove(&number);
         Ok(())
     }
 
@@ -237,25 +243,25 @@ impl Pool {
     }
 
     /// The number of an address that this node may assign.
-    fn check(&self, wanted: IpAddr) -> Result<u128, PoolError> {
+    fn check_assignable(&self, requested: IpAddr) -> Result<u128, PoolError> {
         let subnet = self.subnet.net();
-        if !subnet.contains(&wanted) {
+        if !subnet.contains(&requested) {
             return Err(PoolError::Outside {
-                address: wanted,
+                address: requested,
                 subnet,
             });
         }
-        if !self.subnet.is_usable(wanted) {
+        if !self.subnet.is_usable(requested) {
             return Err(PoolError::NotUsable {
-                address: wanted,
+                address: requested,
                 subnet,
                 gateway: self.subnet.gateway(),
             });
         }
-        let number = address_to_u128(wanted);
-        if !within(&self.blocks, number) || self.is_leaving(number) {
-            return Err(PoolError::NotOurs {
-                address: wanted,
+        let number = address_to_u128(requested);
+        if !is_in_blocks(&self.blocks, number) || self.is_returning(number) {
+            return Err(PoolError::NotLeased {
+                address: requested,
                 subnet,
             });
         }
@@ -268,32 +274,36 @@ impl Pool {
         if Family::from_address(released) != self.subnet.family() || !self.used.remove(&number) {
             return;
         }
-        self.wake(now);
-        if self.resting.len() >= Self::MAX_RESTING {
-            let longest = self.resting.iter().min_by_key(|(_, released)| **released);
-            if let Some((&longest, _)) = longest {
-                self.resting.remove(&longest);
+        self.expire_quarantine(now);
+        if self.quarantined.len() >= Self::MAX_QUARANTINED {
+            let oldest = self
+                .quarantined
+                .iter()
+                .min_by_key(|(_, released)| **released);
+            if let Some((&oldest, _)) = oldest {
+                self.quarantined.remove(&oldest);
             }
         }
-        if within(&self.blocks, number) {
-            self.resting.insert(number, now);
+        if is_in_blocks(&self.blocks, number) {
+            self.quarantined.insert(number, now);
         }
     }
 
-    fn wake(&mut self, now: Instant) {
-        let rest = self.rest;
-        self.resting.retain(|_, released| *released + rest > now);
+    fn expire_quarantine(&mut self, now: Instant) {
+        let quarantine = self.quarantine;
+        self.quarantined
+            .retain(|_, released| *released + quarantine > now);
     }
 
     /// Addresses in use.
-    pub fn used(&self) -> usize {
+    pub fn used_count(&self) -> usize {
         self.used.len()
     }
 
     /// Addresses that endpoints have or that are reserved, of which none is in a block.
     pub fn unleased(&self) -> impl Iterator<Item = IpAddr> {
         let taken = self.used.union(&self.reserved);
-        let unleased = taken.filter(|number| !within(&self.blocks, **number));
+        let unleased = taken.filter(|number| !is_in_blocks(&self.blocks, **number));
         unleased.map(|number| address_from_u128(self.subnet.family(), *number))
     }
 
@@ -304,24 +314,24 @@ impl Pool {
 
     /// A block that this node does without: nothing in it is in use or was a while ago, and as many addresses as it may
     /// need soon are free without it.
-    pub fn surplus(&self, now: Instant) -> Option<IpNet> {
+    pub fn surplus_block(&self, now: Instant) -> Option<IpNet> {
         let taken = self.used.union(&self.reserved).count() as u128;
         let reserve = taken.div_ceil(4);
         let blocks = self.blocks.iter();
-        let all = blocks.map(|(first, block)| self.usable(*first, block.last));
+        let all = blocks.map(|(first, block)| self.usable_count(*first, block.last));
         // Resting addresses are free soon.
         let free = all.sum::<u128>().saturating_sub(taken);
-        self.pieces(now, self.rest)
-            .filter(|(block, piece)| block == piece && !self.leaving.contains(block))
+        self.free_parts(now, self.quarantine)
+            .filter(|(block, part)| block == part && !self.returning.contains(block))
             .map(|(block, _)| block)
             .find(|block| {
                 let (first, last) = bounds(block);
-                free.saturating_sub(self.usable(first, last)) >= reserve
+                free.saturating_sub(self.usable_count(first, last)) >= reserve
             })
     }
 
     /// The number of addresses in a range that endpoints may have.
-    fn usable(&self, first: u128, last: u128) -> u128 {
+    fn usable_count(&self, first: u128, last: u128) -> u128 {
         let (lowest, highest) = bounds(&self.subnet.net());
         let special = BTreeSet::from([lowest, highest, address_to_u128(self.subnet.gateway())]);
         let is_unusable = |number: &&u128| {
@@ -334,79 +344,84 @@ impl Pool {
 
     /// The largest part of a block that is free, or the one that holds `wanted`. Addresses that were released less than
     /// `heard` ago are not, because other nodes may not know it yet. Without `split` it is a whole block.
-    pub fn spare(
+    pub fn find_spare(
         &self,
-        wanted: Option<IpAddr>,
+        requested: Option<IpAddr>,
         split: bool,
         now: Instant,
-        heard: Duration,
-    ) -> Option<Spare> {
-        let is_wanted = |piece: &IpNet| wanted.is_none_or(|wanted| piece.contains(&wanted));
-        self.pieces(now, heard)
-            .filter(|(block, piece)| split || block == piece)
-            .filter(|(block, piece)| is_wanted(piece) && !self.leaving.contains(block))
-            .max_by_key(|(_, piece)| size(piece))
-            .map(|(block, piece)| Spare { block, piece })
+        propagation_delay: Duration,
+    ) -> Option<SpareRange> {
+        let is_requested =
+            |part: &IpNet| requested.is_none_or(|requested| part.contains(&requested));
+        self.free_parts(now, propagation_delay)
+            .filter(|(block, part)| split || block == part)
+            .filter(|(block, part)| is_requested(part) && !self.returning.contains(block))
+            .max_by_key(|(_, part)| size(part))
+            .map(|(block, part)| SpareRange { block, part })
     }
 
     /// Assigns nothing more from a block of this node, which is being returned. Who has proposed that cannot take it back:
     /// the managers may have decided it.
-    pub fn leave(&mut self, block: IpNet) {
-        self.leaving.insert(block);
+    pub fn start_returning(&mut self, block: IpNet) {
+        self.returning.insert(block);
     }
 
-    pub const fn leaving(&self) -> &BTreeSet<IpNet> {
-        &self.leaving
+    pub const fn returning(&self) -> &BTreeSet<IpNet> {
+        &self.returning
     }
 
     /// The free parts of each block that has been here for so long, as nets.
-    fn pieces(&self, now: Instant, rest: Duration) -> impl Iterator<Item = (IpNet, IpNet)> {
+    fn free_parts(
+        &self,
+        now: Instant,
+        quarantine: Duration,
+    ) -> impl Iterator<Item = (IpNet, IpNet)> {
         let blocks = self.blocks.iter();
-        let settled = blocks.filter(move |(_, block)| block.since + rest <= now);
+        let settled = blocks.filter(move |(_, block)| block.leased_at + quarantine <= now);
         settled.flat_map(move |(&first, &Block { last, .. })| {
             let within =
                 |set: &BTreeSet<u128>| set.range(first..=last).copied().collect::<Vec<_>>();
             let mut taken = within(&self.used);
             taken.extend(within(&self.reserved));
-            let resting = self.resting.range(first..=last);
-            let resting = resting.filter(|(_, released)| **released + rest > now);
-            taken.extend(resting.map(|(number, _)| *number));
+            let quarantined = self.quarantined.range(first..=last);
+            let quarantined = quarantined.filter(|(_, released)| **released + quarantine > now);
+            taken.extend(quarantined.map(|(number, _)| *number));
             taken.sort_unstable();
             let family = self.subnet.family();
-            let block = nets(family, first, last).into_iter().next();
-            let mut pieces = Vec::new();
+            let block = range_to_nets(family, first, last).into_iter().next();
+            let mut parts = Vec::new();
             let mut next = first;
             for number in taken {
                 if number > next {
-                    pieces.extend(nets(family, next, number - 1));
+                    parts.extend(range_to_nets(family, next, number - 1));
                 }
                 next = next.max(number.saturating_add(1));
             }
             if next <= last {
-                pieces.extend(nets(family, next, last));
+                parts.extend(range_to_nets(family, next, last));
             }
-            let is_of_use = |piece: &IpNet| {
-                let (first, last) = bounds(piece);
-                has_usable(&self.subnet, first, last)
+            let is_usable = |part: &IpNet| {
+                let (first, last) = bounds(part);
+                has_usable_address(&self.subnet, first, last)
             };
-            pieces.retain(is_of_use);
+            parts.retain(is_usable);
             block
                 .into_iter()
-                .flat_map(move |block| pieces.clone().into_iter().map(move |piece| (block, piece)))
+                .flat_map(move |block| parts.clone().into_iter().map(move |part| (block, part)))
         })
     }
 }
 
 /// A part of a block that a node can do without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Spare {
+pub struct SpareRange {
     pub block: IpNet,
     /// The whole block, or a part that must become a block before it can be returned.
-    pub piece: IpNet,
+    pub part: IpNet,
 }
 
 /// The fewest nets that make up a range.
-fn nets(family: Family, first: u128, last: u128) -> Vec<IpNet> {
+fn range_to_nets(family: Family, first: u128, last: u128) -> Vec<IpNet> {
     match (
         address_from_u128(family, first),
         address_from_u128(family, last),
@@ -421,11 +436,11 @@ fn nets(family: Family, first: u128, last: u128) -> Vec<IpNet> {
     }
 }
 
-fn within(blocks: &BTreeMap<u128, Block>, number: u128) -> bool {
-    holding(blocks, number).is_some()
+fn is_in_blocks(blocks: &BTreeMap<u128, Block>, number: u128) -> bool {
+    block_containing(blocks, number).is_some()
 }
 
-fn holding(blocks: &BTreeMap<u128, Block>, number: u128) -> Option<&Block> {
+fn block_containing(blocks: &BTreeMap<u128, Block>, number: u128) -> Option<&Block> {
     let (_, block) = blocks.range(..=number).next_back()?;
     (number <= block.last).then_some(block)
 }
@@ -437,7 +452,7 @@ mod tests {
     use super::*;
     use crate::address::subnet::SubnetRequest;
 
-    const REST: Duration = Duration::from_secs(30);
+    const QUARANTINE: Duration = Duration::from_secs(30);
 
     fn at(seconds: u64) -> Instant {
         Instant::from_start(Duration::from_secs(seconds))
@@ -447,7 +462,7 @@ mod tests {
         text.parse().expect("a net")
     }
 
-    fn pool(subnet: &str, blocks: &[&str]) -> Pool {
+    fn pool(subnet: &str, blocks: &[&str]) -> AddressPool {
         let subnet = Subnet::new(&SubnetRequest {
             net: net(subnet),
             gateway: None,
@@ -455,20 +470,20 @@ mod tests {
             block_prefix: None,
         })
         .expect("a subnet");
-        let mut pool = Pool::new(subnet, REST);
+        let mut pool = AddressPool::new(subnet, QUARANTINE);
         let blocks = blocks.iter().map(|text| net(text));
         assert!(pool.set_blocks(blocks, Instant::default()).is_empty());
         pool
     }
 
     #[test]
-    fn addresses_come_in_order_without_those_of_the_network() {
+    fn addresses_are_allocated_in_order_skipping_reserved_ones() {
         let mut pool = pool("10.0.9.0/28", &["10.0.9.0/30", "10.0.9.12/30"]);
-        let picked: Vec<_> = std::iter::from_fn(|| pool.pick(at(0)).ok())
+        let allocated: Vec<_> = std::iter::from_fn(|| pool.allocate(at(0)).ok())
             .map(|address| address.to_string())
             .collect();
         assert_eq!(
-            picked,
+            allocated,
             [
                 "10.0.9.2",
                 "10.0.9.3",
@@ -477,52 +492,66 @@ mod tests {
                 "10.0.9.14"
             ]
         );
-        let error = pool.pick(at(0)).expect_err("empty").to_string();
+        let error = pool.allocate(at(0)).expect_err("empty").to_string();
         assert!(error.contains("2 address blocks"), "{error}");
     }
 
     #[test]
-    fn a_released_address_rests_and_comes_last() {
+    fn released_address_is_quarantined_and_reused_last() {
         let mut pool = pool("10.0.9.0/28", &["10.0.9.8/30"]);
-        let first = pool.pick(at(0)).expect("an address");
+        let first = pool.allocate(at(0)).expect("an address");
         pool.release(first, at(0));
         for _ in 0..3 {
-            assert_ne!(pool.pick(at(1)).expect("an address"), first);
+            assert_ne!(pool.allocate(at(1)).expect("an address"), first);
         }
-        assert!(pool.pick(at(29)).is_err());
-        assert_eq!(pool.pick(at(30)), Ok(first));
+        assert!(pool.allocate(at(29)).is_err());
+        assert_eq!(pool.allocate(at(30)), Ok(first));
     }
 
     #[test]
-    fn a_named_address_is_given_once_and_only_from_the_blocks() {
+    fn specific_address_is_allocated_once_and_only_if_leased() {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.0/28"]);
-        let mut take = |text: &str| pool.take(text.parse().expect("an address"));
+        let mut take = |text: &str| pool.allocate_specific(text.parse().expect("an address"));
         assert_eq!(take("10.0.9.5"), Ok(()));
         assert!(matches!(take("10.0.9.5"), Err(PoolError::InUse { .. })));
         assert!(matches!(take("10.0.9.1"), Err(PoolError::NotUsable { .. })));
-        assert!(matches!(take("10.0.9.20"), Err(PoolError::NotOurs { .. })));
+        assert!(matches!(
+            take("10.0.9.20"),
+            Err(PoolError::NotLeased { .. })
+        ));
         assert!(matches!(take("10.0.8.20"), Err(PoolError::Outside { .. })));
         assert!(matches!(take("fd00::1"), Err(PoolError::Outside { .. })));
     }
 
     #[test]
-    fn a_node_returns_what_it_will_not_need_soon() {
+    fn block_is_surplus_when_idle_and_not_needed_soon() {
         let mut pool = pool("fd00::/64", &["fd00::1:0/112", "fd00::2:0/112"]);
-        assert_eq!(pool.surplus(at(29)), None, "who asked for them is to come");
-        let address = pool.pick(at(30)).expect("an address");
-        assert_eq!(pool.surplus(at(30)), Some(net("fd00::2:0/112")));
-        pool.leave(net("fd00::2:0/112"));
-        assert_eq!(pool.surplus(at(30)), None);
-        assert!(pool.take("fd00::2:1".parse().expect("an address")).is_err());
+        assert_eq!(
+            pool.surplus_block(at(29)),
+            None,
+            "who asked for them is to come"
+        );
+        let address = pool.allocate(at(30)).expect("an address");
+        assert_eq!(pool.surplus_block(at(30)), Some(net("fd00::2:0/112")));
+        pool.start_returning(net("fd00::2:0/112"));
+        assert_eq!(pool.surplus_block(at(30)), None);
+        assert!(
+            pool.allocate_specific("fd00::2:1".parse().expect("an address"))
+                .is_err()
+        );
         pool.set_blocks([net("fd00::1:0/112")], at(0));
         pool.release(address, at(40));
-        assert_eq!(pool.surplus(at(69)), None, "others may still send there");
-        assert_eq!(pool.surplus(at(70)), Some(net("fd00::1:0/112")));
+        assert_eq!(
+            pool.surplus_block(at(69)),
+            None,
+            "others may still send there"
+        );
+        assert_eq!(pool.surplus_block(at(70)), Some(net("fd00::1:0/112")));
 
         let mut one = self::pool("10.0.9.0/24", &["10.0.9.8/32", "10.0.9.9/32"]);
-        one.pick(at(30)).expect("an address");
+        one.allocate(at(30)).expect("an address");
         assert_eq!(
-            one.surplus(at(30)),
+            one.surplus_block(at(30)),
             None,
             "the next endpoint waits for nobody"
         );
@@ -530,43 +559,43 @@ mod tests {
         // Of the first block two are for nobody.
         let mut first = self::pool("10.0.9.0/24", &["10.0.9.0/30", "10.0.9.4/30"]);
         for _ in 0..2 {
-            let address = first.pick(at(30)).expect("an address");
+            let address = first.allocate(at(30)).expect("an address");
             assert!(net("10.0.9.0/30").contains(&address), "{address}");
         }
-        assert_eq!(first.surplus(at(30)), None);
+        assert_eq!(first.surplus_block(at(30)), None);
     }
 
     #[test]
-    fn a_reserved_address_is_for_who_names_it() {
+    fn reserved_address_is_allocated_only_on_explicit_request() {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.8/31"]);
         let [first, second] = ["10.0.9.8", "10.0.9.9"].map(|text| text.parse().expect("one"));
         pool.reserve(first).expect("it is ours");
-        assert_eq!(pool.pick(at(0)), Ok(second));
-        assert!(pool.pick_rested(at(0)).is_err());
-        pool.take(first).expect("it is named");
+        assert_eq!(pool.allocate(at(0)), Ok(second));
+        assert!(pool.allocate_or_reuse(at(0)).is_err());
+        pool.allocate_specific(first).expect("it is named");
         pool.release(first, at(0));
         assert!(
-            pool.pick_rested(at(99)).is_err(),
+            pool.allocate_or_reuse(at(99)).is_err(),
             "it outlives its endpoint"
         );
         pool.set_blocks([], at(99));
         assert_eq!(pool.unleased().collect::<Vec<_>>(), [first, second]);
         pool.set_blocks([net("10.0.9.8/31")], at(99));
         pool.unreserve(first);
-        assert_eq!(pool.pick(at(99)), Ok(first));
+        assert_eq!(pool.allocate(at(99)), Ok(first));
     }
 
     #[test]
     fn the_largest_free_part_of_a_block_is_spare() {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.16/28", "10.0.9.40/32"]);
-        let heard = Duration::from_secs(3);
+        let propagation_delay = Duration::from_secs(3);
         let used = "10.0.9.17".parse().expect("an address");
-        pool.take(used).expect("it is ours");
-        let spare = |pool: &Pool, wanted: Option<&str>, now| {
-            let wanted = wanted.map(|text| text.parse().expect("an address"));
-            let spare = pool.spare(wanted, true, at(now), heard)?;
-            assert!(spare.block.contains(&spare.piece));
-            Some(spare.piece.to_string())
+        pool.allocate_specific(used).expect("it is ours");
+        let spare = |pool: &AddressPool, requested: Option<&str>, now| {
+            let requested = requested.map(|text| text.parse().expect("an address"));
+            let spare = pool.find_spare(requested, true, at(now), propagation_delay)?;
+            assert!(spare.block.contains(&spare.part));
+            Some(spare.part.to_string())
         };
         assert_eq!(spare(&pool, None, 2), None, "it has just come");
         assert_eq!(spare(&pool, None, 3).as_deref(), Some("10.0.9.24/29"));
@@ -575,56 +604,58 @@ mod tests {
             Some("10.0.9.18/31")
         );
         assert_eq!(spare(&pool, Some("10.0.9.17"), 3), None);
-        let whole = pool.spare(None, false, at(3), heard).expect("one is free");
-        assert_eq!(whole.piece, net("10.0.9.40/32"));
+        let whole = pool
+            .find_spare(None, false, at(3), propagation_delay)
+            .expect("one is free");
+        assert_eq!(whole.part, net("10.0.9.40/32"));
         pool.release(used, at(3));
         assert_eq!(spare(&pool, Some("10.0.9.17"), 5), None);
         assert_eq!(
             spare(&pool, Some("10.0.9.17"), 6).as_deref(),
             Some("10.0.9.16/28")
         );
-        pool.leave(net("10.0.9.16/28"));
+        pool.start_returning(net("10.0.9.16/28"));
         assert_eq!(spare(&pool, None, 6).as_deref(), Some("10.0.9.40/32"));
     }
 
     #[test]
-    fn an_address_rests_only_while_there_are_others() {
+    fn oldest_quarantined_address_is_reused_when_pool_is_empty() {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.8/31"]);
-        let first = pool.pick(at(0)).expect("one");
-        let second = pool.pick(at(0)).expect("another");
+        let first = pool.allocate(at(0)).expect("one");
+        let second = pool.allocate(at(0)).expect("another");
         pool.release(second, at(1));
         pool.release(first, at(2));
-        assert!(pool.pick(at(3)).is_err());
-        assert_eq!(pool.pick_rested(at(3)), Ok(second));
-        assert_eq!(pool.pick_rested(at(3)), Ok(first));
-        assert!(pool.pick_rested(at(3)).is_err());
+        assert!(pool.allocate(at(3)).is_err());
+        assert_eq!(pool.allocate_or_reuse(at(3)), Ok(second));
+        assert_eq!(pool.allocate_or_reuse(at(3)), Ok(first));
+        assert!(pool.allocate_or_reuse(at(3)).is_err());
     }
 
     #[test]
-    fn addresses_of_a_lost_block_are_named_and_not_given_again() {
+    fn addresses_of_lost_block_are_reported_and_not_reallocated() {
         let mut pool = pool("10.0.9.0/24", &["10.0.9.0/28"]);
-        let address = pool.pick(at(0)).expect("an address");
+        let address = pool.allocate(at(0)).expect("an address");
         assert_eq!(pool.set_blocks([net("10.0.9.16/28")], at(0)), [address]);
         pool.release(address, at(0));
-        assert_eq!(pool.used(), 0);
-        assert!(pool.take(address).is_err());
+        assert_eq!(pool.used_count(), 0);
+        assert!(pool.allocate_specific(address).is_err());
     }
 
     proptest! {
         #[test]
-        fn no_address_is_given_twice(steps in proptest::collection::vec((0_u8..4, 0_u8..32), 0..200)) {
+        fn no_address_is_allocated_twice(steps in proptest::collection::vec((0_u8..4, 0_u8..32), 0..200)) {
             let mut pool = pool("10.0.9.0/27", &["10.0.9.0/28", "10.0.9.20/32"]);
             let mut used = BTreeSet::new();
-            for (time, (what, which)) in (0..).zip(steps) {
-                match what {
+            for (time, (operation, which)) in (0..).zip(steps) {
+                match operation {
                     0 | 1 => {
-                        if let Ok(address) = pool.pick(at(time)) {
+                        if let Ok(address) = pool.allocate(at(time)) {
                             prop_assert!(used.insert(address), "{} twice", address);
                         }
                     }
                     2 => {
                         let address = IpAddr::from([10, 0, 9, which]);
-                        if pool.take(address).is_ok() {
+                        if pool.allocate_specific(address).is_ok() {
                             prop_assert!(used.insert(address), "{} twice", address);
                         }
                     }
@@ -636,7 +667,7 @@ mod tests {
                         }
                     }
                 }
-                prop_assert_eq!(pool.used(), used.len());
+                prop_assert_eq!(pool.used_count(), used.len());
             }
         }
     }

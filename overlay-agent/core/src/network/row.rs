@@ -14,30 +14,30 @@ use crate::{
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct NetworkFacts {
+pub struct NetworkAttributes {
     /// In an operator's words.
     pub description: String,
 }
 
-impl RowValue for NetworkFacts {
+impl RowValue for NetworkAttributes {
     const KIND: &'static str = "network";
 }
 
-impl ManagerRowValue for NetworkFacts {
+impl ManagerRowValue for NetworkAttributes {
     const READERS: RowReaders = RowReaders::Nodes;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a description must be a single line of at most {} bytes{REMEDY}shorten it",
-    NetworkFacts::MAX_DESCRIPTION
+    NetworkAttributes::MAX_DESCRIPTION
 )]
 pub struct DescriptionError;
 
-impl NetworkFacts {
+impl NetworkAttributes {
     pub const MAX_DESCRIPTION: usize = 512;
 
-    pub fn of(rows: &Rows, network: Vni) -> Self {
+    pub fn from_rows(rows: &Rows, network: Vni) -> Self {
         log::read(rows, RowSubject::Network(network), "")
     }
 
@@ -49,7 +49,7 @@ impl NetworkFacts {
         }
     }
 
-    pub fn write(&self, rows: &Rows, network: Vni) -> RowWrite {
+    pub fn to_row_write(&self, rows: &Rows, network: Vni) -> RowWrite {
         RowWrite::set(rows, RowSubject::Network(network), "", self)
     }
 }

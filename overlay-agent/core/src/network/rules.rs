@@ -53,7 +53,7 @@ pub enum RuleError {
         "`{0}` is not a valid constraint{REMEDY}write `node.KEY==VALUE`, `node.KEY!=VALUE`, \
          `node.KEY` or `!node.KEY`, or the same with `endpoint.` in place of `node.`"
     )]
-    Form(String),
+    Syntax(String),
     /// The label in the rule is not valid.
     #[error(transparent)]
     Label(#[from] crate::cluster::names::NameError),
@@ -79,15 +79,15 @@ impl FromStr for Rule {
     type Err = RuleError;
 
     fn from_str(text: &str) -> Result<Self, RuleError> {
-        let form = || RuleError::Form(sanitize_for_error(text));
+        let syntax_error = || RuleError::Syntax(sanitize_for_error(text));
         let (absent, rest) = match text.strip_prefix('!') {
             Some(rest) => (true, rest),
             None => (false, text),
         };
-        let (subject, rest) = match rest.split_once('.').ok_or_else(form)? {
+        let (subject, rest) = match rest.split_once('.').ok_or_else(syntax_error)? {
             ("node", rest) => (RuleSubject::Node, rest),
             ("endpoint", rest) => (RuleSubject::Endpoint, rest),
-            _ => return Err(form()),
+            _ => return Err(syntax_error()),
         };
         // A key has neither `=` nor `!`, so the first of either ends it.
         let end = rest.find(['=', '!']).unwrap_or(rest.len());
@@ -102,7 +102,7 @@ impl FromStr for Rule {
             rest.strip_prefix("!=")
                 .map(|value| Condition::IsNot(value.to_owned()))
         }
-        .ok_or_else(form)?;
+        .ok_or_else(syntax_error)?;
         let value = match &condition {
             Condition::Is(value) | Condition::IsNot(value) => value,
             Condition::Present | Condition::Absent => "",
@@ -157,11 +157,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_holds_by_the_labels() {
+    fn rules_match_labels() {
         let labels = [("zone", "a"), ("com.example.tier", "db")]
             .map(|(key, value)| (key.to_owned(), value.to_owned()));
         let labels = Labels::new(BTreeMap::from(labels)).expect("labels");
-        for (rule, holds) in [
+        for (rule, expected) in [
             ("node.zone==a", true),
             ("node.zone==b", false),
             ("node.zone!=b", true),
@@ -172,12 +172,12 @@ mod tests {
             ("endpoint.com.example.tier==db", true),
         ] {
             let rule: Rule = rule.parse().expect(rule);
-            assert_eq!(rule.holds(&labels), holds, "{rule}");
+            assert_eq!(rule.holds(&labels), expected, "{rule}");
         }
     }
 
     #[test]
-    fn another_text_is_refused() {
+    fn malformed_rules_are_rejected() {
         for text in [
             "",
             "zone==a",
@@ -193,12 +193,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_noise(text in "\\PC{0,40}") {
+        fn arbitrary_text_never_panics(text in "\\PC{0,40}") {
             let _ = text.parse::<Rule>();
         }
 
         #[test]
-        fn parse_back(text in "!?(node|endpoint)\\.[a-z.]{1,9}((==|!=)[ -~]{0,9})?") {
+        fn rule_round_trips_through_text(text in "!?(node|endpoint)\\.[a-z.]{1,9}((==|!=)[ -~]{0,9})?") {
             if let Ok(rule) = text.parse::<Rule>() {
                 prop_assert_eq!(rule.to_string(), text);
             }

@@ -10,7 +10,7 @@ use crate::{cluster::names::NetworkName, diagnostic::REMEDY};
 
 /// Why a network gets no VNI, or not the requested one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum VniRefusal {
+pub enum VniError {
     /// Another network has the VNI.
     #[error(
         "VNI {vni} belongs to network {holder}{REMEDY}choose another VNI, or omit it to have one \
@@ -38,7 +38,7 @@ pub enum VniRefusal {
 
 /// The VNIs that have been assigned. The networks know which of them are in use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Vnis {
+pub struct VniAllocator {
     /// The next VNI to assign. All lower ones have been assigned in this pass through the range.
     next: u32,
     /// VNIs that networks requested explicitly, from `next` on. They count as assigned.
@@ -47,7 +47,7 @@ pub struct Vnis {
     closing: BTreeMap<Vni, u32>,
 }
 
-impl Default for Vnis {
+impl Default for VniAllocator {
     fn default() -> Self {
         Self {
             next: Vni::MIN,
@@ -57,9 +57,9 @@ impl Default for Vnis {
     }
 }
 
-impl Vnis {
+impl VniAllocator {
     /// Most explicitly requested VNIs that are remembered.
-    pub const MAX_NAMED: usize = 65_536;
+    pub const MAX_EXPLICIT: usize = 65_536;
 
     /// VNIs that are skipped when a backup is restored, because networks created since the backup
     /// may have them.
@@ -67,11 +67,11 @@ impl Vnis {
 
     /// Assigns a VNI of the range that no network has, and that none has had since the range was
     /// last exhausted.
-    pub fn give(
+    pub fn allocate(
         &mut self,
         (first, last): (Vni, Vni),
         in_use: impl Fn(Vni) -> bool,
-    ) -> Result<Vni, VniRefusal> {
+    ) -> Result<Vni, VniError> {
         let free = |vni: &Vni| !in_use(*vni) && !self.closing.contains_key(vni);
         let from = |start: u32| {
             (start.max(first.get())..=last.get())
@@ -79,9 +79,9 @@ impl Vnis {
                 .filter(free)
         };
         let fresh = from(self.next).find(|vni| !self.named.contains(vni));
-        let again = || from(first.get()).next();
-        let Some(vni) = fresh.or_else(again) else {
-            return Err(VniRefusal::Exhausted { first, last });
+        let reused = || from(first.get()).next();
+        let Some(vni) = fresh.or_else(reused) else {
+            return Err(VniError::Exhausted { first, last });
         };
         if fresh.is_none() {
             self.named.clear();
@@ -93,18 +93,22 @@ impl Vnis {
     }
 
     /// Assigns the VNI that a network requests.
-    pub fn name(&mut self, vni: Vni, holder: Option<&NetworkName>) -> Result<(), VniRefusal> {
+    pub fn allocate_specific(
+        &mut self,
+        vni: Vni,
+        holder: Option<&NetworkName>,
+    ) -> Result<(), VniError> {
         if let Some(holder) = holder {
             let holder = holder.clone();
-            return Err(VniRefusal::Taken { vni, holder });
+            return Err(VniError::Taken { vni, holder });
         }
         if let Some(&epoch) = self.closing.get(&vni) {
-            return Err(VniRefusal::Closing { vni, epoch });
+            return Err(VniError::Closing { vni, epoch });
         }
         if vni.get() >= self.next {
-            if self.named.len() >= Self::MAX_NAMED {
-                let limit = Self::MAX_NAMED;
-                return Err(VniRefusal::TooManyNamed { limit });
+            if self.named.len() >= Self::MAX_EXPLICIT {
+                let limit = Self::MAX_EXPLICIT;
+                return Err(VniError::TooManyNamed { limit });
             }
             self.named.insert(vni);
         }
@@ -117,11 +121,11 @@ impl Vnis {
     }
 
     /// Frees the VNIs that wait for an epoch below `oldest`.
-    pub fn retired(&mut self, oldest: u32) {
+    pub fn free_retired(&mut self, oldest: u32) {
         self.closing.retain(|_, epoch| *epoch >= oldest);
     }
 
-    pub fn restored(&mut self) {
+    pub fn skip_after_restore(&mut self) {
         self.next = self.next.saturating_add(Self::RESTORE_GAP);
         self.named.retain(|vni| vni.get() >= self.next);
     }
@@ -144,44 +148,44 @@ mod tests {
     }
 
     #[test]
-    fn none_comes_back_before_the_range_is_exhausted() {
-        let mut vnis = Vnis::default();
-        let mut give = |in_use: &[u32]| {
-            vnis.give(range(), |vni| in_use.contains(&vni.get()))
+    fn vni_is_not_reused_until_range_is_exhausted() {
+        let mut vnis = VniAllocator::default();
+        let mut allocate = |in_use: &[u32]| {
+            vnis.allocate(range(), |vni| in_use.contains(&vni.get()))
                 .map(Vni::get)
         };
         assert_eq!(
-            [give(&[]), give(&[]), give(&[])],
+            [allocate(&[]), allocate(&[]), allocate(&[])],
             [Ok(5000), Ok(5001), Ok(5002)]
         );
-        assert_eq!(give(&[5000]), Ok(5003));
-        assert_eq!(give(&[5000]), Ok(5001), "a second round");
+        assert_eq!(allocate(&[5000]), Ok(5003));
+        assert_eq!(allocate(&[5000]), Ok(5001), "a second round");
         let all = [5000, 5001, 5002, 5003];
-        assert!(matches!(give(&all), Err(VniRefusal::Exhausted { .. })));
+        assert!(matches!(allocate(&all), Err(VniError::Exhausted { .. })));
     }
 
     #[test]
-    fn a_named_one_is_not_given_later_in_the_round() {
-        let mut vnis = Vnis::default();
-        vnis.name(vni(5001), None).expect("free");
-        assert_eq!(vnis.give(range(), |_| false), Ok(vni(5000)));
-        assert_eq!(vnis.give(range(), |_| false), Ok(vni(5002)));
+    fn explicitly_requested_vni_is_skipped_by_allocation() {
+        let mut vnis = VniAllocator::default();
+        vnis.allocate_specific(vni(5001), None).expect("free");
+        assert_eq!(vnis.allocate(range(), |_| false), Ok(vni(5000)));
+        assert_eq!(vnis.allocate(range(), |_| false), Ok(vni(5002)));
         let holder = NetworkName::new("web").expect("a name");
-        assert!(vnis.name(vni(5002), Some(&holder)).is_err());
+        assert!(vnis.allocate_specific(vni(5002), Some(&holder)).is_err());
     }
 
     #[test]
-    fn one_that_nodes_may_still_use_waits_for_its_epoch() {
-        let mut vnis = Vnis::default();
+    fn closing_vni_is_freed_when_epoch_retires() {
+        let mut vnis = VniAllocator::default();
         vnis.close(vni(5000), 7);
         assert!(matches!(
-            vnis.name(vni(5000), None),
-            Err(VniRefusal::Closing { .. })
+            vnis.allocate_specific(vni(5000), None),
+            Err(VniError::Closing { .. })
         ));
-        assert_eq!(vnis.give(range(), |_| false), Ok(vni(5001)));
-        vnis.retired(7);
-        assert!(vnis.name(vni(5000), None).is_err());
-        vnis.retired(8);
-        vnis.name(vni(5000), None).expect("free");
+        assert_eq!(vnis.allocate(range(), |_| false), Ok(vni(5001)));
+        vnis.free_retired(7);
+        assert!(vnis.allocate_specific(vni(5000), None).is_err());
+        vnis.free_retired(8);
+        vnis.allocate_specific(vni(5000), None).expect("free");
     }
 }

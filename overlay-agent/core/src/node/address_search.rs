@@ -11,7 +11,7 @@ use overlay_ebpf::abi::Vni;
 use crate::{
     address::family::Family,
     cluster::id::NodeId,
-    network::blocks::{AddressRequest, BlockRefusal, size},
+    network::blocks::{AddressReleaseRequest, BlockError, size},
     node::Member,
     replicated::command::Command,
 };
@@ -38,7 +38,7 @@ pub enum SearchStep {
     Ask {
         node: NodeId,
         at: SocketAddr,
-        request: AddressRequest,
+        request: AddressReleaseRequest,
     },
     /// There is none.
     Nowhere,
@@ -50,28 +50,28 @@ impl AddressSearch {
         &mut self,
         member: &Member,
         command: &Command,
-        refusal: &BlockRefusal,
+        refusal: &BlockError,
     ) -> SearchStep {
         let (holders, request) = match (command, refusal) {
             (
                 Command::LeaseBlock {
                     network, family, ..
                 },
-                BlockRefusal::Exhausted { .. } | BlockRefusal::Closing { .. },
+                BlockError::Exhausted { .. } | BlockError::Closing { .. },
             ) => {
                 if !self.rested {
                     self.rested = true;
                     return SearchStep::Again;
                 }
-                let request = AddressRequest {
+                let request = AddressReleaseRequest {
                     network: *network,
                     family: *family,
                     address: None,
                 };
                 (member.holders_of_spares(*network, *family), request)
             }
-            (Command::ClaimBlock { network, block, .. }, BlockRefusal::Taken { holder, .. }) => {
-                let request = AddressRequest {
+            (Command::ClaimBlock { network, block, .. }, BlockError::Taken { holder, .. }) => {
+                let request = AddressReleaseRequest {
                     network: *network,
                     family: Family::from_address(block.addr()),
                     address: Some(block.addr()),
@@ -79,7 +79,7 @@ impl AddressSearch {
                 (vec![*holder], request)
             }
             // This node has given a block up, and its view does not show that yet.
-            (_, BlockRefusal::Unknown { .. }) => return SearchStep::Later,
+            (_, BlockError::Unknown { .. }) => return SearchStep::Later,
             _ => return SearchStep::Nowhere,
         };
         let mut holders = holders

@@ -16,7 +16,7 @@ use crate::{
         self,
         reservation::{Reservation, ReservationNotFound, ReservationRequest},
     },
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     replicated::command::Command,
     time::Instant,
 };
@@ -162,7 +162,7 @@ impl Member {
     /// What to propose so that another node gets an address that this one can do without, see [`Endpoints::yield_address`](attach::LocalEndpoints::yield_address).
     pub fn give_up(
         &mut self,
-        request: &AddressRequest,
+        request: &AddressReleaseRequest,
         split: bool,
         now: Instant,
     ) -> Option<Command> {
@@ -171,7 +171,7 @@ impl Member {
     }
 
     /// Whether [`Self::give_up`] would find an address at this time if nothing changes.
-    pub fn can_give_up(&self, request: &AddressRequest, split: bool, at: Instant) -> bool {
+    pub fn can_give_up(&self, request: &AddressReleaseRequest, split: bool, at: Instant) -> bool {
         self.endpoints.can_yield_address(request, split, at)
     }
 

@@ -12,8 +12,8 @@ use crate::{
     diagnostic::REMEDY,
     key::epochs::EpochError,
     network::{
-        blocks::BlockRefusal,
-        networks::{AttachRefusal, NetworkRefusal},
+        blocks::BlockError,
+        networks::{AttachPolicyError, NetworkError},
     },
     replicated::row_error::RowRefusal,
     time::Timestamp,
@@ -49,9 +49,9 @@ pub enum CommandRefusal {
     #[error(transparent)]
     Authority(#[from] RootRotationError),
     #[error(transparent)]
-    Network(#[from] NetworkRefusal),
+    Network(#[from] NetworkError),
     #[error(transparent)]
-    Block(#[from] BlockRefusal),
+    Block(#[from] BlockError),
     #[error(transparent)]
     Epoch(#[from] EpochError),
     #[error(transparent)]
@@ -80,7 +80,7 @@ pub enum CommandRefusal {
     )]
     LabelsExclude {
         name: NodeName,
-        broken: AttachRefusal,
+        broken: AttachPolicyError,
     },
     #[error(transparent)]
     Row(#[from] RowRefusal),

@@ -34,7 +34,7 @@ use crate::{
         schedule::EpochSecrets,
     },
     network::{
-        blocks::Blocks,
+        blocks::AddressBlocks,
         networks::{ClusterNetwork, NetworkRequest, Networks},
     },
     time::Timestamp,
@@ -96,7 +96,7 @@ pub struct Cluster {
     roster: MemberList,
     tokens: Tokens,
     networks: Networks,
-    blocks: Blocks,
+    blocks: AddressBlocks,
     epochs: Epochs,
     settings: ClusterSettings,
     changes: Changes,
@@ -136,7 +136,7 @@ impl Cluster {
             roster,
             tokens,
             networks: Networks::default(),
-            blocks: Blocks::default(),
+            blocks: AddressBlocks::default(),
             epochs,
             settings,
             changes: Changes::default(),
@@ -179,7 +179,7 @@ impl Cluster {
         &self.networks
     }
 
-    pub const fn blocks(&self) -> &Blocks {
+    pub const fn blocks(&self) -> &AddressBlocks {
         &self.blocks
     }
 
@@ -334,7 +334,7 @@ impl Cluster {
             } => {
                 self.roster.present_member(&node)?;
                 let network = self.networks.get(network)?;
-                self.blocks.give_back(network, &node, block)?;
+                self.blocks.release(network, &node, block)?;
                 Ok(self.changed(LogChange::Blocks(node)))
             }
 
@@ -355,8 +355,8 @@ impl Cluster {
             }
             Command::RetireEpoch { expected } => {
                 let oldest = self.epochs.retire(now, expected)?;
-                self.blocks.retired(oldest);
-                self.networks.retired(oldest);
+                self.blocks.free_retired(oldest);
+                self.networks.free_retired(oldest);
                 Ok(self.changed(LogChange::Epochs))
             }
             Command::SetRotationPolicy(policy) => {
@@ -395,7 +395,7 @@ impl Cluster {
         self.epochs.restore(now, next)?;
         self.tokens = tokens;
         self.roster.skip_indices_after_restore();
-        self.networks.restored();
+        self.networks.skip_vnis_after_restore();
         Ok(self.changed(LogChange::Epochs))
     }
 
@@ -406,7 +406,8 @@ impl Cluster {
         applicant: JoinCandidate,
     ) -> Result<CommandOutcome, CommandRefusal> {
         let role = self.tokens.role_of(self.id, token, now)?;
-        self.networks.check_node(applicant.contact.addresses())?;
+        self.networks
+            .check_node_addresses(applicant.contact.addresses())?;
         let node = applicant.key.id();
         let (index, admission) = self.roster.join(now, applicant, role)?;
         self.changed(LogChange::Member(node));
@@ -419,7 +420,7 @@ impl Cluster {
     }
 
     fn renew(&mut self, node: &NodeId, contact: Contact) -> Result<CommandOutcome, CommandRefusal> {
-        self.networks.check_node(contact.addresses())?;
+        self.networks.check_node_addresses(contact.addresses())?;
         self.roster.set_contact(node, contact)?;
         Ok(self.changed(LogChange::Member(*node)))
     }
@@ -457,7 +458,7 @@ impl Cluster {
     /// Closes the address blocks of a node that is gone. The node knows all epochs that are kept
     /// now, so its addresses are free only when those have retired.
     fn gone(&mut self, node: &NodeId) -> CommandOutcome {
-        self.blocks.close(node, self.epochs.newest());
+        self.blocks.close_node_blocks(node, self.epochs.newest());
         rows::remove_node_rows(&mut self.rows, *node);
         self.changed(LogChange::Blocks(*node));
         self.changed(LogChange::Member(*node))
@@ -505,7 +506,7 @@ impl Cluster {
         for node in self.blocks.holders(vni) {
             self.changed(LogChange::Blocks(node));
         }
-        self.blocks.remove(vni);
+        self.blocks.remove_network(vni);
         self.networks.remove(vni, had_blocks, self.epochs.newest());
         rows::remove_network_rows(&mut self.rows, vni);
         self.changed(LogChange::Network(vni));
@@ -592,14 +593,17 @@ impl Cluster {
             })
         };
         let blocks = || {
-            self.blocks.fault(
+            self.blocks.find_inconsistency(
                 |vni| networks.get(vni).ok(),
                 |node| self.roster.present_member(node).is_ok(),
             )
         };
         let hidden = || {
             let addresses = node_addresses(&self.roster).map(|(address, _)| address);
-            networks.check_node(addresses).err().map(|e| e.to_string())
+            networks
+                .check_node_addresses(addresses)
+                .err()
+                .map(|e| e.to_string())
         };
         let tokens = || {
             let same = self.tokens.worker.secret == self.tokens.manager.secret;
@@ -607,7 +611,7 @@ impl Cluster {
         };
         members()
             .or_else(|| self.authorities.find_inconsistency(self.id))
-            .or_else(|| networks.fault())
+            .or_else(|| networks.find_inconsistency())
             .or_else(blocks)
             .or_else(labels)
             .or_else(hidden)

@@ -4,7 +4,7 @@ use overlay_core::{
     cluster::{log::tokens::JoinTokenError, member_list::MemberListError},
     endpoint::attach::{EndpointError, EndpointNotFound, exposed::ExposureError},
     key::epochs::EpochError,
-    network::{networks::NetworkRefusal, pool::PoolError},
+    network::{networks::NetworkError, pool::PoolError},
     replicated::{
         refusal::CommandRefusal,
         row_error::{OwnedRefusal, RowRefusal, ServiceRefusal},
@@ -45,14 +45,14 @@ fn of_roster(refusal: &MemberListError) -> Code {
     }
 }
 
-fn of_network(refusal: &NetworkRefusal) -> Code {
+fn of_network(refusal: &NetworkError) -> Code {
     match refusal {
-        NetworkRefusal::Unknown(_) => Code::NotFound,
-        NetworkRefusal::Subnet(_)
-        | NetworkRefusal::Subnets { .. }
-        | NetworkRefusal::Mtu(_)
-        | NetworkRefusal::TooManyRules { .. } => Code::BadRequest,
-        NetworkRefusal::Attach(_) => Code::Forbidden,
+        NetworkError::Unknown(_) => Code::NotFound,
+        NetworkError::Subnet(_)
+        | NetworkError::Subnets { .. }
+        | NetworkError::Mtu(_)
+        | NetworkError::TooManyRules { .. } => Code::BadRequest,
+        NetworkError::Attach(_) => Code::Forbidden,
         _ => Code::Conflict,
     }
 }
@@ -96,7 +96,7 @@ impl From<&EndpointNotFound> for ApiError {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::{cluster::id::NodeId, network::networks::AttachRefusal};
+    use overlay_core::{cluster::id::NodeId, network::networks::AttachPolicyError};
 
     use super::*;
 
@@ -106,7 +106,7 @@ mod tests {
         let error = ApiError::from(&CommandRefusal::Roster(unknown));
         assert_eq!(error.code, Code::NotFound);
         assert_eq!(error.remedy, "list the nodes with `overlay node ls`");
-        let managed = AttachRefusal::Managed {
+        let managed = AttachPolicyError::Managed {
             network: "n".parse().unwrap(),
         };
         let error = ApiError::from(&EndpointError::NotAllowed(managed));

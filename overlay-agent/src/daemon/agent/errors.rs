@@ -123,19 +123,18 @@ pub fn attach_error(error: &AttachError) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use overlay_core::network::networks::NetworkRefusal;
+    use overlay_core::network::networks::NetworkError;
 
     use super::*;
 
     #[test]
     fn what_no_cluster_would_take_is_a_bad_request() {
-        let code =
-            |refusal: NetworkRefusal| propose(&CommandProposalError::Log(refusal.into())).code;
+        let code = |refusal: NetworkError| propose(&CommandProposalError::Log(refusal.into())).code;
         assert_eq!(
-            code(NetworkRefusal::TooManyRules { given: 99 }),
+            code(NetworkError::TooManyRules { given: 99 }),
             Code::BadRequest
         );
-        assert_eq!(code(NetworkRefusal::Full { limit: 9 }), Code::Conflict);
+        assert_eq!(code(NetworkError::Full { limit: 9 }), Code::Conflict);
     }
 
     #[test]

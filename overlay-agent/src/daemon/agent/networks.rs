@@ -8,8 +8,8 @@ use overlay_core::{
     cluster::id::NodeId,
     endpoint::gateway,
     network::{
-        networks::{ClusterNetwork, NetworkRefusal, NetworkRequest},
-        row::NetworkFacts,
+        networks::{ClusterNetwork, NetworkError, NetworkRequest},
+        row::NetworkAttributes,
     },
     replicated::{
         command::{Command, CommandOutcome},
@@ -114,7 +114,7 @@ impl NetworkApi {
                 Ok(outcome) => return Ok(outcome),
                 // This manager has not heard of that network yet.
                 Err(error) => match error.refusal() {
-                    Some(CommandRefusal::Network(NetworkRefusal::Overlap { other, .. }))
+                    Some(CommandRefusal::Network(NetworkError::Overlap { other, .. }))
                         if !taken.contains(other) =>
                     {
                         taken.push(*other);
@@ -145,7 +145,7 @@ impl NetworkApi {
         });
         Ok(NetworkDetail {
             network: Network::from(&network),
-            description: NetworkFacts::of(&rows(&running), network.vni).description,
+            description: NetworkAttributes::from_rows(&rows(&running), network.vni).description,
             endpoints: endpoints_of(&running, Some(network.vni), true),
             blocks: blocks
                 .into_iter()
@@ -165,7 +165,7 @@ impl NetworkApi {
         let running = self.current.running()?;
         let vni = find(&running, &wanted)?.vni;
         let rows = rows(&running);
-        let mut facts = NetworkFacts::of(&rows, vni);
+        let mut facts = NetworkAttributes::from_rows(&rows, vni);
         if let Some(description) = update.description {
             facts.description = description;
         }
@@ -173,9 +173,10 @@ impl NetworkApi {
             .check()
             .map_err(|error| ApiError::bad_request(&error))?;
         check_rows_are_read(&running)?;
-        let write = Command::WriteRows(facts.write(&rows, vni));
+        let write = Command::WriteRows(facts.to_row_write(&rows, vni));
         running.upstream.propose(write).await?;
-        let written = || (NetworkFacts::of(&lookup::rows(&running), vni) == facts).then_some(());
+        let written =
+            || (NetworkAttributes::from_rows(&lookup::rows(&running), vni) == facts).then_some(());
         let _seen = seen(&running, written).await;
         self.network(wanted)
     }
@@ -200,7 +201,7 @@ impl NetworkApi {
             tries += 1;
             match error.refusal() {
                 // Nodes return addresses at any time, and the log of this manager may lag.
-                Some(CommandRefusal::Network(NetworkRefusal::HasBlocks { blocks, .. }))
+                Some(CommandRefusal::Network(NetworkError::HasBlocks { blocks, .. }))
                     if tries < TRIES =>
                 {
                     discard = *blocks;

@@ -28,7 +28,7 @@ use overlay_core::{
         rotation::{Acknowledgement, RotationDigest},
         schedule::EpochSecrets,
     },
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
         view::{Update, Version},
@@ -487,7 +487,7 @@ impl Connection {
     }
 
     /// Asks the node to return an address to the managers.
-    pub async fn give_up(&mut self, address: AddressRequest) -> Result<(), ClientError> {
+    pub async fn give_up(&mut self, address: AddressReleaseRequest) -> Result<(), ClientError> {
         match self
             .request(&MemberRequest::ReleaseAddress(address))
             .await?

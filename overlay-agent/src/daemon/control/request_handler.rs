@@ -21,7 +21,7 @@ use overlay_core::{
         renew::{CertificateRenewalError, RenewRequest, RenewResponse, RenewedCertificate},
     },
     key::rotation::{Acknowledgement, RotationDigest},
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
@@ -105,7 +105,7 @@ pub trait ControlBackend: Send + Sync + 'static {
     /// Answers one message of an anti-entropy exchange.
     fn sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
     /// Returns such an address to the managers, if this node can do without; whether it has.
-    fn give_up(&self, request: AddressRequest) -> BoxFuture<'_, bool> {
+    fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         let _ = request;
         Box::pin(async { false })
     }

@@ -11,7 +11,7 @@ use overlay_core::{
     },
     diagnostic::{Message, REMEDY},
     key::epochs::{RotationPhase, RotationReason},
-    network::blocks::BlockRefusal,
+    network::blocks::BlockError,
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
@@ -120,7 +120,7 @@ impl Inner {
             };
             match written {
                 // A manager that has just begun to lead may not have applied all that was decided before.
-                Err(CommandProposalError::Log(CommandRefusal::Block(BlockRefusal::Taken {
+                Err(CommandProposalError::Log(CommandRefusal::Block(BlockError::Taken {
                     ..
                 }))) if attempts < ATTEMPTS && matches!(command, Command::LeaseBlock { .. }) => {
                     sleep(self.setup.timing.heartbeat).await;

@@ -13,7 +13,7 @@ use overlay_core::{
         EndpointError,
         leases::{PROPAGATION_DELAY, view_reflects_outcome},
     },
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     node::{
         Member, MemberAttachError,
         address_search::{AddressSearch, SearchStep},
@@ -165,7 +165,7 @@ impl AddressLeaser {
     }
 
     /// Asks another node to return an address; whether it has.
-    async fn ask(&self, node: NodeId, at: SocketAddr, request: AddressRequest) -> bool {
+    async fn ask(&self, node: NodeId, at: SocketAddr, request: AddressReleaseRequest) -> bool {
         let asked = async {
             let mut connection = self.upstream.client().connect(at, node).await?;
             connection.give_up(request).await
@@ -240,7 +240,7 @@ impl AddressLeaser {
     }
 
     /// Returns an address to the managers, because another node asks for it; whether there was one.
-    pub async fn give_up(&self, request: AddressRequest) -> bool {
+    pub async fn give_up(&self, request: AddressReleaseRequest) -> bool {
         let begun = Instant::now();
         let mut split = true;
         while begun.elapsed() < ASK && !self.stop.is_stopped() {

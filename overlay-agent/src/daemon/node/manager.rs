@@ -29,7 +29,7 @@ use overlay_core::{
     },
     diagnostic::Message,
     key::rotation::{Acknowledgement, RotationDigest},
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::{Cluster, LogState},
@@ -94,7 +94,7 @@ pub(super) trait RunningNode: Send + Sync {
     fn machine(&self) -> &SharedMachine;
 
     /// Releases an address that another node requests. Returns whether one was released.
-    fn give_up(&self, request: AddressRequest) -> BoxFuture<'_, bool>;
+    fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool>;
 
     /// Responds to a cluster-wide query from another node.
     fn answer_query(
@@ -389,7 +389,7 @@ impl ControlBackend for ManagerPart {
             .with(|member, now, rng| member.answer_sync(peer, message, now, rng))
     }
 
-    fn give_up(&self, request: AddressRequest) -> BoxFuture<'_, bool> {
+    fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             match self.node() {
                 Some(node) => node.give_up(request).await,

@@ -72,7 +72,7 @@ use overlay_core::{
     cluster::{identity::node_key::NodeKey, member::Contact},
     control::handler::Caller,
     diagnostic::Message,
-    network::blocks::AddressRequest,
+    network::blocks::AddressReleaseRequest,
     replicated::command::Command,
 };
 use tokio::{task::JoinSet, time::timeout};
@@ -209,7 +209,7 @@ impl RunningNode for Node {
         &self.machine
     }
 
-    fn give_up(&self, request: AddressRequest) -> BoxFuture<'_, bool> {
+    fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         Box::pin(self.leaser.give_up(request))
     }
 

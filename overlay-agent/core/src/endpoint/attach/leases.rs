@@ -9,7 +9,7 @@ use super::LocalEndpoints;
 use crate::{
     address::family::{Family, bounds},
     cluster::member::Availability,
-    network::blocks::{AddressRequest, size},
+    network::blocks::{AddressReleaseRequest, size},
     replicated::{
         command::{Command, CommandOutcome},
         view::ClusterView,
@@ -41,15 +41,17 @@ impl LocalEndpoints {
             return unleased;
         }
         for ((vni, _), pool) in &mut self.pools {
-            let returning = pool.leaving().first().copied();
-            if let Some(block) = returning.or_else(|| pool.surplus(now)) {
-                pool.leave(block);
+            let returning = pool.returning().first().copied();
+            if let Some(block) = returning.or_else(|| pool.surplus_block(now)) {
+                pool.start_returning(block);
                 return Some(return_block_command(view, *vni, block));
             }
         }
         let mut pools = self.pools.iter();
         let low = pools.find(|((vni, family), pool)| {
-            pool.used() > 0 && !pool.has_free() && has_ample_free_addresses(view, *vni, *family)
+            pool.used_count() > 0
+                && !pool.has_free()
+                && has_ample_free_addresses(view, *vni, *family)
         });
         let ((vni, family), _) = low.filter(|_| active)?;
         Some(super::lease_block_command(view, *vni, *family))
@@ -60,32 +62,37 @@ impl LocalEndpoints {
     pub fn yield_address(
         &mut self,
         view: &ClusterView,
-        request: &AddressRequest,
+        request: &AddressReleaseRequest,
         split: bool,
         now: Instant,
     ) -> Option<Command> {
         let pool = self.pools.get_mut(&(request.network, request.family))?;
-        let spare = pool.spare(request.address, split, now, PROPAGATION_DELAY)?;
-        if spare.piece == spare.block {
-            pool.leave(spare.block);
+        let spare = pool.find_spare(request.address, split, now, PROPAGATION_DELAY)?;
+        if spare.part == spare.block {
+            pool.start_returning(spare.block);
             return Some(return_block_command(view, request.network, spare.block));
         }
         Some(Command::ClaimBlock {
             network: request.network,
             node: view.node,
-            block: spare.piece,
+            block: spare.part,
         })
     }
 
     /// Whether an address is free at that time, or on its way to the managers already.
-    pub fn can_yield_address(&self, request: &AddressRequest, split: bool, at: Instant) -> bool {
+    pub fn can_yield_address(
+        &self,
+        request: &AddressReleaseRequest,
+        split: bool,
+        at: Instant,
+    ) -> bool {
         let Some(pool) = self.pools.get(&(request.network, request.family)) else {
             return false;
         };
         let is_requested = |block: &IpNet| request.address.is_none_or(|ip| block.contains(&ip));
-        pool.leaving().iter().any(is_requested)
+        pool.returning().iter().any(is_requested)
             || pool
-                .spare(request.address, split, at, PROPAGATION_DELAY)
+                .find_spare(request.address, split, at, PROPAGATION_DELAY)
                 .is_some()
     }
 }
@@ -195,7 +202,7 @@ mod tests {
         };
         assert!(all.attach(&view, explicit.clone(), false, at(60)).is_err());
         assert_eq!(all.next_lease_command(&view, at(61)), Some(command.clone()));
-        let address_request = AddressRequest {
+        let address_request = AddressReleaseRequest {
             network: vni(BLUE),
             family: Family::V4,
             address: None,
@@ -239,7 +246,7 @@ mod tests {
             .unwrap()
             .addresses[0]
             .0;
-        let mut address_request = AddressRequest {
+        let mut address_request = AddressReleaseRequest {
             network: vni(BLUE),
             family: Family::V4,
             address: Some(address),

@@ -9,7 +9,7 @@ use super::{ADDRESS_QUARANTINE, EndpointError, LocalEndpoints, to_endpoint_error
 use crate::{
     address::family::Family,
     diagnostic::REMEDY,
-    network::{networks::ClusterNetwork, pool::Pool},
+    network::{networks::ClusterNetwork, pool::AddressPool},
     replicated::view::ClusterView,
     time::Instant,
 };
@@ -103,14 +103,14 @@ impl LocalEndpoints {
         let pool = self
             .pools
             .entry((network.vni, family))
-            .or_insert_with(|| Pool::new(subnet.clone(), ADDRESS_QUARANTINE));
+            .or_insert_with(|| AddressPool::new(subnet.clone(), ADDRESS_QUARANTINE));
         let reserved = match request.address {
             RequestedAddress::Specific(address) => pool.reserve(address).map(|()| address),
             RequestedAddress::Any(_) => {
                 let allocated = if reuse_quarantined {
-                    pool.pick_rested(now)
+                    pool.allocate_or_reuse(now)
                 } else {
-                    pool.pick(now)
+                    pool.allocate(now)
                 };
                 allocated.and_then(|address| {
                     pool.release(address, now);

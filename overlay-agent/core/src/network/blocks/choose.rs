@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use ipnet::IpNet;
 use overlay_ebpf::abi::Vni;
 
-use super::{Blocks, ClusterNetwork, SubnetBlocks, has_usable};
+use super::{AddressBlocks, ClusterNetwork, SubnetBlocks, has_usable_address};
 use crate::{
     address::{
         family::{self, Family, address_to_u128, bounds},
@@ -23,7 +23,7 @@ const GROWTH: u128 = 8;
 /// Services leave so many addresses at the end of a large network to gateways.
 const GATEWAYS: u128 = 4095;
 
-impl Blocks {
+impl AddressBlocks {
     /// The block that a node gets next in a cluster of `members`: large while most of the network is free, and down to a
     /// single address when little is. It is taken from the longest stretch of free addresses, so that those that came back
     /// are leased late. Nothing is leased that is `used`, whoever holds it.
@@ -37,7 +37,7 @@ impl Blocks {
     ) -> Option<IpNet> {
         let subnet = network.subnets.get(&family)?;
         let none = SubnetBlocks::default();
-        let blocks = self.of(network.vni, family).unwrap_or(&none);
+        let blocks = self.subnet_blocks(network.vni, family).unwrap_or(&none);
         let (first, last) = bounds(&subnet.range());
         let gaps = blocks.gaps(family, (first, last), used);
         let free: u128 = gaps.iter().map(|(first, last)| last - first + 1).sum();
@@ -52,7 +52,7 @@ impl Blocks {
             let fits = gaps.iter().filter_map(|&(first, last)| {
                 let mut at = first.checked_next_multiple_of(size)?;
                 while at <= last && last - at >= size - 1 {
-                    if has_usable(subnet, at, at + (size - 1)) {
+                    if has_usable_address(subnet, at, at + (size - 1)) {
                         return Some((last - first, at));
                     }
                     at = at.checked_add(size)?;
@@ -74,7 +74,7 @@ impl Blocks {
         used: &BTreeSet<IpAddr>,
     ) -> Option<IpAddr> {
         let (family, none) = (subnet.family(), SubnetBlocks::default());
-        let blocks = self.of(vni, family).unwrap_or(&none);
+        let blocks = self.subnet_blocks(vni, family).unwrap_or(&none);
         let (first, last) = bounds(&subnet.range());
         let top = last - ((last - first) / 8).min(GATEWAYS);
         [top, last].into_iter().find_map(|last| {
@@ -87,8 +87,8 @@ impl Blocks {
 
     /// The block that has an address, and its node.
     pub fn around(&self, vni: Vni, address: IpAddr) -> Option<(IpNet, NodeId)> {
-        let blocks = self.of(vni, Family::from_address(address))?;
-        let lease = blocks.overlapping(address_to_u128(address), address_to_u128(address))?;
+        let blocks = self.subnet_blocks(vni, Family::from_address(address))?;
+        let lease = blocks.overlapping_lease(address_to_u128(address), address_to_u128(address))?;
         Some((lease.block, lease.node))
     }
 }
@@ -135,7 +135,7 @@ impl SubnetBlocks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::blocks::tests::made;
+    use crate::network::blocks::tests::network_with_subnet;
 
     fn node(n: u32) -> NodeId {
         let mut bytes = [0; 16];
@@ -143,12 +143,12 @@ mod tests {
         NodeId::from_bytes(bytes)
     }
 
-    fn held(blocks: &Blocks, vni: Vni, n: u32) -> Vec<IpNet> {
+    fn held(blocks: &AddressBlocks, vni: Vni, n: u32) -> Vec<IpNet> {
         blocks.held_by(&node(n)).remove(&vni).unwrap_or_default()
     }
 
     fn lease(
-        blocks: &mut Blocks,
+        blocks: &mut AddressBlocks,
         network: &ClusterNetwork,
         n: u32,
         members: usize,
@@ -162,11 +162,11 @@ mod tests {
 
     #[test]
     fn a_few_nodes_get_blocks_and_many_get_single_addresses() {
-        let network = made("10.0.9.0/24");
-        let mut few = Blocks::default();
+        let network = network_with_subnet("10.0.9.0/24");
+        let mut few = AddressBlocks::default();
         let first = lease(&mut few, &network, 1, 3);
         assert_eq!(first, "10.0.9.0/28".parse().ok());
-        let mut many = Blocks::default();
+        let mut many = AddressBlocks::default();
         let all = (0..253).map(|n| lease(&mut many, &network, n, 253));
         let all: BTreeSet<_> = all.map(|block| block.expect("one is free")).collect();
         assert_eq!(all.len(), 253);
@@ -176,8 +176,8 @@ mod tests {
 
     #[test]
     fn a_node_with_many_endpoints_has_few_blocks() {
-        let network = made("10.0.0.0/16");
-        let mut blocks = Blocks::default();
+        let network = network_with_subnet("10.0.0.0/16");
+        let mut blocks = AddressBlocks::default();
         let mut addresses = 0;
         while addresses < 8192 {
             let block = lease(&mut blocks, &network, 1, 100_000).expect("there is room");
@@ -189,12 +189,12 @@ mod tests {
 
     #[test]
     fn what_came_back_is_leased_late_and_what_is_in_use_never() {
-        let network = made("10.0.9.0/28");
-        let mut blocks = Blocks::default();
+        let network = network_with_subnet("10.0.9.0/28");
+        let mut blocks = AddressBlocks::default();
         let first = lease(&mut blocks, &network, 1, 9).expect("one");
         let second = lease(&mut blocks, &network, 1, 9).expect("another");
         blocks
-            .give_back(&network, &node(1), first)
+            .release(&network, &node(1), first)
             .expect("it is held");
         let used = BTreeSet::from(["10.0.9.9".parse().expect("an address")]);
         let mut later = Vec::new();
