@@ -9,7 +9,7 @@ use overlay_core::{
         id::NodeId,
     },
     dataplane::desired::DataPlane,
-    network::blocks::size,
+    network::blocks::block_size,
 };
 use overlay_ebpf::abi::{PeerIndex, Vni};
 
@@ -200,7 +200,7 @@ impl World {
             *of == vni && Family::from_address(block.addr()) == Family::V4
         });
         let (number, addresses) = held.fold((0, 0), |(n, sum), (_, _, block)| {
-            (n + 1, sum + size(&block))
+            (n + 1, sum + block_size(&block))
         });
         (addresses, blocks.count(vni) - number)
     }

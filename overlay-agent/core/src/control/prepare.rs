@@ -159,7 +159,7 @@ fn prepare_lease(
     let used = used.iter().copied().chain(services).collect();
     let chosen = log
         .blocks()
-        .choose(network, family, &blocks, members.count(), &used);
+        .choose_next_block(network, family, &blocks, members.count(), &used);
     match chosen {
         Some(block) => Ok(PreparedCommand::Write(vec![Command::ClaimBlock {
             network: vni,

@@ -4,7 +4,7 @@
 //! The blocks of a node that left, was removed or was evicted stay closed until every epoch that
 //! the node may know has retired, because until then it may still send packets from them.
 
-mod choose;
+mod allocate;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -21,7 +21,7 @@ use crate::{
     diagnostic::REMEDY,
     network::networks::ClusterNetwork,
 };
-pub use choose::size;
+pub use allocate::block_size;
 
 /// An address that a node asks another one for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

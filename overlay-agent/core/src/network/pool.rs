@@ -14,7 +14,7 @@ use crate::{
         subnet::Subnet,
     },
     diagnostic::REMEDY,
-    network::blocks::{has_usable_address, size},
+    network::blocks::{block_size, has_usable_address},
     time::Instant,
 };
 
@@ -356,7 +356,7 @@ impl AddressPool {
         self.free_parts(now, propagation_delay)
             .filter(|(block, part)| split || block == part)
             .filter(|(block, part)| is_requested(part) && !self.returning.contains(block))
-            .max_by_key(|(_, part)| size(part))
+            .max_by_key(|(_, part)| block_size(part))
             .map(|(block, part)| SpareRange { block, part })
     }
 

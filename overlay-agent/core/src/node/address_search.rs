@@ -11,7 +11,7 @@ use overlay_ebpf::abi::Vni;
 use crate::{
     address::family::Family,
     cluster::id::NodeId,
-    network::blocks::{AddressReleaseRequest, BlockError, size},
+    network::blocks::{AddressReleaseRequest, BlockError, block_size},
     node::Member,
     replicated::command::Command,
 };
@@ -131,7 +131,7 @@ impl Member {
             .filter_map(|(node, leases)| {
                 let blocks = leases.get(&vni)?.iter();
                 let blocks = blocks.filter(|block| Family::from_address(block.addr()) == family);
-                let held: u128 = blocks.map(size).sum();
+                let held: u128 = blocks.map(block_size).sum();
                 let spare = held.saturating_sub(used.get(node).copied().unwrap_or(0));
                 (spare > 0).then_some((spare, *node))
             })

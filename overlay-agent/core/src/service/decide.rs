@@ -65,7 +65,10 @@ pub fn addresses(
         let named = named
             .iter()
             .find(|it| Family::from_address(**it) == *family);
-        let free = || log.blocks().for_service(network.vni, subnet, &used);
+        let free = || {
+            log.blocks()
+                .choose_service_address(network.vni, subnet, &used)
+        };
         let address = named.copied().or_else(free);
         address.ok_or(ServiceRefusal::Exhausted(subnet.range()))
     });
@@ -113,7 +116,7 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), ServiceRefusal> {
                 let service = other.name.clone();
                 return Err(ServiceRefusal::Taken { address, service });
             }
-            if let Some((block, node)) = log.blocks().around(service.network, address) {
+            if let Some((block, node)) = log.blocks().block_containing(service.network, address) {
                 let member = log.roster().iter().find(|(id, _)| **id == node);
                 let node = member.map_or_else(|| node.to_string(), |(_, it)| it.name.to_string());
                 return Err(ServiceRefusal::Leased {

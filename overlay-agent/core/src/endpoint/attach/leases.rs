@@ -9,7 +9,7 @@ use super::LocalEndpoints;
 use crate::{
     address::family::{Family, bounds},
     cluster::member::Availability,
-    network::blocks::{AddressReleaseRequest, size},
+    network::blocks::{AddressReleaseRequest, block_size},
     replicated::{
         command::{Command, CommandOutcome},
         view::ClusterView,
@@ -142,7 +142,7 @@ fn has_ample_free_addresses(view: &ClusterView, vni: Vni, family: Family) -> boo
     let blocks = blocks
         .flatten()
         .filter(|block| Family::from_address(block.addr()) == family);
-    let leased: u128 = blocks.map(size).sum();
+    let leased: u128 = blocks.map(block_size).sum();
     let (first, last) = bounds(&subnet.range());
     let members = view.peers.len() as u128;
     (last - first).saturating_sub(leased) / MIN_FREE_PER_MEMBER >= members

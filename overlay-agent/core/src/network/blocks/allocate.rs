@@ -16,18 +16,18 @@ use crate::{
 };
 
 /// A block has at most one in so many of the free addresses that there are for each member, so that all can have some.
-const SHARE: u128 = 4;
+const FAIR_SHARE_DIVISOR: u128 = 4;
 /// A block has at least one in so many of the addresses that its node holds already, so that a node with many endpoints
 /// asks seldom and has few blocks.
-const GROWTH: u128 = 8;
+const GROWTH_DIVISOR: u128 = 8;
 /// Services leave so many addresses at the end of a large network to gateways.
-const GATEWAYS: u128 = 4095;
+const MAX_GATEWAY_ADDRESSES: u128 = 4095;
 
 impl AddressBlocks {
     /// The block that a node gets next in a cluster of `members`: large while most of the network is free, and down to a
     /// single address when little is. It is taken from the longest stretch of free addresses, so that those that came back
     /// are leased late. Nothing is leased that is `used`, whoever holds it.
-    pub fn choose(
+    pub fn choose_next_block(
         &self,
         network: &ClusterNetwork,
         family: Family,
@@ -36,14 +36,16 @@ impl AddressBlocks {
         used: &BTreeSet<IpAddr>,
     ) -> Option<IpNet> {
         let subnet = network.subnets.get(&family)?;
-        let none = SubnetBlocks::default();
-        let blocks = self.subnet_blocks(network.vni, family).unwrap_or(&none);
+        let empty = SubnetBlocks::default();
+        let blocks = self.subnet_blocks(network.vni, family).unwrap_or(&empty);
         let (first, last) = bounds(&subnet.range());
-        let gaps = blocks.gaps(family, (first, last), used);
+        let gaps = blocks.free_ranges(family, (first, last), used);
         let free: u128 = gaps.iter().map(|(first, last)| last - first + 1).sum();
         let members = u128::try_from(members).unwrap_or(u128::MAX).max(1);
-        let held: u128 = held.iter().map(size).sum();
-        let share = (free / SHARE / members).max(held / GROWTH).max(1);
+        let held: u128 = held.iter().map(block_size).sum();
+        let share = (free / FAIR_SHARE_DIVISOR / members)
+            .max(held / GROWTH_DIVISOR)
+            .max(1);
         let largest = family.bits() - subnet.block_prefix();
         let largest = share.ilog2().min(largest.into());
         (0..=largest).rev().find_map(|host_bits| {
@@ -67,18 +69,21 @@ impl AddressBlocks {
 
     /// An address that is neither leased nor `used`. People name the first ones for containers, and gateways have the
     /// last: services go down from below those.
-    pub fn for_service(
+    pub fn choose_service_address(
         &self,
         vni: Vni,
         subnet: &Subnet,
         used: &BTreeSet<IpAddr>,
     ) -> Option<IpAddr> {
-        let (family, none) = (subnet.family(), SubnetBlocks::default());
-        let blocks = self.subnet_blocks(vni, family).unwrap_or(&none);
+        let (family, empty) = (subnet.family(), SubnetBlocks::default());
+        let blocks = self.subnet_blocks(vni, family).unwrap_or(&empty);
         let (first, last) = bounds(&subnet.range());
-        let top = last - ((last - first) / 8).min(GATEWAYS);
+        let top = last - ((last - first) / 8).min(MAX_GATEWAY_ADDRESSES);
         [top, last].into_iter().find_map(|last| {
-            let gaps = blocks.gaps(family, (first, last), used).into_iter().rev();
+            let gaps = blocks
+                .free_ranges(family, (first, last), used)
+                .into_iter()
+                .rev();
             let numbers = gaps.flat_map(|(first, last)| (first..=last).rev());
             let mut addresses = numbers.map(|number| family::address_from_u128(family, number));
             addresses.find(|address| subnet.is_usable(*address))
@@ -86,7 +91,7 @@ impl AddressBlocks {
     }
 
     /// The block that has an address, and its node.
-    pub fn around(&self, vni: Vni, address: IpAddr) -> Option<(IpNet, NodeId)> {
+    pub fn block_containing(&self, vni: Vni, address: IpAddr) -> Option<(IpNet, NodeId)> {
         let blocks = self.subnet_blocks(vni, Family::from_address(address))?;
         let lease = blocks.overlapping_lease(address_to_u128(address), address_to_u128(address))?;
         Some((lease.block, lease.node))
@@ -94,14 +99,14 @@ impl AddressBlocks {
 }
 
 /// Addresses of a block.
-pub fn size(block: &IpNet) -> u128 {
+pub fn block_size(block: &IpNet) -> u128 {
     let (first, last) = bounds(block);
     (last - first).saturating_add(1)
 }
 
 impl SubnetBlocks {
     /// The stretches between `first` and `last` that are neither leased nor used.
-    fn gaps(
+    fn free_ranges(
         &self,
         family: Family,
         (first, last): (u128, u128),
@@ -154,14 +159,15 @@ mod tests {
         members: usize,
     ) -> Option<IpNet> {
         let held = held(blocks, network.vni, n);
-        let block = blocks.choose(network, Family::V4, &held, members, &BTreeSet::new())?;
+        let block =
+            blocks.choose_next_block(network, Family::V4, &held, members, &BTreeSet::new())?;
         let claimed = blocks.claim(network, &node(n), block);
         assert_eq!(claimed, Ok(block), "what is chosen is free");
         Some(block)
     }
 
     #[test]
-    fn a_few_nodes_get_blocks_and_many_get_single_addresses() {
+    fn block_size_shrinks_as_cluster_grows() {
         let network = network_with_subnet("10.0.9.0/24");
         let mut few = AddressBlocks::default();
         let first = lease(&mut few, &network, 1, 3);
@@ -181,14 +187,14 @@ mod tests {
         let mut addresses = 0;
         while addresses < 8192 {
             let block = lease(&mut blocks, &network, 1, 100_000).expect("there is room");
-            addresses += size(&block);
+            addresses += block_size(&block);
         }
         let number = held(&blocks, network.vni, 1).len();
         assert!(number < 150, "{number} blocks");
     }
 
     #[test]
-    fn what_came_back_is_leased_late_and_what_is_in_use_never() {
+    fn released_blocks_are_chosen_late_and_used_addresses_never() {
         let network = network_with_subnet("10.0.9.0/28");
         let mut blocks = AddressBlocks::default();
         let first = lease(&mut blocks, &network, 1, 9).expect("one");
@@ -198,7 +204,7 @@ mod tests {
             .expect("it is held");
         let used = BTreeSet::from(["10.0.9.9".parse().expect("an address")]);
         let mut later = Vec::new();
-        while let Some(block) = blocks.choose(&network, Family::V4, &[], 9, &used) {
+        while let Some(block) = blocks.choose_next_block(&network, Family::V4, &[], 9, &used) {
             blocks.claim(&network, &node(2), block).expect("it is free");
             later.push(block);
         }
