@@ -104,10 +104,10 @@ impl World {
         };
         let newest = self.managers.cluster().version();
         let seen = match state.update(&id, Some(have)) {
-            Ok(update) => match member.update(update, now, &mut self.rng) {
+            Ok(update) => match member.update_view(update, now, &mut self.rng) {
                 Err(UpdateError::Gap { .. }) => {
                     let whole = state.update(&id, None).expect("it takes part");
-                    member.update(whole, now, &mut self.rng).is_ok()
+                    member.update_view(whole, now, &mut self.rng).is_ok()
                 }
                 taken => taken.is_ok(),
             },

@@ -16,7 +16,7 @@ pub enum MemberAction {
     Send { to: SocketAddr, bytes: Vec<u8> },
     /// Run anti-entropy with this member, beginning with [`Member::start_sync`](super::Member::start_sync).
     Sync { peer: NodeId, address: SocketAddr },
-    /// Ask a manager for changes of the view, and pass them to [`Member::update`](super::Member::update).
+    /// Ask a manager for changes of the view, and pass them to [`Member::update_view`](super::Member::update_view).
     PullView,
     /// Ask managers for the secrets of an epoch until one returns them, and pass them to
     /// [`Member::secrets`](super::Member::secrets).

@@ -10,7 +10,7 @@ use crate::{
 
 impl Member {
     /// Takes the changes of the view that a manager returned.
-    pub fn update(
+    pub fn update_view(
         &mut self,
         update: Update,
         now: Instant,

@@ -107,7 +107,7 @@ impl ViewSync {
             return Ok(());
         }
         self.machine
-            .with(|member, now, rng| member.update(update, now, rng))
+            .with(|member, now, rng| member.update_view(update, now, rng))
     }
 
     /// Looks in gossip for managers that are not where the view says.
