@@ -43,7 +43,7 @@ use overlay_core::{
     },
     network::networks::NetworkRequest,
     node::{
-        Member, MemberAction, MemberSettings,
+        Member, MemberSettings, NodeAction,
         plan::{HostSettings, Reached, epochs},
     },
     replicated::{
@@ -109,7 +109,7 @@ fn a_peer_in_the_middle_of_a_rotation_costs_no_more_than_its_budget() -> Result<
     let (mut rng, start) = (StdRng::seed_from_u64(2), Instant::default());
     member.announce(start, &mut rng)?;
     for (name, secrets) in &secrets {
-        member.secrets(*name, secrets.clone(), start, &mut rng)?;
+        member.handle_secrets(*name, secrets.clone(), start, &mut rng)?;
     }
     let before = in_use();
     let mut others = (2..=MEMBERS + 1)
@@ -176,7 +176,7 @@ fn learn(member: &mut Member, records: &[Vec<u8>]) -> Result<Held> {
     member.attach(request, false, now, &mut rng)?;
     let bringer = key(2).node_id();
     for records in records.chunks(RECORDS) {
-        member.answer_sync(bringer, &brought(records), now, &mut rng)?;
+        member.respond_to_sync(bringer, &brought(records), now, &mut rng)?;
         now = now + Duration::from_secs(1);
         member.advance(now, &mut rng);
     }
@@ -184,7 +184,7 @@ fn learn(member: &mut Member, records: &[Vec<u8>]) -> Result<Held> {
         .take_actions()
         .into_iter()
         .filter_map(|action| match action {
-            MemberAction::Apply { data_plane, .. } => Some(data_plane),
+            NodeAction::Apply { data_plane, .. } => Some(data_plane),
             _ => None,
         });
     let desired = plans.next_back().context("a plan")?;
@@ -274,12 +274,12 @@ fn exchange(
     member.advance(now, rng);
     for action in member.take_actions() {
         match action {
-            MemberAction::Acknowledge { peer, message, .. } => {
+            NodeAction::Acknowledge { peer, message, .. } => {
                 let to = others.iter_mut().find(|it| it.key.node_id() == peer);
                 let to = &mut to.context("a peer")?.rotation;
                 to.handle_acknowledgement(own, &message, now)?;
             }
-            MemberAction::Apply {
+            NodeAction::Apply {
                 attempt,
                 mut data_plane,
             } => {
@@ -291,7 +291,7 @@ fn exchange(
                         sa.keying = Keying::Adopted;
                     }
                 }
-                member.applied(attempt, &all, now, rng);
+                member.handle_applied(attempt, &all, now, rng);
                 held.desired = data_plane;
             }
             _ => {}
@@ -308,7 +308,7 @@ fn exchange(
             match action {
                 rotation::RotationAction::Publish(record) => {
                     let record = other.sign(record)?;
-                    member.answer_sync(node, &brought(&[record]), now, rng)?;
+                    member.respond_to_sync(node, &brought(&[record]), now, rng)?;
                 }
                 rotation::RotationAction::Apply { sas, .. } => {
                     let new = |sa: &&Sa| sa.keying != Keying::Adopted && sa.lane.get() == 0;
@@ -320,7 +320,7 @@ fn exchange(
                     }
                 }
                 rotation::RotationAction::Send { message, .. } => {
-                    member.acknowledged(node, &message, now, rng)?;
+                    member.handle_acknowledgement(node, &message, now, rng)?;
                 }
                 _ => {}
             }

@@ -14,7 +14,7 @@ use overlay_core::{
     },
     network::blocks::AddressReleaseRequest,
     node::{
-        MemberAttachError,
+        NodeAttachError,
         address_search::{AddressSearch, SearchStep},
     },
     replicated::{
@@ -131,7 +131,7 @@ impl World {
         let Some(member) = &mut host.member else {
             return self.fail(&search, "the agent is down");
         };
-        let rested = search.search.rested;
+        let rested = search.search.reuse_quarantined;
         let attempt = match &search.purpose {
             Purpose::Container(request) => {
                 let attached = member.attach(request.clone(), rested, now, &mut self.rng);
@@ -153,9 +153,7 @@ impl World {
                 self.hold_addresses(number);
                 return self.act(number);
             }
-            Err(MemberAttachError::Endpoint(EndpointError::LeaseNeeded { command, .. })) => {
-                *command
-            }
+            Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { command, .. })) => *command,
             Err(error) => return self.fail(&search, &error.to_string()),
         };
         if now.since(search.since) > SEARCH {
@@ -210,10 +208,10 @@ impl World {
         let Some(member) = &self.hosts[search.host].member else {
             return self.fail(&search, "the agent is down");
         };
-        match search.search.refused(member, command, &refusal) {
-            SearchStep::Again => self.search(search),
-            SearchStep::Later => self.push(ms(250), Event::Search(search)),
-            SearchStep::Ask { node, request, .. } => match self.number_of(&node) {
+        match search.search.on_lease_rejected(member, command, &refusal) {
+            SearchStep::Retry => self.search(search),
+            SearchStep::WaitForView => self.push(ms(250), Event::Search(search)),
+            SearchStep::QueryNode { node, request, .. } => match self.number_of(&node) {
                 Some(to) => {
                     let delay = self.weather.carry(300, &mut self.rng);
                     self.push(
@@ -227,7 +225,7 @@ impl World {
                 }
                 None => self.fail(&search, "a node that is unknown has the address"),
             },
-            SearchStep::Nowhere => self.fail(&search, &refusal.to_string()),
+            SearchStep::Exhausted => self.fail(&search, &refusal.to_string()),
         }
     }
 
@@ -255,13 +253,13 @@ impl World {
             return self.answer(*surrender, false);
         };
         let command = match has_let_go {
-            true => member.give_up(&surrender.request, true, now),
+            true => member.yield_address(&surrender.request, true, now),
             false => None,
         };
         match command {
             Some(command) => self.propose(number, command, Then::Surrender(surrender)),
             None if now.since(surrender.since) < ASK
-                && member.can_give_up(&surrender.request, true, now + PROPAGATION_DELAY) =>
+                && member.can_yield_address(&surrender.request, true, now + PROPAGATION_DELAY) =>
             {
                 self.push(ms(250), Event::Surrender(surrender));
             }
@@ -277,7 +275,7 @@ impl World {
     }
 
     pub(crate) fn given(&mut self, mut search: Box<Search>, by: NodeId, given: bool) {
-        search.search.answered(by, given);
+        search.search.on_response(by, given);
         self.search(search);
     }
 
@@ -292,7 +290,7 @@ impl World {
         else {
             return;
         };
-        let due = has_let_go.then(|| member.due_lease(now)).flatten();
+        let due = has_let_go.then(|| member.next_lease_command(now)).flatten();
         // Several changes follow each other closely.
         let next = if due.is_some() { ms(200) } else { LOOK };
         if let Some(command) = due {

@@ -137,7 +137,7 @@ impl World {
         match secrets {
             Some(secrets) => {
                 host.secrets.remove(&name);
-                let taken = member.secrets(name, secrets, now, &mut self.rng);
+                let taken = member.handle_secrets(name, secrets, now, &mut self.rng);
                 taken.expect("the managers give the secrets that they name");
                 self.act(number);
             }

@@ -65,7 +65,7 @@ impl World {
     pub(crate) fn tell_attempt(&mut self, number: usize, attempt: u64) {
         let held = self.hosts[number].kernel.held();
         if let Some(member) = &mut self.hosts[number].member {
-            member.applied(attempt, &held, self.now, &mut self.rng);
+            member.handle_applied(attempt, &held, self.now, &mut self.rng);
         }
     }
 

@@ -76,7 +76,7 @@ impl World {
             let bytes = None;
             return self.push(UNREACHABLE, Event::Answer { exchange, bytes });
         };
-        let reply = member.answer_sync(id, bytes, now, &mut self.rng).ok();
+        let reply = member.respond_to_sync(id, bytes, now, &mut self.rng).ok();
         let length = reply.as_ref().map_or(0, Vec::len);
         host.traffic.sync_bytes += length as u64;
         self.act(answering);
@@ -108,8 +108,8 @@ impl World {
                 let exchange = Box::new(exchange);
                 self.push(delay, Event::Question { exchange, bytes });
             }
-            Some(None) => member.end_sync(peer, Some(exchange.sync), now, &mut self.rng),
-            None => member.end_sync(peer, None, now, &mut self.rng),
+            Some(None) => member.finish_sync(peer, Some(exchange.sync), now, &mut self.rng),
+            None => member.finish_sync(peer, None, now, &mut self.rng),
         }
         self.act(asking);
     }

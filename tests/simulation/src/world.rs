@@ -26,7 +26,7 @@ use overlay_core::{
         schedule::EpochSecrets,
     },
     network::{blocks::AddressReleaseRequest, networks::NetworkRequest},
-    node::{Member, MemberAction, MemberSettings, plan::HostSettings},
+    node::{Member, MemberSettings, NodeAction, plan::HostSettings},
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::Cluster,
@@ -556,7 +556,7 @@ impl World {
                 if self.reach(sender, number)
                     && let Some(member) = &mut self.hosts[number].member
                 {
-                    member.datagram(from, &bytes, now, &mut self.rng);
+                    member.handle_datagram(from, &bytes, now, &mut self.rng);
                     self.act(number);
                 }
             }
@@ -570,7 +570,7 @@ impl World {
                     && let Some(member) = &mut self.hosts[to].member
                 {
                     // One that has not heard of the pair yet refuses, and is told again.
-                    let _told = member.acknowledged(signer, &message, now, &mut self.rng);
+                    let _told = member.handle_acknowledgement(signer, &message, now, &mut self.rng);
                     self.act(to);
                 }
             }
@@ -646,9 +646,9 @@ impl World {
         host.dies_after.is_some_and(|last| host.actions >= last)
     }
 
-    fn carry_out(&mut self, number: usize, action: MemberAction) {
+    fn carry_out(&mut self, number: usize, action: NodeAction) {
         match action {
-            MemberAction::Send { to, bytes } => {
+            NodeAction::Send { to, bytes } => {
                 assert!(bytes.len() <= 1232, "a datagram of {} bytes", bytes.len());
                 let host = &mut self.hosts[number];
                 host.traffic.datagrams += 1;
@@ -656,15 +656,15 @@ impl World {
                 let from = host.address;
                 self.transmit(from, to, bytes);
             }
-            MemberAction::Sync { peer, .. } => self.begin_sync(number, peer),
-            MemberAction::PullView => self.pull(number, Duration::ZERO),
-            MemberAction::PullSecrets(name) => {
+            NodeAction::Sync { peer, .. } => self.begin_sync(number, peer),
+            NodeAction::PullView => self.pull(number, Duration::ZERO),
+            NodeAction::PullSecrets(name) => {
                 if self.hosts[number].secrets.insert(name) {
                     let delay = self.weather.carry(300, &mut self.rng) * 2;
                     self.push(delay, Event::Secrets(number, name));
                 }
             }
-            MemberAction::Acknowledge {
+            NodeAction::Acknowledge {
                 address, message, ..
             } => {
                 let bytes = message.to_bytes().len() as u64;
@@ -684,7 +684,7 @@ impl World {
                     }
                 }
             }
-            MemberAction::Report(digest) => {
+            NodeAction::ReportDigest(digest) => {
                 let traffic = &mut self.hosts[number].traffic;
                 traffic.digests += 1;
                 traffic.digest_bytes += digest.to_bytes().len() as u64;
@@ -698,11 +698,11 @@ impl World {
                     },
                 );
             }
-            MemberAction::KeepGeneration(generation) => {
+            NodeAction::SaveGeneration(generation) => {
                 let host = &mut self.hosts[number];
                 host.generation = host.generation.max(generation.0);
             }
-            MemberAction::Apply {
+            NodeAction::Apply {
                 attempt,
                 data_plane,
             } => {
@@ -711,8 +711,10 @@ impl World {
                 host.next = Some((attempt, data_plane));
                 self.apply_next(number);
             }
-            MemberAction::Alarm(alarm) => self.alarms.push((number, alarm)),
-            MemberAction::Rejected(rejected) => self.rejected.push((number, rejected.to_string())),
+            NodeAction::Alarm(alarm) => self.alarms.push((number, alarm)),
+            NodeAction::ReportRejected(rejected) => {
+                self.rejected.push((number, rejected.to_string()))
+            }
         }
     }
 }

@@ -70,7 +70,7 @@ fn an_sa_near_its_limit_begins_a_rotation() {
         bytes: 1 << 45,
     };
     let member = world.hosts[0].member.as_mut().expect("alive");
-    member.usage(peer, slot, usage);
+    member.handle_usage(peer, slot, usage);
     world.run(seconds(120));
     let epochs = world.cluster().epochs();
     assert_eq!(

@@ -161,7 +161,7 @@ fn bring(world: &mut World, to: usize, liar: NodeId, records: Vec<Vec<u8>>) {
     let question = question.expect("has an encoding");
     let now = world.now;
     let member = world.hosts[to].member.as_mut().expect("runs");
-    let answered = member.answer_sync(liar, &question, now, &mut world.rng);
+    let answered = member.respond_to_sync(liar, &question, now, &mut world.rng);
     answered.expect("well formed");
     world.act(to);
 }

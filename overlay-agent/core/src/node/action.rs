@@ -11,7 +11,7 @@ use crate::{
 
 /// What the caller of [`Member`](super::Member) must do.
 #[derive(Debug)]
-pub enum MemberAction {
+pub enum NodeAction {
     /// Send a datagram.
     Send { to: SocketAddr, bytes: Vec<u8> },
     /// Run anti-entropy with this member, beginning with [`Member::start_sync`](super::Member::start_sync).
@@ -28,17 +28,17 @@ pub enum MemberAction {
         message: Acknowledgement,
     },
     /// Report a digest to a manager.
-    Report(RotationDigest),
+    ReportDigest(RotationDigest),
     /// Make the kernel equal to this data plane, and pass the SAs that the kernel then holds to
-    /// [`Member::applied`](super::Member::applied). A later action of this kind replaces this one.
+    /// [`Member::handle_applied`](super::Member::handle_applied). A later action of this kind replaces this one.
     Apply {
         attempt: u64,
         data_plane: Box<DataPlane>,
     },
     /// Store this generation in place of the node's own count of starts, which is too low.
-    KeepGeneration(Generation),
+    SaveGeneration(Generation),
     /// Show an alarm to the operator.
     Alarm(Alarm),
     /// Show the operator that an endpoint of another node is not accepted.
-    Rejected(RejectedEndpoint),
+    ReportRejected(RejectedEndpoint),
 }

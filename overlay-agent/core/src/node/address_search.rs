@@ -17,58 +17,61 @@ use crate::{
 };
 
 /// How many nodes are asked for one address.
-const NODES: usize = 16;
+const MAX_QUERIED_NODES: usize = 16;
 
 /// The search for one address.
 #[derive(Debug, Default)]
 pub struct AddressSearch {
     /// Whether addresses that were released a moment ago are taken.
-    pub rested: bool,
-    asked: BTreeSet<NodeId>,
+    pub reuse_quarantined: bool,
+    declined: BTreeSet<NodeId>,
 }
 
 /// What to do after the managers have refused a lease, and before they are asked again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SearchStep {
     /// Look at the own addresses again.
-    Again,
+    Retry,
     /// Look at them again when a newer view of the cluster has come.
-    Later,
+    WaitForView,
     /// Ask this node to give up an address.
-    Ask {
+    QueryNode {
         node: NodeId,
         at: SocketAddr,
         request: AddressReleaseRequest,
     },
     /// There is none.
-    Nowhere,
+    Exhausted,
 }
 
 impl AddressSearch {
     /// Decides what to do after the managers have refused `command`.
-    pub fn refused(
+    pub fn on_lease_rejected(
         &mut self,
-        member: &Member,
+        machine: &Member,
         command: &Command,
-        refusal: &BlockError,
+        error: &BlockError,
     ) -> SearchStep {
-        let (holders, request) = match (command, refusal) {
+        let (holders, request) = match (command, error) {
             (
                 Command::LeaseBlock {
                     network, family, ..
                 },
                 BlockError::Exhausted { .. } | BlockError::Closing { .. },
             ) => {
-                if !self.rested {
-                    self.rested = true;
-                    return SearchStep::Again;
+                if !self.reuse_quarantined {
+                    self.reuse_quarantined = true;
+                    return SearchStep::Retry;
                 }
                 let request = AddressReleaseRequest {
                     network: *network,
                     family: *family,
                     address: None,
                 };
-                (member.holders_of_spares(*network, *family), request)
+                (
+                    machine.nodes_with_spare_addresses(*network, *family),
+                    request,
+                )
             }
             (Command::ClaimBlock { network, block, .. }, BlockError::Taken { holder, .. }) => {
                 let request = AddressReleaseRequest {
@@ -79,30 +82,30 @@ impl AddressSearch {
                 (vec![*holder], request)
             }
             // This node has given a block up, and its view does not show that yet.
-            (_, BlockError::Unknown { .. }) => return SearchStep::Later,
-            _ => return SearchStep::Nowhere,
+            (_, BlockError::Unknown { .. }) => return SearchStep::WaitForView,
+            _ => return SearchStep::Exhausted,
         };
         let mut holders = holders
             .into_iter()
-            .filter(|node| !self.asked.contains(node));
-        let next = holders.find_map(|node| Some((node, member.asks(&node)?)));
-        match next.filter(|_| self.asked.len() < NODES) {
-            Some((node, at)) => SearchStep::Ask { node, at, request },
-            None => SearchStep::Nowhere,
+            .filter(|node| !self.declined.contains(node));
+        let next = holders.find_map(|node| Some((node, machine.live_peer_address(&node)?)));
+        match next.filter(|_| self.declined.len() < MAX_QUERIED_NODES) {
+            Some((node, at)) => SearchStep::QueryNode { node, at, request },
+            None => SearchStep::Exhausted,
         }
     }
 
     /// Takes the answer of a node that was asked.
-    pub fn answered(&mut self, node: NodeId, given: bool) {
-        if !given {
-            self.asked.insert(node);
+    pub fn on_response(&mut self, node: NodeId, yielded: bool) {
+        if !yielded {
+            self.declined.insert(node);
         }
     }
 }
 
 impl Member {
     /// The control address of another node that is up.
-    fn asks(&self, node: &NodeId) -> Option<SocketAddr> {
+    fn live_peer_address(&self, node: &NodeId) -> Option<SocketAddr> {
         let peer = self
             .view()
             .peers
@@ -113,7 +116,7 @@ impl Member {
     }
 
     /// The nodes that hold more addresses than they have endpoints, those with the most first.
-    fn holders_of_spares(&self, vni: Vni, family: Family) -> Vec<NodeId> {
+    fn nodes_with_spare_addresses(&self, vni: Vni, family: Family) -> Vec<NodeId> {
         let mut used: BTreeMap<&NodeId, u128> = BTreeMap::new();
         for (node, endpoint) in self
             .accepted_endpoints()

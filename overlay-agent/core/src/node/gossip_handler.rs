@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use rand::CryptoRng;
 
-use super::{Member, MemberAction};
+use super::{Member, NodeAction};
 use crate::{
     cluster::{
         gossip::{
@@ -42,18 +42,18 @@ impl Member {
             boot: BootNonce::from_bytes([0; 16]),
         });
         let actions = self.gossip.publish(now, body)?;
-        self.gossiped(actions, now);
+        self.handle_gossip_actions(actions, now);
         Ok(())
     }
 
     /// Announces to other members that this agent stops. The kernel keeps its objects.
     pub fn leave(&mut self, now: Instant) {
         let actions = self.gossip.leave(now);
-        self.gossiped(actions, now);
+        self.handle_gossip_actions(actions, now);
     }
 
     /// Takes a datagram from the network.
-    pub fn datagram(
+    pub fn handle_datagram(
         &mut self,
         from: SocketAddr,
         bytes: &[u8],
@@ -61,7 +61,7 @@ impl Member {
         rng: &mut impl CryptoRng,
     ) {
         let actions = self.gossip.handle_datagram(now, from, bytes);
-        self.gossiped(actions, now);
+        self.handle_gossip_actions(actions, now);
         self.settle(now, rng);
     }
 
@@ -76,32 +76,32 @@ impl Member {
     pub fn continue_sync(
         &mut self,
         sync: &mut SyncSession,
-        answer: &[u8],
+        response: &[u8],
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<Option<Vec<u8>>, SyncError> {
-        let (next, actions) = self.gossip.continue_sync(now, sync, answer)?;
-        self.gossiped(actions, now);
+        let (next, actions) = self.gossip.continue_sync(now, sync, response)?;
+        self.handle_gossip_actions(actions, now);
         self.settle(now, rng);
         Ok(next)
     }
 
     /// Answers a member's message of anti-entropy.
-    pub fn answer_sync(
+    pub fn respond_to_sync(
         &mut self,
         peer: NodeId,
         message: &[u8],
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, SyncError> {
-        let (answer, actions) = self.gossip.handle_sync_request(now, peer, message)?;
-        self.gossiped(actions, now);
+        let (response, actions) = self.gossip.handle_sync_request(now, peer, message)?;
+        self.handle_gossip_actions(actions, now);
         self.settle(now, rng);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Ends an exchange. `sync` is `None` if the exchange failed.
-    pub fn end_sync(
+    pub fn finish_sync(
         &mut self,
         peer: NodeId,
         sync: Option<SyncSession>,
@@ -113,34 +113,40 @@ impl Member {
             self.judge_soon(now);
         }
         let actions = self.gossip.finish_sync(now, peer, sync);
-        self.gossiped(actions, now);
+        self.handle_gossip_actions(actions, now);
         self.settle(now, rng);
     }
 
-    pub(super) fn gossiped(&mut self, actions: Vec<gossip::engine::GossipAction>, now: Instant) {
+    pub(super) fn handle_gossip_actions(
+        &mut self,
+        actions: Vec<gossip::engine::GossipAction>,
+        now: Instant,
+    ) {
         use gossip::engine::GossipAction;
         for action in actions {
             match action {
                 GossipAction::Send { to, bytes } => {
-                    self.actions.push(MemberAction::Send { to, bytes })
+                    self.actions.push(NodeAction::Send { to, bytes })
                 }
-                GossipAction::RecordChanged { owner, key } => self.record_changed(owner, key, now),
+                GossipAction::RecordChanged { owner, key } => {
+                    self.on_record_changed(owner, key, now)
+                }
                 // Only the status output needs this, and it asks gossip directly.
                 GossipAction::MemberHint { .. } => {}
-                GossipAction::EpochHint { .. } => self.actions.push(MemberAction::PullView),
+                GossipAction::EpochHint { .. } => self.actions.push(NodeAction::PullView),
                 GossipAction::RequestSync { peer } => {
-                    if let Some(address) = self.address(&peer) {
-                        self.actions.push(MemberAction::Sync { peer, address });
+                    if let Some(address) = self.control_address(&peer) {
+                        self.actions.push(NodeAction::Sync { peer, address });
                     }
                 }
                 GossipAction::GenerationRaised { generation } => {
-                    self.actions.push(MemberAction::KeepGeneration(generation));
+                    self.actions.push(NodeAction::SaveGeneration(generation));
                 }
             }
         }
     }
 
-    fn record_changed(&mut self, owner: NodeId, key: RecordKey, now: Instant) {
+    fn on_record_changed(&mut self, owner: NodeId, key: RecordKey, now: Instant) {
         match key {
             // Changes of this node's own endpoints are handled where they are made.
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
@@ -153,19 +159,15 @@ impl Member {
                 }
             }
             // A manager has moved, and the view may come from there alone.
-            RecordKey::Node
-                if self
-                    .managers_elsewhere()
-                    .any(|(manager, _)| manager == owner) =>
-            {
-                self.actions.push(MemberAction::PullView);
+            RecordKey::Node if self.moved_managers().any(|(manager, _)| manager == owner) => {
+                self.actions.push(NodeAction::PullView);
             }
             RecordKey::Node | RecordKey::Floor => {}
         }
     }
 
     /// Managers that are not where the view says, by their own records.
-    pub fn managers_elsewhere(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
+    pub fn moved_managers(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         let managers = self.view.peers.iter();
         let managers = managers.filter(|(_, peer)| peer.role == Role::Manager);
         managers.filter_map(|(node, peer)| {
@@ -174,7 +176,7 @@ impl Member {
         })
     }
 
-    fn address(&self, node: &NodeId) -> Option<SocketAddr> {
+    fn control_address(&self, node: &NodeId) -> Option<SocketAddr> {
         Some(self.view.peers.get(node)?.contact.control)
     }
 }

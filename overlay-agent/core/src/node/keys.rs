@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use overlay_ebpf::abi::PeerIndex;
 use rand::CryptoRng;
 
-use super::{Member, MemberAction, plan::epochs};
+use super::{Member, NodeAction, plan::epochs};
 use crate::{
     cluster::{
         gossip::record::{RecordBody, RecordKey},
@@ -21,7 +21,7 @@ use crate::{
 
 impl Member {
     /// Takes the secrets of an epoch that a manager returned.
-    pub fn secrets(
+    pub fn handle_secrets(
         &mut self,
         name: EpochName,
         secrets: EpochSecrets,
@@ -33,13 +33,13 @@ impl Member {
         if self.view.epochs.kept.contains(&name) {
             self.secrets.insert(name, gossip);
         }
-        self.follow_epochs();
+        self.sync_epochs();
         self.settle(now, rng);
         Ok(())
     }
 
     /// Takes an acknowledgement that a peer sent over its own connection.
-    pub fn acknowledged(
+    pub fn handle_acknowledgement(
         &mut self,
         peer: NodeId,
         message: &Acknowledgement,
@@ -52,34 +52,34 @@ impl Member {
     }
 
     /// Takes the SAs that the kernel holds after an attempt.
-    pub fn applied(
+    pub fn handle_applied(
         &mut self,
         attempt: u64,
-        held: &BTreeSet<InstalledSa>,
+        installed: &BTreeSet<InstalledSa>,
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        for (peer, slot, event) in self.sas.finish_attempt(attempt, held) {
+        for (peer, slot, event) in self.sas.finish_attempt(attempt, installed) {
             self.rotation.handle_kernel_event(peer, slot, event, now);
         }
         self.settle(now, rng);
     }
 
     /// Takes the kernel's counters for the SAs of a slot.
-    pub fn usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
+    pub fn handle_usage(&mut self, peer: PeerIndex, slot: SlotKey, usage: SaUsage) {
         self.rotation.handle_usage(peer, slot, usage);
     }
 
     /// Makes gossip use the secrets of the view's epochs.
-    pub(super) fn follow_epochs(&mut self) {
-        let kept: BTreeSet<_> = self.view.epochs.kept.iter().copied().collect();
-        let ended: Vec<_> = self
+    pub(super) fn sync_epochs(&mut self) {
+        let retained: BTreeSet<_> = self.view.epochs.kept.iter().copied().collect();
+        let expired: Vec<_> = self
             .secrets
             .keys()
-            .filter(|name| !kept.contains(name))
+            .filter(|name| !retained.contains(name))
             .copied()
             .collect();
-        for name in ended {
+        for name in expired {
             self.secrets.remove(&name);
             self.gossip.retire_epoch(name);
         }
@@ -93,11 +93,11 @@ impl Member {
     }
 
     /// Passes the nodes that share an encrypted network with this one to the rotation.
-    pub(super) fn pair(&mut self, now: Instant, rng: &mut impl CryptoRng) {
+    pub(super) fn sync_rotation_peers(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         self.revision += 1;
         let view = epochs::log_view(&self.view, self.revision, &self.reached);
         self.rotation.handle_log_view(&view, now, rng);
-        self.withdraw_keys(now);
+        self.withdraw_expired_keys(now);
         let paired: BTreeSet<_> = view.peers.keys().copied().collect();
         for (index, member) in &view.peers {
             if self.paired.contains(index) {
@@ -113,20 +113,20 @@ impl Member {
     }
 
     /// Executes the actions of the rotation, or passes them on to the caller.
-    pub(super) fn rotate(&mut self, now: Instant) {
+    pub(super) fn handle_rotation_actions(&mut self, now: Instant) {
         while let Some(action) = self.rotation.next_action() {
             match action {
                 rotation::RotationAction::Alarm(alarm) => {
-                    self.actions.push(MemberAction::Alarm(alarm))
+                    self.actions.push(NodeAction::Alarm(alarm))
                 }
                 rotation::RotationAction::PullSecrets(name) => {
-                    self.actions.push(MemberAction::PullSecrets(name))
+                    self.actions.push(NodeAction::PullSecrets(name))
                 }
                 rotation::RotationAction::Publish(record) => {
                     // An error is ignored: a node that was removed is in no roster, so the others
                     // would refuse its record too.
                     if let Ok(actions) = self.gossip.publish(now, RecordBody::Ephemeral(record)) {
-                        self.gossiped(actions, now);
+                        self.handle_gossip_actions(actions, now);
                     }
                 }
                 rotation::RotationAction::Apply { peer, sas } => {
@@ -134,8 +134,8 @@ impl Member {
                     self.plan_changed = true;
                 }
                 rotation::RotationAction::Send { peer, message } => {
-                    if let Some((peer, address)) = self.peer(peer) {
-                        self.actions.push(MemberAction::Acknowledge {
+                    if let Some((peer, address)) = self.peer_by_index(peer) {
+                        self.actions.push(NodeAction::Acknowledge {
                             peer,
                             address,
                             message,
@@ -143,16 +143,16 @@ impl Member {
                     }
                 }
                 rotation::RotationAction::Digest(digest) => {
-                    self.actions.push(MemberAction::Report(digest))
+                    self.actions.push(NodeAction::ReportDigest(digest))
                 }
             }
         }
     }
 
     /// Withdraws this node's ephemeral keys of epochs that have ended.
-    fn withdraw_keys(&mut self, now: Instant) {
+    fn withdraw_expired_keys(&mut self, now: Instant) {
         let live: BTreeSet<_> = self.rotation.records().map(|record| record.epoch).collect();
-        let ended: Vec<_> = self
+        let expired: Vec<_> = self
             .gossip
             .store()
             .records_of(self.view.node)
@@ -163,14 +163,14 @@ impl Member {
                 _ => None,
             })
             .collect();
-        for epoch in ended {
+        for epoch in expired {
             if let Ok(actions) = self.gossip.withdraw(now, RecordKey::Ephemeral { epoch }) {
-                self.gossiped(actions, now);
+                self.handle_gossip_actions(actions, now);
             }
         }
     }
 
-    fn peer(&self, index: PeerIndex) -> Option<(NodeId, SocketAddr)> {
+    fn peer_by_index(&self, index: PeerIndex) -> Option<(NodeId, SocketAddr)> {
         let (id, peer) = self
             .view
             .peers

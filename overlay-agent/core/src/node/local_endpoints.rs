@@ -23,7 +23,7 @@ use crate::{
 
 /// Why an endpoint is not attached.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MemberAttachError {
+pub enum NodeAttachError {
     #[error(transparent)]
     Endpoint(#[from] attach::EndpointError),
     #[error(transparent)]
@@ -32,7 +32,7 @@ pub enum MemberAttachError {
 
 /// Why an endpoint is not detached, or why the other nodes are not informed of it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MemberDetachError {
+pub enum NodeDetachError {
     #[error(transparent)]
     Endpoint(#[from] attach::EndpointNotFound),
     #[error(transparent)]
@@ -46,23 +46,25 @@ impl Member {
     pub fn attach(
         &mut self,
         request: attach::EndpointRequest,
-        rested: bool,
+        reuse_quarantined: bool,
         now: Instant,
         rng: &mut impl CryptoRng,
-    ) -> Result<LocalEndpoint, MemberAttachError> {
+    ) -> Result<LocalEndpoint, NodeAttachError> {
         let network = request.network.clone();
-        let attached = self.endpoints.attach(&self.view, request, rested, now);
+        let attached = self
+            .endpoints
+            .attach(&self.view, request, reuse_quarantined, now);
         let endpoint = attached?.clone();
         if let Err(error) = self.publish_endpoint(&endpoint, now) {
             // The endpoint was attached just above, so this cannot fail.
-            let _taken_back = self
+            let _rolled_back = self
                 .endpoints
                 .detach(&self.view, &network, &endpoint.name, now);
             return Err(error.into());
         }
         // Without them it works, too.
-        let _untold = self.publish_facts(&endpoint, now);
-        self.own_changed(&endpoint);
+        let _unpublished = self.publish_attributes(&endpoint, now);
+        self.on_local_endpoint_changed(&endpoint);
         self.settle(now, rng);
         Ok(endpoint)
     }
@@ -74,24 +76,24 @@ impl Member {
         name: &str,
         now: Instant,
         rng: &mut impl CryptoRng,
-    ) -> Result<LocalEndpoint, MemberDetachError> {
+    ) -> Result<LocalEndpoint, NodeDetachError> {
         let endpoint = self.endpoints.detach(&self.view, network, name, now)?;
         let key = RecordKey::Endpoint {
             vni: endpoint.vni,
             mac: endpoint.mac,
         };
         let withdrawn = self.gossip.withdraw(now, key);
-        self.own_changed(&endpoint);
+        self.on_local_endpoint_changed(&endpoint);
         let actions = withdrawn?;
-        self.gossiped(actions, now);
+        self.handle_gossip_actions(actions, now);
         self.publish_aliases(endpoint.vni, name, &BTreeSet::new(), now)?;
-        self.withdraw_facts(&endpoint, now)?;
+        self.withdraw_attributes(&endpoint, now)?;
         self.settle(now, rng);
         Ok(endpoint)
     }
 
     /// Reaches an endpoint by another name of its network namespace from now on.
-    pub fn known_by(
+    pub fn set_endpoint_netns(
         &mut self,
         vni: Vni,
         name: &str,
@@ -107,7 +109,7 @@ impl Member {
     }
 
     /// Gives an endpoint another name, if that is free; whether it has it now.
-    pub fn rename(
+    pub fn rename_endpoint(
         &mut self,
         vni: Vni,
         from: &str,
@@ -130,10 +132,11 @@ impl Member {
     pub fn reserve(
         &mut self,
         request: ReservationRequest,
-        rested: bool,
+        reuse_quarantined: bool,
         now: Instant,
     ) -> Result<Reservation, attach::EndpointError> {
-        self.endpoints.reserve(&self.view, request, rested, now)
+        self.endpoints
+            .reserve(&self.view, request, reuse_quarantined, now)
     }
 
     pub fn unreserve(
@@ -155,12 +158,12 @@ impl Member {
     }
 
     /// The next change of this node's leases, if one is due, see [`Endpoints::next_lease_command`](attach::LocalEndpoints::next_lease_command).
-    pub fn due_lease(&mut self, now: Instant) -> Option<Command> {
+    pub fn next_lease_command(&mut self, now: Instant) -> Option<Command> {
         self.endpoints.next_lease_command(&self.view, now)
     }
 
     /// What to propose so that another node gets an address that this one can do without, see [`Endpoints::yield_address`](attach::LocalEndpoints::yield_address).
-    pub fn give_up(
+    pub fn yield_address(
         &mut self,
         request: &AddressReleaseRequest,
         split: bool,
@@ -170,8 +173,13 @@ impl Member {
             .yield_address(&self.view, request, split, now)
     }
 
-    /// Whether [`Self::give_up`] would find an address at this time if nothing changes.
-    pub fn can_give_up(&self, request: &AddressReleaseRequest, split: bool, at: Instant) -> bool {
+    /// Whether [`Self::yield_address`] would find an address at this time if nothing changes.
+    pub fn can_yield_address(
+        &self,
+        request: &AddressReleaseRequest,
+        split: bool,
+        at: Instant,
+    ) -> bool {
         self.endpoints.can_yield_address(request, split, at)
     }
 
@@ -187,19 +195,19 @@ impl Member {
             name: endpoint.name.as_str().into(),
         });
         let actions = self.gossip.publish(now, body)?;
-        self.gossiped(actions, now);
+        self.handle_gossip_actions(actions, now);
         Ok(())
     }
 
     /// Handles that an endpoint of this node was attached or detached. The endpoints of other nodes
     /// are checked again only if one of them has the same MAC, because a check takes longer the
     /// more endpoints there are.
-    fn own_changed(&mut self, endpoint: &LocalEndpoint) {
+    fn on_local_endpoint_changed(&mut self, endpoint: &LocalEndpoint) {
         for (address, _) in &endpoint.addresses {
             self.services.forget(endpoint.vni, *address);
         }
-        let of = (endpoint.vni, endpoint.mac);
-        let accepted = |(_, endpoint): (_, &EndpointRecord)| (endpoint.vni, endpoint.mac) == of;
+        let key = (endpoint.vni, endpoint.mac);
+        let accepted = |(_, endpoint): (_, &EndpointRecord)| (endpoint.vni, endpoint.mac) == key;
         if self.accepted.endpoints().any(accepted)
             || self.doubts.contains(endpoint.vni, endpoint.mac)
         {

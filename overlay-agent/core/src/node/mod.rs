@@ -6,7 +6,7 @@
 
 mod action;
 pub mod address_search;
-mod facts;
+mod attributes;
 mod gossip_handler;
 mod keys;
 mod local_endpoints;
@@ -29,8 +29,8 @@ use overlay_ebpf::abi::PeerIndex;
 
 use self::plan::{HostSettings, Reached};
 pub use self::{
-    action::MemberAction,
-    local_endpoints::{MemberAttachError, MemberDetachError},
+    action::NodeAction,
+    local_endpoints::{NodeAttachError, NodeDetachError},
 };
 pub use crate::key::sas::{InstalledSa, SaTracker};
 use crate::{
@@ -121,7 +121,7 @@ pub struct Member {
     pairs_changed: bool,
     /// Whether the data plane may have changed.
     plan_changed: bool,
-    actions: Vec<MemberAction>,
+    actions: Vec<NodeAction>,
 }
 
 /// A node that is not in its own view.
@@ -138,7 +138,7 @@ pub enum MemberError {
 impl Member {
     /// Makes a member from a view that it pulled from a manager or had stored.
     pub fn new(
-        settings: MemberSettings,
+        config: MemberSettings,
         view: ClusterView,
         now: Instant,
     ) -> Result<Self, MemberError> {
@@ -151,10 +151,10 @@ impl Member {
             generation,
             boot,
             seed,
-            newest,
+            newest: newest_epoch,
             host,
             rotation,
-        } = settings;
+        } = config;
         let identity = rotation::RotationIdentity {
             cluster: view.cluster,
             node: view.node,
@@ -176,8 +176,8 @@ impl Member {
             managers,
         };
         let mut rotation = Rotation::new(rotation, identity, now);
-        if let Some(newest) = newest {
-            rotation.restore_newest_epoch(newest);
+        if let Some(newest_epoch) = newest_epoch {
+            rotation.restore_newest_epoch(newest_epoch);
         }
         let mut endpoints = LocalEndpoints::default();
         endpoints.sync_with_view(&view, now);
@@ -217,7 +217,7 @@ impl Member {
     }
 
     /// Takes the actions that the caller must execute, in this order.
-    pub fn take_actions(&mut self) -> Vec<MemberAction> {
+    pub fn take_actions(&mut self) -> Vec<NodeAction> {
         std::mem::take(&mut self.actions)
     }
 

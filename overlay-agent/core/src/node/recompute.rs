@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rand::CryptoRng;
 
 use super::{
-    Member, MemberAction,
+    Member, NodeAction,
     plan::{self, HostSettings, Reached},
 };
 use crate::{
@@ -25,7 +25,7 @@ impl Member {
     pub fn advance(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         if self.gossip.next_timeout() <= now {
             let actions = self.gossip.handle_timeout(now);
-            self.gossiped(actions, now);
+            self.handle_gossip_actions(actions, now);
         }
         self.rotation.handle_timeout(now);
         if self
@@ -65,7 +65,7 @@ impl Member {
             self.reach_changed = true;
         }
         let doubts = self.doubts.take_due(now).into_iter();
-        self.actions.extend(doubts.map(MemberAction::Rejected));
+        self.actions.extend(doubts.map(NodeAction::ReportRejected));
         if std::mem::take(&mut self.reach_changed) {
             self.reached = Reached::of(&self.view, &self.endpoints.to_vec(), &self.accepted);
             self.pairs_changed = true;
@@ -75,10 +75,10 @@ impl Member {
             self.follow_backends();
         }
         if std::mem::take(&mut self.pairs_changed) {
-            self.pair(now, rng);
+            self.sync_rotation_peers(now, rng);
             self.plan_changed = true;
         }
-        self.rotate(now);
+        self.handle_rotation_actions(now);
         if std::mem::take(&mut self.plan_changed) {
             let data_plane = plan::data_plane(
                 &self.view,
@@ -98,8 +98,8 @@ impl Member {
             // about it.
             let data_plane = data_plane.unwrap_or_else(|_removed| self.closed());
             self.actions
-                .retain(|action| !matches!(action, MemberAction::Apply { .. }));
-            self.actions.push(MemberAction::Apply {
+                .retain(|action| !matches!(action, NodeAction::Apply { .. }));
+            self.actions.push(NodeAction::Apply {
                 attempt: self.sas.start_attempt(),
                 data_plane: Box::new(data_plane),
             });

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Member, facts};
+use super::{Member, attributes};
 use crate::{
     cluster::gossip::record::{RecordBody, RecordKey},
     endpoint::{
@@ -83,11 +83,14 @@ impl Member {
         let (accepted, rejected) = claims::validate_claims(&self.view, &self.accepted, &own, told);
         let mut for_services: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
         for (owner, row) in rows {
-            let Some((vni, mac, told)) = facts::facts_of(&row) else {
+            let Some((vni, mac, told)) = attributes::attributes_from_row(&row) else {
                 continue;
             };
             if let Some(endpoint) = accepted.get(&owner, (vni, mac)) {
-                aliases.extend(facts::aliases_of(endpoint, &told).map(|alias| (owner, alias)));
+                aliases.extend(
+                    attributes::aliases_from_attributes(endpoint, &told)
+                        .map(|alias| (owner, alias)),
+                );
             }
             if self.services.has_network(vni) {
                 let known = for_services.entry((owner, vni, mac)).or_default();

@@ -37,7 +37,7 @@ impl Member {
         let senseless = self.endpoints.adopt(&self.view, endpoints, now);
         for endpoint in self.endpoints.to_vec() {
             self.publish_endpoint(&endpoint, now)?;
-            let _untold = self.publish_facts(&endpoint, now);
+            let _untold = self.publish_attributes(&endpoint, now);
         }
         self.judge_at_once();
         Ok(senseless)

@@ -29,7 +29,7 @@ impl Member {
         if of_rows && self.services.follow(&self.view) {
             self.judge_at_once();
         }
-        self.follow_epochs();
+        self.sync_epochs();
         self.pairs_changed = true;
         self.settle(now, rng);
         Ok(())
@@ -46,14 +46,14 @@ impl Member {
     /// Updates everything that depends on the view.
     pub(super) fn follow(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         self.follow_members(now);
-        self.follow_epochs();
+        self.sync_epochs();
         self.settle(now, rng);
     }
 
     /// Updates what depends on the nodes, networks and leases of the view.
     pub(super) fn follow_members(&mut self, now: Instant) {
         let actions = self.gossip.set_member_list(now, roster(&self.view));
-        self.gossiped(actions, now);
+        self.handle_gossip_actions(actions, now);
         self.endpoints.sync_with_view(&self.view, now);
         if let Some(own) = self.view.peers.get(&self.view.node) {
             self.own = plan::node(own);
@@ -61,7 +61,7 @@ impl Member {
         // An error is ignored: a node that was removed is in no roster, so the others would refuse
         // its record too.
         let _unpublished = self.publish_node(now);
-        self.follow_releases(now);
+        self.sync_attribute_format(now);
         self.judge_at_once();
     }
 }

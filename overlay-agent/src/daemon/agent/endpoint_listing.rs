@@ -26,7 +26,7 @@ pub(super) fn endpoints_of(running: &Node, network: Option<Vni>, all: bool) -> V
         .collect();
     if all {
         let view = running.view();
-        let facts = running.look(|member| member.endpoint_facts(network));
+        let facts = running.look(|member| member.endpoint_attributes(network));
         let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (node, grant) in owned::grants(&view.rows) {
             owned

@@ -132,9 +132,7 @@ impl EndpointApi {
         }
         let detached = running.detach(&network, &name).await;
         let endpoint = detached.map_err(|error| match error {
-            DetachError::Member(node::MemberDetachError::Endpoint(_)) => {
-                ApiError::not_found(&error)
-            }
+            DetachError::Member(node::NodeDetachError::Endpoint(_)) => ApiError::not_found(&error),
             error => errors::host(&error),
         })?;
         self.resolvers.close(endpoint.vni, &endpoint.name).await;

@@ -103,7 +103,7 @@ pub fn host(error: &impl std::fmt::Display) -> ApiError {
 
 pub fn attach_error(error: &AttachError) -> ApiError {
     let code = match error {
-        AttachError::Member(node::MemberAttachError::Endpoint(error)) => return error.into(),
+        AttachError::Member(node::NodeAttachError::Endpoint(error)) => return error.into(),
         AttachError::Lease { error, reason } => {
             let mut answer = upstream(error);
             answer.message = format!(

@@ -19,7 +19,7 @@ use overlay_core::{
         gateway::{self, RESERVATION_OWNER},
     },
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    node::MemberAttachError,
+    node::NodeAttachError,
 };
 use overlay_ebpf::abi::Vni;
 
@@ -90,7 +90,7 @@ impl Gateways {
         let attached = match running.attach(request.clone()).await {
             Err(
                 AttachError::Lease { .. }
-                | AttachError::Member(MemberAttachError::Endpoint(EndpointError::Address(_))),
+                | AttachError::Member(NodeAttachError::Endpoint(EndpointError::Address(_))),
             ) if !request.addresses.is_empty() => {
                 let addresses = Vec::new();
                 running

@@ -216,7 +216,7 @@ impl EndpointAttacher {
     /// The engine has moved the endpoint's interface to another namespace, or is about to take it back from one.
     pub async fn moved(&self, endpoint: &LocalEndpoint, netns: NetnsRef, interface: String) {
         self.machine.with(|member, now, rng| {
-            member.known_by(endpoint.vni, &endpoint.name, netns, interface, now, rng);
+            member.set_endpoint_netns(endpoint.vni, &endpoint.name, netns, interface, now, rng);
         });
         if let Err(error) = self.writer.keep_endpoints().await {
             tracing::warn!(%error, "failed to store an endpoint's new location; the agent will not find the \
@@ -228,7 +228,7 @@ impl EndpointAttacher {
     pub async fn rename(&self, vni: Vni, from: &str, to: &str) -> bool {
         let renamed = self
             .machine
-            .with(|member, now, rng| member.rename(vni, from, to, now, rng));
+            .with(|member, now, rng| member.rename_endpoint(vni, from, to, now, rng));
         if let Err(error) = self.writer.keep_endpoints().await {
             tracing::warn!(%error, "failed to store an endpoint's new name; the agent will use the old name after a \
                  restart");

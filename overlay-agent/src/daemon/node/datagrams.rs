@@ -94,7 +94,7 @@ impl GossipLoop {
             let (mut len, mut from) = first;
             for handled in 1..=BURST {
                 let source = SocketAddr::new(from.ip().to_canonical(), from.port());
-                member.datagram(source, &bytes[..len], now, rng);
+                member.handle_datagram(source, &bytes[..len], now, rng);
                 if handled < BURST {
                     match self.socket.try_recv_from(bytes) {
                         Ok(next) => (len, from) = next,

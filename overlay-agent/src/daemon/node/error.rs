@@ -65,7 +65,7 @@ pub enum LeaveError {
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     #[error(transparent)]
-    Member(#[from] node::MemberAttachError),
+    Member(#[from] node::NodeAttachError),
     /// The node needs a block of addresses and could not get one.
     #[error("{reason}; failed to lease an address block from the managers: {error}")]
     Lease {
@@ -97,7 +97,7 @@ pub enum AttachError {
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
     #[error(transparent)]
-    Member(#[from] node::MemberDetachError),
+    Member(#[from] node::NodeDetachError),
     #[error(transparent)]
     State(#[from] StateError),
     /// The other nodes have removed the endpoint, but its device is still there.

@@ -70,9 +70,9 @@ impl KeySync {
                 Ok(given) => {
                     for (name, secrets) in given {
                         self.queues.pending().secrets.remove(&name);
-                        let taken = self
-                            .machine
-                            .with(|member, now, rng| member.secrets(name, secrets, now, rng));
+                        let taken = self.machine.with(|member, now, rng| {
+                            member.handle_secrets(name, secrets, now, rng)
+                        });
                         if let Err(error) = taken {
                             tracing::warn!(%name, %error, "rejected the secrets received for an epoch");
                         }

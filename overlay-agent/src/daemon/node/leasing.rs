@@ -15,7 +15,7 @@ use overlay_core::{
     },
     network::blocks::AddressReleaseRequest,
     node::{
-        Member, MemberAttachError,
+        Member, NodeAttachError,
         address_search::{AddressSearch, SearchStep},
     },
     replicated::{
@@ -89,7 +89,7 @@ impl AddressLeaser {
             bool,
             overlay_core::time::Instant,
             &mut ThreadRng,
-        ) -> Result<T, MemberAttachError>,
+        ) -> Result<T, NodeAttachError>,
     ) -> Result<(T, u64), AttachError> {
         let try_it = |rested| {
             // A later data plane, which another task caused meanwhile, includes this one.
@@ -100,7 +100,7 @@ impl AddressLeaser {
         };
         match try_it(false) {
             (Ok(found), wanted) => return Ok((found, wanted)),
-            (Err(MemberAttachError::Endpoint(EndpointError::LeaseNeeded { .. })), _) => {}
+            (Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { .. })), _) => {}
             (Err(error), _) => return Err(error.into()),
         }
         // Nobody waits for managers that are known to be away.
@@ -116,13 +116,10 @@ impl AddressLeaser {
         let mut refused = None;
         loop {
             let version = self.machine.view().version;
-            let (reason, command) = match try_it(search.rested) {
+            let (reason, command) = match try_it(search.reuse_quarantined) {
                 (Ok(found), wanted) => return Ok((found, wanted)),
                 (
-                    Err(MemberAttachError::Endpoint(EndpointError::LeaseNeeded {
-                        reason,
-                        command,
-                    })),
+                    Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { reason, command })),
                     _,
                 ) => (reason, command),
                 (Err(error), _) => return Err(error.into()),
@@ -141,18 +138,18 @@ impl AddressLeaser {
             let step = match error.refusal() {
                 Some(CommandRefusal::Block(refusal)) => self
                     .machine
-                    .look(|member| search.refused(member, &command, refusal)),
+                    .look(|member| search.on_lease_rejected(member, &command, refusal)),
                 // The view shows whether there is a lease. A command that is proposed twice is in the log once.
-                _ => SearchStep::Later,
+                _ => SearchStep::WaitForView,
             };
             match step {
-                SearchStep::Again => {}
-                SearchStep::Later if self.newer_view(version).await => {}
-                SearchStep::Ask { node, at, request } => {
+                SearchStep::Retry => {}
+                SearchStep::WaitForView if self.newer_view(version).await => {}
+                SearchStep::QueryNode { node, at, request } => {
                     let given = self.ask(node, at, request).await;
-                    search.answered(node, given);
+                    search.on_response(node, given);
                 }
-                SearchStep::Later | SearchStep::Nowhere => {
+                SearchStep::WaitForView | SearchStep::Exhausted => {
                     // Without the managers it is the last resort, too, to give an own address again at once.
                     if let (Ok(found), wanted) = try_it(true) {
                         return Ok((found, wanted));
@@ -216,8 +213,9 @@ impl AddressLeaser {
     pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
         let _one = self.leasing.lock().await;
         for _family in 0..2 {
-            if let Some(command @ Command::LeaseBlock { .. }) =
-                self.machine.with(|member, now, _| member.due_lease(now))
+            if let Some(command @ Command::LeaseBlock { .. }) = self
+                .machine
+                .with(|member, now, _| member.next_lease_command(now))
             {
                 self.change(&command).await?;
             }
@@ -229,7 +227,9 @@ impl AddressLeaser {
     async fn change_leases(&self) -> bool {
         let _one = self.leasing.lock().await;
         while self.has_let_go()
-            && let Some(command) = self.machine.with(|member, now, _| member.due_lease(now))
+            && let Some(command) = self
+                .machine
+                .with(|member, now, _| member.next_lease_command(now))
         {
             if let Err(error) = self.change(&command).await {
                 tracing::debug!(%error, ?command, "failed to update the address block leases");
@@ -247,7 +247,7 @@ impl AddressLeaser {
             let command = match self.has_let_go() {
                 true => self
                     .machine
-                    .with(|member, now, _| member.give_up(&request, split, now)),
+                    .with(|member, now, _| member.yield_address(&request, split, now)),
                 false => None,
             };
             let Some(command) = command else {
@@ -255,7 +255,7 @@ impl AddressLeaser {
                 let soon = self.machine.clock.now() + PROPAGATION_DELAY;
                 if !self
                     .machine
-                    .look(|member| member.can_give_up(&request, split, soon))
+                    .look(|member| member.can_yield_address(&request, split, soon))
                 {
                     return false;
                 }

@@ -17,7 +17,7 @@ use overlay_core::{
     diagnostic::Message,
     endpoint::{aliases::ALIAS_VNI, attach::reservation::Reservation},
     key::rotation::{SaUsage, SlotKey},
-    node::{Member, MemberAction},
+    node::{Member, NodeAction},
     replicated::view::ClusterView,
     time::Instant,
 };
@@ -121,16 +121,16 @@ impl SharedMachine {
         done
     }
 
-    fn act(&self, action: MemberAction) {
+    fn act(&self, action: NodeAction) {
         match action {
-            MemberAction::Send { to, bytes } => self.queues.outbox.send(to, bytes),
-            MemberAction::Sync { peer, address } => {
+            NodeAction::Send { to, bytes } => self.queues.outbox.send(to, bytes),
+            NodeAction::Sync { peer, address } => {
                 let dropped = self.queues.calls.push(peer, address, Call::Sync);
                 if dropped.is_some() {
                     self.unsynced(peer);
                 }
             }
-            MemberAction::Acknowledge {
+            NodeAction::Acknowledge {
                 peer,
                 address,
                 message,
@@ -143,8 +143,8 @@ impl SharedMachine {
                     self.unsynced(peer);
                 }
             }
-            MemberAction::PullView => self.queues.pull_wanted.notify_one(),
-            MemberAction::PullSecrets(name) => {
+            NodeAction::PullView => self.queues.pull_wanted.notify_one(),
+            NodeAction::PullSecrets(name) => {
                 let mut pending = self.queues.pending();
                 pending.secrets.insert(name);
                 while pending.secrets.len() > SECRETS {
@@ -152,23 +152,23 @@ impl SharedMachine {
                 }
                 self.queues.secrets_wanted.notify_one();
             }
-            MemberAction::Report(digest) => {
+            NodeAction::ReportDigest(digest) => {
                 self.queues.pending().report = Some(digest);
                 self.queues.report_wanted.notify_one();
             }
-            MemberAction::KeepGeneration(generation) => {
+            NodeAction::SaveGeneration(generation) => {
                 self.queues.pending().generation = Some(generation);
                 self.queues.generation_wanted.notify_one();
             }
-            MemberAction::Apply {
+            NodeAction::Apply {
                 attempt,
                 data_plane,
             } => {
                 self.state().wanted = attempt;
                 self.queues.changes.apply(attempt, data_plane);
             }
-            MemberAction::Alarm(_) if self.state().leaves => {}
-            MemberAction::Alarm(alarm) => {
+            NodeAction::Alarm(_) if self.state().leaves => {}
+            NodeAction::Alarm(alarm) => {
                 let alarm = Finding::of_alarm(&alarm, &self.view());
                 let mut state = self.state();
                 if state.alarms.len() == ALARMS {
@@ -178,7 +178,7 @@ impl SharedMachine {
                 drop(state);
                 self.reporter.tell(What::Alarm(alarm));
             }
-            MemberAction::Rejected(rejected) => {
+            NodeAction::ReportRejected(rejected) => {
                 self.reporter.tell(What::Rejected(Finding::of_rejected(
                     &rejected,
                     &self.view(),
@@ -203,7 +203,7 @@ impl SharedMachine {
     }
 
     pub(super) fn end_sync(&self, peer: NodeId) {
-        self.with(|member, now, rng| member.end_sync(peer, None, now, rng));
+        self.with(|member, now, rng| member.finish_sync(peer, None, now, rng));
     }
 
     /// Takes an event of the reconciler.
@@ -211,7 +211,7 @@ impl SharedMachine {
         match event {
             ReconcilerEvent::Outcome(outcome) => {
                 self.with(|member, now, rng| {
-                    member.applied(outcome.attempt, &outcome.held, now, rng);
+                    member.handle_applied(outcome.attempt, &outcome.held, now, rng);
                 });
                 let before = self.outcome.send_replace(Arc::new(outcome));
                 let now = self.outcome.borrow().clone();
@@ -243,7 +243,7 @@ impl SharedMachine {
             ReconcilerEvent::Usage(usage) => {
                 self.with(|member, _, _| {
                     for ((peer, slot), usage) in &usage {
-                        member.usage(*peer, *slot, *usage);
+                        member.handle_usage(*peer, *slot, *usage);
                     }
                 });
                 self.state().usage = usage;

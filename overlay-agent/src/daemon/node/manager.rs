@@ -369,9 +369,9 @@ impl ControlBackend for ManagerPart {
 
     fn acknowledged(&self, message: Acknowledgement) {
         if let Some(node) = self.node()
-            && let Err(error) = node
-                .machine()
-                .with(|member, now, rng| member.acknowledged(message.from, &message, now, rng))
+            && let Err(error) = node.machine().with(|member, now, rng| {
+                member.handle_acknowledgement(message.from, &message, now, rng)
+            })
         {
             tracing::debug!(target: OTHERS, from = %message.from, %error, "ignored an acknowledgement from another node");
         }
@@ -386,7 +386,7 @@ impl ControlBackend for ManagerPart {
     fn sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.node().ok_or(SyncError::Unexpected)?;
         node.machine()
-            .with(|member, now, rng| member.answer_sync(peer, message, now, rng))
+            .with(|member, now, rng| member.respond_to_sync(peer, message, now, rng))
     }
 
     fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {

@@ -200,7 +200,7 @@ impl PeerSync {
                 Ok(Some(next)) => message = next,
                 Ok(None) => {
                     self.machine
-                        .with(|member, now, rng| member.end_sync(peer, Some(sync), now, rng));
+                        .with(|member, now, rng| member.finish_sync(peer, Some(sync), now, rng));
                     return Ok(());
                 }
                 Err(error) => {

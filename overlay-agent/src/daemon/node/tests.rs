@@ -305,8 +305,9 @@ impl ControlBackend for TestBackend {
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
             // A node that does not know the SA pair yet refuses, and gets the acknowledgement
             // again.
-            let _told =
-                node.with(|member, now, rng| member.acknowledged(message.from, &message, now, rng));
+            let _told = node.with(|member, now, rng| {
+                member.handle_acknowledgement(message.from, &message, now, rng)
+            });
         }
     }
 
@@ -319,7 +320,7 @@ impl ControlBackend for TestBackend {
     fn sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.node.get().and_then(Weak::upgrade);
         let node = node.ok_or(SyncError::Malformed)?;
-        node.with(|member, now, rng| member.answer_sync(peer, message, now, rng))
+        node.with(|member, now, rng| member.respond_to_sync(peer, message, now, rng))
     }
 }
 

@@ -114,7 +114,7 @@ impl ViewSync {
     fn seek_managers(&self) {
         let moved = self
             .machine
-            .look(|member| member.managers_elsewhere().collect());
+            .look(|member| member.moved_managers().collect());
         self.upstream.try_also(moved);
     }
 

@@ -26,8 +26,8 @@ use crate::{
 };
 
 /// What the rows of an endpoint tell of it. Labels are known at the start of the agent, names when its engine has told them.
-const LABELS: &str = "labels";
-const NAMES: &str = "names";
+const LABELS_GROUP: &str = "labels";
+const NAMES_GROUP: &str = "names";
 
 impl Member {
     /// Gives an endpoint these further names instead of those that it had.
@@ -54,7 +54,7 @@ impl Member {
         rng: &mut impl CryptoRng,
     ) -> Result<(), PublishError> {
         if let Some(endpoint) = self.endpoints.relabel(vni, endpoint, labels).cloned() {
-            self.publish_facts(&endpoint, now)?;
+            self.publish_attributes(&endpoint, now)?;
             self.backends_changed = true;
             self.settle(now, rng);
         }
@@ -68,8 +68,10 @@ impl Member {
         names: &BTreeSet<String>,
         now: Instant,
     ) -> Result<(), PublishError> {
-        let is_it = |of: &&LocalEndpoint| (of.vni, of.name.as_str()) == (vni, endpoint);
-        let known = self.endpoints.iter().find(is_it).cloned();
+        let is_target = |candidate: &&LocalEndpoint| {
+            (candidate.vni, candidate.name.as_str()) == (vni, endpoint)
+        };
+        let known = self.endpoints.iter().find(is_target).cloned();
         let addresses: Addresses = known
             .iter()
             .flat_map(|known| known.addresses.iter().map(|(ip, _)| *ip))
@@ -81,11 +83,11 @@ impl Member {
         self.backends_changed = true;
         for key in changes.withdrawn {
             let actions = self.gossip.withdraw(now, key)?;
-            self.gossiped(actions, now);
+            self.handle_gossip_actions(actions, now);
         }
         self.publish_alias_records(changes.published, now)?;
         match known {
-            Some(endpoint) => self.publish_facts(&endpoint, now),
+            Some(endpoint) => self.publish_attributes(&endpoint, now),
             None => Ok(()),
         }
     }
@@ -97,90 +99,91 @@ impl Member {
         records: Vec<EndpointRecord>,
         now: Instant,
     ) -> Result<(), PublishError> {
-        let told = self.rows_held_back && !self.view.networks.contains_key(&ALIAS_VNI);
+        let use_legacy_records =
+            self.rows_held_back && !self.view.networks.contains_key(&ALIAS_VNI);
         for record in records {
             let (vni, mac) = (record.vni, record.mac);
-            let actions = match told {
+            let actions = match use_legacy_records {
                 true => self.gossip.publish(now, RecordBody::Endpoint(record))?,
                 false => self
                     .gossip
                     .withdraw(now, RecordKey::Endpoint { vni, mac })?,
             };
-            self.gossiped(actions, now);
+            self.handle_gossip_actions(actions, now);
         }
         Ok(())
     }
 
     /// Tells labels and further names of an endpoint, unless rows are held back.
-    pub(super) fn publish_facts(
+    pub(super) fn publish_attributes(
         &mut self,
         endpoint: &LocalEndpoint,
         now: Instant,
     ) -> Result<(), PublishError> {
-        let mut facts = [
-            (LABELS, EndpointAttributes::default()),
-            (NAMES, EndpointAttributes::default()),
+        let mut attributes = [
+            (LABELS_GROUP, EndpointAttributes::default()),
+            (NAMES_GROUP, EndpointAttributes::default()),
         ];
         if !self.rows_held_back {
-            facts[0].1 = EndpointAttributes::new(endpoint.labels.clone(), BTreeSet::new());
+            attributes[0].1 = EndpointAttributes::new(endpoint.labels.clone(), BTreeSet::new());
             let names = self.aliases.for_endpoint(endpoint.vni, &endpoint.name);
-            facts[1].1 = EndpointAttributes::new(Labels::default(), names);
+            attributes[1].1 = EndpointAttributes::new(Labels::default(), names);
         }
-        for (what, facts) in facts {
-            let rows = facts.into_rows(endpoint.vni, endpoint.mac, what);
-            let told = rows.len();
+        for (group, attributes) in attributes {
+            let rows = attributes.into_rows(endpoint.vni, endpoint.mac, group);
+            let row_count = rows.len();
             for row in rows {
                 let actions = self.gossip.publish(now, RecordBody::Row(row))?;
-                self.gossiped(actions, now);
+                self.handle_gossip_actions(actions, now);
             }
-            self.withdraw_rows(endpoint, what, told, now)?;
+            self.withdraw_rows(endpoint, group, row_count, now)?;
         }
         Ok(())
     }
 
-    pub(super) fn withdraw_facts(
+    pub(super) fn withdraw_attributes(
         &mut self,
         endpoint: &LocalEndpoint,
         now: Instant,
     ) -> Result<(), PublishError> {
-        [LABELS, NAMES]
+        [LABELS_GROUP, NAMES_GROUP]
             .into_iter()
-            .try_for_each(|what| self.withdraw_rows(endpoint, what, 0, now))
+            .try_for_each(|group| self.withdraw_rows(endpoint, group, 0, now))
     }
 
     /// Withdraws rows of an endpoint, the first `kept` excepted.
     fn withdraw_rows(
         &mut self,
         endpoint: &LocalEndpoint,
-        what: &str,
-        kept: usize,
+        group: &str,
+        first_part: usize,
         now: Instant,
     ) -> Result<(), PublishError> {
-        for part in kept.. {
-            let key = EndpointAttributes::key(endpoint.vni, endpoint.mac, what, part);
+        for part in first_part.. {
+            let key = EndpointAttributes::key(endpoint.vni, endpoint.mac, group, part);
             let key = RecordKey::Row(key.hash());
             if self.gossip.store().get(self.view.node, &key).is_none() {
                 break;
             }
             let actions = self.gossip.withdraw(now, key)?;
-            self.gossiped(actions, now);
+            self.handle_gossip_actions(actions, now);
         }
         Ok(())
     }
 
     /// Tells the facts of all endpoints in the other way when the first member of an earlier release has joined, or the last
     /// one was updated.
-    pub(super) fn follow_releases(&mut self, now: Instant) {
+    pub(super) fn sync_attribute_format(&mut self, now: Instant) {
         let held_back = held_back_by(self.view.peers.values()).next().is_some();
         if held_back == self.rows_held_back {
             return;
         }
         self.rows_held_back = held_back;
         if held_back {
-            let _untold = self.publish_alias_records(self.aliases.records(), now);
+            let _unpublished = self.publish_alias_records(self.aliases.records(), now);
         }
         for endpoint in self.endpoints.to_vec() {
-            let _untold = self.publish_facts(&endpoint, now);
+            let _unpublished = self.publish_attributes(&endpoint, now);
         }
         if held_back {
             // The earlier release reads no tombstones of rows either.
@@ -189,7 +192,7 @@ impl Member {
     }
 
     /// What is told of the endpoints of all nodes beside their records, in one network or in all.
-    pub fn endpoint_facts(
+    pub fn endpoint_attributes(
         &self,
         network: Option<Vni>,
     ) -> BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes> {
@@ -198,10 +201,10 @@ impl Member {
             if let RecordBody::Row(row) = body
                 && let RowSubject::Endpoint { vni, .. } = row.key.of
                 && network.is_none_or(|network| network == vni)
-                && let Some((vni, mac, facts)) = facts_of(&row)
+                && let Some((vni, mac, attributes)) = attributes_from_row(&row)
             {
                 let known = all.entry((owner, vni, mac)).or_default();
-                *known = std::mem::take(known).merge(facts);
+                *known = std::mem::take(known).merge(attributes);
             }
         }
         all
@@ -218,7 +221,7 @@ impl Member {
     }
 }
 
-pub(super) fn facts_of(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointAttributes)> {
+pub(super) fn attributes_from_row(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointAttributes)> {
     match row.key.of {
         RowSubject::Endpoint { vni, mac } => Some((vni, mac, row.read()?)),
         _ => None,
@@ -226,11 +229,11 @@ pub(super) fn facts_of(row: &NodeRow) -> Option<(Vni, MacAddr, EndpointAttribute
 }
 
 /// The further names that are told of an endpoint.
-pub(super) fn aliases_of(
+pub(super) fn aliases_from_attributes(
     endpoint: &EndpointRecord,
-    facts: &EndpointAttributes,
+    attributes: &EndpointAttributes,
 ) -> impl Iterator<Item = Alias> {
-    let names = facts.names.iter().filter(|name| is_valid_alias(name));
+    let names = attributes.names.iter().filter(|name| is_valid_alias(name));
     names.map(|name| Alias {
         vni: endpoint.vni,
         name: name.into(),
@@ -267,7 +270,7 @@ mod tests {
         view
     }
 
-    fn member(view: ClusterView) -> Member {
+    fn machine(view: ClusterView) -> Member {
         let settings = MemberSettings {
             key: SigningKey::from_bytes(&[1; 32]),
             generation: Generation(1),
@@ -277,10 +280,10 @@ mod tests {
             host: plan::HostSettings::default(),
             rotation: RotationSettings::default(),
         };
-        let mut member = Member::new(settings, view, NOW).expect("a member");
+        let mut machine = Member::new(settings, view, NOW).expect("a member");
         let mut rng = StdRng::seed_from_u64(1);
-        member.announce(NOW, &mut rng).expect("a record");
-        member
+        machine.announce(NOW, &mut rng).expect("a record");
+        machine
     }
 
     fn endpoint() -> LocalEndpoint {
@@ -299,8 +302,8 @@ mod tests {
     }
 
     /// The names that are told in records of the earlier form, and the rows.
-    fn told(member: &Member) -> (Vec<Alias>, Vec<NodeRow>) {
-        let bodies = member.gossip.store().live_records().map(|(_, body)| body);
+    fn published(machine: &Member) -> (Vec<Alias>, Vec<NodeRow>) {
+        let bodies = machine.gossip.store().live_records().map(|(_, body)| body);
         let (mut names, mut rows) = (Vec::new(), Vec::new());
         for body in bodies {
             match body {
@@ -313,8 +316,8 @@ mod tests {
     }
 
     #[test]
-    fn names_are_told_as_all_members_read_them_while_these_are_updated() {
-        let mut member = member(view(4));
+    fn aliases_stay_readable_by_all_members_during_upgrade() {
+        let mut member = machine(view(4));
         let rng = &mut StdRng::seed_from_u64(2);
         let endpoint = endpoint();
         let (vni, name) = (endpoint.vni, endpoint.name.clone());
@@ -324,34 +327,34 @@ mod tests {
         member
             .set_aliases(vni, &name, &web, NOW, rng)
             .expect("told");
-        let (names, rows) = told(&member);
+        let (names, rows) = published(&member);
         assert_eq!((names.len(), rows.len()), (1, 0), "node 5 reads no rows");
 
         member.view = view(5);
         member.follow_members(NOW);
-        let (names, rows) = told(&member);
+        let (names, rows) = published(&member);
         assert_eq!(
             (names.len(), rows.len()),
             (1, 2),
             "no name is missing meanwhile"
         );
-        let facts = member
-            .endpoint_facts(None)
+        let attributes = member
+            .endpoint_attributes(None)
             .into_values()
             .next()
             .expect("facts");
-        assert_eq!(facts.names, web);
-        assert_eq!(facts.labels().get("tier"), Some("web"));
+        assert_eq!(attributes.names, web);
+        assert_eq!(attributes.labels().get("tier"), Some("web"));
 
         let front = ["front".to_owned()].into();
         member
             .set_aliases(vni, &name, &front, NOW, rng)
             .expect("told");
-        assert_eq!(told(&member).0, [], "the earlier name is told nowhere");
+        assert_eq!(published(&member).0, [], "the earlier name is told nowhere");
 
         member.view = view(4);
         member.follow_members(NOW);
-        let (names, rows) = told(&member);
+        let (names, rows) = published(&member);
         assert_eq!(
             (names.len(), rows.len()),
             (1, 0),
@@ -360,6 +363,6 @@ mod tests {
 
         let own = member.view.networks[&vni].name.to_string();
         member.detach(&own, &name, NOW, rng).expect("detached");
-        assert_eq!(told(&member), (Vec::new(), Vec::new()));
+        assert_eq!(published(&member), (Vec::new(), Vec::new()));
     }
 }
