@@ -43,7 +43,7 @@ use overlay_core::{
     },
     network::networks::NetworkRequest,
     node::{
-        Member, MemberSettings, NodeAction,
+        NodeAction, NodeMachine, NodeMachineConfig,
         plan::{HostSettings, Reached, epochs},
     },
     replicated::{
@@ -157,7 +157,7 @@ struct Held {
 }
 
 /// Takes the records in, plans with them, and keeps what the kernel would have then.
-fn learn(member: &mut Member, records: &[Vec<u8>]) -> Result<Held> {
+fn learn(member: &mut NodeMachine, records: &[Vec<u8>]) -> Result<Held> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut now = Instant::from_start(Duration::ZERO);
     let request = attach::EndpointRequest {
@@ -263,7 +263,7 @@ impl Other {
 
 /// Everything that all have to say reaches whom it is for, and every kernel does what it is told.
 fn exchange(
-    member: &mut Member,
+    member: &mut NodeMachine,
     others: &mut [Other],
     held: &mut Held,
     now: Instant,
@@ -471,17 +471,17 @@ fn contact(number: u32) -> Result<Contact> {
     })
 }
 
-fn new_member(view: ClusterView) -> Result<Member> {
-    let settings = MemberSettings {
+fn new_member(view: ClusterView) -> Result<NodeMachine> {
+    let settings = NodeMachineConfig {
         key: key(1).signing_key().clone(),
         generation: Generation(1),
         boot: BootNonce::from_bytes([1; 16]),
         seed: [1; 32],
-        newest: None,
+        newest_epoch: None,
         host: HostSettings::default(),
         rotation: as_in_a_large_cluster(),
     };
-    Ok(Member::new(
+    Ok(NodeMachine::new(
         settings,
         view,
         Instant::from_start(Duration::ZERO),

@@ -7,7 +7,7 @@ use std::{
 
 use overlay_core::{
     dataplane::{objects::DeviceAddress, underlay::VtepDevice},
-    node::relocation::AddressPlace,
+    node::relocation::AddressAssignment,
 };
 use rtnetlink::packet_route::{
     RouteNetlinkMessage,
@@ -86,10 +86,10 @@ pub async fn remove(handle: &Handle, address: &DeviceAddress) -> Result<(), Inte
 /// The addresses of this host that others have set.
 pub async fn of_host(
     handle: &Handle,
-) -> Result<BTreeMap<IpAddr, AddressPlace>, InterfaceAddressError> {
+) -> Result<BTreeMap<IpAddr, AddressAssignment>, InterfaceAddressError> {
     let found = all(handle).await?.into_iter();
     let of_others = found.filter(|found| !found.set_by_us);
-    let place = |found: &Found| AddressPlace {
+    let place = |found: &Found| AddressAssignment {
         device: found.index,
         prefix_length: found.prefix_length,
     };

@@ -16,7 +16,7 @@ use overlay_core::{
     },
     dataplane::desired::{DataPlane, LocalEndpoint},
     endpoint::attach::reservation::Reservation,
-    node::Member,
+    node::NodeMachine,
     replicated::view::ClusterView,
     time::Instant,
 };
@@ -65,7 +65,7 @@ pub struct Host {
     /// Since it joined.
     pub index: Option<PeerIndex>,
     /// The agent, unless it is dead.
-    pub member: Option<Member>,
+    pub member: Option<NodeMachine>,
     /// Counts the starts of the agent.
     pub generation: u64,
     pub disk: Disk,

@@ -113,7 +113,7 @@ impl World {
             },
             Err(_) => {
                 if state.version() >= have {
-                    member.removed(now, &mut self.rng);
+                    member.handle_removal(now, &mut self.rng);
                 }
                 true
             }

@@ -26,7 +26,7 @@ use overlay_core::{
         schedule::EpochSecrets,
     },
     network::{blocks::AddressReleaseRequest, networks::NetworkRequest},
-    node::{Member, MemberSettings, NodeAction, plan::HostSettings},
+    node::{NodeAction, NodeMachine, NodeMachineConfig, plan::HostSettings},
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::Cluster,
@@ -381,19 +381,19 @@ impl World {
         self.managers.restart(&self.hosts[number].id);
         let host = &mut self.hosts[number];
         host.generation += 1;
-        let settings = MemberSettings {
+        let settings = NodeMachineConfig {
             key: host.key.clone(),
             generation: host.generation(),
             boot: BootNonce::from_bytes(self.rng.random()),
             seed: self.rng.random(),
-            newest: host.disk.newest,
+            newest_epoch: host.disk.newest,
             host: HostSettings::default(),
             rotation: self.settings,
         };
         let view = host.disk.view.clone().expect("it has joined");
-        let mut member = Member::new(settings, view, now).expect("a member");
+        let mut member = NodeMachine::new(settings, view, now).expect("a member");
         for (peer, sas, transmit) in host.kernel.adopted() {
-            member.adopt(peer, &sas, transmit);
+            member.adopt_sas(peer, &sas, transmit);
         }
         let endpoints = host.disk.endpoints.clone();
         let senseless = member
@@ -401,7 +401,7 @@ impl World {
             .expect("they fit");
         assert_eq!(senseless, []);
         member.adopt_reservations(host.disk.reservations.clone(), now);
-        member.remember(host.remembered(), now);
+        member.restore_remote_endpoints(host.remembered(), now);
         member
             .announce(now, &mut self.rng)
             .expect("an honest record");

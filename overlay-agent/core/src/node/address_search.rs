@@ -12,7 +12,7 @@ use crate::{
     address::family::Family,
     cluster::id::NodeId,
     network::blocks::{AddressReleaseRequest, BlockError, block_size},
-    node::Member,
+    node::NodeMachine,
     replicated::command::Command,
 };
 
@@ -48,7 +48,7 @@ impl AddressSearch {
     /// Decides what to do after the managers have refused `command`.
     pub fn on_lease_rejected(
         &mut self,
-        machine: &Member,
+        machine: &NodeMachine,
         command: &Command,
         error: &BlockError,
     ) -> SearchStep {
@@ -103,7 +103,7 @@ impl AddressSearch {
     }
 }
 
-impl Member {
+impl NodeMachine {
     /// The control address of another node that is up.
     fn live_peer_address(&self, node: &NodeId) -> Option<SocketAddr> {
         let peer = self

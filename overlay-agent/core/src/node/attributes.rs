@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use rand::CryptoRng;
 
-use super::Member;
+use super::NodeMachine;
 use crate::{
     cluster::{
         gossip::{
@@ -29,7 +29,7 @@ use crate::{
 const LABELS_GROUP: &str = "labels";
 const NAMES_GROUP: &str = "names";
 
-impl Member {
+impl NodeMachine {
     /// Gives an endpoint these further names instead of those that it had.
     pub fn set_aliases(
         &mut self,
@@ -40,7 +40,7 @@ impl Member {
         rng: &mut impl CryptoRng,
     ) -> Result<(), PublishError> {
         self.publish_aliases(vni, endpoint, names, now)?;
-        self.settle(now, rng);
+        self.recompute(now, rng);
         Ok(())
     }
 
@@ -56,7 +56,7 @@ impl Member {
         if let Some(endpoint) = self.endpoints.relabel(vni, endpoint, labels).cloned() {
             self.publish_attributes(&endpoint, now)?;
             self.backends_changed = true;
-            self.settle(now, rng);
+            self.recompute(now, rng);
         }
         Ok(())
     }
@@ -214,7 +214,7 @@ impl Member {
     pub fn aliases(&self) -> impl Iterator<Item = (NodeId, &Alias)> {
         let own = self.aliases.iter().map(|alias| (self.view.node, alias));
         own.chain(
-            self.others_aliases
+            self.remote_aliases
                 .iter()
                 .map(|(node, alias)| (*node, alias)),
         )
@@ -252,7 +252,7 @@ mod tests {
         dataplane::desired::NetnsRef,
         key::rotation::RotationSettings,
         node::{
-            MemberSettings,
+            NodeMachineConfig,
             plan::{self, testing},
         },
         replicated::view::ClusterView,
@@ -270,17 +270,17 @@ mod tests {
         view
     }
 
-    fn machine(view: ClusterView) -> Member {
-        let settings = MemberSettings {
+    fn machine(view: ClusterView) -> NodeMachine {
+        let settings = NodeMachineConfig {
             key: SigningKey::from_bytes(&[1; 32]),
             generation: Generation(1),
             boot: BootNonce::from_bytes([1; 16]),
             seed: [1; 32],
-            newest: None,
+            newest_epoch: None,
             host: plan::HostSettings::default(),
             rotation: RotationSettings::default(),
         };
-        let mut machine = Member::new(settings, view, NOW).expect("a member");
+        let mut machine = NodeMachine::new(settings, view, NOW).expect("a member");
         let mut rng = StdRng::seed_from_u64(1);
         machine.announce(NOW, &mut rng).expect("a record");
         machine
@@ -302,7 +302,7 @@ mod tests {
     }
 
     /// The names that are told in records of the earlier form, and the rows.
-    fn published(machine: &Member) -> (Vec<Alias>, Vec<NodeRow>) {
+    fn published(machine: &NodeMachine) -> (Vec<Alias>, Vec<NodeRow>) {
         let bodies = machine.gossip.store().live_records().map(|(_, body)| body);
         let (mut names, mut rows) = (Vec::new(), Vec::new());
         for body in bodies {
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!((names.len(), rows.len()), (1, 0), "node 5 reads no rows");
 
         member.view = view(5);
-        member.follow_members(NOW);
+        member.sync_members(NOW);
         let (names, rows) = published(&member);
         assert_eq!(
             (names.len(), rows.len()),
@@ -353,7 +353,7 @@ mod tests {
         assert_eq!(published(&member).0, [], "the earlier name is told nowhere");
 
         member.view = view(4);
-        member.follow_members(NOW);
+        member.sync_members(NOW);
         let (names, rows) = published(&member);
         assert_eq!(
             (names.len(), rows.len()),

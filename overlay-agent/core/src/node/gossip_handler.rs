@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use rand::CryptoRng;
 
-use super::{Member, NodeAction};
+use super::{NodeAction, NodeMachine};
 use crate::{
     cluster::{
         gossip::{
@@ -20,13 +20,13 @@ use crate::{
     time::Instant,
 };
 
-impl Member {
+impl NodeMachine {
     /// Publishes the node's own record. Gossip then treats the records of this start as complete,
     /// so the endpoints of an earlier agent must have been adopted before.
     pub fn announce(&mut self, now: Instant, rng: &mut impl CryptoRng) -> Result<(), PublishError> {
         self.publish_node(now)?;
         self.gossip.finish_publishing(now);
-        self.follow(now, rng);
+        self.sync_with_view(now, rng);
         Ok(())
     }
 
@@ -62,7 +62,7 @@ impl Member {
     ) {
         let actions = self.gossip.handle_datagram(now, from, bytes);
         self.handle_gossip_actions(actions, now);
-        self.settle(now, rng);
+        self.recompute(now, rng);
     }
 
     /// Begins an anti-entropy exchange with a member. It returns the exchange, which
@@ -82,7 +82,7 @@ impl Member {
     ) -> Result<Option<Vec<u8>>, SyncError> {
         let (next, actions) = self.gossip.continue_sync(now, sync, response)?;
         self.handle_gossip_actions(actions, now);
-        self.settle(now, rng);
+        self.recompute(now, rng);
         Ok(next)
     }
 
@@ -96,7 +96,7 @@ impl Member {
     ) -> Result<Vec<u8>, SyncError> {
         let (response, actions) = self.gossip.handle_sync_request(now, peer, message)?;
         self.handle_gossip_actions(actions, now);
-        self.settle(now, rng);
+        self.recompute(now, rng);
         Ok(response)
     }
 
@@ -108,13 +108,13 @@ impl Member {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        if sync.is_some() && !self.informed {
-            self.informed = true;
-            self.judge_soon(now);
+        if sync.is_some() && !self.has_synced {
+            self.has_synced = true;
+            self.schedule_validation(now);
         }
         let actions = self.gossip.finish_sync(now, peer, sync);
         self.handle_gossip_actions(actions, now);
-        self.settle(now, rng);
+        self.recompute(now, rng);
     }
 
     pub(super) fn handle_gossip_actions(
@@ -150,7 +150,7 @@ impl Member {
         match key {
             // Changes of this node's own endpoints are handled where they are made.
             RecordKey::Endpoint { .. } | RecordKey::Row(_) if owner == self.view.node => {}
-            RecordKey::Endpoint { .. } | RecordKey::Row(_) => self.judge_soon(now),
+            RecordKey::Endpoint { .. } | RecordKey::Row(_) => self.schedule_validation(now),
             RecordKey::Ephemeral { .. } => {
                 if let Some(RecordBody::Ephemeral(record)) = self.gossip.store().get(owner, &key) {
                     // The rotation refuses the record of a node that shares no encrypted network

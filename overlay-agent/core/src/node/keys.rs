@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use overlay_ebpf::abi::PeerIndex;
 use rand::CryptoRng;
 
-use super::{Member, NodeAction, plan::epochs};
+use super::{NodeAction, NodeMachine, plan::epochs};
 use crate::{
     cluster::{
         gossip::record::{RecordBody, RecordKey},
@@ -19,7 +19,7 @@ use crate::{
     time::Instant,
 };
 
-impl Member {
+impl NodeMachine {
     /// Takes the secrets of an epoch that a manager returned.
     pub fn handle_secrets(
         &mut self,
@@ -34,7 +34,7 @@ impl Member {
             self.secrets.insert(name, gossip);
         }
         self.sync_epochs();
-        self.settle(now, rng);
+        self.recompute(now, rng);
         Ok(())
     }
 
@@ -47,7 +47,7 @@ impl Member {
         rng: &mut impl CryptoRng,
     ) -> Result<(), RotationError> {
         self.rotation.handle_acknowledgement(peer, message, now)?;
-        self.settle(now, rng);
+        self.recompute(now, rng);
         Ok(())
     }
 
@@ -62,7 +62,7 @@ impl Member {
         for (peer, slot, event) in self.sas.finish_attempt(attempt, installed) {
             self.rotation.handle_kernel_event(peer, slot, event, now);
         }
-        self.settle(now, rng);
+        self.recompute(now, rng);
     }
 
     /// Takes the kernel's counters for the SAs of a slot.
@@ -95,7 +95,7 @@ impl Member {
     /// Passes the nodes that share an encrypted network with this one to the rotation.
     pub(super) fn sync_rotation_peers(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         self.revision += 1;
-        let view = epochs::log_view(&self.view, self.revision, &self.reached);
+        let view = epochs::log_view(&self.view, self.revision, &self.topology);
         self.rotation.handle_log_view(&view, now, rng);
         self.withdraw_expired_keys(now);
         let paired: BTreeSet<_> = view.peers.keys().copied().collect();

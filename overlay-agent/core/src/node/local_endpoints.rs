@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use overlay_ebpf::abi::Vni;
 use rand::CryptoRng;
 
-use super::Member;
+use super::NodeMachine;
 use crate::{
     cluster::gossip::{
         engine::PublishError,
@@ -39,7 +39,7 @@ pub enum NodeDetachError {
     Publish(#[from] PublishError),
 }
 
-impl Member {
+impl NodeMachine {
     /// Attaches an endpoint and publishes it. If the error is [`attach::EndpointError::LeaseNeeded`], the
     /// caller proposes the command in it, pulls the view and tries again; if that is refused, an
     /// [`AddressSearch`](super::address_search::AddressSearch) says what else there is, and whether `rested` addresses are given.
@@ -65,7 +65,7 @@ impl Member {
         // Without them it works, too.
         let _unpublished = self.publish_attributes(&endpoint, now);
         self.on_local_endpoint_changed(&endpoint);
-        self.settle(now, rng);
+        self.recompute(now, rng);
         Ok(endpoint)
     }
 
@@ -88,7 +88,7 @@ impl Member {
         self.handle_gossip_actions(actions, now);
         self.publish_aliases(endpoint.vni, name, &BTreeSet::new(), now)?;
         self.withdraw_attributes(&endpoint, now)?;
-        self.settle(now, rng);
+        self.recompute(now, rng);
         Ok(endpoint)
     }
 
@@ -104,7 +104,7 @@ impl Member {
     ) {
         if self.endpoints.set_netns(vni, name, netns, interface) {
             self.plan_changed = true;
-            self.settle(now, rng);
+            self.recompute(now, rng);
         }
     }
 
@@ -124,7 +124,7 @@ impl Member {
         self.publish_endpoint(&endpoint, now)?;
         self.plan_changed = true;
         self.backends_changed = true;
-        self.settle(now, rng);
+        self.recompute(now, rng);
         Ok(true)
     }
 
@@ -209,10 +209,10 @@ impl Member {
         let key = (endpoint.vni, endpoint.mac);
         let accepted = |(_, endpoint): (_, &EndpointRecord)| (endpoint.vni, endpoint.mac) == key;
         if self.accepted.endpoints().any(accepted)
-            || self.doubts.contains(endpoint.vni, endpoint.mac)
+            || self.rejections.contains(endpoint.vni, endpoint.mac)
         {
-            self.judge_at_once();
+            self.request_validation();
         }
-        self.reach_changed = true;
+        self.topology_changed = true;
     }
 }

@@ -1,13 +1,14 @@
 //! One member of a cluster, without I/O: it combines its view of the managers' log, gossip, the key
 //! rotation and its endpoints.
 //!
-//! The caller passes in every input with the time, executes the actions of [`Member::take_actions`]
-//! after each input, and calls [`Member::advance`] at [`Member::deadline`].
+//! The caller passes in every input with the time, executes the actions of [`NodeMachine::take_actions`]
+//! after each input, and calls [`NodeMachine::advance`] at [`NodeMachine::deadline`].
 
 mod action;
 pub mod address_search;
 mod attributes;
 mod gossip_handler;
+pub mod gossip_unreachable;
 mod keys;
 mod local_endpoints;
 pub mod plan;
@@ -16,7 +17,6 @@ pub mod relocation;
 mod remote_endpoints;
 mod restore;
 mod services;
-pub mod unheard;
 mod view_updates;
 
 use std::{
@@ -59,8 +59,8 @@ use crate::{
     time::Instant,
 };
 
-/// The identity and the settings of a [`Member`].
-pub struct MemberSettings {
+/// The identity and the settings of a [`NodeMachine`].
+pub struct NodeMachineConfig {
     pub key: SigningKey,
     /// The number of this start of the agent, larger than that of every earlier start.
     pub generation: Generation,
@@ -69,18 +69,18 @@ pub struct MemberSettings {
     /// The seed of every random choice that gossip makes.
     pub seed: [u8; 32],
     /// The newest epoch that an earlier agent of this node has seen.
-    pub newest: Option<EpochName>,
+    pub newest_epoch: Option<EpochName>,
     pub host: HostSettings,
     pub rotation: rotation::RotationSettings,
 }
 
-type Roster = Arc<BTreeMap<NodeId, VerifyingKey>>;
+type MemberKeys = Arc<BTreeMap<NodeId, VerifyingKey>>;
 
 /// One node of the cluster, without I/O.
-pub struct Member {
+pub struct NodeMachine {
     view: ClusterView,
     host: HostSettings,
-    gossip: Gossip<Roster>,
+    gossip: Gossip<MemberKeys>,
     rotation: Rotation,
     /// The gossip secrets that this node has, of epochs in the view.
     secrets: BTreeMap<EpochName, Secret>,
@@ -89,24 +89,24 @@ pub struct Member {
     /// Whether there is a member of a release that reads no rows.
     rows_held_back: bool,
     accepted: AcceptedEndpoints,
-    others_aliases: Vec<(NodeId, Alias)>,
-    reached: Reached,
+    remote_aliases: Vec<(NodeId, Alias)>,
+    topology: Reached,
     services: Services,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
-    orchestration: Option<KubernetesState>,
+    kubernetes: Option<KubernetesState>,
     /// Whether the backends of this node, or those that get new connections, may have changed.
     backends_changed: bool,
     /// The endpoints that the previous agent accepted, and the time until which they count.
-    remembered: Option<(Vec<(NodeId, EndpointRecord)>, Instant)>,
+    restored: Option<(Vec<(NodeId, EndpointRecord)>, Instant)>,
     /// Whether an anti-entropy exchange has succeeded since the start.
-    informed: bool,
-    doubts: PendingRejections,
+    has_synced: bool,
+    rejections: PendingRejections,
     sas: SaTracker,
     /// The peers that the rotation knows. A new peer's ephemeral records are taken from gossip,
     /// because they may have arrived before the peer was paired.
     paired: BTreeSet<PeerIndex>,
     /// This node as in the last view that held it.
-    own: desired::LocalNode,
+    local_node: desired::LocalNode,
     /// The number of views that the rotation was given.
     revision: u64,
     /// Whether endpoint records have changed since the last check.
@@ -115,7 +115,7 @@ pub struct Member {
     /// because they come in bursts.
     claims_due: Option<Instant>,
     /// Whether the nodes that share a network with this one may have changed.
-    reach_changed: bool,
+    topology_changed: bool,
     /// Whether the rotation needs a new view, because the shared networks or the epochs may have
     /// changed.
     pairs_changed: bool,
@@ -126,7 +126,7 @@ pub struct Member {
 
 /// A node that is not in its own view.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MemberError {
+pub enum NodeMachineError {
     /// The managers' roster lacks this node.
     #[error(
         "node {0} is not in the member list, because it left or was removed{REMEDY}join the \
@@ -135,23 +135,23 @@ pub enum MemberError {
     NotAMember(NodeId),
 }
 
-impl Member {
+impl NodeMachine {
     /// Makes a member from a view that it pulled from a manager or had stored.
     pub fn new(
-        config: MemberSettings,
+        config: NodeMachineConfig,
         view: ClusterView,
         now: Instant,
-    ) -> Result<Self, MemberError> {
+    ) -> Result<Self, NodeMachineError> {
         let own = view
             .peers
             .get(&view.node)
-            .ok_or(MemberError::NotAMember(view.node))?;
-        let MemberSettings {
+            .ok_or(NodeMachineError::NotAMember(view.node))?;
+        let NodeMachineConfig {
             key,
             generation,
             boot,
             seed,
-            newest: newest_epoch,
+            newest_epoch,
             host,
             rotation,
         } = config;
@@ -184,9 +184,9 @@ impl Member {
         let mut services = Services::default();
         services.follow(&view);
         Ok(Self {
-            own: plan::node(own),
+            local_node: plan::node(own),
             host,
-            gossip: Gossip::new(now, gossip, roster(&view)),
+            gossip: Gossip::new(now, gossip, member_keys(&view)),
             rotation,
             view,
             secrets: BTreeMap::new(),
@@ -195,21 +195,21 @@ impl Member {
             // Until the node is announced.
             rows_held_back: true,
             accepted: AcceptedEndpoints::default(),
-            others_aliases: Vec::new(),
-            reached: Reached::default(),
+            remote_aliases: Vec::new(),
+            topology: Reached::default(),
             services,
             desired_services: CopyOnWrite::default(),
-            orchestration: None,
+            kubernetes: None,
             backends_changed: false,
-            remembered: None,
-            informed: false,
-            doubts: PendingRejections::default(),
+            restored: None,
+            has_synced: false,
+            rejections: PendingRejections::default(),
             sas: SaTracker::default(),
             paired: BTreeSet::new(),
             revision: 0,
             claims_changed: true,
             claims_due: None,
-            reach_changed: false,
+            topology_changed: false,
             pairs_changed: false,
             plan_changed: true,
             actions: Vec::new(),
@@ -233,17 +233,17 @@ impl Member {
         &self.rotation
     }
 
-    pub const fn gossip(&self) -> &Gossip<Roster> {
+    pub const fn gossip(&self) -> &Gossip<MemberKeys> {
         &self.gossip
     }
 
     /// The kinds of networks that the other node shares with this one.
-    pub fn shares(&self, node: &NodeId) -> BTreeSet<PathKind> {
-        self.reached.kinds(node, &self.view)
+    pub fn shared_path_kinds(&self, node: &NodeId) -> BTreeSet<PathKind> {
+        self.topology.kinds(node, &self.view)
     }
 }
 
-fn roster(view: &ClusterView) -> Roster {
+fn member_keys(view: &ClusterView) -> MemberKeys {
     let members = view.peers.iter();
     Arc::new(
         members

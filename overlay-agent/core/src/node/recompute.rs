@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rand::CryptoRng;
 
 use super::{
-    Member, NodeAction,
+    NodeAction, NodeMachine,
     plan::{self, HostSettings, Reached},
 };
 use crate::{
@@ -13,12 +13,17 @@ use crate::{
     time::Instant,
 };
 
-impl Member {
+impl NodeMachine {
     /// Replaces the settings of this host.
-    pub fn set_host(&mut self, host: HostSettings, now: Instant, rng: &mut impl CryptoRng) {
+    pub fn set_host_settings(
+        &mut self,
+        host: HostSettings,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
         self.host = host;
         self.plan_changed = true;
-        self.settle(now, rng);
+        self.recompute(now, rng);
     }
 
     /// Does everything that is due at `now`.
@@ -29,27 +34,27 @@ impl Member {
         }
         self.rotation.handle_timeout(now);
         if self
-            .remembered
+            .restored
             .as_ref()
             .is_some_and(|(_, until)| *until <= now)
         {
-            self.remembered = None;
+            self.restored = None;
             self.services.remember(Default::default());
-            self.judge_at_once();
+            self.request_validation();
         }
-        self.settle(now, rng);
+        self.recompute(now, rng);
     }
 
     /// When [`Self::advance`] is due if no input arrives before.
     pub fn deadline(&self) -> Instant {
         let gossip = self.gossip.next_timeout();
-        let remembered = self.remembered.as_ref().map(|(_, until)| *until);
-        let doubts = self.doubts.deadline();
+        let restored = self.restored.as_ref().map(|(_, until)| *until);
+        let rejections = self.rejections.deadline();
         [
             self.rotation.deadline(),
             self.claims_due,
-            remembered,
-            doubts,
+            restored,
+            rejections,
         ]
         .into_iter()
         .flatten()
@@ -57,22 +62,23 @@ impl Member {
     }
 
     /// Recomputes everything whose inputs have changed.
-    pub(super) fn settle(&mut self, now: Instant, rng: &mut impl CryptoRng) {
+    pub(super) fn recompute(&mut self, now: Instant, rng: &mut impl CryptoRng) {
         if self.claims_changed && self.claims_due.is_none_or(|due| due <= now) {
             self.claims_changed = false;
             self.claims_due = None;
-            self.judge(now);
-            self.reach_changed = true;
+            self.validate_remote_endpoints(now);
+            self.topology_changed = true;
         }
-        let doubts = self.doubts.take_due(now).into_iter();
-        self.actions.extend(doubts.map(NodeAction::ReportRejected));
-        if std::mem::take(&mut self.reach_changed) {
-            self.reached = Reached::of(&self.view, &self.endpoints.to_vec(), &self.accepted);
+        let rejections = self.rejections.take_due(now).into_iter();
+        self.actions
+            .extend(rejections.map(NodeAction::ReportRejected));
+        if std::mem::take(&mut self.topology_changed) {
+            self.topology = Reached::of(&self.view, &self.endpoints.to_vec(), &self.accepted);
             self.pairs_changed = true;
             self.backends_changed = true;
         }
         if std::mem::take(&mut self.backends_changed) {
-            self.follow_backends();
+            self.sync_backends();
         }
         if std::mem::take(&mut self.pairs_changed) {
             self.sync_rotation_peers(now, rng);
@@ -84,19 +90,20 @@ impl Member {
                 &self.view,
                 &self.host,
                 &self.endpoints.to_vec(),
-                &self.reached,
+                &self.topology,
                 self.sas.desired(),
             );
             let data_plane = data_plane.map(|mut data_plane| {
                 data_plane.routing.services = self.desired_services.clone();
-                let is_hosted =
-                    |it: &KubernetesState| self.hosted().contains(&it.cluster_ip_rules.vni);
-                data_plane.routing.kubernetes = self.orchestration.clone().filter(is_hosted);
+                let is_hosted = |it: &KubernetesState| {
+                    self.hosted_networks().contains(&it.cluster_ip_rules.vni)
+                };
+                data_plane.routing.kubernetes = self.kubernetes.clone().filter(is_hosted);
                 data_plane
             });
             // A node that was removed gets an empty data plane; the rotation has raised an alarm
             // about it.
-            let data_plane = data_plane.unwrap_or_else(|_removed| self.closed());
+            let data_plane = data_plane.unwrap_or_else(|_removed| self.closed_data_plane());
             self.actions
                 .retain(|action| !matches!(action, NodeAction::Apply { .. }));
             self.actions.push(NodeAction::Apply {
@@ -107,9 +114,9 @@ impl Member {
     }
 
     /// The data plane of a node that is not a member: every network is closed.
-    fn closed(&self) -> DataPlane {
+    fn closed_data_plane(&self) -> DataPlane {
         DataPlane {
-            node: self.own.clone(),
+            node: self.local_node.clone(),
             settings: plan::settings(&self.view.settings, &self.host),
             networks: BTreeMap::new(),
             peers: BTreeMap::new(),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Member, attributes};
+use super::{NodeMachine, attributes};
 use crate::{
     cluster::gossip::record::{RecordBody, RecordKey},
     endpoint::{
@@ -15,15 +15,15 @@ use crate::{
 
 /// Time from the first changed endpoint record of another node to the check of all such records,
 /// because changes come in bursts.
-const GATHER: Duration = Duration::from_millis(20);
+const VALIDATION_DELAY: Duration = Duration::from_millis(20);
 /// Each accepted endpoint extends that time by this much, because the check takes longer the more
 /// endpoints there are.
-const GATHER_EACH: Duration = Duration::from_micros(2);
+const VALIDATION_DELAY_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
-impl Member {
+impl NodeMachine {
     /// Whether [`Self::accepted_endpoints`] has what the other nodes had told when this one started.
-    pub fn is_informed(&self) -> bool {
-        (self.informed && !self.claims_changed) || self.view.peers.len() == 1
+    pub fn is_synced(&self) -> bool {
+        (self.has_synced && !self.claims_changed) || self.view.peers.len() == 1
     }
 
     pub const fn accepted_endpoints(&self) -> &AcceptedEndpoints {
@@ -31,34 +31,34 @@ impl Member {
     }
 
     /// The endpoints of other nodes that have not been accepted for a while.
-    pub fn rejected(&self) -> impl Iterator<Item = &RejectedEndpoint> {
-        self.doubts.reported()
+    pub fn rejected_endpoints(&self) -> impl Iterator<Item = &RejectedEndpoint> {
+        self.rejections.reported()
     }
 
-    pub(super) fn judge_at_once(&mut self) {
+    pub(super) fn request_validation(&mut self) {
         self.claims_changed = true;
         self.claims_due = None;
     }
 
     /// Delays the next check of other nodes' endpoints, because changes come in bursts and a check
     /// takes longer the more endpoints there are.
-    pub(super) fn judge_soon(&mut self, now: Instant) {
+    pub(super) fn schedule_validation(&mut self, now: Instant) {
         if !self.claims_changed {
             self.claims_changed = true;
             let known = u32::try_from(self.accepted.len()).unwrap_or(u32::MAX);
-            self.claims_due = Some(now + GATHER + GATHER_EACH * known);
+            self.claims_due = Some(now + VALIDATION_DELAY + VALIDATION_DELAY_PER_ENDPOINT * known);
         }
     }
 
     /// Checks the endpoints of other nodes.
-    pub(super) fn judge(&mut self, now: Instant) {
+    pub(super) fn validate_remote_endpoints(&mut self, now: Instant) {
         let own = self.endpoints.iter().map(|of| (of.vni, of.mac)).collect();
-        let me = self.view.node;
+        let local_id = self.view.node;
         let store = self.gossip.store();
-        let remembered = self.remembered.iter().flat_map(|(endpoints, _)| endpoints);
-        let remembered = remembered.filter(|(owner, endpoint)| {
+        let restored = self.restored.iter().flat_map(|(endpoints, _)| endpoints);
+        let restored = restored.filter(|(owner, endpoint)| {
             let (vni, mac) = (endpoint.vni, endpoint.mac);
-            let known = self.informed && store.get(*owner, &RecordKey::Node).is_some();
+            let known = self.has_synced && store.get(*owner, &RecordKey::Node).is_some();
             !known
                 && store
                     .get(*owner, &RecordKey::Endpoint { vni, mac })
@@ -66,35 +66,36 @@ impl Member {
         });
         let mut aliases = Vec::new();
         let mut rows = Vec::new();
-        let told = store
+        let announced = store
             .live_records()
             .filter_map(|(owner, body)| match body {
-                RecordBody::Row(row) if owner != me => {
+                RecordBody::Row(row) if owner != local_id => {
                     rows.push((owner, row));
                     None
                 }
-                RecordBody::Endpoint(endpoint) if owner != me => {
+                RecordBody::Endpoint(endpoint) if owner != local_id => {
                     aliases.extend(Alias::from_record(&endpoint).map(|alias| (owner, alias)));
                     Some((owner, endpoint))
                 }
                 _ => None,
             })
-            .chain(remembered.cloned());
-        let (accepted, rejected) = claims::validate_claims(&self.view, &self.accepted, &own, told);
+            .chain(restored.cloned());
+        let (accepted, rejected) =
+            claims::validate_claims(&self.view, &self.accepted, &own, announced);
         let mut for_services: BTreeMap<_, EndpointAttributes> = BTreeMap::new();
         for (owner, row) in rows {
-            let Some((vni, mac, told)) = attributes::attributes_from_row(&row) else {
+            let Some((vni, mac, announced)) = attributes::attributes_from_row(&row) else {
                 continue;
             };
             if let Some(endpoint) = accepted.get(&owner, (vni, mac)) {
                 aliases.extend(
-                    attributes::aliases_from_attributes(endpoint, &told)
+                    attributes::aliases_from_attributes(endpoint, &announced)
                         .map(|alias| (owner, alias)),
                 );
             }
             if self.services.has_network(vni) {
                 let known = for_services.entry((owner, vni, mac)).or_default();
-                *known = std::mem::take(known).merge(told);
+                *known = std::mem::take(known).merge(announced);
             }
         }
         // A node names its own endpoints alone.
@@ -105,9 +106,9 @@ impl Member {
         // While members are updated, a name may be told in both ways.
         aliases.sort_unstable();
         aliases.dedup();
-        self.others_aliases = aliases;
+        self.remote_aliases = aliases;
         self.accepted = accepted;
-        self.doubts.set(rejected, now);
-        self.choose_others_backends(&for_services);
+        self.rejections.set(rejected, now);
+        self.select_remote_backends(&for_services);
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_ebpf::abi::PeerIndex;
 
-use super::Member;
+use super::NodeMachine;
 use crate::{
     cluster::{
         gossip::{engine::PublishError, record::EndpointRecord},
@@ -18,12 +18,12 @@ use crate::{
 
 /// Longest time after a start during which an agent uses the endpoints that its predecessor
 /// accepted.
-const REMEMBER: Duration = Duration::from_secs(60);
+const RESTORED_ENDPOINTS_TTL: Duration = Duration::from_secs(60);
 
-impl Member {
+impl NodeMachine {
     /// Takes over the SAs that an earlier agent left in the kernel. It must be called before every
     /// other method.
-    pub fn adopt(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
+    pub fn adopt_sas(&mut self, peer: PeerIndex, sas: &[AdoptedSa], transmit: Option<Transmit>) {
         self.rotation.adopt(peer, sas, transmit);
     }
 
@@ -34,13 +34,13 @@ impl Member {
         endpoints: Vec<LocalEndpoint>,
         now: Instant,
     ) -> Result<Vec<(LocalEndpoint, ValidationError)>, PublishError> {
-        let senseless = self.endpoints.adopt(&self.view, endpoints, now);
+        let invalid = self.endpoints.adopt(&self.view, endpoints, now);
         for endpoint in self.endpoints.to_vec() {
             self.publish_endpoint(&endpoint, now)?;
-            let _untold = self.publish_attributes(&endpoint, now);
+            let _unpublished = self.publish_attributes(&endpoint, now);
         }
-        self.judge_at_once();
-        Ok(senseless)
+        self.request_validation();
+        Ok(invalid)
     }
 
     /// Takes over the reservations of an earlier agent.
@@ -54,8 +54,12 @@ impl Member {
     /// kernel. It must be called before [`Self::announce`].
     ///
     /// The view on disk may be a second older than they are and lack their leases.
-    pub fn remember(&mut self, endpoints: Vec<(NodeId, EndpointRecord)>, now: Instant) {
+    pub fn restore_remote_endpoints(
+        &mut self,
+        endpoints: Vec<(NodeId, EndpointRecord)>,
+        now: Instant,
+    ) {
         self.accepted = AcceptedEndpoints::from_restored(&endpoints);
-        self.remembered = Some((endpoints, now + REMEMBER));
+        self.restored = Some((endpoints, now + RESTORED_ENDPOINTS_TTL));
     }
 }

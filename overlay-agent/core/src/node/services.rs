@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_ebpf::abi::{MacAddr, Vni};
 use rand::CryptoRng;
 
-use super::Member;
+use super::NodeMachine;
 use crate::{
     cluster::id::NodeId,
     dataplane::routing::KubernetesState,
@@ -15,34 +15,39 @@ use crate::{
     time::Instant,
 };
 
-impl Member {
+impl NodeMachine {
     pub const fn services(&self) -> &Services {
         &self.services
     }
 
     /// Takes over the backends that the previous agent left in the kernel, for as long as [`Self::remember`] its endpoints.
-    pub fn remember_backends(&mut self, earlier: Earlier) {
-        self.services.remember(earlier);
+    pub fn restore_backends(&mut self, restored: Earlier) {
+        self.services.remember(restored);
     }
 
     /// Takes over what the previous agent was told: the orchestrator may be away. It must be called before [`Self::announce`].
-    pub fn remember_orchestration(&mut self, earlier: Option<KubernetesState>) {
-        self.orchestration = earlier;
+    pub fn restore_kubernetes_state(&mut self, restored: Option<KubernetesState>) {
+        self.kubernetes = restored;
     }
 
-    pub const fn orchestration(&self) -> Option<&KubernetesState> {
-        self.orchestration.as_ref()
+    pub const fn kubernetes_state(&self) -> Option<&KubernetesState> {
+        self.kubernetes.as_ref()
     }
 
-    pub fn orchestrate(&mut self, wanted: KubernetesState, now: Instant, rng: &mut impl CryptoRng) {
-        self.orchestration = Some(wanted);
+    pub fn set_kubernetes_state(
+        &mut self,
+        state: KubernetesState,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
+        self.kubernetes = Some(state);
         self.plan_changed = true;
-        self.settle(now, rng);
+        self.recompute(now, rng);
     }
 
     /// The paths to the backends of this node's endpoints.
     pub fn backend_paths(&self) -> BTreeSet<PathId> {
-        let hosted = self.hosted();
+        let hosted = self.hosted_networks();
         let services = self.services.iter();
         let here = services.filter(|(service, _)| hosted.contains(&service.network));
         here.flat_map(|(service, backends)| {
@@ -52,20 +57,25 @@ impl Member {
     }
 
     /// Takes those of them that do not answer.
-    pub fn set_silent(&mut self, paths: BTreeSet<PathId>, now: Instant, rng: &mut impl CryptoRng) {
+    pub fn set_unreachable_paths(
+        &mut self,
+        paths: BTreeSet<PathId>,
+        now: Instant,
+        rng: &mut impl CryptoRng,
+    ) {
         self.backends_changed |= self.services.set_silent(paths);
-        self.settle(now, rng);
+        self.recompute(now, rng);
     }
 
     /// The networks of this node's endpoints.
-    pub fn hosted(&self) -> BTreeSet<Vni> {
+    pub fn hosted_networks(&self) -> BTreeSet<Vni> {
         self.endpoints.iter().map(|endpoint| endpoint.vni).collect()
     }
 
     /// Chooses among the accepted endpoints, of which rows have told these facts.
-    pub(super) fn choose_others_backends(
+    pub(super) fn select_remote_backends(
         &mut self,
-        facts: &BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes>,
+        attributes: &BTreeMap<(NodeId, Vni, MacAddr), EndpointAttributes>,
     ) {
         let networks = self.view.networks.keys().copied();
         let networks: BTreeSet<_> = networks
@@ -74,9 +84,11 @@ impl Member {
         let endpoints = self.accepted.endpoints();
         let endpoints = endpoints.filter(|(_, endpoint)| networks.contains(&endpoint.vni));
         let candidates = endpoints.map(|(node, endpoint)| {
-            let facts = facts.get(&(*node, endpoint.vni, endpoint.mac));
-            let names = facts.into_iter().flat_map(|facts| &facts.names);
-            let untold = !self.informed || endpoint.name.is_empty();
+            let attributes = attributes.get(&(*node, endpoint.vni, endpoint.mac));
+            let names = attributes
+                .into_iter()
+                .flat_map(|attributes| &attributes.names);
+            let is_pending = !self.has_synced || endpoint.name.is_empty();
             Candidate {
                 network: endpoint.vni,
                 backend: Backend {
@@ -85,20 +97,22 @@ impl Member {
                     addresses: endpoint.ips.clone(),
                 },
                 aliases: names.map(String::as_str).collect(),
-                labels: facts.map(EndpointAttributes::labels).unwrap_or_default(),
-                untold: (untold, untold),
+                labels: attributes
+                    .map(EndpointAttributes::labels)
+                    .unwrap_or_default(),
+                untold: (is_pending, is_pending),
             }
         });
         self.services.choose_others(candidates);
     }
 
     /// Chooses among this node's endpoints, and says what the kernel needs of all.
-    pub(super) fn follow_backends(&mut self) {
+    pub(super) fn sync_backends(&mut self) {
         if !self.services.is_empty() {
             let mut aliases: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for alias in self.aliases.iter() {
-                let of = aliases.entry((alias.vni, alias.addresses.first().copied()));
-                of.or_default().push(alias.name.as_str());
+                let entry = aliases.entry((alias.vni, alias.addresses.first().copied()));
+                entry.or_default().push(alias.name.as_str());
             }
             let endpoints = self.endpoints.iter();
             let candidates = endpoints.map(|endpoint| {
@@ -119,7 +133,7 @@ impl Member {
             });
             self.services.choose_own(candidates);
         }
-        let desired = self.services.desired(&self.view, &self.hosted());
+        let desired = self.services.desired(&self.view, &self.hosted_networks());
         if desired != *self.desired_services {
             self.desired_services = desired.into();
             self.plan_changed = true;

@@ -57,7 +57,10 @@ pub async fn look(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressE
         usable.next().filter(|_| usable.next().is_none())
     };
     let sends_from: Vteps = [true, false].into_iter().filter_map(of_family).collect();
-    Ok(HostAddresses { all, sends_from })
+    Ok(HostAddresses {
+        all,
+        source_addresses: sends_from,
+    })
 }
 
 /// The addresses that a node advertises, of each family one at the most.

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use overlay_core::{
-    cluster::member::Contact, diagnostic::Message, node::relocation::Relocation,
+    cluster::member::Contact, diagnostic::Message, node::relocation::RelocationDetector,
     replicated::command::Command, time::Instant,
 };
 use tokio::time::sleep;
@@ -24,7 +24,7 @@ impl NodeLifecycle {
         let lifecycle = Arc::downgrade(self);
         tokio::spawn(async move {
             let started = std::time::Instant::now();
-            let mut relocation = Relocation::default();
+            let mut relocation = RelocationDetector::default();
             let mut sampled = None;
             loop {
                 sleep(LOOK).await;
@@ -72,7 +72,12 @@ impl NodeLifecycle {
 
     /// Tells the managers when this host has another address, and starts the node anew at the
     /// address that they have of it. A new start has new keys, which the new addresses need.
-    async fn follow_host(&self, running: Arc<Node>, relocation: &mut Relocation, now: Instant) {
+    async fn follow_host(
+        &self,
+        running: Arc<Node>,
+        relocation: &mut RelocationDetector,
+        now: Instant,
+    ) {
         let view = running.view();
         let Some(own) = view.peers.get(&view.node) else {
             return;
@@ -91,7 +96,7 @@ impl NodeLifecycle {
         if is_elsewhere(&running.contact, &own.contact) || is_beside {
             return self.start_anew(running, &own.contact).await;
         }
-        let moved = relocation.look(&view.node, &own.contact, &host, now);
+        let moved = relocation.poll(&view.node, &own.contact, &host, now);
         let is_translated = wanted.ip().is_unspecified() && !relocation.has_seen(&own.contact);
         let Some(contact) = moved.filter(|_| !is_translated) else {
             if relocation.is_settled() {

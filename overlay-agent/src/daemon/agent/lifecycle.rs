@@ -85,7 +85,7 @@ impl NodeLifecycle {
         kept.clone_from(&host);
         drop(kept);
         if let HostState::Node(running) = self.current.state() {
-            running.with(|member, now, rng| member.set_host(host, now, rng));
+            running.with(|member, now, rng| member.set_host_settings(host, now, rng));
         }
     }
 
@@ -134,8 +134,8 @@ impl NodeLifecycle {
         };
         let host = host_addresses::look(view).await;
         let host = host.map_err(|error| errors::host(&error))?;
-        let present = host.sends_from.same_family_as(address.ip());
-        match present.or_else(|| host.sends_from.iter().next()) {
+        let present = host.source_addresses.same_family_as(address.ip());
+        match present.or_else(|| host.source_addresses.iter().next()) {
             Some(present) => Listening::at(SocketAddr::new(present, address.port()))
                 .await
                 .map_err(|error| errors::listen(&error)),

@@ -123,9 +123,9 @@ impl KubernetesHandle {
 
     pub(in crate::daemon) fn orchestrate(&self, wanted: &KubernetesState) {
         if let Ok(running) = self.current.running()
-            && running.look(|member| member.orchestration() != Some(wanted))
+            && running.look(|member| member.kubernetes_state() != Some(wanted))
         {
-            running.with(|member, now, rng| member.orchestrate(wanted.clone(), now, rng));
+            running.with(|member, now, rng| member.set_kubernetes_state(wanted.clone(), now, rng));
             let state = &self.state_directory;
             if let Err(error) = service_subnets::write(state, &wanted.cluster_ip_rules) {
                 tracing::warn!(%error, "cannot store the Service CIDRs for the next boot");
@@ -136,7 +136,7 @@ impl KubernetesHandle {
     /// The gateway rules for Kubernetes that are in force, if any.
     pub(in crate::daemon) fn passage(&self) -> Option<ClusterIpRules> {
         let running = self.current.running().ok()?;
-        running.look(|member| Some(member.orchestration()?.cluster_ip_rules.clone()))
+        running.look(|member| Some(member.kubernetes_state()?.cluster_ip_rules.clone()))
     }
 
     /// Makes this host a part of a network for good, with addresses in reserve, unless it is.

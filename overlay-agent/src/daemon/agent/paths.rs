@@ -26,7 +26,9 @@ pub(super) fn of_peer(
     peer: PeerIndex,
     known: &BTreeMap<PathId, PathReport>,
 ) -> Vec<PeerPath> {
-    let kinds = running.look(|member| member.shares(node)).into_iter();
+    let kinds = running
+        .look(|member| member.shared_path_kinds(node))
+        .into_iter();
     let path = |kind: PathKind| {
         let report = known.get(&PathId { peer, kind });
         PeerPath {
@@ -53,7 +55,7 @@ impl PathApi {
     pub(super) async fn ping(&self, wanted: String) -> Result<Ping, ApiError> {
         let running = &self.running;
         let node = find(running, &wanted)?;
-        let kinds = running.look(|member| member.shares(&node.id));
+        let kinds = running.look(|member| member.shared_path_kinds(&node.id));
         let refused = |message, remedy| {
             Err(ApiError::new(
                 Code::Conflict,

@@ -160,7 +160,7 @@ async fn service_readings(running: Arc<Node>) -> Vec<Service> {
             tracing::warn!(%error, "failed to count service connections; the metrics are incomplete");
             Default::default()
         });
-        let hosted = running.look(|member| member.hosted());
+        let hosted = running.look(|member| member.hosted_networks());
         running.services(&counted, |service| hosted.contains(&service.network))
     });
     read.await.unwrap_or_default()

@@ -202,7 +202,7 @@ impl BackendMonitor {
                     let now = health.silent();
                     if now != silent {
                         silent.clone_from(&now);
-                        self.machine.with(|member, time, rng| member.set_silent(now, time, rng));
+                        self.machine.with(|member, time, rng| member.set_unreachable_paths(now, time, rng));
                     }
                     if self.machine.look(|member| member.services().is_empty()) {
                         return;
@@ -240,7 +240,7 @@ impl BackendMonitor {
         let mut outcomes = self.machine.outcomes();
         let mut known: Option<Vec<Service>> = None;
         while outcomes.changed().await.is_ok() {
-            if !self.machine.look(|member| member.is_informed()) {
+            if !self.machine.look(|member| member.is_synced()) {
                 continue;
             }
             let now = self.services(&Counted::default(), |_| true);

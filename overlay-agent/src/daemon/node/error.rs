@@ -7,7 +7,7 @@ use overlay_core::{
     diagnostic::{Message, REMEDY},
     endpoint::attach::reservation::ReservationNotFound,
     network::pool::PoolError,
-    node::{self, MemberError},
+    node::{self, NodeMachineError},
 };
 
 use super::upstream::UpstreamError;
@@ -23,7 +23,7 @@ pub(super) const KERNEL: Duration = Duration::from_secs(90);
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
-    Member(#[from] MemberError),
+    Member(#[from] NodeMachineError),
     #[error(transparent)]
     State(#[from] StateError),
     #[error("failed to take over the data plane: {0}")]

@@ -15,7 +15,7 @@ use overlay_core::{
     },
     network::blocks::AddressReleaseRequest,
     node::{
-        Member, NodeAttachError,
+        NodeAttachError, NodeMachine,
         address_search::{AddressSearch, SearchStep},
     },
     replicated::{
@@ -85,7 +85,7 @@ impl AddressLeaser {
     pub(super) async fn find_address<T>(
         &self,
         attempt: impl Fn(
-            &mut Member,
+            &mut NodeMachine,
             bool,
             overlay_core::time::Instant,
             &mut ThreadRng,

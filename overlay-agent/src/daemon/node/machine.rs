@@ -17,7 +17,7 @@ use overlay_core::{
     diagnostic::Message,
     endpoint::{aliases::ALIAS_VNI, attach::reservation::Reservation},
     key::rotation::{SaUsage, SlotKey},
-    node::{Member, NodeAction},
+    node::{NodeAction, NodeMachine},
     replicated::view::ClusterView,
     time::Instant,
 };
@@ -46,7 +46,7 @@ const ALARMS: usize = 64;
 
 /// Serializes access to the state machine, dispatches its actions, and publishes its cluster view.
 pub(super) struct SharedMachine {
-    member: Mutex<Member>,
+    member: Mutex<NodeMachine>,
     state: Mutex<NodeState>,
     pub clock: Clock,
     queues: Arc<ActionQueues>,
@@ -77,7 +77,7 @@ pub(super) struct NodeState {
 impl SharedMachine {
     /// `view` is the view with which `member` was created.
     pub fn new(
-        member: Member,
+        member: NodeMachine,
         view: Arc<ClusterView>,
         clock: Clock,
         queues: Arc<ActionQueues>,
@@ -100,13 +100,13 @@ impl SharedMachine {
     }
 
     /// Reads from the member.
-    pub fn look<T>(&self, look: impl FnOnce(&Member) -> T) -> T {
+    pub fn look<T>(&self, look: impl FnOnce(&NodeMachine) -> T) -> T {
         look(&self.member())
     }
 
     /// Passes the member to `work` and carries out the actions that follow. The lock is held to the
     /// end, so that later actions come later; nothing waits while it is held.
-    pub fn with<T>(&self, work: impl FnOnce(&mut Member, Instant, &mut ThreadRng) -> T) -> T {
+    pub fn with<T>(&self, work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T) -> T {
         let mut member = self.member();
         let done = work(&mut member, self.clock.now(), &mut rand::rng());
         let known = self.view.borrow().version;
@@ -273,7 +273,7 @@ impl SharedMachine {
     }
 
     /// Reads the state machine and the state that is kept next to it, with both locks held.
-    pub fn inspect<T>(&self, read: impl FnOnce(&Member, &NodeState) -> T) -> T {
+    pub fn inspect<T>(&self, read: impl FnOnce(&NodeMachine, &NodeState) -> T) -> T {
         let member = self.member();
         read(&member, &self.state())
     }
@@ -296,7 +296,7 @@ impl SharedMachine {
         drop(state);
         if is_news {
             self.reporter.tell(What::Evicted { reason });
-            self.with(|member, now, rng| member.removed(now, rng));
+            self.with(|member, now, rng| member.handle_removal(now, rng));
         }
     }
 
@@ -369,7 +369,7 @@ impl SharedMachine {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn member(&self) -> MutexGuard<'_, Member> {
+    fn member(&self) -> MutexGuard<'_, NodeMachine> {
         self.member.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -165,7 +165,7 @@ impl Node {
         }
         self.with(|member, now, rng| {
             member.leave(now);
-            member.removed(now, rng);
+            member.handle_removal(now, rng);
         });
         let cleared = self.changes.clear().await;
         self.end().await;

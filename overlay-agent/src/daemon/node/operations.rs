@@ -19,7 +19,7 @@ use overlay_core::{
         self,
         reservation::{Reservation, ReservationRequest},
     },
-    node::Member,
+    node::NodeMachine,
     probe::{PathId, PathKind, PathReport, cause::PathProblem},
     replicated::view::ClusterView,
     service::row::ClusterService,
@@ -44,11 +44,11 @@ use crate::{
 
 /// The state machine and the cluster view.
 impl Node {
-    pub fn look<T>(&self, look: impl FnOnce(&Member) -> T) -> T {
+    pub fn look<T>(&self, look: impl FnOnce(&NodeMachine) -> T) -> T {
         self.machine.look(look)
     }
 
-    pub fn with<T>(&self, work: impl FnOnce(&mut Member, Instant, &mut ThreadRng) -> T) -> T {
+    pub fn with<T>(&self, work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T) -> T {
         self.machine.with(work)
     }
 
@@ -217,13 +217,13 @@ impl Node {
                 member.services(),
                 |node, kind| self.reaches(member, node, kind),
             );
-            names.incomplete = !member.is_informed();
+            names.incomplete = !member.is_synced();
             names
         })
     }
 
     /// Whether containers on the other node can be reached, as far as this one knows.
-    fn reaches(&self, member: &Member, node: &NodeId, kind: PathKind) -> bool {
+    fn reaches(&self, member: &NodeMachine, node: &NodeId, kind: PathKind) -> bool {
         let silent = |path| {
             let report = self.probing.report(path);
             report.is_some_and(|report| report.answers == Some(false))

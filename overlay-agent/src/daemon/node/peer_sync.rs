@@ -8,7 +8,7 @@ use std::{
 
 use overlay_core::{
     cluster::id::NodeId,
-    node::unheard::{AT_ONCE, Unheard},
+    node::gossip_unreachable::{GossipUnreachable, MAX_CONCURRENT_CHECKS},
 };
 use rand::RngExt as _;
 use tokio::{
@@ -36,7 +36,7 @@ pub(super) struct PeerSync {
     machine: Arc<SharedMachine>,
     calls: Arc<Calls>,
     client: ControlClient,
-    unheard: Mutex<Unheard>,
+    unheard: Mutex<GossipUnreachable>,
 }
 
 impl PeerSync {
@@ -75,18 +75,18 @@ impl PeerSync {
             sleep(UNHEARD).await;
             while let Some(ended) = calls.try_join_next() {
                 if let Ok((node, answers)) = ended {
-                    self.unheard().called(node, answers);
+                    self.unheard().record_result(node, answers);
                 }
             }
             let view = self.machine.view();
             let down: Vec<_> = self
                 .machine
                 .look(|member| member.gossip().membership().down().collect());
-            let due = self.unheard().due(
+            let due = self.unheard().next_checks(
                 self.machine.clock.now(),
                 down,
                 view.peers.len(),
-                AT_ONCE - calls.len(),
+                MAX_CONCURRENT_CHECKS - calls.len(),
                 &mut rand::rng(),
             );
             for node in due {
@@ -216,10 +216,10 @@ impl PeerSync {
 
     /// Returns the nodes that gossip reports as down but that accept control connections.
     pub fn answering(&self) -> BTreeSet<NodeId> {
-        self.unheard().answering().collect()
+        self.unheard().reachable_over_tcp().collect()
     }
 
-    fn unheard(&self) -> MutexGuard<'_, Unheard> {
+    fn unheard(&self) -> MutexGuard<'_, GossipUnreachable> {
         self.unheard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -11,7 +11,7 @@ use overlay_core::{
     dataplane::desired::DataPlane,
     key::rotation::RotationSettings,
     node::{
-        Member, MemberError, MemberSettings,
+        NodeMachine, NodeMachineConfig, NodeMachineError,
         plan::{self, HostSettings},
     },
     replicated::view::ClusterView,
@@ -203,7 +203,7 @@ impl Node {
         } = setup;
         members.take_view(&stored.view);
         let own = stored.view.peers.get(&stored.view.node);
-        let own = own.ok_or(MemberError::NotAMember(stored.view.node))?;
+        let own = own.ok_or(NodeMachineError::NotAMember(stored.view.node))?;
         let contact = own.contact.clone();
         let membership = MembershipFiles::new(&directories.state);
         let newest = membership.newest_epoch()?;
@@ -221,27 +221,27 @@ impl Node {
         let (mut boot, mut seed) = ([0; 16], [0; 32]);
         rng.fill_bytes(&mut boot);
         rng.fill_bytes(&mut seed);
-        let settings = MemberSettings {
+        let settings = NodeMachineConfig {
             key: stored.key.signing_key().clone(),
             generation,
             boot: BootNonce::from_bytes(boot),
             seed,
-            newest,
+            newest_epoch: newest,
             host,
             rotation,
         };
         let view = Arc::new(stored.view.clone());
-        let mut member = Member::new(settings, stored.view, clock.now())?;
+        let mut member = NodeMachine::new(settings, stored.view, clock.now())?;
         for (peer, (sas, transmit)) in found {
-            member.adopt(peer, &sas, transmit);
+            member.adopt_sas(peer, &sas, transmit);
         }
         for (endpoint, fault) in member.adopt_endpoints(before, clock.now())? {
             tracing::error!(target: LOG, endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
         }
         member.adopt_reservations(membership.reservations()?, clock.now());
-        member.remember(accepted, clock.now());
-        member.remember_backends(backends);
-        member.remember_orchestration(orchestration);
+        member.restore_remote_endpoints(accepted, clock.now());
+        member.restore_backends(backends);
+        member.restore_kubernetes_state(orchestration);
         member.announce(clock.now(), &mut rng)?;
         drop(rng);
 
@@ -401,7 +401,7 @@ fn empty(setup: &NodeSetup) -> Result<DataPlane, StartError> {
     let own = view
         .peers
         .get(&view.node)
-        .ok_or(MemberError::NotAMember(view.node))?;
+        .ok_or(NodeMachineError::NotAMember(view.node))?;
     Ok(DataPlane {
         node: plan::node(own),
         settings: plan::settings(&view.settings, &setup.host),

@@ -12,7 +12,7 @@ use overlay_core::{
         Direction, SlotKey,
         status::{PeerRotationStatus, peers},
     },
-    node::Member,
+    node::NodeMachine,
     probe::cause::PathProblem,
     replicated::view::{EpochsView, Version},
     time::Timestamp,
@@ -97,7 +97,7 @@ impl Node {
 
     fn build_status(
         &self,
-        member: &Member,
+        member: &NodeMachine,
         state: &NodeState,
         outcome: &ApplyOutcome,
     ) -> RunningStatus {
@@ -153,7 +153,7 @@ impl Node {
             put_out: state.put_out.clone(),
             alarms: state.alarms.iter().cloned().collect(),
             rejected: member
-                .rejected()
+                .rejected_endpoints()
                 .map(|it| Finding::of_rejected(it, view))
                 .collect(),
             problems: problems

@@ -44,7 +44,7 @@ use overlay_core::{
         schedule::EpochSecrets,
     },
     network::networks::NetworkRequest,
-    node::{InstalledSa, Member, plan::HostSettings},
+    node::{InstalledSa, NodeMachine, plan::HostSettings},
     replicated::{
         command::{CommandOutcome, Genesis},
         state::{Cluster, LogState},
@@ -740,7 +740,7 @@ fn a_proposal_goes_by_no_connection_that_a_manager_may_have_ended() {
 #[test]
 fn a_backlog_of_datagrams_is_counted_in_full_and_does_not_delay_the_timers() {
     const BACKLOG: u64 = 2000;
-    let refused = |member: &Member| {
+    let refused = |member: &NodeMachine| {
         let counters = member.gossip().counters();
         counters.rate_limited + counters.unopened
     };

@@ -318,7 +318,7 @@ impl FlowCounter {
             }
             let services = member.services().iter();
             let services = services.map(|(it, _)| (it.network, &it.name, &it.facts.addresses));
-            let orchestrated = member.orchestration().into_iter();
+            let orchestrated = member.kubernetes_state().into_iter();
             let orchestrated = orchestrated.flat_map(|all| all.services.iter());
             for (vni, name, addresses) in
                 services.chain(orchestrated.map(|it| (it.vni, &it.name, &it.addresses)))
@@ -339,7 +339,7 @@ fn summary(running: &Node, mut flows: Vec<Flow>, missed_per_second: u64) -> Traf
     let mut links = Vec::new();
     running.look(|member| {
         for (node, peer) in &view.peers {
-            for kind in member.shares(node) {
+            for kind in member.shared_path_kinds(node) {
                 let rates = rates.get(&(peer.name.as_str(), kind == PathKind::Encrypted));
                 let path = PathId {
                     peer: peer.index,
