@@ -44,7 +44,7 @@ use overlay_core::{
     network::networks::NetworkRequest,
     node::{
         NodeAction, NodeMachine, NodeMachineConfig,
-        plan::{HostSettings, Reached, epochs},
+        plan::{HostSettings, PeerTopology, epochs},
     },
     replicated::{
         command::{Command, CommandOutcome},
@@ -240,7 +240,7 @@ impl Other {
         let peers = [(counted, rotation::RotationMember { node: view.node })];
         let log = LogView {
             peers: peers.into(),
-            ..epochs::log_view(view, 1, &Reached::default())
+            ..epochs::log_view(view, 1, &PeerTopology::default())
         };
         rotation.handle_log_view(&log, now, rng);
         for (name, secrets) in secrets {

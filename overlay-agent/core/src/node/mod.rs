@@ -27,7 +27,7 @@ use std::{
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use overlay_ebpf::abi::PeerIndex;
 
-use self::plan::{HostSettings, Reached};
+use self::plan::{HostSettings, PeerTopology};
 pub use self::{
     action::NodeAction,
     local_endpoints::{NodeAttachError, NodeDetachError},
@@ -90,7 +90,7 @@ pub struct NodeMachine {
     rows_held_back: bool,
     accepted: AcceptedEndpoints,
     remote_aliases: Vec<(NodeId, Alias)>,
-    topology: Reached,
+    topology: PeerTopology,
     services: Services,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
     kubernetes: Option<KubernetesState>,
@@ -184,7 +184,7 @@ impl NodeMachine {
         let mut services = Services::default();
         services.follow(&view);
         Ok(Self {
-            local_node: plan::node(own),
+            local_node: plan::local_node(own),
             host,
             gossip: Gossip::new(now, gossip, member_keys(&view)),
             rotation,
@@ -196,7 +196,7 @@ impl NodeMachine {
             rows_held_back: true,
             accepted: AcceptedEndpoints::default(),
             remote_aliases: Vec::new(),
-            topology: Reached::default(),
+            topology: PeerTopology::default(),
             services,
             desired_services: CopyOnWrite::default(),
             kubernetes: None,
@@ -239,7 +239,7 @@ impl NodeMachine {
 
     /// The kinds of networks that the other node shares with this one.
     pub fn shared_path_kinds(&self, node: &NodeId) -> BTreeSet<PathKind> {
-        self.topology.kinds(node, &self.view)
+        self.topology.shared_path_kinds(node, &self.view)
     }
 }
 

@@ -6,7 +6,7 @@ use rand::CryptoRng;
 
 use super::{
     NodeAction, NodeMachine,
-    plan::{self, HostSettings, Reached},
+    plan::{self, HostSettings, PeerTopology},
 };
 use crate::{
     dataplane::{desired::DataPlane, routing::KubernetesState},
@@ -73,7 +73,7 @@ impl NodeMachine {
         self.actions
             .extend(rejections.map(NodeAction::ReportRejected));
         if std::mem::take(&mut self.topology_changed) {
-            self.topology = Reached::of(&self.view, &self.endpoints.to_vec(), &self.accepted);
+            self.topology = PeerTopology::new(&self.view, &self.endpoints.to_vec(), &self.accepted);
             self.pairs_changed = true;
             self.backends_changed = true;
         }
@@ -117,7 +117,7 @@ impl NodeMachine {
     fn closed_data_plane(&self) -> DataPlane {
         DataPlane {
             node: self.local_node.clone(),
-            settings: plan::settings(&self.view.settings, &self.host),
+            settings: plan::data_plane_settings(&self.view.settings, &self.host),
             networks: BTreeMap::new(),
             peers: BTreeMap::new(),
             local_endpoints: Vec::new(),
@@ -126,7 +126,7 @@ impl NodeMachine {
             path_mtus: BTreeMap::new(),
             // The host's programs keep sending to the containers, so its `unreachable` routes stay until it leaves.
             routing: crate::dataplane::routing::Routing {
-                gateway_subnets: plan::routing::enclosed(&self.view),
+                gateway_subnets: plan::routing::gateway_subnets(&self.view),
                 ..Default::default()
             },
         }

@@ -56,7 +56,7 @@ impl NodeMachine {
         self.handle_gossip_actions(actions, now);
         self.endpoints.sync_with_view(&self.view, now);
         if let Some(own) = self.view.peers.get(&self.view.node) {
-            self.local_node = plan::node(own);
+            self.local_node = plan::local_node(own);
         }
         // An error is ignored: a node that was removed is in no roster, so the others would refuse
         // its record too.

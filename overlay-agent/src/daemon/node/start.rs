@@ -403,8 +403,8 @@ fn empty(setup: &NodeSetup) -> Result<DataPlane, StartError> {
         .get(&view.node)
         .ok_or(NodeMachineError::NotAMember(view.node))?;
     Ok(DataPlane {
-        node: plan::node(own),
-        settings: plan::settings(&view.settings, &setup.host),
+        node: plan::local_node(own),
+        settings: plan::data_plane_settings(&view.settings, &setup.host),
         networks: Default::default(),
         peers: Default::default(),
         local_endpoints: Vec::new(),

@@ -1,6 +1,6 @@
 //! The view of the log that the rotation needs.
 
-use super::{Reached, pairs};
+use super::{PeerTopology, pairs};
 use crate::{
     key::rotation::{LogView, RotationMember},
     replicated::view::ClusterView,
@@ -9,11 +9,11 @@ use crate::{
 /// The view of the log for the rotation, in which the peers are the nodes that share an encrypted
 /// network with this one. `revision` must grow with every call; the revision of the log is not
 /// enough, because the shared networks can change without a log entry.
-pub fn log_view(view: &ClusterView, revision: u64, reached: &Reached) -> LogView {
-    let encrypted = reached
+pub fn log_view(view: &ClusterView, revision: u64, topology: &PeerTopology) -> LogView {
+    let encrypted = topology
         .peers
         .iter()
-        .filter(|(_, (_, networks))| pairs::is_encrypted(networks, &view.networks));
+        .filter(|(_, (_, networks))| pairs::any_encrypted(networks, &view.networks));
     LogView {
         revision,
         epochs: LogView::roles(view.epochs.current, view.epochs.phase),

@@ -78,22 +78,22 @@ pub enum PlanError {
 /// apart from the rest of the plan, because it takes the longest to compute and a rotation does not
 /// change it.
 #[derive(Debug, Clone, Default)]
-pub struct Reached {
+pub struct PeerTopology {
     /// The VTEP of each node, if it has an address family in common with this one, and the networks
     /// that both share.
     peers: BTreeMap<NodeId, (Option<IpAddr>, BTreeSet<Vni>)>,
     endpoints: CopyOnWrite<Vec<RemoteEndpoint>>,
 }
 
-impl Reached {
+impl PeerTopology {
     /// Finds the nodes for the owner of `view`, whose endpoints are `local`. The result is empty if
     /// the view lacks its owner.
-    pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &AcceptedEndpoints) -> Self {
+    pub fn new(view: &ClusterView, local: &[LocalEndpoint], remote: &AcceptedEndpoints) -> Self {
         let Some(node) = view.peers.get(&view.node) else {
             return Self::default();
         };
-        let hosted = hosted(view, local);
-        let peers: BTreeMap<_, _> = pairs::shared(&hosted, remote)
+        let hosted = hosted_networks(view, local);
+        let peers: BTreeMap<_, _> = pairs::shared_networks(&hosted, remote)
             .into_iter()
             .filter_map(|(id, networks)| {
                 let peer = view.peers.get(&id)?;
@@ -123,7 +123,7 @@ impl Reached {
     }
 
     /// The kinds of networks that the node shares with this one.
-    pub fn kinds(&self, node: &NodeId, view: &ClusterView) -> BTreeSet<PathKind> {
+    pub fn shared_path_kinds(&self, node: &NodeId, view: &ClusterView) -> BTreeSet<PathKind> {
         let shared = self.peers.get(node).into_iter();
         let networks = shared.flat_map(|(_, networks)| networks);
         let networks = networks.filter_map(|vni| view.networks.get(vni));
@@ -134,7 +134,7 @@ impl Reached {
 }
 
 /// The networks of the view in which this node has an endpoint.
-fn hosted(view: &ClusterView, local: &[LocalEndpoint]) -> BTreeSet<Vni> {
+fn hosted_networks(view: &ClusterView, local: &[LocalEndpoint]) -> BTreeSet<Vni> {
     let local = local.iter().filter(|endpoint| has_network(view, endpoint));
     local.map(|endpoint| endpoint.vni).collect()
 }
@@ -149,7 +149,7 @@ pub fn data_plane(
     view: &ClusterView,
     host: &HostSettings,
     local: &[LocalEndpoint],
-    reached: &Reached,
+    topology: &PeerTopology,
     sas: &BTreeMap<PeerIndex, PeerSas>,
 ) -> Result<DataPlane, PlanError> {
     let node = view
@@ -161,31 +161,36 @@ pub fn data_plane(
         .filter(|endpoint| has_network(view, endpoint))
         .cloned()
         .collect();
-    let hosted = hosted(view, &local);
-    let peers = reached
+    let hosted = hosted_networks(view, &local);
+    let peers = topology
         .peers
         .iter()
         .filter_map(|(id, (vtep, networks))| {
             let peer = view.peers.get(id)?;
-            let sas = match pairs::is_encrypted(networks, &view.networks) {
+            let sas = match pairs::any_encrypted(networks, &view.networks) {
                 true => sas.get(&peer.index),
                 false => None,
             };
-            let peer = of_peer(peer, (*vtep)?, networks.clone(), sas);
+            let peer = desired_peer(peer, (*vtep)?, networks.clone(), sas);
             Some((peer.index, peer))
         })
         .collect();
     Ok(DataPlane {
-        node: self::node(node),
-        settings: settings(&view.settings, host),
+        node: self::local_node(node),
+        settings: data_plane_settings(&view.settings, host),
         networks: hosted
             .iter()
-            .filter_map(|vni| Some((*vni, of_network(view.networks.get(vni)?, &view.settings))))
+            .filter_map(|vni| {
+                Some((
+                    *vni,
+                    desired_network(view.networks.get(vni)?, &view.settings),
+                ))
+            })
             .collect(),
         peers,
-        routing: routing::of(view, &local, &reached.endpoints),
+        routing: routing::desired_routing(view, &local, &topology.endpoints),
         local_endpoints: local,
-        remote_endpoints: reached.endpoints.clone(),
+        remote_endpoints: topology.endpoints.clone(),
         // Their namespace is the agent's.
         probes: BTreeMap::new(),
         path_mtus: BTreeMap::new(),
@@ -193,7 +198,7 @@ pub fn data_plane(
 }
 
 /// This node in the form that the data plane needs.
-pub fn node(node: &ViewPeer) -> desired::LocalNode {
+pub fn local_node(node: &ViewPeer) -> desired::LocalNode {
     desired::LocalNode {
         index: node.index,
         name: node.name.to_string(),
@@ -203,12 +208,17 @@ pub fn node(node: &ViewPeer) -> desired::LocalNode {
 
 /// The peer's VTEP in an address family that both nodes have. IPv4 is preferred, because ESP over
 /// IPv4 keeps GSO.
-fn common_vtep(ours: &Vteps, theirs: &Vteps) -> Option<IpAddr> {
-    let v4 = ours.v4.and(theirs.v4).map(IpAddr::from);
-    v4.or(ours.v6.and(theirs.v6).map(IpAddr::from))
+fn common_vtep(local: &Vteps, remote: &Vteps) -> Option<IpAddr> {
+    let v4 = local.v4.and(remote.v4).map(IpAddr::from);
+    v4.or(local.v6.and(remote.v6).map(IpAddr::from))
 }
 
-fn of_peer(peer: &ViewPeer, vtep: IpAddr, networks: BTreeSet<Vni>, sas: Option<&PeerSas>) -> Peer {
+fn desired_peer(
+    peer: &ViewPeer,
+    vtep: IpAddr,
+    networks: BTreeSet<Vni>,
+    sas: Option<&PeerSas>,
+) -> Peer {
     Peer {
         index: peer.index,
         name: peer.name.to_string(),
@@ -216,12 +226,12 @@ fn of_peer(peer: &ViewPeer, vtep: IpAddr, networks: BTreeSet<Vni>, sas: Option<&
         networks,
         transmit: sas.and_then(|sas| sas.transmit),
         sas: sas
-            .map(|sas| sas.sas.iter().map(of_sa).collect())
+            .map(|sas| sas.sas.iter().map(desired_sa).collect())
             .unwrap_or_default(),
     }
 }
 
-fn of_sa(sa: &rotation::Sa) -> SecurityAssociation {
+fn desired_sa(sa: &rotation::Sa) -> SecurityAssociation {
     SecurityAssociation {
         direction: sa.direction,
         epoch: sa.epoch,
@@ -233,7 +243,10 @@ fn of_sa(sa: &rotation::Sa) -> SecurityAssociation {
     }
 }
 
-fn of_network(network: &ClusterNetwork, settings: &ClusterSettings) -> desired::DesiredNetwork {
+fn desired_network(
+    network: &ClusterNetwork,
+    settings: &ClusterSettings,
+) -> desired::DesiredNetwork {
     desired::DesiredNetwork {
         name: network.name.to_string(),
         vni: network.vni,
@@ -248,7 +261,7 @@ fn of_network(network: &ClusterNetwork, settings: &ClusterSettings) -> desired::
 }
 
 /// Combines the settings of the cluster with those of the host.
-pub fn settings(cluster: &ClusterSettings, host: &HostSettings) -> DataPlaneSettings {
+pub fn data_plane_settings(cluster: &ClusterSettings, host: &HostSettings) -> DataPlaneSettings {
     DataPlaneSettings {
         port: cluster.port,
         esp_in_udp_port: cluster.esp_in_udp_port,

@@ -10,7 +10,7 @@ use crate::{
 
 /// Networks in which both this node and another node have endpoints, by the other node. A network
 /// is listed for as long as the other node has an endpoint in it.
-pub fn shared(
+pub fn shared_networks(
     hosted: &BTreeSet<Vni>,
     remote: &AcceptedEndpoints,
 ) -> BTreeMap<NodeId, BTreeSet<Vni>> {
@@ -24,7 +24,7 @@ pub fn shared(
 }
 
 /// Whether one of the networks is encrypted. A network that the view lacks counts as encrypted.
-pub fn is_encrypted(networks: &BTreeSet<Vni>, known: &BTreeMap<Vni, ClusterNetwork>) -> bool {
+pub fn any_encrypted(networks: &BTreeSet<Vni>, known: &BTreeMap<Vni, ClusterNetwork>) -> bool {
     networks
         .iter()
         .any(|vni| known.get(vni).is_none_or(|network| network.encrypted))

@@ -23,23 +23,27 @@ use crate::{
 };
 
 /// `local` are in networks of the view.
-pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]) -> Routing {
+pub fn desired_routing(
+    view: &ClusterView,
+    local: &[LocalEndpoint],
+    remote: &[RemoteEndpoint],
+) -> Routing {
     let mut grants: Vec<_> = owned::grants(&view.rows).collect();
     // A network that was made later comes first.
     grants.retain(|(_, grant)| owned::check_subnet(grant.subnet, view.networks.values()).is_ok());
     let gateways = local.iter().filter(|endpoint| endpoint.is_gateway());
     let gateways: Vec<_> = gateways
-        .map(|own| gateway(view, own, local, &grants))
+        .map(|own| desired_gateway(view, own, local, &grants))
         .collect();
-    let inside = view.networks.values().filter(|_| !gateways.is_empty());
+    let networks = view.networks.values().filter(|_| !gateways.is_empty());
     Routing {
-        gateway_subnets: enclosed(view),
-        cluster_subnets: inside
+        gateway_subnets: gateway_subnets(view),
+        cluster_subnets: networks
             .flat_map(|it| it.subnets.values())
             .map(Subnet::net)
             .collect(),
         gateways,
-        owned: present(view, &grants, local, remote),
+        owned: active_owned_subnets(view, &grants, local, remote),
         // The member has them at hand.
         services: Default::default(),
         kubernetes: None,
@@ -47,7 +51,7 @@ pub fn of(view: &ClusterView, local: &[LocalEndpoint], remote: &[RemoteEndpoint]
 }
 
 /// The subnets of the networks with gateways, except those that contain a node's address.
-pub fn enclosed(view: &ClusterView) -> BTreeSet<IpNet> {
+pub fn gateway_subnets(view: &ClusterView) -> BTreeSet<IpNet> {
     let networks = view.networks.values();
     networks
         .filter(|it| ConnectivityOptions::from_labels(&it.labels).gateway)
@@ -57,7 +61,7 @@ pub fn enclosed(view: &ClusterView) -> BTreeSet<IpNet> {
         .collect()
 }
 
-fn gateway(
+fn desired_gateway(
     view: &ClusterView,
     own: &LocalEndpoint,
     local: &[LocalEndpoint],
@@ -82,7 +86,7 @@ fn gateway(
 }
 
 /// The grants whose endpoint is on the node that has them.
-fn present(
+fn active_owned_subnets(
     view: &ClusterView,
     grants: &[(NodeId, SubnetGrant)],
     local: &[LocalEndpoint],
@@ -107,7 +111,7 @@ fn present(
             mac,
             ..
         } = grant;
-        let fits = |address: &IpAddr| address.is_ipv4() == subnet.addr().is_ipv4();
+        let has_same_family = |address: &IpAddr| address.is_ipv4() == subnet.addr().is_ipv4();
         let via = if *node == view.node {
             let mut owners = local.iter().filter(|it| it.exposed.owns.contains(&subnet));
             let owner = owners.find(|it| (it.vni, it.mac) == (vni, mac))?;
@@ -115,11 +119,11 @@ fn present(
                 .addresses
                 .iter()
                 .map(|(address, _)| *address)
-                .find(fits)?
+                .find(has_same_family)?
         } else {
             let peer = view.peers.get(node)?.index;
             let owner = owners[&(vni, mac)].filter(|it| it.peer == peer)?;
-            owner.addresses.iter().copied().find(fits)?
+            owner.addresses.iter().copied().find(has_same_family)?
         };
         Some(OwnedSubnet {
             vni,

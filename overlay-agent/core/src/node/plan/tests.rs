@@ -31,7 +31,7 @@ fn endpoint(number: u32, address: IpAddr, mac: MacAddr) -> EndpointRecord {
     }
 }
 
-fn told(number: u32, n: u8, host: u8) -> (NodeId, EndpointRecord) {
+fn announced(number: u32, n: u8, host: u8) -> (NodeId, EndpointRecord) {
     let address = ip(number, n, host);
     (id(n), endpoint(number, address, default_mac(address)))
 }
@@ -51,20 +51,20 @@ fn local(number: u32, host: u8) -> LocalEndpoint {
     }
 }
 
-fn believe(told: &[(NodeId, EndpointRecord)]) -> AcceptedEndpoints {
-    judged(&AcceptedEndpoints::default(), told).0
+fn accept(records: &[(NodeId, EndpointRecord)]) -> AcceptedEndpoints {
+    validate(&AcceptedEndpoints::default(), records).0
 }
 
-fn judged(
+fn validate(
     before: &AcceptedEndpoints,
-    told: &[(NodeId, EndpointRecord)],
+    records: &[(NodeId, EndpointRecord)],
 ) -> (AcceptedEndpoints, Vec<RejectedEndpoint>) {
-    let told = told.iter().cloned();
-    validate_claims(&view(), before, &BTreeSet::new(), told)
+    let records = records.iter().cloned();
+    validate_claims(&view(), before, &BTreeSet::new(), records)
 }
 
-fn reasons(told: &[(NodeId, EndpointRecord)]) -> Vec<RejectionReason> {
-    let (_, rejected) = judged(&AcceptedEndpoints::default(), told);
+fn rejection_reasons(records: &[(NodeId, EndpointRecord)]) -> Vec<RejectionReason> {
+    let (_, rejected) = validate(&AcceptedEndpoints::default(), records);
     rejected
         .into_iter()
         .map(|rejected| rejected.reason)
@@ -97,33 +97,43 @@ fn sas(slot: u8) -> PeerSas {
     }
 }
 
-fn whole(
+fn build_data_plane(
     view: &ClusterView,
     host: &HostSettings,
     local: &[LocalEndpoint],
     remote: &AcceptedEndpoints,
     sas: &BTreeMap<PeerIndex, PeerSas>,
 ) -> Result<DataPlane, PlanError> {
-    data_plane(view, host, local, &Reached::of(view, local, remote), sas)
+    data_plane(
+        view,
+        host,
+        local,
+        &PeerTopology::new(view, local, remote),
+        sas,
+    )
 }
 
-fn plan(local: &[LocalEndpoint], told: &[(NodeId, EndpointRecord)]) -> DataPlane {
+fn plan(local: &[LocalEndpoint], records: &[(NodeId, EndpointRecord)]) -> DataPlane {
     let sas = (2..=5).map(|n| (index(n), sas(n))).collect();
-    whole(
+    build_data_plane(
         &view(),
         &HostSettings::default(),
         local,
-        &believe(told),
+        &accept(records),
         &sas,
     )
     .unwrap()
 }
 
 #[test]
-fn peers_are_the_nodes_that_share_a_network_and_only_those_of_encrypted_ones_have_sas() {
+fn peers_share_a_network_and_have_sas_only_if_it_is_encrypted() {
     let plan = plan(
         &[local(BLUE, 1), local(GREEN, 1)],
-        &[told(BLUE, 2, 1), told(GREEN, 3, 1), told(BLUE, 2, 9)],
+        &[
+            announced(BLUE, 2, 1),
+            announced(GREEN, 3, 1),
+            announced(BLUE, 2, 9),
+        ],
     );
     let networks = |n| &plan.peers[&index(n)].networks;
     assert_eq!(*networks(2), BTreeSet::from([vni(BLUE)]));
@@ -138,9 +148,9 @@ fn peers_are_the_nodes_that_share_a_network_and_only_those_of_encrypted_ones_hav
 }
 
 #[test]
-fn the_rotation_makes_sas_with_those_that_share_an_encrypted_network() {
+fn rotation_view_lists_only_peers_of_encrypted_networks() {
     let mut view = view();
-    let accepted = believe(&[told(BLUE, 2, 1), told(GREEN, 3, 1)]);
+    let accepted = accept(&[announced(BLUE, 2, 1), announced(GREEN, 3, 1)]);
     let local = [local(BLUE, 1), local(GREEN, 1)];
     let name = |number| EpochName {
         incarnation: 0,
@@ -148,10 +158,13 @@ fn the_rotation_makes_sas_with_those_that_share_an_encrypted_network() {
         hash: [1; 8],
     };
     let roles = |view: &ClusterView| {
-        let told = epochs::log_view(view, 5, &Reached::of(view, &local, &accepted));
-        assert_eq!((told.revision, told.is_member), (5, true));
-        assert_eq!(told.peers.keys().copied().collect::<Vec<_>>(), [index(2)]);
-        Vec::from_iter(told.epochs)
+        let log_view = epochs::log_view(view, 5, &PeerTopology::new(view, &local, &accepted));
+        assert_eq!((log_view.revision, log_view.is_member), (5, true));
+        assert_eq!(
+            log_view.peers.keys().copied().collect::<Vec<_>>(),
+            [index(2)]
+        );
+        Vec::from_iter(log_view.epochs)
     };
     use rotation::EpochRole::{Active, Retiring, Staged};
     assert_eq!(roles(&view), [(name(1), Active)]);
@@ -168,41 +181,41 @@ fn the_rotation_makes_sas_with_those_that_share_an_encrypted_network() {
     };
     assert_eq!(roles(&view), [(name(1), Retiring), (name(2), Active)]);
     view.peers.remove(&id(1));
-    let reached = Reached::of(&view, &local, &accepted);
-    assert!(!epochs::log_view(&view, 6, &reached).is_member);
+    let topology = PeerTopology::new(&view, &local, &accepted);
+    assert!(!epochs::log_view(&view, 6, &topology).is_member);
 }
 
 #[test]
-fn what_an_owner_tells_again_is_kept_and_not_made_anew() {
-    let first = [told(BLUE, 2, 1), told(GREEN, 3, 1)];
-    let before = believe(&first);
+fn unchanged_endpoint_lists_are_reused() {
+    let first = [announced(BLUE, 2, 1), announced(GREEN, 3, 1)];
+    let before = accept(&first);
     let mut second = Vec::from(first);
-    second.push(told(GREEN, 3, 2));
-    let (after, rejected) = judged(&before, &second);
+    second.push(announced(GREEN, 3, 2));
+    let (after, rejected) = validate(&before, &second);
     assert_eq!((after.len(), rejected), (3, Vec::new()));
-    let of = |accepted: &AcceptedEndpoints, n| {
+    let first_record_ptr = |accepted: &AcceptedEndpoints, n| {
         let mut all = accepted.endpoints();
         let found = all.find(|(owner, _)| **owner == id(n));
         std::ptr::from_ref(found.unwrap().1)
     };
-    assert_eq!(of(&before, 2), of(&after, 2));
-    assert_ne!(of(&before, 3), of(&after, 3));
+    assert_eq!(first_record_ptr(&before, 2), first_record_ptr(&after, 2));
+    assert_ne!(first_record_ptr(&before, 3), first_record_ptr(&after, 3));
 }
 
 #[test]
-fn a_network_without_an_endpoint_here_brings_no_peer() {
-    let plan = plan(&[local(GREEN, 1)], &[told(BLUE, 2, 1)]);
+fn network_without_local_endpoint_adds_no_peer() {
+    let plan = plan(&[local(GREEN, 1)], &[announced(BLUE, 2, 1)]);
     assert!(plan.peers.is_empty() && plan.remote_endpoints.is_empty());
     assert_eq!(plan.networks.len(), 1);
 }
 
 #[test]
-fn a_node_that_the_log_has_not_takes_its_endpoints_along() {
+fn endpoints_of_non_member_are_dropped() {
     let mut view = view();
     view.peers.remove(&id(2));
-    let told = [told(BLUE, 2, 1)];
-    let accepted = believe(&told);
-    let plan = whole(
+    let records = [announced(BLUE, 2, 1)];
+    let accepted = accept(&records);
+    let plan = build_data_plane(
         &view,
         &HostSettings::default(),
         &[local(BLUE, 1)],
@@ -213,7 +226,7 @@ fn a_node_that_the_log_has_not_takes_its_endpoints_along() {
     assert!(plan.peers.is_empty() && plan.remote_endpoints.is_empty());
     view.peers.remove(&id(1));
     assert_eq!(
-        whole(
+        build_data_plane(
             &view,
             &HostSettings::default(),
             &[],
@@ -225,7 +238,7 @@ fn a_node_that_the_log_has_not_takes_its_endpoints_along() {
 }
 
 #[test]
-fn nodes_without_a_family_in_common_are_no_peers() {
+fn nodes_without_common_address_family_have_no_vtep() {
     let v6 = |n: u16| Some([0x2001, 0xdb8, 0, 0, 0, 0, 0, n].into());
     let both = Vteps {
         v4: Some([192, 0, 2, 1].into()),
@@ -239,7 +252,7 @@ fn nodes_without_a_family_in_common_are_no_peers() {
 }
 
 #[test]
-fn settings_of_the_cluster_and_of_the_host_both_count() {
+fn cluster_and_host_settings_are_combined() {
     let mut view = view();
     view.settings.port = 8472;
     view.settings.mtu = MtuPolicy::AtMost(1300);
@@ -248,7 +261,7 @@ fn settings_of_the_cluster_and_of_the_host_both_count() {
         ..HostSettings::default()
     };
     let local = [local(BLUE, 1)];
-    let plan = whole(
+    let plan = build_data_plane(
         &view,
         &host,
         &local,
@@ -264,92 +277,93 @@ fn settings_of_the_cluster_and_of_the_host_both_count() {
 }
 
 #[test]
-fn a_node_has_no_address_that_was_not_leased_to_it() {
-    let thief = |address: IpAddr| (id(3), endpoint(BLUE, address, default_mac(address)));
+fn unleased_addresses_and_invalid_macs_are_rejected() {
+    let impostor = |address: IpAddr| (id(3), endpoint(BLUE, address, default_mac(address)));
     let victim = ip(BLUE, 2, 1);
     let gateway = [10, 0, 0, 1].into();
     assert_eq!(
-        reasons(&[thief(victim)]),
+        rejection_reasons(&[impostor(victim)]),
         [RejectionReason::NotLeased(victim)]
     );
     assert_eq!(
-        reasons(&[thief(gateway)]),
+        rejection_reasons(&[impostor(gateway)]),
         [RejectionReason::NotUsable(gateway)]
     );
     let outside = [10, 9, 3, 1].into();
     assert_eq!(
-        reasons(&[thief(outside)]),
+        rejection_reasons(&[impostor(outside)]),
         [RejectionReason::NotUsable(outside)]
     );
     let group = MacAddr([1, 0, 0x5e, 0, 0, 1]);
     let own = ip(BLUE, 3, 1);
     assert_eq!(
-        reasons(&[(id(3), endpoint(BLUE, own, group))]),
+        rejection_reasons(&[(id(3), endpoint(BLUE, own, group))]),
         [RejectionReason::BadMac]
     );
     assert_eq!(
-        reasons(&[(id(3), endpoint(BLUE, own, MacAddr([0; 6])))]),
+        rejection_reasons(&[(id(3), endpoint(BLUE, own, MacAddr([0; 6])))]),
         [RejectionReason::BadMac]
     );
 }
 
 #[test]
-fn an_endpoint_keeps_its_address_while_that_is_leased_to_nobody() {
-    let endpoint = told(BLUE, 2, 1);
-    let before = believe(std::slice::from_ref(&endpoint));
+fn accepted_endpoint_keeps_address_while_it_is_unleased() {
+    let endpoint = announced(BLUE, 2, 1);
+    let before = accept(std::slice::from_ref(&endpoint));
     let mut view = view();
     let lease = view.leases.remove(&id(2)).unwrap();
-    let judged = |view: &ClusterView, before: &AcceptedEndpoints| {
-        let told = [endpoint.clone()];
-        claims::validate_claims(view, before, &BTreeSet::new(), told).0
+    let accepted_in = |view: &ClusterView, before: &AcceptedEndpoints| {
+        let records = [endpoint.clone()];
+        claims::validate_claims(view, before, &BTreeSet::new(), records).0
     };
-    assert_eq!(judged(&view, &before), before);
+    assert_eq!(accepted_in(&view, &before), before);
     assert!(
-        judged(&view, &AcceptedEndpoints::default()).is_empty(),
+        accepted_in(&view, &AcceptedEndpoints::default()).is_empty(),
         "it is no claim"
     );
     view.leases.insert(id(3), lease);
-    assert!(judged(&view, &before).is_empty(), "another has it");
+    assert!(accepted_in(&view, &before).is_empty(), "another has it");
 }
 
 #[test]
-fn a_default_mac_belongs_to_who_has_its_address_whoever_came_first() {
+fn default_mac_belongs_to_address_owner_regardless_of_order() {
     let mac = default_mac(ip(BLUE, 3, 1));
-    let thief = (id(2), endpoint(BLUE, ip(BLUE, 2, 7), mac));
+    let impostor = (id(2), endpoint(BLUE, ip(BLUE, 2, 7), mac));
     let owner = (id(3), endpoint(BLUE, ip(BLUE, 3, 1), mac));
-    let before = believe(std::slice::from_ref(&thief));
+    let before = accept(std::slice::from_ref(&impostor));
     assert_eq!(before.len(), 1);
-    let (accepted, rejected) = judged(&before, &[thief, owner.clone()]);
-    assert_eq!(accepted, believe(&[owner]));
+    let (accepted, rejected) = validate(&before, &[impostor, owner.clone()]);
+    assert_eq!(accepted, accept(&[owner]));
     assert_eq!(rejected[0].reason, RejectionReason::MacTaken(id(3)));
 }
 
 #[test]
-fn any_other_mac_stays_with_who_has_it() {
+fn custom_mac_stays_with_current_holder() {
     let mac = MacAddr([2, 9, 9, 9, 9, 9]);
     let first = (id(5), endpoint(BLUE, ip(BLUE, 5, 1), mac));
     let second = (id(2), endpoint(BLUE, ip(BLUE, 2, 1), mac));
-    let before = believe(std::slice::from_ref(&first));
-    let (accepted, rejected) = judged(&before, &[second.clone(), first.clone()]);
+    let before = accept(std::slice::from_ref(&first));
+    let (accepted, rejected) = validate(&before, &[second.clone(), first.clone()]);
     assert_eq!(accepted, before);
     assert_eq!(
         (rejected[0].owner, rejected[0].reason),
         (id(2), RejectionReason::MacTaken(id(5)))
     );
     assert_eq!(
-        believe(&[first, second.clone()]),
-        believe(&[second]),
+        accept(&[first, second.clone()]),
+        accept(&[second]),
         "lowest index"
     );
 }
 
 #[test]
-fn no_node_takes_the_mac_of_an_endpoint_of_ours() {
+fn remote_endpoint_cannot_take_mac_of_local_endpoint() {
     let mac = MacAddr([2, 9, 9, 9, 9, 9]);
-    let thief = (id(2), endpoint(BLUE, ip(BLUE, 2, 1), mac));
+    let impostor = (id(2), endpoint(BLUE, ip(BLUE, 2, 1), mac));
     let own = BTreeSet::from([(vni(BLUE), mac)]);
-    let told = [thief];
-    let (accepted, rejected) = validate_claims(&view(), &AcceptedEndpoints::default(), &own, told);
+    let records = [impostor];
+    let (accepted, rejected) =
+        validate_claims(&view(), &AcceptedEndpoints::default(), &own, records);
     assert!(accepted.is_empty());
     assert_eq!(rejected[0].reason, RejectionReason::MacTaken(id(1)));
     assert!(
@@ -359,7 +373,7 @@ fn no_node_takes_the_mac_of_an_endpoint_of_ours() {
     );
 }
 
-fn any_told() -> impl Strategy<Value = (NodeId, EndpointRecord)> {
+fn any_announcement() -> impl Strategy<Value = (NodeId, EndpointRecord)> {
     let address = (0u8..3, 0u8..7, any::<u8>());
     let mac = prop_oneof![
         (0u8..3, 1u8..6, 0u8..4).prop_map(|(net, n, host)| MacAddr([2, 0x42, 10, net, n, host])),
@@ -374,15 +388,15 @@ fn any_told() -> impl Strategy<Value = (NodeId, EndpointRecord)> {
 proptest! {
     /// Whatever one node tells, what was believed of the others stays.
     #[test]
-    fn a_liar_changes_nothing_of_the_others(
+    fn malicious_member_cannot_affect_other_nodes_endpoints(
         honest in prop::collection::vec((2u8..5, 1u8..9), 0..12),
-        lies in prop::collection::vec(any_told(), 0..40),
+        forged in prop::collection::vec(any_announcement(), 0..40),
     ) {
-        let honest: Vec<_> = honest.into_iter().map(|(n, host)| told(BLUE, n, host)).collect();
-        let before = believe(&honest);
-        let lies = lies.into_iter().map(|(_, endpoint)| (id(5), endpoint));
-        let all: Vec<_> = honest.iter().cloned().chain(lies).collect();
-        let (after, _) = judged(&before, &all);
+        let honest: Vec<_> = honest.into_iter().map(|(n, host)| announced(BLUE, n, host)).collect();
+        let before = accept(&honest);
+        let forged = forged.into_iter().map(|(_, endpoint)| (id(5), endpoint));
+        let all: Vec<_> = honest.iter().cloned().chain(forged).collect();
+        let (after, _) = validate(&before, &all);
         for (owner, endpoint) in before.endpoints() {
             prop_assert!(after.endpoints().any(|kept| kept == (owner, endpoint)));
         }
@@ -393,12 +407,12 @@ proptest! {
 
     /// The order in which records come decides nothing.
     #[test]
-    fn the_order_of_claims_is_of_no_account(mut all in prop::collection::vec(any_told(), 0..40)) {
+    fn claim_validation_is_order_independent(mut all in prop::collection::vec(any_announcement(), 0..40)) {
         // A node has one record of each network and MAC.
         let mut seen = BTreeSet::new();
         all.retain(|(owner, endpoint)| seen.insert((*owner, endpoint.vni, endpoint.mac)));
-        let forward = believe(&all);
+        let forward = accept(&all);
         all.reverse();
-        prop_assert_eq!(forward, believe(&all));
+        prop_assert_eq!(forward, accept(&all));
     }
 }
