@@ -12,11 +12,11 @@ use crate::{
 };
 
 /// So many nodes are named one by one.
-const NAMED: usize = 3;
+const MAX_LISTED_NODES: usize = 3;
 
 /// What carries the packets of a path on the wire, as a firewall calls it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Protocol {
+pub enum WireProtocol {
     /// VXLAN.
     Udp(u16),
     /// IP protocol 50.
@@ -24,8 +24,8 @@ pub enum Protocol {
     EspInUdp(u16),
 }
 
-impl Protocol {
-    pub fn of(kind: PathKind, settings: &ClusterSettings) -> Self {
+impl WireProtocol {
+    pub fn for_path(kind: PathKind, settings: &ClusterSettings) -> Self {
         match (kind, settings.esp_in_udp_port) {
             (PathKind::Plain, _) => Self::Udp(settings.port),
             (PathKind::Encrypted, None) => Self::Esp,
@@ -34,7 +34,7 @@ impl Protocol {
     }
 }
 
-impl fmt::Display for Protocol {
+impl fmt::Display for WireProtocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Udp(port) => write!(f, "UDP {port} (VXLAN)"),
@@ -46,15 +46,15 @@ impl fmt::Display for Protocol {
 
 /// A path, and what else is known of its peer.
 #[derive(Debug, Clone, Copy)]
-pub struct Observed<'a> {
+pub struct ObservedPath<'a> {
     pub name: &'a str,
     pub kind: PathKind,
     pub report: PathReport,
-    pub protocol: Protocol,
+    pub protocol: WireProtocol,
     /// The port on which the peer hears this node.
-    pub control: u16,
+    pub control_port: u16,
     /// Whether frames of the peer still come.
-    pub hears: bool,
+    pub receives_from_peer: bool,
 }
 
 /// What is wrong with one or more paths.
@@ -70,54 +70,54 @@ pub struct PathProblem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     Blocked {
-        protocol: Protocol,
-        control: u16,
-        hears: bool,
+        protocol: WireProtocol,
+        control_port: u16,
+        receives_from_peer: bool,
     },
-    Narrow {
+    MtuTooSmall {
         kind: PathKind,
         mtu: u32,
-        wanted: u32,
+        endpoint_mtu: u32,
     },
 }
 
 impl Fault {
-    fn of(observed: &Observed<'_>) -> Option<Self> {
-        let Observed {
+    fn from_observed(observed: &ObservedPath<'_>) -> Option<Self> {
+        let ObservedPath {
             report,
             protocol,
-            control,
-            hears,
+            control_port,
+            receives_from_peer,
             kind,
             ..
         } = *observed;
-        if report.answers == Some(false) {
+        if report.reachable == Some(false) {
             return Some(Self::Blocked {
                 protocol,
-                control,
-                hears,
+                control_port,
+                receives_from_peer,
             });
         }
-        Some(Self::Narrow {
+        Some(Self::MtuTooSmall {
             kind,
             // Containers are told to send less, but none has to take less than this.
-            mtu: report.narrow().filter(|mtu| *mtu < MIN_INNER_IPV6)?,
-            wanted: report.wanted,
+            mtu: report.reduced_mtu().filter(|mtu| *mtu < MIN_INNER_IPV6)?,
+            endpoint_mtu: report.endpoint_mtu,
         })
     }
 
     fn explain(self, names: &[&str]) -> PathProblem {
         let one = names.len() == 1;
-        let who = listed(names);
+        let nodes = format_node_list(names);
         let subjects = Subject::nodes(names);
         match self {
             Self::Blocked {
                 protocol,
-                control,
-                hears,
+                control_port,
+                receives_from_peer,
             } => {
-                let hear = if one { "receives" } else { "receive" };
-                let (reach, direction) = if hears {
+                let verb = if one { "receives" } else { "receive" };
+                let (reach, direction) = if receives_from_peer {
                     (
                         "containers there receive no traffic from this host",
                         "from this host to",
@@ -132,16 +132,20 @@ impl Fault {
                     code: ProblemCode::PATH_BLOCKED,
                     subjects,
                     message: format!(
-                        "{who} {hear} this node's traffic on port {control} but not on \
+                        "{nodes} {verb} this node's traffic on port {control_port} but not on \
                          {protocol}: {reach}"
                     ),
                     remedy: format!(
-                        "allow {protocol} {direction} {who}, in the host firewalls and in any \
+                        "allow {protocol} {direction} {nodes}, in the host firewalls and in any \
                          firewall between the hosts"
                     ),
                 }
             }
-            Self::Narrow { kind, mtu, wanted } => {
+            Self::MtuTooSmall {
+                kind,
+                mtu,
+                endpoint_mtu,
+            } => {
                 let networks = match kind {
                     PathKind::Plain => "unencrypted",
                     PathKind::Encrypted => "encrypted",
@@ -151,7 +155,7 @@ impl Fault {
                     subjects,
                     message: format!(
                         "packets of {networks} networks larger than {mtu} bytes are lost on the \
-                         path to {who}, but containers send up to {wanted} bytes"
+                         path to {nodes}, but containers send up to {endpoint_mtu} bytes"
                     ),
                     remedy: format!(
                         "raise the MTU of the devices on the path, allow ICMP \"fragmentation \
@@ -164,24 +168,26 @@ impl Fault {
 }
 
 /// The names, the first of them if there are many.
-fn listed(names: &[&str]) -> String {
+fn format_node_list(names: &[&str]) -> String {
     match names {
         [] => "no node".to_owned(),
         [one] => (*one).to_owned(),
-        [others @ .., last] if names.len() <= NAMED => format!("{} and {last}", others.join(", ")),
+        [others @ .., last] if names.len() <= MAX_LISTED_NODES => {
+            format!("{} and {last}", others.join(", "))
+        }
         _ => format!(
             "{} and {} other nodes",
-            names[..NAMED - 1].join(", "),
-            names.len() - NAMED + 1
+            names[..MAX_LISTED_NODES - 1].join(", "),
+            names.len() - MAX_LISTED_NODES + 1
         ),
     }
 }
 
 /// What is wrong with these paths; the same fault of many is one problem.
-pub fn problems<'a>(observed: impl IntoIterator<Item = Observed<'a>>) -> Vec<PathProblem> {
+pub fn problems<'a>(observed: impl IntoIterator<Item = ObservedPath<'a>>) -> Vec<PathProblem> {
     let mut faults: BTreeMap<Fault, Vec<&str>> = BTreeMap::new();
     for path in observed {
-        if let Some(fault) = Fault::of(&path) {
+        if let Some(fault) = Fault::from_observed(&path) {
             faults.entry(fault).or_default().push(path.name);
         }
     }

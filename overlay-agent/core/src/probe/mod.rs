@@ -1,8 +1,8 @@
 //! Probes on the data path: whom to ask when, and what the answers mean.
 //!
 //! Each pair of nodes that share a network ask each other by echo requests between hidden endpoints
-//! ([`crate::dataplane::probes`]). The caller sends the [`Probe`]s of [`Prober::advance`], which it calls
-//! every [`TICK`], and passes in the answers.
+//! ([`crate::dataplane::probes_sent`]). The caller sends the [`Probe`]s of [`Prober::advance`], which it calls
+//! every [`TICK_INTERVAL`], and passes in the answers.
 //!
 //! All probes share a budget, so that a node of a large cluster costs no more than one of a small one. Peers
 //! from which nothing comes back go first: a blocked path is named within half a minute in both.
@@ -21,29 +21,29 @@ use overlay_ebpf::{
     packet::mtu::{Carrier, Family, outer_len},
 };
 
-use self::path::{EARLY, PathRecord, Urgency};
-pub use self::path::{PathReport, SMALL};
+pub use self::path::{PathReport, SMALL_PROBE_SIZE};
+use self::path::{PathState, TICK_TOLERANCE, Urgency};
 pub use crate::dataplane::path::{PathId, PathKind};
 use crate::time::Instant;
 
 /// The time between two calls of [`Prober::advance`].
-pub const TICK: Duration = Duration::from_secs(1);
+pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Whoever has not answered by then has not answered; a late answer still counts for the path.
-pub const PATIENCE: Duration = Duration::from_secs(2);
-/// The time between two calls of [`Prober::counted`].
-pub const COUNTED: Duration = Duration::from_secs(5);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between two calls of [`Prober::update_counters`].
+pub const COUNTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Bytes a second that this node sends on the wire. With the answers, and the probes of the others and the answers to
 /// those, it is four times as much.
-const BUDGET: u32 = 200;
+const TOTAL_BYTE_RATE: u32 = 200;
 /// Of them, those for small probes, if there are many peers.
-const SMALL_BUDGET: u32 = 150;
+const SMALL_BYTE_RATE: u32 = 150;
 /// Bytes a second for large probes that the first path has, two share, and so on: containers wait for what is found.
-const SEARCH: u32 = 2000;
+const MTU_SEARCH_BYTE_RATE: u32 = 2000;
 /// Bytes that may be saved up for small probes, because something may be wrong with many paths at once.
-const SAVED: u32 = 12_000;
+const SMALL_BURST_BYTES: u32 = 12_000;
 /// The same for large ones.
-const SAVED_LARGE: u32 = 4000;
+const LARGE_BURST_BYTES: u32 = 4000;
 
 /// An echo request to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct Probe {
 
 impl Probe {
     /// Bytes on the wire: Ethernet, and headers of the usual underlay.
-    fn cost(&self) -> u32 {
+    fn wire_size(&self) -> u32 {
         let carrier = Carrier::of(self.path.kind == PathKind::Encrypted, 0);
         14 + outer_len(self.size, Family::V4, carrier)
     }
@@ -64,23 +64,23 @@ impl Probe {
 
 /// Frames between this node and a peer since the programs were loaded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Traffic {
+pub struct TrafficCounters {
     pub sent: u64,
     pub received: u64,
 }
 
 /// What is known of the traffic with a peer.
 #[derive(Debug, Clone, Copy, Default)]
-struct Heard {
-    traffic: Traffic,
+struct PeerActivity {
+    traffic: TrafficCounters,
     /// Probes that this node has sent since.
-    probes: u64,
+    probes_sent: u64,
     /// When frames last came.
-    at: Option<Instant>,
+    last_received: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Sent {
+struct SentProbe {
     probe: Probe,
     at: Instant,
 }
@@ -88,21 +88,21 @@ struct Sent {
 /// The probes of one node.
 #[derive(Debug)]
 pub struct Prober {
-    paths: BTreeMap<PathId, PathRecord>,
-    peers: BTreeMap<PeerIndex, Heard>,
+    paths: BTreeMap<PathId, PathState>,
+    peers: BTreeMap<PeerIndex, PeerActivity>,
     /// Probes without an answer, by sequence number.
-    sent: BTreeMap<u16, Sent>,
+    in_flight: BTreeMap<u16, SentProbe>,
     sequence: u16,
-    small: Bucket,
-    large: Bucket,
-    advanced: Option<Instant>,
+    small_budget: ByteBudget,
+    large_budget: ByteBudget,
+    last_tick: Option<Instant>,
 }
 
 /// Bytes that may be sent.
 #[derive(Debug, Clone, Copy)]
-struct Bucket {
+struct ByteBudget {
     bytes: i64,
-    most: u32,
+    capacity: u32,
 }
 
 impl Default for Prober {
@@ -110,56 +110,58 @@ impl Default for Prober {
         Self {
             paths: BTreeMap::new(),
             peers: BTreeMap::new(),
-            sent: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sequence: 0,
-            small: Bucket::full(SAVED),
-            large: Bucket::full(SAVED_LARGE),
-            advanced: None,
+            small_budget: ByteBudget::full(SMALL_BURST_BYTES),
+            large_budget: ByteBudget::full(LARGE_BURST_BYTES),
+            last_tick: None,
         }
     }
 }
 
-impl Bucket {
-    fn full(most: u32) -> Self {
+impl ByteBudget {
+    fn full(capacity: u32) -> Self {
         Self {
-            bytes: most.into(),
-            most,
+            bytes: capacity.into(),
+            capacity,
         }
     }
 
-    fn fill(&mut self, rate: u32, time: Duration) {
-        let bytes = u128::from(rate) * time.as_millis() / 1000;
+    fn refill(&mut self, rate: u32, elapsed: Duration) {
+        let bytes = u128::from(rate) * elapsed.as_millis() / 1000;
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.bytes = self.bytes.saturating_add(bytes).min(self.most.into());
+        self.bytes = self.bytes.saturating_add(bytes).min(self.capacity.into());
     }
 
     /// Takes the bytes if more than `left` are there; a large packet may take more than there are.
-    fn take(&mut self, bytes: u32, left: u32) -> bool {
-        let there = self.bytes > i64::from(left);
-        if there {
+    fn try_consume(&mut self, bytes: u32, reserve: u32) -> bool {
+        let is_available = self.bytes > i64::from(reserve);
+        if is_available {
             self.bytes -= i64::from(bytes);
         }
-        there
+        is_available
     }
 }
 
 impl Prober {
     /// Replaces the paths to probe, each with the largest packet of its containers in bytes. Known paths go on.
-    pub fn follow(&mut self, now: Instant, paths: &BTreeMap<PathId, u32>) {
+    pub fn set_paths(&mut self, now: Instant, paths: &BTreeMap<PathId, u32>) {
         self.paths.retain(|path, _| paths.contains_key(path));
-        self.sent
+        self.in_flight
             .retain(|_, sent| paths.contains_key(&sent.probe.path));
         for (path, mtu) in paths {
             let known = self.paths.entry(*path);
             known
-                .or_insert_with(|| PathRecord::new(now, *mtu))
-                .resize(now, *mtu);
+                .or_insert_with(|| PathState::new(now, *mtu))
+                .set_endpoint_mtu(now, *mtu);
         }
-        let peers = paths.keys().map(|path| (path.peer, Heard::default()));
+        let peers = paths
+            .keys()
+            .map(|path| (path.peer, PeerActivity::default()));
         let mut peers: BTreeMap<_, _> = peers.collect();
-        for (peer, heard) in &mut peers {
+        for (peer, activity) in &mut peers {
             if let Some(known) = self.peers.get(peer) {
-                *heard = *known;
+                *activity = *known;
             }
         }
         self.peers = peers;
@@ -172,26 +174,28 @@ impl Prober {
 
     /// Takes the frames that were counted with each peer. A peer to which containers send and from which nothing
     /// comes is probed at once.
-    pub fn counted(
+    pub fn update_counters(
         &mut self,
         now: Instant,
-        traffic: impl IntoIterator<Item = (PeerIndex, Traffic)>,
+        traffic: impl IntoIterator<Item = (PeerIndex, TrafficCounters)>,
     ) {
         for (peer, traffic) in traffic {
-            let Some(heard) = self.peers.get_mut(&peer) else {
+            let Some(activity) = self.peers.get_mut(&peer) else {
                 continue;
             };
-            let before = std::mem::replace(&mut heard.traffic, traffic);
-            let probes = std::mem::take(&mut heard.probes);
+            let before = std::mem::replace(&mut activity.traffic, traffic);
+            let probes = std::mem::take(&mut activity.probes_sent);
             if traffic.received > before.received {
-                heard.at = Some(now);
+                activity.last_received = Some(now);
                 continue;
             }
             // The programs may have been loaded anew.
-            if traffic.sent.saturating_sub(before.sent) > probes && before != Traffic::default() {
+            if traffic.sent.saturating_sub(before.sent) > probes
+                && before != TrafficCounters::default()
+            {
                 for kind in PathKind::ALL {
                     if let Some(path) = self.paths.get_mut(&PathId { peer, kind }) {
-                        path.suspect(now);
+                        path.mark_suspect(now);
                     }
                 }
             }
@@ -201,60 +205,60 @@ impl Prober {
     /// The probes to send now.
     pub fn advance(&mut self, now: Instant) -> Vec<Probe> {
         let expired: Vec<u16> = self
-            .sent
+            .in_flight
             .iter()
-            .filter(|(_, sent)| now.since(sent.at) + EARLY >= PATIENCE)
+            .filter(|(_, sent)| now.since(sent.at) + TICK_TOLERANCE >= REPLY_TIMEOUT)
             .map(|(sequence, _)| *sequence)
             .collect();
         for sequence in expired {
-            if let Some(Sent { probe, at }) = self.sent.remove(&sequence)
+            if let Some(SentProbe { probe, at }) = self.in_flight.remove(&sequence)
                 && let Some(path) = self.paths.get_mut(&probe.path)
             {
-                path.missed(now, at, probe.size);
+                path.on_timeout(now, at, probe.size);
             }
         }
-        let time = self.advanced.map_or(Duration::ZERO, |at| now.since(at));
-        self.advanced = Some(now);
+        let elapsed = self.last_tick.map_or(Duration::ZERO, |at| now.since(at));
+        self.last_tick = Some(now);
         let paths = u32::try_from(self.paths.len()).unwrap_or(u32::MAX);
         // A small cluster needs little for small probes, and finds a narrow path the sooner.
-        let small = SMALL_BUDGET.min(paths.saturating_mul(15));
-        self.small.fill(SMALL_BUDGET, time);
-        let large = (BUDGET - small).max(SEARCH / paths.max(1));
-        self.large.fill(large, time);
+        let small = SMALL_BYTE_RATE.min(paths.saturating_mul(15));
+        self.small_budget.refill(SMALL_BYTE_RATE, elapsed);
+        let large = (TOTAL_BYTE_RATE - small).max(MTU_SEARCH_BYTE_RATE / paths.max(1));
+        self.large_budget.refill(large, elapsed);
 
         let mut due: Vec<(Urgency, Instant, PathId)> = self
             .paths
             .iter()
-            .filter_map(|(id, path)| Some((path.urgency(now)?, path.due(), *id)))
+            .filter_map(|(id, path)| Some((path.urgency(now)?, path.next_probe_at(), *id)))
             .collect();
         due.sort_unstable();
         let mut probes = Vec::new();
         for (urgency, _, path) in due {
-            let probe = self.probe(path, SMALL);
+            let probe = self.next_probe(path, SMALL_PROBE_SIZE);
             // What is regular leaves something for what is wrong.
-            let left = match urgency {
+            let reserve = match urgency {
                 Urgency::Suspect { .. } => 0,
-                Urgency::New | Urgency::Regular => SAVED / 2,
+                Urgency::New | Urgency::Regular => SMALL_BURST_BYTES / 2,
             };
-            if !self.small.take(probe.cost(), left) {
+            if !self.small_budget.try_consume(probe.wire_size(), reserve) {
                 break;
             }
-            self.send(now, probe);
+            self.record_sent(now, probe);
             probes.push(probe);
         }
         let large = self.paths.iter();
-        let large = large.filter_map(|(id, path)| Some((path.due_size(now)?, *id)));
+        let large = large.filter_map(|(id, path)| Some((path.due_mtu_probe(now)?, *id)));
         if let Some(((.., size), path)) = large.min() {
-            let probe = self.probe(path, size);
-            if self.large.take(probe.cost(), 0) {
-                self.send(now, probe);
+            let probe = self.next_probe(path, size);
+            if self.large_budget.try_consume(probe.wire_size(), 0) {
+                self.record_sent(now, probe);
                 probes.push(probe);
             }
         }
         probes
     }
 
-    fn probe(&self, path: PathId, size: u32) -> Probe {
+    fn next_probe(&self, path: PathId, size: u32) -> Probe {
         Probe {
             path,
             sequence: self.sequence.wrapping_add(1),
@@ -262,30 +266,31 @@ impl Prober {
         }
     }
 
-    fn send(&mut self, now: Instant, probe: Probe) {
+    fn record_sent(&mut self, now: Instant, probe: Probe) {
         self.sequence = probe.sequence;
-        self.sent.insert(probe.sequence, Sent { probe, at: now });
+        self.in_flight
+            .insert(probe.sequence, SentProbe { probe, at: now });
         if let Some(path) = self.paths.get_mut(&probe.path) {
-            path.sent(now, probe.size);
+            path.on_sent(now, probe.size);
         }
-        if let Some(heard) = self.peers.get_mut(&probe.path.peer) {
-            heard.probes += 1;
+        if let Some(activity) = self.peers.get_mut(&probe.path.peer) {
+            activity.probes_sent += 1;
         }
     }
 
     /// Takes an answer. One that was not asked for, or of another peer than was asked, changes nothing.
-    pub fn answered(&mut self, now: Instant, path: PathId, sequence: u16) {
-        let is_asked = |sent: &Sent| sent.probe.path == path;
-        match self.sent.get(&sequence).copied().filter(is_asked) {
-            Some(Sent { probe, at }) => {
-                self.sent.remove(&sequence);
+    pub fn handle_reply(&mut self, now: Instant, path: PathId, sequence: u16) {
+        let is_same_path = |sent: &SentProbe| sent.probe.path == path;
+        match self.in_flight.get(&sequence).copied().filter(is_same_path) {
+            Some(SentProbe { probe, at }) => {
+                self.in_flight.remove(&sequence);
                 if let Some(path) = self.paths.get_mut(&path) {
-                    path.answered(now, at, probe.size);
+                    path.on_reply(now, at, probe.size);
                 }
             }
             None => {
                 if let Some(path) = self.paths.get_mut(&path) {
-                    path.answered_late(now);
+                    path.mark_reachable(now);
                 }
             }
         }
@@ -293,7 +298,7 @@ impl Prober {
 
     /// What is known of a path; `None` if it is not probed.
     pub fn report(&self, path: PathId) -> Option<PathReport> {
-        self.paths.get(&path).map(PathRecord::report)
+        self.paths.get(&path).map(PathState::report)
     }
 
     pub fn reports(&self) -> impl Iterator<Item = (PathId, PathReport)> + '_ {
@@ -301,22 +306,26 @@ impl Prober {
     }
 
     /// Whether frames of the peer still come over this silent path: its probes arrive, and the answers do not.
-    pub fn hears(&self, now: Instant, path: PathId) -> bool {
+    pub fn receives_from_peer(&self, now: Instant, path: PathId) -> bool {
         let other = PathKind::from_encrypted(path.kind == PathKind::Plain);
         let other = self.report(PathId {
             kind: other,
             ..path
         });
         // Frames are counted by peer, and these may have come over the other path.
-        if other.is_some_and(|other| other.answers == Some(true)) {
+        if other.is_some_and(|other| other.reachable == Some(true)) {
             return false;
         }
-        let since = self.paths.get(&path).and_then(PathRecord::silent_since);
-        let heard = self.peers.get(&path.peer).and_then(|heard| heard.at);
-        let (Some(since), Some(heard)) = (since, heard) else {
+        let since = self.paths.get(&path).and_then(PathState::outage_start);
+        let activity = self
+            .peers
+            .get(&path.peer)
+            .and_then(|activity| activity.last_received);
+        let (Some(since), Some(activity)) = (since, activity) else {
             return false;
         };
         // What was counted at the beginning may have come before it.
-        heard.since(since) > COUNTED && now.since(heard) <= COUNTED * 3
+        activity.since(since) > COUNTER_POLL_INTERVAL
+            && now.since(activity) <= COUNTER_POLL_INTERVAL * 3
     }
 }

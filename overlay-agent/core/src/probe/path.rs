@@ -2,36 +2,36 @@
 
 use std::time::Duration;
 
-use super::PATIENCE;
+use super::REPLY_TIMEOUT;
 use crate::time::Instant;
 
 /// Bytes of a small probe: IPv4 and ICMP headers, and eight of data.
-pub const SMALL: u32 = 20 + 8 + 8;
+pub const SMALL_PROBE_SIZE: u32 = 20 + 8 + 8;
 
 /// From the first look at a path to its first probe: the peer makes its endpoint, too.
-const FIRST: Duration = Duration::from_secs(3);
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
 /// Between probes that are answered.
-const REGULAR: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Between probes that are not.
-const AGAIN: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Between probes of a path that is known to be blocked.
-const BLOCKED: Duration = Duration::from_secs(5);
+const BLOCKED_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A path is blocked if so many probes in a row were not answered, over so long a time: agents restart, and gossip
 /// needs a while to tell that a host is down.
-const MISSES: u32 = 5;
-const SILENCE: Duration = Duration::from_secs(14);
+const MISSES_UNTIL_BLOCKED: u32 = 5;
+const MIN_OUTAGE_UNTIL_BLOCKED: Duration = Duration::from_secs(14);
 /// What is due so soon is done now: ticks come a little early or late, and the next one is a second away.
-pub const EARLY: Duration = Duration::from_millis(500);
+pub const TICK_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// Losses of one size until packets of that size count as too large.
-const TOO_LARGE: u8 = 3;
+const LOSSES_UNTIL_TOO_LARGE: u8 = 3;
 /// The largest packet is found to within so many bytes.
-const EXACT: u32 = 8;
+const MTU_SEARCH_PRECISION: u32 = 8;
 /// Until the largest packet is sent again: paths change.
-const ANEW: Duration = Duration::from_secs(60);
+const MTU_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Most probes that the loss is of.
-const HISTORY: u32 = 16;
+const LOSS_WINDOW: u32 = 16;
 
 /// How much a probe matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +49,7 @@ pub enum Urgency {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathReport {
     /// Whether the peer answers; `None` if that is not known yet.
-    pub answers: Option<bool>,
+    pub reachable: Option<bool>,
     /// Of the latest probes, those that were not answered, in percent; `None` before the first.
     pub loss: Option<u8>,
     /// Of the latest answer.
@@ -57,127 +57,127 @@ pub struct PathReport {
     /// The largest packet that came back, in bytes; `None` before that is known.
     pub mtu: Option<u32>,
     /// The largest packet that containers send.
-    pub wanted: u32,
+    pub endpoint_mtu: u32,
 }
 
 impl PathReport {
     /// The largest packet that comes through, if that is smaller than those of containers.
-    pub fn narrow(&self) -> Option<u32> {
-        self.mtu.filter(|mtu| *mtu < self.wanted)
+    pub fn reduced_mtu(&self) -> Option<u32> {
+        self.mtu.filter(|mtu| *mtu < self.endpoint_mtu)
     }
 }
 
 /// The search for the largest packet that comes back.
 #[derive(Debug, Clone, Copy)]
-struct Sizes {
-    wanted: u32,
+struct MtuSearch {
+    endpoint_mtu: u32,
     /// The largest that came back, and the smallest that did not.
-    fits: u32,
-    fails: u32,
+    largest_ok: u32,
+    smallest_lost: u32,
     /// Losses of the size that is tried.
     losses: u8,
-    next: Instant,
+    next_probe_at: Instant,
     found: Option<u32>,
 }
 
-impl Sizes {
-    const fn new(now: Instant, wanted: u32) -> Self {
+impl MtuSearch {
+    const fn new(now: Instant, endpoint_mtu: u32) -> Self {
         Self {
-            wanted,
-            fits: SMALL,
-            fails: wanted + 1,
+            endpoint_mtu,
+            largest_ok: SMALL_PROBE_SIZE,
+            smallest_lost: endpoint_mtu + 1,
             losses: 0,
-            next: now,
+            next_probe_at: now,
             found: None,
         }
     }
 
     /// The largest first: it mostly comes through.
-    const fn tried(&self) -> u32 {
-        if self.fails > self.wanted {
-            self.wanted
+    const fn probe_size(&self) -> u32 {
+        if self.smallest_lost > self.endpoint_mtu {
+            self.endpoint_mtu
         } else {
-            self.fits + (self.fails - self.fits) / 2
+            self.largest_ok + (self.smallest_lost - self.largest_ok) / 2
         }
     }
 
-    fn answered(&mut self, now: Instant, size: u32) {
-        if size > self.fits && size < self.fails {
-            self.fits = size;
-            self.tell(now);
+    fn on_reply(&mut self, now: Instant, size: u32) {
+        if size > self.largest_ok && size < self.smallest_lost {
+            self.largest_ok = size;
+            self.finish_step(now);
         }
     }
 
-    fn missed(&mut self, now: Instant, size: u32) {
-        if size != self.tried() {
+    fn on_timeout(&mut self, now: Instant, size: u32) {
+        if size != self.probe_size() {
             return;
         }
         self.losses += 1;
-        if self.losses >= TOO_LARGE {
-            self.fails = size;
-            self.tell(now);
+        if self.losses >= LOSSES_UNTIL_TOO_LARGE {
+            self.smallest_lost = size;
+            self.finish_step(now);
         }
     }
 
-    fn tell(&mut self, now: Instant) {
+    fn finish_step(&mut self, now: Instant) {
         self.losses = 0;
-        let is_wide = self.fits >= self.wanted;
-        if is_wide || self.fails - self.fits <= EXACT {
-            self.found = Some(self.fits);
-            self.next = now + ANEW;
-            (self.fits, self.fails) = (SMALL, self.wanted + 1);
+        let fits_endpoint_mtu = self.largest_ok >= self.endpoint_mtu;
+        if fits_endpoint_mtu || self.smallest_lost - self.largest_ok <= MTU_SEARCH_PRECISION {
+            self.found = Some(self.largest_ok);
+            self.next_probe_at = now + MTU_RECHECK_INTERVAL;
+            (self.largest_ok, self.smallest_lost) = (SMALL_PROBE_SIZE, self.endpoint_mtu + 1);
         }
     }
 }
 
 /// A path and its probes.
 #[derive(Debug, Clone, Copy)]
-pub struct PathRecord {
-    next: Instant,
+pub struct PathState {
+    next_probe_at: Instant,
     /// When the first probe was sent that was not answered, and how many since.
-    silent: Option<(Instant, u32)>,
+    outage: Option<(Instant, u32)>,
     suspect: bool,
-    answers: Option<bool>,
+    reachable: Option<bool>,
     latency: Option<Duration>,
     /// One bit for each of the latest probes, set if it was lost.
     lost: u16,
-    settled: u32,
-    sizes: Sizes,
+    sample_count: u32,
+    mtu_search: MtuSearch,
 }
 
-impl PathRecord {
+impl PathState {
     pub fn new(now: Instant, mtu: u32) -> Self {
         Self {
-            next: now + FIRST,
-            silent: None,
+            next_probe_at: now + FIRST_PROBE_DELAY,
+            outage: None,
             suspect: false,
-            answers: None,
+            reachable: None,
             latency: None,
             lost: 0,
-            settled: 0,
-            sizes: Sizes::new(now, mtu),
+            sample_count: 0,
+            mtu_search: MtuSearch::new(now, mtu),
         }
     }
 
     /// Takes the size of the largest packets of containers.
-    pub fn resize(&mut self, now: Instant, mtu: u32) {
-        if self.sizes.wanted != mtu {
-            self.sizes = Sizes::new(now, mtu);
+    pub fn set_endpoint_mtu(&mut self, now: Instant, mtu: u32) {
+        if self.mtu_search.endpoint_mtu != mtu {
+            self.mtu_search = MtuSearch::new(now, mtu);
         }
     }
 
-    pub const fn due(&self) -> Instant {
-        self.next
+    pub const fn next_probe_at(&self) -> Instant {
+        self.next_probe_at
     }
 
     /// `None` if no probe is due.
     pub fn urgency(&self, now: Instant) -> Option<Urgency> {
-        (self.next <= now + EARLY).then_some(match self.answers {
+        (self.next_probe_at <= now + TICK_TOLERANCE).then_some(match self.reachable {
             Some(false) => Urgency::Regular,
-            _ if self.silent.is_some() || self.suspect => {
-                let missed = self.silent.map_or(0, |(_, missed)| missed);
+            _ if self.outage.is_some() || self.suspect => {
+                let missed = self.outage.map_or(0, |(_, missed)| missed);
                 Urgency::Suspect {
-                    needs: MISSES.saturating_sub(missed),
+                    needs: MISSES_UNTIL_BLOCKED.saturating_sub(missed),
                 }
             }
             None => Urgency::New,
@@ -187,89 +187,101 @@ impl PathRecord {
 
     /// A larger probe that is due: whether it can wait for others, since when, and its size. There is none while small
     /// ones are lost.
-    pub fn due_size(&self, now: Instant) -> Option<(bool, Instant, u32)> {
-        let answers = self.answers == Some(true) && self.silent.is_none();
-        let sizes = &self.sizes;
+    pub fn due_mtu_probe(&self, now: Instant) -> Option<(bool, Instant, u32)> {
+        let is_reachable = self.reachable == Some(true) && self.outage.is_none();
+        let search = &self.mtu_search;
         // In a large cluster the paths that were wide are due at all times.
-        let can_wait =
-            sizes.found == Some(sizes.wanted) && sizes.losses == 0 && sizes.fails > sizes.wanted;
-        (answers && sizes.next <= now + EARLY).then(|| (can_wait, sizes.next, sizes.tried()))
+        let can_wait = search.found == Some(search.endpoint_mtu)
+            && search.losses == 0
+            && search.smallest_lost > search.endpoint_mtu;
+        (is_reachable && search.next_probe_at <= now + TICK_TOLERANCE)
+            .then(|| (can_wait, search.next_probe_at, search.probe_size()))
     }
 
     /// Containers send, and nothing comes back.
-    pub fn suspect(&mut self, now: Instant) {
-        if self.answers == Some(true) && self.silent.is_none() && !self.suspect {
+    pub fn mark_suspect(&mut self, now: Instant) {
+        if self.reachable == Some(true) && self.outage.is_none() && !self.suspect {
             self.suspect = true;
-            self.next = self.next.min(now);
+            self.next_probe_at = self.next_probe_at.min(now);
         }
     }
 
-    pub fn sent(&mut self, now: Instant, size: u32) {
-        if size == SMALL {
-            let blocked = self.answers == Some(false);
-            self.next = now + if blocked { BLOCKED } else { AGAIN };
+    pub fn on_sent(&mut self, now: Instant, size: u32) {
+        if size == SMALL_PROBE_SIZE {
+            let blocked = self.reachable == Some(false);
+            self.next_probe_at = now
+                + if blocked {
+                    BLOCKED_PROBE_INTERVAL
+                } else {
+                    RETRY_INTERVAL
+                };
         } else {
             // The answer decides what is tried next.
-            self.sizes.next = now + PATIENCE;
+            self.mtu_search.next_probe_at = now + REPLY_TIMEOUT;
         }
     }
 
-    fn settle(&mut self, lost: bool) {
+    fn record_sample(&mut self, lost: bool) {
         self.lost = self.lost << 1 | u16::from(lost);
-        self.settled = (self.settled + 1).min(HISTORY);
+        self.sample_count = (self.sample_count + 1).min(LOSS_WINDOW);
     }
 
-    pub fn answered(&mut self, now: Instant, sent: Instant, size: u32) {
+    pub fn on_reply(&mut self, now: Instant, sent_at: Instant, size: u32) {
         self.suspect = false;
-        if size == SMALL {
-            self.latency = Some(now.since(sent));
-            self.settle(false);
+        if size == SMALL_PROBE_SIZE {
+            self.latency = Some(now.since(sent_at));
+            self.record_sample(false);
         } else {
-            self.sizes.next = now;
-            self.sizes.answered(now, size);
+            self.mtu_search.next_probe_at = now;
+            self.mtu_search.on_reply(now, size);
         }
-        self.answered_late(now);
+        self.mark_reachable(now);
     }
 
     /// An answer to a probe that was given up.
-    pub fn answered_late(&mut self, now: Instant) {
-        self.silent = None;
-        self.answers = Some(true);
-        self.next = now + REGULAR;
+    pub fn mark_reachable(&mut self, now: Instant) {
+        self.outage = None;
+        self.reachable = Some(true);
+        self.next_probe_at = now + PROBE_INTERVAL;
     }
 
-    pub fn missed(&mut self, now: Instant, sent: Instant, size: u32) {
-        if size != SMALL {
+    pub fn on_timeout(&mut self, now: Instant, sent_at: Instant, size: u32) {
+        if size != SMALL_PROBE_SIZE {
             // If the path is silent altogether, the size is not why.
-            if self.silent.is_none() {
-                self.sizes.missed(now, size);
+            if self.outage.is_none() {
+                self.mtu_search.on_timeout(now, size);
             }
             return;
         }
-        self.settle(true);
-        let (since, misses) = self.silent.unwrap_or((sent, 0));
-        self.silent = Some((since, misses + 1));
-        if misses + 1 >= MISSES && now.since(since) + EARLY >= SILENCE {
-            self.answers = Some(false);
+        self.record_sample(true);
+        let (since, misses) = self.outage.unwrap_or((sent_at, 0));
+        self.outage = Some((since, misses + 1));
+        if misses + 1 >= MISSES_UNTIL_BLOCKED
+            && now.since(since) + TICK_TOLERANCE >= MIN_OUTAGE_UNTIL_BLOCKED
+        {
+            self.reachable = Some(false);
             self.suspect = false;
         }
     }
 
-    pub fn silent_since(&self) -> Option<Instant> {
-        self.silent.map(|(since, _)| since)
+    pub fn outage_start(&self) -> Option<Instant> {
+        self.outage.map(|(since, _)| since)
     }
 
     pub fn report(&self) -> PathReport {
-        let recent = self.lost & u16::MAX.checked_shr(HISTORY - self.settled).unwrap_or(0);
+        let recent = self.lost
+            & u16::MAX
+                .checked_shr(LOSS_WINDOW - self.sample_count)
+                .unwrap_or(0);
         let lost = recent.count_ones() * 100;
         PathReport {
-            answers: self.answers,
+            reachable: self.reachable,
             loss: lost
-                .checked_div(self.settled)
+                .checked_div(self.sample_count)
                 .and_then(|percent| u8::try_from(percent).ok()),
             latency: self.latency,
-            mtu: self.sizes.found,
-            wanted: self.sizes.wanted,
+            mtu: self.mtu_search.found,
+            endpoint_mtu: self.mtu_search.endpoint_mtu,
         }
     }
 }

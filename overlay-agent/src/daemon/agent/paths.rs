@@ -33,7 +33,7 @@ pub(super) fn of_peer(
         let report = known.get(&PathId { peer, kind });
         PeerPath {
             network: kind.into(),
-            answers: report.and_then(|report| report.answers),
+            answers: report.and_then(|report| report.reachable),
             loss_percent: report.and_then(|report| report.loss),
             latency_microseconds: report.and_then(|report| micros(report.latency?)),
             mtu: report.and_then(|report| report.mtu),

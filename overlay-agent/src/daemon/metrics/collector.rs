@@ -259,7 +259,7 @@ fn peer_readings(
                 PathKind::Encrypted => "encrypted",
             },
             // A node that is down answers nothing: its paths are no matter of their own.
-            up: report.answers.filter(|_| up.contains(&path.peer.get())),
+            up: report.reachable.filter(|_| up.contains(&path.peer.get())),
             loss: report.loss.map(|percent| f64::from(percent) / 100.0),
             round_trip: report.latency,
         });

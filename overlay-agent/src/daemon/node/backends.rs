@@ -13,7 +13,7 @@ use futures_util::FutureExt as _;
 use overlay_core::{
     cluster::id::NodeId,
     dataplane::step::mapped_ip,
-    probe::{PathKind, SMALL, TICK},
+    probe::{PathKind, SMALL_PROBE_SIZE, TICK_INTERVAL},
     service::{
         backends::Backend,
         health::{Called, Health},
@@ -160,7 +160,7 @@ impl BackendMonitor {
             }
             match self.probing.socket().await {
                 Some(socket) => self.exchange_backend_probes(&socket).await,
-                None => sleep(TICK).await,
+                None => sleep(TICK_INTERVAL).await,
             }
         }
     }
@@ -169,7 +169,7 @@ impl BackendMonitor {
     async fn exchange_backend_probes(self: &Arc<Self>, socket: &UdpSocket) {
         let (mut health, mut calls) = (Health::default(), JoinSet::new());
         let mut silent = BTreeSet::new();
-        let mut ticks = interval(TICK);
+        let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -189,7 +189,7 @@ impl BackendMonitor {
                     });
                     let round = health.round(&paths.collect());
                     for (number, path) in round.probes.into_iter().enumerate() {
-                        send(socket, path, number as u16, SMALL).await;
+                        send(socket, path, number as u16, SMALL_PROBE_SIZE).await;
                         // The socket has room for some 250 answers.
                         while let Some(Some((path, _))) = receive(socket).now_or_never() {
                             health.answered(path);

@@ -226,7 +226,7 @@ impl Node {
     fn reaches(&self, member: &NodeMachine, node: &NodeId, kind: PathKind) -> bool {
         let silent = |path| {
             let report = self.probing.report(path);
-            report.is_some_and(|report| report.answers == Some(false))
+            report.is_some_and(|report| report.reachable == Some(false))
         };
         let peer = member.view().peers.get(node).map(|peer| peer.index);
         member.gossip().membership().up().contains(node)
@@ -236,7 +236,7 @@ impl Node {
     /// The nodes that are up, and the data paths on which a peer does not answer.
     pub fn reached(&self) -> (BTreeSet<NodeId>, BTreeSet<PathId>) {
         let silent = self.probing.reports().into_iter();
-        let silent = silent.filter(|(_, report)| report.answers == Some(false));
+        let silent = silent.filter(|(_, report)| report.reachable == Some(false));
         (self.alive(), silent.map(|(path, _)| path).collect())
     }
 }

@@ -10,8 +10,9 @@ use std::{
 
 use overlay_core::{
     probe::{
-        COUNTED, PathId, PathKind, PathReport, Prober, SMALL, TICK, Traffic,
-        cause::{self, Observed, PathProblem, Protocol},
+        COUNTER_POLL_INTERVAL, PathId, PathKind, PathReport, Prober, SMALL_PROBE_SIZE,
+        TICK_INTERVAL, TrafficCounters,
+        cause::{self, ObservedPath, PathProblem, WireProtocol},
         echo,
     },
     time::Instant,
@@ -104,7 +105,7 @@ impl Probing {
         let socket = self.socket().await?;
         let is_new = |path: &PathId| {
             let known = self.report(*path);
-            known.is_none_or(|known| known.answers.is_none())
+            known.is_none_or(|known| known.reachable.is_none())
         };
         let mut pinged = Vec::new();
         for _ in 0..ATTEMPTS {
@@ -169,7 +170,7 @@ impl Probing {
     fn follow_paths(&self, outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>) {
         let outcome = outcomes.borrow_and_update().clone();
         let now = self.machine.clock.now();
-        self.prober().follow(now, &outcome.paths);
+        self.prober().set_paths(now, &outcome.paths);
     }
 
     /// Sends and receives until there is no path to probe.
@@ -178,7 +179,7 @@ impl Probing {
         socket: &UdpSocket,
         outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>,
     ) {
-        let mut ticks = interval(TICK);
+        let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut counted = Instant::default();
         loop {
@@ -193,7 +194,7 @@ impl Probing {
                     }
                 }
                 _ = ticks.tick() => {
-                    if self.machine.clock.now().since(counted) >= COUNTED {
+                    if self.machine.clock.now().since(counted) >= COUNTER_POLL_INTERVAL {
                         counted = self.machine.clock.now();
                         self.count_frames().await;
                     }
@@ -207,7 +208,7 @@ impl Probing {
                 answer = receive(socket) => {
                     if let Some((path, sequence)) = answer {
                         let now = self.machine.clock.now();
-                        self.prober().answered(now, path, sequence);
+                        self.prober().handle_reply(now, path, sequence);
                     }
                 }
             }
@@ -224,20 +225,20 @@ impl Probing {
         });
         let stats = read.await.unwrap_or_default();
         let traffic = stats.into_iter().filter_map(|(key, stats)| {
-            let traffic = Traffic {
+            let traffic = TrafficCounters {
                 sent: stats.tx_packets,
                 received: stats.rx_packets,
             };
             Some((PeerIndex::new(key.peer).ok()?, traffic))
         });
         let now = self.machine.clock.now();
-        self.prober().counted(now, traffic);
+        self.prober().update_counters(now, traffic);
     }
 
     /// Tells of problems that are new, and of those that are solved.
     fn tell_paths(&self) {
         let reports = self.reports().into_iter();
-        let narrow = reports.filter_map(|(path, report)| Some((path, report.narrow()?)));
+        let narrow = reports.filter_map(|(path, report)| Some((path, report.reduced_mtu()?)));
         self.space.found_narrow(narrow.collect());
         let now = self.path_problems();
         let mut known = self.problems.lock();
@@ -261,11 +262,11 @@ impl Probing {
     fn path_problems(&self) -> BTreeSet<PathProblem> {
         let now = self.machine.clock.now();
         let prober = self.prober();
-        let faulty = prober
-            .reports()
-            .filter(|(_, report)| report.answers == Some(false) || report.narrow().is_some());
+        let faulty = prober.reports().filter(|(_, report)| {
+            report.reachable == Some(false) || report.reduced_mtu().is_some()
+        });
         let faulty: BTreeMap<_, _> = faulty
-            .map(|(path, report)| (path, (report, prober.hears(now, path))))
+            .map(|(path, report)| (path, (report, prober.receives_from_peer(now, path))))
             .collect();
         drop(prober);
         self.explain(&faulty)
@@ -275,10 +276,10 @@ impl Probing {
     pub fn cause(&self, path: PathId) -> Option<PathProblem> {
         let prober = self.prober();
         let report = PathReport {
-            answers: Some(false),
+            reachable: Some(false),
             ..prober.report(path)?
         };
-        let hears = prober.hears(self.machine.clock.now(), path);
+        let hears = prober.receives_from_peer(self.machine.clock.now(), path);
         drop(prober);
         self.explain(&[(path, (report, hears))].into()).pop_first()
     }
@@ -298,13 +299,13 @@ impl Probing {
                         kind,
                     };
                     let (report, hears) = *faulty.get(&path)?;
-                    Some(Observed {
+                    Some(ObservedPath {
                         name: peer.name.as_str(),
                         kind,
                         report,
-                        protocol: Protocol::of(kind, &view.settings),
-                        control: peer.contact.control.port(),
-                        hears,
+                        protocol: WireProtocol::for_path(kind, &view.settings),
+                        control_port: peer.contact.control.port(),
+                        receives_from_peer: hears,
                     })
                 })
             });
@@ -318,7 +319,7 @@ async fn ask(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pinged> {
     let begun = std::time::Instant::now();
     let mut waiting = BTreeMap::new();
     for ((path, mtu), sequence) in paths.iter().zip((0..).step_by(2)) {
-        for (sequence, size) in [(sequence, SMALL), (sequence + 1, *mtu)] {
+        for (sequence, size) in [(sequence, SMALL_PROBE_SIZE), (sequence + 1, *mtu)] {
             if send(socket, *path, sequence, size).await {
                 waiting.insert(sequence, (*path, size));
             }
@@ -344,7 +345,7 @@ async fn ask(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pinged> {
             };
             if let Some(pinged) = pinged.get_mut(&path) {
                 pinged.latency.get_or_insert_with(|| begun.elapsed());
-                if size > SMALL {
+                if size > SMALL_PROBE_SIZE {
                     pinged.mtu = Some(size);
                 }
             }
@@ -357,7 +358,9 @@ async fn ask(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pinged> {
 /// Whether the kernel took it.
 pub(super) async fn send(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
     let to = SocketAddr::new(path.address().into(), 0);
-    let sent = socket.send_to(&echo::request(sequence, size), to).await;
+    let sent = socket
+        .send_to(&echo::build_request(sequence, size), to)
+        .await;
     sent.inspect_err(|error| tracing::debug!(%to, size, %error, "failed to send a probe"))
         .is_ok()
 }
@@ -371,5 +374,5 @@ pub(super) async fn receive(socket: &UdpSocket) -> Option<(PathId, u16)> {
         return None;
     };
     let path = PathId::from_address(Ipv4Addr::from(from.ip().octets()))?;
-    Some((path, echo::reply(header.get(..length)?)?))
+    Some((path, echo::parse_reply(header.get(..length)?)?))
 }

@@ -8,8 +8,8 @@ use std::{
 };
 
 use overlay_core::probe::{
-    PathId, PathReport, SMALL,
-    quick::{QuickProbes, TICK},
+    PathId, PathReport, SMALL_PROBE_SIZE,
+    quick::{QuickProber, TICK_INTERVAL},
 };
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -22,7 +22,7 @@ use super::{
 pub(super) struct QuickProbing {
     probing: Arc<Probing>,
     clock: Clock,
-    probes: Mutex<QuickProbes>,
+    probes: Mutex<QuickProber>,
 }
 
 impl QuickProbing {
@@ -36,8 +36,8 @@ impl QuickProbing {
 
     /// Probes the first of the `wanted` paths until the future is dropped.
     pub async fn probe_quickly(&self, wanted: impl Fn() -> Vec<PathId>) -> Infallible {
-        *self.probes() = QuickProbes::default();
-        let mut ticks = interval(TICK);
+        *self.probes() = QuickProber::default();
+        let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The namespace of probes is made with the first path.
         while wanted().is_empty() {
@@ -52,13 +52,13 @@ impl QuickProbing {
                 biased;
                 answer = receive(&socket) => {
                     if let Some((path, sequence)) = answer {
-                        self.probes().answered(self.clock.now(), path, sequence);
+                        self.probes().handle_reply(self.clock.now(), path, sequence);
                     }
                 }
                 _ = ticks.tick() => {
                     let due = self.probes().advance(self.clock.now(), &wanted());
                     for (path, sequence) in due {
-                        send(&socket, path, sequence, SMALL).await;
+                        send(&socket, path, sequence, SMALL_PROBE_SIZE).await;
                     }
                 }
             }
@@ -71,7 +71,7 @@ impl QuickProbing {
         let probes = self.probes();
         for (path, report) in &mut reports {
             if let Some(quick) = probes.report(*path) {
-                report.answers = Some(!quick.is_silent);
+                report.reachable = Some(!quick.is_unreachable);
                 report.loss = Some(quick.loss);
                 report.latency = quick.latency;
             }
@@ -79,7 +79,7 @@ impl QuickProbing {
         reports
     }
 
-    fn probes(&self) -> MutexGuard<'_, QuickProbes> {
+    fn probes(&self) -> MutexGuard<'_, QuickProber> {
         self.probes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use overlay_core::{
     control::{handler::Caller, member::MAX_OVERVIEW_REQUEST_LEN},
     diagnostic::{ProblemCode, Subject},
-    probe::{PathId, PathKind, cause::Protocol},
+    probe::{PathId, PathKind, cause::WireProtocol},
 };
 use overlay_protocols::overview::{
     FlowList, MOST_FLOWS, MOST_LISTED, Question, visibility::Visibility,
@@ -185,11 +185,15 @@ fn links(running: &Node, status: &Status, counted: &TrafficSample, limit: usize)
         let mut closed = status.encryption.closed.iter();
         closed.find(|it| path.kind == PathKind::Encrypted && it.name == peer)
     };
-    let is_silent = |path: &PathId| known.get(path).is_some_and(|it| it.answers == Some(false));
+    let is_silent = |path: &PathId| {
+        known
+            .get(path)
+            .is_some_and(|it| it.reachable == Some(false))
+    };
     let link = |(path, peer, rates): &(PathId, String, _)| {
         let report = known.get(path);
         let closed = closed_peer(path, peer);
-        let protocol = Protocol::of(path.kind, &view.settings);
+        let protocol = WireProtocol::for_path(path.kind, &view.settings);
         let blocked = match closed {
             Some(closed) => Some((
                 ProblemCode::PATH_CLOSED,
@@ -216,7 +220,7 @@ fn links(running: &Node, status: &Status, counted: &TrafficSample, limit: usize)
             per_second: *rates,
             latency_microseconds: report.and_then(|it| paths::micros(it.latency?)),
             loss_percent: report.and_then(|report| report.loss),
-            mtu: report.map(|report| report.mtu.unwrap_or(report.wanted)),
+            mtu: report.map(|report| report.mtu.unwrap_or(report.endpoint_mtu)),
             closed: closed.is_some(),
             blocked: blocked.map(|(code, message, remedy)| Problem {
                 severity: Severity::Error,
