@@ -115,7 +115,7 @@ fn of_view(view: &ClusterView) -> Known {
 }
 
 fn of_log(log: &Cluster) -> Known {
-    let roster = log.roster();
+    let roster = log.member_list();
     let members = roster.iter().map(|(node, _)| node);
     Known {
         version: log.version(),

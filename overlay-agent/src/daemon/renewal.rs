@@ -317,7 +317,7 @@ mod tests {
     impl Roster for World {
         fn role(&self) -> Option<Role> {
             let state = self.state.read().unwrap();
-            let member = state.cluster()?.roster().present_member(&node(self.n));
+            let member = state.cluster()?.member_list().present_member(&node(self.n));
             Some(member.ok()?.role)
         }
 

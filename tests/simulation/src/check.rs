@@ -94,7 +94,7 @@ impl World {
     /// epoch.
     pub fn astray(&self) -> Vec<(usize, usize, &'static str)> {
         let current = self.cluster().epochs().current().number;
-        let roster = self.cluster().roster();
+        let roster = self.cluster().member_list();
         let members: Vec<usize> = self
             .up()
             .filter(|number| roster.present_member(&self.hosts[*number].id).is_ok())
@@ -123,7 +123,7 @@ impl World {
 
     /// The endpoints that there are: those of members, by network and MAC.
     fn living(&self) -> BTreeMap<(NodeId, RecordKey), RecordBody> {
-        let roster = self.cluster().roster();
+        let roster = self.cluster().member_list();
         let members = self
             .hosts
             .iter()
@@ -144,7 +144,12 @@ impl World {
         for number in self.up() {
             let host = &self.hosts[number];
             let member = host.member.as_ref()?;
-            if self.cluster().roster().present_member(&host.id).is_err() {
+            if self
+                .cluster()
+                .member_list()
+                .present_member(&host.id)
+                .is_err()
+            {
                 continue;
             }
             let accepted = member.accepted_endpoints();
@@ -219,7 +224,7 @@ impl World {
         let none = |world: &mut Self| world.leased(vni) == (0, 0);
         let free = self.run_until(seconds(600), seconds(1), none);
         assert!(free, "addresses are lost: {:?}", self.leased(vni));
-        let roster = self.cluster().roster();
+        let roster = self.cluster().member_list();
         let of_member = |host: &usize| roster.present_member(&self.hosts[*host].id).is_ok();
         assert!(!self.holders.values().any(of_member), "{:?}", self.holders);
     }

@@ -401,7 +401,11 @@ impl World {
     fn is_shut_out(&self, number: usize) -> bool {
         let host = &self.hosts[number];
         let epochs = self.cluster().epochs();
-        let present = self.cluster().roster().present_member(&host.id).is_ok();
+        let present = self
+            .cluster()
+            .member_list()
+            .present_member(&host.id)
+            .is_ok();
         let view = match &host.member {
             Some(member) => Some(member.view()),
             None => host.disk.view.as_ref(),

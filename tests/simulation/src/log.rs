@@ -153,7 +153,7 @@ impl World {
     /// Whether more than half of the managers reach each other, and who leads them.
     pub(crate) fn elect(&mut self) -> Option<usize> {
         let managers: Vec<usize> = {
-            let roster = self.cluster().roster().managers();
+            let roster = self.cluster().member_list().managers();
             roster.filter_map(|(id, _)| self.number_of(id)).collect()
         };
         let votes = |this: &Self| {
@@ -187,7 +187,7 @@ impl World {
         self.push(TICK, Event::Tick);
         let managers: BTreeSet<NodeId> = self
             .cluster()
-            .roster()
+            .member_list()
             .managers()
             .map(|(id, _)| *id)
             .collect();
@@ -213,7 +213,7 @@ impl World {
         let member = host.member.as_ref()?;
         let heard = self.now.since(host.well_since) >= UNHEARD;
         let up = member.gossip().membership();
-        let roster = self.cluster().roster().iter();
+        let roster = self.cluster().member_list().iter();
         let present = roster.filter(|(_, member)| member.is_present());
         let live = present.filter(|(id, _)| !heard || **id == host.id || up.is_up(**id));
         let live = live.map(|(_, member)| member.index).collect();

@@ -120,7 +120,7 @@ impl World {
             let host = &self.hosts[number];
             host.member.is_some() && host.side == 0 && now.since(host.well_since) >= CONVALESCENCE
         };
-        let roster = self.cluster().roster();
+        let roster = self.cluster().member_list();
         let present = |number: usize| roster.present_member(&self.hosts[number].id).is_ok();
         if !(present(from) && present(to) && self.share(from, to)) {
             return;

@@ -225,7 +225,7 @@ pub fn rotation(hosts: usize, seed: u64, loss: f64) -> RotationReport {
     let stable = |world: &mut World| {
         let live = world
             .cluster()
-            .roster()
+            .member_list()
             .iter()
             .map(|(_, member)| member.index)
             .collect();

@@ -132,12 +132,12 @@ impl<'a> ControlHandler<'a> {
             contact: join.contact.clone(),
             labels: join.labels.clone(),
         };
-        let command = match log.roster().member(&request.node_id()) {
+        let command = match log.member_list().member(&request.node_id()) {
             Ok(member) => self.check_rejoin(log, member, &applicant, requested_role)?,
             Err(MemberListError::Unknown(_)) => true,
             Err(refusal) => return Err(member_list_error(refusal)),
         };
-        log.roster()
+        log.member_list()
             .check_join(&applicant, requested_role)
             .map_err(member_list_error)?;
         let command = command.then(|| Command::Join {
@@ -156,7 +156,7 @@ impl<'a> ControlHandler<'a> {
         let log = self.log.ok_or(JoinAdmissionError::NotManager)?;
         let node = NodeId::of(&grant.key);
         let member = log
-            .roster()
+            .member_list()
             .present_member(&node)
             .map_err(member_list_error)?;
         let Update::Whole(mut view) = log.update(&node, None).map_err(member_list_error)? else {
@@ -185,7 +185,7 @@ impl<'a> ControlHandler<'a> {
     ) -> Result<CertificateGrant, CertificateRenewalError> {
         let log = self.log.ok_or(CertificateRenewalError::NotManager)?;
         let member = log
-            .roster()
+            .member_list()
             .present_member(&caller.node)
             .map_err(CertificateRenewalError::MemberList)?;
         let request = CertificateRequest::parse(request)
@@ -231,7 +231,7 @@ impl<'a> ControlHandler<'a> {
         // A node that is not a manager has no log here, so its caller has checked the roster
         // before.
         if let Some(log) = self.log {
-            log.roster()
+            log.member_list()
                 .present_member(&caller.node)
                 .map_err(MemberRequestError::MemberList)?;
         }
@@ -261,7 +261,7 @@ impl<'a> ControlHandler<'a> {
             MemberRequest::Overview(query) => Ok(RequestDecision::Overview(query)),
             MemberRequest::Propose { command, forwarded } => {
                 let member = log?
-                    .roster()
+                    .member_list()
                     .present_member(&caller.node)
                     .map_err(MemberRequestError::MemberList)?;
                 let effective_role = member.role.min(caller.role);
@@ -338,7 +338,10 @@ impl<'a> ControlHandler<'a> {
             return Ok(!member.is_present() || member.contact != applicant.contact);
         }
         if member.is_present() {
-            let error = log.roster().check_join(applicant, requested_role).err();
+            let error = log
+                .member_list()
+                .check_join(applicant, requested_role)
+                .err();
             return Err(member_list_error(error.unwrap_or(
                 MemberListError::OtherRole {
                     name: member.name.clone(),

@@ -154,7 +154,7 @@ mod tests {
             (identity.node, identity.role),
             (key.node_id(), Role::Manager)
         );
-        let member_list = |node| cluster.roster().membership_state(&node);
+        let member_list = |node| cluster.member_list().membership_state(&node);
         let admission = revocation::admit(&identity, &member_list).expect("admitted");
         assert_eq!(
             (admission.role, admission.needs_renewal),
@@ -173,7 +173,7 @@ mod tests {
             let initialise = Command::Initialise(Box::new(created.genesis.clone()));
             state.apply(now(at), initialise).expect("begins");
             let cluster = state.cluster().expect("a cluster");
-            let (trust, member_list) = (cluster.trust(), cluster.roster());
+            let (trust, member_list) = (cluster.trust(), cluster.member_list());
             let identity = certificate::verify(&created.certificate, trust, now(at));
             revocation::admit(&identity.expect("good"), &|node| {
                 member_list.membership_state(&node)

@@ -91,7 +91,7 @@ pub fn prepare(
             prepare_set_contact(log, node, contact, observed.live_nodes.as_ref())
         }
         Command::WriteRows(write) => {
-            let members = log.roster().iter().map(|(_, member)| member);
+            let members = log.member_list().iter().map(|(_, member)| member);
             let members = members.filter(|member| member.is_present());
             check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
             owned::check_write(log, &write)?;
@@ -154,7 +154,7 @@ fn prepare_lease(
             blocks,
         }));
     }
-    let members = log.roster().iter().filter(|(_, it)| it.is_present());
+    let members = log.member_list().iter().filter(|(_, it)| it.is_present());
     let services = service::row::addresses(log.rows(), vni).map(|(address, _)| address);
     let used = used.iter().copied().chain(services).collect();
     let chosen = log
@@ -228,7 +228,7 @@ fn split_block(subnet: &Subnet, parent: IpNet, part: IpNet) -> Vec<IpNet> {
 
 /// Whether the node takes new endpoints. The log refuses single addresses to one that does not, so its blocks stay whole.
 fn is_active(log: &Cluster, node: &NodeId) -> bool {
-    let member = log.roster().present_member(node);
+    let member = log.member_list().present_member(node);
     member.is_ok_and(|member| member.availability == Availability::Active)
 }
 
@@ -256,7 +256,7 @@ fn prepare_set_contact(
     alive: Option<&BTreeSet<NodeId>>,
 ) -> Vec<Command> {
     let requested: Vec<IpAddr> = contact.addresses().collect();
-    let down_holders = log.roster().iter().filter(|(other, member)| {
+    let down_holders = log.member_list().iter().filter(|(other, member)| {
         let has_one = member
             .contact
             .addresses()

@@ -249,7 +249,7 @@ pub fn check(
     if let Some(there) = there.filter(|there| *there != here) {
         return Err(RaftRequestError::LogMismatch { here, there });
     }
-    let member_list = log.roster();
+    let member_list = log.member_list();
     if member_list.evicted().contains_key(&caller) {
         return Err(RaftRequestError::NotMember { node: caller });
     }

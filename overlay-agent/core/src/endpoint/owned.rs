@@ -149,7 +149,7 @@ pub fn check_write(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
         .filter_map(|(key, row)| read_grant(key, &row.fields))
         .collect();
     let member = |node| {
-        log.roster()
+        log.member_list()
             .iter()
             .find(|(id, _)| **id == node)
             .map(|(_, it)| it)

@@ -54,8 +54,8 @@ impl Cluster {
     /// The command that records `node` as a former manager and deletes obsolete records. `None` if `node` is not a
     /// manager, or if a member runs a release that cannot read rows.
     pub(crate) fn record_former_manager(&self, node: &NodeId) -> Option<Command> {
-        let member = self.roster().get(node).filter(|it| it.is_manager())?;
-        let mut present = self.roster().iter().filter(|(_, it)| it.is_present());
+        let member = self.member_list().get(node).filter(|it| it.is_manager())?;
+        let mut present = self.member_list().iter().filter(|(_, it)| it.is_present());
         if !present.all(|(_, it)| rows::supported_by(&it.contact.software)) {
             return None;
         }
@@ -77,7 +77,7 @@ impl Cluster {
 
     /// Whether the host of member `node` holds, or has held, the key of the root that issues certificates.
     pub fn knows_ca_key(&self, node: &NodeId) -> bool {
-        let Some(member) = self.roster().get(node) else {
+        let Some(member) = self.member_list().get(node) else {
             return false;
         };
         let issuer = self.trust().issuer().digest();
@@ -126,7 +126,7 @@ impl Cluster {
         let holders = self.former_managers().filter(|(_, _, it)| it.knows(root));
         let evictions = holders.filter_map(|(key, _, record)| {
             let id = key.name.parse::<NodeId>().ok();
-            let mut evicted = self.roster().evicted().iter();
+            let mut evicted = self.member_list().evicted().iter();
             let (_, eviction) = evicted.find(|(node, it)| {
                 Some(**node) == id
                     || (it.name.as_str() == record.name && it.at.as_millis() >= record.until)

@@ -71,7 +71,7 @@ impl Cluster {
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, IssueError> {
         let node = NodeId::of(key);
-        let member = self.roster().present_member(&node)?;
+        let member = self.member_list().present_member(&node)?;
         if member.role != role {
             return Err(IssueError::OtherRole {
                 node,
@@ -143,7 +143,7 @@ impl Cluster {
     /// living nodes know it, because they follow the log. A node that is away then joins again.
     fn root_after_eviction(&self) -> Option<(RootDigest, Timestamp)> {
         let (root, introduced) = self.authorities().pending_root()?;
-        let mut evicted = self.roster().evicted().values();
+        let mut evicted = self.member_list().evicted().values();
         let is_urgent = evicted.any(|evicted| {
             introduced >= evicted.at && introduced.since(evicted.at) <= Self::ROOT_FOLLOWS
         });

@@ -24,7 +24,7 @@ pub fn admit_manager(
     let log = state.cluster().ok_or(CommandRefusal::NotInitialised)?;
     let (at, node) = (log.time(), host.key.id());
     let mut commands = make_room(log, node, &host.contact);
-    match log.roster().present_member(&node) {
+    match log.member_list().present_member(&node) {
         Ok(_) => commands.extend([
             Command::Renew {
                 node,
@@ -55,7 +55,7 @@ pub fn admit_manager(
 
 fn make_room(log: &Cluster, node: NodeId, contact: &Contact) -> Vec<Command> {
     let wanted: Vec<_> = contact.addresses().collect();
-    let members = log.roster().iter();
+    let members = log.member_list().iter();
     let others = members.filter(|(other, member)| **other != node && member.is_present());
     others
         .filter(|(_, member)| member.contact.addresses().any(|of| wanted.contains(&of)))
@@ -67,7 +67,7 @@ fn make_room(log: &Cluster, node: NodeId, contact: &Contact) -> Vec<Command> {
 }
 
 fn free_name(log: &Cluster, node: NodeId, name: &NodeName) -> Option<Command> {
-    let (holder, member) = log.roster().by_name(name)?;
+    let (holder, member) = log.member_list().by_name(name)?;
     if *holder == node || !member.is_present() {
         return None;
     }
@@ -99,12 +99,15 @@ mod tests {
         join(&mut state, 2);
         admit(&mut state, 9, 1, 1).expect("admitted");
         let log = state.cluster().expect("a cluster");
-        let new = log.roster().present_member(&node(9)).expect("a member");
+        let new = log
+            .member_list()
+            .present_member(&node(9))
+            .expect("a member");
         assert!(new.is_manager());
         assert_eq!(new.name, applicant(1).name);
         assert_eq!(new.contact, contact(1));
         let old = log
-            .roster()
+            .member_list()
             .present_member(&node(1))
             .expect("a member still");
         assert!(old.name.as_str().starts_with("node-1-"), "{}", old.name);
@@ -117,7 +120,7 @@ mod tests {
         let mut state = founded();
         join(&mut state, 2);
         let index = |state: &LogState| {
-            let member = state.cluster()?.roster().get(&node(2))?;
+            let member = state.cluster()?.member_list().get(&node(2))?;
             Some((member.index, member.is_manager()))
         };
         let (before, _) = index(&state).expect("a member");

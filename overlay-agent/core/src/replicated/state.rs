@@ -167,7 +167,7 @@ impl Cluster {
         &self.authorities
     }
 
-    pub const fn roster(&self) -> &MemberList {
+    pub const fn member_list(&self) -> &MemberList {
         &self.roster
     }
 

@@ -419,7 +419,7 @@ impl History {
         command: &Command,
         outcome: &CommandOutcome,
     ) -> Result<(), TestCaseError> {
-        for (id, member) in after.roster().iter() {
+        for (id, member) in after.member_list().iter() {
             let holder = *self.indices.entry(member.index).or_insert(*id);
             prop_assert_eq!(holder, *id, "index {} again", member.index);
         }
@@ -437,7 +437,7 @@ impl History {
             let named = *self.numbers.entry(name.number).or_insert(name);
             prop_assert_eq!(named, name, "two epochs of one number");
         }
-        prop_assert!(after.roster().managers().next().is_some());
+        prop_assert!(after.member_list().managers().next().is_some());
         if let Command::Evict { node, .. } = command {
             self.evicted.insert(*node, before.epochs().newest());
             prop_assert!(after.epochs().is_urgent());
@@ -453,7 +453,7 @@ impl History {
     /// An address of a node that is gone is not another's before the node's epochs retired.
     fn check_blocks(&mut self, before: &Cluster, after: &Cluster) -> Result<(), TestCaseError> {
         for n in 1..=NODES {
-            if after.roster().present_member(&node(n)).is_err() {
+            if after.member_list().present_member(&node(n)).is_err() {
                 let newest = before.epochs().newest();
                 for (vni, blocks) in before.blocks().held_by(&node(n)) {
                     let closed = blocks.into_iter().map(|block| (vni, block, newest));

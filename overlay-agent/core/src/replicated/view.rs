@@ -255,7 +255,7 @@ impl Cluster {
 
     /// The update for `node`, which must take part. `have` is the version that it has.
     pub fn update(&self, node: &NodeId, have: Option<Version>) -> Result<Update, MemberListError> {
-        let member = self.roster().present_member(node)?;
+        let member = self.member_list().present_member(node)?;
         let delta = have.and_then(|from| self.delta(node, member, from));
         Ok(match delta {
             Some(delta) => Update::Delta(Box::new(delta)),
@@ -307,7 +307,7 @@ impl Cluster {
             node: *node,
             labels: member.labels.clone(),
             peers: self
-                .roster()
+                .member_list()
                 .iter()
                 .filter_map(|(id, member)| Some((*id, ViewPeer::of(member)?)))
                 .collect(),
@@ -370,7 +370,7 @@ impl Cluster {
             match change {
                 LogChange::Member(id) if id == *node => return None,
                 LogChange::Member(id) => {
-                    let peer = self.roster().get(&id).and_then(ViewPeer::of);
+                    let peer = self.member_list().get(&id).and_then(ViewPeer::of);
                     delta.peers.insert(id, peer);
                     all_of(&mut delta, RowSubject::Node(id));
                 }

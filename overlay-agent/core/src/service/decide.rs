@@ -117,7 +117,7 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), ServiceRefusal> {
                 return Err(ServiceRefusal::Taken { address, service });
             }
             if let Some((block, node)) = log.blocks().block_containing(service.network, address) {
-                let member = log.roster().iter().find(|(id, _)| **id == node);
+                let member = log.member_list().iter().find(|(id, _)| **id == node);
                 let node = member.map_or_else(|| node.to_string(), |(_, it)| it.name.to_string());
                 return Err(ServiceRefusal::Leased {
                     address,

@@ -65,7 +65,7 @@ pub fn index(id: u64) -> Option<PeerIndex> {
 /// The member with this number, at its present control address.
 pub fn in_roster(log: &Cluster, id: u64) -> Option<Address> {
     let index = index(id)?;
-    log.roster()
+    log.member_list()
         .iter()
         .find(|(_, member)| member.index == index && member.is_present())
         .map(|(node, member)| Address {

@@ -276,7 +276,7 @@ fn go_beyond(state: &mut LogState, incarnation: u32) -> Result<(), ApiError> {
 }
 
 fn is_manager(state: &LogState, node: NodeId) -> bool {
-    let managers = state.cluster().map(|log| log.roster().managers());
+    let managers = state.cluster().map(|log| log.member_list().managers());
     managers.into_iter().flatten().any(|(id, _)| *id == node)
 }
 
@@ -291,7 +291,10 @@ async fn check_gone(state: &LogState, own: Option<NodeId>) -> Result<(), ApiErro
         ..ClientLimits::default()
     };
     let root = log.trust().issuer().digest();
-    let others = log.roster().managers().filter(|(id, _)| Some(**id) != own);
+    let others = log
+        .member_list()
+        .managers()
+        .filter(|(id, _)| Some(**id) != own);
     let asked = others.map(|(_, member)| async move {
         let control = member.contact.control;
         let clock = Arc::new(DefaultTimeProvider);
@@ -336,7 +339,7 @@ async fn placed(
     request: &RestoreRequest,
 ) -> Result<LogState, ApiError> {
     let known = state.cluster().and_then(|log| {
-        let member = log.roster().get(&node)?;
+        let member = log.member_list().get(&node)?;
         Some((log.time(), member.contact.clone()))
     });
     let Some((time, known)) = known else {

@@ -188,7 +188,7 @@ impl<'a> Listing<'a> {
     fn nodes(&self) -> impl Iterator<Item = Node> {
         let logged: Option<Vec<Node>> = self.running.manager.managers().and_then(|managers| {
             managers.with_log(|log| {
-                let members = log?.roster().iter();
+                let members = log?.member_list().iter();
                 Some(
                     members
                         .map(|(id, member)| self.member(*id, member))

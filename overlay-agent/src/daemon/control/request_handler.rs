@@ -226,7 +226,8 @@ impl RequestHandler {
             ),
         };
         if let Some(policy) = self.join_policy.as_ref().filter(|_| is_new_host) {
-            let holder = self.decide(|handler| Some(*handler.log?.roster().by_name(&join.name)?.0));
+            let holder =
+                self.decide(|handler| Some(*handler.log?.member_list().by_name(&join.name)?.0));
             policy.check(from, join, holder)?;
         }
         let accepted = accepted?;
@@ -387,7 +388,7 @@ pub async fn forward(
 fn is_present(handler: &ControlHandler<'_>, node: &NodeId) -> bool {
     handler
         .log
-        .is_some_and(|log| log.roster().present_member(node).is_ok())
+        .is_some_and(|log| log.member_list().present_member(node).is_ok())
 }
 
 /// Why a join failed whose command is not in the log. The managers may have decided otherwise than

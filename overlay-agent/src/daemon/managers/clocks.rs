@@ -90,7 +90,7 @@ impl Inner {
         }
         let voters = self.voters();
         let asked = self.with_log(|log| {
-            let members = log.map(|log| log.roster().managers());
+            let members = log.map(|log| log.member_list().managers());
             let known = members.into_iter().flatten();
             known
                 .map(|(_, member)| id(member.index))

@@ -148,13 +148,13 @@ pub fn without(voting: &Voting, gone: u64) -> Result<BTreeSet<u64>, Needed> {
 /// needed for the change of voters.
 pub fn manager_to_remove(log: &Cluster, command: &Command) -> Option<(NodeId, u64)> {
     let node = prepare::departing_manager(command)?;
-    let member = log.roster().get(node).filter(|it| it.is_manager())?;
+    let member = log.member_list().get(node).filter(|it| it.is_manager())?;
     Some((*node, id(member.index)))
 }
 
 /// The managers of the roster that can read the log, by their number in raft. Releases before rows read none with rows.
 pub fn managers(log: &Cluster) -> BTreeMap<u64, Address> {
-    let managers = log.roster().managers();
+    let managers = log.member_list().managers();
     managers
         .filter(|(_, member)| rows::supported_by(&member.contact.software) || !log.has_had_rows())
         .map(|(node, member)| {

@@ -284,7 +284,7 @@ pub(super) fn live(
     own: PeerIndex,
 ) -> BTreeSet<PeerIndex> {
     let is_alive = |node| alive.is_none_or(|alive| alive.contains(node));
-    log.roster()
+    log.member_list()
         .iter()
         .filter(|(node, member)| member.is_present() && (is_alive(node) || member.index == own))
         .map(|(_, member)| member.index)

@@ -283,7 +283,7 @@ impl Inner {
     /// The name of a manager.
     fn name(&self, of: u64) -> String {
         let name = self.with_log(|log| {
-            let roster = log?.roster();
+            let roster = log?.member_list();
             let (_, member) = roster.iter().find(|(_, it)| id(it.index) == of)?;
             Some(member.name.to_string())
         });

@@ -42,7 +42,7 @@ impl Reports {
     /// Takes the digest of a node, which reported it to this manager or, if `direct` is false, to
     /// another. Digests of nodes that are not members are ignored, and so are old ones.
     pub fn take(&self, log: &Cluster, node: NodeId, digest: RotationDigest, direct: bool) {
-        let Ok(member) = log.roster().present_member(&node) else {
+        let Ok(member) = log.member_list().present_member(&node) else {
             return;
         };
         let index = member.index;
@@ -113,7 +113,7 @@ impl Reports {
         read: impl FnOnce(&BTreeMap<PeerIndex, RotationDigest>) -> T,
     ) -> T {
         let present: BTreeSet<PeerIndex> = log
-            .roster()
+            .member_list()
             .iter()
             .filter(|(_, member)| member.is_present())
             .map(|(_, member)| member.index)

@@ -288,12 +288,12 @@ pub async fn restore(
     let is_own = |(node, member): (&_, &overlay_core::cluster::member::ClusterMember)| {
         *node == setup.node && member.index == setup.index
     };
-    if !log.roster().managers().any(is_own) {
+    if !log.member_list().managers().any(is_own) {
         return Err(ManagersError::NotInBackup(setup.index));
     }
     let next = after(log, &setup)?;
     let others: Vec<_> = log
-        .roster()
+        .member_list()
         .managers()
         .map(|(node, _)| *node)
         .filter(|node| *node != setup.node)

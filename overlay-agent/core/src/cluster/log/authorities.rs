@@ -607,7 +607,7 @@ mod tests {
         let admit = |der: &[u8]| {
             let log = cluster(&state);
             let peer = certificate::verify(der, log.trust(), now(7200)).expect("good");
-            revocation::admit(&peer, &|node| log.roster().membership_state(&node))
+            revocation::admit(&peer, &|node| log.member_list().membership_state(&node))
         };
         let error = admit(&old).expect_err("of the membership before");
         assert!(matches!(

@@ -205,7 +205,7 @@ fn two_nodes_can_swap_addresses() {
         }
         let log = state.cluster().expect("a cluster");
         let all = log
-            .roster()
+            .member_list()
             .iter()
             .map(|(_, member)| member.contact.control);
         Ok::<_, CommandRefusal>(all.collect::<Vec<_>>())

@@ -83,7 +83,7 @@ pub fn snapshot(bytes: &[u8]) -> bool {
     assert_eq!(LogState::decode(&state.encode()).as_ref(), Ok(&state));
     if let Some(cluster) = state.cluster() {
         let _ = cluster.epochs().due_action(NOW);
-        for (node, _) in cluster.roster().iter() {
+        for (node, _) in cluster.member_list().iter() {
             let _ = cluster.update(node, None);
         }
     }

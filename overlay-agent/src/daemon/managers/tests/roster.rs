@@ -102,7 +102,9 @@ async fn a_leader_that_is_demoted_hands_over_first() {
     assert!(world.nodes[&other].managers().is_leader());
     let is_manager = |n: u8| {
         world.log(other, |log| {
-            log.roster().get(&node(n)).is_some_and(|it| it.is_manager())
+            log.member_list()
+                .get(&node(n))
+                .is_some_and(|it| it.is_manager())
         })
     };
     assert!(is_manager(other) && !is_manager(leader));
@@ -251,7 +253,7 @@ async fn a_backup_makes_one_manager_to_which_the_others_come_again() {
     assert_eq!(world.log(1, lanes_of), Some(5));
     assert_eq!(world.epoch(1).incarnation, 1);
     assert_eq!(world.voters(1), set([1]));
-    let managers = world.log(1, |log| log.roster().managers().count());
+    let managers = world.log(1, |log| log.member_list().managers().count());
     assert_eq!(managers, 1);
 
     // One with the log of before is kept away from the new one, whoever promotes it.

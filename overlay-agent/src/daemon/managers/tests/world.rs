@@ -239,7 +239,7 @@ impl Members for TestBackend {
     fn standing(&self, node: NodeId) -> MemberStatus {
         let told = self.told.read().unwrap().get(&node).copied();
         let in_log = self.managers().and_then(|managers| {
-            managers.with_log(|log| Some(log?.roster().membership_state(&node)))
+            managers.with_log(|log| Some(log?.member_list().membership_state(&node)))
         });
         match in_log {
             None | Some(MemberStatus::Unknown) => told.unwrap_or(MemberStatus::Unknown),
