@@ -14,7 +14,7 @@ use overlay_core::{
         identity::{Role, revocation::MemberStatus, trust::TrustBundle},
     },
     replicated::{
-        state::Cluster,
+        state::ClusterState,
         view::{ClusterView, Version},
     },
 };
@@ -54,7 +54,7 @@ impl LiveMembers {
     }
 
     /// Replaces the members by those of the managers' log, under the same conditions.
-    pub fn take_log(&self, log: &Cluster) -> bool {
+    pub fn take_log(&self, log: &ClusterState) -> bool {
         log.id() == self.cluster && self.take(log.version(), || of_log(log))
     }
 
@@ -114,7 +114,7 @@ fn of_view(view: &ClusterView) -> Known {
     }
 }
 
-fn of_log(log: &Cluster) -> Known {
+fn of_log(log: &ClusterState) -> Known {
     let roster = log.member_list();
     let members = roster.iter().map(|(node, _)| node);
     Known {

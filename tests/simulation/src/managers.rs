@@ -10,7 +10,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        state::{Cluster, LogState},
+        state::{ClusterState, LogState},
     },
     time::Timestamp,
 };
@@ -60,7 +60,7 @@ impl Managers {
     }
 
     /// The state with everything that was decided.
-    pub fn cluster(&self) -> &Cluster {
+    pub fn cluster(&self) -> &ClusterState {
         let newest = self.newest();
         let state = newest.and_then(|replica| replica.state.cluster());
         state.expect("the cluster was founded")
@@ -72,7 +72,7 @@ impl Managers {
     }
 
     /// The state as one manager has it.
-    pub fn state_of(&self, manager: &NodeId) -> Option<&Cluster> {
+    pub fn state_of(&self, manager: &NodeId) -> Option<&ClusterState> {
         self.replicas.get(manager)?.state.cluster()
     }
 

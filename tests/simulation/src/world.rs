@@ -29,7 +29,7 @@ use overlay_core::{
     node::{NodeAction, NodeMachine, NodeMachineConfig, plan::HostSettings},
     replicated::{
         command::{Command, CommandOutcome, Genesis},
-        state::Cluster,
+        state::ClusterState,
         view::Update,
     },
     time::{Instant, Timestamp},
@@ -308,7 +308,7 @@ impl World {
         self.skipped += time;
     }
 
-    pub fn cluster(&self) -> &Cluster {
+    pub fn cluster(&self) -> &ClusterState {
         self.managers.cluster()
     }
 

@@ -32,7 +32,7 @@ use crate::{
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         samples::{contact, now},
-        state::{Cluster, LogState},
+        state::{ClusterState, LogState},
     },
     time::Timestamp,
 };
@@ -129,7 +129,7 @@ impl ControlFixture {
         })
     }
 
-    pub(super) fn log(&self) -> &Cluster {
+    pub(super) fn log(&self) -> &ClusterState {
         self.state.cluster().expect("a cluster")
     }
 

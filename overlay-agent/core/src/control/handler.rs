@@ -31,7 +31,7 @@ use crate::{
     replicated::{
         command::Command,
         refusal::CommandRefusal,
-        state::Cluster,
+        state::ClusterState,
         view::{Update, Version},
     },
     time::Timestamp,
@@ -63,7 +63,7 @@ pub struct ControlHandler<'a> {
     /// The id of the cluster and its trusted roots.
     pub trust: &'a TrustBundle,
     /// The state of the log; `None` on a node that is not a manager.
-    pub log: Option<&'a Cluster>,
+    pub log: Option<&'a ClusterState>,
     /// The time on this host's clock.
     pub now: Timestamp,
 }
@@ -211,7 +211,7 @@ impl<'a> ControlHandler<'a> {
         RenewedCertificate {
             certificate,
             // The roots of the log include the one that has issued the certificate.
-            trust: self.log.map_or(self.trust, Cluster::trust).clone(),
+            trust: self.log.map_or(self.trust, ClusterState::trust).clone(),
             role: grant.role,
         }
     }
@@ -295,7 +295,11 @@ impl<'a> ControlHandler<'a> {
         Ok(RequestDecision::Acknowledge(message))
     }
 
-    fn check_token(&self, log: &Cluster, join: &JoinParams) -> Result<Role, JoinAdmissionError> {
+    fn check_token(
+        &self,
+        log: &ClusterState,
+        join: &JoinParams,
+    ) -> Result<Role, JoinAdmissionError> {
         let token = &join.token;
         if log.trust().get(token.root).is_none() {
             return Err(JoinAdmissionError::ForeignToken {
@@ -329,7 +333,7 @@ impl<'a> ControlHandler<'a> {
     /// join never changes the role of a member.
     fn check_rejoin(
         &self,
-        log: &'a Cluster,
+        log: &'a ClusterState,
         member: &ClusterMember,
         applicant: &JoinCandidate,
         requested_role: Role,
@@ -364,7 +368,7 @@ fn member_list_error(error: MemberListError) -> JoinAdmissionError {
 
 /// The secrets of those `epochs` that the log still has.
 fn secrets_response(
-    log: &Cluster,
+    log: &ClusterState,
     node: &NodeId,
     epochs: &[EpochName],
 ) -> Result<SecretsResponse, MemberRequestError> {

@@ -23,7 +23,7 @@ use crate::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
         row_error::{RowRefusal, check_releases},
-        state::Cluster,
+        state::ClusterState,
     },
     service,
 };
@@ -66,7 +66,7 @@ pub struct GossipObservations {
 
 /// Prepares a command for the log.
 pub fn prepare(
-    log: &Cluster,
+    log: &ClusterState,
     command: Command,
     observed: &GossipObservations,
 ) -> Result<PreparedCommand, PrepareError> {
@@ -137,7 +137,7 @@ pub const fn depends_on_log(command: &Command) -> bool {
 
 /// Chooses the block, and how large it is.
 fn prepare_lease(
-    log: &Cluster,
+    log: &ClusterState,
     vni: Vni,
     node: &NodeId,
     family: Family,
@@ -177,7 +177,7 @@ fn prepare_lease(
 }
 
 /// A node that claims a part of its own block wants it to be a block of its own, so that it can return the rest.
-fn prepare_claim(log: &Cluster, network: Vni, node: NodeId, block: IpNet) -> Vec<Command> {
+fn prepare_claim(log: &ClusterState, network: Vni, node: NodeId, block: IpNet) -> Vec<Command> {
     let claim = |block| Command::ClaimBlock {
         network,
         node,
@@ -227,13 +227,13 @@ fn split_block(subnet: &Subnet, parent: IpNet, part: IpNet) -> Vec<IpNet> {
 }
 
 /// Whether the node takes new endpoints. The log refuses single addresses to one that does not, so its blocks stay whole.
-fn is_active(log: &Cluster, node: &NodeId) -> bool {
+fn is_active(log: &ClusterState, node: &NodeId) -> bool {
     let member = log.member_list().present_member(node);
     member.is_ok_and(|member| member.availability == Availability::Active)
 }
 
 /// A node that leaves in order uses nothing any more: its addresses need not wait for an epoch to retire.
-fn prepare_leave(log: &Cluster, node: NodeId) -> Vec<Command> {
+fn prepare_leave(log: &ClusterState, node: NodeId) -> Vec<Command> {
     let leased = log.blocks().held_by(&node).into_iter();
     let blocks = leased.flat_map(|(network, blocks)| {
         let returned = move |block| Command::ReturnBlock {
@@ -250,7 +250,7 @@ fn prepare_leave(log: &Cluster, node: NodeId) -> Vec<Command> {
 /// hosts have exchanged theirs. The other one gets an address that no host has, and asks for its present one when it is
 /// back.
 fn prepare_set_contact(
-    log: &Cluster,
+    log: &ClusterState,
     node: NodeId,
     contact: Contact,
     alive: Option<&BTreeSet<NodeId>>,
@@ -274,7 +274,7 @@ fn prepare_set_contact(
 }
 
 /// Names that differ in letter case only are one name to DNS and to people. Networks of earlier releases may have such.
-fn check_network_name(log: &Cluster, request: &NetworkRequest) -> Result<(), NetworkError> {
+fn check_network_name(log: &ClusterState, request: &NetworkRequest) -> Result<(), NetworkError> {
     let requested = request.name.as_str();
     let existing = log
         .networks()

@@ -17,7 +17,7 @@ use super::{message::ControlMessage, nested};
 use crate::{
     cluster::id::{ClusterId, NodeId},
     key::rotation::RotationDigest,
-    replicated::state::Cluster,
+    replicated::state::ClusterState,
     time::Timestamp,
 };
 
@@ -82,7 +82,7 @@ pub struct LogIdentity {
 }
 
 impl LogIdentity {
-    pub fn new(cluster: &Cluster) -> Self {
+    pub fn new(cluster: &ClusterState) -> Self {
         Self {
             cluster: cluster.id(),
             incarnation: cluster.version().incarnation,
@@ -234,7 +234,7 @@ pub fn check(
     head: &RaftHeader,
     caller: NodeId,
     own: PeerIndex,
-    log: Option<&Cluster>,
+    log: Option<&ClusterState>,
 ) -> Result<(), RaftRequestError> {
     if head.to != own {
         return Err(RaftRequestError::Misdirected {

@@ -20,7 +20,7 @@ use crate::{
     network::networks::ClusterNetwork,
     replicated::{
         row_error::{MAX_OWNED, OwnedRefusal, RowRefusal},
-        state::Cluster,
+        state::ClusterState,
         view::ClusterView,
     },
 };
@@ -140,7 +140,7 @@ pub fn pending_write<'a>(
 }
 
 /// What the leader asks of a write: nodes propose their own grants.
-pub fn check_write(log: &Cluster, write: &RowWrite) -> Result<(), RowRefusal> {
+pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowRefusal> {
     let unchanged = log
         .rows()
         .iter()

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{command::Command, state::Cluster};
+use super::{command::Command, state::ClusterState};
 use crate::{
     cluster::{
         id::NodeId,
@@ -50,7 +50,7 @@ impl FormerManager {
     }
 }
 
-impl Cluster {
+impl ClusterState {
     /// The command that records `node` as a former manager and deletes obsolete records. `None` if `node` is not a
     /// manager, or if a member runs a release that cannot read rows.
     pub(crate) fn record_former_manager(&self, node: &NodeId) -> Option<Command> {
@@ -190,7 +190,7 @@ mod tests {
             }
         }
 
-        fn log(&self) -> &Cluster {
+        fn log(&self) -> &ClusterState {
             self.state.cluster().unwrap()
         }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ed25519_dalek::VerifyingKey;
 use rand::CryptoRng;
 
-use super::{command::Command, state::Cluster};
+use super::{command::Command, state::ClusterState};
 use crate::{
     cluster::{
         id::NodeId,
@@ -43,7 +43,7 @@ pub enum IssueError {
     Authority(#[from] AuthorityError),
 }
 
-impl Cluster {
+impl ClusterState {
     /// How soon after an eviction a new root is introduced because of it.
     const ROOT_FOLLOWS: Duration = Duration::from_secs(60);
     /// How long the living nodes may take to know a new root: each asks a manager for changes at least

@@ -3,7 +3,7 @@
 use super::{
     command::Command,
     refusal::CommandRefusal,
-    state::{Cluster, LogState},
+    state::{ClusterState, LogState},
 };
 use crate::cluster::{
     id::NodeId,
@@ -53,7 +53,7 @@ pub fn admit_manager(
     Ok(())
 }
 
-fn make_room(log: &Cluster, node: NodeId, contact: &Contact) -> Vec<Command> {
+fn make_room(log: &ClusterState, node: NodeId, contact: &Contact) -> Vec<Command> {
     let wanted: Vec<_> = contact.addresses().collect();
     let members = log.member_list().iter();
     let others = members.filter(|(other, member)| **other != node && member.is_present());
@@ -66,7 +66,7 @@ fn make_room(log: &Cluster, node: NodeId, contact: &Contact) -> Vec<Command> {
         .collect()
 }
 
-fn free_name(log: &Cluster, node: NodeId, name: &NodeName) -> Option<Command> {
+fn free_name(log: &ClusterState, node: NodeId, name: &NodeName) -> Option<Command> {
     let (holder, member) = log.member_list().by_name(name)?;
     if *holder == node || !member.is_present() {
         return None;

@@ -43,7 +43,7 @@ use crate::{
 /// The state that the managers replicate. It is empty until a cluster is made.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LogState {
-    cluster: Option<Box<Cluster>>,
+    cluster: Option<Box<ClusterState>>,
 }
 
 impl LogState {
@@ -57,7 +57,7 @@ impl LogState {
         match (&mut self.cluster, command) {
             (Some(cluster), command) => cluster.apply(at, command),
             (none, Command::Initialise(genesis)) => {
-                let (cluster, outcome) = Cluster::new(at, *genesis)?;
+                let (cluster, outcome) = ClusterState::new(at, *genesis)?;
                 *none = Some(Box::new(cluster));
                 Ok(outcome)
             }
@@ -66,7 +66,7 @@ impl LogState {
     }
 
     /// The cluster; `None` before it is made.
-    pub fn cluster(&self) -> Option<&Cluster> {
+    pub fn cluster(&self) -> Option<&ClusterState> {
         self.cluster.as_deref()
     }
 
@@ -85,7 +85,7 @@ impl LogState {
 
 /// The state of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cluster {
+pub struct ClusterState {
     id: ClusterId,
     /// The number of accepted commands.
     revision: u64,
@@ -105,7 +105,7 @@ pub struct Cluster {
     rows: Rows,
 }
 
-impl Cluster {
+impl ClusterState {
     /// The farthest that a command may move the time of the log. It is longer than the longest
     /// rotation interval, so a cluster that rotates its keys never reaches it.
     pub const MAX_LEAP: Duration = Duration::from_secs(8 * 24 * 3600);

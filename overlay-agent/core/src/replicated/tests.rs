@@ -14,7 +14,7 @@ use super::{
     samples::{
         applicant, authority, contact, epoch, founded, labels, network, node, now, tokens, worker,
     },
-    state::{Cluster, LogState},
+    state::{ClusterState, LogState},
     view::{ClusterView, Update},
 };
 use crate::{
@@ -187,14 +187,14 @@ pub(super) fn steps() -> impl Strategy<Value = Vec<(i32, Step)>> {
 }
 
 /// An epoch after `cluster`'s, with secrets that no other has.
-fn next_epoch(cluster: &Cluster, incarnation: u32) -> NewEpoch {
+fn next_epoch(cluster: &ClusterState, incarnation: u32) -> NewEpoch {
     let number = cluster.epochs().newest() + 1;
     let mut next = epoch(0, number);
     next.name.incarnation = incarnation;
     next
 }
 
-fn the_network(cluster: &Cluster, at: u8) -> Vni {
+fn the_network(cluster: &ClusterState, at: u8) -> Vni {
     let vni = cluster
         .networks()
         .iter()
@@ -207,7 +207,7 @@ fn role(manager: bool) -> Role {
     if manager { Role::Manager } else { Role::Worker }
 }
 
-pub(super) fn command(cluster: &Cluster, step: &Step, fresh: u8) -> Command {
+pub(super) fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command {
     let current = cluster.epochs().current();
     let issuer = cluster.trust().issuer().digest();
     let root = |n| authority(n).root().digest();
@@ -414,8 +414,8 @@ struct History {
 impl History {
     fn check(
         &mut self,
-        before: &Cluster,
-        after: &Cluster,
+        before: &ClusterState,
+        after: &ClusterState,
         command: &Command,
         outcome: &CommandOutcome,
     ) -> Result<(), TestCaseError> {
@@ -451,7 +451,11 @@ impl History {
     }
 
     /// An address of a node that is gone is not another's before the node's epochs retired.
-    fn check_blocks(&mut self, before: &Cluster, after: &Cluster) -> Result<(), TestCaseError> {
+    fn check_blocks(
+        &mut self,
+        before: &ClusterState,
+        after: &ClusterState,
+    ) -> Result<(), TestCaseError> {
         for n in 1..=NODES {
             if after.member_list().present_member(&node(n)).is_err() {
                 let newest = before.epochs().newest();
@@ -479,7 +483,7 @@ impl History {
 }
 
 fn pull(
-    cluster: &Cluster,
+    cluster: &ClusterState,
     view: &mut Option<ClusterView>,
     id: &NodeId,
 ) -> Result<(), TestCaseError> {
@@ -714,7 +718,7 @@ fn a_thousand_nodes_fit_a_small_snapshot_and_view_and_a_change_a_small_differenc
     let vni = the_network(state.cluster().expect("a cluster"), 0);
     let mut before = None;
     for n in 2..=1000_u16 {
-        before = state.cluster().map(Cluster::version);
+        before = state.cluster().map(ClusterState::version);
         let mut seed = [0; 32];
         seed[..2].copy_from_slice(&n.to_be_bytes());
         let key = ed25519_dalek::SigningKey::from_bytes(&seed).verifying_key();

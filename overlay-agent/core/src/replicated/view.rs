@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use overlay_ebpf::abi::{PeerIndex, Vni};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{changes::LogChange, state::Cluster};
+use super::{changes::LogChange, state::ClusterState};
 use crate::{
     cluster::{
         id::{ClusterId, EpochName, NodeId},
@@ -245,7 +245,7 @@ pub enum UpdateError {
     },
 }
 
-impl Cluster {
+impl ClusterState {
     pub fn version(&self) -> Version {
         Version {
             incarnation: self.epochs().current().incarnation,

@@ -14,7 +14,7 @@ use crate::{
     network::networks::ClusterNetwork,
     replicated::{
         row_error::{MAX_PORTS, ServiceRefusal},
-        state::Cluster,
+        state::ClusterState,
     },
 };
 
@@ -54,7 +54,7 @@ impl ServiceFacts {
 
 /// An address of each family of the network: the `named` one, or a free one that no endpoint has `used`.
 pub fn addresses(
-    log: &Cluster,
+    log: &ClusterState,
     network: &ClusterNetwork,
     named: &[IpAddr],
     mut used: BTreeSet<IpAddr>,
@@ -89,7 +89,7 @@ fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), Se
 }
 
 /// What the leader asks of a write.
-pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), ServiceRefusal> {
+pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceRefusal> {
     let written = write.rows.iter();
     let written = written.filter_map(|(key, row)| ClusterService::of(key, &row.as_ref()?.1));
     let mut written = written.peekable();
@@ -135,7 +135,7 @@ pub fn check(log: &Cluster, write: &RowWrite) -> Result<(), ServiceRefusal> {
 }
 
 /// What the leader asks of a block that a node claims.
-pub fn check_block(log: &Cluster, network: Vni, block: IpNet) -> Result<(), ServiceRefusal> {
+pub fn check_block(log: &ClusterState, network: Vni, block: IpNet) -> Result<(), ServiceRefusal> {
     let mut addresses = row::addresses(log.rows(), network);
     let within = addresses.find(|(address, _)| block.contains(address));
     within.map_or(Ok(()), |(address, service)| {

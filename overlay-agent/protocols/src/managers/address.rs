@@ -4,7 +4,7 @@
 use std::{fmt, net::SocketAddr, str::FromStr};
 
 use openraft::BasicNode;
-use overlay_core::{cluster::id::NodeId, replicated::state::Cluster};
+use overlay_core::{cluster::id::NodeId, replicated::state::ClusterState};
 use overlay_ebpf::abi::PeerIndex;
 
 /// The node id and the control address of a manager.
@@ -63,7 +63,7 @@ pub fn index(id: u64) -> Option<PeerIndex> {
 }
 
 /// The member with this number, at its present control address.
-pub fn in_roster(log: &Cluster, id: u64) -> Option<Address> {
+pub fn in_roster(log: &ClusterState, id: u64) -> Option<Address> {
     let index = index(id)?;
     log.member_list()
         .iter()

@@ -11,7 +11,7 @@ use overlay_core::{
         },
         log::tokens::Token,
     },
-    replicated::{command::Command, state::Cluster},
+    replicated::{command::Command, state::ClusterState},
 };
 
 use super::{
@@ -102,7 +102,7 @@ impl ClusterApi {
                 ),
             ));
         }
-        let time = |log: Option<&Cluster>| log.map(Cluster::time);
+        let time = |log: Option<&ClusterState>| log.map(ClusterState::time);
         let none = || ApiError::unavailable("this manager has not received the cluster state yet");
         let before = managers.with_log(time).ok_or_else(none)?;
         running.upstream.propose(Command::ConfirmTime).await?;

@@ -14,7 +14,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        state::Cluster,
+        state::ClusterState,
     },
     service::row::MADE_WITH,
 };
@@ -263,7 +263,7 @@ fn count(running: &Node, vni: Vni) -> u32 {
     u32::try_from(of.count()).unwrap_or(u32::MAX)
 }
 
-fn blocks(log: &Cluster, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
+fn blocks(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
     let mut blocks: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (of, node, block) in log.blocks().held() {
         if of == vni {

@@ -9,7 +9,7 @@ use overlay_core::{
         member::{ClusterMember, Contact, Presence},
         names::{Labels, SoftwareVersion},
     },
-    replicated::{command::Command, state::Cluster, view::ClusterView},
+    replicated::{command::Command, state::ClusterState, view::ClusterView},
 };
 
 use super::{
@@ -147,7 +147,7 @@ impl NodeApi {
                 );
                 ApiError::new(error.code, message, "run `overlay ca rotate`")
             })?;
-            Some(Time(now.saturating_add(Cluster::ROOT_SPREADS)))
+            Some(Time(now.saturating_add(ClusterState::ROOT_SPREADS)))
         } else {
             None
         };

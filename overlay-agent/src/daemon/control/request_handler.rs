@@ -25,7 +25,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        state::Cluster,
+        state::ClusterState,
         view::Version,
     },
     time::Timestamp,
@@ -80,7 +80,7 @@ pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
 pub trait ControlBackend: Send + Sync + 'static {
     /// Passes the state of the log to `read`, or `None` on a node that has no log. The state does
     /// not change during the call.
-    fn log(&self, read: &mut dyn FnMut(Option<&Cluster>));
+    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>));
     /// Whether this manager's log follows that of the other managers; `None` on a node that has no log. It does not if the
     /// manager is cut off from them, or was removed and has not learnt of it.
     fn is_current(&self) -> Option<bool> {

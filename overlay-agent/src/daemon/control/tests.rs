@@ -42,7 +42,7 @@ use overlay_core::{
     },
     replicated::{
         command::{Command, CommandOutcome, Genesis},
-        state::{Cluster, LogState},
+        state::{ClusterState, LogState},
         view::Update,
     },
     time::Timestamp,
@@ -117,7 +117,7 @@ struct Manager {
 }
 
 impl ControlBackend for Manager {
-    fn log(&self, read: &mut dyn FnMut(Option<&Cluster>)) {
+    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         read(self.state.read().unwrap().cluster());
     }
 

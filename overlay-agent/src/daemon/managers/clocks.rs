@@ -14,7 +14,7 @@ use overlay_core::{
     },
     control::raft::{RaftRequest, RaftResponse},
     diagnostic::{ProblemCode, REMEDY, Subject},
-    replicated::{command::Command, state::Cluster},
+    replicated::{command::Command, state::ClusterState},
     time::Timestamp,
 };
 use tokio::time::{Instant, timeout};
@@ -142,7 +142,7 @@ impl Inner {
     /// The time for a command. If the cluster was switched off for so long that the log refuses
     /// commands, the time is confirmed first, provided that the managers' clocks agree.
     pub(super) async fn time_for(&self, command: &Command) -> Option<Timestamp> {
-        let log = self.with_log(|log| log.map(Cluster::time));
+        let log = self.with_log(|log| log.map(ClusterState::time));
         let now = self.now()?;
         let Some(log) = log.filter(|log| now.since(*log) > DOUBTFUL) else {
             return Some(now);
@@ -150,7 +150,7 @@ impl Inner {
         self.compare_clocks().await;
         let now = self.now()?;
         let confirms = matches!(command, Command::ConfirmTime | Command::Restore { .. });
-        if now.since(log) > Cluster::MAX_LEAP
+        if now.since(log) > ClusterState::MAX_LEAP
             && !confirms
             && self.clocks.state().agreement != ClockAgreement::NoMajority
         {

@@ -7,7 +7,7 @@ use overlay_core::{
     cluster::{id::NodeId, rows},
     control::prepare,
     diagnostic::REMEDY,
-    replicated::{command::Command, state::Cluster},
+    replicated::{command::Command, state::ClusterState},
 };
 
 use super::address::{Address, id};
@@ -146,14 +146,14 @@ pub fn without(voting: &Voting, gone: u64) -> Result<BTreeSet<u64>, Needed> {
 /// The manager that a command demotes, removes or evicts, if any. It loses its vote before the
 /// command is in the log, because afterwards it is not admitted any more, and its answer may be
 /// needed for the change of voters.
-pub fn manager_to_remove(log: &Cluster, command: &Command) -> Option<(NodeId, u64)> {
+pub fn manager_to_remove(log: &ClusterState, command: &Command) -> Option<(NodeId, u64)> {
     let node = prepare::departing_manager(command)?;
     let member = log.member_list().get(node).filter(|it| it.is_manager())?;
     Some((*node, id(member.index)))
 }
 
 /// The managers of the roster that can read the log, by their number in raft. Releases before rows read none with rows.
-pub fn managers(log: &Cluster) -> BTreeMap<u64, Address> {
+pub fn managers(log: &ClusterState) -> BTreeMap<u64, Address> {
     let managers = log.member_list().managers();
     managers
         .filter(|(_, member)| rows::supported_by(&member.contact.software) || !log.has_had_rows())

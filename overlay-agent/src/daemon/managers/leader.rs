@@ -13,7 +13,7 @@ use overlay_core::{
         epochs::{NewEpoch, RotationReason},
         rotation::schedule::{self, RotationStep, ScheduleInput},
     },
-    replicated::{command::Command, state::Cluster},
+    replicated::{command::Command, state::ClusterState},
 };
 use overlay_ebpf::abi::PeerIndex;
 use tokio::{
@@ -279,7 +279,7 @@ impl Inner {
 
 /// The members that are alive, as [`super::Liveness`] says. This node always is.
 pub(super) fn live(
-    log: &Cluster,
+    log: &ClusterState,
     alive: Option<&BTreeSet<overlay_core::cluster::id::NodeId>>,
     own: PeerIndex,
 ) -> BTreeSet<PeerIndex> {

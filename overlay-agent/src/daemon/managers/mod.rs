@@ -39,7 +39,7 @@ use overlay_core::{
     cluster::id::NodeId,
     diagnostic::{LABELLED_REMEDY, ProblemCode, REMEDY, Subject},
     key::rotation::{RotationDigest, schedule::ScheduleInput, status::ClusterRotationStatus},
-    replicated::state::{Cluster, LogState},
+    replicated::state::{ClusterState, LogState},
 };
 pub use overlay_protocols::managers::address;
 use overlay_protocols::managers::wire;
@@ -96,7 +96,7 @@ struct Inner {
 impl Managers {
     /// Passes the state of the log to `read`. No command is applied meanwhile, so `read` must be
     /// quick.
-    pub fn with_log<T>(&self, read: impl FnOnce(Option<&Cluster>) -> T) -> T {
+    pub fn with_log<T>(&self, read: impl FnOnce(Option<&ClusterState>) -> T) -> T {
         self.0.with_log(read)
     }
 
@@ -191,7 +191,7 @@ impl Managers {
 }
 
 impl Inner {
-    fn with_log<T>(&self, read: impl FnOnce(Option<&Cluster>) -> T) -> T {
+    fn with_log<T>(&self, read: impl FnOnce(Option<&ClusterState>) -> T) -> T {
         self.reader.with(|state| read(state.cluster()))
     }
 

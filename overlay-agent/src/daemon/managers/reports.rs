@@ -10,7 +10,7 @@ use overlay_core::{
     cluster::id::NodeId,
     control::raft::{MAX_DIGESTS, ReportedDigest},
     key::rotation::RotationDigest,
-    replicated::state::Cluster,
+    replicated::state::ClusterState,
 };
 use overlay_ebpf::abi::PeerIndex;
 use tokio::sync::Notify;
@@ -41,7 +41,7 @@ impl Reports {
 
     /// Takes the digest of a node, which reported it to this manager or, if `direct` is false, to
     /// another. Digests of nodes that are not members are ignored, and so are old ones.
-    pub fn take(&self, log: &Cluster, node: NodeId, digest: RotationDigest, direct: bool) {
+    pub fn take(&self, log: &ClusterState, node: NodeId, digest: RotationDigest, direct: bool) {
         let Ok(member) = log.member_list().present_member(&node) else {
             return;
         };
@@ -109,7 +109,7 @@ impl Reports {
     /// Passes the digests of all members to `read`, and forgets those of other nodes.
     pub fn with<T>(
         &self,
-        log: &Cluster,
+        log: &ClusterState,
         read: impl FnOnce(&BTreeMap<PeerIndex, RotationDigest>) -> T,
     ) -> T {
         let present: BTreeSet<PeerIndex> = log

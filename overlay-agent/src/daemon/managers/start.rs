@@ -322,7 +322,7 @@ pub async fn restore(
 }
 
 fn after(
-    log: &overlay_core::replicated::state::Cluster,
+    log: &overlay_core::replicated::state::ClusterState,
     setup: &ManagerSetup,
 ) -> Result<NewEpoch, ManagersError> {
     let mut rng = setup.random.rng().map_err(ManagersError::Random)?;

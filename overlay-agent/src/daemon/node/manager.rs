@@ -32,7 +32,7 @@ use overlay_core::{
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome, Genesis},
-        state::{Cluster, LogState},
+        state::{ClusterState, LogState},
         view::{ClusterView, Update},
     },
 };
@@ -326,7 +326,7 @@ impl Liveness for ManagerPart {
 }
 
 impl ControlBackend for ManagerPart {
-    fn log(&self, read: &mut dyn FnMut(Option<&Cluster>)) {
+    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         match self.managers() {
             Some(managers) => managers.with_log(read),
             None => read(None),

@@ -47,7 +47,7 @@ use overlay_core::{
     node::{InstalledSa, NodeMachine, plan::HostSettings},
     replicated::{
         command::{CommandOutcome, Genesis},
-        state::{Cluster, LogState},
+        state::{ClusterState, LogState},
         view::{ClusterView, Update},
     },
     secret::KeyMaterial,
@@ -267,7 +267,7 @@ impl TestBackend {
 }
 
 impl ControlBackend for TestBackend {
-    fn log(&self, read: &mut dyn FnMut(Option<&Cluster>)) {
+    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         match &self.log {
             Some(log) => read(log.state.read().unwrap().cluster()),
             None => read(None),

@@ -366,7 +366,7 @@ mod tests {
             issue::IssueError,
             refusal::CommandRefusal,
             samples::{CLUSTER, apply, authority, founded, join, key, node, now, tokens},
-            state::{Cluster, LogState},
+            state::{ClusterState, LogState},
             view::{ClusterView, Update, UpdateError},
         },
     };
@@ -377,7 +377,7 @@ mod tests {
         authority(n).root().digest()
     }
 
-    fn cluster(state: &LogState) -> &Cluster {
+    fn cluster(state: &LogState) -> &ClusterState {
         state.cluster().expect("a cluster")
     }
 

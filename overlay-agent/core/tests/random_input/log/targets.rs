@@ -24,7 +24,7 @@ use overlay_core::{
     network::networks::NetworkRequest,
     replicated::{
         command::{Command, Genesis},
-        state::{Cluster, LogState},
+        state::{ClusterState, LogState},
         view::{ClusterView, Update},
     },
     secret::Secret,
@@ -52,7 +52,7 @@ static STATE: LazyLock<LogState> = LazyLock::new(|| {
     state
 });
 
-fn cluster(state: &LogState) -> &Cluster {
+fn cluster(state: &LogState) -> &ClusterState {
     state.cluster().expect("a cluster")
 }
 

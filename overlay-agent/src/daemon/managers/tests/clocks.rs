@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use overlay_core::replicated::{command::Command, state::Cluster};
+use overlay_core::replicated::{command::Command, state::ClusterState};
 
 use super::world::{World, lanes, lanes_of};
 
@@ -12,10 +12,10 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 async fn managers_that_agree_go_on_after_weeks_and_a_wrong_clock_is_not_followed() {
     let mut world = World::with_managers(3).await;
     let leader = world.wait_for_leader().await;
-    let before = world.log(leader, Cluster::time);
+    let before = world.log(leader, ClusterState::time);
     world.time.pass(20 * DAY);
     world.propose(lanes(2)).await;
-    let now = world.log(leader, Cluster::time);
+    let now = world.log(leader, ClusterState::time);
     assert!(now.since(before) >= 20 * DAY, "{before} {now}");
 
     let leader = world.wait_for_leader().await;
@@ -23,7 +23,7 @@ async fn managers_that_agree_go_on_after_weeks_and_a_wrong_clock_is_not_followed
     let clock = &world.nodes[&leader].clock;
     clock.ahead.store(ahead, Ordering::SeqCst);
     world.propose(lanes(3)).await;
-    let time = world.log(leader, Cluster::time);
+    let time = world.log(leader, ClusterState::time);
     assert!(time.since(now) < DAY, "{now} {time}");
     let notes = world.nodes[&leader].managers().status().notes;
     let name = format!("the clock of manager node-{leader} shows");

@@ -42,7 +42,7 @@ use overlay_core::{
     },
     replicated::{
         command::{Command, CommandOutcome, Genesis},
-        state::Cluster,
+        state::ClusterState,
     },
     time::Timestamp,
 };
@@ -249,7 +249,7 @@ impl Members for TestBackend {
 }
 
 impl ControlBackend for TestBackend {
-    fn log(&self, read: &mut dyn FnMut(Option<&Cluster>)) {
+    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         match self.managers() {
             Some(managers) => managers.with_log(read),
             None => read(None),
@@ -634,13 +634,13 @@ impl World {
     }
 
     /// What `read` makes of the log of a node.
-    pub fn log<T>(&self, n: u8, read: impl FnOnce(&Cluster) -> T) -> T {
+    pub fn log<T>(&self, n: u8, read: impl FnOnce(&ClusterState) -> T) -> T {
         let managers = self.nodes[&n].managers();
         managers.with_log(|log| read(log.expect("a cluster")))
     }
 
     /// The same, once the node has a log.
-    pub fn seen<T>(&self, n: u8, read: impl FnOnce(&Cluster) -> T) -> Option<T> {
+    pub fn seen<T>(&self, n: u8, read: impl FnOnce(&ClusterState) -> T) -> Option<T> {
         let managers = self.nodes[&n].managers();
         managers.with_log(|log| log.map(read))
     }
@@ -673,6 +673,6 @@ pub fn lanes(lanes: u8) -> Command {
     })
 }
 
-pub fn lanes_of(log: &Cluster) -> Option<u8> {
+pub fn lanes_of(log: &ClusterState) -> Option<u8> {
     log.settings().lanes
 }
