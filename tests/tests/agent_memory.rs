@@ -49,7 +49,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         state::LogState,
-        view::{ClusterView, Update},
+        view::{ClusterView, ViewUpdate},
     },
     time::{Instant, Timestamp},
 };
@@ -448,8 +448,8 @@ impl Cluster {
     fn view(&self) -> Result<ClusterView> {
         let log = self.state.cluster().context("a cluster")?;
         match log.update(&key(1).node_id(), None)? {
-            Update::Whole(view) => Ok(*view),
-            Update::Delta(_) => bail!("a whole view was asked for"),
+            ViewUpdate::Full(view) => Ok(*view),
+            ViewUpdate::Delta(_) => bail!("a whole view was asked for"),
         }
     }
 }

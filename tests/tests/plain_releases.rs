@@ -16,7 +16,7 @@ use overlay_core::{
         },
     },
     control::member::{MemberRequest, MemberResponse},
-    replicated::{command::Command, view::Update},
+    replicated::{command::Command, view::ViewUpdate},
 };
 use overlay_ebpf::abi::{MacAddr, Vni};
 use overlay_tests::{
@@ -309,7 +309,7 @@ fn three_generations_of_nodes_are_one_cluster() -> Result<()> {
     let pulled = || -> Result<Rows> {
         let pull = MemberRequest::PullView { have: None };
         match later.ask(wire, "node-3", &[pull])?.pop() {
-            Some(MemberResponse::View(Update::Whole(view))) => Ok(view.rows),
+            Some(MemberResponse::View(ViewUpdate::Full(view))) => Ok(view.rows),
             other => bail!("no view, but {other:?}"),
         }
     };

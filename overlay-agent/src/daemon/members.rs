@@ -15,7 +15,7 @@ use overlay_core::{
     },
     replicated::{
         state::ClusterState,
-        view::{ClusterView, Version},
+        view::{ClusterView, ViewVersion},
     },
 };
 
@@ -24,7 +24,7 @@ use super::tls::Members;
 /// The members at one version of the log.
 #[derive(Debug)]
 struct Known {
-    version: Version,
+    version: ViewVersion,
     /// Whether this comes from the log, which says more than the view of the same version.
     of_log: bool,
     trust: Arc<TrustBundle>,
@@ -67,11 +67,11 @@ impl LiveMembers {
     }
 
     /// The version of the log to which the members belong.
-    pub fn version(&self) -> Version {
+    pub fn version(&self) -> ViewVersion {
         self.read(|known| known.version)
     }
 
-    fn take(&self, version: Version, make: impl FnOnce() -> Known) -> bool {
+    fn take(&self, version: ViewVersion, make: impl FnOnce() -> Known) -> bool {
         if version < self.version() {
             return false;
         }

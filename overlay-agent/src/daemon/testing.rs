@@ -19,7 +19,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         state::LogState,
-        view::{ClusterView, Update},
+        view::{ClusterView, ViewUpdate},
     },
     time::Timestamp,
 };
@@ -97,7 +97,7 @@ pub fn apply_at(state: &mut LogState, at: Timestamp, command: Command) -> Comman
 /// What node `n` is told.
 pub fn view(state: &LogState, n: u8) -> ClusterView {
     match state.cluster().unwrap().update(&node(n), None) {
-        Ok(Update::Whole(view)) => *view,
+        Ok(ViewUpdate::Full(view)) => *view,
         other => panic!("{other:?}"),
     }
 }

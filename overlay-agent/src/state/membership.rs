@@ -20,7 +20,7 @@ use overlay_core::{
         },
     },
     endpoint::attach::reservation::Reservation,
-    replicated::view::{ClusterView, Update},
+    replicated::view::{ClusterView, ViewUpdate},
 };
 
 use super::{StateError, atomic_file, copies::Copies, private_file, reservations};
@@ -205,7 +205,7 @@ impl MembershipFiles {
     }
 
     pub fn keep_view(&self, view: &ClusterView) -> Result<(), StateError> {
-        let bytes = Update::Whole(Box::new(view.clone())).encode();
+        let bytes = ViewUpdate::Full(Box::new(view.clone())).encode();
         self.keep(VIEW, &bytes)
     }
 
@@ -292,10 +292,10 @@ impl MembershipFiles {
 }
 
 fn view(bytes: &[u8], node: NodeId) -> Result<ClusterView, String> {
-    match Update::decode(bytes).map_err(|error| error.to_string())? {
-        Update::Whole(view) if view.node == node => Ok(*view),
-        Update::Whole(view) => Err(format!("the file belongs to node {}", view.node)),
-        Update::Delta(_) => Err(
+    match ViewUpdate::decode(bytes).map_err(|error| error.to_string())? {
+        ViewUpdate::Full(view) if view.node == node => Ok(*view),
+        ViewUpdate::Full(view) => Err(format!("the file belongs to node {}", view.node)),
+        ViewUpdate::Delta(_) => Err(
             "the file contains an incremental update instead of the full cluster state".to_owned(),
         ),
     }
@@ -462,7 +462,7 @@ mod tests {
         let directory = Directory::new();
         let (files, kept) = member(&directory);
         let write = |view: &ClusterView| {
-            let bytes = Update::Whole(Box::new(view.clone())).encode();
+            let bytes = ViewUpdate::Full(Box::new(view.clone())).encode();
             atomic_file::replace(&files.path(VIEW), &bytes).unwrap();
             files.load().unwrap().unwrap().view
         };

@@ -13,7 +13,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        view::UpdateError,
+        view::ViewUpdateError,
     },
 };
 use rand::RngExt as _;
@@ -105,7 +105,7 @@ impl World {
         let newest = self.managers.cluster().version();
         let seen = match state.update(&id, Some(have)) {
             Ok(update) => match member.update_view(update, now, &mut self.rng) {
-                Err(UpdateError::Gap { .. }) => {
+                Err(ViewUpdateError::Gap { .. }) => {
                     let whole = state.update(&id, None).expect("it takes part");
                     member.update_view(whole, now, &mut self.rng).is_ok()
                 }

@@ -30,7 +30,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::ClusterState,
-        view::Update,
+        view::ViewUpdate,
     },
     time::{Instant, Timestamp},
 };
@@ -356,7 +356,7 @@ impl World {
     /// The view that a node gets when it joins.
     fn give_view(&mut self, number: usize) {
         let update = self.cluster().update(&self.hosts[number].id, None);
-        let Ok(Update::Whole(view)) = update else {
+        let Ok(ViewUpdate::Full(view)) = update else {
             panic!("host {number} has no view");
         };
         self.hosts[number].disk.view = Some(*view);

@@ -32,7 +32,7 @@ use crate::{
         command::Command,
         refusal::CommandRefusal,
         state::ClusterState,
-        view::{Update, Version},
+        view::{ViewUpdate, ViewVersion},
     },
     time::Timestamp,
 };
@@ -108,7 +108,7 @@ pub enum RequestDecision {
     Overview(Vec<u8>),
     /// Wait until the log has a version newer than this one, which the caller has, and decide
     /// again. After the longest wait, answer as to a pull with this version.
-    Wait(Version),
+    Wait(ViewVersion),
 }
 
 impl<'a> ControlHandler<'a> {
@@ -159,7 +159,7 @@ impl<'a> ControlHandler<'a> {
             .member_list()
             .present_member(&node)
             .map_err(member_list_error)?;
-        let Update::Whole(mut view) = log.update(&node, None).map_err(member_list_error)? else {
+        let ViewUpdate::Full(mut view) = log.update(&node, None).map_err(member_list_error)? else {
             unreachable!("who has nothing gets the whole view");
         };
         if !view.rows.is_empty() {

@@ -23,7 +23,7 @@ use crate::{
     diagnostic::REMEDY,
     replicated::{
         refusal::CommandRefusal,
-        view::{ClusterView, Update},
+        view::{ClusterView, ViewUpdate},
     },
     time::Timestamp,
 };
@@ -122,7 +122,7 @@ pub enum JoinResponse {
 
 impl ControlMessage for JoinResponse {
     const NAME: &'static str = "join response";
-    const MAX_LEN_BY_KIND: &'static [usize] = &[Update::MAX_LEN + 64 * 1024, 64 * 1024];
+    const MAX_LEN_BY_KIND: &'static [usize] = &[ViewUpdate::MAX_LEN + 64 * 1024, 64 * 1024];
 }
 
 /// Why a node may not join, in words for the operator of that node. [`JoinAdmissionError::manager_log_message`] has

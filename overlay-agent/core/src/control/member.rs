@@ -27,7 +27,7 @@ use crate::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        view::{Update, Version},
+        view::{ViewUpdate, ViewVersion},
     },
 };
 
@@ -35,7 +35,7 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberRequest {
     /// Asks a manager for what has changed since the version that the node has.
-    PullView { have: Option<Version> },
+    PullView { have: Option<ViewVersion> },
     /// Asks a manager for the secrets of these epochs, at most [`MAX_EPOCHS`].
     PullSecrets { epochs: Vec<EpochName> },
     /// Asks a manager for a new certificate before the present one ends.
@@ -56,7 +56,7 @@ pub enum MemberRequest {
     /// As [`Self::PullView`], but the manager answers only when there is something newer than the
     /// version that the node has, or after its longest wait with the answer that nothing has
     /// changed.
-    WatchView { have: Version },
+    WatchView { have: ViewVersion },
     /// Asks any member to return an address that it can do without, because the managers have none left. The answer comes
     /// when it is free.
     ReleaseAddress(AddressReleaseRequest),
@@ -99,7 +99,7 @@ impl ControlMessage for MemberRequest {
 /// The answer to a [`MemberRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberResponse {
-    View(Update),
+    View(ViewUpdate),
     Secrets(SecretsResponse),
     Renewed(Box<RenewedCertificate>),
     /// The message was accepted, and no data is returned.
@@ -113,7 +113,7 @@ pub enum MemberResponse {
 impl ControlMessage for MemberResponse {
     const NAME: &'static str = "response to a node request";
     const MAX_LEN_BY_KIND: &'static [usize] = &[
-        Update::MAX_LEN,
+        ViewUpdate::MAX_LEN,
         16 + (18 + 64) * MAX_EPOCHS,
         32 * 1024,
         2,

@@ -33,7 +33,7 @@ use crate::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
         samples::{contact, now},
-        view::Update,
+        view::ViewUpdate,
     },
 };
 
@@ -373,13 +373,13 @@ fn pull_view_returns_full_view_or_delta() {
         RequestDecision::Respond(MemberResponse::View(update)) => update,
         other => panic!("{other:?}"),
     };
-    let Update::Whole(view) = pull(&fixture, None) else {
+    let ViewUpdate::Full(view) = pull(&fixture, None) else {
         panic!("a difference to nothing")
     };
     fixture.admit(3, &fixture.worker_token.clone());
     assert!(matches!(
         pull(&fixture, Some(view.version)),
-        Update::Delta(_)
+        ViewUpdate::Delta(_)
     ));
 }
 

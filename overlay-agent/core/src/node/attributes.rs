@@ -21,7 +21,7 @@ use crate::{
         aliases::{ALIAS_VNI, Alias, is_valid_alias},
         row::EndpointAttributes,
     },
-    replicated::view::held_back_by,
+    replicated::view::peers_without_support,
     time::Instant,
 };
 
@@ -174,7 +174,9 @@ impl NodeMachine {
     /// Tells the facts of all endpoints in the other way when the first member of an earlier release has joined, or the last
     /// one was updated.
     pub(super) fn sync_attribute_format(&mut self, now: Instant) {
-        let held_back = held_back_by(self.view.peers.values()).next().is_some();
+        let held_back = peers_without_support(self.view.peers.values())
+            .next()
+            .is_some();
         if held_back == self.rows_held_back {
             return;
         }

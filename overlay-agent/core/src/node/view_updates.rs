@@ -4,7 +4,7 @@ use rand::CryptoRng;
 
 use super::{NodeMachine, member_keys, plan};
 use crate::{
-    replicated::view::{Update, UpdateError},
+    replicated::view::{ViewUpdate, ViewUpdateError},
     time::Instant,
 };
 
@@ -12,10 +12,10 @@ impl NodeMachine {
     /// Takes the changes of the view that a manager returned.
     pub fn update_view(
         &mut self,
-        update: Update,
+        update: ViewUpdate,
         now: Instant,
         rng: &mut impl CryptoRng,
-    ) -> Result<(), UpdateError> {
+    ) -> Result<(), ViewUpdateError> {
         let members_changed = update.tells_of_members();
         let leases_changed = update.tells_of_leases();
         let rows_changed = update.tells_of_rows();

@@ -15,7 +15,7 @@ use super::{
         applicant, authority, contact, epoch, founded, labels, network, node, now, tokens, worker,
     },
     state::{ClusterState, LogState},
-    view::{ClusterView, Update},
+    view::{ClusterView, ViewUpdate},
 };
 use crate::{
     address::family::Family,
@@ -491,13 +491,13 @@ fn pull(
         *view = None;
         return Ok(());
     };
-    let update = Update::decode(&update.encode()).expect("decodes");
+    let update = ViewUpdate::decode(&update.encode()).expect("decodes");
     match (view.as_mut(), update) {
         (Some(view), update) => view.take(update).expect("fits"),
-        (None, Update::Whole(whole)) => *view = Some(*whole),
-        (None, Update::Delta(delta)) => panic!("{delta:?}"),
+        (None, ViewUpdate::Full(whole)) => *view = Some(*whole),
+        (None, ViewUpdate::Delta(delta)) => panic!("{delta:?}"),
     }
-    let Ok(Update::Whole(whole)) = cluster.update(id, None) else {
+    let Ok(ViewUpdate::Full(whole)) = cluster.update(id, None) else {
         panic!("the whole view");
     };
     prop_assert_eq!(view.as_ref(), Some(&*whole));
@@ -557,7 +557,7 @@ proptest! {
     #[test]
     fn noise_does_not_decode_into_an_unsound_state(mut bytes in prop::collection::vec(any::<u8>(), 0..512)) {
         let _ = Command::decode(&bytes);
-        let _ = Update::decode(&bytes);
+        let _ = ViewUpdate::decode(&bytes);
         if let Some(version) = bytes.first_mut() {
             *version = 1;
         }
@@ -567,8 +567,8 @@ proptest! {
         if let Ok(state) = LogState::decode(&bytes) {
             prop_assert_eq!(state.fault(), None);
         }
-        if let Ok(update) = Update::decode(&bytes) {
-            prop_assert_eq!(Update::decode(&update.encode()), Ok(update));
+        if let Ok(update) = ViewUpdate::decode(&bytes) {
+            prop_assert_eq!(ViewUpdate::decode(&update.encode()), Ok(update));
         }
     }
 }

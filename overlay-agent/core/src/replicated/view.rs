@@ -34,12 +34,12 @@ use crate::{
 
 /// The version of the state in a view. A later incarnation is newer, whatever its revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Version {
+pub struct ViewVersion {
     pub incarnation: u32,
     pub revision: u64,
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for ViewVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.incarnation, self.revision)
     }
@@ -73,7 +73,7 @@ impl ViewPeer {
 }
 
 /// The members that hold rows back.
-pub fn held_back_by<'a>(
+pub fn peers_without_support<'a>(
     peers: impl IntoIterator<Item = &'a ViewPeer>,
 ) -> impl Iterator<Item = &'a ViewPeer> {
     let peers = peers.into_iter();
@@ -96,7 +96,7 @@ pub struct EpochsView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterView {
     pub cluster: ClusterId,
-    pub version: Version,
+    pub version: ViewVersion,
     pub time: Timestamp,
     /// The roots that verify the certificates of nodes.
     pub trust: TrustBundle,
@@ -112,7 +112,7 @@ pub struct ClusterView {
     pub leases: BTreeMap<NodeId, Leases>,
     pub epochs: EpochsView,
     pub settings: ClusterSettings,
-    /// The rows that nodes may read, of what this node sees. They travel beside the view ([`Update`]).
+    /// The rows that nodes may read, of what this node sees. They travel beside the view ([`ViewUpdate`]).
     #[serde(skip)]
     pub rows: Rows,
 }
@@ -123,8 +123,8 @@ pub type Leases = BTreeMap<Vni, Vec<IpNet>>;
 /// The changes from one version to another. `None` in a map means removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
-    pub from: Version,
-    pub to: Version,
+    pub from: ViewVersion,
+    pub to: ViewVersion,
     pub time: Timestamp,
     pub trust: Option<TrustBundle>,
     pub peers: BTreeMap<NodeId, Option<ViewPeer>>,
@@ -142,12 +142,12 @@ pub type RowChanges = BTreeMap<RowKey, Option<Row>>;
 /// The answer of a manager to a node that pulls.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>")]
-pub enum Update {
-    Whole(Box<ClusterView>),
+pub enum ViewUpdate {
+    Full(Box<ClusterView>),
     Delta(Box<Delta>),
 }
 
-/// The form of an [`Update`] in messages and files. The first two are what releases before rows read.
+/// The form of an [`ViewUpdate`] in messages and files. The first two are what releases before rows read.
 #[derive(Serialize, Deserialize)]
 enum Encoded<V, D, R, C> {
     Whole(V),
@@ -156,11 +156,11 @@ enum Encoded<V, D, R, C> {
     DeltaWithRows(D, C),
 }
 
-impl Serialize for Update {
+impl Serialize for ViewUpdate {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let encoded = match self {
-            Self::Whole(view) if view.rows.is_empty() => Encoded::Whole(view),
-            Self::Whole(view) => Encoded::WholeWithRows(view, &view.rows),
+            Self::Full(view) if view.rows.is_empty() => Encoded::Whole(view),
+            Self::Full(view) => Encoded::WholeWithRows(view, &view.rows),
             Self::Delta(delta) if delta.rows.is_empty() => Encoded::Delta(delta),
             Self::Delta(delta) => Encoded::DeltaWithRows(delta, &delta.rows),
         };
@@ -168,14 +168,14 @@ impl Serialize for Update {
     }
 }
 
-impl From<Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>> for Update {
+impl From<Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>> for ViewUpdate {
     fn from(encoded: Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>) -> Self {
         match encoded {
-            Encoded::Whole(view) => Self::Whole(view),
+            Encoded::Whole(view) => Self::Full(view),
             Encoded::Delta(delta) => Self::Delta(delta),
             Encoded::WholeWithRows(mut view, rows) => {
                 view.rows = rows;
-                Self::Whole(view)
+                Self::Full(view)
             }
             Encoded::DeltaWithRows(mut delta, rows) => {
                 delta.rows = rows;
@@ -185,11 +185,11 @@ impl From<Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>> for Update {
     }
 }
 
-impl Update {
+impl ViewUpdate {
     /// Whether the update changes nodes or networks.
     pub fn tells_of_members(&self) -> bool {
         match self {
-            Self::Whole(_) => true,
+            Self::Full(_) => true,
             Self::Delta(delta) => !(delta.peers.is_empty() && delta.networks.is_empty()),
         }
     }
@@ -197,7 +197,7 @@ impl Update {
     /// Whether the update changes rows, which also end with their network.
     pub fn tells_of_rows(&self) -> bool {
         match self {
-            Self::Whole(_) => true,
+            Self::Full(_) => true,
             Self::Delta(delta) => !(delta.rows.is_empty() && delta.networks.is_empty()),
         }
     }
@@ -205,7 +205,7 @@ impl Update {
     /// Whether the update changes who may have which address.
     pub fn tells_of_leases(&self) -> bool {
         match self {
-            Self::Whole(_) => true,
+            Self::Full(_) => true,
             Self::Delta(delta) => !delta.leases.is_empty(),
         }
     }
@@ -213,7 +213,7 @@ impl Update {
 
 /// Why a node refuses an update.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum UpdateError {
+pub enum ViewUpdateError {
     /// The update is older than the node's view, because the managers were restored or the manager
     /// lags.
     #[error(
@@ -221,13 +221,19 @@ pub enum UpdateError {
          {known}: the manager is lagging, or its state predates a restore{REMEDY}try another \
          manager"
     )]
-    Older { offered: Version, known: Version },
+    Stale {
+        offered: ViewVersion,
+        known: ViewVersion,
+    },
     /// The difference does not begin at the node's version.
     #[error(
         "the incremental update starts at cluster state version {from}, but this node has \
          version {known}{REMEDY}fetch the full cluster state"
     )]
-    Gap { from: Version, known: Version },
+    Gap {
+        from: ViewVersion,
+        known: ViewVersion,
+    },
     /// The update is for another cluster or node.
     #[error(
         "received cluster state meant for node {node} in cluster {cluster}, not for this \
@@ -246,20 +252,24 @@ pub enum UpdateError {
 }
 
 impl ClusterState {
-    pub fn version(&self) -> Version {
-        Version {
+    pub fn version(&self) -> ViewVersion {
+        ViewVersion {
             incarnation: self.epochs().current().incarnation,
             revision: self.revision(),
         }
     }
 
     /// The update for `node`, which must take part. `have` is the version that it has.
-    pub fn update(&self, node: &NodeId, have: Option<Version>) -> Result<Update, MemberListError> {
+    pub fn update(
+        &self,
+        node: &NodeId,
+        have: Option<ViewVersion>,
+    ) -> Result<ViewUpdate, MemberListError> {
         let member = self.member_list().present_member(node)?;
         let delta = have.and_then(|from| self.delta(node, member, from));
         Ok(match delta {
-            Some(delta) => Update::Delta(Box::new(delta)),
-            None => Update::Whole(Box::new(self.view(node, member))),
+            Some(delta) => ViewUpdate::Delta(Box::new(delta)),
+            None => ViewUpdate::Full(Box::new(self.view(node, member))),
         })
     }
 
@@ -343,7 +353,7 @@ impl ClusterState {
     /// The changes after a version. It is `None` if the node needs the whole view, because the
     /// version is too old or of another incarnation, or because the node's own labels may have
     /// changed and with them the networks that it sees.
-    fn delta(&self, node: &NodeId, member: &ClusterMember, from: Version) -> Option<Delta> {
+    fn delta(&self, node: &NodeId, member: &ClusterMember, from: ViewVersion) -> Option<Delta> {
         let to = self.version();
         if from.incarnation != to.incarnation || from.revision > to.revision {
             return None;
@@ -420,47 +430,47 @@ impl ClusterView {
     }
 
     /// Applies an update. A refused update changes nothing.
-    pub fn take(&mut self, update: Update) -> Result<(), UpdateError> {
+    pub fn take(&mut self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
         let known = self.version;
         self.check_roots(&update)?;
         match update {
-            Update::Whole(view) if (view.cluster, view.node) != (self.cluster, self.node) => {
-                Err(UpdateError::Foreign {
+            ViewUpdate::Full(view) if (view.cluster, view.node) != (self.cluster, self.node) => {
+                Err(ViewUpdateError::Foreign {
                     cluster: view.cluster,
                     node: view.node,
                 })
             }
-            Update::Whole(view) if view.version < known => Err(UpdateError::Older {
+            ViewUpdate::Full(view) if view.version < known => Err(ViewUpdateError::Stale {
                 offered: view.version,
                 known,
             }),
-            Update::Whole(view) => {
+            ViewUpdate::Full(view) => {
                 *self = *view;
                 Ok(())
             }
-            Update::Delta(delta) if delta.from != known => Err(UpdateError::Gap {
+            ViewUpdate::Delta(delta) if delta.from != known => Err(ViewUpdateError::Gap {
                 from: delta.from,
                 known,
             }),
-            Update::Delta(delta) if delta.to < known => Err(UpdateError::Older {
+            ViewUpdate::Delta(delta) if delta.to < known => Err(ViewUpdateError::Stale {
                 offered: delta.to,
                 known,
             }),
-            Update::Delta(delta) => {
+            ViewUpdate::Delta(delta) => {
                 self.take_delta(*delta);
                 Ok(())
             }
         }
     }
 
-    fn check_roots(&self, update: &Update) -> Result<(), UpdateError> {
+    fn check_roots(&self, update: &ViewUpdate) -> Result<(), ViewUpdateError> {
         let trust = match update {
-            Update::Whole(view) if view.cluster == self.cluster => Some(&view.trust),
-            Update::Whole(_) => None,
-            Update::Delta(delta) => delta.trust.as_ref(),
+            ViewUpdate::Full(view) if view.cluster == self.cluster => Some(&view.trust),
+            ViewUpdate::Full(_) => None,
+            ViewUpdate::Delta(delta) => delta.trust.as_ref(),
         };
         match trust.map(TrustBundle::cluster) {
-            Some(roots) if roots != self.cluster => Err(UpdateError::ForeignRoots {
+            Some(roots) if roots != self.cluster => Err(ViewUpdateError::ForeignRoots {
                 roots,
                 cluster: self.cluster,
             }),
@@ -520,7 +530,7 @@ fn replace<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>)
     }
 }
 
-impl Update {
+impl ViewUpdate {
     /// The version that [`Self::encode`] writes.
     pub const VERSION: u8 = 1;
     /// Longest encoded update in bytes. A cluster at all its limits has about 85 MiB.
@@ -548,15 +558,15 @@ mod tests {
         },
     };
 
-    fn update(state: &LogState, n: u8, have: Option<Version>) -> Update {
+    fn update(state: &LogState, n: u8, have: Option<ViewVersion>) -> ViewUpdate {
         let cluster = state.cluster().expect("a cluster");
         cluster.update(&node(n), have).expect("an update")
     }
 
     fn whole(state: &LogState, n: u8) -> ClusterView {
         match update(state, n, None) {
-            Update::Whole(view) => *view,
-            Update::Delta(delta) => panic!("{delta:?}"),
+            ViewUpdate::Full(view) => *view,
+            ViewUpdate::Delta(delta) => panic!("{delta:?}"),
         }
     }
 
@@ -617,16 +627,19 @@ mod tests {
         );
         let update = update(&state, 2, Some(view.version));
         match &update {
-            Update::Delta(delta) => {
+            ViewUpdate::Delta(delta) => {
                 assert_eq!((delta.peers.len(), delta.networks.len()), (1, 1));
                 assert_eq!((&delta.epochs, &delta.settings), (&None, &None));
             }
-            Update::Whole(view) => panic!("{view:?}"),
+            ViewUpdate::Full(view) => panic!("{view:?}"),
         }
-        let update = Update::decode(&update.encode()).expect("decodes");
+        let update = ViewUpdate::decode(&update.encode()).expect("decodes");
         view.take(update.clone()).expect("fits");
         assert_eq!(view, whole(&state, 2));
-        assert!(matches!(view.take(update), Err(UpdateError::Gap { .. })));
+        assert!(matches!(
+            view.take(update),
+            Err(ViewUpdateError::Gap { .. })
+        ));
     }
 
     #[test]
@@ -647,9 +660,12 @@ mod tests {
         };
         apply(&mut restored, 0, command);
         let update = update(&restored, 2, Some(view.version));
-        assert!(matches!(update, Update::Whole(_)));
+        assert!(matches!(update, ViewUpdate::Full(_)));
         view.take(update).expect("newer");
-        let older = Update::Whole(Box::new(whole(&backup, 2)));
-        assert!(matches!(view.take(older), Err(UpdateError::Older { .. })));
+        let older = ViewUpdate::Full(Box::new(whole(&backup, 2)));
+        assert!(matches!(
+            view.take(older),
+            Err(ViewUpdateError::Stale { .. })
+        ));
     }
 }

@@ -25,7 +25,7 @@ use overlay_core::{
     replicated::{
         command::Command,
         state::LogState,
-        view::{ClusterView, Update},
+        view::{ClusterView, ViewUpdate},
     },
 };
 use overlay_ebpf::abi::Vni;
@@ -528,9 +528,9 @@ pub(super) fn view_of(state: &LogState, key: &NodeKey) -> Result<ClusterView, Ap
     let node = key.node_id();
     let updated = state.cluster().map(|log| log.update(&node, None));
     match updated {
-        Some(Ok(Update::Whole(view))) => Ok(*view),
+        Some(Ok(ViewUpdate::Full(view))) => Ok(*view),
         Some(Err(refusal)) => Err(ApiError::conflict(&refusal)),
-        Some(Ok(Update::Delta(_))) | None => Err(ApiError::new(
+        Some(Ok(ViewUpdate::Delta(_))) | None => Err(ApiError::new(
             Code::Conflict,
             "the manager state does not contain a cluster",
             "use another backup",

@@ -14,7 +14,7 @@ use overlay_core::{
     diagnostic::ProblemCode,
     key::{epochs::RotationPhase as LogPhase, rotation::status::PeerRotationStatus},
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    replicated::view::{ClusterView, held_back_by},
+    replicated::view::{ClusterView, peers_without_support},
 };
 use overlay_ebpf::abi::{DropReason, Vni};
 use tokio::sync::broadcast;
@@ -564,7 +564,7 @@ fn nodes(view: &ClusterView, node: &node::RunningStatus) -> Nodes {
         ready: count(&|id| *id == view.node || node.gossip.up.contains(id)),
         down: count(&|id| node.gossip.down.contains(id)),
         drained: count(&|id| view.peers[id].availability == Availability::Drain),
-        outdated: held_back_by(view.peers.values())
+        outdated: peers_without_support(view.peers.values())
             .map(|peer| peer.name.to_string())
             .collect(),
     }

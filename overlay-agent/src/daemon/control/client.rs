@@ -31,7 +31,7 @@ use overlay_core::{
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
-        view::{Update, Version},
+        view::{ViewUpdate, ViewVersion},
     },
 };
 use rustls::{
@@ -415,7 +415,10 @@ impl Connection {
     }
 
     /// Gets the changes of the view since `have`, or the whole view.
-    pub async fn pull_view(&mut self, have: Option<Version>) -> Result<Update, ClientError> {
+    pub async fn pull_view(
+        &mut self,
+        have: Option<ViewVersion>,
+    ) -> Result<ViewUpdate, ClientError> {
         match self.ask_manager(&MemberRequest::PullView { have }).await? {
             MemberResponse::View(update) => Ok(update),
             _ => Err(self.unexpected()),
@@ -424,7 +427,7 @@ impl Connection {
 
     /// Gets the changes of the view since `have`, as soon as there are some. The answer is empty if
     /// that takes long.
-    pub async fn watch_view(&mut self, have: Version) -> Result<Update, ClientError> {
+    pub async fn watch_view(&mut self, have: ViewVersion) -> Result<ViewUpdate, ClientError> {
         match self.ask_manager(&MemberRequest::WatchView { have }).await? {
             MemberResponse::View(update) => Ok(update),
             _ => Err(self.unexpected()),

@@ -26,7 +26,7 @@ use overlay_core::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
         state::ClusterState,
-        view::Version,
+        view::ViewVersion,
     },
     time::Timestamp,
 };
@@ -280,7 +280,7 @@ impl RequestHandler {
 
     /// Answers when the log has something newer than `have`, or after [`HOLD`]. Each waiting
     /// request costs a timer and one look at the version per change of the log.
-    async fn watch(&self, caller: Caller, have: Version) -> MemberResponse {
+    async fn watch(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let mut changes = self.backend.changes();
         let decide = || {
             self.decide(|handler| {
@@ -306,7 +306,7 @@ impl RequestHandler {
         }
     }
 
-    fn pull(&self, caller: Caller, have: Version) -> MemberResponse {
+    fn pull(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let request = MemberRequest::PullView { have: Some(have) };
         match self.decide(|handler| handler.handle_member_request(caller, request)) {
             RequestDecision::Respond(answer) => answer,

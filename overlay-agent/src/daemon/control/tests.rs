@@ -43,7 +43,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::{ClusterState, LogState},
-        view::Update,
+        view::ViewUpdate,
     },
     time::Timestamp,
 };
@@ -329,12 +329,12 @@ async fn a_node_joins_pulls_syncs_renews_and_leaves() {
         .connect(world.address, world.id)
         .await
         .expect("connects");
-    let Ok(Update::Whole(view)) = connection.pull_view(None).await else {
+    let Ok(ViewUpdate::Full(view)) = connection.pull_view(None).await else {
         panic!("the whole view")
     };
     assert_eq!(view.peers.len(), 2);
     let update = connection.pull_view(Some(view.version)).await;
-    assert!(matches!(update, Ok(Update::Delta(_))));
+    assert!(matches!(update, Ok(ViewUpdate::Delta(_))));
 
     let epochs = vec![view.epochs.current];
     let secrets = connection.pull_secrets(epochs).await.expect("secrets");
@@ -382,7 +382,7 @@ async fn who_waits_for_news_hears_of_a_change_at_once_and_holds_nobody_up() {
     let client = world.join(2).await;
     let connect = || client.connect(world.address, world.id);
     let mut waiting = connect().await.expect("connects");
-    let Ok(Update::Whole(view)) = waiting.pull_view(None).await else {
+    let Ok(ViewUpdate::Full(view)) = waiting.pull_view(None).await else {
         panic!("the whole view")
     };
     let have = view.version;
@@ -398,8 +398,8 @@ async fn who_waits_for_news_hears_of_a_change_at_once_and_holds_nobody_up() {
     let (update, mut waiting) = waiter.await.expect("no panic");
     assert!(began.elapsed() < LONG, "{:?}", began.elapsed());
     let version = match update.expect("news") {
-        Update::Whole(view) => view.version,
-        Update::Delta(delta) => delta.to,
+        ViewUpdate::Full(view) => view.version,
+        ViewUpdate::Delta(delta) => delta.to,
     };
     assert!(version > have);
 

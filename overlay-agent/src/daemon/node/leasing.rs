@@ -21,7 +21,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        view::Version,
+        view::ViewVersion,
     },
 };
 use rand::rngs::ThreadRng;
@@ -178,7 +178,7 @@ impl AddressLeaser {
     }
 
     /// Whether a view newer than `version` comes soon.
-    async fn newer_view(&self, version: Version) -> bool {
+    async fn newer_view(&self, version: ViewVersion) -> bool {
         self.views.comes(|view| view.version > version).await
     }
 

@@ -33,7 +33,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome, Genesis},
         state::{ClusterState, LogState},
-        view::{ClusterView, Update},
+        view::{ClusterView, ViewUpdate},
     },
 };
 use overlay_ebpf::abi::Vni;
@@ -188,8 +188,8 @@ impl ManagerPart {
         managers.with_log(|log| {
             let log = log.ok_or(StartError::EmptyLog)?;
             match log.update(&view.node, None)? {
-                Update::Whole(view) => Ok(Some(*view)),
-                Update::Delta(_) => unreachable!("who has nothing gets the whole view"),
+                ViewUpdate::Full(view) => Ok(Some(*view)),
+                ViewUpdate::Delta(_) => unreachable!("who has nothing gets the whole view"),
             }
         })
     }

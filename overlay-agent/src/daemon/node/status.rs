@@ -14,7 +14,7 @@ use overlay_core::{
     },
     node::NodeMachine,
     probe::cause::PathProblem,
-    replicated::view::{EpochsView, Version},
+    replicated::view::{EpochsView, ViewVersion},
     time::Timestamp,
 };
 use overlay_ebpf::abi::PeerIndex;
@@ -27,7 +27,7 @@ use crate::{finding::Finding, reconciler::ApplyOutcome};
 pub struct RunningStatus {
     pub node: NodeId,
     pub name: String,
-    pub version: Version,
+    pub version: ViewVersion,
     /// The time of the log in that version.
     pub time: Timestamp,
     pub epochs: EpochsView,

@@ -10,7 +10,8 @@ use std::{
 
 use futures_util::future::{BoxFuture, join_all};
 use overlay_core::{
-    cluster::id::NodeId, control::handler::Caller, replicated::view::held_back_by, time::Timestamp,
+    cluster::id::NodeId, control::handler::Caller, replicated::view::peers_without_support,
+    time::Timestamp,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -115,7 +116,7 @@ impl Survey {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         let asked = others.map(|(id, peer)| {
             let (survey, id, address) = (self.clone(), *id, peer.contact.control);
-            let is_outdated = held_back_by([peer]).next().is_some();
+            let is_outdated = peers_without_support([peer]).next().is_some();
             let question = question(&id);
             async move {
                 if is_outdated {

@@ -48,7 +48,7 @@ use overlay_core::{
     replicated::{
         command::{CommandOutcome, Genesis},
         state::{ClusterState, LogState},
-        view::{ClusterView, Update},
+        view::{ClusterView, ViewUpdate},
     },
     secret::KeyMaterial,
     time::Timestamp,
@@ -243,8 +243,8 @@ impl Log {
     fn view(&self, node: NodeId) -> ClusterView {
         let state = self.state.read().unwrap();
         match state.cluster().unwrap().update(&node, None).unwrap() {
-            Update::Whole(view) => *view,
-            Update::Delta(_) => panic!("who has nothing gets the whole view"),
+            ViewUpdate::Full(view) => *view,
+            ViewUpdate::Delta(_) => panic!("who has nothing gets the whole view"),
         }
     }
 }

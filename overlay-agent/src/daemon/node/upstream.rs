@@ -25,7 +25,7 @@ use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
         refusal::CommandRefusal,
-        view::{ClusterView, Update, UpdateError, Version},
+        view::{ClusterView, ViewUpdate, ViewUpdateError, ViewVersion},
     },
 };
 use rustls::AlertDescription;
@@ -97,7 +97,7 @@ pub enum UpstreamError {
     Secrets(#[from] SecretsResponseError),
     /// The update of the view contradicts itself or the view.
     #[error(transparent)]
-    Update(#[from] UpdateError),
+    Update(#[from] ViewUpdateError),
 }
 
 impl UpstreamError {
@@ -231,15 +231,15 @@ impl Upstream {
     }
 
     /// Gets the changes since the version `have`.
-    pub async fn pull_view(&self, have: Option<Version>) -> Result<Update, UpstreamError> {
+    pub async fn pull_view(&self, have: Option<ViewVersion>) -> Result<ViewUpdate, UpstreamError> {
         update_of(self.ask(MemberRequest::PullView { have }).await?)
     }
 
     /// Gets the changes since the version `have` from a manager on another host.
     pub async fn pull_view_elsewhere(
         &self,
-        have: Option<Version>,
-    ) -> Result<Update, UpstreamError> {
+        have: Option<ViewVersion>,
+    ) -> Result<ViewUpdate, UpstreamError> {
         let managers = self.state().managers.clone();
         match self
             .ask_others(&managers, &MemberRequest::PullView { have })
@@ -253,7 +253,7 @@ impl Upstream {
 
     /// Gets the changes since the version `have` as soon as there are some, or an empty update
     /// after a while.
-    pub async fn watch_view(&self, have: Version) -> Result<Update, UpstreamError> {
+    pub async fn watch_view(&self, have: ViewVersion) -> Result<ViewUpdate, UpstreamError> {
         update_of(self.ask(MemberRequest::WatchView { have }).await?)
     }
 
@@ -484,7 +484,7 @@ fn judge(refused: Box<MemberRequestError>, request: &MemberRequest) -> Attempt {
 }
 
 /// The changes that a manager answered with.
-fn update_of(answer: MemberResponse) -> Result<Update, UpstreamError> {
+fn update_of(answer: MemberResponse) -> Result<ViewUpdate, UpstreamError> {
     match answer {
         MemberResponse::View(update) => Ok(update),
         _ => Err(UpstreamError::Unexpected),

@@ -10,7 +10,7 @@ use overlay_core::{
     diagnostic::{Message, ProblemCode},
     replicated::{
         command::Command,
-        view::{ClusterView, Update, UpdateError},
+        view::{ClusterView, ViewUpdate, ViewUpdateError},
     },
     time::Timestamp,
 };
@@ -73,7 +73,10 @@ impl ViewSync {
     }
 
     /// Takes an update from the managers, and pulls the whole view if a delta does not fit.
-    async fn updated(&self, update: Result<Update, UpstreamError>) -> Result<(), UpstreamError> {
+    async fn updated(
+        &self,
+        update: Result<ViewUpdate, UpstreamError>,
+    ) -> Result<(), UpstreamError> {
         let update = match update {
             Ok(update) => update,
             Err(error) => {
@@ -86,7 +89,7 @@ impl ViewSync {
         let time = self.reporter.time();
         *self.managers_heard() = Some(time);
         let taken = match self.take(update) {
-            Err(UpdateError::Gap { .. }) => self.take(self.upstream.pull_view(None).await?),
+            Err(ViewUpdateError::Gap { .. }) => self.take(self.upstream.pull_view(None).await?),
             taken => taken,
         };
         taken.map_err(|error| {
@@ -96,11 +99,11 @@ impl ViewSync {
         })
     }
 
-    fn take(&self, update: Update) -> Result<(), UpdateError> {
+    fn take(&self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
         let have = self.machine.view().version;
         let offered = match &update {
-            Update::Whole(view) => view.version,
-            Update::Delta(delta) => delta.to,
+            ViewUpdate::Full(view) => view.version,
+            ViewUpdate::Delta(delta) => delta.to,
         };
         // Nothing has changed, or another answer came first.
         if offered == have {

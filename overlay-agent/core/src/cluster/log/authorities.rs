@@ -367,7 +367,7 @@ mod tests {
             refusal::CommandRefusal,
             samples::{CLUSTER, apply, authority, founded, join, key, node, now, tokens},
             state::{ClusterState, LogState},
-            view::{ClusterView, Update, UpdateError},
+            view::{ClusterView, ViewUpdate, ViewUpdateError},
         },
     };
 
@@ -429,7 +429,7 @@ mod tests {
 
     fn full_view(state: &LogState) -> ClusterView {
         match cluster(state).update(&node(1), None) {
-            Ok(Update::Whole(view)) => *view,
+            Ok(ViewUpdate::Full(view)) => *view,
             other => panic!("{other:?}"),
         }
     }
@@ -564,7 +564,7 @@ mod tests {
         apply(&mut state, 0, introduce(1, 2));
         let delta = cluster(&state).update(&node(1), Some(view.version));
         let delta = delta.expect("an update");
-        assert!(matches!(&delta, Update::Delta(delta) if delta.trust.is_some()));
+        assert!(matches!(&delta, ViewUpdate::Delta(delta) if delta.trust.is_some()));
         view.take(delta).expect("fits");
         assert_eq!(view, full_view(&state));
         assert_eq!(view.trust.roots().len(), 2);
@@ -576,8 +576,8 @@ mod tests {
         let mut forged = view.clone();
         forged.trust = foreign;
         let before = view.clone();
-        let result = view.take(Update::Whole(Box::new(forged)));
-        assert!(matches!(result, Err(UpdateError::ForeignRoots { .. })));
+        let result = view.take(ViewUpdate::Full(Box::new(forged)));
+        assert!(matches!(result, Err(ViewUpdateError::ForeignRoots { .. })));
         assert_eq!(view, before);
     }
 

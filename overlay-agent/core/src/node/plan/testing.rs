@@ -24,7 +24,7 @@ use crate::{
     },
     key::epochs::{RotationPhase, RotationPolicy},
     network::networks::ClusterNetwork,
-    replicated::view::{ClusterView, EpochsView, Version, ViewPeer},
+    replicated::view::{ClusterView, EpochsView, ViewPeer, ViewVersion},
     time::Timestamp,
 };
 
@@ -103,7 +103,7 @@ pub fn view() -> ClusterView {
     };
     ClusterView {
         cluster: CLUSTER,
-        version: Version {
+        version: ViewVersion {
             incarnation: 0,
             revision: 9,
         },

@@ -17,7 +17,7 @@ use overlay_core::{
     key::rotation::RotationDigest,
     replicated::{
         command::{Command, CommandOutcome},
-        view::Version,
+        view::ViewVersion,
     },
 };
 use overlay_ebpf::abi::PeerIndex;
@@ -64,7 +64,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         number: 300,
         hash: [9; 8],
     };
-    let have = Some(Version {
+    let have = Some(ViewVersion {
         incarnation: 1,
         revision: 70_000,
     });

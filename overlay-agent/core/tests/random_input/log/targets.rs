@@ -25,7 +25,7 @@ use overlay_core::{
     replicated::{
         command::{Command, Genesis},
         state::{ClusterState, LogState},
-        view::{ClusterView, Update},
+        view::{ClusterView, ViewUpdate},
     },
     secret::Secret,
     time::Timestamp,
@@ -97,10 +97,10 @@ pub fn snapshot(bytes: &[u8]) -> bool {
 
 /// Checks that a view update round-trips, and that a node's view is unchanged if the node rejects the update.
 pub fn view(bytes: &[u8]) -> bool {
-    let Ok(update) = Update::decode(bytes) else {
+    let Ok(update) = ViewUpdate::decode(bytes) else {
         return false;
     };
-    assert_eq!(Update::decode(&update.encode()).as_ref(), Ok(&update));
+    assert_eq!(ViewUpdate::decode(&update.encode()).as_ref(), Ok(&update));
     let original = full_view(&STATE);
     let mut updated = original.clone();
     if let Err(error) = updated.take(update) {
@@ -112,7 +112,7 @@ pub fn view(bytes: &[u8]) -> bool {
 
 fn full_view(state: &LogState) -> ClusterView {
     match cluster(state).update(&node(2), None) {
-        Ok(Update::Whole(view)) => *view,
+        Ok(ViewUpdate::Full(view)) => *view,
         other => panic!("{other:?}"),
     }
 }
@@ -273,7 +273,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     };
     seeds.push(("log_command_evict".into(), evict.encode().to_vec()));
     seeds.push(("log_snapshot".into(), STATE.encode().to_vec()));
-    let whole = Update::Whole(Box::new(full_view(&STATE)));
+    let whole = ViewUpdate::Full(Box::new(full_view(&STATE)));
     seeds.push(("log_view_whole".into(), whole.encode()));
     let version = cluster(&STATE).version();
     let mut later = STATE.clone();
