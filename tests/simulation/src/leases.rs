@@ -19,7 +19,7 @@ use overlay_core::{
     },
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
     },
     time::Instant,
 };
@@ -202,7 +202,7 @@ impl World {
             Err(Unheard::Undecided) => return self.push(seconds(1), Event::Search(search)),
             Err(Unheard::Refused(refusal)) => *refusal,
         };
-        let CommandRefusal::Block(refusal) = refusal else {
+        let LogCommandError::Block(refusal) = refusal else {
             return self.fail(&search, &refusal.to_string());
         };
         let Some(member) = &self.hosts[search.host].member else {

@@ -12,7 +12,7 @@ use overlay_core::{
     },
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         view::ViewUpdateError,
     },
 };
@@ -37,7 +37,7 @@ impl World {
         outcome.unwrap_or_else(|refusal| panic!("{text}: {refusal}"))
     }
 
-    pub(crate) fn write(&mut self, command: Command) -> Result<CommandOutcome, CommandRefusal> {
+    pub(crate) fn write(&mut self, command: Command) -> Result<CommandOutcome, LogCommandError> {
         let outcome = self.managers.decide(self.clock(), command);
         self.announce();
         outcome

@@ -9,7 +9,7 @@ use overlay_core::{
     key::rotation::RotationDigest,
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         state::{ClusterState, LogState},
     },
     time::Timestamp,
@@ -19,7 +19,7 @@ use overlay_ebpf::abi::PeerIndex;
 /// Why the managers have not carried out a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unheard {
-    Refused(Box<CommandRefusal>),
+    Refused(Box<LogCommandError>),
     /// They cannot decide, or their answer was lost.
     Undecided,
 }
@@ -87,7 +87,7 @@ impl Managers {
         &mut self,
         at: Timestamp,
         command: Command,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         let leader = self.leader.expect("a leader");
         self.catch_up(&leader);
         self.log.push((at, command.clone()));

@@ -30,7 +30,7 @@ use crate::{
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::Command,
-        refusal::CommandRefusal,
+        error::LogCommandError,
         state::ClusterState,
         view::{ViewUpdate, ViewVersion},
     },
@@ -363,7 +363,7 @@ impl<'a> ControlHandler<'a> {
 }
 
 fn member_list_error(error: MemberListError) -> JoinAdmissionError {
-    JoinAdmissionError::Log(CommandRefusal::Roster(error))
+    JoinAdmissionError::Log(LogCommandError::MemberList(error))
 }
 
 /// The secrets of those `epochs` that the log still has.
@@ -377,7 +377,7 @@ fn secrets_response(
     for &name in epochs {
         match log.secrets(node, name) {
             Ok(stored) => secrets.push((name, stored.clone())),
-            Err(CommandRefusal::Roster(error)) => {
+            Err(LogCommandError::MemberList(error)) => {
                 return Err(MemberRequestError::MemberList(error));
             }
             Err(_) => missing = Some(name),

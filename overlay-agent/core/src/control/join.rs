@@ -22,7 +22,7 @@ use crate::{
     },
     diagnostic::REMEDY,
     replicated::{
-        refusal::CommandRefusal,
+        error::LogCommandError,
         view::{ClusterView, ViewUpdate},
     },
     time::Timestamp,
@@ -172,7 +172,7 @@ pub enum JoinAdmissionError {
     /// The log refuses the node, for example because it was evicted, or because another node has
     /// its name or address.
     #[error(transparent)]
-    Log(CommandRefusal),
+    Log(LogCommandError),
     /// The node that was asked is not a manager, and only managers admit nodes.
     #[error(
         "the node at this address is not a manager of the cluster{REMEDY}join with the address \

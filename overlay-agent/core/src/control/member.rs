@@ -26,7 +26,7 @@ use crate::{
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         view::{ViewUpdate, ViewVersion},
     },
 };
@@ -181,7 +181,7 @@ pub enum CommandProposalError {
     Denied(#[from] PermissionError),
     /// The log refused the command, which changed nothing.
     #[error(transparent)]
-    Log(#[from] CommandRefusal),
+    Log(#[from] LogCommandError),
     /// The manager that was asked is not the leader.
     #[error("the manager that received the request is not the leader{REMEDY}{}", leader_hint(.leader))]
     NotLeader {

@@ -21,8 +21,8 @@ use crate::{
     },
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
-        row_error::{RowRefusal, check_releases},
+        error::LogCommandError,
+        row_error::{RowWriteError, check_releases},
         state::ClusterState,
     },
     service,
@@ -40,12 +40,12 @@ pub enum PreparedCommand {
 /// Why the leader writes nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrepareError {
-    pub error: CommandRefusal,
+    pub error: LogCommandError,
     /// Whether addresses are free only after a rotation, so that it must begin now.
     pub needs_rotation: bool,
 }
 
-impl<R: Into<CommandRefusal>> From<R> for PrepareError {
+impl<R: Into<LogCommandError>> From<R> for PrepareError {
     fn from(error: R) -> Self {
         Self {
             error: error.into(),
@@ -83,7 +83,7 @@ pub fn prepare(
             node,
             block,
         } => {
-            service::decide::check_block(log, network, block).map_err(RowRefusal::from)?;
+            service::decide::check_block(log, network, block).map_err(RowWriteError::from)?;
             prepare_claim(log, network, node, block)
         }
         Command::Leave { node } => prepare_leave(log, node),
@@ -95,7 +95,7 @@ pub fn prepare(
             let members = members.filter(|member| member.is_present());
             check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
             owned::check_write(log, &write)?;
-            service::decide::check(log, &write).map_err(RowRefusal::from)?;
+            service::decide::check(log, &write).map_err(RowWriteError::from)?;
             vec![Command::WriteRows(write)]
         }
         Command::CreateNetwork(request) => {

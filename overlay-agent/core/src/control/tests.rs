@@ -31,7 +31,7 @@ use crate::{
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         samples::{contact, now},
         view::ViewUpdate,
     },
@@ -107,7 +107,9 @@ fn join_cannot_change_a_members_role() {
     };
     assert!(matches!(
         join_error(&fixture, &as_manager),
-        JoinAdmissionError::Log(CommandRefusal::Roster(MemberListError::OtherRole { .. }))
+        JoinAdmissionError::Log(LogCommandError::MemberList(
+            MemberListError::OtherRole { .. }
+        ))
     ));
     fixture.apply(Command::Leave { node: node(2) });
     let error = join_error(&fixture, &as_manager);
@@ -166,7 +168,7 @@ fn evicted_node_cannot_rejoin() {
     assert!(
         matches!(
             &error,
-            JoinAdmissionError::Log(CommandRefusal::Roster(MemberListError::Evicted { .. }))
+            JoinAdmissionError::Log(LogCommandError::MemberList(MemberListError::Evicted { .. }))
         ),
         "{error}"
     );
@@ -285,7 +287,9 @@ fn join_rejects_duplicate_name_or_address() {
     assert!(
         matches!(
             &error,
-            JoinAdmissionError::Log(CommandRefusal::Roster(MemberListError::NameTaken { .. }))
+            JoinAdmissionError::Log(LogCommandError::MemberList(
+                MemberListError::NameTaken { .. }
+            ))
         ),
         "{error}"
     );
@@ -299,7 +303,9 @@ fn join_rejects_duplicate_name_or_address() {
     assert!(
         matches!(
             &error,
-            JoinAdmissionError::Log(CommandRefusal::Roster(MemberListError::AddressTaken { .. }))
+            JoinAdmissionError::Log(LogCommandError::MemberList(
+                MemberListError::AddressTaken { .. }
+            ))
         ),
         "{error}"
     );

@@ -19,7 +19,7 @@ use crate::{
     dataplane::desired::LocalEndpoint,
     network::networks::ClusterNetwork,
     replicated::{
-        row_error::{MAX_OWNED, OwnedRefusal, RowRefusal},
+        row_error::{MAX_OWNED_SUBNETS, OwnedSubnetError, RowWriteError},
         state::ClusterState,
         view::ClusterView,
     },
@@ -48,18 +48,18 @@ impl RowValue for OwnedSubnetAttributes {
 pub fn check_subnet<'a>(
     subnet: IpNet,
     networks: impl IntoIterator<Item = &'a ClusterNetwork>,
-) -> Result<(), OwnedRefusal> {
+) -> Result<(), OwnedSubnetError> {
     if subnet != subnet.trunc() {
-        return Err(OwnedRefusal::HostBits(subnet));
+        return Err(OwnedSubnetError::HostBits(subnet));
     }
     if special_use(&subnet).is_some() {
-        return Err(OwnedRefusal::Special(subnet));
+        return Err(OwnedSubnetError::Special(subnet));
     }
     for network in networks {
         let mut own = network.subnets.values().map(|own| own.net());
         if let Some(other) = own.find(|own| nets_overlap(own, &subnet)) {
             let owner = format!("network {}", network.name);
-            return Err(OwnedRefusal::Taken {
+            return Err(OwnedSubnetError::Taken {
                 subnet,
                 other,
                 owner,
@@ -140,7 +140,7 @@ pub fn pending_write<'a>(
 }
 
 /// What the leader asks of a write: nodes propose their own grants.
-pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowRefusal> {
+pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowWriteError> {
     let unchanged = log
         .rows()
         .iter()
@@ -161,11 +161,11 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowRefusa
     {
         let Some((_, fields)) = row else { continue };
         let valid = read_grant(key, fields).filter(|(_, new)| is_dns_label(&new.endpoint, b"-"));
-        let (node, new) = valid.ok_or_else(|| RowRefusal::Malformed(Box::new(key.clone())))?;
+        let (node, new) = valid.ok_or_else(|| RowWriteError::Malformed(Box::new(key.clone())))?;
         let network = log.networks().get(new.network).ok();
         let hosted = network
             .filter(|it| member(node).is_some_and(|member| it.may_host(&member.labels).is_ok()));
-        hosted.ok_or(RowRefusal::Subject(RowSubject::Network(new.network)))?;
+        hosted.ok_or(RowWriteError::Subject(RowSubject::Network(new.network)))?;
         check_subnet(new.subnet, log.networks().iter())?;
         if let Some((holder, held)) = granted
             .iter()
@@ -174,15 +174,15 @@ pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), RowRefusa
             let holder =
                 member(*holder).map_or_else(|| holder.to_string(), |it| it.name.to_string());
             let owner = format!("endpoint {} on {holder}", held.endpoint);
-            return Err(OwnedRefusal::Taken {
+            return Err(OwnedSubnetError::Taken {
                 subnet: new.subnet,
                 other: held.subnet,
                 owner,
             }
             .into());
         }
-        if granted.iter().filter(|(holder, _)| *holder == node).count() >= MAX_OWNED {
-            return Err(OwnedRefusal::TooMany.into());
+        if granted.iter().filter(|(holder, _)| *holder == node).count() >= MAX_OWNED_SUBNETS {
+            return Err(OwnedSubnetError::TooMany.into());
         }
         granted.push((node, new));
     }

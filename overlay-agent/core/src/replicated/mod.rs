@@ -1,7 +1,7 @@
 //! The replicated state of the managers: a deterministic state machine whose input is their log.
 //!
 //! [`state::LogState::apply`] takes one [`command::Command`] after the other and returns a
-//! [`command::CommandOutcome`] or a [`refusal::CommandRefusal`]. It uses neither raft nor disks nor
+//! [`command::CommandOutcome`] or a [`error::LogCommandError`]. It uses neither raft nor disks nor
 //! clocks: the time of the leader is part of each command, and never goes back. The same commands
 //! give the same bytes of a [`snapshot`] on every manager, and a refused command changes nothing.
 //!
@@ -28,10 +28,10 @@
 pub mod backup;
 mod changes;
 pub mod command;
+pub mod error;
 mod former_managers;
 pub mod issue;
 pub mod recovery;
-pub mod refusal;
 pub mod row_error;
 pub mod snapshot;
 pub mod state;

@@ -2,7 +2,7 @@
 
 use super::{
     command::Command,
-    refusal::CommandRefusal,
+    error::LogCommandError,
     state::{ClusterState, LogState},
 };
 use crate::cluster::{
@@ -20,8 +20,8 @@ pub fn admit_manager(
     state: &mut LogState,
     host: JoinCandidate,
     token: Token,
-) -> Result<(), CommandRefusal> {
-    let log = state.cluster().ok_or(CommandRefusal::NotInitialised)?;
+) -> Result<(), LogCommandError> {
+    let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
     let (at, node) = (log.time(), host.key.id());
     let mut commands = make_room(log, node, &host.contact);
     match log.member_list().present_member(&node) {
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
     use crate::replicated::samples::{applicant, contact, founded, join, node, tokens};
 
-    fn admit(state: &mut LogState, n: u8, name: u8, address: u8) -> Result<(), CommandRefusal> {
+    fn admit(state: &mut LogState, n: u8, name: u8, address: u8) -> Result<(), LogCommandError> {
         let host = JoinCandidate {
             name: applicant(name).name,
             contact: contact(address),

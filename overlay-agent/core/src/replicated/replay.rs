@@ -23,16 +23,16 @@ use crate::{
 type Entry = (u64, Vec<u8>, [u8; 8]);
 
 /// A log with the states that release 0.2.0 (commit 97ed0f9) has of it. No later release has other commands.
-const LOG: &[u8] = include_bytes!("replay/0.2.0.log");
+const RECORDED_LOG: &[u8] = include_bytes!("replay/0.2.0.log");
 
-fn hash(state: &LogState) -> [u8; 8] {
+fn state_hash(state: &LogState) -> [u8; 8] {
     let hash = Sha256::digest(&*state.encode());
     *hash.first_chunk().expect("32 bytes")
 }
 
 #[test]
-fn earlier_releases_have_the_same_states() {
-    let log: Vec<Entry> = postcard::from_bytes(LOG).expect("a log");
+fn replay_matches_states_of_earlier_releases() {
+    let log: Vec<Entry> = postcard::from_bytes(RECORDED_LOG).expect("a log");
     assert!(log.len() > 500);
     let mut state = LogState::default();
     let mut accepted = 0;
@@ -41,13 +41,13 @@ fn earlier_releases_have_the_same_states() {
         let text = format!("{number}: {command:?}");
         let outcome = state.apply(Timestamp::from_millis(*at), command);
         accepted += usize::from(outcome.is_ok());
-        assert_eq!(hash(&state), *expected, "{text}: {outcome:?}");
+        assert_eq!(state_hash(&state), *expected, "{text}: {outcome:?}");
     }
     assert!(accepted > 200, "{accepted} commands were accepted");
 }
 
 /// The file that the two below write.
-fn path() -> String {
+fn log_path() -> String {
     std::env::var("OVERLAY_LOG").expect("OVERLAY_LOG is a path")
 }
 
@@ -58,12 +58,12 @@ fn write_log() {
     let mut runner = TestRunner::deterministic();
     let mut log: Vec<Entry> = Vec::new();
     let mut state = LogState::default();
-    let mut keep = |state: &mut LogState, at: Timestamp, command: Command| {
+    let mut record = |state: &mut LogState, at: Timestamp, command: Command| {
         let bytes = command.encode().to_vec();
-        let _refused = state.apply(at, command);
-        log.push((at.as_millis(), bytes, hash(state)));
+        let _outcome = state.apply(at, command);
+        log.push((at.as_millis(), bytes, state_hash(state)));
     };
-    keep(&mut state, now(0), super::samples::genesis());
+    record(&mut state, now(0), super::samples::genesis());
     assert_eq!(state, founded());
     let mut seconds = 0_i64;
     let mut fresh = 10;
@@ -80,25 +80,25 @@ fn write_log() {
                 _ => vec![command],
             };
             for command in commands {
-                keep(&mut state, at, command);
+                record(&mut state, at, command);
             }
         }
         fresh += 2;
     }
-    std::fs::write(path(), postcard::to_stdvec(&log).expect("encodes")).expect("writes");
+    std::fs::write(log_path(), postcard::to_stdvec(&log).expect("encodes")).expect("writes");
 }
 
 /// Replaces the states in a log, which a later release wrote, by those that this one has.
 #[test]
 #[ignore = "changes the file in OVERLAY_LOG"]
 fn answer_log() {
-    let log = std::fs::read(path()).expect("reads");
+    let log = std::fs::read(log_path()).expect("reads");
     let mut log: Vec<Entry> = postcard::from_bytes(&log).expect("a log");
     let mut state = LogState::default();
     for (at, bytes, expected) in &mut log {
         let command = Command::decode(bytes).expect("a command of this release");
-        let _refused = state.apply(Timestamp::from_millis(*at), command);
-        *expected = hash(&state);
+        let _outcome = state.apply(Timestamp::from_millis(*at), command);
+        *expected = state_hash(&state);
     }
-    std::fs::write(path(), postcard::to_stdvec(&log).expect("encodes")).expect("writes");
+    std::fs::write(log_path(), postcard::to_stdvec(&log).expect("encodes")).expect("writes");
 }

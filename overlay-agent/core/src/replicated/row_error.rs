@@ -23,13 +23,13 @@ use crate::{
 };
 
 /// Most subnets behind the endpoints of one node.
-pub const MAX_OWNED: usize = 256;
+pub const MAX_OWNED_SUBNETS: usize = 256;
 /// Most ports of one service.
 pub const MAX_PORTS: usize = 64;
 
 /// Why the log refuses a write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum RowRefusal {
+pub enum RowWriteError {
     #[error(
         "{0} was changed by another request at the same time{REMEDY}check its current state and \
          try again"
@@ -52,18 +52,18 @@ pub enum RowRefusal {
         "this feature needs release {major}.{minor} on all nodes, but an older release runs on \
          {names}{REMEDY}upgrade every node first"
     )]
-    HeldBack {
+    UpgradeRequired {
         major: u32,
         minor: u32,
         names: String,
     },
     #[error(transparent)]
-    Owned(#[from] OwnedRefusal),
+    Owned(#[from] OwnedSubnetError),
     #[error(transparent)]
-    Service(#[from] ServiceRefusal),
+    Service(#[from] ServiceError),
 }
 
-impl From<RowStoreError> for RowRefusal {
+impl From<RowStoreError> for RowWriteError {
     fn from(error: RowStoreError) -> Self {
         match error {
             RowStoreError::Conflict(key) => Self::Changed(key),
@@ -77,7 +77,7 @@ impl From<RowStoreError> for RowRefusal {
 
 /// Why an endpoint cannot own a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum OwnedRefusal {
+pub enum OwnedSubnetError {
     #[error("subnet {0} has host bits set{REMEDY}did you mean {meant}?", meant = .0.trunc())]
     HostBits(IpNet),
     #[error(
@@ -92,7 +92,7 @@ pub enum OwnedRefusal {
         owner: String,
     },
     #[error(
-        "the endpoints of a node can own at most {MAX_OWNED} subnets{REMEDY}merge them into \
+        "the endpoints of a node can own at most {MAX_OWNED_SUBNETS} subnets{REMEDY}merge them into \
          larger subnets"
     )]
     TooMany,
@@ -100,7 +100,7 @@ pub enum OwnedRefusal {
 
 /// Why there is no such service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum ServiceRefusal {
+pub enum ServiceError {
     #[error(
         "`{0}` is not a valid service name{REMEDY}use 1 to 63 letters, digits, `_` and `-`, with \
          no `-` at either end"
@@ -148,14 +148,14 @@ pub enum ServiceRefusal {
 /// Refuses what needs rows as long as one of these members runs a release that reads none.
 pub fn check_releases<'a>(
     members: impl IntoIterator<Item = (&'a NodeName, &'a SoftwareVersion)>,
-) -> Result<(), RowRefusal> {
+) -> Result<(), RowWriteError> {
     let members = members.into_iter();
     let old = members.filter(|(_, software)| !rows::supported_by(software));
     let names: Vec<&str> = old.map(|(name, _)| name.as_str()).collect();
     let (major, minor) = rows::MIN_RELEASE;
     match names.is_empty() {
         true => Ok(()),
-        false => Err(RowRefusal::HeldBack {
+        false => Err(RowWriteError::UpgradeRequired {
             major,
             minor,
             names: names.join(", "),

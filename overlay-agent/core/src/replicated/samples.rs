@@ -163,7 +163,7 @@ pub fn founded() -> LogState {
 pub fn apply(state: &mut LogState, at: u64, command: Command) -> CommandOutcome {
     let outcome = state.apply(now(at), command);
     assert_eq!(state.fault(), None);
-    outcome.unwrap_or_else(|refusal| panic!("{refusal}"))
+    outcome.unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Node `n` joins as a worker by the first token.

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     changes::{Changes, LogChange},
     command::{Command, CommandOutcome, Genesis},
-    refusal::CommandRefusal,
-    row_error::RowRefusal,
+    error::LogCommandError,
+    row_error::RowWriteError,
 };
 use crate::{
     address::family::Family,
@@ -53,7 +53,7 @@ impl LogState {
         &mut self,
         at: Timestamp,
         command: Command,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         match (&mut self.cluster, command) {
             (Some(cluster), command) => cluster.apply(at, command),
             (none, Command::Initialise(genesis)) => {
@@ -61,7 +61,7 @@ impl LogState {
                 *none = Some(Box::new(cluster));
                 Ok(outcome)
             }
-            (None, _) => Err(CommandRefusal::NotInitialised),
+            (None, _) => Err(LogCommandError::NotInitialised),
         }
     }
 
@@ -110,7 +110,7 @@ impl ClusterState {
     /// rotation interval, so a cluster that rotates its keys never reaches it.
     pub const MAX_LEAP: Duration = Duration::from_secs(8 * 24 * 3600);
 
-    fn new(at: Timestamp, genesis: Genesis) -> Result<(Self, CommandOutcome), CommandRefusal> {
+    fn new(at: Timestamp, genesis: Genesis) -> Result<(Self, CommandOutcome), LogCommandError> {
         let Genesis {
             cluster: id,
             authority,
@@ -214,17 +214,17 @@ impl ClusterState {
         &self,
         node: &NodeId,
         epoch: EpochName,
-    ) -> Result<&EpochSecrets, CommandRefusal> {
+    ) -> Result<&EpochSecrets, LogCommandError> {
         self.roster.present_member(node)?;
         Ok(self.epochs.secrets(epoch)?)
     }
 
     /// Refuses a leader's clock that is too far ahead of the log. The time of the log never goes
     /// back, so one wrong clock would stop every schedule until that time.
-    fn check_clock(&self, at: Timestamp, command: &Command) -> Result<(), CommandRefusal> {
+    fn check_clock(&self, at: Timestamp, command: &Command) -> Result<(), LogCommandError> {
         match command {
             Command::ConfirmTime | Command::Restore { .. } => Ok(()),
-            _ if at.since(self.time) > Self::MAX_LEAP => Err(CommandRefusal::ClockAhead {
+            _ if at.since(self.time) > Self::MAX_LEAP => Err(LogCommandError::ClockAhead {
                 clock: at,
                 log: self.time,
             }),
@@ -234,7 +234,11 @@ impl ClusterState {
 
     /// Applies a command. Every branch checks everything before it changes anything, and only an
     /// accepted command advances time and revision.
-    fn apply(&mut self, at: Timestamp, command: Command) -> Result<CommandOutcome, CommandRefusal> {
+    fn apply(
+        &mut self,
+        at: Timestamp,
+        command: Command,
+    ) -> Result<CommandOutcome, LogCommandError> {
         self.check_clock(at, &command)?;
         let now = self.now(at);
         let outcome = self.decide(now, command)?;
@@ -247,9 +251,9 @@ impl ClusterState {
         &mut self,
         now: Timestamp,
         command: Command,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         match command {
-            Command::Initialise(_) => Err(CommandRefusal::Initialised { cluster: self.id }),
+            Command::Initialise(_) => Err(LogCommandError::AlreadyInitialised { cluster: self.id }),
             Command::Restore { next, tokens } => self.restore(now, next, tokens),
             Command::ConfirmTime => Ok(CommandOutcome::Done),
 
@@ -372,7 +376,7 @@ impl ClusterState {
             Command::WriteRows(write) => {
                 let exists = has(&self.roster, &self.networks);
                 let written = rows::write(&mut self.rows, self.revision + 1, write, exists);
-                for (key, told) in written.map_err(RowRefusal::from)? {
+                for (key, told) in written.map_err(RowWriteError::from)? {
                     self.changed(LogChange::Row { key, told });
                 }
                 Ok(CommandOutcome::Done)
@@ -390,7 +394,7 @@ impl ClusterState {
         now: Timestamp,
         next: NewEpoch,
         tokens: Tokens,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         self.tokens.check_replace(&tokens, now)?;
         self.epochs.restore(now, next)?;
         self.tokens = tokens;
@@ -404,7 +408,7 @@ impl ClusterState {
         now: Timestamp,
         token: &TokenHash,
         applicant: JoinCandidate,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         let role = self.tokens.role_of(self.id, token, now)?;
         self.networks
             .check_node_addresses(applicant.contact.addresses())?;
@@ -419,7 +423,11 @@ impl ClusterState {
         })
     }
 
-    fn renew(&mut self, node: &NodeId, contact: Contact) -> Result<CommandOutcome, CommandRefusal> {
+    fn renew(
+        &mut self,
+        node: &NodeId,
+        contact: Contact,
+    ) -> Result<CommandOutcome, LogCommandError> {
         self.networks.check_node_addresses(contact.addresses())?;
         self.roster.set_contact(node, contact)?;
         Ok(self.changed(LogChange::Member(*node)))
@@ -429,11 +437,11 @@ impl ClusterState {
         &mut self,
         node: &NodeId,
         labels: Labels,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         let name = self.roster.present_member(node)?.name.clone();
         for vni in self.blocks.held_by(node).into_keys() {
             if let Err(broken) = self.networks.get(vni)?.may_host(&labels) {
-                return Err(CommandRefusal::LabelsExclude { name, broken });
+                return Err(LogCommandError::LabelsExclude { name, broken });
             }
         }
         self.roster.set_labels(node, labels)?;
@@ -445,7 +453,7 @@ impl ClusterState {
         now: Timestamp,
         node: &NodeId,
         tokens: Tokens,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         self.tokens.check_replace(&tokens, now)?;
         let index = self.roster.evict(now, node)?;
         self.tokens = tokens;
@@ -468,7 +476,7 @@ impl ClusterState {
         &mut self,
         now: Timestamp,
         request: NetworkRequest,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         let nodes = node_addresses(&self.roster);
         let vni = self
             .networks
@@ -482,7 +490,7 @@ impl ClusterState {
         vni: Vni,
         endpoints: u32,
         discard: u32,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         let blocks = self.blocks.count(vni);
         let discarded = usize::try_from(discard).unwrap_or(usize::MAX);
         self.networks
@@ -513,11 +521,11 @@ impl ClusterState {
     }
 
     /// Whether the node may lease addresses for new endpoints of the network.
-    fn check_takes_endpoints(&self, vni: Vni, node: &NodeId) -> Result<(), CommandRefusal> {
+    fn check_takes_endpoints(&self, vni: Vni, node: &NodeId) -> Result<(), LogCommandError> {
         let member = self.roster.present_member(node)?;
         let network = self.networks.get(vni)?;
         if member.availability == Availability::Drain {
-            return Err(CommandRefusal::Drained {
+            return Err(LogCommandError::Drained {
                 name: member.name.clone(),
                 network: network.name.clone(),
             });
@@ -526,12 +534,12 @@ impl ClusterState {
     }
 
     /// The network, if the node may host endpoints of it.
-    fn host(&self, vni: Vni, node: &NodeId) -> Result<&ClusterNetwork, CommandRefusal> {
+    fn host(&self, vni: Vni, node: &NodeId) -> Result<&ClusterNetwork, LogCommandError> {
         let member = self.roster.present_member(node)?;
         let network = self.networks.get(vni)?;
         network
             .may_host(&member.labels)
-            .map_err(|refusal| CommandRefusal::Network(refusal.into()))?;
+            .map_err(|refusal| LogCommandError::Network(refusal.into()))?;
         Ok(network)
     }
 
@@ -540,11 +548,11 @@ impl ClusterState {
         &self,
         vni: Vni,
         node: &NodeId,
-    ) -> Result<&ClusterNetwork, CommandRefusal> {
+    ) -> Result<&ClusterNetwork, LogCommandError> {
         self.check_takes_endpoints(vni, node)?;
         let network = self.host(vni, node)?;
         match self.epochs.restoring() {
-            Some(epoch) => Err(CommandRefusal::Restoring { epoch }),
+            Some(epoch) => Err(LogCommandError::Restoring { epoch }),
             None => Ok(network),
         }
     }
@@ -555,7 +563,7 @@ impl ClusterState {
         node: &NodeId,
         family: Family,
         known: u32,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         self.check_leases(vni, node)?;
         let network = self.networks.get(vni)?;
         let blocks = self.blocks.lease(network, node, family, known)?;
@@ -568,7 +576,7 @@ impl ClusterState {
         vni: Vni,
         node: &NodeId,
         block: IpNet,
-    ) -> Result<CommandOutcome, CommandRefusal> {
+    ) -> Result<CommandOutcome, LogCommandError> {
         // A whole block is one that the node held before a backup was restored, and a drained node
         // keeps its blocks.
         if block.prefix_len() == block.max_prefix_len() {

@@ -13,34 +13,34 @@ use crate::{
     cluster::{gossip::record::is_dns_label, names::sanitize_for_error, rows::log::RowWrite},
     network::networks::ClusterNetwork,
     replicated::{
-        row_error::{MAX_PORTS, ServiceRefusal},
+        row_error::{MAX_PORTS, ServiceError},
         state::ClusterState,
     },
 };
 
 /// The name that a service has if somebody calls it so.
-pub fn name(text: &str) -> Result<String, ServiceRefusal> {
+pub fn name(text: &str) -> Result<String, ServiceError> {
     match is_dns_label(text, b"-_") {
         true => Ok(text.to_ascii_lowercase()),
-        false => Err(ServiceRefusal::Name(sanitize_for_error(text))),
+        false => Err(ServiceError::Name(sanitize_for_error(text))),
     }
 }
 
 impl ServiceFacts {
     /// What is wrong with the ports.
-    pub fn check_ports(&self) -> Result<(), ServiceRefusal> {
+    pub fn check_ports(&self) -> Result<(), ServiceError> {
         let mut seen = BTreeSet::new();
         match self
             .ports
             .iter()
             .find(|it| !seen.insert((it.port, it.protocol)))
         {
-            Some(twice) => Err(ServiceRefusal::PortTwice(format!(
+            Some(twice) => Err(ServiceError::PortTwice(format!(
                 "{}/{}",
                 twice.port, twice.protocol
             ))),
             None if self.ports.len() > MAX_PORTS => {
-                Err(ServiceRefusal::TooManyPorts(self.ports.len()))
+                Err(ServiceError::TooManyPorts(self.ports.len()))
             }
             None => Ok(()),
         }
@@ -58,7 +58,7 @@ pub fn addresses(
     network: &ClusterNetwork,
     named: &[IpAddr],
     mut used: BTreeSet<IpAddr>,
-) -> Result<Vec<IpAddr>, ServiceRefusal> {
+) -> Result<Vec<IpAddr>, ServiceError> {
     check_usable(network, named)?;
     used.extend(row::addresses(log.rows(), network.vni).map(|(address, _)| address));
     let of_family = network.subnets.iter().map(|(family, subnet)| {
@@ -70,12 +70,12 @@ pub fn addresses(
                 .choose_service_address(network.vni, subnet, &used)
         };
         let address = named.copied().or_else(free);
-        address.ok_or(ServiceRefusal::Exhausted(subnet.range()))
+        address.ok_or(ServiceError::Exhausted(subnet.range()))
     });
     of_family.collect()
 }
 
-fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), ServiceRefusal> {
+fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), ServiceError> {
     let mut families = BTreeSet::new();
     let unusable = addresses.iter().find(|address| {
         let family = Family::from_address(**address);
@@ -84,12 +84,12 @@ fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), Se
     });
     unusable.map_or(Ok(()), |&address| {
         let network = network.name.to_string();
-        Err(ServiceRefusal::NotUsable { address, network })
+        Err(ServiceError::NotUsable { address, network })
     })
 }
 
 /// What the leader asks of a write.
-pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceRefusal> {
+pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceError> {
     let written = write.rows.iter();
     let written = written.filter_map(|(key, row)| ClusterService::of(key, &row.as_ref()?.1));
     let mut written = written.peekable();
@@ -114,12 +114,12 @@ pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceRefusal>
             let mut beside = others.iter().filter(|it| it.network == service.network);
             if let Some(other) = beside.find(|it| it.facts.addresses.contains(&address)) {
                 let service = other.name.clone();
-                return Err(ServiceRefusal::Taken { address, service });
+                return Err(ServiceError::Taken { address, service });
             }
             if let Some((block, node)) = log.blocks().block_containing(service.network, address) {
                 let member = log.member_list().iter().find(|(id, _)| **id == node);
                 let node = member.map_or_else(|| node.to_string(), |(_, it)| it.name.to_string());
-                return Err(ServiceRefusal::Leased {
+                return Err(ServiceError::Leased {
                     address,
                     block,
                     node,
@@ -131,14 +131,14 @@ pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceRefusal>
     let entries: usize = others.iter().map(|it| it.facts.entries()).sum();
     (entries <= ServiceKey::MOST)
         .then_some(())
-        .ok_or(ServiceRefusal::Full)
+        .ok_or(ServiceError::Full)
 }
 
 /// What the leader asks of a block that a node claims.
-pub fn check_block(log: &ClusterState, network: Vni, block: IpNet) -> Result<(), ServiceRefusal> {
+pub fn check_block(log: &ClusterState, network: Vni, block: IpNet) -> Result<(), ServiceError> {
     let mut addresses = row::addresses(log.rows(), network);
     let within = addresses.find(|(address, _)| block.contains(address));
     within.map_or(Ok(()), |(address, service)| {
-        Err(ServiceRefusal::Taken { address, service })
+        Err(ServiceError::Taken { address, service })
     })
 }

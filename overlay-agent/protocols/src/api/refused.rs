@@ -6,28 +6,28 @@ use overlay_core::{
     key::epochs::EpochError,
     network::{networks::NetworkError, pool::PoolError},
     replicated::{
-        refusal::CommandRefusal,
-        row_error::{OwnedRefusal, RowRefusal, ServiceRefusal},
+        error::LogCommandError,
+        row_error::{OwnedSubnetError, RowWriteError, ServiceError},
     },
 };
 
 use super::{ApiError, Code};
 
-impl From<&CommandRefusal> for ApiError {
-    fn from(refusal: &CommandRefusal) -> Self {
+impl From<&LogCommandError> for ApiError {
+    fn from(refusal: &LogCommandError) -> Self {
         let code = match refusal {
-            CommandRefusal::NotInitialised => Code::NotMember,
-            CommandRefusal::Roster(refusal) => of_roster(refusal),
-            CommandRefusal::Network(refusal) => of_network(refusal),
-            CommandRefusal::Row(RowRefusal::Service(
-                ServiceRefusal::Name(_)
-                | ServiceRefusal::PortTwice(_)
-                | ServiceRefusal::TooManyPorts(_)
-                | ServiceRefusal::NotUsable { .. },
+            LogCommandError::NotInitialised => Code::NotMember,
+            LogCommandError::MemberList(refusal) => of_roster(refusal),
+            LogCommandError::Network(refusal) => of_network(refusal),
+            LogCommandError::Row(RowWriteError::Service(
+                ServiceError::Name(_)
+                | ServiceError::PortTwice(_)
+                | ServiceError::TooManyPorts(_)
+                | ServiceError::NotUsable { .. },
             ))
-            | CommandRefusal::Settings(_)
-            | CommandRefusal::Token(JoinTokenError::AlreadyExpired { .. })
-            | CommandRefusal::Epoch(EpochError::Interval { .. } | EpochError::TooSlow { .. }) => {
+            | LogCommandError::Settings(_)
+            | LogCommandError::Token(JoinTokenError::AlreadyExpired { .. })
+            | LogCommandError::Epoch(EpochError::Interval { .. } | EpochError::TooSlow { .. }) => {
                 Code::BadRequest
             }
             _ => Code::Conflict,
@@ -65,7 +65,7 @@ impl From<&EndpointError> for ApiError {
             EndpointError::Exposed(
                 ExposureError::NoGateway(_)
                 | ExposureError::PortTaken { .. }
-                | ExposureError::Owned(OwnedRefusal::Taken { .. }),
+                | ExposureError::Owned(OwnedSubnetError::Taken { .. }),
             ) => Code::Conflict,
             EndpointError::InvalidName(_)
             | EndpointError::Exposed(_)
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn refusals_keep_their_words_and_get_a_code() {
         let unknown = MemberListError::Unknown(NodeId::from_bytes([1; 16]));
-        let error = ApiError::from(&CommandRefusal::Roster(unknown));
+        let error = ApiError::from(&LogCommandError::MemberList(unknown));
         assert_eq!(error.code, Code::NotFound);
         assert_eq!(error.remedy, "list the nodes with `overlay node ls`");
         let managed = AttachPolicyError::Managed {
@@ -112,7 +112,7 @@ mod tests {
         let error = ApiError::from(&EndpointError::NotAllowed(managed));
         assert_eq!(error.code, Code::Forbidden);
         assert!(error.remedy.contains("--attachable"), "{error}");
-        let error = ApiError::from(&CommandRefusal::NotInitialised);
+        let error = ApiError::from(&LogCommandError::NotInitialised);
         assert_eq!(error.code, Code::NotMember);
     }
 }

@@ -8,7 +8,7 @@ use std::io::Cursor;
 use overlay_core::{
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
     },
     time::Timestamp,
 };
@@ -35,4 +35,4 @@ pub struct Proposal {
 
 /// The result of a log entry; `None` for the entries that openraft writes for itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applied(pub Option<Result<CommandOutcome, CommandRefusal>>);
+pub struct Applied(pub Option<Result<CommandOutcome, LogCommandError>>);

@@ -3,7 +3,7 @@
 use overlay_core::{
     control::member::{CommandProposalError, MemberRequestError},
     node,
-    replicated::refusal::CommandRefusal,
+    replicated::error::LogCommandError,
 };
 
 use crate::{
@@ -60,9 +60,9 @@ fn denied(refused: &CommandProposalError) -> ApiError {
     ApiError::from_error(Code::NotManager, refused)
 }
 
-fn log(refusal: &CommandRefusal) -> Code {
+fn log(refusal: &LogCommandError) -> Code {
     match refusal {
-        CommandRefusal::NotInitialised => Code::Unavailable,
+        LogCommandError::NotInitialised => Code::Unavailable,
         refusal if ApiError::from(refusal).code.is_input() => Code::BadRequest,
         _ => Code::Conflict,
     }

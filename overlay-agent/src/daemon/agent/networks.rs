@@ -13,7 +13,7 @@ use overlay_core::{
     },
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         state::ClusterState,
     },
     service::row::MADE_WITH,
@@ -114,7 +114,7 @@ impl NetworkApi {
                 Ok(outcome) => return Ok(outcome),
                 // This manager has not heard of that network yet.
                 Err(error) => match error.refusal() {
-                    Some(CommandRefusal::Network(NetworkError::Overlap { other, .. }))
+                    Some(LogCommandError::Network(NetworkError::Overlap { other, .. }))
                         if !taken.contains(other) =>
                     {
                         taken.push(*other);
@@ -201,7 +201,7 @@ impl NetworkApi {
             tries += 1;
             match error.refusal() {
                 // Nodes return addresses at any time, and the log of this manager may lag.
-                Some(CommandRefusal::Network(NetworkError::HasBlocks { blocks, .. }))
+                Some(LogCommandError::Network(NetworkError::HasBlocks { blocks, .. }))
                     if tries < TRIES =>
                 {
                     discard = *blocks;

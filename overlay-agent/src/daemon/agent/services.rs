@@ -9,8 +9,8 @@ use overlay_core::{
     network::networks::ClusterNetwork,
     replicated::{
         command::Command,
-        refusal::CommandRefusal,
-        row_error::{RowRefusal, ServiceRefusal},
+        error::LogCommandError,
+        row_error::{RowWriteError, ServiceError},
     },
     service::{
         decide,
@@ -117,8 +117,8 @@ impl ServiceApi {
                 break;
             };
             match error.refusal() {
-                Some(CommandRefusal::Row(RowRefusal::Service(
-                    ServiceRefusal::Taken { address, .. } | ServiceRefusal::Leased { address, .. },
+                Some(LogCommandError::Row(RowWriteError::Service(
+                    ServiceError::Taken { address, .. } | ServiceError::Leased { address, .. },
                 ))) if tries < TRIES && !request.addresses.contains(address) => {
                     used.insert(*address)
                 }
@@ -221,8 +221,10 @@ fn named(
     }
 }
 
-fn refused(refusal: ServiceRefusal) -> ApiError {
-    errors::propose(&CommandProposalError::Log(RowRefusal::from(refusal).into()))
+fn refused(refusal: ServiceError) -> ApiError {
+    errors::propose(&CommandProposalError::Log(
+        RowWriteError::from(refusal).into(),
+    ))
 }
 
 async fn write(running: &Node, write: RowWrite) -> Result<(), ApiError> {

@@ -24,7 +24,7 @@ use overlay_core::{
     network::blocks::AddressReleaseRequest,
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         state::ClusterState,
         view::ViewVersion,
     },
@@ -218,7 +218,7 @@ impl RequestHandler {
             Ok(it) => !self.decide(|handler| is_present(handler, &NodeId::of(&it.grant.key))),
             Err(refused) => matches!(
                 refused,
-                JoinAdmissionError::Log(CommandRefusal::Roster(
+                JoinAdmissionError::Log(LogCommandError::MemberList(
                     MemberListError::NameTaken { .. }
                         | MemberListError::AddressTaken { .. }
                         | MemberListError::ControlTaken { .. }
@@ -395,7 +395,7 @@ fn is_present(handler: &ControlHandler<'_>, node: &NodeId) -> bool {
 /// this one.
 fn not_in_log(refused: CommandProposalError) -> JoinAdmissionError {
     match refused {
-        CommandProposalError::Log(CommandRefusal::Token(refused)) => {
+        CommandProposalError::Log(LogCommandError::Token(refused)) => {
             JoinAdmissionError::Token(refused)
         }
         CommandProposalError::Log(refused) => JoinAdmissionError::Log(refused),

@@ -14,7 +14,7 @@ use overlay_core::{
     network::blocks::BlockError,
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         state::LogState,
     },
 };
@@ -120,7 +120,7 @@ impl Inner {
             };
             match written {
                 // A manager that has just begun to lead may not have applied all that was decided before.
-                Err(CommandProposalError::Log(CommandRefusal::Block(BlockError::Taken {
+                Err(CommandProposalError::Log(LogCommandError::Block(BlockError::Taken {
                     ..
                 }))) if attempts < ATTEMPTS && matches!(command, Command::LeaseBlock { .. }) => {
                     sleep(self.setup.timing.heartbeat).await;

@@ -20,7 +20,7 @@ use overlay_core::{
     },
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         view::ViewVersion,
     },
 };
@@ -136,7 +136,7 @@ impl AddressLeaser {
                 Err(error) => error,
             };
             let step = match error.refusal() {
-                Some(CommandRefusal::Block(refusal)) => self
+                Some(LogCommandError::Block(refusal)) => self
                     .machine
                     .look(|member| search.on_lease_rejected(member, &command, refusal)),
                 // The view shows whether there is a lease. A command that is proposed twice is in the log once.

@@ -24,7 +24,7 @@ use overlay_core::{
     key::{rotation::RotationDigest, schedule::EpochSecrets},
     replicated::{
         command::{Command, CommandOutcome},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         view::{ClusterView, ViewUpdate, ViewUpdateError, ViewVersion},
     },
 };
@@ -102,7 +102,7 @@ pub enum UpstreamError {
 
 impl UpstreamError {
     /// Why the log refuses the command that was proposed.
-    pub fn refusal(&self) -> Option<&CommandRefusal> {
+    pub fn refusal(&self) -> Option<&LogCommandError> {
         match self {
             Self::Refused(refused) => match &**refused {
                 MemberRequestError::Proposal(CommandProposalError::Log(refusal)) => Some(refusal),

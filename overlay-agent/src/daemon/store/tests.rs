@@ -36,7 +36,7 @@ use overlay_core::{
     },
     replicated::{
         command::{Command, CommandOutcome, Genesis},
-        refusal::CommandRefusal,
+        error::LogCommandError,
         state::LogState,
     },
     secret::Secret,
@@ -251,7 +251,7 @@ async fn a_manager_that_restarts_has_the_state_of_before() {
     ));
     assert!(matches!(
         write(genesis()).await,
-        Some(Err(CommandRefusal::Initialised { .. }))
+        Some(Err(LogCommandError::AlreadyInitialised { .. }))
     ));
     write(settings(2)).await;
     raft.trigger().snapshot().await.expect("asked for");

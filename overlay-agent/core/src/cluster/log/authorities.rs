@@ -363,8 +363,8 @@ mod tests {
         },
         replicated::{
             command::Command,
+            error::LogCommandError,
             issue::IssueError,
-            refusal::CommandRefusal,
             samples::{CLUSTER, apply, authority, founded, join, key, node, now, tokens},
             state::{ClusterState, LogState},
             view::{ClusterView, ViewUpdate, ViewUpdateError},
@@ -407,7 +407,7 @@ mod tests {
 
     fn apply_error(state: &LogState, at: u64, command: Command) -> RootRotationError {
         match state.clone().apply(now(at), command) {
-            Err(CommandRefusal::Authority(error)) => error,
+            Err(LogCommandError::Authority(error)) => error,
             other => panic!("{other:?}"),
         }
     }

@@ -179,7 +179,7 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
-    use crate::{cluster::rows::RowValue, replicated::row_error::RowRefusal};
+    use crate::{cluster::rows::RowValue, replicated::row_error::RowWriteError};
 
     #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
     #[serde(default)]
@@ -245,7 +245,7 @@ mod tests {
             &text_value(&"x".repeat(MAX_VALUE_LEN)),
         );
         let error = write(&mut rows, 1, long, |_| true).expect_err("too long");
-        let message = RowRefusal::from(error).to_string();
+        let message = RowWriteError::from(error).to_string();
         assert!(message.contains("shorten"), "{message}");
         for n in 0..MAX_ROWS {
             let change = RowWrite::set(&rows, RowSubject::Cluster, &n.to_string(), &text_value(""));

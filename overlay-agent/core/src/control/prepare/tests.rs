@@ -208,7 +208,7 @@ fn two_nodes_can_swap_addresses() {
             .member_list()
             .iter()
             .map(|(_, member)| member.contact.control);
-        Ok::<_, CommandRefusal>(all.collect::<Vec<_>>())
+        Ok::<_, LogCommandError>(all.collect::<Vec<_>>())
     };
     let rejected = renew(2, 3, &[1, 3]).expect_err("node 3 is there");
     assert!(

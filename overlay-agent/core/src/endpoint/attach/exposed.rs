@@ -11,7 +11,7 @@ use crate::{
     diagnostic::REMEDY,
     endpoint::owned,
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    replicated::row_error::{MAX_OWNED, OwnedRefusal},
+    replicated::row_error::{MAX_OWNED_SUBNETS, OwnedSubnetError},
 };
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum ExposureError {
     #[error("{what} needs {family}, but the network has no {family} subnet{REMEDY}omit it")]
     Family { what: String, family: Family },
     #[error(transparent)]
-    Owned(#[from] OwnedRefusal),
+    Owned(#[from] OwnedSubnetError),
 }
 
 impl LocalEndpoints {
@@ -78,8 +78,8 @@ impl LocalEndpoints {
         request: &EndpointRequest,
     ) -> Result<(), ExposureError> {
         let owns: &[IpNet] = &request.exposed.owns;
-        if owns.len() > MAX_OWNED {
-            return Err(OwnedRefusal::TooMany.into());
+        if owns.len() > MAX_OWNED_SUBNETS {
+            return Err(OwnedSubnetError::TooMany.into());
         }
         for (index, &subnet) in owns.iter().enumerate() {
             owned::check_subnet(subnet, [network])?;
@@ -88,7 +88,7 @@ impl LocalEndpoints {
             for (holder, owns) in others.chain([(&request.name, &owns[..index])]) {
                 if let Some(&other) = owns.iter().find(|other| nets_overlap(other, &subnet)) {
                     let owner = format!("endpoint {holder}");
-                    return Err(OwnedRefusal::Taken {
+                    return Err(OwnedSubnetError::Taken {
                         subnet,
                         other,
                         owner,

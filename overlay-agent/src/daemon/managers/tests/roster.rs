@@ -9,7 +9,7 @@ use overlay_core::{
         raft::{RaftPayload, RaftRequest},
     },
     key::epochs::RotationPhase,
-    replicated::{command::Command, refusal::CommandRefusal, state::LogState},
+    replicated::{command::Command, error::LogCommandError, state::LogState},
 };
 use overlay_ebpf::abi::PeerIndex;
 use tokio::time::sleep;
@@ -114,7 +114,7 @@ async fn a_leader_that_is_demoted_hands_over_first() {
     let last = world.try_propose(role(other, Role::Worker)).await;
     assert!(matches!(
         last,
-        Err(CommandProposalError::Log(CommandRefusal::Roster(
+        Err(CommandProposalError::Log(LogCommandError::MemberList(
             MemberListError::LastManager { .. }
         )))
     ));

@@ -15,13 +15,13 @@ use crate::{
         blocks::BlockError,
         networks::{AttachPolicyError, NetworkError},
     },
-    replicated::row_error::RowRefusal,
+    replicated::row_error::RowWriteError,
     time::Timestamp,
 };
 
 /// Why a command is refused. Every manager refuses it with the same words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum CommandRefusal {
+pub enum LogCommandError {
     /// There is no cluster in the log.
     #[error(
         "there is no cluster yet{REMEDY}create one with `overlay init`, or join an existing \
@@ -33,7 +33,7 @@ pub enum CommandRefusal {
         "cluster {cluster} already exists on these managers{REMEDY}leave that cluster first, or \
          join it instead"
     )]
-    Initialised { cluster: ClusterId },
+    AlreadyInitialised { cluster: ClusterId },
     /// The clock of the leader is far ahead of the log, because it is wrong or the cluster was off
     /// for long.
     #[error(
@@ -43,7 +43,7 @@ pub enum CommandRefusal {
     )]
     ClockAhead { clock: Timestamp, log: Timestamp },
     #[error(transparent)]
-    Roster(#[from] MemberListError),
+    MemberList(#[from] MemberListError),
     #[error(transparent)]
     Token(#[from] JoinTokenError),
     #[error(transparent)]
@@ -83,5 +83,5 @@ pub enum CommandRefusal {
         broken: AttachPolicyError,
     },
     #[error(transparent)]
-    Row(#[from] RowRefusal),
+    Row(#[from] RowWriteError),
 }
