@@ -447,7 +447,7 @@ impl Cluster {
     /// What node 1 is told.
     fn view(&self) -> Result<ClusterView> {
         let log = self.state.cluster().context("a cluster")?;
-        match log.update(&key(1).node_id(), None)? {
+        match log.view_update(&key(1).node_id(), None)? {
             ViewUpdate::Full(view) => Ok(*view),
             ViewUpdate::Delta(_) => bail!("a whole view was asked for"),
         }

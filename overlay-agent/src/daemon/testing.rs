@@ -96,7 +96,7 @@ pub fn apply_at(state: &mut LogState, at: Timestamp, command: Command) -> Comman
 
 /// What node `n` is told.
 pub fn view(state: &LogState, n: u8) -> ClusterView {
-    match state.cluster().unwrap().update(&node(n), None) {
+    match state.cluster().unwrap().view_update(&node(n), None) {
         Ok(ViewUpdate::Full(view)) => *view,
         other => panic!("{other:?}"),
     }

@@ -103,10 +103,10 @@ impl World {
             return;
         };
         let newest = self.managers.cluster().version();
-        let seen = match state.update(&id, Some(have)) {
+        let seen = match state.view_update(&id, Some(have)) {
             Ok(update) => match member.update_view(update, now, &mut self.rng) {
                 Err(ViewUpdateError::Gap { .. }) => {
-                    let whole = state.update(&id, None).expect("it takes part");
+                    let whole = state.view_update(&id, None).expect("it takes part");
                     member.update_view(whole, now, &mut self.rng).is_ok()
                 }
                 taken => taken.is_ok(),

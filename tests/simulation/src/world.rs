@@ -355,7 +355,7 @@ impl World {
 
     /// The view that a node gets when it joins.
     fn give_view(&mut self, number: usize) {
-        let update = self.cluster().update(&self.hosts[number].id, None);
+        let update = self.cluster().view_update(&self.hosts[number].id, None);
         let Ok(ViewUpdate::Full(view)) = update else {
             panic!("host {number} has no view");
         };

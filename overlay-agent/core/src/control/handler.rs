@@ -159,7 +159,8 @@ impl<'a> ControlHandler<'a> {
             .member_list()
             .present_member(&node)
             .map_err(member_list_error)?;
-        let ViewUpdate::Full(mut view) = log.update(&node, None).map_err(member_list_error)? else {
+        let ViewUpdate::Full(mut view) = log.view_update(&node, None).map_err(member_list_error)?
+        else {
             unreachable!("who has nothing gets the whole view");
         };
         if !view.rows.is_empty() {
@@ -239,7 +240,7 @@ impl<'a> ControlHandler<'a> {
         match request {
             MemberRequest::PullView { have } => {
                 let update = log?
-                    .update(&caller.node, have)
+                    .view_update(&caller.node, have)
                     .map_err(MemberRequestError::MemberList)?;
                 Ok(RequestDecision::Respond(MemberResponse::View(update)))
             }
@@ -276,7 +277,7 @@ impl<'a> ControlHandler<'a> {
                     return Ok(RequestDecision::Wait(have));
                 }
                 let update = log
-                    .update(&caller.node, Some(have))
+                    .view_update(&caller.node, Some(have))
                     .map_err(MemberRequestError::MemberList)?;
                 Ok(RequestDecision::Respond(MemberResponse::View(update)))
             }

@@ -584,7 +584,7 @@ mod tests {
             .unwrap()
             .clone();
         let (address, length) = first.addresses[0];
-        assert!(view.leased(&view.node, vni(BLUE), address));
+        assert!(view.is_leased_to(&view.node, vni(BLUE), address));
         assert_eq!(length, 16);
         assert_ne!(first.addresses, second.addresses);
         match address {

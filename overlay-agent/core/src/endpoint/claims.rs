@@ -198,7 +198,7 @@ pub fn validate_claims(
                 .any(|subnet| subnet.is_usable(address));
             match usable {
                 false => Some(RejectionReason::NotUsable(address)),
-                true if view.leased(&owner, vni, address) => None,
+                true if view.is_leased_to(&owner, vni, address) => None,
                 // Its block is being split, or the managers were restored: it claims the address anew.
                 true if previous.has_address(&owner, &endpoint, address)
                     && !is_leased(view, vni, address) =>

@@ -101,7 +101,7 @@ impl LocalEndpoints {
                 let is_reserved = self
                     .reservations()
                     .any(|it| (it.vni, it.address) == (vni, address));
-                let is_leased_here = view.leased(&view.node, vni, address) && !is_reserved;
+                let is_leased_here = view.is_leased_to(&view.node, vni, address) && !is_reserved;
                 let is_free =
                     || !is_leased(view, vni, address) && holder(&view.rows, vni, address).is_none();
                 (is_leased_here || is_free()).then_some(address)

@@ -101,7 +101,7 @@ impl NodeMachine {
         // A node names its own endpoints alone.
         aliases.retain(|(owner, alias)| {
             let mut addresses = alias.addresses.iter();
-            addresses.all(|address| self.view.leased(owner, alias.vni, *address))
+            addresses.all(|address| self.view.is_leased_to(owner, alias.vni, *address))
         });
         // While members are updated, a name may be told in both ways.
         aliases.sort_unstable();

@@ -16,10 +16,10 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) -> Result<(), ViewUpdateError> {
-        let members_changed = update.tells_of_members();
-        let leases_changed = update.tells_of_leases();
-        let rows_changed = update.tells_of_rows();
-        self.view.take(update)?;
+        let members_changed = update.affects_members_or_networks();
+        let leases_changed = update.affects_leases();
+        let rows_changed = update.affects_rows();
+        self.view.apply(update)?;
         if members_changed {
             self.sync_members(now);
         } else if leases_changed {

@@ -487,17 +487,17 @@ fn pull(
     view: &mut Option<ClusterView>,
     id: &NodeId,
 ) -> Result<(), TestCaseError> {
-    let Ok(update) = cluster.update(id, view.as_ref().map(|view| view.version)) else {
+    let Ok(update) = cluster.view_update(id, view.as_ref().map(|view| view.version)) else {
         *view = None;
         return Ok(());
     };
     let update = ViewUpdate::decode(&update.encode()).expect("decodes");
     match (view.as_mut(), update) {
-        (Some(view), update) => view.take(update).expect("fits"),
+        (Some(view), update) => view.apply(update).expect("fits"),
         (None, ViewUpdate::Full(whole)) => *view = Some(*whole),
         (None, ViewUpdate::Delta(delta)) => panic!("{delta:?}"),
     }
-    let Ok(ViewUpdate::Full(whole)) = cluster.update(id, None) else {
+    let Ok(ViewUpdate::Full(whole)) = cluster.view_update(id, None) else {
         panic!("the whole view");
     };
     prop_assert_eq!(view.as_ref(), Some(&*whole));
@@ -748,7 +748,7 @@ fn a_thousand_nodes_fit_a_small_snapshot_and_view_and_a_change_a_small_differenc
     let cluster = state.cluster().expect("a cluster");
     let update = |have| {
         cluster
-            .update(&node(1), have)
+            .view_update(&node(1), have)
             .expect("a member")
             .encode()
             .len()

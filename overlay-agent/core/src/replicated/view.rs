@@ -59,7 +59,7 @@ pub struct ViewPeer {
 }
 
 impl ViewPeer {
-    fn of(member: &ClusterMember) -> Option<Self> {
+    fn from_member(member: &ClusterMember) -> Option<Self> {
         member.is_present().then(|| Self {
             index: member.index,
             name: member.name.clone(),
@@ -187,7 +187,7 @@ impl From<Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>> for ViewUpdat
 
 impl ViewUpdate {
     /// Whether the update changes nodes or networks.
-    pub fn tells_of_members(&self) -> bool {
+    pub fn affects_members_or_networks(&self) -> bool {
         match self {
             Self::Full(_) => true,
             Self::Delta(delta) => !(delta.peers.is_empty() && delta.networks.is_empty()),
@@ -195,7 +195,7 @@ impl ViewUpdate {
     }
 
     /// Whether the update changes rows, which also end with their network.
-    pub fn tells_of_rows(&self) -> bool {
+    pub fn affects_rows(&self) -> bool {
         match self {
             Self::Full(_) => true,
             Self::Delta(delta) => !(delta.rows.is_empty() && delta.networks.is_empty()),
@@ -203,7 +203,7 @@ impl ViewUpdate {
     }
 
     /// Whether the update changes who may have which address.
-    pub fn tells_of_leases(&self) -> bool {
+    pub fn affects_leases(&self) -> bool {
         match self {
             Self::Full(_) => true,
             Self::Delta(delta) => !delta.leases.is_empty(),
@@ -260,7 +260,7 @@ impl ClusterState {
     }
 
     /// The update for `node`, which must take part. `have` is the version that it has.
-    pub fn update(
+    pub fn view_update(
         &self,
         node: &NodeId,
         have: Option<ViewVersion>,
@@ -274,7 +274,7 @@ impl ClusterState {
     }
 
     /// Whether the node sees what a row belongs to, and reads rows.
-    fn sees(&self, member: &ClusterMember, of: &RowSubject) -> bool {
+    fn can_see(&self, member: &ClusterMember, of: &RowSubject) -> bool {
         let sees = match of {
             RowSubject::Network(vni) => {
                 let network = self.networks().get(*vni);
@@ -286,12 +286,12 @@ impl ClusterState {
     }
 
     /// Those of the rows that the node may read.
-    fn readable<'a>(
+    fn readable_rows<'a>(
         &self,
         member: &ClusterMember,
         rows: impl Iterator<Item = (&'a RowKey, &'a Row)>,
     ) -> impl Iterator<Item = (RowKey, Row)> {
-        rows.filter(|(key, row)| row.readers == RowReaders::Nodes && self.sees(member, &key.of))
+        rows.filter(|(key, row)| row.readers == RowReaders::Nodes && self.can_see(member, &key.of))
             .map(|(key, row)| (key.clone(), row.clone()))
     }
 
@@ -319,18 +319,18 @@ impl ClusterState {
             peers: self
                 .member_list()
                 .iter()
-                .filter_map(|(id, member)| Some((*id, ViewPeer::of(member)?)))
+                .filter_map(|(id, member)| Some((*id, ViewPeer::from_member(member)?)))
                 .collect(),
             networks,
             leases,
             epochs: self.epochs_view(),
             settings: self.settings().clone(),
-            rows: self.readable(member, self.rows().iter()).collect(),
+            rows: self.readable_rows(member, self.rows().iter()).collect(),
         }
     }
 
     /// The blocks of `holder` in the networks that a node with these labels may host.
-    fn leases(&self, holder: &NodeId, labels: &Labels) -> Leases {
+    fn visible_leases(&self, holder: &NodeId, labels: &Labels) -> Leases {
         let mut leases = self.blocks().held_by(holder);
         leases.retain(|vni, _| {
             let network = self.networks().get(*vni);
@@ -373,14 +373,14 @@ impl ClusterState {
         };
         // The node forgets the rows of nodes and networks that have changed: one may have ended, and another begun.
         let all_of = |delta: &mut Delta, of| {
-            let rows = self.readable(member, rows::log::for_subject(self.rows(), of));
+            let rows = self.readable_rows(member, rows::log::for_subject(self.rows(), of));
             delta.rows.extend(rows.map(|(key, row)| (key, Some(row))));
         };
         for change in changes {
             match change {
                 LogChange::Member(id) if id == *node => return None,
                 LogChange::Member(id) => {
-                    let peer = self.member_list().get(&id).and_then(ViewPeer::of);
+                    let peer = self.member_list().get(&id).and_then(ViewPeer::from_member);
                     delta.peers.insert(id, peer);
                     all_of(&mut delta, RowSubject::Node(id));
                 }
@@ -391,13 +391,13 @@ impl ClusterState {
                     all_of(&mut delta, RowSubject::Network(vni));
                 }
                 LogChange::Blocks(id) => {
-                    let leases = self.leases(&id, &member.labels);
+                    let leases = self.visible_leases(&id, &member.labels);
                     delta.leases.insert(id, leases);
                 }
                 LogChange::Epochs => delta.epochs = Some(self.epochs_view()),
                 LogChange::Settings => delta.settings = Some(self.settings().clone()),
                 LogChange::Trust => delta.trust = Some(self.trust().clone()),
-                LogChange::Row { key, told } if told && self.sees(member, &key.of) => {
+                LogChange::Row { key, told } if told && self.can_see(member, &key.of) => {
                     let row = self.rows().get(&key);
                     let row = row.filter(|row| row.readers == RowReaders::Nodes).cloned();
                     delta.rows.insert(key, row);
@@ -422,7 +422,7 @@ impl ClusterView {
     }
 
     /// Whether the log leased `address` of a network to `holder`.
-    pub fn leased(&self, holder: &NodeId, network: Vni, address: IpAddr) -> bool {
+    pub fn is_leased_to(&self, holder: &NodeId, network: Vni, address: IpAddr) -> bool {
         self.leases
             .get(holder)
             .and_then(|leases| leases.get(&network))
@@ -430,7 +430,7 @@ impl ClusterView {
     }
 
     /// Applies an update. A refused update changes nothing.
-    pub fn take(&mut self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
+    pub fn apply(&mut self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
         let known = self.version;
         self.check_roots(&update)?;
         match update {
@@ -457,7 +457,7 @@ impl ClusterView {
                 known,
             }),
             ViewUpdate::Delta(delta) => {
-                self.take_delta(*delta);
+                self.apply_delta(*delta);
                 Ok(())
             }
         }
@@ -478,7 +478,7 @@ impl ClusterView {
         }
     }
 
-    fn take_delta(&mut self, delta: Delta) {
+    fn apply_delta(&mut self, delta: Delta) {
         let Delta {
             from: _,
             to,
@@ -501,23 +501,23 @@ impl ClusterView {
             RowSubject::Network(vni) => !networks.contains_key(vni),
             RowSubject::Cluster | RowSubject::Endpoint { .. } => true,
         });
-        replace(&mut self.peers, peers);
-        replace(&mut self.networks, networks);
+        apply_map_changes(&mut self.peers, peers);
+        apply_map_changes(&mut self.networks, networks);
         let leases = leases
             .into_iter()
             .map(|(node, leases)| (node, (!leases.is_empty()).then_some(leases)));
-        replace(&mut self.leases, leases.collect());
+        apply_map_changes(&mut self.leases, leases.collect());
         if let Some(epochs) = epochs {
             self.epochs = epochs;
         }
         if let Some(settings) = settings {
             self.settings = settings;
         }
-        replace(&mut self.rows, rows);
+        apply_map_changes(&mut self.rows, rows);
     }
 }
 
-fn replace<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>) {
+fn apply_map_changes<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>) {
     for (key, value) in changes {
         match value {
             Some(value) => {
@@ -560,10 +560,10 @@ mod tests {
 
     fn update(state: &LogState, n: u8, have: Option<ViewVersion>) -> ViewUpdate {
         let cluster = state.cluster().expect("a cluster");
-        cluster.update(&node(n), have).expect("an update")
+        cluster.view_update(&node(n), have).expect("an update")
     }
 
-    fn whole(state: &LogState, n: u8) -> ClusterView {
+    fn full_view(state: &LogState, n: u8) -> ClusterView {
         match update(state, n, None) {
             ViewUpdate::Full(view) => *view,
             ViewUpdate::Delta(delta) => panic!("{delta:?}"),
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_sees_peers_its_networks_and_whose_addresses_there_are() {
+    fn view_has_peers_and_only_permitted_networks_and_leases() {
         let mut state = founded();
         join(&mut state, 2);
         join(&mut state, 3);
@@ -589,7 +589,7 @@ mod tests {
             labels,
         };
         apply(&mut state, 0, command);
-        let vni = whole(&state, 2)
+        let vni = full_view(&state, 2)
             .networks
             .into_keys()
             .next()
@@ -601,24 +601,27 @@ mod tests {
             known: 0,
         };
         apply(&mut state, 0, command);
-        let (second, third) = (whole(&state, 2), whole(&state, 3));
+        let (second, third) = (full_view(&state, 2), full_view(&state, 3));
         assert_eq!((second.peers.len(), third.peers.len()), (3, 3));
         assert_eq!((second.networks.len(), third.networks.len()), (2, 1));
         assert_eq!((second.blocks().len(), third.blocks().len()), (1, 0));
         assert!(third.leases.is_empty(), "of a network that it may not host");
         let block = second.blocks()[&vni][0];
-        assert!(second.leased(&node(2), vni, block.addr()));
-        assert!(!second.leased(&node(3), vni, block.addr()));
-        assert!(!third.leased(&node(2), vni, block.addr()));
-        let stranger = state.cluster().expect("a cluster").update(&node(9), None);
+        assert!(second.is_leased_to(&node(2), vni, block.addr()));
+        assert!(!second.is_leased_to(&node(3), vni, block.addr()));
+        assert!(!third.is_leased_to(&node(2), vni, block.addr()));
+        let stranger = state
+            .cluster()
+            .expect("a cluster")
+            .view_update(&node(9), None);
         assert!(stranger.is_err());
     }
 
     #[test]
-    fn a_difference_is_small_and_leads_to_the_whole() {
+    fn delta_is_minimal_and_reproduces_the_full_view() {
         let mut state = founded();
         join(&mut state, 2);
-        let mut view = whole(&state, 2);
+        let mut view = full_view(&state, 2);
         join(&mut state, 3);
         apply(
             &mut state,
@@ -634,16 +637,16 @@ mod tests {
             ViewUpdate::Full(view) => panic!("{view:?}"),
         }
         let update = ViewUpdate::decode(&update.encode()).expect("decodes");
-        view.take(update.clone()).expect("fits");
-        assert_eq!(view, whole(&state, 2));
+        view.apply(update.clone()).expect("fits");
+        assert_eq!(view, full_view(&state, 2));
         assert!(matches!(
-            view.take(update),
+            view.apply(update),
             Err(ViewUpdateError::Gap { .. })
         ));
     }
 
     #[test]
-    fn a_restored_state_is_newer_and_shown_whole() {
+    fn restored_state_is_sent_as_a_newer_full_view() {
         let mut state = founded();
         join(&mut state, 2);
         let backup = state.clone();
@@ -652,7 +655,7 @@ mod tests {
             0,
             Command::CreateNetwork(network("a", "10.0.1.0/24")),
         );
-        let mut view = whole(&state, 2);
+        let mut view = full_view(&state, 2);
         let mut restored = backup.clone();
         let command = Command::Restore {
             next: epoch(1, 2),
@@ -661,10 +664,10 @@ mod tests {
         apply(&mut restored, 0, command);
         let update = update(&restored, 2, Some(view.version));
         assert!(matches!(update, ViewUpdate::Full(_)));
-        view.take(update).expect("newer");
-        let older = ViewUpdate::Full(Box::new(whole(&backup, 2)));
+        view.apply(update).expect("newer");
+        let older = ViewUpdate::Full(Box::new(full_view(&backup, 2)));
         assert!(matches!(
-            view.take(older),
+            view.apply(older),
             Err(ViewUpdateError::Stale { .. })
         ));
     }

@@ -526,7 +526,7 @@ pub(super) fn keep(
 /// The view of the node with this key.
 pub(super) fn view_of(state: &LogState, key: &NodeKey) -> Result<ClusterView, ApiError> {
     let node = key.node_id();
-    let updated = state.cluster().map(|log| log.update(&node, None));
+    let updated = state.cluster().map(|log| log.view_update(&node, None));
     match updated {
         Some(Ok(ViewUpdate::Full(view))) => Ok(*view),
         Some(Err(refusal)) => Err(ApiError::conflict(&refusal)),

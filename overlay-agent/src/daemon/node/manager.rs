@@ -187,7 +187,7 @@ impl ManagerPart {
         });
         managers.with_log(|log| {
             let log = log.ok_or(StartError::EmptyLog)?;
-            match log.update(&view.node, None)? {
+            match log.view_update(&view.node, None)? {
                 ViewUpdate::Full(view) => Ok(Some(*view)),
                 ViewUpdate::Delta(_) => unreachable!("who has nothing gets the whole view"),
             }

@@ -432,7 +432,7 @@ async fn freshen(view: &mut ClusterView, upstream: &Upstream) {
         };
         match timeout(left, pulled).await {
             Ok(Ok(update)) => {
-                if view.take(update).is_ok() {
+                if view.apply(update).is_ok() {
                     return;
                 }
             }

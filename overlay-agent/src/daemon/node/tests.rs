@@ -242,7 +242,7 @@ impl Log {
 
     fn view(&self, node: NodeId) -> ClusterView {
         let state = self.state.read().unwrap();
-        match state.cluster().unwrap().update(&node, None).unwrap() {
+        match state.cluster().unwrap().view_update(&node, None).unwrap() {
             ViewUpdate::Full(view) => *view,
             ViewUpdate::Delta(_) => panic!("who has nothing gets the whole view"),
         }

@@ -428,7 +428,7 @@ mod tests {
     }
 
     fn full_view(state: &LogState) -> ClusterView {
-        match cluster(state).update(&node(1), None) {
+        match cluster(state).view_update(&node(1), None) {
             Ok(ViewUpdate::Full(view)) => *view,
             other => panic!("{other:?}"),
         }
@@ -562,10 +562,10 @@ mod tests {
         let mut state = founded();
         let mut view = full_view(&state);
         apply(&mut state, 0, introduce(1, 2));
-        let delta = cluster(&state).update(&node(1), Some(view.version));
+        let delta = cluster(&state).view_update(&node(1), Some(view.version));
         let delta = delta.expect("an update");
         assert!(matches!(&delta, ViewUpdate::Delta(delta) if delta.trust.is_some()));
-        view.take(delta).expect("fits");
+        view.apply(delta).expect("fits");
         assert_eq!(view, full_view(&state));
         assert_eq!(view.trust.roots().len(), 2);
 
@@ -576,7 +576,7 @@ mod tests {
         let mut forged = view.clone();
         forged.trust = foreign;
         let before = view.clone();
-        let result = view.take(ViewUpdate::Full(Box::new(forged)));
+        let result = view.apply(ViewUpdate::Full(Box::new(forged)));
         assert!(matches!(result, Err(ViewUpdateError::ForeignRoots { .. })));
         assert_eq!(view, before);
     }

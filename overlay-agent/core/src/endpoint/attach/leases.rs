@@ -129,7 +129,7 @@ fn return_block_command(view: &ClusterView, network: Vni, block: IpNet) -> Comma
 /// Whether any node has a lease of the address.
 pub fn is_leased(view: &ClusterView, vni: Vni, address: IpAddr) -> bool {
     let mut holders = view.leases.keys();
-    holders.any(|holder| view.leased(holder, vni, address))
+    holders.any(|holder| view.is_leased_to(holder, vni, address))
 }
 
 /// Whether most of the network is free.

@@ -401,7 +401,7 @@ proptest! {
             prop_assert!(after.endpoints().any(|kept| kept == (owner, endpoint)));
         }
         for (owner, endpoint) in after.endpoints() {
-            prop_assert!(endpoint.ips.iter().all(|ip| view().leased(owner, endpoint.vni, *ip)));
+            prop_assert!(endpoint.ips.iter().all(|ip| view().is_leased_to(owner, endpoint.vni, *ip)));
         }
     }
 

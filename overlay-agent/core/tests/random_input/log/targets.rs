@@ -84,7 +84,7 @@ pub fn snapshot(bytes: &[u8]) -> bool {
     if let Some(cluster) = state.cluster() {
         let _ = cluster.epochs().due_action(NOW);
         for (node, _) in cluster.member_list().iter() {
-            let _ = cluster.update(node, None);
+            let _ = cluster.view_update(node, None);
         }
     }
     for command in setup_commands() {
@@ -103,7 +103,7 @@ pub fn view(bytes: &[u8]) -> bool {
     assert_eq!(ViewUpdate::decode(&update.encode()).as_ref(), Ok(&update));
     let original = full_view(&STATE);
     let mut updated = original.clone();
-    if let Err(error) = updated.take(update) {
+    if let Err(error) = updated.apply(update) {
         assert!(!error.to_string().is_empty());
         assert_eq!(updated, original);
     }
@@ -111,7 +111,7 @@ pub fn view(bytes: &[u8]) -> bool {
 }
 
 fn full_view(state: &LogState) -> ClusterView {
-    match cluster(state).update(&node(2), None) {
+    match cluster(state).view_update(&node(2), None) {
         Ok(ViewUpdate::Full(view)) => *view,
         other => panic!("{other:?}"),
     }
@@ -282,7 +282,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
         applicant: applicant(3),
     };
     later.apply(NOW, join).expect("joins");
-    let delta = cluster(&later).update(&node(2), Some(version));
+    let delta = cluster(&later).view_update(&node(2), Some(version));
     seeds.push(("log_view_delta".into(), delta.expect("a member").encode()));
 
     let mut contact = applicant(2).contact;
@@ -296,7 +296,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     seeds.push(("log_command_rows".into(), write.encode().to_vec()));
     later.apply(NOW, write).expect("fits");
     seeds.push(("log_snapshot_rows".into(), later.encode().to_vec()));
-    let update = |have| cluster(&later).update(&node, have).expect("a member");
+    let update = |have| cluster(&later).view_update(&node, have).expect("a member");
     seeds.push(("log_view_rows".into(), update(None).encode()));
     seeds.push(("log_view_rows_delta".into(), update(Some(version)).encode()));
     seeds
