@@ -383,7 +383,7 @@ impl Cluster {
     fn join(&mut self, number: u32) -> Result<()> {
         let log = self.state.cluster().context("a cluster")?;
         let command = Command::Join {
-            token: log.token(Role::Worker).hash(log.id()),
+            token: log.join_token(Role::Worker).hash(log.id()),
             applicant: JoinCandidate {
                 key: MemberKey::new(key(number).public().to_bytes())?,
                 name: NodeName::new(format!("node-{number}"))?,

@@ -304,7 +304,7 @@ mod tests {
             let log = state.cluster().unwrap();
             let (validity, now) = (Validity::default(), self.now());
             let certificate = log
-                .issue(&key.public(), role, &validity, now, &mut rng(7))
+                .issue_certificate(&key.public(), role, &validity, now, &mut rng(7))
                 .map_err(|error| error.to_string())?;
             Ok(RenewedCertificate {
                 certificate,

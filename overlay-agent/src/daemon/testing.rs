@@ -106,7 +106,7 @@ pub fn view(state: &LogState, n: u8) -> ClusterView {
 pub fn join(state: &mut LogState, n: u8) {
     let cluster = state.cluster().unwrap();
     let command = Command::Join {
-        token: cluster.token(Role::Worker).hash(cluster.id()),
+        token: cluster.join_token(Role::Worker).hash(cluster.id()),
         applicant: JoinCandidate {
             key: MemberKey::new(key(n).public().to_bytes()).unwrap(),
             name: name(n),

@@ -104,7 +104,7 @@ pub fn read(
     let state = backup.open(key, wanted).map_err(in_file(path))?;
     Ok(Restored {
         cluster: backup.cluster,
-        made: backup.made,
+        made: backup.created_at,
         state,
     })
 }

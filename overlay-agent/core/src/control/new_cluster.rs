@@ -199,7 +199,7 @@ mod tests {
             labels: Labels::default(),
         };
         for role in Role::ALL {
-            let text = cluster.token(role).to_text();
+            let text = cluster.join_token(role).to_text();
             let join = JoinParams::new(&text, joiner.clone(), now(1)).expect("joins");
             let handler = ControlHandler {
                 local_node: first.node_id(),
@@ -215,7 +215,7 @@ mod tests {
             let mut state = state.clone();
             let command = accepted.command.expect("a new node");
             state.apply(now(1), command).expect("joins");
-            let issued = state.cluster().expect("a cluster").issue(
+            let issued = state.cluster().expect("a cluster").issue_certificate(
                 &accepted.grant.key,
                 role,
                 &Validity::default(),
@@ -231,7 +231,7 @@ mod tests {
         ));
         let mut without_vteps = joiner;
         without_vteps.contact.vteps = Default::default();
-        let text = cluster.token(Role::Worker).to_text();
+        let text = cluster.join_token(Role::Worker).to_text();
         assert!(matches!(
             JoinParams::new(&text, without_vteps, now(1)),
             Err(JoinRequestError::Contact(_))

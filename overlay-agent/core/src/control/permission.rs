@@ -105,7 +105,7 @@ fn required_permission(command: &Command) -> (CommandKind, PermissionScope) {
         Command::Restore { .. } => (CommandKind::RestoreState, Host),
         Command::ConfirmTime => (CommandKind::ConfirmTime, Cluster),
         Command::Join { .. } => (CommandKind::AdmitNode, Cluster),
-        Command::Renew { node, .. } => (CommandKind::ChangeContact, Own(*node)),
+        Command::SetContact { node, .. } => (CommandKind::ChangeContact, Own(*node)),
         Command::Leave { node } => (CommandKind::Leave, Own(*node)),
         Command::Rename { .. }
         | Command::SetRole { .. }

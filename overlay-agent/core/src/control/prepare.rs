@@ -87,7 +87,7 @@ pub fn prepare(
             prepare_claim(log, network, node, block)
         }
         Command::Leave { node } => prepare_leave(log, node),
-        Command::Renew { node, contact } => {
+        Command::SetContact { node, contact } => {
             prepare_set_contact(log, node, contact, observed.live_nodes.as_ref())
         }
         Command::WriteRows(write) => {
@@ -129,7 +129,7 @@ pub const fn depends_on_log(command: &Command) -> bool {
             command,
             Command::LeaseBlock { .. }
                 | Command::ClaimBlock { .. }
-                | Command::Renew { .. }
+                | Command::SetContact { .. }
                 | Command::CreateNetwork(_)
                 | Command::WriteRows(_)
         )
@@ -264,12 +264,12 @@ fn prepare_set_contact(
         let is_down = alive.is_some_and(|alive| !alive.contains(*other));
         **other != node && member.is_present() && has_one && is_down
     });
-    let displaced = down_holders.map(|(other, member)| Command::Renew {
+    let displaced = down_holders.map(|(other, member)| Command::SetContact {
         node: *other,
         contact: member.contact.to_placeholder(other),
     });
     displaced
-        .chain([Command::Renew { node, contact }])
+        .chain([Command::SetContact { node, contact }])
         .collect()
 }
 

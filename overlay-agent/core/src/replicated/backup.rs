@@ -81,7 +81,7 @@ pub enum BackupError {
         "the backup is truncated: it has {found} of {expected} bytes{REMEDY}copy the file again, \
          or use an older backup"
     )]
-    CutOff {
+    Truncated {
         /// Bytes that are there.
         found: u64,
         /// Bytes that it had.
@@ -120,7 +120,7 @@ pub enum BackupError {
         "the backup was corrupted or modified after it was created{REMEDY}copy the file again, \
          or use another backup"
     )]
-    Damaged,
+    Corrupt,
     /// The backup opens, but its state is not valid.
     #[error("cannot use the cluster state in the backup: {0}")]
     State(#[from] DecodeError),
@@ -135,15 +135,15 @@ pub struct Backup<'a> {
     /// The cluster in the header, which is not authenticated before [`Backup::open`].
     pub cluster: ClusterId,
     /// When it was made, by the clock of the manager.
-    pub made: Timestamp,
+    pub created_at: Timestamp,
     sealed: &'a [u8],
 }
 
-const fn subject(cluster: ClusterId, made: Timestamp) -> SealSubject {
+const fn seal_subject(cluster: ClusterId, created_at: Timestamp) -> SealSubject {
     SealSubject {
         cluster,
         kind: SealKind::Backup,
-        number: made.as_millis(),
+        number: created_at.as_millis(),
     }
 }
 
@@ -151,19 +151,19 @@ impl<'a> Backup<'a> {
     /// Makes a backup of the state.
     pub fn seal(
         state: &LogState,
-        made: Timestamp,
+        created_at: Timestamp,
         key: &BackupKey,
         rng: &mut impl CryptoRng,
     ) -> Result<Vec<u8>, BackupError> {
         let cluster = state.cluster().ok_or(BackupError::Empty)?.id();
         let sealed = Sealer::new(&key.0, rng)
-            .seal(subject(cluster, made), &state.encode(), rng)
+            .seal(seal_subject(cluster, created_at), &state.encode(), rng)
             .map_err(BackupError::TooLong)?;
         let mut bytes = Vec::with_capacity(HEADER_LEN + sealed.len());
         bytes.extend(MAGIC);
         bytes.push(VERSION);
         bytes.extend(cluster.as_bytes());
-        bytes.extend(made.as_millis().to_be_bytes());
+        bytes.extend(created_at.as_millis().to_be_bytes());
         bytes.extend((sealed.len() as u64).to_be_bytes());
         bytes.extend(sealed);
         Ok(bytes)
@@ -171,28 +171,28 @@ impl<'a> Backup<'a> {
 
     /// Decodes the header of a backup.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, BackupError> {
-        let cut_off = BackupError::CutOff {
+        let truncated = BackupError::Truncated {
             found: bytes.len() as u64,
             expected: (HEADER_LEN + seal::OVERHEAD) as u64,
         };
         let Some(rest) = bytes.strip_prefix(MAGIC) else {
-            let begun = !bytes.is_empty() && MAGIC.starts_with(bytes);
-            return Err(if begun {
-                cut_off
+            let is_partial_magic = !bytes.is_empty() && MAGIC.starts_with(bytes);
+            return Err(if is_partial_magic {
+                truncated
             } else {
                 BackupError::NotABackup
             });
         };
-        let (version, rest) = rest.split_first().ok_or(cut_off.clone())?;
+        let (version, rest) = rest.split_first().ok_or(truncated.clone())?;
         if *version != VERSION {
             return Err(BackupError::Version { version: *version });
         }
-        let (cluster, rest) = rest.split_first_chunk().ok_or(cut_off.clone())?;
-        let (made, rest) = rest.split_first_chunk().ok_or(cut_off.clone())?;
-        let (length, sealed) = rest.split_first_chunk().ok_or(cut_off)?;
+        let (cluster, rest) = rest.split_first_chunk().ok_or(truncated.clone())?;
+        let (created_at, rest) = rest.split_first_chunk().ok_or(truncated.clone())?;
+        let (length, sealed) = rest.split_first_chunk().ok_or(truncated)?;
         let (expected, found) = (u64::from_be_bytes(*length), sealed.len() as u64);
         if found < expected {
-            return Err(BackupError::CutOff {
+            return Err(BackupError::Truncated {
                 found: bytes.len() as u64,
                 expected: expected.saturating_add(HEADER_LEN as u64),
             });
@@ -204,7 +204,7 @@ impl<'a> Backup<'a> {
         }
         Ok(Self {
             cluster: ClusterId::from_bytes(*cluster),
-            made: Timestamp::from_millis(u64::from_be_bytes(*made)),
+            created_at: Timestamp::from_millis(u64::from_be_bytes(*created_at)),
             sealed,
         })
     }
@@ -213,23 +213,23 @@ impl<'a> Backup<'a> {
     pub fn open(
         &self,
         key: &BackupKey,
-        wanted: Option<ClusterId>,
+        expected_cluster: Option<ClusterId>,
     ) -> Result<LogState, BackupError> {
         let theirs = self.cluster;
-        if let Some(ours) = wanted.filter(|ours| *ours != theirs) {
+        if let Some(ours) = expected_cluster.filter(|ours| *ours != theirs) {
             return Err(BackupError::ForeignCluster { theirs, ours });
         }
-        let plain = match seal::open(&key.0, subject(theirs, self.made), self.sealed) {
+        let plain = match seal::open(&key.0, seal_subject(theirs, self.created_at), self.sealed) {
             Ok(plain) => plain,
             Err(SealError::WrongKey { sealed, given }) => {
                 return Err(BackupError::WrongKey { sealed, given });
             }
-            Err(_) => return Err(BackupError::Damaged),
+            Err(_) => return Err(BackupError::Corrupt),
         };
         let state = LogState::decode(&plain)?;
         match state.cluster() {
             Some(cluster) if cluster.id() == theirs => Ok(state),
-            Some(_) | None => Err(BackupError::Damaged),
+            Some(_) | None => Err(BackupError::Corrupt),
         }
     }
 }
@@ -255,16 +255,16 @@ mod tests {
     }
 
     #[test]
-    fn what_was_backed_up_is_what_is_restored() {
+    fn backup_round_trips() {
         let (state, bytes) = backup();
         let backup = Backup::parse(&bytes).expect("a backup");
-        assert_eq!((backup.cluster, backup.made), (CLUSTER, now(7)));
+        assert_eq!((backup.cluster, backup.created_at), (CLUSTER, now(7)));
         assert_eq!(backup.open(&key(1), Some(CLUSTER)), Ok(state.clone()));
         assert_eq!(backup.open(&key(1), None), Ok(state));
     }
 
     #[test]
-    fn each_mistake_has_its_own_words() {
+    fn each_failure_has_a_distinct_error() {
         let (_, bytes) = backup();
         let backup = Backup::parse(&bytes).expect("a backup");
         let wrong = backup.open(&key(2), None);
@@ -279,7 +279,7 @@ mod tests {
         );
         for len in 1..bytes.len() {
             let cut = Backup::parse(&bytes[..len]);
-            assert!(matches!(cut, Err(BackupError::CutOff { .. })), "{len}");
+            assert!(matches!(cut, Err(BackupError::Truncated { .. })), "{len}");
         }
         assert_eq!(Backup::parse(b""), Err(BackupError::NotABackup));
         assert_eq!(Backup::parse(b"[settings]"), Err(BackupError::NotABackup));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changed_bit_is_restored() {
+    fn bit_flips_are_rejected() {
         let (_, bytes) = backup();
         for bit in 0..bytes.len() * 8 {
             let mut changed = bytes.clone();
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_written_and_read_and_is_no_unlock_key() {
+    fn backup_key_round_trips_and_is_not_an_unlock_key() {
         let key = key(1);
         let text = key.to_text();
         assert_eq!(text.len(), key_text::TEXT_LEN);
@@ -325,7 +325,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_noise(tail in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn random_input_is_rejected(tail in proptest::collection::vec(any::<u8>(), 0..200)) {
             for bytes in [tail.clone(), [MAGIC.as_slice(), &[VERSION], &tail].concat()] {
                 if let Ok(backup) = Backup::parse(&bytes) {
                     prop_assert!(backup.open(&key(1), None).is_err());

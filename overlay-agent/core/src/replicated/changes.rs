@@ -21,30 +21,30 @@ pub enum LogChange {
     Row {
         key: RowKey,
         /// Whether nodes could read it before or after.
-        told: bool,
+        node_readable: bool,
     },
 }
 
 /// The most recent changes, each with the revision in which it happened.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Changes {
+pub struct ChangeHistory {
     recent: VecDeque<(u64, LogChange)>,
     /// The revision up to which changes are forgotten.
-    forgotten: u64,
+    pruned_through: u64,
 }
 
-impl Changes {
+impl ChangeHistory {
     /// Most changes that are kept. A node that lacks more gets the whole view.
-    pub const MAX: usize = 4096;
+    pub const CAPACITY: usize = 4096;
 
     pub fn record(&mut self, revision: u64, change: LogChange) {
         let change = (revision, change);
         if self.recent.back() == Some(&change) {
             return;
         }
-        while self.recent.len() >= Self::MAX {
+        while self.recent.len() >= Self::CAPACITY {
             if let Some((revision, _)) = self.recent.pop_front() {
-                self.forgotten = revision;
+                self.pruned_through = revision;
             }
         }
         self.recent.push_back(change);
@@ -52,7 +52,7 @@ impl Changes {
 
     /// The changes after `revision`; `None` if some of them are forgotten.
     pub fn after(&self, revision: u64) -> Option<BTreeSet<LogChange>> {
-        (revision >= self.forgotten).then(|| {
+        (revision >= self.pruned_through).then(|| {
             let start = self.recent.partition_point(|(at, _)| *at <= revision);
             self.recent
                 .range(start..)
@@ -62,18 +62,18 @@ impl Changes {
     }
 
     /// Whether one of them is of a row.
-    pub fn name_rows(&self) -> bool {
+    pub fn has_row_changes(&self) -> bool {
         let is_row = |change: &LogChange| matches!(change, LogChange::Row { .. });
         self.recent.iter().any(|(_, change)| is_row(change))
     }
 
     /// Describes an inconsistency of the changes.
-    pub fn fault(&self, revision: u64) -> Option<String> {
+    pub fn find_inconsistency(&self, revision: u64) -> Option<String> {
         let revisions = || self.recent.iter().map(|(at, _)| *at);
-        let sound = self.recent.len() <= Self::MAX
+        let is_consistent = self.recent.len() <= Self::CAPACITY
             && revisions().is_sorted()
-            && revisions().all(|at| (self.forgotten..=revision).contains(&at));
-        (!sound).then(|| "the list of recent changes is out of order".into())
+            && revisions().all(|at| (self.pruned_through..=revision).contains(&at));
+        (!is_consistent).then(|| "the list of recent changes is out of order".into())
     }
 }
 
@@ -82,23 +82,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_changes_are_known_and_older_ones_forgotten() {
-        let mut changes = Changes::default();
+    fn oldest_changes_are_pruned_at_capacity() {
+        let mut changes = ChangeHistory::default();
         for revision in 1..=5000 {
             changes.record(revision, LogChange::Epochs);
         }
-        assert_eq!(changes.fault(5000), None);
+        assert_eq!(changes.find_inconsistency(5000), None);
         assert_eq!(changes.after(5000), Some(BTreeSet::new()));
-        let oldest = 5000 - Changes::MAX as u64;
+        let oldest = 5000 - ChangeHistory::CAPACITY as u64;
         assert_eq!(changes.after(oldest), Some([LogChange::Epochs].into()));
         assert_eq!(changes.after(oldest - 1), None);
     }
 
     #[test]
-    fn a_revision_half_forgotten_is_forgotten() {
-        let mut changes = Changes::default();
+    fn partly_pruned_revision_counts_as_pruned() {
+        let mut changes = ChangeHistory::default();
         changes.record(1, LogChange::Settings);
-        for vni in 0..Changes::MAX as u32 {
+        for vni in 0..ChangeHistory::CAPACITY as u32 {
             changes.record(1, LogChange::Network(Vni::new(5000 + vni).expect("a VNI")));
         }
         assert_eq!(changes.after(0), None);

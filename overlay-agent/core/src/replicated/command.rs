@@ -65,7 +65,7 @@ pub enum Command {
         applicant: JoinCandidate,
     },
     /// Changes the contact of a node.
-    Renew {
+    SetContact {
         node: NodeId,
         contact: Contact,
     },

@@ -45,7 +45,7 @@ impl RowValue for FormerManager {
 impl ManagerRowValue for FormerManager {}
 
 impl FormerManager {
-    fn knows(&self, root: RootDigest) -> bool {
+    fn knows_root_key(&self, root: RootDigest) -> bool {
         self.roots.contains(&root.to_string())
     }
 }
@@ -83,7 +83,7 @@ impl ClusterState {
         let issuer = self.trust().issuer().digest();
         member.role == Role::Manager
             || self.former_managers().any(|(key, _, record)| {
-                record.knows(issuer)
+                record.knows_root_key(issuer)
                     && (key.name == node.to_string() || record.name == member.name.as_str())
             })
     }
@@ -97,7 +97,7 @@ impl ClusterState {
         if let Some((root, introduced)) = waiting
             && self.exposed_since(root).is_none()
         {
-            return (now.since(introduced) >= Self::ROOT_SPREADS)
+            return (now.since(introduced) >= Self::ROOT_PROPAGATION_DELAY)
                 .then_some(RootAction::Promote(root));
         }
         if now.since(evicted_at) < INTRODUCTION_DELAY {
@@ -123,7 +123,9 @@ impl ClusterState {
 
     /// When the first node that knows the key of `root` was evicted.
     fn exposed_since(&self, root: RootDigest) -> Option<Timestamp> {
-        let holders = self.former_managers().filter(|(_, _, it)| it.knows(root));
+        let holders = self
+            .former_managers()
+            .filter(|(_, _, it)| it.knows_root_key(root));
         let evictions = holders.filter_map(|(key, _, record)| {
             let id = key.name.parse::<NodeId>().ok();
             let mut evicted = self.member_list().evicted().iter();
@@ -164,7 +166,7 @@ mod tests {
         rng: StdRng,
     }
 
-    fn current(n: u8) -> Contact {
+    fn current_contact(n: u8) -> Contact {
         Contact {
             software: SoftwareVersion::new("0.5.0").unwrap(),
             ..contact(n)
@@ -179,8 +181,8 @@ mod tests {
                 if n > 1 {
                     join(&mut state, n);
                 }
-                let (node, contact) = (node(n), current(n));
-                apply(&mut state, 0, Command::Renew { node, contact });
+                let (node, contact) = (node(n), current_contact(n));
+                apply(&mut state, 0, Command::SetContact { node, contact });
             }
             let (seconds, rng) = (0, StdRng::seed_from_u64(1));
             Self {
@@ -249,7 +251,7 @@ mod tests {
                 leader.propose(Command::Leave { node: node(2) });
                 let applicant = JoinCandidate {
                     name: applicant(2).name,
-                    contact: current(2),
+                    contact: current_contact(2),
                     ..applicant(7)
                 };
                 let token = worker(1);

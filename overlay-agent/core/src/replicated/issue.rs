@@ -28,16 +28,16 @@ use crate::{
 pub enum IssueError {
     /// The node is not a member, or not any more.
     #[error(transparent)]
-    Roster(#[from] MemberListError),
+    MemberList(#[from] MemberListError),
     /// The role of the node has changed since the request.
     #[error(
-        "a {asked} certificate was requested, but node {node} has become a {role}{REMEDY}request \
+        "a {requested} certificate was requested, but node {node} has become a {role}{REMEDY}request \
          the certificate again"
     )]
-    OtherRole {
+    RoleChanged {
         node: NodeId,
         role: Role,
-        asked: Role,
+        requested: Role,
     },
     #[error(transparent)]
     Authority(#[from] AuthorityError),
@@ -45,10 +45,10 @@ pub enum IssueError {
 
 impl ClusterState {
     /// How soon after an eviction a new root is introduced because of it.
-    const ROOT_FOLLOWS: Duration = Duration::from_secs(60);
+    const EVICTION_ROOT_WINDOW: Duration = Duration::from_secs(60);
     /// How long the living nodes may take to know a new root: each asks a manager for changes at least
     /// every ten seconds.
-    pub const ROOT_SPREADS: Duration = Duration::from_secs(20);
+    pub const ROOT_PROPAGATION_DELAY: Duration = Duration::from_secs(20);
 
     /// The roots that are trusted now.
     pub const fn trust(&self) -> &TrustBundle {
@@ -62,7 +62,7 @@ impl ClusterState {
 
     /// Issues a certificate for a member, in DER. The caller has checked that the requester has the
     /// member's key.
-    pub fn issue(
+    pub fn issue_certificate(
         &self,
         key: &VerifyingKey,
         role: Role,
@@ -73,10 +73,10 @@ impl ClusterState {
         let node = NodeId::of(key);
         let member = self.member_list().present_member(&node)?;
         if member.role != role {
-            return Err(IssueError::OtherRole {
+            return Err(IssueError::RoleChanged {
                 node,
                 role: member.role,
-                asked: role,
+                requested: role,
             });
         }
         let authority = self.authority()?;
@@ -95,7 +95,7 @@ impl ClusterState {
         let expected = issuer.digest();
         let urgent = self.root_after_eviction().filter(|(_, due)| now >= *due);
         if let Some((root, _)) = urgent {
-            return Ok(Some(self.promote_root(root, true, clock, rng)));
+            return Ok(Some(self.promote_root_command(root, true, clock, rng)));
         }
         let exposed = self.exposed_root_step(now);
         let Some(due) = exposed.or_else(|| self.authorities().due_action(now)) else {
@@ -113,7 +113,9 @@ impl ClusterState {
                     authority: Box::new(authority),
                 }
             }
-            RootAction::Promote(root) => self.promote_root(root, exposed.is_some(), clock, rng),
+            RootAction::Promote(root) => {
+                self.promote_root_command(root, exposed.is_some(), clock, rng)
+            }
             RootAction::Retire(root) => Command::RetireRoot {
                 expected,
                 root,
@@ -124,7 +126,7 @@ impl ClusterState {
 
     /// The command by which a waiting root issues from now on. Join tokens name the root, so there are
     /// new ones.
-    pub fn promote_root(
+    pub fn promote_root_command(
         &self,
         root: RootDigest,
         force: bool,
@@ -145,14 +147,19 @@ impl ClusterState {
         let (root, introduced) = self.authorities().pending_root()?;
         let mut evicted = self.member_list().evicted().values();
         let is_urgent = evicted.any(|evicted| {
-            introduced >= evicted.at && introduced.since(evicted.at) <= Self::ROOT_FOLLOWS
+            introduced >= evicted.at && introduced.since(evicted.at) <= Self::EVICTION_ROOT_WINDOW
         });
-        is_urgent.then(|| (root, introduced.saturating_add(Self::ROOT_SPREADS)))
+        is_urgent.then(|| {
+            (
+                root,
+                introduced.saturating_add(Self::ROOT_PROPAGATION_DELAY),
+            )
+        })
     }
 
     /// The join token of a role, which names the present root. [`Self::tokens`] says whether it has
     /// expired.
-    pub fn token(&self, role: Role) -> JoinToken {
+    pub fn join_token(&self, role: Role) -> JoinToken {
         JoinToken {
             role,
             root: self.trust().issuer().digest(),

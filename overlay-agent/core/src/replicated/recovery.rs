@@ -23,10 +23,10 @@ pub fn admit_manager(
 ) -> Result<(), LogCommandError> {
     let log = state.cluster().ok_or(LogCommandError::NotInitialised)?;
     let (at, node) = (log.time(), host.key.id());
-    let mut commands = make_room(log, node, &host.contact);
+    let mut commands = displace_address_holders(log, node, &host.contact);
     match log.member_list().present_member(&node) {
         Ok(_) => commands.extend([
-            Command::Renew {
+            Command::SetContact {
                 node,
                 contact: host.contact,
             },
@@ -35,9 +35,9 @@ pub fn admit_manager(
                 role: Role::Manager,
             },
         ]),
-        Err(refusal @ MemberListError::Evicted { .. }) => return Err(refusal.into()),
+        Err(error @ MemberListError::Evicted { .. }) => return Err(error.into()),
         Err(_) => {
-            commands.extend(free_name(log, node, &host.name));
+            commands.extend(rename_name_holder(log, node, &host.name));
             let role = Role::Manager;
             let hash = token.hash(log.id());
             commands.push(Command::RotateToken { role, token });
@@ -53,20 +53,25 @@ pub fn admit_manager(
     Ok(())
 }
 
-fn make_room(log: &ClusterState, node: NodeId, contact: &Contact) -> Vec<Command> {
-    let wanted: Vec<_> = contact.addresses().collect();
+fn displace_address_holders(log: &ClusterState, node: NodeId, contact: &Contact) -> Vec<Command> {
+    let requested: Vec<_> = contact.addresses().collect();
     let members = log.member_list().iter();
     let others = members.filter(|(other, member)| **other != node && member.is_present());
     others
-        .filter(|(_, member)| member.contact.addresses().any(|of| wanted.contains(&of)))
-        .map(|(other, member)| Command::Renew {
+        .filter(|(_, member)| {
+            member
+                .contact
+                .addresses()
+                .any(|address| requested.contains(&address))
+        })
+        .map(|(other, member)| Command::SetContact {
             node: *other,
             contact: member.contact.to_placeholder(other),
         })
         .collect()
 }
 
-fn free_name(log: &ClusterState, node: NodeId, name: &NodeName) -> Option<Command> {
+fn rename_name_holder(log: &ClusterState, node: NodeId, name: &NodeName) -> Option<Command> {
     let (holder, member) = log.member_list().by_name(name)?;
     if *holder == node || !member.is_present() {
         return None;
@@ -94,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_host_takes_name_and_address_of_a_manager_that_is_gone() {
+    fn new_host_takes_over_name_and_address_of_a_lost_manager() {
         let mut state = founded();
         join(&mut state, 2);
         admit(&mut state, 9, 1, 1).expect("admitted");
@@ -116,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_of_the_backup_keeps_its_index_and_an_evicted_node_stays_out() {
+    fn promoted_worker_keeps_its_index_and_evicted_node_is_rejected() {
         let mut state = founded();
         join(&mut state, 2);
         let index = |state: &LogState| {
@@ -132,7 +137,7 @@ mod tests {
         };
         let at = state.cluster().expect("a cluster").time();
         state.apply(at, evict).expect("evicted");
-        let refused = admit(&mut state, 2, 2, 7).expect_err("its key is void");
-        assert!(refused.to_string().contains("was evicted"), "{refused}");
+        let error = admit(&mut state, 2, 2, 7).expect_err("its key is void");
+        assert!(error.to_string().contains("was evicted"), "{error}");
     }
 }

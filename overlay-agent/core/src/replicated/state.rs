@@ -7,7 +7,7 @@ use overlay_ebpf::abi::Vni;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    changes::{Changes, LogChange},
+    changes::{ChangeHistory, LogChange},
     command::{Command, CommandOutcome, Genesis},
     error::LogCommandError,
     row_error::RowWriteError,
@@ -99,7 +99,7 @@ pub struct ClusterState {
     blocks: AddressBlocks,
     epochs: Epochs,
     settings: ClusterSettings,
-    changes: Changes,
+    changes: ChangeHistory,
     /// Part of the snapshot by itself, because a state without rows is encoded as releases before them read it.
     #[serde(skip)]
     rows: Rows,
@@ -139,7 +139,7 @@ impl ClusterState {
             blocks: AddressBlocks::default(),
             epochs,
             settings,
-            changes: Changes::default(),
+            changes: ChangeHistory::default(),
             rows: Rows::new(),
         };
         let outcome = CommandOutcome::Joined {
@@ -197,10 +197,10 @@ impl ClusterState {
 
     /// Whether the state has a part that releases without rows cannot read.
     pub fn has_had_rows(&self) -> bool {
-        !self.rows.is_empty() || self.changes.name_rows()
+        !self.rows.is_empty() || self.changes.has_row_changes()
     }
 
-    pub(super) const fn changes(&self) -> &Changes {
+    pub(super) const fn changes(&self) -> &ChangeHistory {
         &self.changes
     }
 
@@ -258,7 +258,7 @@ impl ClusterState {
             Command::ConfirmTime => Ok(CommandOutcome::Done),
 
             Command::Join { token, applicant } => self.join(now, &token, applicant),
-            Command::Renew { node, contact } => self.renew(&node, contact),
+            Command::SetContact { node, contact } => self.renew(&node, contact),
             Command::Rename { node, name } => {
                 self.roster.rename(&node, name)?;
                 Ok(self.changed(LogChange::Member(node)))
@@ -377,7 +377,10 @@ impl ClusterState {
                 let exists = has(&self.roster, &self.networks);
                 let written = rows::write(&mut self.rows, self.revision + 1, write, exists);
                 for (key, told) in written.map_err(RowWriteError::from)? {
-                    self.changed(LogChange::Row { key, told });
+                    self.changed(LogChange::Row {
+                        key,
+                        node_readable: told,
+                    });
                 }
                 Ok(CommandOutcome::Done)
             }
@@ -626,7 +629,7 @@ impl ClusterState {
             .or_else(tokens)
             .or_else(|| self.epochs.find_inconsistency())
             .or_else(|| self.settings.check().err().map(|e| e.to_string()))
-            .or_else(|| self.changes.fault(self.revision))
+            .or_else(|| self.changes.find_inconsistency(self.revision))
             .or_else(|| {
                 rows::find_inconsistency(&self.rows, self.revision, has(&self.roster, networks))
             })

@@ -216,7 +216,7 @@ pub(super) fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command
             token: cluster.tokens().for_role(role(manager)).hash(cluster.id()),
             applicant: applicant(n),
         },
-        Step::Renew { n, as_n } => Command::Renew {
+        Step::Renew { n, as_n } => Command::SetContact {
             node: node(n),
             contact: contact(as_n),
         },
@@ -355,7 +355,7 @@ pub(super) fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command
         Step::Update { n, rows } => {
             let release = if rows { "0.4.0" } else { "0.3.0" };
             let software = SoftwareVersion::new(release).expect("a version");
-            Command::Renew {
+            Command::SetContact {
                 node: node(n),
                 contact: Contact {
                     software,

@@ -397,7 +397,10 @@ impl ClusterState {
                 LogChange::Epochs => delta.epochs = Some(self.epochs_view()),
                 LogChange::Settings => delta.settings = Some(self.settings().clone()),
                 LogChange::Trust => delta.trust = Some(self.trust().clone()),
-                LogChange::Row { key, told } if told && self.can_see(member, &key.of) => {
+                LogChange::Row {
+                    key,
+                    node_readable: told,
+                } if told && self.can_see(member, &key.of) => {
                     let row = self.rows().get(&key);
                     let row = row.filter(|row| row.readers == RowReaders::Nodes).cloned();
                     delta.rows.insert(key, row);

@@ -149,7 +149,8 @@ impl NodeLifecycle {
         let view = view_of(&state, &key)?;
         let log = state.cluster().ok_or_else(ApiError::not_member)?;
         let validity = Validity::default();
-        let certificate = log.issue(&key.public(), Role::Manager, &validity, now, &mut rng);
+        let certificate =
+            log.issue_certificate(&key.public(), Role::Manager, &validity, now, &mut rng);
         let stored = StoredMembership {
             key,
             certificate: certificate.map_err(|error| errors::host(&error))?,
@@ -324,7 +325,7 @@ async fn replace_root(running: &Node) -> Result<(), ApiError> {
     let promote = managers.with_log(|log| {
         let log = log?;
         let (root, _) = log.authorities().pending_root()?;
-        Some(log.promote_root(root, true, now, &mut rng))
+        Some(log.promote_root_command(root, true, now, &mut rng))
     });
     if let Some(promote) = promote {
         running.upstream.propose(promote).await?;
@@ -355,7 +356,7 @@ async fn placed(
         contact.control.set_port(listen.port());
     }
     if contact != known {
-        let renew = Command::Renew { node, contact };
+        let renew = Command::SetContact { node, contact };
         state
             .apply(time, renew)
             .map_err(|refusal| ApiError::from(&refusal))?;

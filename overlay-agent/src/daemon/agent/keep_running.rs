@@ -105,7 +105,7 @@ impl NodeLifecycle {
             return;
         };
         let (old, new) = (own.contact.control.ip(), contact.control.ip());
-        let renew = Command::Renew {
+        let renew = Command::SetContact {
             node: view.node,
             contact,
         };

@@ -36,7 +36,7 @@ pub(super) fn managers(view: &ClusterView) -> Vec<SocketAddr> {
 /// The text of a role's token.
 pub(super) fn token_text(running: &Node, role: Role) -> Result<SecretText, ApiError> {
     manager(running)?
-        .with_log(|log| Some(log?.token(role).to_text()))
+        .with_log(|log| Some(log?.join_token(role).to_text()))
         .map(SecretText::from)
         .ok_or_else(|| ApiError::unavailable("this manager has not received the cluster state yet"))
 }

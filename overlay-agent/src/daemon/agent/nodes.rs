@@ -98,7 +98,7 @@ impl NodeApi {
                 control: SocketAddr::new(*first, node.control.port()),
                 software: software.map_err(|error| errors::host(&error))?,
             };
-            commands.push(Command::Renew { node: id, contact });
+            commands.push(Command::SetContact { node: id, contact });
         }
         // The role comes last, because this node may stop being a manager by it.
         if let Some(role) = role {
@@ -147,7 +147,9 @@ impl NodeApi {
                 );
                 ApiError::new(error.code, message, "run `overlay ca rotate`")
             })?;
-            Some(Time(now.saturating_add(ClusterState::ROOT_SPREADS)))
+            Some(Time(
+                now.saturating_add(ClusterState::ROOT_PROPAGATION_DELAY),
+            ))
         } else {
             None
         };

@@ -128,7 +128,7 @@ impl ControlBackend for Manager {
     fn issue(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
         let state = self.state.read().unwrap();
         let log = state.cluster().ok_or("no cluster")?;
-        log.issue(key, role, &Validity::default(), NOW, &mut rng(3))
+        log.issue_certificate(key, role, &Validity::default(), NOW, &mut rng(3))
             .map_err(|error| error.to_string())
     }
 

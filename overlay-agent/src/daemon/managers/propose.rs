@@ -94,7 +94,7 @@ impl Inner {
                 used_addresses: liveness.used_addresses(*network),
                 live_nodes: None,
             },
-            Command::Renew { .. } => GossipObservations {
+            Command::SetContact { .. } => GossipObservations {
                 used_addresses: BTreeSet::new(),
                 live_nodes: liveness.alive(),
             },

@@ -348,7 +348,7 @@ impl ControlBackend for ManagerPart {
         let mut rng = HostRandom.rng().map_err(|error| error.to_string())?;
         managers.with_log(|log| {
             let log = log.ok_or("this manager has not received the cluster state yet")?;
-            log.issue(key, role, &Validity::default(), now, &mut rng)
+            log.issue_certificate(key, role, &Validity::default(), now, &mut rng)
                 .map_err(|error| error.to_string())
         })
     }

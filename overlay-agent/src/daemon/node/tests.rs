@@ -789,7 +789,7 @@ fn a_node_tells_the_release_that_it_runs() {
         };
         world
             .log
-            .apply(Command::Renew { node, contact: old })
+            .apply(Command::SetContact { node, contact: old })
             .unwrap();
         assert_ne!(known(), runs);
         eventually("the log knows it again", || known() == runs).await;

@@ -199,7 +199,7 @@ impl ViewSync {
                 contact.software = software;
                 if let Err(error) = self
                     .upstream
-                    .propose(Command::Renew { node, contact })
+                    .propose(Command::SetContact { node, contact })
                     .await
                 {
                     tracing::debug!(%error, "failed to report this node's release to the managers; retrying");

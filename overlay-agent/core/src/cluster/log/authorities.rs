@@ -417,7 +417,7 @@ mod tests {
 
         let rng = &mut StdRng::seed_from_u64(5);
         let key = *key(n).verifying_key();
-        cluster(state).issue(&key, role, &Validity::default(), now(at), rng)
+        cluster(state).issue_certificate(&key, role, &Validity::default(), now(at), rng)
     }
 
     fn issuer(state: &LogState, der: &[u8], at: u64) -> RootDigest {
@@ -459,7 +459,7 @@ mod tests {
         assert_eq!(step(&state, 30), None);
         let promote = step(&state, 31).expect("the living nodes know it");
         apply(&mut state, 31, promote);
-        assert_eq!(cluster(&state).token(Role::Worker).root, root(2));
+        assert_eq!(cluster(&state).join_token(Role::Worker).root, root(2));
         assert_eq!(step(&state, 32), None);
     }
 
@@ -477,14 +477,14 @@ mod tests {
             root(1),
             "the old one still issues"
         );
-        assert_eq!(cluster(&state).token(Role::Worker).root, root(1));
+        assert_eq!(cluster(&state).join_token(Role::Worker).root, root(1));
 
         let at = 10 + STEP_INTERVAL_SECS;
         apply(&mut state, at, promote(1, 2, false));
         let der = issue(&state, 2, Role::Worker, at).expect("issued");
         assert_eq!(issuer(&state, &der, at), root(2));
         assert_eq!(issuer(&state, &old, at), root(1), "it is still trusted");
-        let token = cluster(&state).token(Role::Manager);
+        let token = cluster(&state).join_token(Role::Manager);
         assert_eq!((token.root, token.role), (root(2), Role::Manager));
         assert_eq!(token.secret, tokens(22).manager.secret);
 
@@ -586,16 +586,16 @@ mod tests {
         let mut state = founded();
         join(&mut state, 2);
         let other = issue(&state, 2, Role::Manager, 0);
-        assert!(matches!(other, Err(IssueError::OtherRole { .. })));
+        assert!(matches!(other, Err(IssueError::RoleChanged { .. })));
         assert!(matches!(
             issue(&state, 3, Role::Worker, 0),
-            Err(IssueError::Roster(MemberListError::Unknown(_)))
+            Err(IssueError::MemberList(MemberListError::Unknown(_)))
         ));
         let old = issue(&state, 2, Role::Worker, 0).expect("issued");
         apply(&mut state, 3600, Command::Leave { node: node(2) });
         assert!(matches!(
             issue(&state, 2, Role::Worker, 3600),
-            Err(IssueError::Roster(MemberListError::HasLeft { .. }))
+            Err(IssueError::MemberList(MemberListError::HasLeft { .. }))
         ));
         // The node has joined again, and first shows its old certificate, then the new one.
         let command = Command::Join {

@@ -192,7 +192,7 @@ fn two_nodes_can_swap_addresses() {
             live_nodes: Some(alive.iter().map(|n| node(*n)).collect()),
             ..GossipObservations::default()
         };
-        let command = Command::Renew {
+        let command = Command::SetContact {
             node: node(n),
             contact: contact(address),
         };

@@ -289,7 +289,7 @@ pub fn generate_seeds() -> Vec<(String, Vec<u8>)> {
     contact.software = SoftwareVersion::new("0.4.0").expect("a version");
     let node = node(2);
     later
-        .apply(NOW, Command::Renew { node, contact })
+        .apply(NOW, Command::SetContact { node, contact })
         .expect("a member");
     let version = cluster(&later).version();
     let write = Command::WriteRows(row_write(&later));
