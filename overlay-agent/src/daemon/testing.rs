@@ -90,7 +90,7 @@ pub fn apply(state: &mut LogState, command: Command) -> CommandOutcome {
 
 pub fn apply_at(state: &mut LogState, at: Timestamp, command: Command) -> CommandOutcome {
     let outcome = state.apply(at, command);
-    assert_eq!(state.fault(), None);
+    assert_eq!(state.find_inconsistency(), None);
     outcome.unwrap_or_else(|refusal| panic!("{refusal}"))
 }
 

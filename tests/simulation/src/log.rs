@@ -141,7 +141,7 @@ impl World {
                 taken.expect("the managers give the secrets that they name");
                 self.act(number);
             }
-            None if member.view().epochs.kept.contains(&name) => {
+            None if member.view().epochs.live.contains(&name) => {
                 self.push(seconds(1), Event::Secrets(number, name));
             }
             None => {

@@ -521,7 +521,7 @@ impl MemberList {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replicated::samples::{applicant, now};
+    use crate::replicated::fixtures::{applicant, now};
 
     fn member_list(nodes: u8) -> (MemberList, Vec<NodeId>) {
         let mut members = MemberList::default();

@@ -31,7 +31,7 @@ use crate::{
     },
     replicated::{
         command::{Command, CommandOutcome, Genesis},
-        samples::{contact, now},
+        fixtures::{contact, now},
         state::{ClusterState, LogState},
     },
     time::Timestamp,
@@ -59,7 +59,7 @@ pub(super) fn request(n: u8) -> Vec<u8> {
 pub(super) fn applicant(n: u8) -> JoinCandidate {
     JoinCandidate {
         key: MemberKey::new(key(n).public().to_bytes()).expect("a key"),
-        ..crate::replicated::samples::applicant(n)
+        ..crate::replicated::fixtures::applicant(n)
     }
 }
 

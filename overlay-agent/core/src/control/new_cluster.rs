@@ -114,7 +114,7 @@ mod tests {
         },
         replicated::{
             command::Command,
-            samples::{contact, now},
+            fixtures::{contact, now},
             state::LogState,
         },
     };
@@ -145,7 +145,7 @@ mod tests {
         let mut state = LogState::default();
         let initialise = Command::Initialise(Box::new(created.genesis.clone()));
         state.apply(now(0), initialise).expect("begins");
-        assert_eq!(state.fault(), None);
+        assert_eq!(state.find_inconsistency(), None);
         let cluster = state.cluster().expect("a cluster");
         let trust = TrustBundle::new(created.genesis.authority.root().clone());
         assert_eq!(*cluster.trust(), trust);

@@ -144,7 +144,7 @@ fn prepare_lease(
     known: u32,
     used: &BTreeSet<IpAddr>,
 ) -> Result<PreparedCommand, PrepareError> {
-    let network = log.check_leases(vni, node)?;
+    let network = log.check_may_lease(vni, node)?;
     let blocks = log.blocks().held_in(vni, family, node);
     if !log
         .blocks()

@@ -273,7 +273,7 @@ mod tests {
             fixtures::{CLUSTER, ControlFixture, node},
             message::{self, MessageError},
         },
-        replicated::{command::Command, samples::tokens},
+        replicated::{command::Command, fixtures::tokens},
     };
 
     fn index(n: u32) -> PeerIndex {

@@ -32,7 +32,7 @@ use crate::{
     replicated::{
         command::{Command, CommandOutcome},
         error::LogCommandError,
-        samples::{contact, now},
+        fixtures::{contact, now},
         view::ViewUpdate,
     },
 };
@@ -140,7 +140,7 @@ fn join_cannot_change_a_members_role() {
 fn evicted_node_cannot_rejoin() {
     let mut fixture = ControlFixture::new();
     fixture.admit(2, &fixture.worker_token.clone());
-    let tokens = crate::replicated::samples::tokens(40);
+    let tokens = crate::replicated::fixtures::tokens(40);
     fixture.apply(Command::Evict {
         node: node(2),
         tokens,
@@ -427,7 +427,7 @@ fn only_members_get_secrets_and_only_of_live_epochs() {
     ));
 
     // From the moment of the eviction on there is nothing.
-    let tokens = crate::replicated::samples::tokens(40);
+    let tokens = crate::replicated::fixtures::tokens(40);
     fixture.apply(Command::Evict {
         node: node(2),
         tokens,
@@ -517,7 +517,7 @@ fn workers_propose_only_for_themselves_and_restore_is_local_only() {
     assert_eq!(check_permission(node(3), Role::Manager, &own), Ok(()));
     let restore = Command::Restore {
         next: epoch(2),
-        tokens: crate::replicated::samples::tokens(9),
+        tokens: crate::replicated::fixtures::tokens(9),
     };
     for role in Role::ALL {
         assert!(matches!(

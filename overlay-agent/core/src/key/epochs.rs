@@ -692,7 +692,7 @@ fn check_secrets(epoch: &NewEpoch) -> Result<(), EpochError> {
 mod tests {
     use super::*;
     use crate::{
-        replicated::samples::{epoch, now},
+        replicated::fixtures::{epoch, now},
         secret::Secret,
     };
 

@@ -593,7 +593,7 @@ mod tests {
     use crate::{
         cluster::log::settings::ClusterSettings,
         network::networks::Networks,
-        replicated::samples::{network, node, now},
+        replicated::fixtures::{network, node, now},
     };
 
     pub(crate) fn network_with_subnet(subnet: &str) -> ClusterNetwork {

@@ -458,7 +458,7 @@ mod tests {
     use super::*;
     use crate::{
         cluster::log::settings::ClusterSettings,
-        replicated::samples::{labels, network, now},
+        replicated::fixtures::{labels, network, now},
     };
 
     fn create(networks: &mut Networks, request: NetworkRequest) -> Result<Vni, NetworkError> {

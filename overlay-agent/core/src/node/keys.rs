@@ -30,7 +30,7 @@ impl NodeMachine {
     ) -> Result<(), RotationError> {
         let gossip = secrets.gossip.clone();
         self.rotation.handle_secrets(name, secrets, now, rng)?;
-        if self.view.epochs.kept.contains(&name) {
+        if self.view.epochs.live.contains(&name) {
             self.secrets.insert(name, gossip);
         }
         self.sync_epochs();
@@ -72,7 +72,7 @@ impl NodeMachine {
 
     /// Makes gossip use the secrets of the view's epochs.
     pub(super) fn sync_epochs(&mut self) {
-        let retained: BTreeSet<_> = self.view.epochs.kept.iter().copied().collect();
+        let retained: BTreeSet<_> = self.view.epochs.live.iter().copied().collect();
         let expired: Vec<_> = self
             .secrets
             .keys()

@@ -240,14 +240,14 @@ mod tests {
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::replicated::samples::{CLUSTER, founded, join, now};
+    use crate::replicated::fixtures::{CLUSTER, initial_state, join, now};
 
     fn key(seed: u64) -> BackupKey {
         BackupKey::generate(&mut StdRng::seed_from_u64(seed))
     }
 
     fn backup() -> (LogState, Vec<u8>) {
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         let rng = &mut StdRng::seed_from_u64(9);
         let bytes = Backup::seal(&state, now(7), &key(1), rng).expect("seals");

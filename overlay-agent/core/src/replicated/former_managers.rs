@@ -154,7 +154,9 @@ mod tests {
         cluster::{member::Contact, member_list::JoinCandidate, names::SoftwareVersion},
         control::prepare::{GossipObservations, PreparedCommand, prepare},
         replicated::{
-            samples::{applicant, apply, contact, founded, join, node, now, worker},
+            fixtures::{
+                applicant, apply, contact, initial_state, join, node, now, worker_token_hash,
+            },
             state::LogState,
         },
     };
@@ -176,7 +178,7 @@ mod tests {
     impl Leader {
         /// Node 1 is a manager. Nodes 2 to 6 are workers.
         fn new() -> Self {
-            let mut state = founded();
+            let mut state = initial_state();
             for n in 1..=6 {
                 if n > 1 {
                     join(&mut state, n);
@@ -254,7 +256,7 @@ mod tests {
                     contact: current_contact(2),
                     ..applicant(7)
                 };
-                let token = worker(1);
+                let token = worker_token_hash(1);
                 leader.propose(Command::Join { token, applicant });
                 7
             },

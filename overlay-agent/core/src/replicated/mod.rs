@@ -38,8 +38,8 @@ pub mod state;
 pub mod view;
 
 #[cfg(test)]
-mod replay;
+pub(crate) mod fixtures;
 #[cfg(test)]
-pub(crate) mod samples;
+mod replay;
 #[cfg(test)]
 mod tests;

@@ -87,7 +87,7 @@ fn rename_name_holder(log: &ClusterState, node: NodeId, name: &NodeName) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replicated::samples::{applicant, contact, founded, join, node, tokens};
+    use crate::replicated::fixtures::{applicant, contact, initial_state, join, node, tokens};
 
     fn admit(state: &mut LogState, n: u8, name: u8, address: u8) -> Result<(), LogCommandError> {
         let host = JoinCandidate {
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn new_host_takes_over_name_and_address_of_a_lost_manager() {
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         admit(&mut state, 9, 1, 1).expect("admitted");
         let log = state.cluster().expect("a cluster");
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn promoted_worker_keeps_its_index_and_evicted_node_is_rejected() {
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         let index = |state: &LogState| {
             let member = state.cluster()?.member_list().get(&node(2))?;

@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     command::Command,
-    samples::{founded, now},
+    fixtures::{initial_state, now},
     state::LogState,
     tests::{command, steps},
 };
@@ -63,8 +63,8 @@ fn write_log() {
         let _outcome = state.apply(at, command);
         log.push((at.as_millis(), bytes, state_hash(state)));
     };
-    record(&mut state, now(0), super::samples::genesis());
-    assert_eq!(state, founded());
+    record(&mut state, now(0), super::fixtures::genesis());
+    assert_eq!(state, initial_state());
     let mut seconds = 0_i64;
     let mut fresh = 10;
     while fresh < 60 {

@@ -78,8 +78,10 @@ impl LogState {
     }
 
     /// Describes an inconsistency of the state, which may come from a damaged disk.
-    pub fn fault(&self) -> Option<String> {
-        self.cluster.as_ref().and_then(|cluster| cluster.fault())
+    pub fn find_inconsistency(&self) -> Option<String> {
+        self.cluster
+            .as_ref()
+            .and_then(|cluster| cluster.find_inconsistency())
     }
 }
 
@@ -93,7 +95,7 @@ pub struct ClusterState {
     /// leader says.
     time: Timestamp,
     authorities: Authorities,
-    roster: MemberList,
+    member_list: MemberList,
     tokens: Tokens,
     networks: Networks,
     blocks: AddressBlocks,
@@ -108,7 +110,7 @@ pub struct ClusterState {
 impl ClusterState {
     /// The farthest that a command may move the time of the log. It is longer than the longest
     /// rotation interval, so a cluster that rotates its keys never reaches it.
-    pub const MAX_LEAP: Duration = Duration::from_secs(8 * 24 * 3600);
+    pub const MAX_TIME_JUMP: Duration = Duration::from_secs(8 * 24 * 3600);
 
     fn new(at: Timestamp, genesis: Genesis) -> Result<(Self, CommandOutcome), LogCommandError> {
         let Genesis {
@@ -124,16 +126,16 @@ impl ClusterState {
         tokens.check(at)?;
         settings.check()?;
         let epochs = Epochs::new(at, epoch, policy)?;
-        let mut roster = MemberList::default();
+        let mut member_list = MemberList::default();
         let node = manager.key.id();
         let role = Role::Manager;
-        let (index, admission) = roster.join(at, manager, role)?;
+        let (index, admission) = member_list.join(at, manager, role)?;
         let cluster = Self {
             id,
             revision: 1,
             time: at,
             authorities,
-            roster,
+            member_list,
             tokens,
             networks: Networks::default(),
             blocks: AddressBlocks::default(),
@@ -168,7 +170,7 @@ impl ClusterState {
     }
 
     pub const fn member_list(&self) -> &MemberList {
-        &self.roster
+        &self.member_list
     }
 
     pub const fn tokens(&self) -> &Tokens {
@@ -215,7 +217,7 @@ impl ClusterState {
         node: &NodeId,
         epoch: EpochName,
     ) -> Result<&EpochSecrets, LogCommandError> {
-        self.roster.present_member(node)?;
+        self.member_list.present_member(node)?;
         Ok(self.epochs.secrets(epoch)?)
     }
 
@@ -224,7 +226,7 @@ impl ClusterState {
     fn check_clock(&self, at: Timestamp, command: &Command) -> Result<(), LogCommandError> {
         match command {
             Command::ConfirmTime | Command::Restore { .. } => Ok(()),
-            _ if at.since(self.time) > Self::MAX_LEAP => Err(LogCommandError::ClockAhead {
+            _ if at.since(self.time) > Self::MAX_TIME_JUMP => Err(LogCommandError::ClockAhead {
                 clock: at,
                 log: self.time,
             }),
@@ -241,13 +243,13 @@ impl ClusterState {
     ) -> Result<CommandOutcome, LogCommandError> {
         self.check_clock(at, &command)?;
         let now = self.now(at);
-        let outcome = self.decide(now, command)?;
+        let outcome = self.execute(now, command)?;
         self.time = now;
         self.revision += 1;
         Ok(outcome)
     }
 
-    fn decide(
+    fn execute(
         &mut self,
         now: Timestamp,
         command: Command,
@@ -258,27 +260,27 @@ impl ClusterState {
             Command::ConfirmTime => Ok(CommandOutcome::Done),
 
             Command::Join { token, applicant } => self.join(now, &token, applicant),
-            Command::SetContact { node, contact } => self.renew(&node, contact),
+            Command::SetContact { node, contact } => self.set_contact(&node, contact),
             Command::Rename { node, name } => {
-                self.roster.rename(&node, name)?;
-                Ok(self.changed(LogChange::Member(node)))
+                self.member_list.rename(&node, name)?;
+                Ok(self.record_change(LogChange::Member(node)))
             }
             Command::SetRole { node, role } => {
-                self.roster.set_role(&node, role)?;
-                Ok(self.changed(LogChange::Member(node)))
+                self.member_list.set_role(&node, role)?;
+                Ok(self.record_change(LogChange::Member(node)))
             }
             Command::SetAvailability { node, availability } => {
-                self.roster.set_availability(&node, availability)?;
-                Ok(self.changed(LogChange::Member(node)))
+                self.member_list.set_availability(&node, availability)?;
+                Ok(self.record_change(LogChange::Member(node)))
             }
             Command::SetLabels { node, labels } => self.set_labels(&node, labels),
             Command::Leave { node } => {
-                self.roster.leave(now, &node)?;
-                Ok(self.gone(&node))
+                self.member_list.leave(now, &node)?;
+                Ok(self.release_node_resources(&node))
             }
             Command::Remove { node, down } => {
-                self.roster.remove(&node, down)?;
-                Ok(self.gone(&node))
+                self.member_list.remove(&node, down)?;
+                Ok(self.release_node_resources(&node))
             }
             Command::Evict { node, tokens } => self.evict(now, &node, tokens),
             Command::RotateToken { role, token } => {
@@ -290,7 +292,7 @@ impl ClusterState {
                 authority,
             } => {
                 self.authorities.introduce(expected, &authority, now)?;
-                Ok(self.changed(LogChange::Trust))
+                Ok(self.record_change(LogChange::Trust))
             }
             Command::PromoteRoot {
                 expected,
@@ -301,7 +303,7 @@ impl ClusterState {
                 self.tokens.check_replace(&tokens, now)?;
                 self.authorities.promote(expected, root, force, now)?;
                 self.tokens = tokens;
-                Ok(self.changed(LogChange::Trust))
+                Ok(self.record_change(LogChange::Trust))
             }
             Command::RetireRoot {
                 expected,
@@ -309,7 +311,7 @@ impl ClusterState {
                 force,
             } => {
                 self.authorities.retire(expected, root, force, now)?;
-                Ok(self.changed(LogChange::Trust))
+                Ok(self.record_change(LogChange::Trust))
             }
 
             Command::CreateNetwork(request) => self.create_network(now, request),
@@ -318,7 +320,7 @@ impl ClusterState {
                 endpoints,
                 discard,
             } => self.remove_network(vni, endpoints, discard),
-            Command::PruneNetworks { candidates } => Ok(self.prune(&candidates)),
+            Command::PruneNetworks { candidates } => Ok(self.prune_networks(&candidates)),
 
             Command::LeaseBlock {
                 network,
@@ -336,10 +338,10 @@ impl ClusterState {
                 node,
                 block,
             } => {
-                self.roster.present_member(&node)?;
+                self.member_list.present_member(&node)?;
                 let network = self.networks.get(network)?;
                 self.blocks.release(network, &node, block)?;
-                Ok(self.changed(LogChange::Blocks(node)))
+                Ok(self.record_change(LogChange::Blocks(node)))
             }
 
             Command::StageEpoch {
@@ -348,46 +350,43 @@ impl ClusterState {
                 reason,
             } => {
                 self.epochs.stage(now, expected, next, reason)?;
-                Ok(self.changed(LogChange::Epochs))
+                Ok(self.record_change(LogChange::Epochs))
             }
             Command::ActivateEpoch {
                 expected,
                 readiness,
             } => {
                 self.epochs.activate(now, expected, readiness)?;
-                Ok(self.changed(LogChange::Epochs))
+                Ok(self.record_change(LogChange::Epochs))
             }
             Command::RetireEpoch { expected } => {
                 let oldest = self.epochs.retire(now, expected)?;
                 self.blocks.free_retired(oldest);
                 self.networks.free_retired(oldest);
-                Ok(self.changed(LogChange::Epochs))
+                Ok(self.record_change(LogChange::Epochs))
             }
             Command::SetRotationPolicy(policy) => {
                 self.epochs.set_policy(policy)?;
-                Ok(self.changed(LogChange::Epochs))
+                Ok(self.record_change(LogChange::Epochs))
             }
             Command::SetSettings(settings) => {
                 settings.check()?;
                 self.settings = settings;
-                Ok(self.changed(LogChange::Settings))
+                Ok(self.record_change(LogChange::Settings))
             }
 
             Command::WriteRows(write) => {
-                let exists = has(&self.roster, &self.networks);
+                let exists = subject_exists(&self.member_list, &self.networks);
                 let written = rows::write(&mut self.rows, self.revision + 1, write, exists);
-                for (key, told) in written.map_err(RowWriteError::from)? {
-                    self.changed(LogChange::Row {
-                        key,
-                        node_readable: told,
-                    });
+                for (key, node_readable) in written.map_err(RowWriteError::from)? {
+                    self.record_change(LogChange::Row { key, node_readable });
                 }
                 Ok(CommandOutcome::Done)
             }
         }
     }
 
-    fn changed(&mut self, change: LogChange) -> CommandOutcome {
+    fn record_change(&mut self, change: LogChange) -> CommandOutcome {
         self.changes.record(self.revision + 1, change);
         CommandOutcome::Done
     }
@@ -401,9 +400,9 @@ impl ClusterState {
         self.tokens.check_replace(&tokens, now)?;
         self.epochs.restore(now, next)?;
         self.tokens = tokens;
-        self.roster.skip_indices_after_restore();
+        self.member_list.skip_indices_after_restore();
         self.networks.skip_vnis_after_restore();
-        Ok(self.changed(LogChange::Epochs))
+        Ok(self.record_change(LogChange::Epochs))
     }
 
     fn join(
@@ -416,8 +415,8 @@ impl ClusterState {
         self.networks
             .check_node_addresses(applicant.contact.addresses())?;
         let node = applicant.key.id();
-        let (index, admission) = self.roster.join(now, applicant, role)?;
-        self.changed(LogChange::Member(node));
+        let (index, admission) = self.member_list.join(now, applicant, role)?;
+        self.record_change(LogChange::Member(node));
         Ok(CommandOutcome::Joined {
             node,
             index,
@@ -426,14 +425,14 @@ impl ClusterState {
         })
     }
 
-    fn renew(
+    fn set_contact(
         &mut self,
         node: &NodeId,
         contact: Contact,
     ) -> Result<CommandOutcome, LogCommandError> {
         self.networks.check_node_addresses(contact.addresses())?;
-        self.roster.set_contact(node, contact)?;
-        Ok(self.changed(LogChange::Member(*node)))
+        self.member_list.set_contact(node, contact)?;
+        Ok(self.record_change(LogChange::Member(*node)))
     }
 
     fn set_labels(
@@ -441,14 +440,14 @@ impl ClusterState {
         node: &NodeId,
         labels: Labels,
     ) -> Result<CommandOutcome, LogCommandError> {
-        let name = self.roster.present_member(node)?.name.clone();
+        let name = self.member_list.present_member(node)?.name.clone();
         for vni in self.blocks.held_by(node).into_keys() {
             if let Err(broken) = self.networks.get(vni)?.may_host(&labels) {
                 return Err(LogCommandError::LabelsExclude { name, broken });
             }
         }
-        self.roster.set_labels(node, labels)?;
-        Ok(self.changed(LogChange::Member(*node)))
+        self.member_list.set_labels(node, labels)?;
+        Ok(self.record_change(LogChange::Member(*node)))
     }
 
     fn evict(
@@ -458,21 +457,21 @@ impl ClusterState {
         tokens: Tokens,
     ) -> Result<CommandOutcome, LogCommandError> {
         self.tokens.check_replace(&tokens, now)?;
-        let index = self.roster.evict(now, node)?;
+        let index = self.member_list.evict(now, node)?;
         self.tokens = tokens;
         self.epochs.mark_compromised();
-        self.changed(LogChange::Epochs);
-        self.gone(node);
+        self.record_change(LogChange::Epochs);
+        self.release_node_resources(node);
         Ok(CommandOutcome::Evicted { index })
     }
 
     /// Closes the address blocks of a node that is gone. The node knows all epochs that are kept
     /// now, so its addresses are free only when those have retired.
-    fn gone(&mut self, node: &NodeId) -> CommandOutcome {
+    fn release_node_resources(&mut self, node: &NodeId) -> CommandOutcome {
         self.blocks.close_node_blocks(node, self.epochs.newest());
         rows::remove_node_rows(&mut self.rows, *node);
-        self.changed(LogChange::Blocks(*node));
-        self.changed(LogChange::Member(*node))
+        self.record_change(LogChange::Blocks(*node));
+        self.record_change(LogChange::Member(*node))
     }
 
     fn create_network(
@@ -480,11 +479,11 @@ impl ClusterState {
         now: Timestamp,
         request: NetworkRequest,
     ) -> Result<CommandOutcome, LogCommandError> {
-        let nodes = node_addresses(&self.roster);
+        let nodes = node_addresses(&self.member_list);
         let vni = self
             .networks
             .create(now, request, nodes, self.settings.vnis)?;
-        self.changed(LogChange::Network(vni));
+        self.record_change(LogChange::Network(vni));
         Ok(CommandOutcome::Created { vni })
     }
 
@@ -498,34 +497,34 @@ impl ClusterState {
         let discarded = usize::try_from(discard).unwrap_or(usize::MAX);
         self.networks
             .check_remove(vni, endpoints, blocks, discarded)?;
-        self.take_out(vni, blocks > 0);
+        self.delete_network(vni, blocks > 0);
         Ok(CommandOutcome::Done)
     }
 
-    fn prune(&mut self, candidates: &[Vni]) -> CommandOutcome {
+    fn prune_networks(&mut self, candidates: &[Vni]) -> CommandOutcome {
         let mut networks = Vec::new();
         for &vni in candidates {
             if self.networks.get(vni).is_ok() && self.blocks.count(vni) == 0 {
-                self.take_out(vni, false);
+                self.delete_network(vni, false);
                 networks.push(vni);
             }
         }
         CommandOutcome::Pruned { networks }
     }
 
-    fn take_out(&mut self, vni: Vni, had_blocks: bool) {
+    fn delete_network(&mut self, vni: Vni, had_blocks: bool) {
         for node in self.blocks.holders(vni) {
-            self.changed(LogChange::Blocks(node));
+            self.record_change(LogChange::Blocks(node));
         }
         self.blocks.remove_network(vni);
         self.networks.remove(vni, had_blocks, self.epochs.newest());
         rows::remove_network_rows(&mut self.rows, vni);
-        self.changed(LogChange::Network(vni));
+        self.record_change(LogChange::Network(vni));
     }
 
     /// Whether the node may lease addresses for new endpoints of the network.
-    fn check_takes_endpoints(&self, vni: Vni, node: &NodeId) -> Result<(), LogCommandError> {
-        let member = self.roster.present_member(node)?;
+    fn check_not_drained(&self, vni: Vni, node: &NodeId) -> Result<(), LogCommandError> {
+        let member = self.member_list.present_member(node)?;
         let network = self.networks.get(vni)?;
         if member.availability == Availability::Drain {
             return Err(LogCommandError::Drained {
@@ -537,23 +536,23 @@ impl ClusterState {
     }
 
     /// The network, if the node may host endpoints of it.
-    fn host(&self, vni: Vni, node: &NodeId) -> Result<&ClusterNetwork, LogCommandError> {
-        let member = self.roster.present_member(node)?;
+    fn check_may_host(&self, vni: Vni, node: &NodeId) -> Result<&ClusterNetwork, LogCommandError> {
+        let member = self.member_list.present_member(node)?;
         let network = self.networks.get(vni)?;
         network
             .may_host(&member.labels)
-            .map_err(|refusal| LogCommandError::Network(refusal.into()))?;
+            .map_err(|error| LogCommandError::Network(error.into()))?;
         Ok(network)
     }
 
     /// The network, if the node may lease any of its addresses now.
-    pub(crate) fn check_leases(
+    pub(crate) fn check_may_lease(
         &self,
         vni: Vni,
         node: &NodeId,
     ) -> Result<&ClusterNetwork, LogCommandError> {
-        self.check_takes_endpoints(vni, node)?;
-        let network = self.host(vni, node)?;
+        self.check_not_drained(vni, node)?;
+        let network = self.check_may_host(vni, node)?;
         match self.epochs.restoring() {
             Some(epoch) => Err(LogCommandError::Restoring { epoch }),
             None => Ok(network),
@@ -567,10 +566,10 @@ impl ClusterState {
         family: Family,
         known: u32,
     ) -> Result<CommandOutcome, LogCommandError> {
-        self.check_leases(vni, node)?;
+        self.check_may_lease(vni, node)?;
         let network = self.networks.get(vni)?;
         let blocks = self.blocks.lease(network, node, family, known)?;
-        self.changed(LogChange::Blocks(*node));
+        self.record_change(LogChange::Blocks(*node));
         Ok(CommandOutcome::Leased { blocks })
     }
 
@@ -583,20 +582,20 @@ impl ClusterState {
         // A whole block is one that the node held before a backup was restored, and a drained node
         // keeps its blocks.
         if block.prefix_len() == block.max_prefix_len() {
-            self.check_takes_endpoints(vni, node)?;
+            self.check_not_drained(vni, node)?;
         }
-        self.host(vni, node)?;
+        self.check_may_host(vni, node)?;
         let network = self.networks.get(vni)?;
         let blocks = vec![self.blocks.claim(network, node, block)?];
-        self.changed(LogChange::Blocks(*node));
+        self.record_change(LogChange::Blocks(*node));
         Ok(CommandOutcome::Leased { blocks })
     }
 
-    fn fault(&self) -> Option<String> {
+    fn find_inconsistency(&self) -> Option<String> {
         let networks = &self.networks;
-        let members = || self.roster.find_inconsistency();
+        let members = || self.member_list.find_inconsistency();
         let labels = || {
-            self.roster.iter().find_map(|(node, member)| {
+            self.member_list.iter().find_map(|(node, member)| {
                 self.blocks.held_by(node).into_keys().find_map(|vni| {
                     let broken = networks.get(vni).ok()?.may_host(&member.labels).err()?;
                     Some(broken.to_string())
@@ -606,11 +605,11 @@ impl ClusterState {
         let blocks = || {
             self.blocks.find_inconsistency(
                 |vni| networks.get(vni).ok(),
-                |node| self.roster.present_member(node).is_ok(),
+                |node| self.member_list.present_member(node).is_ok(),
             )
         };
         let hidden = || {
-            let addresses = node_addresses(&self.roster).map(|(address, _)| address);
+            let addresses = node_addresses(&self.member_list).map(|(address, _)| address);
             networks
                 .check_node_addresses(addresses)
                 .err()
@@ -631,7 +630,11 @@ impl ClusterState {
             .or_else(|| self.settings.check().err().map(|e| e.to_string()))
             .or_else(|| self.changes.find_inconsistency(self.revision))
             .or_else(|| {
-                rows::find_inconsistency(&self.rows, self.revision, has(&self.roster, networks))
+                rows::find_inconsistency(
+                    &self.rows,
+                    self.revision,
+                    subject_exists(&self.member_list, networks),
+                )
             })
             .or_else(|| {
                 (self.revision > u64::MAX / 2)
@@ -641,18 +644,18 @@ impl ClusterState {
 }
 
 /// Whether the log has what a row belongs to.
-fn has(roster: &MemberList, networks: &Networks) -> impl Fn(&RowSubject) -> bool {
-    |of| match of {
+fn subject_exists(member_list: &MemberList, networks: &Networks) -> impl Fn(&RowSubject) -> bool {
+    |subject| match subject {
         RowSubject::Cluster => true,
-        RowSubject::Node(node) => roster.present_member(node).is_ok(),
+        RowSubject::Node(node) => member_list.present_member(node).is_ok(),
         RowSubject::Network(vni) => networks.get(*vni).is_ok(),
         RowSubject::Endpoint { .. } => false,
     }
 }
 
 /// The addresses of the members that take part.
-fn node_addresses(roster: &MemberList) -> impl Iterator<Item = (std::net::IpAddr, &NodeName)> {
-    roster
+fn node_addresses(member_list: &MemberList) -> impl Iterator<Item = (std::net::IpAddr, &NodeName)> {
+    member_list
         .iter()
         .filter(|(_, member)| member.is_present())
         .flat_map(|(_, member)| {

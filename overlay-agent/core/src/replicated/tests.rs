@@ -11,8 +11,9 @@ use proptest::prelude::*;
 
 use super::{
     command::{Command, CommandOutcome},
-    samples::{
-        applicant, authority, contact, epoch, founded, labels, network, node, now, tokens, worker,
+    fixtures::{
+        applicant, authority, contact, epoch, initial_state, labels, network, node, now, tokens,
+        worker_token_hash,
     },
     state::{ClusterState, LogState},
     view::{ClusterView, ViewUpdate},
@@ -194,7 +195,7 @@ fn next_epoch(cluster: &ClusterState, incarnation: u32) -> NewEpoch {
     next
 }
 
-fn the_network(cluster: &ClusterState, at: u8) -> Vni {
+fn nth_network(cluster: &ClusterState, at: u8) -> Vni {
     let vni = cluster
         .networks()
         .iter()
@@ -281,7 +282,7 @@ pub(super) fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command
             endpoints,
             discard,
         } => {
-            let vni = the_network(cluster, at);
+            let vni = nth_network(cluster, at);
             let blocks = u32::try_from(cluster.blocks().count(vni)).expect("few");
             Command::RemoveNetwork {
                 vni,
@@ -290,27 +291,27 @@ pub(super) fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command
             }
         }
         Step::Prune => Command::PruneNetworks {
-            candidates: (0..4).map(|at| the_network(cluster, at)).collect(),
+            candidates: (0..4).map(|at| nth_network(cluster, at)).collect(),
         },
         Step::Lease { at, n, again } => {
-            let network = the_network(cluster, at);
-            let held = cluster.blocks().held_by(&node(n)).remove(&network);
-            let held = u32::try_from(held.map_or(0, |held| held.len())).expect("few");
+            let network = nth_network(cluster, at);
+            let leased = cluster.blocks().held_by(&node(n)).remove(&network);
+            let leased = u32::try_from(leased.map_or(0, |leased| leased.len())).expect("few");
             Command::LeaseBlock {
                 network,
                 node: node(n),
                 family: Family::V4,
-                known: held.saturating_sub(again.into()),
+                known: leased.saturating_sub(again.into()),
             }
         }
         Step::Claim { at, n, address } => {
             let address = IpAddr::from([10, 0, at, address]);
-            Command::claim_address(the_network(cluster, at), node(n), address)
+            Command::claim_address(nth_network(cluster, at), node(n), address)
         }
         Step::Return { at, n, which } => {
-            let network = the_network(cluster, at);
-            let held = cluster.blocks().held_by(&node(n)).remove(&network);
-            let block = held.and_then(|held| held.get(usize::from(which)).copied());
+            let network = nth_network(cluster, at);
+            let leased = cluster.blocks().held_by(&node(n)).remove(&network);
+            let block = leased.and_then(|leased| leased.get(usize::from(which)).copied());
             Command::ReturnBlock {
                 network,
                 node: node(n),
@@ -373,7 +374,7 @@ pub(super) fn command(cluster: &ClusterState, step: &Step, fresh: u8) -> Command
                 of: match of {
                     0..=1 => RowSubject::Cluster,
                     2..=9 => RowSubject::Node(node(of - 1)),
-                    _ => RowSubject::Network(the_network(cluster, of - 10)),
+                    _ => RowSubject::Network(nth_network(cluster, of - 10)),
                 },
                 kind: "a-kind-of-tomorrow".into(),
                 name: format!("{}", of % 2).into(),
@@ -400,9 +401,9 @@ impl RowValue for Text {
 
 /// What must never happen twice, over the whole history.
 #[derive(Default)]
-struct History {
+struct InvariantChecker {
     indices: BTreeMap<PeerIndex, NodeId>,
-    given: BTreeSet<Vni>,
+    assigned_vnis: BTreeSet<Vni>,
     epochs: BTreeMap<EpochName, EpochSecrets>,
     numbers: BTreeMap<u32, EpochName>,
     /// Evicted nodes with the newest epoch that they may know.
@@ -411,7 +412,7 @@ struct History {
     closed: Vec<(Vni, IpNet, u32)>,
 }
 
-impl History {
+impl InvariantChecker {
     fn check(
         &mut self,
         before: &ClusterState,
@@ -428,7 +429,7 @@ impl History {
             CommandOutcome::Created { vni },
         ) = (command, outcome)
         {
-            prop_assert!(self.given.insert(*vni), "VNI {} again", vni);
+            prop_assert!(self.assigned_vnis.insert(*vni), "VNI {} again", vni);
         }
         for name in after.epochs().names() {
             let secrets = after.epochs().secrets(name).expect("kept");
@@ -482,7 +483,7 @@ impl History {
     }
 }
 
-fn pull(
+fn check_view_sync(
     cluster: &ClusterState,
     view: &mut Option<ClusterView>,
     id: &NodeId,
@@ -494,13 +495,13 @@ fn pull(
     let update = ViewUpdate::decode(&update.encode()).expect("decodes");
     match (view.as_mut(), update) {
         (Some(view), update) => view.apply(update).expect("fits"),
-        (None, ViewUpdate::Full(whole)) => *view = Some(*whole),
+        (None, ViewUpdate::Full(full)) => *view = Some(*full),
         (None, ViewUpdate::Delta(delta)) => panic!("{delta:?}"),
     }
-    let Ok(ViewUpdate::Full(whole)) = cluster.view_update(id, None) else {
+    let Ok(ViewUpdate::Full(full)) = cluster.view_update(id, None) else {
         panic!("the whole view");
     };
-    prop_assert_eq!(view.as_ref(), Some(&*whole));
+    prop_assert_eq!(view.as_ref(), Some(&*full));
     Ok(())
 }
 
@@ -508,15 +509,15 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(192))]
 
     #[test]
-    fn random_commands_keep_every_promise(steps in steps(), middle in 0_usize..80) {
-        let mut state = founded();
-        let mut from_snapshot = founded();
-        let mut history = History::default();
+    fn random_commands_preserve_invariants(steps in steps(), middle in 0_usize..80) {
+        let mut state = initial_state();
+        let mut from_snapshot = initial_state();
+        let mut invariants = InvariantChecker::default();
         let mut log: Vec<(Timestamp, Command)> = Vec::new();
         let mut views: BTreeMap<NodeId, Option<ClusterView>> = BTreeMap::new();
         let mut seconds = 0_i64;
-        for (count, (passed, step)) in steps.iter().enumerate() {
-            seconds = (seconds + i64::from(*passed)).max(0);
+        for (count, (elapsed, step)) in steps.iter().enumerate() {
+            seconds = (seconds + i64::from(*elapsed)).max(0);
             let at = now(seconds.unsigned_abs());
             let before = state.cluster().expect("a cluster").clone();
             let fresh = u8::try_from(10 + count * 2).expect("few");
@@ -526,15 +527,15 @@ proptest! {
             let result = state.apply(at, command.clone());
             let after = state.cluster().expect("a cluster");
             match &result {
-                Err(refusal) => {
-                    prop_assert_eq!(after, &before, "{}", refusal);
-                    prop_assert!(!refusal.to_string().is_empty());
+                Err(error) => {
+                    prop_assert_eq!(after, &before, "{}", error);
+                    prop_assert!(!error.to_string().is_empty());
                 }
                 Ok(outcome) => {
                     prop_assert_eq!(after.time(), before.time().max(at));
                     prop_assert_eq!(after.revision(), before.revision() + 1);
-                    prop_assert_eq!(state.fault(), None, "after {:?}", command);
-                    history.check(&before, after, &command, outcome)?;
+                    prop_assert_eq!(state.find_inconsistency(), None, "after {:?}", command);
+                    invariants.check(&before, after, &command, outcome)?;
                 }
             }
             if count == middle {
@@ -544,9 +545,9 @@ proptest! {
             }
             let id = node(u8::try_from(count).expect("few") % NODES + 1);
             let view = views.entry(id).or_default();
-            pull(state.cluster().expect("a cluster"), view, &id)?;
+            check_view_sync(state.cluster().expect("a cluster"), view, &id)?;
         }
-        let mut replayed = founded();
+        let mut replayed = initial_state();
         for (at, command) in log {
             let _ = replayed.apply(at, command);
         }
@@ -555,7 +556,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_does_not_decode_into_an_unsound_state(mut bytes in prop::collection::vec(any::<u8>(), 0..512)) {
+    fn random_input_never_decodes_to_inconsistent_state(mut bytes in prop::collection::vec(any::<u8>(), 0..512)) {
         let _ = Command::decode(&bytes);
         let _ = ViewUpdate::decode(&bytes);
         if let Some(version) = bytes.first_mut() {
@@ -565,7 +566,7 @@ proptest! {
             prop_assert_eq!(Command::decode(&command.encode()), Ok(command));
         }
         if let Ok(state) = LogState::decode(&bytes) {
-            prop_assert_eq!(state.fault(), None);
+            prop_assert_eq!(state.find_inconsistency(), None);
         }
         if let Ok(update) = ViewUpdate::decode(&bytes) {
             prop_assert_eq!(ViewUpdate::decode(&update.encode()), Ok(update));
@@ -574,46 +575,46 @@ proptest! {
 }
 
 #[test]
-fn nothing_but_a_beginning_is_taken_by_an_empty_log_and_that_once() {
+fn empty_log_rejects_commands_before_initialise() {
     let mut empty = LogState::default();
     let command = Command::Leave { node: node(1) };
-    let refusal = empty.apply(now(0), command).expect_err("empty");
-    assert!(refusal.to_string().contains("overlay init"), "{refusal}");
+    let error = empty.apply(now(0), command).expect_err("empty");
+    assert!(error.to_string().contains("overlay init"), "{error}");
     assert_eq!(LogState::decode(&empty.encode()), Ok(empty));
 }
 
 #[test]
-fn the_time_of_the_log_does_not_go_back() {
-    let mut state = founded();
-    super::samples::join(&mut state, 2);
+fn log_time_is_monotonic() {
+    let mut state = initial_state();
+    super::fixtures::join(&mut state, 2);
     let leave = |n, at| (now(at), Command::Leave { node: node(n) });
     let (at, command) = leave(2, 500);
     state.apply(at, command).expect("leaves");
-    super::samples::join(&mut state, 3);
+    super::fixtures::join(&mut state, 3);
     assert_eq!(state.cluster().expect("a cluster").time(), now(500));
 }
 
 #[test]
-fn a_clock_far_ahead_is_not_believed_until_it_is_confirmed() {
-    let mut state = founded();
+fn large_clock_jump_requires_confirmation() {
+    let mut state = initial_state();
     let year = 366 * 24 * 3600;
     let command = || Command::SetSettings(ClusterSettings::default());
-    let refusal = state.apply(now(year), command()).expect_err("a leap");
-    assert!(refusal.to_string().contains("set the clock"), "{refusal}");
-    super::samples::apply(&mut state, year, Command::ConfirmTime);
-    super::samples::apply(&mut state, year, command());
+    let error = state.apply(now(year), command()).expect_err("a leap");
+    assert!(error.to_string().contains("set the clock"), "{error}");
+    super::fixtures::apply(&mut state, year, Command::ConfirmTime);
+    super::fixtures::apply(&mut state, year, command());
 }
 
 #[test]
-fn after_a_restored_backup_nodes_claim_what_they_hold_before_others_lease_it() {
-    let mut state = founded();
-    super::samples::join(&mut state, 2);
-    super::samples::apply(
+fn restore_blocks_leases_until_nodes_reclaim_their_blocks() {
+    let mut state = initial_state();
+    super::fixtures::join(&mut state, 2);
+    super::fixtures::apply(
         &mut state,
         0,
         Command::CreateNetwork(network("a", "10.0.0.0/24")),
     );
-    let vni = the_network(state.cluster().expect("a cluster"), 0);
+    let vni = nth_network(state.cluster().expect("a cluster"), 0);
     let mut restored = state.clone();
     let lease = |n| Command::LeaseBlock {
         network: vni,
@@ -621,7 +622,7 @@ fn after_a_restored_backup_nodes_claim_what_they_hold_before_others_lease_it() {
         family: Family::V4,
         known: 0,
     };
-    let CommandOutcome::Leased { blocks: lost } = super::samples::apply(&mut state, 0, lease(1))
+    let CommandOutcome::Leased { blocks: lost } = super::fixtures::apply(&mut state, 0, lease(1))
     else {
         panic!("a lease");
     };
@@ -629,23 +630,23 @@ fn after_a_restored_backup_nodes_claim_what_they_hold_before_others_lease_it() {
         next: epoch(1, 2),
         tokens: tokens(5),
     };
-    super::samples::apply(&mut restored, 0, next);
-    let refusal = restored.apply(now(1), lease(2)).expect_err("too early");
-    assert!(refusal.to_string().contains("claim"), "{refusal}");
+    super::fixtures::apply(&mut restored, 0, next);
+    let error = restored.apply(now(1), lease(2)).expect_err("too early");
+    assert!(error.to_string().contains("claim"), "{error}");
     let drain = Command::SetAvailability {
         node: node(1),
         availability: Availability::Drain,
     };
-    super::samples::apply(&mut restored, 1, drain);
+    super::fixtures::apply(&mut restored, 1, drain);
     let claim = Command::ClaimBlock {
         network: vni,
         node: node(1),
         block: lost[0],
     };
-    super::samples::apply(&mut restored, 1, claim);
+    super::fixtures::apply(&mut restored, 1, claim);
     let expected = epoch(0, 1).name;
-    super::samples::apply(&mut restored, 61, Command::RetireEpoch { expected });
-    let CommandOutcome::Leased { blocks } = super::samples::apply(&mut restored, 61, lease(2))
+    super::fixtures::apply(&mut restored, 61, Command::RetireEpoch { expected });
+    let CommandOutcome::Leased { blocks } = super::fixtures::apply(&mut restored, 61, lease(2))
     else {
         panic!("a lease");
     };
@@ -653,69 +654,69 @@ fn after_a_restored_backup_nodes_claim_what_they_hold_before_others_lease_it() {
 }
 
 #[test]
-fn a_snapshot_of_another_release_is_refused_in_words() {
-    let mut bytes = founded().encode();
+fn unknown_snapshot_version_is_reported() {
+    let mut bytes = initial_state().encode();
     bytes[0] = 3;
     let error = LogState::decode(&bytes).expect_err("a version").to_string();
     assert!(error.contains("version 3"), "{error}");
 }
 
 #[test]
-fn an_eviction_voids_the_tokens_with_the_node() {
-    let mut state = founded();
-    super::samples::join(&mut state, 2);
+fn eviction_revokes_join_tokens() {
+    let mut state = initial_state();
+    super::fixtures::join(&mut state, 2);
     let evict = |tokens| Command::Evict {
         node: node(2),
         tokens,
     };
-    let refusal = state
+    let error = state
         .apply(now(1), evict(tokens(1)))
         .expect_err("old tokens");
-    assert!(refusal.to_string().contains("in use"), "{refusal}");
-    super::samples::apply(&mut state, 1, evict(tokens(5)));
+    assert!(error.to_string().contains("in use"), "{error}");
+    super::fixtures::apply(&mut state, 1, evict(tokens(5)));
     let join = |n, token| Command::Join {
         token,
         applicant: applicant(n),
     };
-    let old = worker(1);
+    let old = worker_token_hash(1);
     assert!(state.apply(now(1), join(3, old)).is_err());
-    let new = worker(5);
+    let new = worker_token_hash(5);
     assert!(state.apply(now(1), join(2, new)).is_err(), "its key");
-    super::samples::apply(&mut state, 1, join(3, new));
+    super::fixtures::apply(&mut state, 1, join(3, new));
 }
 
 #[test]
-fn labels_that_exclude_a_host_wait_until_it_has_no_addresses() {
-    let mut state = founded();
+fn labels_cannot_exclude_a_node_that_holds_addresses() {
+    let mut state = initial_state();
     let mut request = network("a", "10.0.0.0/24");
     request.rules = vec!["!node.old".parse().expect("a rule")];
-    super::samples::apply(&mut state, 0, Command::CreateNetwork(request));
-    let vni = the_network(state.cluster().expect("a cluster"), 0);
+    super::fixtures::apply(&mut state, 0, Command::CreateNetwork(request));
+    let vni = nth_network(state.cluster().expect("a cluster"), 0);
     let address = [10, 0, 0, 9].into();
-    super::samples::apply(&mut state, 0, Command::claim_address(vni, node(1), address));
+    super::fixtures::apply(&mut state, 0, Command::claim_address(vni, node(1), address));
     let exclude = Command::SetLabels {
         node: node(1),
         labels: labels(&[("old", "")]),
     };
-    let refusal = state.apply(now(0), exclude.clone()).expect_err("a holder");
-    assert!(refusal.to_string().contains("`!node.old`"), "{refusal}");
+    let error = state.apply(now(0), exclude.clone()).expect_err("a holder");
+    assert!(error.to_string().contains("`!node.old`"), "{error}");
     let back = Command::ReturnBlock {
         network: vni,
         node: node(1),
         block: address.into(),
     };
-    super::samples::apply(&mut state, 0, back);
-    super::samples::apply(&mut state, 0, exclude);
-    let refusal = state.apply(now(0), Command::claim_address(vni, node(1), address));
-    assert!(refusal.is_err());
+    super::fixtures::apply(&mut state, 0, back);
+    super::fixtures::apply(&mut state, 0, exclude);
+    let error = state.apply(now(0), Command::claim_address(vni, node(1), address));
+    assert!(error.is_err());
 }
 
 #[test]
-fn a_thousand_nodes_fit_a_small_snapshot_and_view_and_a_change_a_small_difference() {
-    let mut state = founded();
+fn snapshot_view_and_delta_stay_small_with_1000_nodes() {
+    let mut state = initial_state();
     let create = Command::CreateNetwork(network("a", "10.0.0.0/16"));
-    super::samples::apply(&mut state, 0, create);
-    let vni = the_network(state.cluster().expect("a cluster"), 0);
+    super::fixtures::apply(&mut state, 0, create);
+    let vni = nth_network(state.cluster().expect("a cluster"), 0);
     let mut before = None;
     for n in 2..=1000_u16 {
         before = state.cluster().map(ClusterState::version);
@@ -729,7 +730,7 @@ fn a_thousand_nodes_fit_a_small_snapshot_and_view_and_a_change_a_small_differenc
         applicant.contact.vteps.v4 = Some([172, 16, high, low].into());
         applicant.contact.control = ([172, 16, high, low], 7946).into();
         let node = applicant.key.id();
-        let token = worker(1);
+        let token = worker_token_hash(1);
         state
             .apply(now(0), Command::Join { token, applicant })
             .expect("joins");
@@ -743,7 +744,7 @@ fn a_thousand_nodes_fit_a_small_snapshot_and_view_and_a_change_a_small_differenc
             state.apply(now(0), lease).expect("leases");
         }
     }
-    assert_eq!(state.fault(), None);
+    assert_eq!(state.find_inconsistency(), None);
     let snapshot = state.encode().len();
     let cluster = state.cluster().expect("a cluster");
     let update = |have| {
@@ -753,8 +754,8 @@ fn a_thousand_nodes_fit_a_small_snapshot_and_view_and_a_change_a_small_differenc
             .encode()
             .len()
     };
-    let (whole, difference) = (update(None), update(before));
+    let (full, difference) = (update(None), update(before));
     assert!(snapshot < 256 << 10, "{snapshot} bytes");
-    assert!(whole < 128 << 10, "{whole} bytes");
+    assert!(full < 128 << 10, "{full} bytes");
     assert!(difference < 256, "{difference} bytes");
 }

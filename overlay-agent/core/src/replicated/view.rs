@@ -86,7 +86,7 @@ pub struct EpochsView {
     pub current: EpochName,
     pub phase: RotationPhase,
     /// The epochs that are not retired, the oldest first.
-    pub kept: Vec<EpochName>,
+    pub live: Vec<EpochName>,
     /// When the last rotation began.
     pub rotated: Timestamp,
     pub policy: RotationPolicy,
@@ -122,7 +122,7 @@ pub type Leases = BTreeMap<Vni, Vec<IpNet>>;
 
 /// The changes from one version to another. `None` in a map means removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delta {
+pub struct ViewDelta {
     pub from: ViewVersion,
     pub to: ViewVersion,
     pub time: Timestamp,
@@ -141,43 +141,43 @@ pub type RowChanges = BTreeMap<RowKey, Option<Row>>;
 
 /// The answer of a manager to a node that pulls.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(from = "Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>")]
+#[serde(from = "EncodedUpdate<Box<ClusterView>, Box<ViewDelta>, Rows, RowChanges>")]
 pub enum ViewUpdate {
     Full(Box<ClusterView>),
-    Delta(Box<Delta>),
+    Delta(Box<ViewDelta>),
 }
 
 /// The form of an [`ViewUpdate`] in messages and files. The first two are what releases before rows read.
 #[derive(Serialize, Deserialize)]
-enum Encoded<V, D, R, C> {
-    Whole(V),
+enum EncodedUpdate<V, D, R, C> {
+    Full(V),
     Delta(D),
-    WholeWithRows(V, R),
+    FullWithRows(V, R),
     DeltaWithRows(D, C),
 }
 
 impl Serialize for ViewUpdate {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let encoded = match self {
-            Self::Full(view) if view.rows.is_empty() => Encoded::Whole(view),
-            Self::Full(view) => Encoded::WholeWithRows(view, &view.rows),
-            Self::Delta(delta) if delta.rows.is_empty() => Encoded::Delta(delta),
-            Self::Delta(delta) => Encoded::DeltaWithRows(delta, &delta.rows),
+            Self::Full(view) if view.rows.is_empty() => EncodedUpdate::Full(view),
+            Self::Full(view) => EncodedUpdate::FullWithRows(view, &view.rows),
+            Self::Delta(delta) if delta.rows.is_empty() => EncodedUpdate::Delta(delta),
+            Self::Delta(delta) => EncodedUpdate::DeltaWithRows(delta, &delta.rows),
         };
         encoded.serialize(serializer)
     }
 }
 
-impl From<Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>> for ViewUpdate {
-    fn from(encoded: Encoded<Box<ClusterView>, Box<Delta>, Rows, RowChanges>) -> Self {
+impl From<EncodedUpdate<Box<ClusterView>, Box<ViewDelta>, Rows, RowChanges>> for ViewUpdate {
+    fn from(encoded: EncodedUpdate<Box<ClusterView>, Box<ViewDelta>, Rows, RowChanges>) -> Self {
         match encoded {
-            Encoded::Whole(view) => Self::Full(view),
-            Encoded::Delta(delta) => Self::Delta(delta),
-            Encoded::WholeWithRows(mut view, rows) => {
+            EncodedUpdate::Full(view) => Self::Full(view),
+            EncodedUpdate::Delta(delta) => Self::Delta(delta),
+            EncodedUpdate::FullWithRows(mut view, rows) => {
                 view.rows = rows;
                 Self::Full(view)
             }
-            Encoded::DeltaWithRows(mut delta, rows) => {
+            EncodedUpdate::DeltaWithRows(mut delta, rows) => {
                 delta.rows = rows;
                 Self::Delta(delta)
             }
@@ -274,15 +274,15 @@ impl ClusterState {
     }
 
     /// Whether the node sees what a row belongs to, and reads rows.
-    fn can_see(&self, member: &ClusterMember, of: &RowSubject) -> bool {
-        let sees = match of {
+    fn can_see(&self, member: &ClusterMember, subject: &RowSubject) -> bool {
+        let is_visible = match subject {
             RowSubject::Network(vni) => {
                 let network = self.networks().get(*vni);
                 network.is_ok_and(|network| network.may_host(&member.labels).is_ok())
             }
             RowSubject::Cluster | RowSubject::Node(_) | RowSubject::Endpoint { .. } => true,
         };
-        sees && rows::supported_by(&member.contact.software)
+        is_visible && rows::supported_by(&member.contact.software)
     }
 
     /// Those of the rows that the node may read.
@@ -344,7 +344,7 @@ impl ClusterState {
         EpochsView {
             current: epochs.current(),
             phase: epochs.phase(),
-            kept: epochs.names().collect(),
+            live: epochs.names().collect(),
             rotated: epochs.rotated(),
             policy: *epochs.policy(),
         }
@@ -353,13 +353,13 @@ impl ClusterState {
     /// The changes after a version. It is `None` if the node needs the whole view, because the
     /// version is too old or of another incarnation, or because the node's own labels may have
     /// changed and with them the networks that it sees.
-    fn delta(&self, node: &NodeId, member: &ClusterMember, from: ViewVersion) -> Option<Delta> {
+    fn delta(&self, node: &NodeId, member: &ClusterMember, from: ViewVersion) -> Option<ViewDelta> {
         let to = self.version();
         if from.incarnation != to.incarnation || from.revision > to.revision {
             return None;
         }
         let changes = self.changes().after(from.revision)?;
-        let mut delta = Delta {
+        let mut delta = ViewDelta {
             from,
             to,
             time: self.time(),
@@ -372,8 +372,8 @@ impl ClusterState {
             rows: BTreeMap::new(),
         };
         // The node forgets the rows of nodes and networks that have changed: one may have ended, and another begun.
-        let all_of = |delta: &mut Delta, of| {
-            let rows = self.readable_rows(member, rows::log::for_subject(self.rows(), of));
+        let add_rows_of = |delta: &mut ViewDelta, subject| {
+            let rows = self.readable_rows(member, rows::log::for_subject(self.rows(), subject));
             delta.rows.extend(rows.map(|(key, row)| (key, Some(row))));
         };
         for change in changes {
@@ -382,13 +382,13 @@ impl ClusterState {
                 LogChange::Member(id) => {
                     let peer = self.member_list().get(&id).and_then(ViewPeer::from_member);
                     delta.peers.insert(id, peer);
-                    all_of(&mut delta, RowSubject::Node(id));
+                    add_rows_of(&mut delta, RowSubject::Node(id));
                 }
                 LogChange::Network(vni) => {
                     let network = self.networks().get(vni).ok();
                     let seen = network.filter(|network| network.may_host(&member.labels).is_ok());
                     delta.networks.insert(vni, seen.cloned());
-                    all_of(&mut delta, RowSubject::Network(vni));
+                    add_rows_of(&mut delta, RowSubject::Network(vni));
                 }
                 LogChange::Blocks(id) => {
                     let leases = self.visible_leases(&id, &member.labels);
@@ -397,10 +397,9 @@ impl ClusterState {
                 LogChange::Epochs => delta.epochs = Some(self.epochs_view()),
                 LogChange::Settings => delta.settings = Some(self.settings().clone()),
                 LogChange::Trust => delta.trust = Some(self.trust().clone()),
-                LogChange::Row {
-                    key,
-                    node_readable: told,
-                } if told && self.can_see(member, &key.of) => {
+                LogChange::Row { key, node_readable }
+                    if node_readable && self.can_see(member, &key.of) =>
+                {
                     let row = self.rows().get(&key);
                     let row = row.filter(|row| row.readers == RowReaders::Nodes).cloned();
                     delta.rows.insert(key, row);
@@ -481,8 +480,8 @@ impl ClusterView {
         }
     }
 
-    fn apply_delta(&mut self, delta: Delta) {
-        let Delta {
+    fn apply_delta(&mut self, delta: ViewDelta) {
+        let ViewDelta {
             from: _,
             to,
             time,
@@ -556,7 +555,7 @@ mod tests {
         address::family::Family,
         replicated::{
             command::Command,
-            samples::{apply, epoch, founded, join, labels, network, node, tokens},
+            fixtures::{apply, epoch, initial_state, join, labels, network, node, tokens},
             state::LogState,
         },
     };
@@ -575,7 +574,7 @@ mod tests {
 
     #[test]
     fn view_has_peers_and_only_permitted_networks_and_leases() {
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         join(&mut state, 3);
         let mut request = network("a", "10.0.1.0/24");
@@ -613,16 +612,16 @@ mod tests {
         assert!(second.is_leased_to(&node(2), vni, block.addr()));
         assert!(!second.is_leased_to(&node(3), vni, block.addr()));
         assert!(!third.is_leased_to(&node(2), vni, block.addr()));
-        let stranger = state
+        let non_member = state
             .cluster()
             .expect("a cluster")
             .view_update(&node(9), None);
-        assert!(stranger.is_err());
+        assert!(non_member.is_err());
     }
 
     #[test]
     fn delta_is_minimal_and_reproduces_the_full_view() {
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         let mut view = full_view(&state, 2);
         join(&mut state, 3);
@@ -650,7 +649,7 @@ mod tests {
 
     #[test]
     fn restored_state_is_sent_as_a_newer_full_view() {
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         let backup = state.clone();
         apply(

@@ -150,7 +150,7 @@ impl Inner {
         self.compare_clocks().await;
         let now = self.now()?;
         let confirms = matches!(command, Command::ConfirmTime | Command::Restore { .. });
-        if now.since(log) > ClusterState::MAX_LEAP
+        if now.since(log) > ClusterState::MAX_TIME_JUMP
             && !confirms
             && self.clocks.state().agreement != ClockAgreement::NoMajority
         {

@@ -359,8 +359,8 @@ pub fn changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
         let epoch = now.epochs.current;
         out.push(What::EpochActivated { epoch });
     }
-    for epoch in &before.epochs.kept {
-        if !now.epochs.kept.contains(epoch) {
+    for epoch in &before.epochs.live {
+        if !now.epochs.live.contains(epoch) {
             out.push(What::EpochRetired { epoch: *epoch });
         }
     }

@@ -43,7 +43,7 @@ impl KeySync {
         let mut retry = RETRY;
         loop {
             let wanted: Vec<_> = {
-                let kept = self.machine.view().epochs.kept.clone();
+                let kept = self.machine.view().epochs.live.clone();
                 let mut pending = self.queues.pending();
                 // The view may not contain the newest epoch yet; the rotation asks for its secrets
                 // again.

@@ -820,7 +820,7 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
             })
             .unwrap();
         eventually("it hears of the epoch", || {
-            world.node(2).view().epochs.kept.contains(&next)
+            world.node(2).view().epochs.live.contains(&next)
         })
         .await;
         assert!(
@@ -873,7 +873,7 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
             .unwrap();
         world.start(1).await;
         eventually("it catches up", || {
-            world.node(2).view().epochs.kept == [next]
+            world.node(2).view().epochs.live == [next]
         })
         .await;
         eventually("its manager answers again", || {
@@ -884,7 +884,7 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
         let files = MembershipFiles::new(&world.host(2).directory.path().join("state"));
         assert_eq!(files.newest_epoch().unwrap(), Some(next));
         let kept = files.load().unwrap().unwrap().view;
-        assert_eq!(kept.epochs.kept, [next]);
+        assert_eq!(kept.epochs.live, [next]);
         world.stop(1).await;
     });
 }

@@ -364,8 +364,8 @@ mod tests {
         replicated::{
             command::Command,
             error::LogCommandError,
+            fixtures::{CLUSTER, apply, authority, initial_state, join, key, node, now, tokens},
             issue::IssueError,
-            samples::{CLUSTER, apply, authority, founded, join, key, node, now, tokens},
             state::{ClusterState, LogState},
             view::{ClusterView, ViewUpdate, ViewUpdateError},
         },
@@ -442,7 +442,7 @@ mod tests {
             let rng = &mut StdRng::seed_from_u64(5);
             cluster(state).next_root_step(now(at), rng).expect("keys")
         };
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         let ordinary = {
             let mut state = state.clone();
@@ -465,7 +465,7 @@ mod tests {
 
     #[test]
     fn a_root_is_introduced_promoted_and_retired() {
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         let old = issue(&state, 2, Role::Worker, 0).expect("issued");
         assert_eq!(issuer(&state, &old, 0), root(1));
@@ -501,7 +501,7 @@ mod tests {
 
     #[test]
     fn rotation_steps_check_issuer_and_order() {
-        let mut state = founded();
+        let mut state = initial_state();
         let expected = RootRotationError::IssuerChanged {
             expected: root(2),
             found: root(1),
@@ -536,7 +536,7 @@ mod tests {
     fn foreign_or_expired_root_is_rejected() {
         use rand::{SeedableRng as _, rngs::StdRng};
 
-        let state = founded();
+        let state = initial_state();
         let make = |id: u8, at| {
             let rng = &mut StdRng::seed_from_u64(50);
             let id = ClusterId::from_bytes([id; 16]);
@@ -559,7 +559,7 @@ mod tests {
 
     #[test]
     fn view_applies_root_changes_and_rejects_foreign_roots() {
-        let mut state = founded();
+        let mut state = initial_state();
         let mut view = full_view(&state);
         apply(&mut state, 0, introduce(1, 2));
         let delta = cluster(&state).view_update(&node(1), Some(view.version));
@@ -583,7 +583,7 @@ mod tests {
 
     #[test]
     fn only_members_get_certificates_in_their_current_role() {
-        let mut state = founded();
+        let mut state = initial_state();
         join(&mut state, 2);
         let other = issue(&state, 2, Role::Manager, 0);
         assert!(matches!(other, Err(IssueError::RoleChanged { .. })));
@@ -599,8 +599,8 @@ mod tests {
         ));
         // The node has joined again, and first shows its old certificate, then the new one.
         let command = Command::Join {
-            token: crate::replicated::samples::worker(1),
-            applicant: crate::replicated::samples::applicant(2),
+            token: crate::replicated::fixtures::worker_token_hash(1),
+            applicant: crate::replicated::fixtures::applicant(2),
         };
         apply(&mut state, 7200, command);
         let new = issue(&state, 2, Role::Worker, 7200).expect("issued");
@@ -655,7 +655,7 @@ mod tests {
     fn unattended_cluster_rotates_roots_repeatedly() {
         use rand::{SeedableRng as _, rngs::StdRng};
 
-        let mut state = founded();
+        let mut state = initial_state();
         let rng = &mut StdRng::seed_from_u64(80);
         let (mut steps, mut issuers) = (Vec::new(), vec![root(1)]);
         // 20 years, a few days at a time, as the log lets time pass.

@@ -180,7 +180,7 @@ impl Tokens {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replicated::samples::{now, tokens};
+    use crate::replicated::fixtures::{now, tokens};
 
     const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 

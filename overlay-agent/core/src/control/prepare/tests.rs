@@ -2,7 +2,7 @@ use super::*;
 use crate::{
     cluster::member::Role,
     replicated::{
-        samples::{applicant, apply, contact, founded, network, node, now},
+        fixtures::{applicant, apply, contact, initial_state, network, node, now},
         state::LogState,
     },
 };
@@ -19,9 +19,9 @@ fn net(text: &str) -> IpNet {
 
 /// Nodes 1 to `nodes`, and a network.
 fn state(nodes: u8, subnet: &str) -> LogState {
-    let mut state = founded();
+    let mut state = initial_state();
     for n in 2..=nodes {
-        crate::replicated::samples::join(&mut state, n);
+        crate::replicated::fixtures::join(&mut state, n);
     }
     let created = apply(
         &mut state,
@@ -254,7 +254,7 @@ fn other_commands_are_written_unchanged() {
             role: Role::Manager,
         },
         Command::Join {
-            token: crate::replicated::samples::worker(1),
+            token: crate::replicated::fixtures::worker_token_hash(1),
             applicant: applicant(2),
         },
     ] {

@@ -142,13 +142,13 @@ mod tests {
             epochs::{Epochs, Readiness, RotationPolicy, RotationReason},
             rotation::RotationDigest,
         },
-        replicated::samples,
+        replicated::fixtures,
     };
 
     #[test]
     fn status_lists_laggards_with_reasons() {
         let index = |index| PeerIndex::new(index).expect("an index");
-        let epoch = |number| samples::epoch(0, number);
+        let epoch = |number| fixtures::epoch(0, number);
         let (first, second) = (epoch(1).name, epoch(2).name);
         let start = Timestamp::from_secs(1_800_000_000);
         let policy = RotationPolicy::default();

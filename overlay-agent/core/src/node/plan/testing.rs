@@ -120,7 +120,7 @@ pub fn view() -> ClusterView {
         epochs: EpochsView {
             current,
             phase: RotationPhase::Stable,
-            kept: vec![current],
+            live: vec![current],
             rotated: TIME,
             policy: RotationPolicy::default(),
         },

@@ -260,7 +260,7 @@ pub fn backup(bytes: &[u8]) -> bool {
     let Ok(state) = backup.open(&BACKUP_KEY, None) else {
         return false;
     };
-    assert_eq!(state.fault(), None);
+    assert_eq!(state.find_inconsistency(), None);
     assert_eq!(state.cluster().map(|it| it.id()), Some(backup.cluster));
     let other = backup.open(&BACKUP_KEY, Some(CLUSTER));
     assert_eq!(other.is_ok(), backup.cluster == CLUSTER);

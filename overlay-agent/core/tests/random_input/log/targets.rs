@@ -65,7 +65,7 @@ pub fn command(bytes: &[u8]) -> bool {
     for start in [&LogState::default(), &*STATE] {
         let mut state = start.clone();
         match state.apply(NOW, command.clone()) {
-            Ok(_) => assert_eq!(state.fault(), None),
+            Ok(_) => assert_eq!(state.find_inconsistency(), None),
             Err(error) => {
                 assert!(!error.to_string().is_empty());
                 assert_eq!(state, *start);
@@ -89,7 +89,7 @@ pub fn snapshot(bytes: &[u8]) -> bool {
     }
     for command in setup_commands() {
         if state.apply(NOW, command).is_ok() {
-            assert_eq!(state.fault(), None);
+            assert_eq!(state.find_inconsistency(), None);
         }
     }
     true

@@ -6,13 +6,13 @@ use super::*;
 use crate::{
     cluster::id::Generation,
     key::{epochs::RotationPolicy, rotation::LagReason},
-    replicated::samples,
+    replicated::fixtures,
 };
 
 const START: u64 = 1_800_000_000;
 
 fn name(number: u32) -> EpochName {
-    samples::epoch(0, number).name
+    fixtures::epoch(0, number).name
 }
 
 fn at(seconds: u64) -> Timestamp {
@@ -48,7 +48,7 @@ impl ScheduleFixture {
     fn new() -> Self {
         let policy = RotationPolicy::default();
         Self {
-            epochs: Epochs::new(at(0), samples::epoch(0, 1), policy).expect("a first epoch"),
+            epochs: Epochs::new(at(0), fixtures::epoch(0, 1), policy).expect("a first epoch"),
             live: (1..=3).map(index).collect(),
             digests: (1..=3).map(|node| (index(node), ready(1))).collect(),
         }
@@ -59,7 +59,7 @@ impl ScheduleFixture {
         let staged = cluster.epochs.stage(
             at(0),
             name(1),
-            samples::epoch(0, 2),
+            fixtures::epoch(0, 2),
             RotationReason::Operator,
         );
         staged.expect("stages");
@@ -209,7 +209,7 @@ fn eviction_rotates_without_waiting_for_laggards() {
     let staged = cluster.epochs.stage(
         at(0),
         name(1),
-        samples::epoch(0, 2),
+        fixtures::epoch(0, 2),
         RotationReason::Eviction,
     );
     staged.expect("stages");

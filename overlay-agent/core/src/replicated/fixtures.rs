@@ -69,14 +69,14 @@ pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
 /// An authority of the samples' cluster, made at their start.
 pub fn authority(n: u8) -> Authority {
-    static MADE: LazyLock<Vec<Authority>> = LazyLock::new(|| {
+    static AUTHORITIES: LazyLock<Vec<Authority>> = LazyLock::new(|| {
         let make = |n| {
             let rng = &mut StdRng::seed_from_u64(n);
             Authority::generate(CLUSTER, &Validity::default(), now(0), rng).expect("an authority")
         };
         (0..10).map(make).collect()
     });
-    MADE[usize::from(n)].clone()
+    AUTHORITIES[usize::from(n)].clone()
 }
 
 /// Tokens with secrets of `n` and `n + 1`.
@@ -92,7 +92,7 @@ pub fn tokens(n: u8) -> Tokens {
 }
 
 /// The hash of the worker token of [`tokens`].
-pub fn worker(n: u8) -> TokenHash {
+pub fn worker_token_hash(n: u8) -> TokenHash {
     tokens(n).worker.hash(CLUSTER)
 }
 
@@ -153,7 +153,7 @@ pub fn genesis() -> Command {
 }
 
 /// The state after [`genesis`].
-pub fn founded() -> LogState {
+pub fn initial_state() -> LogState {
     let mut state = LogState::default();
     apply(&mut state, 0, genesis());
     state
@@ -162,14 +162,14 @@ pub fn founded() -> LogState {
 /// Applies what must be accepted.
 pub fn apply(state: &mut LogState, at: u64, command: Command) -> CommandOutcome {
     let outcome = state.apply(now(at), command);
-    assert_eq!(state.fault(), None);
+    assert_eq!(state.find_inconsistency(), None);
     outcome.unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Node `n` joins as a worker by the first token.
 pub fn join(state: &mut LogState, n: u8) -> CommandOutcome {
     let command = Command::Join {
-        token: worker(1),
+        token: worker_token_hash(1),
         applicant: applicant(n),
     };
     apply(state, 0, command)
