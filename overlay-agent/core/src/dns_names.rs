@@ -19,7 +19,7 @@ use crate::{
     dataplane::{desired::LocalEndpoint, path::PathKind},
     endpoint::{aliases::Alias, claims::AcceptedEndpoints},
     replicated::view::ClusterView,
-    service::backends::Services,
+    service::backends::ServiceBackends,
 };
 
 /// Bytes of a DNS label (RFC 1035 section 2.3.4).
@@ -205,7 +205,7 @@ impl DnsNames {
         local: impl IntoIterator<Item = &'a LocalEndpoint>,
         remote: &AcceptedEndpoints,
         aliases: impl IntoIterator<Item = (NodeId, &'a Alias)>,
-        services: &Services,
+        services: &ServiceBackends,
         is_reachable: impl Fn(&NodeId, PathKind) -> bool,
     ) -> Self {
         let mut names = DnsNamesBuilder::default();
@@ -224,7 +224,7 @@ impl DnsNames {
             let Some(network) = view.networks.get(&service.network) else {
                 continue;
             };
-            names.add_service(network.vni, &service.name, &service.facts.addresses);
+            names.add_service(network.vni, &service.name, &service.attributes.addresses);
             let (tasks, kind) = (
                 format!("tasks.{}", service.name),
                 PathKind::from_encrypted(network.encrypted),
@@ -427,9 +427,14 @@ mod tests {
             announced,
         );
         assert_eq!(rejected, []);
-        DnsNames::build(&view, local, &accepted, [], &Services::default(), |_, _| {
-            true
-        })
+        DnsNames::build(
+            &view,
+            local,
+            &accepted,
+            [],
+            &ServiceBackends::default(),
+            |_, _| true,
+        )
     }
 
     fn find(names: &DnsNames, scope: &[u32], name: &str) -> NameLookup<Vec<IpAddr>> {
@@ -497,7 +502,7 @@ mod tests {
                 &[local(BLUE, "db", 1)],
                 &accepted,
                 [],
-                &Services::default(),
+                &ServiceBackends::default(),
                 is_reachable,
             );
             match names.lookup(&[vni(BLUE)], [b"web".as_slice()]) {

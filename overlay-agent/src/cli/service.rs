@@ -7,9 +7,9 @@ use clap::{ArgGroup, Subcommand, ValueEnum};
 use overlay_core::{
     address::service_port::ServicePort,
     service::{
+        admission,
         backends::BackendState,
-        decide,
-        row::{Affinity, ServiceFacts},
+        row::{Affinity, ServiceAttributes},
     },
 };
 
@@ -64,7 +64,7 @@ struct Choices {
 #[derive(Debug, clap::Args)]
 pub struct CreateArguments {
     /// Name of the service. The network's DNS resolver resolves it to the service address
-    #[arg(value_parser = decide::name)]
+    #[arg(value_parser = admission::normalize_name)]
     name: String,
     /// Network name or VXLAN ID (VNI)
     #[arg(long)]
@@ -131,9 +131,9 @@ pub struct RmArguments {
 impl Choices {
     /// What is given. Its refusals need no agent.
     fn update(&self) -> Result<ServiceUpdate, Failure> {
-        let facts = ServiceFacts {
+        let facts = ServiceAttributes {
             ports: self.ports.iter().copied().collect(),
-            ..ServiceFacts::default()
+            ..ServiceAttributes::default()
         };
         facts.check_ports().map_err(Failure::input)?;
         Ok(ServiceUpdate {

@@ -83,7 +83,7 @@ pub fn prepare(
             node,
             block,
         } => {
-            service::decide::check_block(log, network, block).map_err(RowWriteError::from)?;
+            service::admission::check_block(log, network, block).map_err(RowWriteError::from)?;
             prepare_claim(log, network, node, block)
         }
         Command::Leave { node } => prepare_leave(log, node),
@@ -95,7 +95,7 @@ pub fn prepare(
             let members = members.filter(|member| member.is_present());
             check_releases(members.map(|member| (&member.name, &member.contact.software)))?;
             owned::check_write(log, &write)?;
-            service::decide::check(log, &write).map_err(RowWriteError::from)?;
+            service::admission::check_write(log, &write).map_err(RowWriteError::from)?;
             vec![Command::WriteRows(write)]
         }
         Command::CreateNetwork(request) => {
@@ -155,7 +155,7 @@ fn prepare_lease(
         }));
     }
     let members = log.member_list().iter().filter(|(_, it)| it.is_present());
-    let services = service::row::addresses(log.rows(), vni).map(|(address, _)| address);
+    let services = service::row::service_addresses(log.rows(), vni).map(|(address, _)| address);
     let used = used.iter().copied().chain(services).collect();
     let chosen = log
         .blocks()

@@ -483,7 +483,9 @@ fn to_endpoint_error(
         PoolError::Empty { .. } => lease_block_command(view, network.vni, family),
         PoolError::NotLeased { address, .. } if subnet.is_usable(*address) => {
             let address = *address;
-            if let Some(service) = service::row::holder(&view.rows, network.vni, address) {
+            if let Some(service) =
+                service::row::service_by_address(&view.rows, network.vni, address)
+            {
                 return EndpointError::Service { address, service };
             }
             Command::claim_address(network.vni, view.node, address)

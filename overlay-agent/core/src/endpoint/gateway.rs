@@ -17,7 +17,7 @@ use crate::{
     },
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
     replicated::view::ClusterView,
-    service::row::holder,
+    service::row::service_by_address,
 };
 
 /// Owner of the reservations by which a host keeps its gateway without endpoints.
@@ -102,8 +102,10 @@ impl LocalEndpoints {
                     .reservations()
                     .any(|it| (it.vni, it.address) == (vni, address));
                 let is_leased_here = view.is_leased_to(&view.node, vni, address) && !is_reserved;
-                let is_free =
-                    || !is_leased(view, vni, address) && holder(&view.rows, vni, address).is_none();
+                let is_free = || {
+                    !is_leased(view, vni, address)
+                        && service_by_address(&view.rows, vni, address).is_none()
+                };
                 (is_leased_here || is_free()).then_some(address)
             })
         };

@@ -204,7 +204,7 @@ impl NodeMachine {
     /// more endpoints there are.
     fn on_local_endpoint_changed(&mut self, endpoint: &LocalEndpoint) {
         for (address, _) in &endpoint.addresses {
-            self.services.forget(endpoint.vni, *address);
+            self.services.remove_restored(endpoint.vni, *address);
         }
         let key = (endpoint.vni, endpoint.mac);
         let accepted = |(_, endpoint): (_, &EndpointRecord)| (endpoint.vni, endpoint.mac) == key;

@@ -55,7 +55,7 @@ use crate::{
     key::rotation::{self, Rotation},
     replicated::view::ClusterView,
     secret::Secret,
-    service::backends::Services,
+    service::backends::ServiceBackends,
     time::Instant,
 };
 
@@ -91,7 +91,7 @@ pub struct NodeMachine {
     accepted: AcceptedEndpoints,
     remote_aliases: Vec<(NodeId, Alias)>,
     topology: PeerTopology,
-    services: Services,
+    services: ServiceBackends,
     desired_services: CopyOnWrite<Vec<DesiredService>>,
     kubernetes: Option<KubernetesState>,
     /// Whether the backends of this node, or those that get new connections, may have changed.
@@ -181,8 +181,8 @@ impl NodeMachine {
         }
         let mut endpoints = LocalEndpoints::default();
         endpoints.sync_with_view(&view, now);
-        let mut services = Services::default();
-        services.follow(&view);
+        let mut services = ServiceBackends::default();
+        services.sync_with_view(&view);
         Ok(Self {
             local_node: plan::local_node(own),
             host,

@@ -39,7 +39,7 @@ impl NodeMachine {
             .is_some_and(|(_, until)| *until <= now)
         {
             self.restored = None;
-            self.services.remember(Default::default());
+            self.services.restore(Default::default());
             self.request_validation();
         }
         self.recompute(now, rng);

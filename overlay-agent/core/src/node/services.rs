@@ -11,18 +11,18 @@ use crate::{
     dataplane::routing::KubernetesState,
     endpoint::row::EndpointAttributes,
     probe::PathId,
-    service::backends::{Backend, Candidate, Earlier, Services},
+    service::backends::{Backend, BackendCandidate, RestoredBackends, ServiceBackends},
     time::Instant,
 };
 
 impl NodeMachine {
-    pub const fn services(&self) -> &Services {
+    pub const fn services(&self) -> &ServiceBackends {
         &self.services
     }
 
-    /// Takes over the backends that the previous agent left in the kernel, for as long as [`Self::remember`] its endpoints.
-    pub fn restore_backends(&mut self, restored: Earlier) {
-        self.services.remember(restored);
+    /// Takes over the backends that the previous agent left in the kernel, for as long as [`Self::restore`] its endpoints.
+    pub fn restore_backends(&mut self, restored: RestoredBackends) {
+        self.services.restore(restored);
     }
 
     /// Takes over what the previous agent was told: the orchestrator may be away. It must be called before [`Self::announce`].
@@ -51,7 +51,9 @@ impl NodeMachine {
         let services = self.services.iter();
         let here = services.filter(|(service, _)| hosted.contains(&service.network));
         here.flat_map(|(service, backends)| {
-            backends.filter_map(|backend| Services::path(&self.view, service.network, backend))
+            backends.filter_map(|backend| {
+                ServiceBackends::backend_path(&self.view, service.network, backend)
+            })
         })
         .collect()
     }
@@ -63,7 +65,7 @@ impl NodeMachine {
         now: Instant,
         rng: &mut impl CryptoRng,
     ) {
-        self.backends_changed |= self.services.set_silent(paths);
+        self.backends_changed |= self.services.set_unreachable(paths);
         self.recompute(now, rng);
     }
 
@@ -89,7 +91,7 @@ impl NodeMachine {
                 .into_iter()
                 .flat_map(|attributes| &attributes.names);
             let is_pending = !self.has_synced || endpoint.name.is_empty();
-            Candidate {
+            BackendCandidate {
                 network: endpoint.vni,
                 backend: Backend {
                     node: *node,
@@ -100,10 +102,10 @@ impl NodeMachine {
                 labels: attributes
                     .map(EndpointAttributes::labels)
                     .unwrap_or_default(),
-                untold: (is_pending, is_pending),
+                pending: (is_pending, is_pending),
             }
         });
-        self.services.choose_others(candidates);
+        self.services.select_remote(candidates);
     }
 
     /// Chooses among this node's endpoints, and says what the kernel needs of all.
@@ -118,7 +120,7 @@ impl NodeMachine {
             let candidates = endpoints.map(|endpoint| {
                 let addresses = endpoint.addresses.iter().map(|(address, _)| *address);
                 let aliases = aliases.remove(&(endpoint.vni, addresses.clone().next()));
-                Candidate {
+                BackendCandidate {
                     network: endpoint.vni,
                     backend: Backend {
                         node: self.view.node,
@@ -126,14 +128,16 @@ impl NodeMachine {
                         addresses: addresses.collect(),
                     },
                     // Its engine is asked for them after the start.
-                    untold: (aliases.is_none(), false),
+                    pending: (aliases.is_none(), false),
                     aliases: aliases.unwrap_or_default(),
                     labels: endpoint.labels.clone(),
                 }
             });
-            self.services.choose_own(candidates);
+            self.services.select_local(candidates);
         }
-        let desired = self.services.desired(&self.view, &self.hosted_networks());
+        let desired = self
+            .services
+            .desired_services(&self.view, &self.hosted_networks());
         if desired != *self.desired_services {
             self.desired_services = desired.into();
             self.plan_changed = true;

@@ -26,7 +26,7 @@ impl NodeMachine {
             self.endpoints.sync_with_view(&self.view, now);
             self.schedule_validation(now);
         }
-        if rows_changed && self.services.follow(&self.view) {
+        if rows_changed && self.services.sync_with_view(&self.view) {
             self.request_validation();
         }
         self.sync_epochs();

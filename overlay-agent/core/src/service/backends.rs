@@ -49,63 +49,63 @@ impl BackendState {
 }
 
 /// An endpoint, with all by which a service may choose it.
-pub struct Candidate<'a> {
+pub struct BackendCandidate<'a> {
     pub network: Vni,
     pub backend: Backend,
     pub aliases: Vec<&'a str>,
     pub labels: Labels,
     /// Whether its names, and whether its labels, may not have been told since the start of this agent.
-    pub untold: (bool, bool),
+    pub pending: (bool, bool),
 }
 
 /// The addresses of the services that an endpoint's address was behind when this agent started.
-pub type Earlier = BTreeMap<(Vni, IpAddr), Vec<IpAddr>>;
+pub type RestoredBackends = BTreeMap<(Vni, IpAddr), Vec<IpAddr>>;
 
 /// The services that a node sees.
 #[derive(Debug, Default)]
-pub struct Services {
+pub struct ServiceBackends {
     /// Ascending by network and name.
     all: Vec<ClusterService>,
     /// The backends of this node and of the others, each in the order of `all`.
-    own: Vec<Vec<Backend>>,
-    others: Vec<Vec<Backend>>,
-    earlier: Earlier,
-    silent: BTreeSet<PathId>,
+    local: Vec<Vec<Backend>>,
+    remote: Vec<Vec<Backend>>,
+    restored: RestoredBackends,
+    unreachable: BTreeSet<PathId>,
 }
 
-impl Services {
+impl ServiceBackends {
     /// Takes the services of a view; whether they are others, whose backends must be chosen anew.
-    pub fn follow(&mut self, view: &ClusterView) -> bool {
-        let all: Vec<_> = row::all(&view.rows).collect();
+    pub fn sync_with_view(&mut self, view: &ClusterView) -> bool {
+        let all: Vec<_> = row::all_services(&view.rows).collect();
         if all == self.all {
             return false;
         }
         let before = std::mem::replace(&mut self.all, all);
         for old in before
             .iter()
-            .filter(|_| !self.earlier.is_empty())
+            .filter(|_| !self.restored.is_empty())
             .collect::<Vec<_>>()
         {
-            let now = self.named(old.network, &old.name);
-            if now.is_none_or(|now| self.all[now].facts.selector != old.facts.selector) {
-                for services in self.earlier.values_mut() {
-                    services.retain(|address| !old.facts.addresses.contains(address));
+            let now = self.index_by_name(old.network, &old.name);
+            if now.is_none_or(|now| self.all[now].attributes.selector != old.attributes.selector) {
+                for services in self.restored.values_mut() {
+                    services.retain(|address| !old.attributes.addresses.contains(address));
                 }
             }
         }
-        self.own = vec![Vec::new(); self.all.len()];
-        self.others.clone_from(&self.own);
+        self.local = vec![Vec::new(); self.all.len()];
+        self.remote.clone_from(&self.local);
         true
     }
 
-    /// An endpoint stays behind these services as long as it is [untold](Candidate::untold).
-    pub fn remember(&mut self, earlier: Earlier) {
-        self.earlier = earlier;
+    /// An endpoint stays behind these services as long as it is [untold](BackendCandidate::pending).
+    pub fn restore(&mut self, restored: RestoredBackends) {
+        self.restored = restored;
     }
 
     /// Another endpoint may get the address of one that has ended.
-    pub fn forget(&mut self, network: Vni, address: IpAddr) {
-        self.earlier.remove(&(network, address));
+    pub fn remove_restored(&mut self, network: Vni, address: IpAddr) {
+        self.restored.remove(&(network, address));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -117,86 +117,102 @@ impl Services {
         self.all.get(first).is_some_and(|it| it.network == network)
     }
 
-    fn named(&self, network: Vni, name: &str) -> Option<usize> {
+    fn index_by_name(&self, network: Vni, name: &str) -> Option<usize> {
         let name = name.bytes().map(|byte| byte.to_ascii_lowercase());
-        let place = |it: &ClusterService| {
+        let compare = |it: &ClusterService| {
             let by_name = || it.name.bytes().cmp(name.clone());
             it.network.cmp(&network).then_with(by_name)
         };
-        self.all.binary_search_by(place).ok()
+        self.all.binary_search_by(compare).ok()
     }
 
-    pub fn choose_own<'a>(&mut self, candidates: impl Iterator<Item = Candidate<'a>>) {
-        self.own = self.choose(candidates);
+    pub fn select_local<'a>(&mut self, candidates: impl Iterator<Item = BackendCandidate<'a>>) {
+        self.local = self.select_backends(candidates);
     }
 
-    pub fn choose_others<'a>(&mut self, candidates: impl Iterator<Item = Candidate<'a>>) {
-        self.others = self.choose(candidates);
+    pub fn select_remote<'a>(&mut self, candidates: impl Iterator<Item = BackendCandidate<'a>>) {
+        self.remote = self.select_backends(candidates);
     }
 
-    fn choose<'a>(&self, candidates: impl Iterator<Item = Candidate<'a>>) -> Vec<Vec<Backend>> {
+    fn select_backends<'a>(
+        &self,
+        candidates: impl Iterator<Item = BackendCandidate<'a>>,
+    ) -> Vec<Vec<Backend>> {
         let mut by_label: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         let mut by_address = BTreeMap::new();
-        for (number, ClusterService { network, facts, .. }) in self.all.iter().enumerate() {
-            if let Some(first) = facts.selector.iter().next() {
+        for (
+            number,
+            ClusterService {
+                network,
+                attributes,
+                ..
+            },
+        ) in self.all.iter().enumerate()
+        {
+            if let Some(first) = attributes.selector.iter().next() {
                 by_label.entry((*network, first)).or_default().push(number);
             }
-            by_address.extend(facts.addresses.iter().map(|it| ((*network, *it), number)));
+            by_address.extend(
+                attributes
+                    .addresses
+                    .iter()
+                    .map(|it| ((*network, *it), number)),
+            );
         }
-        let selector = |number: usize| &self.all[number].facts.selector;
-        let mut chosen = vec![Vec::new(); self.all.len()];
+        let selector = |number: usize| &self.all[number].attributes.selector;
+        let mut selected = vec![Vec::new(); self.all.len()];
         for candidate in candidates {
-            let Candidate {
+            let BackendCandidate {
                 network,
                 backend,
                 aliases,
                 labels,
-                untold: (names_untold, labels_untold),
+                pending: (names_pending, labels_pending),
             } = candidate;
             let names = aliases.into_iter().chain([backend.name.as_str()]);
-            let named = names.filter_map(|name| self.named(network, name));
-            let mut behind: Vec<_> = named.filter(|it| selector(*it).is_empty()).collect();
+            let named = names.filter_map(|name| self.index_by_name(network, name));
+            let mut matching: Vec<_> = named.filter(|it| selector(*it).is_empty()).collect();
             for label in labels.iter() {
-                let begun = by_label.get(&(network, label)).into_iter().flatten();
-                behind.extend(begun.filter(|it| {
-                    let mut wanted = selector(**it).iter();
-                    wanted.all(|(key, value)| labels.get(key) == Some(value))
+                let partial_matches = by_label.get(&(network, label)).into_iter().flatten();
+                matching.extend(partial_matches.filter(|it| {
+                    let mut required = selector(**it).iter();
+                    required.all(|(key, value)| labels.get(key) == Some(value))
                 }));
             }
             let addresses = backend.addresses.iter();
-            let earlier = addresses.filter_map(|it| self.earlier.get(&(network, *it)));
-            let earlier = earlier
+            let restored = addresses.filter_map(|it| self.restored.get(&(network, *it)));
+            let restored = restored
                 .flatten()
                 .filter_map(|it| by_address.get(&(network, *it)));
-            behind.extend(earlier.filter(|it| match selector(**it).is_empty() {
-                true => names_untold,
-                false => labels_untold,
+            matching.extend(restored.filter(|it| match selector(**it).is_empty() {
+                true => names_pending,
+                false => labels_pending,
             }));
-            behind.sort_unstable();
-            behind.dedup();
-            for number in behind {
-                chosen[number].push(backend.clone());
+            matching.sort_unstable();
+            matching.dedup();
+            for number in matching {
+                selected[number].push(backend.clone());
             }
         }
-        chosen
+        selected
     }
 
     /// Takes the paths that do not answer; whether they are others.
-    pub fn set_silent(&mut self, silent: BTreeSet<PathId>) -> bool {
-        std::mem::replace(&mut self.silent, silent) != self.silent
+    pub fn set_unreachable(&mut self, unreachable: BTreeSet<PathId>) -> bool {
+        std::mem::replace(&mut self.unreachable, unreachable) != self.unreachable
     }
 
     /// Each service with its backends.
     pub fn iter(
         &self,
     ) -> impl Iterator<Item = (&ClusterService, impl Iterator<Item = &Backend> + Clone)> {
-        let backends = self.own.iter().zip(&self.others);
+        let backends = self.local.iter().zip(&self.remote);
         let backends = backends.map(|(own, others)| own.iter().chain(others));
         self.all.iter().zip(backends)
     }
 
     /// `None` for a backend of this node.
-    pub fn path(view: &ClusterView, network: Vni, backend: &Backend) -> Option<PathId> {
+    pub fn backend_path(view: &ClusterView, network: Vni, backend: &Backend) -> Option<PathId> {
         let peer = view.peers.get(&backend.node);
         Some(PathId {
             peer: peer.filter(|_| backend.node != view.node)?.index,
@@ -204,9 +220,16 @@ impl Services {
         })
     }
 
-    pub fn state(&self, view: &ClusterView, network: Vni, backend: &Backend) -> BackendState {
-        let path = || Self::path(view, network, backend);
-        if !self.silent.is_empty() && path().is_some_and(|path| self.silent.contains(&path)) {
+    pub fn backend_state(
+        &self,
+        view: &ClusterView,
+        network: Vni,
+        backend: &Backend,
+    ) -> BackendState {
+        let path = || Self::backend_path(view, network, backend);
+        if !self.unreachable.is_empty()
+            && path().is_some_and(|path| self.unreachable.contains(&path))
+        {
             return BackendState::Unreachable;
         }
         match view.peers.get(&backend.node).map(|peer| peer.availability) {
@@ -216,24 +239,28 @@ impl Services {
     }
 
     /// What the kernel needs of the services in these networks.
-    pub fn desired(&self, view: &ClusterView, hosted: &BTreeSet<Vni>) -> Vec<DesiredService> {
+    pub fn desired_services(
+        &self,
+        view: &ClusterView,
+        hosted: &BTreeSet<Vni>,
+    ) -> Vec<DesiredService> {
         let here = self.iter().filter(|(it, _)| hosted.contains(&it.network));
         let desired = here.map(|(service, backends)| {
-            let states = backends.map(|it| (self.state(view, service.network, it), it));
+            let states = backends.map(|it| (self.backend_state(view, service.network, it), it));
             let states: Vec<_> = states.collect();
             let best = states.iter().map(|(state, _)| *state).min();
             let best = best.filter(|state| *state != BackendState::Unreachable);
-            let chosen = states.iter().filter(|(state, _)| Some(*state) == best);
+            let selected = states.iter().filter(|(state, _)| Some(*state) == best);
             DesiredService {
                 vni: service.network,
                 name: service.name.clone(),
-                addresses: service.facts.addresses.clone(),
-                ports: service.facts.ports.iter().copied().collect(),
-                affinity_seconds: match service.facts.affinity {
+                addresses: service.attributes.addresses.clone(),
+                ports: service.attributes.ports.iter().copied().collect(),
+                affinity_seconds: match service.attributes.affinity {
                     Affinity::None => 0,
                     Affinity::Client => 3 * 3600,
                 },
-                backends: chosen
+                backends: selected
                     .flat_map(|(_, it)| it.addresses.iter().copied())
                     .collect(),
             }
@@ -248,7 +275,7 @@ mod tests {
     use crate::{
         cluster::rows::log,
         node::plan::testing::{self, BLUE, id, ip, vni},
-        service::row::ServiceFacts,
+        service::row::ServiceAttributes,
     };
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {
@@ -262,19 +289,19 @@ mod tests {
         let service = ClusterService {
             network: vni(BLUE),
             name: name.into(),
-            facts: ServiceFacts {
+            attributes: ServiceAttributes {
                 addresses: vec![ip(BLUE, 200, number)],
                 selector: labels(selector),
-                ..ServiceFacts::default()
+                ..ServiceAttributes::default()
             },
         };
-        let write = service.write(&view.rows);
+        let write = service.to_row_write(&view.rows);
         log::write(&mut view.rows, 1, write, |_| true).unwrap();
     }
 
     /// The only endpoint of a node.
-    fn candidate(node: u8, name: &str) -> Candidate<'static> {
-        Candidate {
+    fn candidate(node: u8, name: &str) -> BackendCandidate<'static> {
+        BackendCandidate {
             network: vni(BLUE),
             backend: Backend {
                 node: id(node),
@@ -283,26 +310,26 @@ mod tests {
             },
             aliases: Vec::new(),
             labels: Labels::default(),
-            untold: (false, false),
+            pending: (false, false),
         }
     }
 
     /// The nodes that get new connections, by service.
-    fn nodes(services: &Services, view: &ClusterView) -> Vec<Vec<u8>> {
+    fn nodes(services: &ServiceBackends, view: &ClusterView) -> Vec<Vec<u8>> {
         let node = |address: &IpAddr| (1..=5).find(|node| ip(BLUE, *node, 9) == *address).unwrap();
-        let desired = services.desired(view, &[vni(BLUE)].into());
-        let of = |it: &DesiredService| it.backends.iter().map(node).collect();
-        desired.iter().map(of).collect()
+        let desired = services.desired_services(view, &[vni(BLUE)].into());
+        let backend_nodes = |it: &DesiredService| it.backends.iter().map(node).collect();
+        desired.iter().map(backend_nodes).collect()
     }
 
     #[test]
-    fn a_service_has_the_endpoints_of_its_name_or_with_all_its_labels() {
+    fn service_selects_endpoints_by_name_or_all_selector_labels() {
         let mut view = testing::view();
         write(&mut view, "api", 1, &[("app", "api"), ("tier", "front")]);
         write(&mut view, "web", 2, &[]);
-        let mut services = Services::default();
-        assert!(services.follow(&view) && !services.follow(&view));
-        let with = |node, name, pairs: &[_]| Candidate {
+        let mut services = ServiceBackends::default();
+        assert!(services.sync_with_view(&view) && !services.sync_with_view(&view));
+        let with = |node, name, pairs: &[_]| BackendCandidate {
             labels: labels(pairs),
             ..candidate(node, name)
         };
@@ -310,50 +337,51 @@ mod tests {
             with(2, "Web", &[("app", "api")]),
             with(3, "api", &[]),
             with(4, "x", &[("app", "api"), ("a", "b"), ("tier", "front")]),
-            Candidate {
+            BackendCandidate {
                 aliases: vec!["web", "api"],
                 ..candidate(5, "web")
             },
         ];
-        services.choose_others(candidates.into_iter());
+        services.select_remote(candidates.into_iter());
         assert_eq!(nodes(&services, &view), [vec![4], vec![2, 5]]);
     }
 
     #[test]
-    fn drained_nodes_are_the_last_resort_and_silent_ones_none() {
+    fn drained_backends_are_last_resort_and_unreachable_ones_unused() {
         let mut view = testing::view();
         write(&mut view, "web", 1, &[]);
-        let mut services = Services::default();
-        services.follow(&view);
+        let mut services = ServiceBackends::default();
+        services.sync_with_view(&view);
         let candidates = || [2, 3].map(|node| candidate(node, "web"));
-        services.choose_others(candidates().into_iter());
-        let paths = candidates().map(|it| Services::path(&view, it.network, &it.backend).unwrap());
+        services.select_remote(candidates().into_iter());
+        let paths = candidates()
+            .map(|it| ServiceBackends::backend_path(&view, it.network, &it.backend).unwrap());
         view.peers.get_mut(&id(2)).unwrap().availability = Availability::Drain;
         assert_eq!(nodes(&services, &view), [[3]]);
-        assert!(services.set_silent([paths[1]].into()));
+        assert!(services.set_unreachable([paths[1]].into()));
         assert_eq!(nodes(&services, &view), [[2]]);
-        assert!(services.set_silent(paths.into()) && !services.set_silent(paths.into()));
+        assert!(services.set_unreachable(paths.into()) && !services.set_unreachable(paths.into()));
         assert_eq!(nodes(&services, &view), [[0; 0]]);
     }
 
     #[test]
-    fn a_backend_of_the_agent_before_stays_until_something_else_is_told() {
+    fn restored_backend_is_kept_until_its_attributes_arrive() {
         let mut view = testing::view();
         write(&mut view, "web", 1, &[]);
-        let mut services = Services::default();
-        services.follow(&view);
+        let mut services = ServiceBackends::default();
+        services.sync_with_view(&view);
         let behind = |node| ((vni(BLUE), ip(BLUE, node, 9)), vec![ip(BLUE, 200, 1)]);
-        services.remember([2, 3].map(behind).into());
-        let untold = |node| Candidate {
-            untold: (true, true),
+        services.restore([2, 3].map(behind).into());
+        let pending = |node| BackendCandidate {
+            pending: (true, true),
             ..candidate(node, "")
         };
-        let candidates = || [untold(2), candidate(3, "db"), untold(4)].into_iter();
-        services.choose_others(candidates());
+        let candidates = || [pending(2), candidate(3, "db"), pending(4)].into_iter();
+        services.select_remote(candidates());
         assert_eq!(nodes(&services, &view), [[2]]);
         write(&mut view, "web", 1, &[("app", "web")]);
-        services.follow(&view);
-        services.choose_others(candidates());
+        services.sync_with_view(&view);
+        services.select_remote(candidates());
         assert_eq!(nodes(&services, &view), [[0; 0]]);
     }
 }

@@ -10,121 +10,124 @@ use overlay_ebpf::abi::PeerIndex;
 use crate::probe::PathId;
 
 /// Paths that are asked in one round. Of more, each has its turn less often, unless it has missed an answer.
-const PATHS: usize = 256;
+const MAX_PATHS_PER_ROUND: usize = 256;
 /// Rounds without an answer, after which a path is silent.
-const SILENT: u8 = 3;
+const MAX_UNANSWERED_ROUNDS: u8 = 3;
 /// Probes of a round after a miss, so that a busy path does not pass for a broken one.
-const AGAIN: usize = 3;
+const PROBES_AFTER_MISS: usize = 3;
 /// Calls of one round.
-const CALLS: usize = 32;
+const MAX_CONNECTS_PER_ROUND: usize = 32;
 /// Rounds that an agent may take from its first answer to that of its probes' endpoint.
-const STARTING: u8 = 15;
+const STARTUP_GRACE_ROUNDS: u8 = 15;
 
 /// What became of a call to a node's agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Called {
-    Agent,
+pub enum ConnectOutcome {
+    AgentUp,
     /// The host answers, and no agent does.
-    HostAlone,
-    Nobody,
+    HostOnly,
+    NoResponse,
 }
 
 /// What to do in one second.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Round {
+pub struct HealthCheckRound {
     pub probes: Vec<PathId>,
-    pub calls: BTreeSet<PeerIndex>,
+    pub connects: BTreeSet<PeerIndex>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Path {
+struct PathHealth {
     /// Rounds since the last sign of life.
     unanswered: u8,
     /// The agent may not have made its endpoint yet.
-    is_away: bool,
+    is_agent_down: bool,
     /// Rounds in which nothing is held against it.
-    excused: u8,
+    grace_rounds: u8,
     /// Nothing can be sent, so the peer has no excuse.
     is_closed: bool,
 }
 
-impl Path {
-    const fn is_silent(self) -> bool {
-        self.unanswered > SILENT
+impl PathHealth {
+    const fn is_unreachable(self) -> bool {
+        self.unanswered > MAX_UNANSWERED_ROUNDS
     }
 
     const fn is_suspect(self) -> bool {
-        self.unanswered > 0 && !self.is_silent() && !self.is_closed
+        self.unanswered > 0 && !self.is_unreachable() && !self.is_closed
     }
 }
 
 #[derive(Debug, Default)]
-pub struct Health {
-    paths: BTreeMap<PathId, Path>,
+pub struct HealthChecker {
+    paths: BTreeMap<PathId, PathHealth>,
     /// Where the next round begins.
-    turn: usize,
+    cursor: usize,
 }
 
-impl Health {
+impl HealthChecker {
     /// Begins the next round, with these paths and whether each is closed for want of keys.
-    pub fn round(&mut self, paths: &BTreeMap<PathId, bool>) -> Round {
+    pub fn next_round(&mut self, paths: &BTreeMap<PathId, bool>) -> HealthCheckRound {
         self.paths.retain(|id, _| paths.contains_key(id));
         for (id, is_closed) in paths {
             let path = self.paths.entry(*id).or_default();
             // Rounds without keys are not lost probes: a path that opens gets the full time to
             // answer. A path that is silent already stays so until it answers.
-            if path.is_closed && !is_closed && !path.is_silent() {
+            if path.is_closed && !is_closed && !path.is_unreachable() {
                 path.unanswered = 0;
             }
             path.is_closed = *is_closed;
         }
         let count = self.paths.len().max(1);
-        let first = self.turn % count;
-        self.turn = first + PATHS;
-        let mut round = Round::default();
-        for (place, (id, path)) in self.paths.iter_mut().enumerate() {
+        let first = self.cursor % count;
+        self.cursor = first + MAX_PATHS_PER_ROUND;
+        let mut round = HealthCheckRound::default();
+        for (position, (id, path)) in self.paths.iter_mut().enumerate() {
             if path.is_closed {
                 path.unanswered = path.unanswered.saturating_add(1);
                 continue;
             }
             let is_suspect = path.is_suspect();
-            if !is_suspect && (place + count - first) % count >= PATHS {
+            if !is_suspect && (position + count - first) % count >= MAX_PATHS_PER_ROUND {
                 continue;
             }
-            match path.excused.checked_sub(1) {
-                Some(left) => path.excused = left,
+            match path.grace_rounds.checked_sub(1) {
+                Some(left) => path.grace_rounds = left,
                 None => path.unanswered = path.unanswered.saturating_add(1),
             }
-            let is_urgent = is_suspect && !path.is_silent() && round.calls.len() < CALLS;
-            round.calls.extend(is_urgent.then_some(id.peer));
-            let probes = if is_urgent { AGAIN } else { 1 };
+            let is_urgent = is_suspect
+                && !path.is_unreachable()
+                && round.connects.len() < MAX_CONNECTS_PER_ROUND;
+            round.connects.extend(is_urgent.then_some(id.peer));
+            let probes = if is_urgent { PROBES_AFTER_MISS } else { 1 };
             round.probes.extend(std::iter::repeat_n(*id, probes));
         }
         round
     }
 
-    pub fn answered(&mut self, id: PathId) {
+    pub fn handle_reply(&mut self, id: PathId) {
         if let Some(path) = self.paths.get_mut(&id) {
-            (path.unanswered, path.is_away, path.excused) = (0, false, 0);
+            (path.unanswered, path.is_agent_down, path.grace_rounds) = (0, false, 0);
         }
     }
 
-    pub fn called(&mut self, peer: PeerIndex, called: Called) {
+    pub fn handle_connect_outcome(&mut self, peer: PeerIndex, outcome: ConnectOutcome) {
         let paths = self.paths.iter_mut();
         for (_, path) in paths.filter(|(id, path)| id.peer == peer && path.is_suspect()) {
-            match called {
-                Called::HostAlone => (path.unanswered, path.is_away) = (0, true),
-                Called::Agent if path.is_away => {
-                    (path.unanswered, path.is_away, path.excused) = (0, false, STARTING);
+            match outcome {
+                ConnectOutcome::HostOnly => (path.unanswered, path.is_agent_down) = (0, true),
+                ConnectOutcome::AgentUp if path.is_agent_down => {
+                    (path.unanswered, path.is_agent_down, path.grace_rounds) =
+                        (0, false, STARTUP_GRACE_ROUNDS);
                 }
-                Called::Agent | Called::Nobody => {}
+                ConnectOutcome::AgentUp | ConnectOutcome::NoResponse => {}
             }
         }
     }
 
-    pub fn silent(&self) -> BTreeSet<PathId> {
-        let silent = self.paths.iter().filter(|(_, path)| path.is_silent());
-        silent.map(|(id, _)| *id).collect()
+    pub fn unreachable_paths(&self) -> BTreeSet<PathId> {
+        let unreachable = self.paths.iter().filter(|(_, path)| path.is_unreachable());
+        unreachable.map(|(id, _)| *id).collect()
     }
 }
 
@@ -142,96 +145,116 @@ mod tests {
     }
 
     /// The round in which a path is silent, if so many rounds bring no answer and calls go so.
-    fn silent_in(health: &mut Health, rounds: u32, called: Called) -> Option<u32> {
+    fn rounds_until_unreachable(
+        health: &mut HealthChecker,
+        rounds: u32,
+        outcome: ConnectOutcome,
+    ) -> Option<u32> {
         (1..=rounds).find(|_| {
-            for peer in health.round(&paths(1)).calls {
-                health.called(peer, called);
+            for peer in health.next_round(&paths(1)).connects {
+                health.handle_connect_outcome(peer, outcome);
             }
-            !health.silent().is_empty()
+            !health.unreachable_paths().is_empty()
         })
     }
 
-    fn answering() -> Health {
-        let mut health = Health::default();
-        for path in health.round(&paths(1)).probes {
-            health.answered(path);
+    fn healthy_checker() -> HealthChecker {
+        let mut health = HealthChecker::default();
+        for path in health.next_round(&paths(1)).probes {
+            health.handle_reply(path);
         }
         health
     }
 
     #[test]
-    fn a_lost_host_and_a_broken_path_are_silent_in_the_fourth_second_until_they_answer() {
-        for called in [Called::Nobody, Called::Agent] {
-            let mut health = answering();
-            assert_eq!(silent_in(&mut health, 9, called), Some(4));
-            let round = health.round(&paths(1));
-            assert_eq!((round.probes.len(), round.calls.len()), (1, 0));
-            health.answered(round.probes[0]);
-            assert!(health.silent().is_empty());
+    fn lost_host_or_path_is_unreachable_from_round_four_until_reply() {
+        for outcome in [ConnectOutcome::NoResponse, ConnectOutcome::AgentUp] {
+            let mut health = healthy_checker();
+            assert_eq!(rounds_until_unreachable(&mut health, 9, outcome), Some(4));
+            let round = health.next_round(&paths(1));
+            assert_eq!((round.probes.len(), round.connects.len()), (1, 0));
+            health.handle_reply(round.probes[0]);
+            assert!(health.unreachable_paths().is_empty());
         }
     }
 
     #[test]
-    fn a_path_that_has_never_answered_or_has_no_keys_is_silent_as_soon() {
-        assert_eq!(silent_in(&mut Health::default(), 9, Called::Agent), Some(4));
-        let (mut health, mut closed) = (Health::default(), paths(1));
+    fn new_or_keyless_path_is_unreachable_after_four_rounds() {
+        assert_eq!(
+            rounds_until_unreachable(&mut HealthChecker::default(), 9, ConnectOutcome::AgentUp),
+            Some(4)
+        );
+        let (mut health, mut closed) = (HealthChecker::default(), paths(1));
         closed.values_mut().for_each(|is_closed| *is_closed = true);
         for _ in 0..4 {
-            assert!(health.silent().is_empty());
-            assert_eq!(health.round(&closed), Round::default());
-            health.called(PeerIndex::new(1).unwrap(), Called::HostAlone);
+            assert!(health.unreachable_paths().is_empty());
+            assert_eq!(health.next_round(&closed), HealthCheckRound::default());
+            health.handle_connect_outcome(PeerIndex::new(1).unwrap(), ConnectOutcome::HostOnly);
         }
-        assert!(health.silent().iter().eq(closed.keys()));
+        assert!(health.unreachable_paths().iter().eq(closed.keys()));
     }
 
     /// A path that has had no keys for this many rounds.
-    fn closed_for(rounds: u8) -> Health {
-        let (mut health, mut closed) = (Health::default(), paths(1));
+    fn closed_for(rounds: u8) -> HealthChecker {
+        let (mut health, mut closed) = (HealthChecker::default(), paths(1));
         closed.values_mut().for_each(|is_closed| *is_closed = true);
         for _ in 0..rounds {
-            health.round(&closed);
+            health.next_round(&closed);
         }
         health
     }
 
     #[test]
-    fn a_path_that_gets_its_keys_late_has_the_full_time_to_answer() {
-        for rounds in 0..=SILENT {
-            let silent = silent_in(&mut closed_for(rounds), 9, Called::Agent);
-            assert_eq!(silent, Some(4), "after {rounds} rounds without keys");
+    fn path_that_gets_keys_late_has_the_full_timeout() {
+        for rounds in 0..=MAX_UNANSWERED_ROUNDS {
+            let unreachable =
+                rounds_until_unreachable(&mut closed_for(rounds), 9, ConnectOutcome::AgentUp);
+            assert_eq!(unreachable, Some(4), "after {rounds} rounds without keys");
         }
     }
 
     #[test]
-    fn a_silent_path_that_gets_its_keys_stays_silent_until_it_answers() {
-        let mut health = closed_for(SILENT + 1);
-        let round = health.round(&paths(1));
-        assert_eq!(health.silent().len(), 1);
-        health.answered(round.probes[0]);
-        assert!(health.silent().is_empty());
+    fn unreachable_path_that_gets_keys_stays_so_until_reply() {
+        let mut health = closed_for(MAX_UNANSWERED_ROUNDS + 1);
+        let round = health.next_round(&paths(1));
+        assert_eq!(health.unreachable_paths().len(), 1);
+        health.handle_reply(round.probes[0]);
+        assert!(health.unreachable_paths().is_empty());
     }
 
     #[test]
-    fn a_host_whose_agent_is_away_or_starts_is_not_silent() {
-        let mut health = answering();
-        assert_eq!(silent_in(&mut health, 100, Called::HostAlone), None);
-        assert_eq!(silent_in(&mut health, 15, Called::Agent), None);
-        assert!(silent_in(&mut health, 9, Called::Agent).is_some());
-        let mut health = answering();
-        assert_eq!(silent_in(&mut health, 100, Called::HostAlone), None);
-        assert_eq!(silent_in(&mut health, 9, Called::Nobody), Some(4));
+    fn host_with_stopped_or_starting_agent_is_not_unreachable() {
+        let mut health = healthy_checker();
+        assert_eq!(
+            rounds_until_unreachable(&mut health, 100, ConnectOutcome::HostOnly),
+            None
+        );
+        assert_eq!(
+            rounds_until_unreachable(&mut health, 15, ConnectOutcome::AgentUp),
+            None
+        );
+        assert!(rounds_until_unreachable(&mut health, 9, ConnectOutcome::AgentUp).is_some());
+        let mut health = healthy_checker();
+        assert_eq!(
+            rounds_until_unreachable(&mut health, 100, ConnectOutcome::HostOnly),
+            None
+        );
+        assert_eq!(
+            rounds_until_unreachable(&mut health, 9, ConnectOutcome::NoResponse),
+            Some(4)
+        );
     }
 
     #[test]
-    fn a_thousand_paths_take_turns_and_the_lost_one_is_found() {
-        let (mut health, all) = (Health::default(), paths(1000));
+    fn thousand_paths_are_probed_round_robin_and_failure_is_found() {
+        let (mut health, all) = (HealthChecker::default(), paths(1000));
         let lost = *all.keys().last().unwrap();
         for _ in 0..7 {
-            let round = health.round(&all);
-            assert!(round.probes.len() <= PATHS + AGAIN);
+            let round = health.next_round(&all);
+            assert!(round.probes.len() <= MAX_PATHS_PER_ROUND + PROBES_AFTER_MISS);
             let answers = round.probes.into_iter().filter(|path| *path != lost);
-            answers.for_each(|path| health.answered(path));
+            answers.for_each(|path| health.handle_reply(path));
         }
-        assert_eq!(health.silent(), [lost].into());
+        assert_eq!(health.unreachable_paths(), [lost].into());
     }
 }

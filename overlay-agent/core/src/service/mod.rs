@@ -3,11 +3,11 @@
 //! | part | says |
 //! |---|---|
 //! | [`row`] | what the managers store of one |
-//! | [`decide`] | which address it gets, and what is refused |
+//! | [`admission`] | which address it gets, and what is refused |
 //! | [`backends`] | which endpoints stand behind it, and which of them get new connections |
 //! | [`health`] | which nodes of these answer |
 
+pub mod admission;
 pub mod backends;
-pub mod decide;
 pub mod health;
 pub mod row;

@@ -17,11 +17,11 @@ use crate::{
 };
 
 /// Label of a network with the names of the services that are made with it, with commas between them.
-pub const MADE_WITH: &str = "overlay.services";
+pub const INITIAL_SERVICES_LABEL: &str = "overlay.services";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ServiceFacts {
+pub struct ServiceAttributes {
     /// One of each family of the network.
     pub addresses: Vec<IpAddr>,
     /// Without any, each port leads to the same one of the backends.
@@ -41,11 +41,11 @@ pub enum Affinity {
     Client,
 }
 
-impl RowValue for ServiceFacts {
+impl RowValue for ServiceAttributes {
     const KIND: &'static str = "service";
 }
 
-impl ManagerRowValue for ServiceFacts {
+impl ManagerRowValue for ServiceAttributes {
     const READERS: RowReaders = RowReaders::Nodes;
 }
 
@@ -54,60 +54,64 @@ pub struct ClusterService {
     pub network: Vni,
     /// In lower case.
     pub name: String,
-    pub facts: ServiceFacts,
+    pub attributes: ServiceAttributes,
 }
 
 impl ClusterService {
     pub fn key(network: Vni, name: &str) -> RowKey {
-        RowKey::new::<ServiceFacts>(RowSubject::Network(network), name)
+        RowKey::new::<ServiceAttributes>(RowSubject::Network(network), name)
     }
 
     /// `None` if the row is of another kind.
-    pub(super) fn of(key: &RowKey, fields: &crate::cluster::rows::RowFields) -> Option<Self> {
+    pub(super) fn from_row(key: &RowKey, fields: &crate::cluster::rows::RowFields) -> Option<Self> {
         match key.of {
-            RowSubject::Network(network) if key.kind == ServiceFacts::KIND => Some(Self {
+            RowSubject::Network(network) if key.kind == ServiceAttributes::KIND => Some(Self {
                 network,
                 name: key.name.to_string(),
-                facts: fields.read(),
+                attributes: fields.read(),
             }),
             _ => None,
         }
     }
 
-    pub fn named(rows: &Rows, network: Vni, name: &str) -> Option<Self> {
+    pub fn by_name(rows: &Rows, network: Vni, name: &str) -> Option<Self> {
         let (key, row) = rows.get_key_value(&Self::key(network, name))?;
-        Self::of(key, &row.fields)
+        Self::from_row(key, &row.fields)
     }
 
-    pub fn write(&self, rows: &Rows) -> RowWrite {
+    pub fn to_row_write(&self, rows: &Rows) -> RowWrite {
         let network = RowSubject::Network(self.network);
-        RowWrite::set(rows, network, &self.name, &self.facts)
+        RowWrite::set(rows, network, &self.name, &self.attributes)
     }
 
-    pub fn remove(&self, rows: &Rows) -> RowWrite {
-        let mut write = self.write(rows);
+    pub fn to_row_removal(&self, rows: &Rows) -> RowWrite {
+        let mut write = self.to_row_write(rows);
         write.rows.values_mut().for_each(|row| *row = None);
         write
     }
 }
 
 /// Ascending by network and name.
-pub fn all(rows: &Rows) -> impl Iterator<Item = ClusterService> {
+pub fn all_services(rows: &Rows) -> impl Iterator<Item = ClusterService> {
     rows.iter()
-        .filter_map(|(key, row)| ClusterService::of(key, &row.fields))
+        .filter_map(|(key, row)| ClusterService::from_row(key, &row.fields))
 }
 
 /// The addresses of a network's services, each with the name of its own.
-pub fn addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpAddr, String)> {
+pub fn service_addresses(rows: &Rows, network: Vni) -> impl Iterator<Item = (IpAddr, String)> {
     let rows = log::for_subject(rows, RowSubject::Network(network));
-    let services = rows.filter_map(|(key, row)| ClusterService::of(key, &row.fields));
-    services.flat_map(|ClusterService { name, facts, .. }| {
-        let addresses = facts.addresses.into_iter();
-        addresses.map(move |address| (address, name.clone()))
-    })
+    let services = rows.filter_map(|(key, row)| ClusterService::from_row(key, &row.fields));
+    services.flat_map(
+        |ClusterService {
+             name, attributes, ..
+         }| {
+            let addresses = attributes.addresses.into_iter();
+            addresses.map(move |address| (address, name.clone()))
+        },
+    )
 }
 
 /// The name of the service that has an address.
-pub fn holder(rows: &Rows, network: Vni, address: IpAddr) -> Option<String> {
-    addresses(rows, network).find_map(|(own, name)| (own == address).then_some(name))
+pub fn service_by_address(rows: &Rows, network: Vni, address: IpAddr) -> Option<String> {
+    service_addresses(rows, network).find_map(|(own, name)| (own == address).then_some(name))
 }

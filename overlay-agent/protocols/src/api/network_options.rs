@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use overlay_core::{
     cluster::names::{Labels, NameError},
     network::connectivity::ConnectivityOptions,
-    service::{decide, row::MADE_WITH},
+    service::{admission, row::INITIAL_SERVICES_LABEL},
 };
 use overlay_ebpf::abi::Vni;
 
@@ -57,7 +57,7 @@ impl NetworkOptions {
                 "dns" => options.without_dns = !switch(name, value)?,
                 "service" => {
                     let names = value.unwrap_or_default().split(',');
-                    let names = names.map(|name| decide::name(name.trim()));
+                    let names = names.map(|name| admission::normalize_name(name.trim()));
                     options.services = names
                         .collect::<Result<_, _>>()
                         .map_err(|refusal| format!("option `{text}`: {refusal}"))?;
@@ -102,7 +102,7 @@ impl NetworkOptions {
         Ok(options)
     }
 
-    /// The value of the label [`MADE_WITH`].
+    /// The value of the label [`INITIAL_SERVICES_LABEL`].
     pub fn made_with(&self) -> Option<String> {
         let names: Vec<_> = self.services.iter().map(String::as_str).collect();
         Some(names.join(",")).filter(|names| !names.is_empty())
@@ -111,7 +111,10 @@ impl NetworkOptions {
     /// Adds the label that names its services.
     pub fn label_services(&self, labels: Labels) -> Result<Labels, NameError> {
         let mut labels = BTreeMap::from(labels);
-        labels.extend(self.made_with().map(|names| (MADE_WITH.to_owned(), names)));
+        labels.extend(
+            self.made_with()
+                .map(|names| (INITIAL_SERVICES_LABEL.to_owned(), names)),
+        );
         Labels::new(labels)
     }
 

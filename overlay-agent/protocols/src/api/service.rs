@@ -58,7 +58,7 @@ pub struct Service {
 impl Service {
     /// Without its backends.
     pub fn of(service: &ClusterService, network: &ClusterNetwork) -> Self {
-        let facts = &service.facts;
+        let facts = &service.attributes;
         Self {
             name: service.name.clone(),
             network: network.name.to_string(),

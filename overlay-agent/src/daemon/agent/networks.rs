@@ -16,7 +16,7 @@ use overlay_core::{
         error::LogCommandError,
         state::ClusterState,
     },
-    service::row::MADE_WITH,
+    service::row::INITIAL_SERVICES_LABEL,
 };
 use overlay_ebpf::abi::Vni;
 
@@ -67,7 +67,7 @@ impl NetworkApi {
     ) -> Result<Network, ApiError> {
         let running = self.current.running()?;
         let name = request.name.clone();
-        if request.labels.get(MADE_WITH).is_some() {
+        if request.labels.get(INITIAL_SERVICES_LABEL).is_some() {
             check_rows_are_read(&running)?;
         }
         let routes = host_routes().await?;

@@ -13,8 +13,8 @@ use overlay_core::{
         row_error::{RowWriteError, ServiceError},
     },
     service::{
-        decide,
-        row::{self, ClusterService, MADE_WITH, ServiceFacts},
+        admission,
+        row::{self, ClusterService, INITIAL_SERVICES_LABEL, ServiceAttributes},
     },
 };
 use overlay_ebpf::abi::DropReason;
@@ -63,7 +63,8 @@ impl ServiceApi {
         let (view, networks) = (running.view(), known(&running));
         if networks.len() > view.networks.len() {
             let rows = rows(&running);
-            let others = row::all(&rows).filter(|it| !view.networks.contains_key(&it.network));
+            let others =
+                row::all_services(&rows).filter(|it| !view.networks.contains_key(&it.network));
             all.extend(others.filter_map(|it| Some(Service::of(&it, networks.get(&it.network)?))));
         }
         all.sort_by_cached_key(|service| (service.name.clone(), service.network.clone()));
@@ -85,8 +86,8 @@ impl ServiceApi {
         }
         let mut service = ClusterService {
             network: network.vni,
-            name: decide::name(&request.name).map_err(refused)?,
-            facts: ServiceFacts {
+            name: admission::normalize_name(&request.name).map_err(refused)?,
+            attributes: ServiceAttributes {
                 addresses: Vec::new(),
                 ports: request.ports.into_iter().collect(),
                 selector: request.selector,
@@ -98,7 +99,7 @@ impl ServiceApi {
         for tries in 1.. {
             let write = managers.with_log(|log| {
                 let log = log.ok_or_else(ApiError::not_member)?;
-                if ClusterService::named(log.rows(), network.vni, &service.name).is_some() {
+                if ClusterService::by_name(log.rows(), network.vni, &service.name).is_some() {
                     return Err(ApiError::new(
                         Code::Conflict,
                         format!(
@@ -108,9 +109,10 @@ impl ServiceApi {
                         "use `overlay service update` to change it",
                     ));
                 }
-                let addresses = decide::addresses(log, &network, &request.addresses, used.clone());
-                service.facts.addresses = addresses.map_err(refused)?;
-                Ok(service.write(log.rows()))
+                let addresses =
+                    admission::allocate_addresses(log, &network, &request.addresses, used.clone());
+                service.attributes.addresses = addresses.map_err(refused)?;
+                Ok(service.to_row_write(log.rows()))
             })?;
             check_rows_are_read(&running)?;
             let Err(error) = running.upstream.propose(Command::WriteRows(write)).await else {
@@ -141,10 +143,11 @@ impl ServiceApi {
     ) -> Result<(), ApiError> {
         let names = network
             .labels
-            .get(MADE_WITH)
+            .get(INITIAL_SERVICES_LABEL)
             .filter(|_| !is_unnamed(network));
         for name in names.into_iter().flat_map(|names| names.split(',')) {
-            if ClusterService::named(&rows(&*self.current.running()?), network.vni, name).is_some()
+            if ClusterService::by_name(&rows(&*self.current.running()?), network.vni, name)
+                .is_some()
             {
                 continue;
             }
@@ -174,7 +177,7 @@ impl ServiceApi {
         manager(&running)?;
         let rows = rows(&running);
         let (network, mut service) = named(&running, &rows, &network, &name)?;
-        let facts = &mut service.facts;
+        let facts = &mut service.attributes;
         if let Some(ports) = update.ports {
             facts.ports = ports.into_iter().collect();
         }
@@ -182,7 +185,7 @@ impl ServiceApi {
             facts.selector = selector;
         }
         facts.affinity = update.affinity.unwrap_or(facts.affinity);
-        write(&running, service.write(&rows)).await?;
+        write(&running, service.to_row_write(&rows)).await?;
         in_force(&running, &service, true).await;
         // Counting reads the whole connection table.
         let described = spawn_blocking(move || describe(&running, &network, &service)).await;
@@ -198,7 +201,7 @@ impl ServiceApi {
         manager(&running)?;
         let rows = rows(&running);
         let (_, service) = named(&running, &rows, &network, &name)?;
-        write(&running, service.remove(&rows)).await?;
+        write(&running, service.to_row_removal(&rows)).await?;
         in_force(&running, &service, false).await;
         Ok(())
     }
@@ -211,7 +214,7 @@ fn named(
     name: &str,
 ) -> Result<(ClusterNetwork, ClusterService), ApiError> {
     let network = find(running, network)?;
-    match ClusterService::named(rows, network.vni, &name.to_ascii_lowercase()) {
+    match ClusterService::by_name(rows, network.vni, &name.to_ascii_lowercase()) {
         Some(service) => Ok((network, service)),
         None => Err(ApiError::new(
             Code::NotFound,
@@ -238,8 +241,8 @@ async fn in_force(running: &Node, service: &ClusterService, is_there: bool) {
     let is_seen = || {
         let view = running.view();
         let found = match view.networks.contains_key(&service.network) {
-            true => ClusterService::named(&view.rows, service.network, &service.name),
-            false => ClusterService::named(&rows(running), service.network, &service.name),
+            true => ClusterService::by_name(&view.rows, service.network, &service.name),
+            false => ClusterService::by_name(&rows(running), service.network, &service.name),
         };
         (found.as_ref() == is_there.then_some(service)).then_some(())
     };

@@ -9,7 +9,7 @@ use overlay_core::{
         names::{Labels, NetworkName},
     },
     network::{connectivity::ConnectivityOptions, networks::ClusterNetwork},
-    service::row::MADE_WITH,
+    service::row::INITIAL_SERVICES_LABEL,
 };
 use overlay_ebpf::abi::Vni;
 use serde_json::{Value, json};
@@ -118,7 +118,8 @@ impl Wanted {
             return Err(differs("its `--opt gateway` setting differs"));
         }
         let services = self.options.made_with();
-        if services.is_some_and(|names| network.labels.get(MADE_WITH) != Some(&names)) {
+        if services.is_some_and(|names| network.labels.get(INITIAL_SERVICES_LABEL) != Some(&names))
+        {
             return Err(differs("its `--opt service` setting differs"));
         }
         if self.options.mtu.is_some_and(|mtu| network.mtu != Some(mtu))
@@ -285,7 +286,7 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
 fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
-            && ![UNNAMED, SWARM, SHARED, MADE_WITH].contains(key)
+            && ![UNNAMED, SWARM, SHARED, INITIAL_SERVICES_LABEL].contains(key)
     })
 }
 
@@ -296,7 +297,7 @@ pub fn named(
     own: &NodeId,
 ) -> Result<NetworkCreate, ApiError> {
     let mut labels = known.labels.clone();
-    for key in [SWARM, MADE_WITH] {
+    for key in [SWARM, INITIAL_SERVICES_LABEL] {
         labels.extend(
             unnamed
                 .labels

@@ -16,7 +16,7 @@ use overlay_core::{
     probe::{PathKind, SMALL_PROBE_SIZE, TICK_INTERVAL},
     service::{
         backends::Backend,
-        health::{Called, Health},
+        health::{ConnectOutcome, HealthChecker},
         row::ClusterService,
     },
 };
@@ -128,13 +128,13 @@ impl BackendMonitor {
             let (view, services) = (member.view(), member.services());
             let all = services.iter().filter(|(service, _)| wanted(service));
             let all = all.filter_map(|(service, backends)| {
-                let (vni, own) = (service.network, &service.facts.addresses);
+                let (vni, own) = (service.network, &service.attributes.addresses);
                 let backend = |it: &Backend| {
                     Some(ServiceBackend {
                         endpoint: it.name.to_string(),
                         node: view.peers.get(&it.node)?.name.to_string(),
                         addresses: it.addresses.to_vec(),
-                        state: services.state(view, vni, it),
+                        state: services.backend_state(view, vni, it),
                         connections: counted.of(vni, own, &it.addresses),
                     })
                 };
@@ -167,7 +167,7 @@ impl BackendMonitor {
 
     /// Sends and receives until there is no service.
     async fn exchange_backend_probes(self: &Arc<Self>, socket: &UdpSocket) {
-        let (mut health, mut calls) = (Health::default(), JoinSet::new());
+        let (mut health, mut calls) = (HealthChecker::default(), JoinSet::new());
         let mut silent = BTreeSet::new();
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -177,29 +177,29 @@ impl BackendMonitor {
                 biased;
                 answer = receive(socket) => {
                     if let Some((path, _)) = answer {
-                        health.answered(path);
+                        health.handle_reply(path);
                     }
                 }
-                Some(Ok((peer, called))) = calls.join_next() => health.called(peer, called),
+                Some(Ok((peer, called))) = calls.join_next() => health.handle_connect_outcome(peer, called),
                 _ = ticks.tick() => {
                     let outcome = self.machine.outcome();
                     let paths = self.machine.look(|member| member.backend_paths()).into_iter().filter_map(|path| {
                         let is_closed = path.kind == PathKind::Encrypted && outcome.keyless.contains(&path.peer);
                         (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
                     });
-                    let round = health.round(&paths.collect());
+                    let round = health.next_round(&paths.collect());
                     for (number, path) in round.probes.into_iter().enumerate() {
                         send(socket, path, number as u16, SMALL_PROBE_SIZE).await;
                         // The socket has room for some 250 answers.
                         while let Some(Some((path, _))) = receive(socket).now_or_never() {
-                            health.answered(path);
+                            health.handle_reply(path);
                         }
                     }
                     let view = self.machine.view();
-                    for (id, peer) in view.peers.iter().filter(|(_, it)| round.calls.contains(&it.index)) {
+                    for (id, peer) in view.peers.iter().filter(|(_, it)| round.connects.contains(&it.index)) {
                         calls.spawn(self.clone().call(*id, peer.index, peer.contact.control));
                     }
-                    let now = health.silent();
+                    let now = health.unreachable_paths();
                     if now != silent {
                         silent.clone_from(&now);
                         self.machine.with(|member, time, rng| member.set_unreachable_paths(now, time, rng));
@@ -217,10 +217,10 @@ impl BackendMonitor {
         id: NodeId,
         peer: PeerIndex,
         at: SocketAddr,
-    ) -> (PeerIndex, Called) {
+    ) -> (PeerIndex, ConnectOutcome) {
         let refuses = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
         let is_up = match timeout(AGENT, self.client.connect(at, id)).await {
-            Ok(Ok(_)) => return (peer, Called::Agent),
+            Ok(Ok(_)) => return (peer, ConnectOutcome::AgentUp),
             Ok(Err(ClientError::Connect { error, .. })) => refuses(error),
             // An agent that starts listens before it answers, and one that ends breaks off.
             Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
@@ -230,8 +230,8 @@ impl BackendMonitor {
             Ok(Err(_)) => false,
         };
         match is_up {
-            true => (peer, Called::HostAlone),
-            false => (peer, Called::Nobody),
+            true => (peer, ConnectOutcome::HostOnly),
+            false => (peer, ConnectOutcome::NoResponse),
         }
     }
 

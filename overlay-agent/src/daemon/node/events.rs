@@ -17,7 +17,7 @@ use overlay_core::{
     key::epochs::RotationPhase,
     network::networks::ClusterNetwork,
     replicated::view::ClusterView,
-    service::row::ServiceFacts,
+    service::row::ServiceAttributes,
     time::Timestamp,
 };
 use overlay_ebpf::abi::{Direction, DropReason};
@@ -374,7 +374,7 @@ fn service_changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
             && let Some(network) = view
                 .networks
                 .get(&vni)
-                .filter(|_| key.kind == ServiceFacts::KIND)
+                .filter(|_| key.kind == ServiceAttributes::KIND)
         {
             let (network, name) = (network.name.to_string(), key.name.to_string());
             out.push(What::Service {

@@ -9,7 +9,7 @@ use overlay_core::{
     },
     dataplane::{routing::KubernetesState, step::from_mapped_bytes},
     replicated::view::ClusterView,
-    service::backends::Earlier,
+    service::backends::RestoredBackends,
 };
 use overlay_ebpf::{
     abi::{BackendKey, Location, MacAddr, Service, Vni},
@@ -122,16 +122,16 @@ pub fn remembered_orchestration(directories: &Directories) -> Option<KubernetesS
 }
 
 /// Which endpoints the pinned maps have behind which services.
-pub fn remembered_backends(pins: &Path) -> Earlier {
+pub fn remembered_backends(pins: &Path) -> RestoredBackends {
     backends_in_kernel(pins).unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "failed to read service backends from the BPF maps; remote backends are unavailable \
              until their nodes announce them");
-        Earlier::new()
+        RestoredBackends::new()
     })
 }
 
-fn backends_in_kernel(pins: &Path) -> Result<Earlier, BpfError> {
-    let mut earlier = Earlier::new();
+fn backends_in_kernel(pins: &Path) -> Result<RestoredBackends, BpfError> {
+    let mut earlier = RestoredBackends::new();
     let pinned = Pinned::open(pins)?;
     let Some(maps) = pinned
         .as_ref()

@@ -317,7 +317,7 @@ impl FlowCounter {
                 }
             }
             let services = member.services().iter();
-            let services = services.map(|(it, _)| (it.network, &it.name, &it.facts.addresses));
+            let services = services.map(|(it, _)| (it.network, &it.name, &it.attributes.addresses));
             let orchestrated = member.kubernetes_state().into_iter();
             let orchestrated = orchestrated.flat_map(|all| all.services.iter());
             for (vni, name, addresses) in

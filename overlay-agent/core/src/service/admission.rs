@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use ipnet::IpNet;
 use overlay_ebpf::abi::{ServiceKey, Vni};
 
-use super::row::{self, ClusterService, ServiceFacts};
+use super::row::{self, ClusterService, ServiceAttributes};
 use crate::{
     address::family::Family,
     cluster::{gossip::record::is_dns_label, names::sanitize_for_error, rows::log::RowWrite},
@@ -19,14 +19,14 @@ use crate::{
 };
 
 /// The name that a service has if somebody calls it so.
-pub fn name(text: &str) -> Result<String, ServiceError> {
+pub fn normalize_name(text: &str) -> Result<String, ServiceError> {
     match is_dns_label(text, b"-_") {
         true => Ok(text.to_ascii_lowercase()),
         false => Err(ServiceError::Name(sanitize_for_error(text))),
     }
 }
 
-impl ServiceFacts {
+impl ServiceAttributes {
     /// What is wrong with the ports.
     pub fn check_ports(&self) -> Result<(), ServiceError> {
         let mut seen = BTreeSet::new();
@@ -35,9 +35,9 @@ impl ServiceFacts {
             .iter()
             .find(|it| !seen.insert((it.port, it.protocol)))
         {
-            Some(twice) => Err(ServiceError::PortTwice(format!(
+            Some(duplicate) => Err(ServiceError::PortTwice(format!(
                 "{}/{}",
-                twice.port, twice.protocol
+                duplicate.port, duplicate.protocol
             ))),
             None if self.ports.len() > MAX_PORTS => {
                 Err(ServiceError::TooManyPorts(self.ports.len()))
@@ -47,29 +47,29 @@ impl ServiceFacts {
     }
 
     /// Its entries in the map `services`, at the most.
-    fn entries(&self) -> usize {
+    fn max_map_entries(&self) -> usize {
         self.addresses.len() * (self.ports.len().max(2) + 1)
     }
 }
 
 /// An address of each family of the network: the `named` one, or a free one that no endpoint has `used`.
-pub fn addresses(
+pub fn allocate_addresses(
     log: &ClusterState,
     network: &ClusterNetwork,
-    named: &[IpAddr],
+    requested: &[IpAddr],
     mut used: BTreeSet<IpAddr>,
 ) -> Result<Vec<IpAddr>, ServiceError> {
-    check_usable(network, named)?;
-    used.extend(row::addresses(log.rows(), network.vni).map(|(address, _)| address));
+    check_usable(network, requested)?;
+    used.extend(row::service_addresses(log.rows(), network.vni).map(|(address, _)| address));
     let of_family = network.subnets.iter().map(|(family, subnet)| {
-        let named = named
+        let requested = requested
             .iter()
             .find(|it| Family::from_address(**it) == *family);
         let free = || {
             log.blocks()
                 .choose_service_address(network.vni, subnet, &used)
         };
-        let address = named.copied().or_else(free);
+        let address = requested.copied().or_else(free);
         address.ok_or(ServiceError::Exhausted(subnet.range()))
     });
     of_family.collect()
@@ -89,14 +89,14 @@ fn check_usable(network: &ClusterNetwork, addresses: &[IpAddr]) -> Result<(), Se
 }
 
 /// What the leader asks of a write.
-pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceError> {
+pub fn check_write(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceError> {
     let written = write.rows.iter();
-    let written = written.filter_map(|(key, row)| ClusterService::of(key, &row.as_ref()?.1));
+    let written = written.filter_map(|(key, row)| ClusterService::from_row(key, &row.as_ref()?.1));
     let mut written = written.peekable();
     if written.peek().is_none() {
         return Ok(());
     }
-    let mut others: Vec<_> = row::all(log.rows()).collect();
+    let mut others: Vec<_> = row::all_services(log.rows()).collect();
     others.retain(|it| {
         !write
             .rows
@@ -107,12 +107,13 @@ pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceError> {
         let Ok(network) = log.networks().get(service.network) else {
             continue;
         };
-        name(&service.name)?;
-        service.facts.check_ports()?;
-        check_usable(network, &service.facts.addresses)?;
-        for &address in &service.facts.addresses {
-            let mut beside = others.iter().filter(|it| it.network == service.network);
-            if let Some(other) = beside.find(|it| it.facts.addresses.contains(&address)) {
+        normalize_name(&service.name)?;
+        service.attributes.check_ports()?;
+        check_usable(network, &service.attributes.addresses)?;
+        for &address in &service.attributes.addresses {
+            let mut same_network = others.iter().filter(|it| it.network == service.network);
+            if let Some(other) = same_network.find(|it| it.attributes.addresses.contains(&address))
+            {
                 let service = other.name.clone();
                 return Err(ServiceError::Taken { address, service });
             }
@@ -128,7 +129,10 @@ pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceError> {
         }
         others.push(service);
     }
-    let entries: usize = others.iter().map(|it| it.facts.entries()).sum();
+    let entries: usize = others
+        .iter()
+        .map(|it| it.attributes.max_map_entries())
+        .sum();
     (entries <= ServiceKey::MOST)
         .then_some(())
         .ok_or(ServiceError::Full)
@@ -136,7 +140,7 @@ pub fn check(log: &ClusterState, write: &RowWrite) -> Result<(), ServiceError> {
 
 /// What the leader asks of a block that a node claims.
 pub fn check_block(log: &ClusterState, network: Vni, block: IpNet) -> Result<(), ServiceError> {
-    let mut addresses = row::addresses(log.rows(), network);
+    let mut addresses = row::service_addresses(log.rows(), network);
     let within = addresses.find(|(address, _)| block.contains(address));
     within.map_or(Ok(()), |(address, service)| {
         Err(ServiceError::Taken { address, service })
