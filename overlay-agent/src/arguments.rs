@@ -3,7 +3,7 @@
 use std::process;
 
 use clap::{Command, Parser};
-use overlay_core::text::{mistake::mistake, visible};
+use overlay_core::text::{mistake::find_mistake, visible};
 
 /// The arguments of this process, as `command` takes them. If they make no sense, or help is all that is wanted, the process
 /// ends here.
@@ -49,7 +49,7 @@ fn note(arguments: &[String], error: &str) -> Option<String> {
         .flat_map(|argument| argument.split([',', '=']));
     let mut meant =
         values.filter(|value| !value.is_empty() && (error.contains(value) || is_flag(value)));
-    let (value, found) = meant.find_map(|value| Some((value, mistake(value)?.to_string())))?;
+    let (value, found) = meant.find_map(|value| Some((value, find_mistake(value)?.to_string())))?;
     // An error may say so itself.
     if error.contains(&found) {
         None

@@ -142,7 +142,7 @@ impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if !is_message(field) {
             let value = format!("{value:?}");
-            let _ = write!(self.0, " {field}={}", visible::line(&value));
+            let _ = write!(self.0, " {field}={}", visible::escape_line(&value));
         }
     }
 
@@ -167,9 +167,9 @@ impl Visit for Escaped {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
         let text = if is_message(field) {
-            visible::text(&text).into_owned() + &self.after_message
+            visible::escape_text(&text).into_owned() + &self.after_message
         } else {
-            visible::line(&text).into_owned()
+            visible::escape_line(&text).into_owned()
         };
         self.push(field, display(text));
     }

@@ -13,7 +13,7 @@ use overlay_core::text::visible;
 
 /// Writes text to a terminal, a pipe or a file, and reports that nobody reads it any more.
 pub fn write(out: &mut (impl Write + ?Sized), text: impl fmt::Display) -> io::Result<()> {
-    out.write_all(visible::text(&text.to_string()).as_bytes())?;
+    out.write_all(visible::escape_text(&text.to_string()).as_bytes())?;
     out.flush()
 }
 

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use overlay_core::text::encoding::{self, NotText};
+use overlay_core::text::encoding::{self, TextEncodingError};
 use zeroize::Zeroizing;
 
 /// What a file is to hold.
@@ -26,7 +26,10 @@ pub enum TextFileError {
     #[error("{} is too large to be the {} (limit: {} bytes): check the file name", path.display(), content.name, content.most)]
     TooLong { path: PathBuf, content: Content },
     #[error("{} {source}", path.display())]
-    NotText { path: PathBuf, source: NotText },
+    NotText {
+        path: PathBuf,
+        source: TextEncodingError,
+    },
 }
 
 impl TextFileError {

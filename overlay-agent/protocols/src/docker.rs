@@ -98,7 +98,7 @@ impl Call {
 /// The beginning of a text that an error names.
 fn quoted(text: &str) -> String {
     let beginning: String = text.chars().take(80).collect();
-    visible::line(&beginning).into_owned()
+    visible::escape_line(&beginning).into_owned()
 }
 
 fn read<T: DeserializeOwned>(call: &'static str, body: &[u8]) -> Result<T, ProtocolError> {

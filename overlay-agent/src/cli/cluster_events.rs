@@ -140,7 +140,7 @@ async fn print(
                 Format::Json => serde_json::to_string(&event)?,
                 Format::Table => line(&event),
             };
-            context.terminal.line(visible::line(&text))?;
+            context.terminal.line(visible::escape_line(&text))?;
         }
     }
     Ok(())

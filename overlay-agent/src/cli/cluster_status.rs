@@ -121,7 +121,7 @@ fn bottleneck(overview: &Overview) -> String {
     let host = hosts.find(|host| Some(&host.name) == overview.bottleneck.as_ref());
     let limit = host.and_then(|host| Some((host, host.report.as_ref()?.load.limit.as_ref()?)));
     match limit {
-        Some((host, limit)) => format!("{}: {}", host.name, visible::line(&limit.message)),
+        Some((host, limit)) => format!("{}: {}", host.name, visible::escape_line(&limit.message)),
         None if overview.hosts.iter().any(|host| host.report.is_none()) => {
             "none among the hosts that responded".into()
         }
@@ -197,8 +197,8 @@ fn problems(hosts: &[Host]) -> Vec<Problem> {
             severity: problem.severity,
             code: problem.code.clone(),
             subjects: problem.subjects.clone(),
-            message: format!("on {who}: {}", visible::line(&problem.message)),
-            remedy: visible::line(&problem.remedy).into_owned(),
+            message: format!("on {who}: {}", visible::escape_line(&problem.message)),
+            remedy: visible::escape_line(&problem.remedy).into_owned(),
         }
     });
     let silences = hosts.iter().filter_map(|host| host.silence.clone());

@@ -5,7 +5,7 @@ use clap::Subcommand;
 use overlay_core::{
     address::port::PublishedPort,
     cluster::gossip::record::is_dns_label,
-    text::subnet::{self, NoSubnet},
+    text::subnet::{self, SubnetParseError},
 };
 use overlay_ebpf::abi::MacAddr;
 
@@ -120,7 +120,7 @@ fn route(text: &str) -> Result<RouteSpec, String> {
     };
     Ok(RouteSpec {
         to: subnet::parse(to).map_err(|error| match error {
-            NoSubnet::Form => bad(),
+            SubnetParseError::Malformed => bad(),
             error => error.to_string(),
         })?,
         via,

@@ -86,7 +86,7 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
         // Without a reader this would go on for ever.
         output::write(
             &mut io::stdout(),
-            format_args!("{}\n", visible::line(&text)),
+            format_args!("{}\n", visible::escape_line(&text)),
         )?;
     }
     Ok(Outcome::Good)

@@ -116,7 +116,7 @@ async fn collect(
             if !seen.problems.iter().any(|known| known.is_same(problem)) {
                 let remedy = if problem.remedy.is_empty() { "" } else { ": " };
                 let said = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
-                context.terminal.note(visible::line(&said))?;
+                context.terminal.note(visible::escape_line(&said))?;
                 seen.problems.push(problem.clone());
             }
         }
@@ -165,7 +165,7 @@ fn follow(
                  encryption={encryption}, packets={packets}, bytes={bytes}, rtt={rtt}, retransmits={retransmits})"
             ),
         };
-        context.terminal.line(visible::line(&line))?;
+        context.terminal.line(visible::escape_line(&line))?;
     }
     Ok(())
 }

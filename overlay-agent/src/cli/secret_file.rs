@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow};
-use overlay_core::text::mistake::mistake;
+use overlay_core::text::mistake::find_mistake;
 use zeroize::Zeroizing;
 
 use super::{Failure, terminal::Terminal};
@@ -34,7 +34,7 @@ pub fn read(
         read_file(path)?
     };
     // All secrets are letters, digits and hyphens. Word processors make dashes of those.
-    match mistake(&secret) {
+    match find_mistake(&secret) {
         Some(found) => Err(Failure::Input(anyhow!(
             "the secret was altered when it was copied: {found}, or copy it as plain text"
         ))),

@@ -21,7 +21,7 @@ fn lines<const N: usize>(
     indent: &str,
     gap: &str,
 ) -> String {
-    let cell = |cell: &String| visible::line(cell).into_owned();
+    let cell = |cell: &String| visible::escape_line(cell).into_owned();
     let rows: Vec<[String; N]> = std::iter::once(&head.map(str::to_owned))
         .chain(rows)
         .map(|row| row.each_ref().map(cell))

@@ -114,7 +114,7 @@ fn draw(context: &mut Context, overview: &Overview) -> io::Result<()> {
     let (height, width) = size.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()));
     let mut screen = String::from("\x1b[H");
     for line in render(overview, height - 1, width).lines().take(height - 1) {
-        screen.extend(visible::line(line).chars().take(width - 1));
+        screen.extend(visible::escape_line(line).chars().take(width - 1));
         screen += "\x1b[K\n";
     }
     screen += "\x1b[J";
@@ -165,7 +165,7 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
     let few = (lines / 5).max(1);
     let mut text = cluster_status::summary(overview);
     for problem in top.problems.iter().take(few) {
-        text += &format!("Problem:     {}\n", visible::line(&problem.message));
+        text += &format!("Problem:     {}\n", visible::escape_line(&problem.message));
     }
     let mut hosts: Vec<_> = overview.hosts.iter().collect();
     hosts.sort_by_key(|host| {

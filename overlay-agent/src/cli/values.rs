@@ -16,8 +16,8 @@ use overlay_core::{
     },
     key::epochs::RotationPolicy,
     text::{
-        refused,
-        subnet::{self, NoSubnet},
+        parse_error,
+        subnet::{self, SubnetParseError},
     },
 };
 use overlay_ebpf::abi::MacAddr;
@@ -26,7 +26,9 @@ use super::Failure;
 use crate::api::{DEFAULT_PORT, cluster::SubnetPool};
 
 pub fn address(text: &str) -> Result<IpAddr, String> {
-    text.trim().parse().map_err(|_| refused::ADDRESS.to_owned())
+    text.trim()
+        .parse()
+        .map_err(|_| parse_error::INVALID_ADDRESS.to_owned())
 }
 
 /// An address with a port, or one alone and the port that is usual.
@@ -133,7 +135,7 @@ pub fn pool(text: &str) -> Result<SubnetPool, String> {
         }
     };
     let net = subnet::parse(net).map_err(|error| match error {
-        NoSubnet::Form => bad(),
+        SubnetParseError::Malformed => bad(),
         error => error.to_string(),
     })?;
     let prefix = size.unwrap_or(match Family::from_address(net.addr()) {

@@ -137,7 +137,10 @@ pub struct ForbiddenModule {
 
 impl fmt::Display for ForbiddenModule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (rule, source) = (visible::line(&self.rule), visible::line(&self.source));
+        let (rule, source) = (
+            visible::escape_line(&self.rule),
+            visible::escape_line(&self.source),
+        );
         write!(
             f,
             "kernel module {} is forbidden by `{rule}` in {source}",

@@ -5,19 +5,19 @@ use zeroize::Zeroizing;
 use crate::diagnostic::REMEDY;
 
 /// Byte-order mark of UTF-8.
-const UTF_8: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Why bytes are no text. It quotes nothing of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotText {
+pub enum TextEncodingError {
     /// Latin-1, Windows-1252 or the like.
     #[error("has a character in line {line} that is not valid UTF-8{REMEDY}save it as UTF-8")]
-    Character { line: usize },
+    InvalidUtf8 { line: usize },
     /// Text never has them, and UTF-16 without a byte-order mark has many.
     #[error("contains NUL bytes and may be encoded as UTF-16{REMEDY}save it as UTF-8")]
-    Zeros,
+    NulBytes,
     #[error("contains invalid UTF-16{REMEDY}save it as UTF-8")]
-    Utf16,
+    InvalidUtf16,
     #[error("is encoded as UTF-32{REMEDY}save it as UTF-8")]
     Utf32,
 }
@@ -28,23 +28,23 @@ pub fn is_utf16(bytes: &[u8]) -> bool {
 }
 
 /// Text with `\n` at its line ends. It may hold a secret: it is zeroized when dropped, and no copy of it is left behind.
-pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
+pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextEncodingError> {
     match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(NotText::Utf32),
-        [0xff, 0xfe, units @ ..] => utf16(units, u16::from_le_bytes),
-        [0xfe, 0xff, units @ ..] => utf16(units, u16::from_be_bytes),
-        _ => utf8(bytes.strip_prefix(UTF_8).unwrap_or(bytes)),
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextEncodingError::Utf32),
+        [0xff, 0xfe, units @ ..] => decode_utf16(units, u16::from_le_bytes),
+        [0xfe, 0xff, units @ ..] => decode_utf16(units, u16::from_be_bytes),
+        _ => decode_utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes)),
     }
 }
 
-fn utf8(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
+fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextEncodingError> {
     if bytes.contains(&0) {
-        return Err(NotText::Zeros);
+        return Err(TextEncodingError::NulBytes);
     }
     let text = str::from_utf8(bytes).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
         let ends = before.iter().filter(|byte| **byte == b'\n');
-        NotText::Character {
+        TextEncodingError::InvalidUtf8 {
             line: ends.count() + 1,
         }
     })?;
@@ -60,17 +60,20 @@ fn utf8(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
     Ok(decoded)
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<String>, NotText> {
+fn decode_utf16(
+    bytes: &[u8],
+    unit: fn([u8; 2]) -> u16,
+) -> Result<Zeroizing<String>, TextEncodingError> {
     let (units, rest) = bytes.as_chunks();
     if !rest.is_empty() {
-        return Err(NotText::Utf16);
+        return Err(TextEncodingError::InvalidUtf16);
     }
     // A unit of two bytes has at most three in UTF-8.
     let mut text = Zeroizing::new(String::with_capacity(units.len() * 3));
     for character in char::decode_utf16(units.iter().map(|pair| unit(*pair))) {
-        text.push(character.map_err(|_| NotText::Utf16)?);
+        text.push(character.map_err(|_| TextEncodingError::InvalidUtf16)?);
     }
-    utf8(text.as_bytes())
+    decode_utf8(text.as_bytes())
 }
 
 #[cfg(test)]
@@ -80,13 +83,13 @@ mod tests {
     use super::*;
 
     /// What `Set-Content -Encoding Unicode` and `>` of PowerShell write.
-    fn as_utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    fn to_utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         let units = "\u{feff}".encode_utf16().chain(text.encode_utf16());
         units.flat_map(bytes).collect()
     }
 
     #[test]
-    fn text_is_the_same_however_it_was_saved() {
+    fn bom_utf16_and_line_endings_are_normalized() {
         let text = "name = \"n1\"\n# é 😀\n";
         let windows = text.replace('\n', "\r\n");
         for bytes in [
@@ -95,8 +98,8 @@ mod tests {
             text.replace('\n', "\r").into_bytes(),
             format!("\u{feff}{text}").into_bytes(),
             format!("\u{feff}{windows}").into_bytes(),
-            as_utf16(&windows, u16::to_le_bytes),
-            as_utf16(&windows, u16::to_be_bytes),
+            to_utf16(&windows, u16::to_le_bytes),
+            to_utf16(&windows, u16::to_be_bytes),
         ] {
             assert_eq!(decode(&bytes).as_deref().map(String::as_str), Ok(text));
         }
@@ -105,32 +108,35 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_utf_8_is_to_be_saved_as_it() {
-        for (bytes, why) in [
-            (&b"a\nb\xe9\n"[..], NotText::Character { line: 2 }),
-            (b"a\0b\0", NotText::Zeros),
-            (b"\xff\xfea\0b", NotText::Utf16),
-            (b"\xff\xfe\0\xd8a\0", NotText::Utf16),
-            (b"\xff\xfea\0\0\0", NotText::Zeros),
-            (b"\xff\xfe\0\0a\0\0\0", NotText::Utf32),
+    fn encoding_errors_advise_saving_as_utf8() {
+        for (bytes, expected) in [
+            (
+                &b"a\nb\xe9\n"[..],
+                TextEncodingError::InvalidUtf8 { line: 2 },
+            ),
+            (b"a\0b\0", TextEncodingError::NulBytes),
+            (b"\xff\xfea\0b", TextEncodingError::InvalidUtf16),
+            (b"\xff\xfe\0\xd8a\0", TextEncodingError::InvalidUtf16),
+            (b"\xff\xfea\0\0\0", TextEncodingError::NulBytes),
+            (b"\xff\xfe\0\0a\0\0\0", TextEncodingError::Utf32),
         ] {
             let error = decode(bytes).expect_err("no text");
-            assert_eq!(error, why);
+            assert_eq!(error, expected);
             assert!(error.to_string().ends_with(": save it as UTF-8"));
         }
     }
 
     proptest! {
         #[test]
-        fn parse_noise(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn random_input_never_decodes_to_cr_or_nul(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(text) = decode(&bytes) {
                 prop_assert!(!text.contains(['\r', '\0']));
             }
         }
 
         #[test]
-        fn parse_back(text in "[^\r\0\u{feff}]{0,40}") {
-            for bytes in [text.clone().into(), as_utf16(&text, u16::to_le_bytes)] {
+        fn text_round_trips(text in "[^\r\0\u{feff}]{0,40}") {
+            for bytes in [text.clone().into(), to_utf16(&text, u16::to_le_bytes)] {
                 let decoded = decode(&bytes).unwrap();
                 prop_assert_eq!(&*decoded, &text);
                 // A text that had grown would have left a copy behind.

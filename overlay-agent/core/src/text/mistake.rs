@@ -5,7 +5,7 @@ use std::fmt;
 
 /// What is to be written again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mistake<'a> {
+pub enum InputMistake<'a> {
     /// A character that no keyboard writes there.
     Character(char),
     /// An IPv4 address whose numbers are octal to some programs (`inet_aton`) and decimal to others.
@@ -13,14 +13,17 @@ pub enum Mistake<'a> {
 }
 
 /// The first mistake of a value that was refused. It quotes addresses at the most, so the value may be a secret.
-pub fn mistake(text: &str) -> Option<Mistake<'_>> {
-    let odd = text.chars().find(|character| name(*character).is_some());
-    odd.map(Mistake::Character)
-        .or_else(|| leading_zero(text).map(|address| Mistake::LeadingZero { address }))
+pub fn find_mistake(text: &str) -> Option<InputMistake<'_>> {
+    let confusable = text
+        .chars()
+        .find(|character| describe_confusable(*character).is_some());
+    confusable
+        .map(InputMistake::Character)
+        .or_else(|| find_leading_zero(text).map(|address| InputMistake::LeadingZero { address }))
 }
 
 /// The first IPv4 address in the text that has a number with a leading zero.
-pub fn leading_zero(text: &str) -> Option<&str> {
+pub fn find_leading_zero(text: &str) -> Option<&str> {
     let words = text.split(|c: char| !c.is_ascii_digit() && c != '.');
     let is_padded = |part: &str| part.len() > 1 && part.starts_with('0');
     words.into_iter().find(|word| {
@@ -30,7 +33,7 @@ pub fn leading_zero(text: &str) -> Option<&str> {
 }
 
 /// What the character is, if it is one that people copy and do not type.
-const fn name(character: char) -> Option<&'static str> {
+const fn describe_confusable(character: char) -> Option<&'static str> {
     Some(match character {
         '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}' => {
             "a non-ASCII space"
@@ -48,13 +51,13 @@ const fn name(character: char) -> Option<&'static str> {
     })
 }
 
-impl fmt::Display for Mistake<'_> {
+impl fmt::Display for InputMistake<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Character(found) => write!(
                 f,
                 "the text contains {} (U+{:04X}): retype it instead of pasting it",
-                name(*found).unwrap_or_default(),
+                describe_confusable(*found).unwrap_or_default(),
                 u32::from(*found)
             ),
             Self::LeadingZero { address } => write!(
@@ -73,8 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_seen_is_named() {
-        for (text, why) in [
+    fn confusable_characters_and_leading_zeros_are_reported() {
+        for (text, expected) in [
             ("my\u{a0}net", "contains a non-ASCII space"),
             ("–subnet", "contains a dash"),
             ("a−b", "U+2212"),
@@ -86,8 +89,8 @@ mod tests {
             ("192.168.001.1:7790", "192.168.001.1 has"),
             ("10.0.9.0/24,010.0.9.1", "010.0.9.1 has"),
         ] {
-            let found = mistake(text).expect(text).to_string();
-            assert!(found.contains(why), "{text}: {found}");
+            let found = find_mistake(text).expect(text).to_string();
+            assert!(found.contains(expected), "{text}: {found}");
         }
         for text in [
             "",
@@ -98,14 +101,14 @@ mod tests {
             "1.2.3.04.5",
             "é",
         ] {
-            assert_eq!(mistake(text), None, "{text}");
+            assert_eq!(find_mistake(text), None, "{text}");
         }
     }
 
     proptest! {
         #[test]
-        fn noise_never_panics(text in any::<String>()) {
-            if let Some(found) = mistake(&text) {
+        fn random_input_never_panics(text in any::<String>()) {
+            if let Some(found) = find_mistake(&text) {
                 let _ = found.to_string();
             }
         }

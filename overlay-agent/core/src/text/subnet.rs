@@ -5,36 +5,36 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize as _, Deserializer, de};
 
-use super::mistake::{Mistake, leading_zero};
+use super::mistake::{InputMistake, find_leading_zero};
 use crate::diagnostic::REMEDY;
 
 /// A text that is no subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NoSubnet {
+pub enum SubnetParseError {
     #[error("not a valid subnet{REMEDY}write ADDRESS/PREFIX, such as 10.0.9.0/24")]
-    Form,
-    #[error("not a valid subnet: {}", ambiguous(.0))]
+    Malformed,
+    #[error("not a valid subnet: {}", leading_zero_mistake(.0))]
     LeadingZero(String),
 }
 
-fn ambiguous(address: &str) -> Mistake<'_> {
-    Mistake::LeadingZero { address }
+fn leading_zero_mistake(address: &str) -> InputMistake<'_> {
+    InputMistake::LeadingZero { address }
 }
 
 /// A subnet, whose host bits may be set. `ipnet` itself reads 010.0.0.0/8 as 10.0.0.0/8, where others read 8.0.0.0/8.
-pub fn parse(text: &str) -> Result<IpNet, NoSubnet> {
+pub fn parse(text: &str) -> Result<IpNet, SubnetParseError> {
     let text = text.trim();
-    if let Some(address) = leading_zero(text) {
-        return Err(NoSubnet::LeadingZero(address.to_owned()));
+    if let Some(address) = find_leading_zero(text) {
+        return Err(SubnetParseError::LeadingZero(address.to_owned()));
     }
-    let (address, length) = text.split_once('/').ok_or(NoSubnet::Form)?;
-    let address: IpAddr = address.parse().map_err(|_| NoSubnet::Form)?;
+    let (address, length) = text.split_once('/').ok_or(SubnetParseError::Malformed)?;
+    let address: IpAddr = address.parse().map_err(|_| SubnetParseError::Malformed)?;
     // A number may be parsed with a sign, too.
     if !length.bytes().all(|digit| digit.is_ascii_digit()) {
-        return Err(NoSubnet::Form);
+        return Err(SubnetParseError::Malformed);
     }
-    let length = length.parse().map_err(|_| NoSubnet::Form)?;
-    IpNet::new(address, length).map_err(|_| NoSubnet::Form)
+    let length = length.parse().map_err(|_| SubnetParseError::Malformed)?;
+    IpNet::new(address, length).map_err(|_| SubnetParseError::Malformed)
 }
 
 /// For `#[serde(deserialize_with)]`.
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnets_are_read_in_one_way_or_not_at_all() {
+    fn ambiguous_or_malformed_subnets_are_rejected() {
         for text in [
             "10.0.9.0/24",
             "10.0.9.1/24",
@@ -79,7 +79,7 @@ mod tests {
             assert_eq!(parse(text), Ok(text.parse().unwrap()), "{text}");
         }
         assert_eq!(parse(" 10.0.9.0/24 "), parse("10.0.9.0/24"));
-        for (text, why) in [
+        for (text, expected) in [
             ("010.0.9.0/24", "octal or decimal"),
             ("10.0.009.0/24", "octal or decimal"),
             ("::ffff:010.0.0.0/104", "octal or decimal"),
@@ -90,19 +90,19 @@ mod tests {
             ("/24", "ADDRESS/PREFIX"),
         ] {
             let error = parse(text).expect_err(text).to_string();
-            assert!(error.contains(why), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
     proptest! {
         #[test]
-        fn parse_back(address in any::<IpAddr>(), length in 0_u8..=32) {
+        fn subnets_round_trip(address in any::<IpAddr>(), length in 0_u8..=32) {
             let net = IpNet::new(address, length).unwrap();
             prop_assert_eq!(parse(&net.to_string()), Ok(net));
         }
 
         #[test]
-        fn parse_noise(text in "[0-9a-f:./ ]{0,20}") {
+        fn random_input_agrees_with_ipnet(text in "[0-9a-f:./ ]{0,20}") {
             if let Ok(net) = parse(&text) {
                 // Nothing is read that `ipnet` reads as another.
                 prop_assert_eq!(text.trim().parse::<IpNet>().ok().unwrap_or(net), net);

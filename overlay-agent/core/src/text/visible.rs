@@ -21,24 +21,24 @@ pub const fn is_control(character: char) -> bool {
 
 /// Text with lines: each other character that a terminal acts on is written as `\u001b`, which JSON reads as that
 /// character.
-pub fn text(text: &str) -> Cow<'_, str> {
+pub fn escape_text(text: &str) -> Cow<'_, str> {
     escape(text, |character| {
         is_control(character) && !matches!(character, '\n' | '\t')
     })
 }
 
 /// A part of a line: line ends and tabs are escaped, too, so that a name cannot look like another line.
-pub fn line(text: &str) -> Cow<'_, str> {
+pub fn escape_line(text: &str) -> Cow<'_, str> {
     escape(text, is_control)
 }
 
-fn escape(text: &str, is_meant: impl Fn(char) -> bool) -> Cow<'_, str> {
-    if !text.contains(&is_meant) {
+fn escape(text: &str, needs_escape: impl Fn(char) -> bool) -> Cow<'_, str> {
+    if !text.contains(&needs_escape) {
         return text.into();
     }
     let mut escaped = String::with_capacity(text.len() + 16);
     for character in text.chars() {
-        if is_meant(character) {
+        if needs_escape(character) {
             escaped += &format!("\\u{:04x}", u32::from(character));
         } else {
             escaped.push(character);
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_has_nothing_to_act_on() {
+    fn control_characters_are_escaped() {
         for (given, shown) in [
             ("\u{1b}[31mred\u{1b}[0m", r"\u001b[31mred\u001b[0m"),
             ("\u{9b}2J", r"\u009b2J"),
@@ -64,19 +64,19 @@ mod tests {
             ("a\n\tb", "a\n\tb"),
             ("Zürich – 東京 😀", "Zürich – 東京 😀"),
         ] {
-            assert_eq!(text(given), shown);
+            assert_eq!(escape_text(given), shown);
         }
-        assert_eq!(line("a\n\tb"), r"a\u000a\u0009b");
+        assert_eq!(escape_line("a\n\tb"), r"a\u000a\u0009b");
     }
 
     proptest! {
         #[test]
-        fn escaped_text_is_plain_and_json_means_the_same(given in any::<String>()) {
-            prop_assert!(!line(&given).contains(is_control));
-            let escaped = text(&given);
-            prop_assert_eq!(&text(&escaped), &escaped);
+        fn escaping_is_idempotent_and_preserves_json(given in any::<String>()) {
+            prop_assert!(!escape_line(&given).contains(is_control));
+            let escaped = escape_text(&given);
+            prop_assert_eq!(&escape_text(&escaped), &escaped);
             let json = serde_json::to_string(&given).unwrap();
-            prop_assert_eq!(serde_json::from_str::<String>(&text(&json)).unwrap(), given);
+            prop_assert_eq!(serde_json::from_str::<String>(&escape_text(&json)).unwrap(), given);
         }
     }
 }

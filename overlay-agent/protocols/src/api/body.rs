@@ -1,6 +1,6 @@
 //! From the bytes of a request to what it asks for.
 
-use overlay_core::text::{encoding, refused};
+use overlay_core::text::{encoding, parse_error};
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Segment;
 
@@ -47,7 +47,7 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
         ));
     }
     // `invalid type: string "…"` would quote a secret that stands in the wrong place.
-    let message = without_quotes(&refused::by_json(&error, bytes));
+    let message = without_quotes(&parse_error::explain_json(&error, bytes));
     Err(refusal(&field, place, &message))
 }
 

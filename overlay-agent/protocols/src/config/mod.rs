@@ -21,7 +21,7 @@ use overlay_core::{
         file::{self, MapSizes, XdpMode},
     },
     node::plan::HostSettings,
-    text::{refused, subnet},
+    text::{parse_error, subnet},
 };
 use serde::{Deserialize, Serialize};
 use toml::Value;
@@ -405,7 +405,7 @@ fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
         path: path.to_owned(),
         line: number + 1,
         setting: setting.filter(|key| !key.is_empty() && !key.starts_with('#')),
-        message: refused::by_toml(error, text),
+        message: parse_error::explain_toml(error, text),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use overlay_core::{address::family::Family, endpoint::attach::reservation, text::refused};
+use overlay_core::{address::family::Family, endpoint::attach::reservation, text::parse_error};
 
 use super::{current_node::CurrentNode, docker_range::check_addresses, errors, lookup};
 use crate::{
@@ -51,7 +51,7 @@ impl AddressApi {
     ) -> Result<(), ApiError> {
         let running = self.current.running()?;
         let address: IpAddr = address.parse().map_err(|_| {
-            let remedy = refused::explain(
+            let remedy = parse_error::explain(
                 "specify an address such as 192.0.2.1 or 2001:db8::1",
                 &address,
             );

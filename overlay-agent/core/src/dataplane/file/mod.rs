@@ -22,7 +22,7 @@ use super::desired::{
     DataPlane, DesiredNetwork, Direction, Keying, LocalEndpoint, LocalNode, Peer, RemoteEndpoint,
     Route, SecurityAssociation,
 };
-use crate::text::refused;
+use crate::text::parse_error;
 
 /// Why a text is no desired data plane.
 #[derive(Debug, thiserror::Error)]
@@ -103,13 +103,13 @@ impl File {
                 FileError::Syntax {
                     line: newlines + 1,
                     column: at - line_start.map_or(0, |newline| newline + 1) + 1,
-                    message: refused::by_toml(&error, text),
+                    message: parse_error::explain_toml(&error, text),
                 }
             }),
             Format::Json => serde_json::from_str(text).map_err(|error| FileError::Syntax {
                 line: error.line(),
                 column: error.column(),
-                message: refused::by_json(&error, text.as_bytes()),
+                message: parse_error::explain_json(&error, text.as_bytes()),
             }),
         }
     }

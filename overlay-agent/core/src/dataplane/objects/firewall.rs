@@ -166,7 +166,10 @@ impl fmt::Display for ChainName {
             ChainFamily::LegacyIp => "iptables-legacy table",
             ChainFamily::LegacyIp6 => "ip6tables-legacy table",
         };
-        let (chain, table) = (visible::line(&self.chain), visible::line(&self.table));
+        let (chain, table) = (
+            visible::escape_line(&self.chain),
+            visible::escape_line(&self.table),
+        );
         write!(f, "chain {chain} of {kind} {table}")
     }
 }

@@ -11,7 +11,7 @@ use overlay_core::{
         file::{DataPlaneAsFile, File, Format, keys},
         validate::validate,
     },
-    text::{encoding, mistake::mistake, refused, subnet, visible},
+    text::{encoding, mistake::find_mistake, parse_error, subnet, visible},
 };
 use overlay_ebpf::abi::MacAddr;
 
@@ -102,10 +102,10 @@ pub fn text_visible(bytes: &[u8]) -> bool {
     let Ok(text) = str::from_utf8(bytes) else {
         return false;
     };
-    assert!(!visible::line(text).contains(visible::is_control));
-    let lines = visible::text(text);
+    assert!(!visible::escape_line(text).contains(visible::is_control));
+    let lines = visible::escape_text(text);
     assert!(!lines.contains(|c| visible::is_control(c) && c != '\n' && c != '\t'));
-    assert_eq!(visible::text(&lines), lines);
+    assert_eq!(visible::escape_text(&lines), lines);
     true
 }
 
@@ -137,17 +137,17 @@ pub fn text_parse_error(bytes: &[u8]) -> bool {
         #[expect(dead_code, reason = "only read")]
         ip: Vec<IpAddr>,
     }
-    if let Some(parsed) = str::from_utf8(bytes).ok().and_then(mistake) {
+    if let Some(parsed) = str::from_utf8(bytes).ok().and_then(find_mistake) {
         assert!(!parsed.to_string().is_empty());
     }
     if let Ok(text) = str::from_utf8(bytes)
         && let Err(error) = toml::from_str::<Request>(text)
     {
-        assert!(!refused::by_toml(&error, text).is_empty());
+        assert!(!parse_error::explain_toml(&error, text).is_empty());
     }
     match serde_json::from_slice::<Request>(bytes) {
         Ok(_) => false,
-        Err(error) => !refused::by_json(&error, bytes).is_empty(),
+        Err(error) => !parse_error::explain_json(&error, bytes).is_empty(),
     }
 }
 

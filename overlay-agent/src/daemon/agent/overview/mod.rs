@@ -237,7 +237,7 @@ fn explain(node: &ListedNode, silence: &Silence) -> Problem {
         ),
         Silence::Failed(why) => (
             ProblemCode::HOST_QUERY_FAILED,
-            format!("failed to query {name}: {}", visible::line(why)),
+            format!("failed to query {name}: {}", visible::escape_line(why)),
             "run `overlay status` on that node".to_owned(),
         ),
     };

@@ -1,15 +1,15 @@
 //! What a parser of TOML or JSON says of a value, in words for people.
 
-use super::mistake::mistake;
+use super::mistake::find_mistake;
 
 /// What to write where an address belongs.
-pub const ADDRESS: &str =
+pub const INVALID_ADDRESS: &str =
     "not a valid IP address: write an address such as 192.0.2.1 or 2001:db8::1";
-const SOCKET_ADDRESS: &str = "not a valid address with a port: write an address such as 192.0.2.1:7790 or \
+const INVALID_SOCKET_ADDRESS: &str = "not a valid address with a port: write an address such as 192.0.2.1:7790 or \
      [2001:db8::1]:7790";
 
 /// Why a TOML text is refused, without the place.
-pub fn by_toml(error: &toml::de::Error, text: &str) -> String {
+pub fn explain_toml(error: &toml::de::Error, text: &str) -> String {
     let span = error.span().unwrap_or_default();
     let value = text.get(span.clone()).unwrap_or_default();
     // A table may have comments with anything.
@@ -20,15 +20,18 @@ pub fn by_toml(error: &toml::de::Error, text: &str) -> String {
     }
     // Where no value begins, what stands on either side is at fault.
     let (before, after) = text.split_at_checked(span.start).unwrap_or_default();
-    let beside = [before.chars().next_back(), after.chars().next()];
-    explain(&message, &beside.into_iter().flatten().collect::<String>())
+    let adjacent = [before.chars().next_back(), after.chars().next()];
+    explain(
+        &message,
+        &adjacent.into_iter().flatten().collect::<String>(),
+    )
 }
 
 /// Why a JSON text is refused, without the place.
-pub fn by_json(error: &serde_json::Error, text: &[u8]) -> String {
+pub fn explain_json(error: &serde_json::Error, text: &[u8]) -> String {
     let message = error.to_string();
-    let place = format!(" at line {} column {}", error.line(), error.column());
-    let message = message.strip_suffix(&place).unwrap_or(&message);
+    let location = format!(" at line {} column {}", error.line(), error.column());
+    let message = message.strip_suffix(&location).unwrap_or(&message);
     explain(message, value_before(text, error.line(), error.column()))
 }
 
@@ -49,11 +52,11 @@ fn value_before(text: &[u8], line: usize, column: usize) -> &str {
 /// A message about a value, with the mistake that cannot be seen.
 pub fn explain(message: &str, value: &str) -> String {
     let message = match message.trim_end() {
-        "invalid IP address syntax" => ADDRESS,
-        "invalid socket address syntax" => SOCKET_ADDRESS,
+        "invalid IP address syntax" => INVALID_ADDRESS,
+        "invalid socket address syntax" => INVALID_SOCKET_ADDRESS,
         message => message,
     };
-    match mistake(value.trim_matches('"')).map(|found| found.to_string()) {
+    match find_mistake(value.trim_matches('"')).map(|found| found.to_string()) {
         Some(found) if !message.contains(&found) => format!("{message}; {found}"),
         _ => message.to_owned(),
     }
@@ -70,7 +73,7 @@ mod tests {
 
     #[derive(Debug, Deserialize)]
     #[expect(dead_code, reason = "read and never used")]
-    struct Place {
+    struct SampleConfig {
         #[serde(default)]
         ip: Vec<IpAddr>,
         #[serde(default)]
@@ -80,8 +83,8 @@ mod tests {
     }
 
     #[test]
-    fn the_refused_value_is_explained() {
-        for (json, why) in [
+    fn rejected_value_is_explained() {
+        for (json, expected) in [
             (
                 r#"{"ip": ["10.0.0.1", "010.0.0.2"], "number": 1}"#,
                 "octal or decimal",
@@ -93,14 +96,14 @@ mod tests {
             ("{\"ip\":\n[\"10.0.0.1\u{200b}\"]}", "invisible character"),
             (r#"{"ip": ["é", "x"]}"#, "not a valid IP address: write"),
         ] {
-            let error = serde_json::from_str::<Place>(json).expect_err(json);
-            let said = by_json(&error, json.as_bytes());
+            let error = serde_json::from_str::<SampleConfig>(json).expect_err(json);
+            let message = explain_json(&error, json.as_bytes());
             assert!(
-                said.contains(why) && !said.contains("column"),
-                "{json}: {said}"
+                message.contains(expected) && !message.contains("column"),
+                "{json}: {message}"
             );
         }
-        for (toml, why) in [
+        for (toml, expected) in [
             (
                 "# –\nip = [\"10.0.0.1\", \"010.0.0.2\"]",
                 "octal or decimal",
@@ -110,20 +113,20 @@ mod tests {
             ("number = \u{a0}1", "U+00A0"),
             ("listen =\u{a0}\"192.0.2.1:80\"", "U+00A0"),
         ] {
-            let error = toml::from_str::<Place>(toml).expect_err(toml);
-            let said = by_toml(&error, toml);
-            assert!(said.contains(why), "{toml}: {said}");
+            let error = toml::from_str::<SampleConfig>(toml).expect_err(toml);
+            let message = explain_toml(&error, toml);
+            assert!(message.contains(expected), "{toml}: {message}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_text_is_refused_in_words(text in "[{}\\[\\]\":,a-z0-9 \n–\u{a0}]{0,40}") {
-            if let Err(error) = serde_json::from_str::<Place>(&text) {
-                prop_assert!(!by_json(&error, text.as_bytes()).is_empty());
+        fn every_parse_error_has_a_message(text in "[{}\\[\\]\":,a-z0-9 \n–\u{a0}]{0,40}") {
+            if let Err(error) = serde_json::from_str::<SampleConfig>(&text) {
+                prop_assert!(!explain_json(&error, text.as_bytes()).is_empty());
             }
-            if let Err(error) = toml::from_str::<Place>(&text) {
-                prop_assert!(!by_toml(&error, &text).is_empty());
+            if let Err(error) = toml::from_str::<SampleConfig>(&text) {
+                prop_assert!(!explain_toml(&error, &text).is_empty());
             }
         }
     }
