@@ -185,7 +185,7 @@ impl Fixture {
                         session: u64::from(e),
                     }),
                 };
-                let held: Vec<_> = (0..a >> 6)
+                let outbound_slots: Vec<_> = (0..a >> 6)
                     .map(|offset| Slot::new(d.wrapping_add(offset)))
                     .collect();
                 let message = Acknowledgement {
@@ -201,10 +201,10 @@ impl Fixture {
                     }),
                     wants_reply: a & 32 != 0,
                     epochs: vec![state],
-                    transmit: held
+                    transmit: outbound_slots
                         .first()
                         .map(|slot| (*slot, Epoch::new(u32::from(c % 3)))),
-                    outbound_slots: held,
+                    outbound_slots,
                 };
                 assert!(Acknowledgement::from_bytes(&message.to_bytes()).is_ok());
                 // The message is rejected if the current view lacks the peer.
