@@ -13,13 +13,13 @@ use serde_json::{Map, Value, json};
 pub const DRIVER: &str = "ovl";
 
 /// Options of the driver itself among those of a network.
-const GENERIC: &str = "com.docker.network.generic";
-const INTERNAL: &str = "com.docker.network.internal";
-const PORTS: &str = "com.docker.network.portmap";
+const GENERIC_OPTION: &str = "com.docker.network.generic";
+const INTERNAL_OPTION: &str = "com.docker.network.internal";
+const PORTMAP_OPTION: &str = "com.docker.network.portmap";
 /// Options that the engine itself adds begin with this.
-const OF_ENGINE: &str = "com.docker.network.";
-const ADDRESS_TYPE: &str = "RequestAddressType";
-const GATEWAY: &str = "com.docker.network.gateway";
+const DOCKER_OPTION_PREFIX: &str = "com.docker.network.";
+const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
+const GATEWAY_ADDRESS_TYPE: &str = "com.docker.network.gateway";
 
 /// Why a request can't be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -28,20 +28,20 @@ pub enum ProtocolError {
         "unsupported call {0}: the call is for another kind of driver, or this driver is older \
          than the Docker daemon"
     )]
-    Unknown(String),
+    UnknownCall(String),
     /// What an engine sends when a connection broke before the answer.
     #[error(
         "the {0} request has no body, because the connection to the driver was interrupted: try \
          again"
     )]
-    Empty(&'static str),
+    EmptyBody(&'static str),
     #[error("cannot parse the body of the {call} request: {reason}")]
-    Content { call: &'static str, reason: String },
+    InvalidBody { call: &'static str, reason: String },
 }
 
 /// A call, with what it says.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Call {
+pub enum DriverRequest {
     Activate,
     NetworkCapabilities,
     AllocateNetwork(CreateNetwork),
@@ -54,7 +54,7 @@ pub enum Call {
     Join(Join),
     Leave(EndpointRef),
     /// Calls that this driver has no use for.
-    Nothing,
+    Ignored,
     IpamCapabilities,
     AddressSpaces,
     RequestPool(RequestPool),
@@ -63,89 +63,103 @@ pub enum Call {
     ReleaseAddress(ReleaseAddress),
 }
 
-impl Call {
+impl DriverRequest {
     /// Reads the call that was posted to a path.
     pub fn parse(path: &str, body: &[u8]) -> Result<Self, ProtocolError> {
         Ok(match path.trim_start_matches('/') {
             "Plugin.Activate" => Self::Activate,
             "NetworkDriver.GetCapabilities" => Self::NetworkCapabilities,
             "NetworkDriver.AllocateNetwork" => {
-                Self::AllocateNetwork(read("AllocateNetwork", body)?)
+                Self::AllocateNetwork(parse_body("AllocateNetwork", body)?)
             }
-            "NetworkDriver.FreeNetwork" => Self::FreeNetwork(read("FreeNetwork", body)?),
-            "NetworkDriver.CreateNetwork" => Self::CreateNetwork(read("CreateNetwork", body)?),
-            "NetworkDriver.DeleteNetwork" => Self::DeleteNetwork(read("DeleteNetwork", body)?),
-            "NetworkDriver.CreateEndpoint" => Self::CreateEndpoint(read("CreateEndpoint", body)?),
-            "NetworkDriver.DeleteEndpoint" => Self::DeleteEndpoint(read("DeleteEndpoint", body)?),
-            "NetworkDriver.EndpointOperInfo" => Self::EndpointInfo(read("EndpointOperInfo", body)?),
-            "NetworkDriver.Join" => Self::Join(read("Join", body)?),
-            "NetworkDriver.Leave" => Self::Leave(read("Leave", body)?),
+            "NetworkDriver.FreeNetwork" => Self::FreeNetwork(parse_body("FreeNetwork", body)?),
+            "NetworkDriver.CreateNetwork" => {
+                Self::CreateNetwork(parse_body("CreateNetwork", body)?)
+            }
+            "NetworkDriver.DeleteNetwork" => {
+                Self::DeleteNetwork(parse_body("DeleteNetwork", body)?)
+            }
+            "NetworkDriver.CreateEndpoint" => {
+                Self::CreateEndpoint(parse_body("CreateEndpoint", body)?)
+            }
+            "NetworkDriver.DeleteEndpoint" => {
+                Self::DeleteEndpoint(parse_body("DeleteEndpoint", body)?)
+            }
+            "NetworkDriver.EndpointOperInfo" => {
+                Self::EndpointInfo(parse_body("EndpointOperInfo", body)?)
+            }
+            "NetworkDriver.Join" => Self::Join(parse_body("Join", body)?),
+            "NetworkDriver.Leave" => Self::Leave(parse_body("Leave", body)?),
             "NetworkDriver.DiscoverNew"
             | "NetworkDriver.DiscoverDelete"
             | "NetworkDriver.ProgramExternalConnectivity"
-            | "NetworkDriver.RevokeExternalConnectivity" => Self::Nothing,
+            | "NetworkDriver.RevokeExternalConnectivity" => Self::Ignored,
             "IpamDriver.GetCapabilities" => Self::IpamCapabilities,
             "IpamDriver.GetDefaultAddressSpaces" => Self::AddressSpaces,
-            "IpamDriver.RequestPool" => Self::RequestPool(read("RequestPool", body)?),
+            "IpamDriver.RequestPool" => Self::RequestPool(parse_body("RequestPool", body)?),
             "IpamDriver.ReleasePool" => Self::ReleasePool,
-            "IpamDriver.RequestAddress" => Self::RequestAddress(read("RequestAddress", body)?),
-            "IpamDriver.ReleaseAddress" => Self::ReleaseAddress(read("ReleaseAddress", body)?),
-            other => return Err(ProtocolError::Unknown(quoted(other))),
+            "IpamDriver.RequestAddress" => {
+                Self::RequestAddress(parse_body("RequestAddress", body)?)
+            }
+            "IpamDriver.ReleaseAddress" => {
+                Self::ReleaseAddress(parse_body("ReleaseAddress", body)?)
+            }
+            other => return Err(ProtocolError::UnknownCall(excerpt(other))),
         })
     }
 }
 
 /// The beginning of a text that an error names.
-fn quoted(text: &str) -> String {
-    let beginning: String = text.chars().take(80).collect();
-    visible::escape_line(&beginning).into_owned()
+fn excerpt(text: &str) -> String {
+    let prefix: String = text.chars().take(80).collect();
+    visible::escape_line(&prefix).into_owned()
 }
 
-fn read<T: DeserializeOwned>(call: &'static str, body: &[u8]) -> Result<T, ProtocolError> {
+fn parse_body<T: DeserializeOwned>(call: &'static str, body: &[u8]) -> Result<T, ProtocolError> {
     if body.trim_ascii().is_empty() {
-        return Err(ProtocolError::Empty(call));
+        return Err(ProtocolError::EmptyBody(call));
     }
     // A list would do for a structure, too.
     let content = serde_json::from_slice::<Map<String, Value>>(body);
     let read = content.and_then(|content| serde_json::from_value(content.into()));
-    read.map_err(|error| ProtocolError::Content {
+    read.map_err(|error| ProtocolError::InvalidBody {
         call,
         reason: error.to_string(),
     })
 }
 
 /// `null` is what the engine writes for a map or list that is empty.
-pub fn or_default<'de, T, D>(from: D) -> Result<T, D::Error>
+pub fn or_default<'de, T, D>(deserializer: D) -> Result<T, D::Error>
 where
     T: Default + Deserialize<'de>,
     D: Deserializer<'de>,
 {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 /// An empty text is what the engine writes for what there is none of.
-fn or_none<'de, T, D>(from: D) -> Result<Option<T>, D::Error>
+fn or_none<'de, T, D>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     T: std::str::FromStr<Err: fmt::Display>,
     D: Deserializer<'de>,
 {
-    let text = Option::<String>::deserialize(from)?.unwrap_or_default();
+    let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
     match text.as_str() {
         "" => Ok(None),
         text => text
             .parse()
             .map(Some)
-            .map_err(|error| serde::de::Error::custom(format!("`{}`: {error}", quoted(text)))),
+            .map_err(|error| serde::de::Error::custom(format!("`{}`: {error}", excerpt(text)))),
     }
 }
 
 /// Its identifier with the engine: 64 hexadecimal digits, or 25 letters and digits in a swarm.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct EngineId(String);
+pub struct DockerId(String);
 
-impl EngineId {
-    const MAX: usize = 64;
+impl DockerId {
+    const MAX_LEN: usize = 64;
 
     pub fn as_str(&self) -> &str {
         &self.0
@@ -158,33 +172,33 @@ impl EngineId {
 }
 
 /// Label of a network whose name is not known yet: the identifier that its engine gave it.
-pub const UNNAMED: &str = "overlay.engine";
+pub const UNNAMED_LABEL: &str = "overlay.engine";
 
 /// Whether an engine has just made the network, which takes its name in a moment.
 pub fn is_unnamed(network: &ClusterNetwork) -> bool {
-    network.labels.get(UNNAMED).is_some()
+    network.labels.get(UNNAMED_LABEL).is_some()
 }
 
-impl TryFrom<String> for EngineId {
+impl TryFrom<String> for DockerId {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let is_id = (1..=Self::MAX).contains(&text.len())
+        let is_id = (1..=Self::MAX_LEN).contains(&text.len())
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
         match is_id {
             true => Ok(Self(text)),
-            false => Err(format!("`{}` is not a valid Docker ID", quoted(&text))),
+            false => Err(format!("`{}` is not a valid Docker ID", excerpt(&text))),
         }
     }
 }
 
-impl From<EngineId> for String {
-    fn from(id: EngineId) -> Self {
+impl From<DockerId> for String {
+    fn from(id: DockerId) -> Self {
         id.0
     }
 }
 
-impl fmt::Display for EngineId {
+impl fmt::Display for DockerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.short())
     }
@@ -193,15 +207,15 @@ impl fmt::Display for EngineId {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct NetworkRef {
     #[serde(rename = "NetworkID")]
-    pub network: EngineId,
+    pub network: DockerId,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct EndpointRef {
     #[serde(rename = "NetworkID")]
-    pub network: EngineId,
+    pub network: DockerId,
     #[serde(rename = "EndpointID")]
-    pub endpoint: EngineId,
+    pub endpoint: DockerId,
 }
 
 /// One subnet of a network that the engine creates.
@@ -219,7 +233,7 @@ pub struct PoolData {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CreateNetwork {
     #[serde(rename = "NetworkID")]
-    pub network: EngineId,
+    pub network: DockerId,
     #[serde(rename = "Options", default, deserialize_with = "or_default")]
     options: Map<String, Value>,
     #[serde(rename = "IPv4Data", default, deserialize_with = "or_default")]
@@ -236,26 +250,27 @@ impl CreateNetwork {
 
     /// What `--opt` says, by name; a swarm gives the options without a layer of their own.
     pub fn options(&self) -> BTreeMap<String, String> {
-        let given = match self.options.get(GENERIC) {
+        let given = match self.options.get(GENERIC_OPTION) {
             Some(Value::Object(generic)) => generic,
             _ => &self.options,
         };
         given
             .iter()
             .filter(|(name, _)| {
-                !name.starts_with(OF_ENGINE) || name.starts_with("com.docker.network.driver.")
+                !name.starts_with(DOCKER_OPTION_PREFIX)
+                    || name.starts_with("com.docker.network.driver.")
             })
-            .map(|(name, value)| (name.clone(), text(value)))
+            .map(|(name, value)| (name.clone(), value_to_string(value)))
             .collect()
     }
 
     /// Whether it was made with `--internal`.
     pub fn is_internal(&self) -> bool {
-        self.options.get(INTERNAL).is_some_and(is_true)
+        self.options.get(INTERNAL_OPTION).is_some_and(is_true)
     }
 }
 
-fn text(value: &Value) -> String {
+fn value_to_string(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -286,7 +301,7 @@ impl Interface {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CreateEndpoint {
     #[serde(flatten)]
-    pub at: EndpointRef,
+    pub ids: EndpointRef,
     #[serde(rename = "Interface", default, deserialize_with = "or_default")]
     pub interface: Interface,
     #[serde(rename = "Options", default, deserialize_with = "or_default")]
@@ -298,7 +313,7 @@ impl CreateEndpoint {
     pub fn labels(&self) -> BTreeMap<String, String> {
         let own = self.options.iter();
         own.filter(|(name, _)| !name.starts_with("com.docker."))
-            .map(|(name, value)| (name.clone(), text(value)))
+            .map(|(name, value)| (name.clone(), value_to_string(value)))
             .collect()
     }
 }
@@ -306,7 +321,7 @@ impl CreateEndpoint {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Join {
     #[serde(flatten)]
-    pub at: EndpointRef,
+    pub ids: EndpointRef,
     /// Where the network namespace of the container is, or will be.
     #[serde(rename = "SandboxKey", default)]
     pub sandbox: String,
@@ -316,8 +331,8 @@ pub struct Join {
 
 impl Join {
     /// The ports of the host that `-p` names, unless another network leads to them.
-    pub fn published(&self) -> Vec<u64> {
-        let ports = self.options.get(PORTS).and_then(Value::as_array);
+    pub fn published_ports(&self) -> Vec<u64> {
+        let ports = self.options.get(PORTMAP_OPTION).and_then(Value::as_array);
         ports
             .into_iter()
             .flatten()
@@ -361,7 +376,7 @@ impl TryFrom<String> for PoolId {
     fn try_from(text: String) -> Result<Self, String> {
         let read = |net: &str| {
             net.parse::<IpNet>()
-                .map_err(|_| format!("`{}` is not an address pool of this driver", quoted(&text)))
+                .map_err(|_| format!("`{}` is not an address pool of this driver", excerpt(&text)))
         };
         let (pool, range) = match text.split_once(' ') {
             Some((pool, range)) => (pool, Some(read(range)?)),
@@ -387,7 +402,10 @@ pub struct RequestAddress {
 impl RequestAddress {
     /// Whether it is the address that no container gets.
     pub fn is_gateway(&self) -> bool {
-        self.options.get(ADDRESS_TYPE).and_then(Value::as_str) == Some(GATEWAY)
+        self.options
+            .get(ADDRESS_TYPE_OPTION)
+            .and_then(Value::as_str)
+            == Some(GATEWAY_ADDRESS_TYPE)
     }
 }
 
@@ -401,8 +419,8 @@ pub struct ReleaseAddress {
 
 impl ReleaseAddress {
     /// What takes the answer to a request back; `None` if nothing was given.
-    pub fn of(request: &RequestAddress, answer: &Value) -> Option<Self> {
-        let given: IpNet = answer.get("Address")?.as_str()?.parse().ok()?;
+    pub fn for_rollback(request: &RequestAddress, response: &Value) -> Option<Self> {
+        let given: IpNet = response.get("Address")?.as_str()?.parse().ok()?;
         (!request.is_gateway()).then(|| Self {
             pool: request.pool,
             address: given.addr(),
@@ -411,7 +429,7 @@ impl ReleaseAddress {
 }
 
 /// Answers.
-pub mod answer {
+pub mod response {
     use super::*;
 
     pub fn activated() -> Value {
@@ -450,10 +468,10 @@ pub mod answer {
 
     /// The engine moves `interface` into the container, and names it `eth` and a number. It adds a bridge of its own for a
     /// way out without `gateways`.
-    pub fn joined(interface: &str, has_way_out: bool, gateways: &[std::net::IpAddr]) -> Value {
+    pub fn joined(interface: &str, has_egress: bool, gateways: &[std::net::IpAddr]) -> Value {
         let mut joined = json!({
             "InterfaceName": {"SrcName": interface, "DstPrefix": "eth"},
-            "DisableGatewayService": !has_way_out,
+            "DisableGatewayService": !has_egress,
         });
         for gateway in gateways {
             let field = if gateway.is_ipv4() {
@@ -483,19 +501,19 @@ mod tests {
 
     use super::*;
 
-    fn parse(path: &str, body: &str) -> Result<Call, ProtocolError> {
-        Call::parse(path, body.as_bytes())
+    fn parse(path: &str, body: &str) -> Result<DriverRequest, ProtocolError> {
+        DriverRequest::parse(path, body.as_bytes())
     }
 
     #[test]
-    fn a_network_is_read_with_its_options() {
+    fn create_network_parses_options_and_pools() {
         let call = parse(
             "/NetworkDriver.CreateNetwork",
             r#"{"NetworkID":"0003","Options":{"com.docker.network.enable_ipv6":false,"com.docker.network.internal":true,
                 "com.docker.network.generic":{"encrypted":"","com.docker.network.driver.mtu":"1400"}},
                 "IPv4Data":[{"AddressSpace":"ovl","Gateway":"10.20.0.9/16","Pool":"10.20.0.0/16"}],"IPv6Data":null}"#,
         );
-        let Ok(Call::CreateNetwork(create)) = call else {
+        let Ok(DriverRequest::CreateNetwork(create)) = call else {
             panic!("{call:?}")
         };
         assert!(create.is_internal());
@@ -508,13 +526,13 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_says_its_labels() {
+    fn create_endpoint_parses_labels_and_interface() {
         let call = parse(
             "/NetworkDriver.CreateEndpoint",
             r#"{"NetworkID":"3","EndpointID":"e","Interface":{"Address":"10.20.7.7/16","AddressIPv6":"","MacAddress":"02:00:00:00:00:07"},
                 "Options":{"tier":"web","com.docker.network.portmap":[]}}"#,
         );
-        let Ok(Call::CreateEndpoint(create)) = call else {
+        let Ok(DriverRequest::CreateEndpoint(create)) = call else {
             panic!("{call:?}")
         };
         assert_eq!(
@@ -529,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_joins_says_its_ports() {
+    fn join_parses_published_ports() {
         for (ports, expected) in [
             (r#"[{"Proto":6,"Port":80,"HostPort":8080}]"#, &[8080][..]),
             ("null", &[]),
@@ -540,18 +558,18 @@ mod tests {
                     r#"{{"NetworkID":"3","EndpointID":"e","SandboxKey":"/x","Options":{{"com.docker.network.portmap":{ports}}}}}"#
                 ),
             );
-            let Ok(Call::Join(join)) = call else {
+            let Ok(DriverRequest::Join(join)) = call else {
                 panic!("{call:?}")
             };
-            assert_eq!(join.published(), expected);
+            assert_eq!(join.published_ports(), expected);
         }
     }
 
     #[test]
-    fn a_request_without_content_is_refused_in_words() {
+    fn empty_unknown_and_invalid_requests_get_clear_errors() {
         let error = parse("/NetworkDriver.Join", " \n").unwrap_err();
         assert!(error.to_string().contains("try again"), "{error}");
-        assert_eq!(parse("/Plugin.Activate", ""), Ok(Call::Activate));
+        assert_eq!(parse("/Plugin.Activate", ""), Ok(DriverRequest::Activate));
         let unknown = parse("/VolumeDriver.Create", "{}").unwrap_err();
         assert!(unknown.to_string().contains("VolumeDriver"), "{unknown}");
         let bad = parse("/IpamDriver.RequestAddress", r#"{"PoolID":"x"}"#).unwrap_err();
@@ -559,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_comes_back_as_it_was_named() {
+    fn pool_id_round_trips() {
         for (pool, range) in [("10.0.9.0/24", None), ("fd00:9::/64", Some("fd00:9::/80"))] {
             let id = PoolId {
                 pool: pool.parse().unwrap(),
@@ -571,8 +589,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_sent_gets_an_answer(path in "(/(NetworkDriver|IpamDriver)\\.)?[A-Za-z]{0,20}", body in any::<Vec<u8>>()) {
-            let _answered = Call::parse(&path, &body);
+        fn parser_never_panics_on_random_input(path in "(/(NetworkDriver|IpamDriver)\\.)?[A-Za-z]{0,20}", body in any::<Vec<u8>>()) {
+            let _result = DriverRequest::parse(&path, &body);
         }
     }
 }

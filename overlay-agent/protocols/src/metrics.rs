@@ -13,13 +13,13 @@ pub enum TextFormat {
 
 impl TextFormat {
     /// The format for a header `Accept`: OpenMetrics for who names it and does not like plain text better.
-    pub fn accepted(accept: &str) -> Self {
+    pub fn negotiate(accept: &str) -> Self {
         let mut open = 0;
         let mut plain = 0;
         for range in accept.split(',') {
             let mut parts = range.split(';').map(str::trim);
             let media_type = parts.next().unwrap_or_default();
-            let quality = parts.find_map(quality).unwrap_or(1000);
+            let quality = parts.find_map(parse_quality).unwrap_or(1000);
             let best = match media_type.to_ascii_lowercase().as_str() {
                 "application/openmetrics-text" => &mut open,
                 "text/plain" => &mut plain,
@@ -42,14 +42,14 @@ impl TextFormat {
 }
 
 /// The weight `q=0.5` in thousandths. One that makes no sense is 0: who wrote it gets what everybody can read.
-fn quality(parameter: &str) -> Option<u16> {
+fn parse_quality(parameter: &str) -> Option<u16> {
     let (name, value) = parameter.split_once('=')?;
     if !name.trim().eq_ignore_ascii_case("q") {
         return None;
     }
     let weight = value.trim().parse::<f32>().unwrap_or(0.0);
-    let makes_sense = (0.0..=1.0).contains(&weight);
-    Some(if makes_sense {
+    let is_valid = (0.0..=1.0).contains(&weight);
+    Some(if is_valid {
         (weight * 1000.0) as u16
     } else {
         0
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_metrics_is_for_who_asks_for_it() {
+    fn open_metrics_is_chosen_only_when_preferred() {
         for (accept, expected) in [
             ("", TextFormat::Prometheus),
             ("*/*", TextFormat::Prometheus),
@@ -86,7 +86,7 @@ mod tests {
             ),
             ("application/openmetrics-text;q=NaN", TextFormat::Prometheus),
         ] {
-            assert_eq!(TextFormat::accepted(accept), expected, "{accept}");
+            assert_eq!(TextFormat::negotiate(accept), expected, "{accept}");
         }
     }
 }

@@ -1,24 +1,24 @@
 //! The fuzz target for Docker plugin calls.
 
-use overlay_protocols::docker::Call;
+use overlay_protocols::docker::DriverRequest;
 
 /// Parses a call, and runs the accessors of the result. The first line is the call's path, and the rest is its body.
 pub fn call(bytes: &[u8]) -> bool {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
     let name = String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
-    match Call::parse(&name, parts.next().unwrap_or_default()) {
-        Ok(Call::CreateNetwork(create) | Call::AllocateNetwork(create)) => {
+    match DriverRequest::parse(&name, parts.next().unwrap_or_default()) {
+        Ok(DriverRequest::CreateNetwork(create) | DriverRequest::AllocateNetwork(create)) => {
             let options = create.options();
             assert!(!options.contains_key("com.docker.network.internal"));
             create.pools().count() < bytes.len()
         }
-        Ok(Call::CreateEndpoint(create)) => {
+        Ok(DriverRequest::CreateEndpoint(create)) => {
             let labels = create.labels();
             assert!(labels.keys().all(|key| !key.starts_with("com.docker.")));
             create.interface.addresses().len() <= 2
         }
-        Ok(Call::Join(join)) => join.published().len() < bytes.len(),
-        Ok(Call::RequestPool(request)) => request.pool.is_none() || !bytes.is_empty(),
+        Ok(DriverRequest::Join(join)) => join.published_ports().len() < bytes.len(),
+        Ok(DriverRequest::RequestPool(request)) => request.pool.is_none() || !bytes.is_empty(),
         Ok(_) => true,
         Err(error) => {
             // Docker prints the error on a terminal.

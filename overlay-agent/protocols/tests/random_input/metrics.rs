@@ -5,7 +5,7 @@ use overlay_protocols::metrics::TextFormat;
 /// Returns whether OpenMetrics is selected, and checks that this happens only if the header lists it.
 pub fn accept(bytes: &[u8]) -> bool {
     let header = String::from_utf8_lossy(bytes);
-    let is_open_metrics = TextFormat::accepted(&header) == TextFormat::OpenMetrics;
+    let is_open_metrics = TextFormat::negotiate(&header) == TextFormat::OpenMetrics;
     let lowercase = header.to_ascii_lowercase();
     assert!(
         !is_open_metrics || lowercase.contains("application/openmetrics-text"),

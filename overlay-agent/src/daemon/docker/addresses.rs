@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::{
     Driver,
     networks::{NAMED, SOON},
-    protocol::{PoolId, ReleaseAddress, RequestAddress, RequestPool, answer, is_unnamed},
+    protocol::{PoolId, ReleaseAddress, RequestAddress, RequestPool, is_unnamed, response},
 };
 use crate::{
     api::{
@@ -164,12 +164,12 @@ impl Driver {
             let taken = running.into_iter().chain(others);
             self.released.engine_starts(network.vni, taken);
         }
-        Ok(answer::pool(&PoolId { pool, range }))
+        Ok(response::pool(&PoolId { pool, range }))
     }
 
     pub(super) async fn request_address(&self, request: RequestAddress) -> Result<Value, ApiError> {
         let pool = request.pool.pool;
-        let of_pool = |address: IpAddr| answer::address(address, pool.prefix_len());
+        let of_pool = |address: IpAddr| response::address(address, pool.prefix_len());
         if request.is_gateway() {
             let first = pool.hosts().next();
             let gateway = request.address.or(first).unwrap_or(pool.network());

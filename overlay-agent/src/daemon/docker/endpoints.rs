@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use super::{
     Driver, Scope,
     engine::{Container, EngineError, EngineNetwork},
-    protocol::{CreateEndpoint, EndpointRef, EngineId, Join, answer},
+    protocol::{CreateEndpoint, DockerId, EndpointRef, Join, response},
     translate::is_ours,
 };
 use crate::{
@@ -51,12 +51,12 @@ const TRIES: u32 = 5;
 
 impl Driver {
     pub(super) async fn create_endpoint(&self, create: CreateEndpoint) -> Result<Value, ApiError> {
-        let id = &create.at.endpoint;
+        let id = &create.ids.endpoint;
         let given = create.interface.mac;
         let made = |endpoint: LocalEndpoint| {
-            answer::endpoint(Some(endpoint.mac).filter(|_| given.is_none()))
+            response::endpoint(Some(endpoint.mac).filter(|_| given.is_none()))
         };
-        let network = self.network(&create.at.network).await?;
+        let network = self.network(&create.ids.network).await?;
         let labels = Labels::new(create.labels()).map_err(|error| ApiError::bad_request(&error))?;
         let addresses = create.interface.addresses();
         self.end_before(id, network.vni, &addresses).await?;
@@ -69,7 +69,7 @@ impl Driver {
         // Before it is made: whatever becomes of the call or the agent, it is found again and ended.
         let kept = KeptEndpoint {
             cluster: self.agent.cluster().unwrap_or_default(),
-            network: create.at.network.as_str().to_owned(),
+            network: create.ids.network.as_str().to_owned(),
             vni: network.vni,
             name: name.clone(),
             addresses: addresses.clone(),
@@ -98,7 +98,7 @@ impl Driver {
     /// Ends other endpoints whose addresses the engine gives anew: it was killed, or gave up, and has forgotten them.
     async fn end_before(
         &self,
-        id: &EngineId,
+        id: &DockerId,
         vni: Vni,
         addresses: &[IpAddr],
     ) -> Result<(), ApiError> {
@@ -115,13 +115,13 @@ impl Driver {
     }
 
     /// An endpoint with its present name.
-    async fn endpoint(&self, id: &EngineId) -> Result<Option<LocalEndpoint>, ApiError> {
+    async fn endpoint(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
         let _one = self.known.naming(id).lock().await;
         self.present(id)
     }
 
     /// The same for who holds [`super::known::Known::naming`].
-    fn present(&self, id: &EngineId) -> Result<Option<LocalEndpoint>, ApiError> {
+    fn present(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
         match self.known.endpoint(id) {
             Some(known) => self.agent.endpoint_of_engine(known.vni, &known.name),
             None => Ok(None),
@@ -129,13 +129,13 @@ impl Driver {
     }
 
     pub(super) async fn join(self: &Arc<Self>, join: Join) -> Result<Value, ApiError> {
-        let id = &join.at.endpoint;
+        let id = &join.ids.endpoint;
         let endpoint = self.endpoint(id).await?.ok_or_else(|| unknown(id))?;
-        let network = self.network(&join.at.network).await?;
+        let network = self.network(&join.ids.network).await?;
         let way_out = has_way_out(&network);
-        if let [port, ..] = join.published()[..]
+        if let [port, ..] = join.published_ports()[..]
             && !way_out
-            && !self.leads_out_elsewhere(&join.at).await
+            && !self.leads_out_elsewhere(&join.ids).await
         {
             return Err(ApiError::new(
                 Code::Conflict,
@@ -149,13 +149,13 @@ impl Driver {
         }
         let interface = pending_device_name(endpoint.vni, endpoint.mac);
         self.known.left().remove(id);
-        let (driver, at) = (self.clone(), join.at.clone());
+        let (driver, at) = (self.clone(), join.ids.clone());
         let sandbox = sandbox(&join.sandbox);
         tokio::spawn(async move { driver.started(at, sandbox).await });
         // The engine publishes ports on its own bridge, which it adds only to a container without a gateway.
         let mut gateways = self.agent.ways_out(&endpoint)?;
-        gateways.retain(|_| join.published().is_empty());
-        Ok(answer::joined(&interface, way_out, &gateways))
+        gateways.retain(|_| join.published_ports().is_empty());
+        Ok(response::joined(&interface, way_out, &gateways))
     }
 
     /// Whether a container that joins a network has another one with a way out. The engine offers the container's ports to one
@@ -230,7 +230,7 @@ impl Driver {
     }
 
     /// Takes over an interface that the engine has moved; `false` if it is not there. It may have got its name meanwhile.
-    async fn follow_into(&self, id: &EngineId, sandbox: &Path) -> Result<bool, ApiError> {
+    async fn follow_into(&self, id: &DockerId, sandbox: &Path) -> Result<bool, ApiError> {
         let _one = self.known.naming(id).lock().await;
         // After `Leave`, the interface stays in the container until the engine removes it.
         if self.known.left().contains(id) {
@@ -287,7 +287,7 @@ impl Driver {
     }
 
     /// Gives an endpoint the name of its container; `false` if another has it.
-    async fn rename(&self, id: &EngineId, container: &str) -> bool {
+    async fn rename(&self, id: &DockerId, container: &str) -> bool {
         let _one = self.known.naming(id).lock().await;
         let Some(known) = self.known.endpoint(id) else {
             return true;
@@ -305,7 +305,7 @@ impl Driver {
         is_named
     }
 
-    async fn keep(&self, id: &EngineId, endpoint: KeptEndpoint) {
+    async fn keep(&self, id: &DockerId, endpoint: KeptEndpoint) {
         if let Err(error) = self.known.set_endpoint(id, endpoint).await {
             tracing::warn!(%error, "failed to store a Docker endpoint on disk; the record will be lost when the \
                  agent stops");
@@ -382,7 +382,7 @@ impl Driver {
     }
 
     /// Detaches a container, and forgets it. The engine does not ask again, so this tries again by itself.
-    pub(super) async fn end(&self, id: &EngineId) -> Result<(), ApiError> {
+    pub(super) async fn end(&self, id: &DockerId) -> Result<(), ApiError> {
         let _one = self.known.naming(id).lock().await;
         if let Some(known) = self.known.endpoint(id) {
             self.detach(&known).await?;
@@ -422,7 +422,7 @@ impl Driver {
     }
 }
 
-fn unknown(id: &EngineId) -> ApiError {
+fn unknown(id: &DockerId) -> ApiError {
     ApiError::new(
         Code::NotFound,
         format!("the overlay agent has no record of endpoint {id}"),

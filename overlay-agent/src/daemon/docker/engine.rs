@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::{net::UnixStream, time::timeout};
 
-use super::protocol::{EngineId, or_default};
+use super::protocol::{DockerId, or_default};
 
 /// For an answer. Some calls wait while the engine starts a container.
 const ANSWER: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ type Result<T> = std::result::Result<T, EngineError>;
 #[serde(rename_all = "PascalCase")]
 pub struct EngineNetwork {
     pub name: String,
-    pub id: EngineId,
+    pub id: DockerId,
     #[serde(default)]
     pub driver: String,
     #[serde(default)]
@@ -203,7 +203,7 @@ impl EngineNetwork {
     }
 
     /// The container of an endpoint, and its key. While the engine starts it, that is the endpoint's identifier after `ep-`.
-    pub fn container(&self, endpoint: &EngineId) -> Option<(&str, &NetworkContainer)> {
+    pub fn container(&self, endpoint: &DockerId) -> Option<(&str, &NetworkContainer)> {
         let id = endpoint.as_str();
         let mut containers = self.containers.iter();
         let found = containers.find(|(key, container)| {
@@ -275,7 +275,7 @@ impl Engine {
     }
 
     /// One network with its containers. The engine answers also while it starts one of them.
-    pub async fn network(&self, id: &EngineId) -> Result<EngineNetwork> {
+    pub async fn network(&self, id: &DockerId) -> Result<EngineNetwork> {
         let path = format!("/networks/{}", id.as_str());
         self.ask(Method::GET, &path, None).await
     }
@@ -299,7 +299,7 @@ impl Engine {
         Ok(())
     }
 
-    pub async fn remove_network(&self, id: &EngineId) -> Result<()> {
+    pub async fn remove_network(&self, id: &DockerId) -> Result<()> {
         let path = format!("/networks/{}", id.as_str());
         self.ask::<Option<Value>>(Method::DELETE, &path, None)
             .await?;

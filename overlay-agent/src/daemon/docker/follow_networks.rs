@@ -13,7 +13,7 @@ use super::{
     Driver,
     engine::{EngineError, EngineNetwork},
     networks::SOON,
-    protocol::{EngineId, is_unnamed},
+    protocol::{DockerId, is_unnamed},
     translate::{for_engine, is_of_swarm, is_ours, is_same, named},
 };
 use crate::api::{
@@ -259,7 +259,7 @@ impl Driver {
         }
     }
 
-    async fn remove_and_forget(&self, id: &EngineId) -> Result<(), EngineError> {
+    async fn remove_and_forget(&self, id: &DockerId) -> Result<(), EngineError> {
         match self.engine.remove_network(id).await {
             Err(error) if !error.is_missing() => return Err(error),
             _ => {}

@@ -9,7 +9,7 @@ use std::{
 use overlay_ebpf::abi::Vni;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::protocol::EngineId;
+use super::protocol::DockerId;
 use crate::{
     daemon::agent::DockerHandle,
     state::{
@@ -25,7 +25,7 @@ pub struct Known {
     endpoints: Kept<KeptEndpoint>,
     naming: [tokio::sync::Mutex<()>; 64],
     /// Endpoints between the engine's `Leave` and their next `Join` or their deletion.
-    left: Mutex<BTreeSet<EngineId>>,
+    left: Mutex<BTreeSet<DockerId>>,
 }
 
 /// Entries that are on disk when a change returns.
@@ -64,11 +64,11 @@ where
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn get(&self, id: &EngineId) -> Option<T> {
+    fn get(&self, id: &DockerId) -> Option<T> {
         self.entries().known.get(id.as_str()).cloned()
     }
 
-    async fn set(&self, id: &EngineId, entry: Option<T>) -> Result<(), StateError> {
+    async fn set(&self, id: &DockerId, entry: Option<T>) -> Result<(), StateError> {
         let changed = {
             let mut entries = self.entries();
             if entries.known.get(id.as_str()) == entry.as_ref() {
@@ -101,11 +101,11 @@ where
         Ok(())
     }
 
-    fn all(&self) -> Vec<(EngineId, T)> {
+    fn all(&self) -> Vec<(DockerId, T)> {
         let entries = self.entries();
         let known = entries.known.iter();
         known
-            .filter_map(|(id, entry)| Some((EngineId::try_from(id.clone()).ok()?, entry.clone())))
+            .filter_map(|(id, entry)| Some((DockerId::try_from(id.clone()).ok()?, entry.clone())))
             .collect()
     }
 }
@@ -123,13 +123,13 @@ impl Known {
     }
 
     /// Held while an endpoint gets another name, or ends.
-    pub fn naming(&self, id: &EngineId) -> &tokio::sync::Mutex<()> {
+    pub fn naming(&self, id: &DockerId) -> &tokio::sync::Mutex<()> {
         let sum = id.as_str().bytes().fold(0, u8::wrapping_add);
         &self.naming[usize::from(sum) % self.naming.len()]
     }
 
     /// The endpoints that have left their container. The agent must not touch their interfaces.
-    pub fn left(&self) -> MutexGuard<'_, BTreeSet<EngineId>> {
+    pub fn left(&self) -> MutexGuard<'_, BTreeSet<DockerId>> {
         self.left.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -137,23 +137,23 @@ impl Known {
         self.agent.cluster().as_deref() == Some(cluster)
     }
 
-    pub fn network(&self, id: &EngineId) -> Option<Vni> {
+    pub fn network(&self, id: &DockerId) -> Option<Vni> {
         let kept = self.networks.get(id)?;
         self.is_current(&kept.cluster).then_some(kept.vni)
     }
 
-    pub async fn set_network(&self, id: &EngineId, vni: Vni) -> Result<(), StateError> {
+    pub async fn set_network(&self, id: &DockerId, vni: Vni) -> Result<(), StateError> {
         let cluster = self.agent.cluster().unwrap_or_default();
         let kept = KeptNetwork { cluster, vni };
         self.networks.set(id, Some(kept)).await
     }
 
-    pub async fn forget_network(&self, id: &EngineId) -> Result<(), StateError> {
+    pub async fn forget_network(&self, id: &DockerId) -> Result<(), StateError> {
         self.networks.set(id, None).await
     }
 
     /// Networks of the engine that are of this cluster.
-    pub fn networks(&self) -> Vec<(EngineId, Vni)> {
+    pub fn networks(&self) -> Vec<(DockerId, Vni)> {
         let mut all = self.networks.all();
         all.retain(|(_, network)| self.is_current(&network.cluster));
         all.into_iter()
@@ -162,7 +162,7 @@ impl Known {
     }
 
     /// Networks of a cluster that this host has left.
-    pub fn networks_before(&self) -> Vec<EngineId> {
+    pub fn networks_before(&self) -> Vec<DockerId> {
         if !self.agent.is_settled() {
             return Vec::new();
         }
@@ -171,26 +171,26 @@ impl Known {
         all.into_iter().map(|(id, _)| id).collect()
     }
 
-    pub fn endpoint(&self, id: &EngineId) -> Option<KeptEndpoint> {
+    pub fn endpoint(&self, id: &DockerId) -> Option<KeptEndpoint> {
         let kept = self.endpoints.get(id)?;
         self.is_current(&kept.cluster).then_some(kept)
     }
 
     pub async fn set_endpoint(
         &self,
-        id: &EngineId,
+        id: &DockerId,
         endpoint: KeptEndpoint,
     ) -> Result<(), StateError> {
         self.endpoints.set(id, Some(endpoint)).await
     }
 
-    pub async fn forget_endpoint(&self, id: &EngineId) -> Result<(), StateError> {
+    pub async fn forget_endpoint(&self, id: &DockerId) -> Result<(), StateError> {
         self.left().remove(id);
         self.endpoints.set(id, None).await
     }
 
     /// All endpoints of the engine, also those of a cluster that this host has left.
-    pub fn endpoints(&self) -> Vec<(EngineId, KeptEndpoint)> {
+    pub fn endpoints(&self) -> Vec<(DockerId, KeptEndpoint)> {
         self.endpoints.all()
     }
 }

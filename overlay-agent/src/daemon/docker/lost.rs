@@ -20,7 +20,7 @@ use super::{
     addresses::OWNER,
     endpoints::{ASK, sandbox},
     engine::EngineNetwork,
-    protocol::{EndpointRef, EngineId},
+    protocol::{DockerId, EndpointRef},
 };
 use crate::{
     api::status::{Problem, Severity},
@@ -38,7 +38,7 @@ const SOON: Duration = Duration::from_secs(1);
 /// What was missing at the last look.
 #[derive(Default)]
 struct Missing {
-    endpoints: BTreeSet<EngineId>,
+    endpoints: BTreeSet<DockerId>,
     addresses: BTreeSet<(Vni, IpAddr)>,
     /// Containers that run and whose interface is gone, with the name of the network.
     interfaces: BTreeSet<(String, String)>,
@@ -107,7 +107,7 @@ impl Driver {
     /// Goes on with the containers that an earlier agent or membership knew: their names, and those that were about to start.
     fn go_on(self: Arc<Self>) {
         for (endpoint, known) in self.known.endpoints() {
-            let Ok(network) = EngineId::try_from(known.network.clone()) else {
+            let Ok(network) = DockerId::try_from(known.network.clone()) else {
                 continue;
             };
             let (driver, at) = (self.clone(), EndpointRef { network, endpoint });
@@ -145,7 +145,7 @@ impl Driver {
         // Those that are starting have no name yet.
         let running = containers.filter(|(key, _)| !key.starts_with("ep-"));
         let cut_off = running.filter(|(_, container)| {
-            let id = EngineId::try_from(container.endpoint.clone()).ok();
+            let id = DockerId::try_from(container.endpoint.clone()).ok();
             let known = id.and_then(|id| self.known.endpoint(&id));
             let endpoint = known
                 .and_then(|known| self.agent.endpoint_of_engine(known.vni, &known.name).ok()?);

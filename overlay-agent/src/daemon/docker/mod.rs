@@ -46,7 +46,7 @@ use self::{
     addresses::Released,
     engine::Engine,
     known::Known,
-    protocol::{Call, ReleaseAddress, answer},
+    protocol::{DriverRequest, ReleaseAddress, response},
 };
 use super::{
     agent::{DockerHandle, Networks, Views},
@@ -102,19 +102,21 @@ impl Driver {
     }
 
     /// Does what an engine asks.
-    async fn call(self: Arc<Self>, call: Call) -> Result<Value, ApiError> {
+    async fn call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
         match call {
-            Call::Activate => Ok(answer::activated()),
-            Call::NetworkCapabilities => Ok(answer::network_capabilities(match self.scope {
-                Scope::Local | Scope::Off => "local",
-                Scope::Swarm => "global",
-            })),
-            Call::AllocateNetwork(_)
-            | Call::CreateNetwork(_)
-            | Call::CreateEndpoint(_)
-            | Call::Join(_)
-            | Call::RequestPool(_)
-            | Call::RequestAddress(_)
+            DriverRequest::Activate => Ok(response::activated()),
+            DriverRequest::NetworkCapabilities => {
+                Ok(response::network_capabilities(match self.scope {
+                    Scope::Local | Scope::Off => "local",
+                    Scope::Swarm => "global",
+                }))
+            }
+            DriverRequest::AllocateNetwork(_)
+            | DriverRequest::CreateNetwork(_)
+            | DriverRequest::CreateEndpoint(_)
+            | DriverRequest::Join(_)
+            | DriverRequest::RequestPool(_)
+            | DriverRequest::RequestAddress(_)
                 if self.scope == Scope::Off =>
             {
                 Err(ApiError::new(
@@ -123,52 +125,54 @@ impl Driver {
                     "set `docker.enabled = true` in the configuration file, and restart the agent",
                 ))
             }
-            Call::AllocateNetwork(create) => {
+            DriverRequest::AllocateNetwork(create) => {
                 // What is answered takes the place of the options that were given.
                 let options = create.options();
                 self.create_network(create).await?;
                 Ok(json!({ "Options": options }))
             }
-            Call::CreateNetwork(create) => self.create_network(create).await,
-            Call::FreeNetwork(network) => {
+            DriverRequest::CreateNetwork(create) => self.create_network(create).await,
+            DriverRequest::FreeNetwork(network) => {
                 tokio::spawn(async move { self.free_network(&network.network).await });
                 Ok(json!({}))
             }
             // An engine of a swarm only has no container in it any more.
-            Call::DeleteNetwork(_) if self.scope == Scope::Swarm => Ok(json!({})),
-            Call::DeleteNetwork(network) => {
+            DriverRequest::DeleteNetwork(_) if self.scope == Scope::Swarm => Ok(json!({})),
+            DriverRequest::DeleteNetwork(network) => {
                 self.delete_network(&network.network).await?;
                 Ok(json!({}))
             }
-            Call::CreateEndpoint(create) => self.create_endpoint(create).await,
-            Call::DeleteEndpoint(endpoint) => Ok(self.delete_endpoint(endpoint)),
-            Call::EndpointInfo(_) => Ok(json!({"Value": {}})),
-            Call::Join(join) => self.join(join).await,
-            Call::Leave(endpoint) => self.leave(endpoint).await,
-            Call::Nothing | Call::ReleasePool => Ok(json!({})),
-            Call::IpamCapabilities => Ok(answer::ipam_capabilities()),
-            Call::AddressSpaces => Ok(answer::address_spaces()),
-            Call::RequestPool(request) => self.request_pool(request).await,
-            Call::RequestAddress(request) => self.request_address(request).await,
-            Call::ReleaseAddress(request) => self.release_address(request).await,
+            DriverRequest::CreateEndpoint(create) => self.create_endpoint(create).await,
+            DriverRequest::DeleteEndpoint(endpoint) => Ok(self.delete_endpoint(endpoint)),
+            DriverRequest::EndpointInfo(_) => Ok(json!({"Value": {}})),
+            DriverRequest::Join(join) => self.join(join).await,
+            DriverRequest::Leave(endpoint) => self.leave(endpoint).await,
+            DriverRequest::Ignored | DriverRequest::ReleasePool => Ok(json!({})),
+            DriverRequest::IpamCapabilities => Ok(response::ipam_capabilities()),
+            DriverRequest::AddressSpaces => Ok(response::address_spaces()),
+            DriverRequest::RequestPool(request) => self.request_pool(request).await,
+            DriverRequest::RequestAddress(request) => self.request_address(request).await,
+            DriverRequest::ReleaseAddress(request) => self.release_address(request).await,
         }
     }
 
     /// Takes back what a call has made after the engine was told that it failed.
-    async fn undo(self: Arc<Self>, call: Call, answer: &Value) {
+    async fn undo(self: Arc<Self>, call: DriverRequest, answer: &Value) {
         let undone = match call {
             // The swarm has it, whatever this engine can.
-            Call::CreateNetwork(_) if self.scope == Scope::Swarm => Ok(()),
-            Call::AllocateNetwork(create) => {
+            DriverRequest::CreateNetwork(_) if self.scope == Scope::Swarm => Ok(()),
+            DriverRequest::AllocateNetwork(create) => {
                 self.free_network(&create.network).await;
                 Ok(())
             }
-            Call::CreateNetwork(create) => self.delete_network(&create.network).await,
-            Call::CreateEndpoint(create) => self.end(&create.at.endpoint).await,
-            Call::RequestAddress(request) => match ReleaseAddress::of(&request, answer) {
-                Some(release) => self.release_address(release).await.map(drop),
-                None => Ok(()),
-            },
+            DriverRequest::CreateNetwork(create) => self.delete_network(&create.network).await,
+            DriverRequest::CreateEndpoint(create) => self.end(&create.ids.endpoint).await,
+            DriverRequest::RequestAddress(request) => {
+                match ReleaseAddress::for_rollback(&request, answer) {
+                    Some(release) => self.release_address(release).await.map(drop),
+                    None => Ok(()),
+                }
+            }
             _ => Ok(()),
         };
         if let Err(error) = undone {

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::{
     Driver,
     engine::EngineError,
-    protocol::{CreateNetwork, EngineId, is_unnamed},
+    protocol::{CreateNetwork, DockerId, is_unnamed},
     translate::{Wanted, is_of_project, is_same, unknown},
 };
 use crate::api::{ApiError, Code};
@@ -66,7 +66,7 @@ impl Driver {
 
     /// The engine forgets a network; the cluster's stays, because `docker network prune` calls the same. That of a compose
     /// project goes with it where the engine made it and nobody uses it: the next `up` makes it anew.
-    pub(super) async fn delete_network(&self, id: &EngineId) -> Result<(), ApiError> {
+    pub(super) async fn delete_network(&self, id: &DockerId) -> Result<(), ApiError> {
         let vni = self.known.network(id);
         let networks = self.agent.cluster_networks().unwrap_or_default();
         if let Some(network) = vni.and_then(|vni| networks.get(&vni)) {
@@ -97,7 +97,7 @@ impl Driver {
     }
 
     /// The swarm has removed a network, and with its last container the cluster's goes, too.
-    pub(super) async fn free_network(&self, id: &EngineId) {
+    pub(super) async fn free_network(&self, id: &DockerId) {
         let begun = Instant::now();
         while let Some(vni) = self.known.network(id) {
             let networks = self.agent.cluster_networks().unwrap_or_default();
@@ -124,7 +124,7 @@ impl Driver {
     }
 
     /// The cluster's network that an engine means. It may not have its name yet.
-    pub(super) async fn network(&self, id: &EngineId) -> Result<ClusterNetwork, ApiError> {
+    pub(super) async fn network(&self, id: &DockerId) -> Result<ClusterNetwork, ApiError> {
         let begun = Instant::now();
         loop {
             let networks = self.agent.cluster_networks()?;
@@ -149,7 +149,7 @@ impl Driver {
 
     async fn ask_for_network(
         &self,
-        id: &EngineId,
+        id: &DockerId,
         networks: &BTreeMap<Vni, ClusterNetwork>,
     ) -> Result<Option<Vni>, EngineError> {
         let known = self.engine.network(id).await?;
@@ -161,7 +161,7 @@ impl Driver {
         Ok(found.map(|network| network.vni))
     }
 
-    pub(super) async fn keep_network(&self, id: &EngineId, vni: Vni) {
+    pub(super) async fn keep_network(&self, id: &DockerId, vni: Vni) {
         if let Err(error) = self.known.set_network(id, vni).await {
             tracing::warn!(%error, "failed to store a Docker network on disk; the record will be lost when the \
                  agent stops");

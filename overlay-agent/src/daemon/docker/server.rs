@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{
     Driver,
-    protocol::{Call, answer},
+    protocol::{DriverRequest, response},
 };
 
 /// An engine gets an answer within this time, whatever it is.
@@ -84,8 +84,8 @@ async fn respond(
     let content = Limited::new(request.into_body(), CONTENT_BYTES).collect();
     let answer = match timeout(CONTENT, content).await {
         Ok(Ok(content)) => answer_to(driver, &path, &content.to_bytes()).await,
-        Ok(Err(error)) => answer::error(&format!("failed to read the request: {error}")),
-        Err(_) => answer::error(&"timed out reading the request: try again"),
+        Ok(Err(error)) => response::error(&format!("failed to read the request: {error}")),
+        Err(_) => response::error(&"timed out reading the request: try again"),
     };
     match answer.get("Err") {
         Some(error) => tracing::warn!(%path, %error, "a request from the Docker daemon failed"),
@@ -103,15 +103,15 @@ async fn respond(
 
 /// The work goes on if the engine hangs up or the answer is late: what was begun comes to an end.
 async fn answer_to(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
-    let call = match Call::parse(path, content) {
+    let call = match DriverRequest::parse(path, content) {
         Ok(call) => call,
-        Err(error) => return answer::error(&error),
+        Err(error) => return response::error(&error),
     };
     let mut done = tokio::spawn(driver.clone().call(call.clone()));
     match timeout(ANSWER, &mut done).await {
         Ok(Ok(Ok(answer))) => answer,
-        Ok(Ok(Err(error))) => answer::error(&error),
-        Ok(Err(error)) => answer::error(&error),
+        Ok(Ok(Err(error))) => response::error(&error),
+        Ok(Err(error)) => response::error(&error),
         Err(_) => {
             // For the engine it has failed.
             tokio::spawn(async move {
@@ -119,7 +119,7 @@ async fn answer_to(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
                     driver.undo(call, &answer).await;
                 }
             });
-            answer::error(&format!(
+            response::error(&format!(
                 "the overlay agent did not complete the request within {} seconds: check \
                  `overlay status`, and try again",
                 ANSWER.as_secs()

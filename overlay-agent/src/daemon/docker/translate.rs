@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{
     DRIVER, Scope,
     engine::EngineNetwork,
-    protocol::{ADDRESS_SPACE, CreateNetwork, EngineId, PoolData, UNNAMED},
+    protocol::{ADDRESS_SPACE, CreateNetwork, DockerId, PoolData, UNNAMED_LABEL},
 };
 use crate::{
     api::{
@@ -38,7 +38,7 @@ const STANDS_FOR: &str = "overlay.vni";
 /// What an engine wants of a network that it creates.
 #[derive(Debug)]
 pub struct Wanted {
-    pub id: EngineId,
+    pub id: DockerId,
     options: NetworkOptions,
     ways: ConnectivityOptions,
     pools: Vec<PoolData>,
@@ -164,7 +164,7 @@ impl Wanted {
                  ovl` to have one allocated",
             ));
         }
-        let mut labels = BTreeMap::from([(UNNAMED.to_owned(), self.id.as_str().to_owned())]);
+        let mut labels = BTreeMap::from([(UNNAMED_LABEL.to_owned(), self.id.as_str().to_owned())]);
         if scope == Scope::Swarm {
             if self.options.gateway == Some(true) {
                 return Err(ApiError::new(
@@ -210,7 +210,7 @@ fn is_docker_s_choice(subnet: &IpNet) -> bool {
 }
 
 /// The engine means a network that the cluster does not have.
-pub fn unknown(id: &EngineId) -> ApiError {
+pub fn unknown(id: &DockerId) -> ApiError {
     ApiError::new(
         Code::NotFound,
         format!("Docker network {id} does not belong to the cluster"),
@@ -286,7 +286,7 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
 fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
-            && ![UNNAMED, SWARM, SHARED, INITIAL_SERVICES_LABEL].contains(key)
+            && ![UNNAMED_LABEL, SWARM, SHARED, INITIAL_SERVICES_LABEL].contains(key)
     })
 }
 

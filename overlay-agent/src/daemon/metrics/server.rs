@@ -55,7 +55,7 @@ impl<S: Source> MetricsServer<S> {
         }
         let accept = request.headers().get_all(header::ACCEPT).iter();
         let accept: Vec<_> = accept.filter_map(|value| value.to_str().ok()).collect();
-        let format = TextFormat::accepted(&accept.join(","));
+        let format = TextFormat::negotiate(&accept.join(","));
         let Ok(readings) = timeout(READ, self.read()).await else {
             let said = "timed out reading the metrics because the agent is busy: check `overlay \
                  status`, then scrape again\n"
