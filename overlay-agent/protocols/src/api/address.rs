@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{ApiError, Code};
 
 /// Longest owner in bytes.
-const MAX_OWNER: usize = 256;
+const MAX_OWNER_BYTES: usize = 256;
 
 /// `POST /v1/addresses`, answered by the [`Reservation`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,11 +41,11 @@ pub enum IpFamily {
 impl ReserveRequest {
     /// The request to the member.
     pub fn into_request(self) -> Result<ReservationRequest, ApiError> {
-        if self.owner.len() > MAX_OWNER || self.owner.chars().any(char::is_control) {
+        if self.owner.len() > MAX_OWNER_BYTES || self.owner.chars().any(char::is_control) {
             return Err(ApiError::new(
                 Code::BadRequest,
                 format!(
-                    "the owner is longer than {MAX_OWNER} bytes or contains control characters"
+                    "the owner is longer than {MAX_OWNER_BYTES} bytes or contains control characters"
                 ),
                 "use a shorter owner without control characters",
             ));
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_is_a_line_of_text() {
+    fn owner_must_be_one_short_line() {
         let request = |owner: &str| {
             serde_json::from_value::<ReserveRequest>(
                 serde_json::json!({"network": "n", "owner": owner}),
@@ -101,9 +101,9 @@ mod tests {
             .expect("a request")
             .into_request()
         };
-        let kept = request("docker · web").expect("a line");
+        let reservation = request("docker · web").expect("a line");
         assert_eq!(
-            (kept.owner.as_str(), kept.address),
+            (reservation.owner.as_str(), reservation.address),
             ("docker · web", RequestedAddress::Any(None))
         );
         for owner in ["a\nb", &"a".repeat(257)] {

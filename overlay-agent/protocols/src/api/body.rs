@@ -26,15 +26,15 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
             Ok(()) => return Ok(request),
             Err(error) => (String::new(), error),
         },
-        Err(error) => (field(error.path()), error.into_inner()),
+        Err(error) => (format_field_path(error.path()), error.into_inner()),
     };
-    let place = if field.is_empty() {
+    let location = if field.is_empty() {
         "the request"
     } else {
         &field
     };
     if error.classify() != serde_json::error::Category::Data {
-        let what = if field.is_empty() {
+        let problem = if field.is_empty() {
             "is not valid JSON"
         } else {
             "is malformed"
@@ -42,29 +42,29 @@ pub fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
         let (line, column) = (error.line(), error.column());
         return Err(ApiError::new(
             Code::BadRequest,
-            format!("{place} {what} (line {line}, column {column})"),
-            RELEASE,
+            format!("{location} {problem} (line {line}, column {column})"),
+            SAME_RELEASE_REMEDY,
         ));
     }
     // `invalid type: string "…"` would quote a secret that stands in the wrong place.
-    let message = without_quotes(&parse_error::explain_json(&error, bytes));
-    Err(refusal(&field, place, &message))
+    let message = redact_quoted(&parse_error::explain_json(&error, bytes));
+    Err(data_error(&field, location, &message))
 }
 
 /// What `serde` refuses by itself has no remedy; what this project refuses has one behind its last colon.
-fn refusal(field: &str, place: &str, message: &str) -> ApiError {
-    const SHAPE: [&str; 4] = [
+fn data_error(field: &str, location: &str, message: &str) -> ApiError {
+    const SCHEMA_ERROR_PREFIXES: [&str; 4] = [
         "unknown field",
         "missing field",
         "duplicate field",
         "invalid type",
     ];
-    const VALUE: [&str; 3] = ["unknown variant", "invalid value", "invalid length"];
-    let begins = |words: &[&str]| words.iter().any(|words| message.starts_with(words));
-    let mut error = if begins(&SHAPE) {
-        let message = format!("{place} does not match the API schema: {message}");
-        return ApiError::new(Code::BadRequest, message, RELEASE);
-    } else if begins(&VALUE) {
+    const VALUE_ERROR_PREFIXES: [&str; 3] = ["unknown variant", "invalid value", "invalid length"];
+    let has_prefix = |words: &[&str]| words.iter().any(|words| message.starts_with(words));
+    let mut error = if has_prefix(&SCHEMA_ERROR_PREFIXES) {
+        let message = format!("{location} does not match the API schema: {message}");
+        return ApiError::new(Code::BadRequest, message, SAME_RELEASE_REMEDY);
+    } else if has_prefix(&VALUE_ERROR_PREFIXES) {
         ApiError::new(Code::BadRequest, message, "")
     } else {
         value_error(message)
@@ -82,11 +82,11 @@ fn value_error(text: &str) -> ApiError {
     ApiError::new(Code::BadRequest, message, remedy)
 }
 
-const RELEASE: &str = "use an `overlay` command from the same release as the agent";
+const SAME_RELEASE_REMEDY: &str = "use an `overlay` command from the same release as the agent";
 
 /// The field at which a request was refused, such as `subnets[0].gateway`. Names that are none of this API end it: they may be a
 /// secret in the wrong place.
-fn field(path: &serde_path_to_error::Path) -> String {
+fn format_field_path(path: &serde_path_to_error::Path) -> String {
     let mut text = String::new();
     for segment in path {
         match segment {
@@ -105,7 +105,7 @@ fn field(path: &serde_path_to_error::Path) -> String {
 }
 
 /// The text without what stands in double quotes.
-fn without_quotes(text: &str) -> String {
+fn redact_quoted(text: &str) -> String {
     let Some((before, rest)) = text.split_once('"') else {
         return text.to_owned();
     };
@@ -126,7 +126,7 @@ mod tests {
     };
 
     #[test]
-    fn an_error_quotes_nothing_of_the_body() {
+    fn errors_do_not_quote_the_body() {
         for body in [
             r#"{"key":"OVLKEY-secret","extra":"OVLKEY-secret"}"#,
             r#"{"key":["OVLKEY-secret"]}"#,
@@ -141,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_value_is_refused_with_its_field_and_in_the_words_of_the_command() {
+    fn invalid_value_error_names_the_field_and_matches_the_cli() {
         let create = |fields: &str| {
             let body = format!(r#"{{"name":"n",{fields}}}"#);
             parse::<NetworkCreate>(body.as_bytes())
                 .expect_err(fields)
                 .to_string()
         };
-        for (fields, why) in [
+        for (fields, expected) in [
             (
                 r#""subnets":[{"subnet":"10.0.9.0"}]"#,
                 "`subnets[0].subnet`: not a valid subnet: write ADDRESS/PREFIX, such as 10.0.9.0/24",
@@ -180,7 +180,7 @@ mod tests {
             ),
         ] {
             let error = create(fields);
-            assert!(error.contains(why), "{fields}: {error}");
+            assert!(error.contains(expected), "{fields}: {error}");
         }
         let body = br#"{"network":"n","netns":{"name":"a"},"mac":"02:42"}"#;
         let error = parse::<EndpointAttach>(body).unwrap_err();
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_from_a_file_is_read_however_it_was_saved() {
+    fn body_with_bom_or_utf16_is_decoded() {
         let body = "\u{feff}{\"enabled\":true}\r\n";
         let utf16: Vec<u8> = body.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [body.as_bytes(), &utf16] {
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_named_and_nothing_is_an_empty_object() {
+    fn empty_body_parses_and_unknown_fields_are_reported() {
         assert_eq!(parse::<Empty>(b""), Ok(Empty {}));
         let error = parse::<Empty>(br#"{"wait":true}"#).unwrap_err();
         assert!(error.message.contains("wait"), "{error}");

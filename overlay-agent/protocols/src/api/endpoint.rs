@@ -76,7 +76,7 @@ impl EndpointAttach {
                 "rename the network namespace",
             ));
         }
-        let routes = self.routes.into_iter().map(RouteSpec::checked);
+        let routes = self.routes.into_iter().map(RouteSpec::into_route);
         Ok(attach::EndpointRequest {
             network: self.network,
             name,
@@ -156,7 +156,7 @@ pub struct RouteSpec {
 }
 
 impl RouteSpec {
-    fn checked(self) -> Result<Route, ApiError> {
+    fn into_route(self) -> Result<Route, ApiError> {
         let Self { to, via } = self;
         if to != to.trunc() {
             return Err(ApiError::new(
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_has_defaults() {
+    fn omitted_fields_get_defaults() {
         let request = attach(r#"{"network":"n","netns":{"name":"web-1"}}"#).unwrap();
         assert_eq!(request.name, "web-1");
         assert_eq!(request.interface, "eth0");
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_are_checked() {
+    fn routes_are_validated() {
         let route = |route: &str| {
             attach(&format!(
                 r#"{{"network":"n","netns":{{"name":"a"}},"routes":[{route}]}}"#
@@ -254,13 +254,13 @@ mod tests {
         };
         let request = route(r#"{"to":"10.1.0.0/16","via":"10.0.9.1"}"#).unwrap();
         assert_eq!(request.routes[0].to.1, 16);
-        for (bad, why) in [
+        for (bad, expected) in [
             (r#"{"to":"10.1.0.1/16"}"#, "10.1.0.0/16"),
             (r#"{"to":"10.1.0.0/16","via":"fd00::1"}"#, "family"),
             (r#"{"to":"10.1.0.0/16","dev":"eth0"}"#, "dev"),
         ] {
             let error = route(bad).unwrap_err().to_string();
-            assert!(error.contains(why), "{bad}: {error}");
+            assert!(error.contains(expected), "{bad}: {error}");
         }
     }
 }

@@ -159,8 +159,8 @@ impl ApiError {
         )
     }
 
-    pub fn unavailable(what: impl Into<String>) -> Self {
-        Self::new(Code::Unavailable, what, "try again in a moment")
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(Code::Unavailable, message, "try again in a moment")
     }
 }
 
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_are_words_that_stay_and_unknown_ones_are_read() {
+    fn code_names_are_stable_and_unknown_codes_parse() {
         for (code, word) in [
             (Code::NotFound, "not_found"),
             (Code::NoQuorum, "no_quorum"),

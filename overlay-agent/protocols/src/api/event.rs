@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Time;
 
-words! {
+string_enum! {
     /// What something happened to.
     #[derive(PartialOrd, Ord)]
     pub enum Kind {

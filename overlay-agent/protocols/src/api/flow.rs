@@ -37,7 +37,7 @@ pub struct Flows {
     pub problems: Vec<Problem>,
 }
 
-words! {
+string_enum! {
     /// What became of the packets of a flow.
     pub enum Verdict {
         Forwarded = "forwarded",
@@ -47,7 +47,7 @@ words! {
     }
 }
 
-words! {
+string_enum! {
     /// How a flow travels.
     #[derive(PartialOrd, Ord)]
     pub enum FlowEncryption {

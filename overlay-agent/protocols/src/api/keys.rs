@@ -36,7 +36,7 @@ impl From<EpochName> for Epoch {
     }
 }
 
-words! {
+string_enum! {
     /// Where a rotation is.
     pub enum Phase {
         /// No rotation is under way.
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_managers_view_is_told_in_names() {
+    fn cluster_keys_report_phase_and_laggards_by_name() {
         let index = |index| PeerIndex::new(index).unwrap();
         let epoch = |number| EpochName {
             incarnation: 0,
@@ -248,8 +248,8 @@ mod tests {
             hash: [0xab; 8],
         };
         let since = Timestamp::from_secs(1_796_000_000);
-        let blame = |by| LagReport {
-            reporters: by,
+        let blame = |reporters| LagReport {
+            reporters,
             reason: LagReason::NoKey,
         };
         let status = ClusterRotationStatus {
@@ -283,12 +283,14 @@ mod tests {
                 ("n9", "has published no key for the epoch", 2)
             ]
         );
-        let over = |keepers| ClusterRotationStatus {
+        let over = |old_sa_holders| ClusterRotationStatus {
             phase: LogPhase::Stable,
-            old_sa_holders: keepers,
+            old_sa_holders,
             ..status.clone()
         };
-        let phase = |keepers| ClusterKeys::new(&over(keepers), 43_200, |_| String::new()).phase;
+        let phase = |old_sa_holders| {
+            ClusterKeys::new(&over(old_sa_holders), 43_200, |_| String::new()).phase
+        };
         assert_eq!((phase(0), phase(1)), (Phase::Stable, Phase::Retiring));
     }
 }

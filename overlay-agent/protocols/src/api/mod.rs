@@ -1,7 +1,7 @@
 //! What calls of the local API ask and answer, as JSON.
 
 /// Makes an enum whose variants have the same word in JSON and for people.
-macro_rules! words {
+macro_rules! string_enum {
     ($(#[$of:meta])* pub enum $name:ident {
         $($(#[$about:meta])* $variant:ident = $word:literal,)*
     }) => {
@@ -26,6 +26,7 @@ mod body;
 pub mod cluster;
 pub mod endpoint;
 pub mod error;
+mod error_mapping;
 pub mod event;
 pub mod flow;
 pub mod keys;
@@ -34,7 +35,6 @@ pub mod network_options;
 pub mod node;
 mod node_state;
 pub mod overview;
-mod refused;
 pub mod secret;
 pub mod service;
 pub mod status;

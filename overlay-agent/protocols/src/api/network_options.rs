@@ -50,11 +50,11 @@ impl NetworkOptions {
             }
             match name {
                 // As docker has it, the name alone is enough.
-                "encrypted" => options.encrypted = switch(name, value)?,
-                "replicate" => options.replicate = switch(name, value)?,
-                "egress" => options.egress = Some(switch(name, value)?),
-                "gateway" => options.gateway = Some(switch(name, value)?),
-                "dns" => options.without_dns = !switch(name, value)?,
+                "encrypted" => options.encrypted = parse_bool_option(name, value)?,
+                "replicate" => options.replicate = parse_bool_option(name, value)?,
+                "egress" => options.egress = Some(parse_bool_option(name, value)?),
+                "gateway" => options.gateway = Some(parse_bool_option(name, value)?),
+                "dns" => options.without_dns = !parse_bool_option(name, value)?,
                 "service" => {
                     let names = value.unwrap_or_default().split(',');
                     let names = names.map(|name| admission::normalize_name(name.trim()));
@@ -131,7 +131,7 @@ impl NetworkOptions {
     }
 }
 
-fn switch(name: &str, value: Option<&str>) -> Result<bool, String> {
+fn parse_bool_option(name: &str, value: Option<&str>) -> Result<bool, String> {
     match value {
         None | Some("" | "true" | "1") => Ok(true),
         Some("false" | "0") => Ok(false),
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn egress_brings_a_gateway_unless_that_is_refused() {
+    fn egress_implies_gateway_unless_disabled() {
         let has_gateway = |given: &[_]| {
             NetworkOptions::parse(given.to_vec())
                 .unwrap()
@@ -158,8 +158,8 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_option_is_refused() {
-        let refused = NetworkOptions::parse([("encrypt", None)]).unwrap_err();
-        assert!(refused.contains("encrypted"), "{refused}");
+    fn misspelt_option_is_rejected() {
+        let error = NetworkOptions::parse([("encrypt", None)]).unwrap_err();
+        assert!(error.contains("encrypted"), "{error}");
     }
 }

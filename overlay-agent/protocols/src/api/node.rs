@@ -14,7 +14,7 @@ use super::{
     status::{NetworkKind, Problem},
 };
 
-words! {
+string_enum! {
     /// A manager among the managers.
     pub enum ManagerStatus {
         Leader = "leader",
@@ -121,7 +121,7 @@ pub fn find<'a, T>(
     own: NodeId,
     text: &str,
 ) -> Result<T, ApiError> {
-    let mut begins = Vec::new();
+    let mut prefix_matches = Vec::new();
     for (id, name, node) in nodes {
         let digits = id.to_string();
         let named = match text {
@@ -132,10 +132,10 @@ pub fn find<'a, T>(
             return Ok(node);
         }
         if !text.is_empty() && digits.starts_with(text) {
-            begins.push(node);
+            prefix_matches.push(node);
         }
     }
-    match (begins.pop(), begins.len()) {
+    match (prefix_matches.pop(), prefix_matches.len()) {
         (Some(node), 0) => Ok(node),
         (Some(_), others) => Err(ApiError::new(
             Code::Conflict,
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_are_found_by_name_id_and_the_beginning_of_an_id() {
+    fn nodes_are_found_by_name_id_or_id_prefix() {
         let name = |text: &str| NodeName::new(text).unwrap();
         let nodes = [
             (NodeId::from_bytes([0x11; 16]), name("a")),

@@ -3,7 +3,7 @@
 use overlay_core::cluster::member;
 use serde::{Deserialize, Serialize};
 
-words! {
+string_enum! {
     /// Whether a node takes new endpoints.
     pub enum Availability {
         Active = "active",
@@ -31,7 +31,7 @@ impl From<Availability> for member::Availability {
     }
 }
 
-words! {
+string_enum! {
     /// How a node seems to this one: a hint, by gossip. No peer and no SA goes by it.
     pub enum NodeStatus {
         Ready = "ready",

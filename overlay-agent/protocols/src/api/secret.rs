@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_carried_and_not_printed() {
+    fn secret_serializes_but_is_redacted_in_debug() {
         let secret = SecretText::from("OVL1-W-hunter2".to_owned());
         assert_eq!(format!("{secret:?}"), "SecretText(…)");
         let json = serde_json::to_string(&secret).unwrap();
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_carried_as_base64() {
+    fn blob_serializes_as_base64() {
         let blob = Blob(vec![0, 255, 16]);
         let json = serde_json::to_string(&blob).unwrap();
         assert_eq!(json, r#""AP8Q""#);

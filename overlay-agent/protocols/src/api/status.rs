@@ -203,7 +203,7 @@ pub struct Drop {
     pub text: String,
 }
 
-words! {
+string_enum! {
     /// How much it matters.
     #[derive(PartialOrd, Ord)]
     pub enum Severity {
@@ -304,7 +304,7 @@ pub struct Peer {
     pub paths: Vec<PeerPath>,
 }
 
-words! {
+string_enum! {
     /// How the packets of a network go to other nodes.
     pub enum NetworkKind {
         Plain = "plain",

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_as_they_are_read() {
+    fn time_round_trips_as_rfc3339() {
         let time = Time::from_secs(1_796_000_000);
         let json = serde_json::to_string(&time).unwrap();
         assert_eq!(json, r#""2026-11-30T00:53:20Z""#);

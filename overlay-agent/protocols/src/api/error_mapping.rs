@@ -14,11 +14,11 @@ use overlay_core::{
 use super::{ApiError, Code};
 
 impl From<&LogCommandError> for ApiError {
-    fn from(refusal: &LogCommandError) -> Self {
-        let code = match refusal {
+    fn from(error: &LogCommandError) -> Self {
+        let code = match error {
             LogCommandError::NotInitialised => Code::NotMember,
-            LogCommandError::MemberList(refusal) => of_roster(refusal),
-            LogCommandError::Network(refusal) => of_network(refusal),
+            LogCommandError::MemberList(error) => member_list_error_code(error),
+            LogCommandError::Network(error) => network_error_code(error),
             LogCommandError::Row(RowWriteError::Service(
                 ServiceError::Name(_)
                 | ServiceError::PortTwice(_)
@@ -32,12 +32,12 @@ impl From<&LogCommandError> for ApiError {
             }
             _ => Code::Conflict,
         };
-        Self::from_error(code, refusal)
+        Self::from_error(code, error)
     }
 }
 
-fn of_roster(refusal: &MemberListError) -> Code {
-    match refusal {
+fn member_list_error_code(error: &MemberListError) -> Code {
+    match error {
         MemberListError::Unknown(_) => Code::NotFound,
         MemberListError::Contact(_) => Code::BadRequest,
         MemberListError::Evicted { .. } => Code::Forbidden,
@@ -45,8 +45,8 @@ fn of_roster(refusal: &MemberListError) -> Code {
     }
 }
 
-fn of_network(refusal: &NetworkError) -> Code {
-    match refusal {
+fn network_error_code(error: &NetworkError) -> Code {
+    match error {
         NetworkError::Unknown(_) => Code::NotFound,
         NetworkError::Subnet(_)
         | NetworkError::Subnets { .. }
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_keep_their_words_and_get_a_code() {
+    fn core_errors_keep_their_message_and_get_a_code() {
         let unknown = MemberListError::Unknown(NodeId::from_bytes([1; 16]));
         let error = ApiError::from(&LogCommandError::MemberList(unknown));
         assert_eq!(error.code, Code::NotFound);
