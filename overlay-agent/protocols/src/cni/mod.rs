@@ -24,7 +24,7 @@ use overlay_ebpf::abi::MacAddr;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use self::labels::{CONFIGURATION, CONTAINER};
+use self::labels::{CONFIGURATION_LABEL, CONTAINER_LABEL};
 use crate::api::{ApiError, Code};
 
 /// `POST /v1/cni`: how the plugin was run.
@@ -45,13 +45,13 @@ pub struct PluginAnswer {
 
 /// What a runtime wants.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Operation {
-    Add(Box<Add>),
+pub enum CniOperation {
+    Add(Box<AddRequest>),
     Delete(Attachment),
     /// With the addresses that the runtime knows of it.
     Check(Attachment, Vec<IpNet>),
     /// Removes the attachments of a configuration, but those that are `valid`.
-    Collect {
+    GarbageCollect {
         configuration: String,
         valid: BTreeSet<Attachment>,
     },
@@ -70,7 +70,7 @@ pub struct Attachment {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Add {
+pub struct AddRequest {
     pub attachment: Attachment,
     pub network: String,
     netns: String,
@@ -84,19 +84,19 @@ pub struct Add {
     namespace: Option<String>,
     /// Whether the runtime itself keeps sockets on the ports, as podman does.
     pub holds_ports: bool,
-    dialect: Dialect,
+    protocol: PluginProtocol,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Dialect {
+enum PluginProtocol {
     /// With the result so far.
-    Cni(specification::Outcome),
+    Cni(specification::CniResult),
     Netavark,
 }
 
 /// What an endpoint has got.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Added {
+pub struct AddResult {
     pub host_device: String,
     pub mac: MacAddr,
     pub mtu: u32,
@@ -107,23 +107,23 @@ pub struct Added {
 }
 
 impl PluginCall {
-    pub fn operation(&self) -> Result<Operation, ApiError> {
+    pub fn operation(&self) -> Result<CniOperation, ApiError> {
         match self.arguments.is_empty() {
-            true => specification::operation(self),
-            false => netavark::operation(self),
+            true => specification::parse_operation(self),
+            false => netavark::parse_operation(self),
         }
     }
 
-    fn input<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
+    fn parse_input<T: DeserializeOwned>(&self) -> Result<T, ApiError> {
         let mut input = serde_json::Deserializer::from_str(&self.input);
-        serde_path_to_error::deserialize(&mut input).map_err(wrong)
+        serde_path_to_error::deserialize(&mut input).map_err(invalid_request)
     }
 }
 
-fn wrong(what: impl ToString) -> ApiError {
+fn invalid_request(reason: impl ToString) -> ApiError {
     let message = format!(
         "invalid request from the container runtime ({})",
-        what.to_string().escape_debug()
+        reason.to_string().escape_debug()
     );
     ApiError::new(
         Code::BadRequest,
@@ -132,7 +132,7 @@ fn wrong(what: impl ToString) -> ApiError {
     )
 }
 
-fn port(
+fn parse_published_port(
     address: &str,
     host: u32,
     endpoint: u32,
@@ -146,24 +146,26 @@ fn port(
 
 impl Attachment {
     /// `None` if no runtime has made the endpoint.
-    pub fn of(endpoint: &LocalEndpoint) -> Option<Self> {
+    pub fn from_endpoint(endpoint: &LocalEndpoint) -> Option<Self> {
         Some(Self {
-            configuration: endpoint.labels.get(CONFIGURATION)?.to_owned(),
-            container: endpoint.labels.get(CONTAINER)?.to_owned(),
+            configuration: endpoint.labels.get(CONFIGURATION_LABEL)?.to_owned(),
+            container: endpoint.labels.get(CONTAINER_LABEL)?.to_owned(),
             interface: endpoint.interface.clone(),
         })
     }
 }
 
-impl Add {
+impl AddRequest {
     /// Two containers may have one name: if it `is_taken`, the endpoint's ends with the beginning of the id.
-    pub fn request(
+    pub fn to_attach_request(
         &self,
         is_taken: impl Fn(&str) -> bool,
     ) -> Result<attach::EndpointRequest, ApiError> {
-        const SHORT_ID: usize = 12;
+        const SHORT_ID_LEN: usize = 12;
         if !self.netns.starts_with('/') || self.netns.contains(is_control) {
-            return Err(wrong("the network namespace is not a valid absolute path"));
+            return Err(invalid_request(
+                "the network namespace is not a valid absolute path",
+            ));
         }
         let Attachment {
             configuration,
@@ -173,8 +175,8 @@ impl Add {
         let mut name = to_dns_label(&self.name);
         if name.is_empty() || is_taken(&name) {
             name = to_dns_label(&format!(
-                "{name:.0$}-{container:.SHORT_ID$}",
-                MAX_NAME_LEN - SHORT_ID - 1
+                "{name:.0$}-{container:.SHORT_ID_LEN$}",
+                MAX_NAME_LEN - SHORT_ID_LEN - 1
             ));
         }
         let aliases = self.aliases.iter().chain([&self.name]);
@@ -183,11 +185,12 @@ impl Add {
             .cloned()
             .collect();
         let labels = [
-            (CONFIGURATION.into(), configuration),
-            (CONTAINER.into(), container),
+            (CONFIGURATION_LABEL.into(), configuration),
+            (CONTAINER_LABEL.into(), container),
         ];
         let namespace = self.namespace.iter();
-        let of_pod = namespace.flat_map(|namespace| labels::naming(namespace, &self.name));
+        let pod_labels =
+            namespace.flat_map(|namespace| labels::pod_identity_labels(namespace, &self.name));
         Ok(attach::EndpointRequest {
             network: self.network.clone(),
             name,
@@ -197,7 +200,7 @@ impl Add {
             addresses: self.addresses.clone(),
             all_addresses: false,
             routes: Vec::new(),
-            labels: Labels::new(of_pod.chain(labels).collect()).map_err(wrong)?,
+            labels: Labels::new(pod_labels.chain(labels).collect()).map_err(invalid_request)?,
             exposed: Exposure {
                 ports: self.ports.clone(),
                 owns: Vec::new(),
@@ -207,10 +210,12 @@ impl Add {
         })
     }
 
-    pub fn output(&self, added: &Added) -> Value {
-        match &self.dialect {
-            Dialect::Cni(before) => specification::output(before.clone(), self, added),
-            Dialect::Netavark => netavark::output(self, added),
+    pub fn output(&self, added: &AddResult) -> Value {
+        match &self.protocol {
+            PluginProtocol::Cni(prev_result) => {
+                specification::build_result(prev_result.clone(), self, added)
+            }
+            PluginProtocol::Netavark => netavark::build_status_block(self, added),
         }
     }
 }

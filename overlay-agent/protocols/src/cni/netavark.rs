@@ -10,26 +10,29 @@ use overlay_ebpf::abi::MacAddr;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Add, Added, Attachment, Dialect, Operation, PluginCall, port, wrong};
+use super::{
+    AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, invalid_request,
+    parse_published_port,
+};
 use crate::api::ApiError;
 
 #[derive(Deserialize)]
-struct Execution {
+struct NetworkPluginExec {
     container_id: String,
     container_name: String,
-    port_mappings: Option<Vec<Mapping>>,
-    network: Network,
-    network_options: Options,
+    port_mappings: Option<Vec<NetavarkPortMapping>>,
+    network: NetavarkNetwork,
+    network_options: PerNetworkOptions,
 }
 
 #[derive(Deserialize)]
-struct Network {
+struct NetavarkNetwork {
     name: String,
     options: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize)]
-struct Options {
+struct PerNetworkOptions {
     interface_name: String,
     aliases: Option<Vec<String>>,
     static_ips: Option<Vec<IpAddr>>,
@@ -37,7 +40,7 @@ struct Options {
 }
 
 #[derive(Deserialize)]
-struct Mapping {
+struct NetavarkPortMapping {
     host_ip: String,
     host_port: u16,
     container_port: u16,
@@ -47,14 +50,14 @@ struct Mapping {
     range: u16,
 }
 
-pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
-    let Execution {
+pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiError> {
+    let NetworkPluginExec {
         container_id,
         container_name,
         port_mappings,
         network,
         network_options: options,
-    } = call.input()?;
+    } = call.parse_input()?;
     let attachment = Attachment {
         // A list of CNI may have the same name, and its `GC` knows none of these containers.
         configuration: format!("netavark {}", network.name),
@@ -62,7 +65,7 @@ pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
         interface: options.interface_name,
     };
     match &call.arguments[..] {
-        [verb, netns] if verb == "setup" => Ok(Operation::Add(Box::new(Add {
+        [verb, netns] if verb == "setup" => Ok(CniOperation::Add(Box::new(AddRequest {
             attachment,
             network: network
                 .options
@@ -73,19 +76,19 @@ pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
             aliases: options.aliases.unwrap_or_default(),
             addresses: options.static_ips.unwrap_or_default(),
             mac: options.static_mac,
-            ports: ports(&port_mappings.unwrap_or_default())?,
+            ports: expand_port_mappings(&port_mappings.unwrap_or_default())?,
             namespace: None,
             holds_ports: true,
-            dialect: Dialect::Netavark,
+            protocol: PluginProtocol::Netavark,
         }))),
-        [verb, ..] if verb == "teardown" => Ok(Operation::Delete(attachment)),
-        _ => Err(wrong(
+        [verb, ..] if verb == "teardown" => Ok(CniOperation::Delete(attachment)),
+        _ => Err(invalid_request(
             "expected the arguments `setup NETNS` or `teardown NETNS`",
         )),
     }
 }
 
-fn ports(mappings: &[Mapping]) -> Result<Vec<PublishedPort>, ApiError> {
+fn expand_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Vec<PublishedPort>, ApiError> {
     let ranges = mappings.iter().flat_map(|it| {
         it.protocol
             .split(',')
@@ -97,12 +100,14 @@ fn ports(mappings: &[Mapping]) -> Result<Vec<PublishedPort>, ApiError> {
     }
     let each = ranges.flat_map(|(it, protocol, range)| {
         let (host, container) = (u32::from(it.host_port), u32::from(it.container_port));
-        range.map(move |offset| port(&it.host_ip, host + offset, container + offset, protocol))
+        range.map(move |offset| {
+            parse_published_port(&it.host_ip, host + offset, container + offset, protocol)
+        })
     });
     each.collect()
 }
 
-pub(super) fn output(add: &Add, added: &Added) -> Value {
+pub(super) fn build_status_block(add: &AddRequest, added: &AddResult) -> Value {
     let subnets = added.addresses.iter();
     let subnets: Vec<_> = subnets
         .map(|(address, gateway)| json!({"ipnet": address, "gateway": gateway}))

@@ -6,38 +6,41 @@ use overlay_ebpf::abi::MacAddr;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Add, Added, Attachment, Dialect, Operation, PluginCall, port, wrong};
+use super::{
+    AddRequest, AddResult, Attachment, CniOperation, PluginCall, PluginProtocol, invalid_request,
+    parse_published_port,
+};
 use crate::api::ApiError;
 
 /// What each call needs. A `DEL` works whatever else is wrong.
 #[derive(Deserialize)]
-struct Named {
+struct NetConfName {
     name: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Configuration {
+struct NetConf {
     cni_version: String,
     name: String,
     /// `None` is `name`.
     network: Option<String>,
-    runtime_config: Option<Runtime>,
-    prev_result: Option<Outcome>,
+    runtime_config: Option<CniRuntimeConfig>,
+    prev_result: Option<CniResult>,
 }
 
 #[derive(Deserialize)]
-struct Collection {
+struct GcConfig {
     /// It may be `null`, and not missing.
     #[serde(
         rename = "cni.dev/valid-attachments",
         deserialize_with = "Option::deserialize"
     )]
-    valid: Option<Vec<Valid>>,
+    valid: Option<Vec<GcAttachment>>,
 }
 
 #[derive(Deserialize)]
-struct Valid {
+struct GcAttachment {
     #[serde(rename = "containerID")]
     container: String,
     ifname: String,
@@ -45,8 +48,8 @@ struct Valid {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Runtime {
-    port_mappings: Option<Vec<Mapping>>,
+struct CniRuntimeConfig {
+    port_mappings: Option<Vec<CniPortMapping>>,
     ips: Option<Vec<String>>,
     mac: Option<MacAddr>,
     aliases: Option<Aliases>,
@@ -62,7 +65,7 @@ enum Aliases {
 
 /// containerd begins the names with capitals.
 #[derive(Deserialize)]
-struct Mapping {
+struct CniPortMapping {
     #[serde(rename = "hostPort", alias = "HostPort")]
     host: u32,
     #[serde(rename = "containerPort", alias = "ContainerPort")]
@@ -76,7 +79,7 @@ struct Mapping {
 /// A result, to which each plugin of a chain adds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Outcome {
+pub(super) struct CniResult {
     cni_version: String,
     interfaces: Vec<Value>,
     ips: Vec<Value>,
@@ -84,8 +87,8 @@ pub(super) struct Outcome {
     dns: BTreeMap<String, Value>,
 }
 
-pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
-    let Named { name } = call.input()?;
+pub(super) fn parse_operation(call: &PluginCall) -> Result<CniOperation, ApiError> {
+    let NetConfName { name } = call.parse_input()?;
     let named = |container: &str, interface: &str| Attachment {
         configuration: name.clone(),
         container: container.to_owned(),
@@ -93,50 +96,52 @@ pub(super) fn operation(call: &PluginCall) -> Result<Operation, ApiError> {
     };
     let attachment = || {
         Ok(named(
-            variable(call, "CNI_CONTAINERID")?,
-            variable(call, "CNI_IFNAME")?,
+            required_env(call, "CNI_CONTAINERID")?,
+            required_env(call, "CNI_IFNAME")?,
         ))
     };
-    Ok(match variable(call, "CNI_COMMAND")? {
-        "ADD" => Operation::Add(Box::new(add(call, attachment()?)?)),
-        "DEL" => return attachment().map(Operation::Delete),
+    Ok(match required_env(call, "CNI_COMMAND")? {
+        "ADD" => CniOperation::Add(Box::new(parse_add(call, attachment()?)?)),
+        "DEL" => return attachment().map(CniOperation::Delete),
         "CHECK" => {
             let known = call
-                .input::<Configuration>()?
+                .parse_input::<NetConf>()?
                 .prev_result
                 .unwrap_or_default()
                 .ips;
             let known = known
                 .iter()
                 .filter_map(|ip| ip["address"].as_str()?.parse().ok());
-            Operation::Check(attachment()?, known.collect())
+            CniOperation::Check(attachment()?, known.collect())
         }
         "GC" => {
-            let valid = call.input::<Collection>()?.valid.into_iter().flatten();
+            let valid = call.parse_input::<GcConfig>()?.valid.into_iter().flatten();
             let valid = valid.map(|it| named(&it.container, &it.ifname)).collect();
-            Operation::Collect {
+            CniOperation::GarbageCollect {
                 configuration: name,
                 valid,
             }
         }
-        "STATUS" => Operation::Status {
-            network: call.input::<Configuration>()?.network.unwrap_or(name),
+        "STATUS" => CniOperation::Status {
+            network: call.parse_input::<NetConf>()?.network.unwrap_or(name),
         },
-        other => return Err(wrong(format!("unknown CNI_COMMAND {other}"))),
+        other => return Err(invalid_request(format!("unknown CNI_COMMAND {other}"))),
     })
 }
 
-fn variable<'a>(call: &'a PluginCall, name: &str) -> Result<&'a str, ApiError> {
+fn required_env<'a>(call: &'a PluginCall, name: &str) -> Result<&'a str, ApiError> {
     let value = call.environment.get(name).filter(|value| !value.is_empty());
     value
         .map(String::as_str)
-        .ok_or_else(|| wrong(format!("{name} is missing")))
+        .ok_or_else(|| invalid_request(format!("{name} is missing")))
 }
 
-fn add(call: &PluginCall, attachment: Attachment) -> Result<Add, ApiError> {
-    let configuration: Configuration = call.input()?;
+fn parse_add(call: &PluginCall, attachment: Attachment) -> Result<AddRequest, ApiError> {
+    let configuration: NetConf = call.parse_input()?;
     let runtime = configuration.runtime_config.unwrap_or_default();
-    let arguments = variable(call, "CNI_ARGS").unwrap_or_default().split(';');
+    let arguments = required_env(call, "CNI_ARGS")
+        .unwrap_or_default()
+        .split(';');
     let arguments: BTreeMap<_, _> = arguments.filter_map(|pair| pair.split_once('=')).collect();
     let named = arguments
         .get("IP")
@@ -152,11 +157,11 @@ fn add(call: &PluginCall, attachment: Attachment) -> Result<Add, ApiError> {
         .get("MAC")
         .map(|mac| mac.parse())
         .transpose()
-        .map_err(wrong)?;
+        .map_err(invalid_request)?;
     let ports = runtime.port_mappings.iter().flatten();
-    Ok(Add {
+    Ok(AddRequest {
         attachment,
-        netns: variable(call, "CNI_NETNS")?.to_owned(),
+        netns: required_env(call, "CNI_NETNS")?.to_owned(),
         name: arguments
             .get("K8S_POD_NAME")
             .copied()
@@ -170,15 +175,15 @@ fn add(call: &PluginCall, attachment: Attachment) -> Result<Add, ApiError> {
             None => Vec::new(),
         },
         network: configuration.network.unwrap_or(configuration.name),
-        addresses: addresses.map(address).collect::<Result<_, _>>()?,
+        addresses: addresses.map(parse_address).collect::<Result<_, _>>()?,
         mac: runtime.mac.or(mac),
         ports: ports
-            .map(|it| port(&it.address, it.host, it.container, &it.protocol))
+            .map(|it| parse_published_port(&it.address, it.host, it.container, &it.protocol))
             .collect::<Result<_, _>>()?,
         namespace: arguments.get("K8S_POD_NAMESPACE").map(|it| it.to_string()),
         holds_ports: arguments.contains_key("K8S_POD_NAME")
             && !arguments.contains_key("K8S_POD_NAMESPACE"),
-        dialect: Dialect::Cni(Outcome {
+        protocol: PluginProtocol::Cni(CniResult {
             cni_version: configuration.cni_version,
             ..configuration.prev_result.unwrap_or_default()
         }),
@@ -186,42 +191,42 @@ fn add(call: &PluginCall, attachment: Attachment) -> Result<Add, ApiError> {
 }
 
 /// With a prefix length or without.
-fn address(text: &str) -> Result<IpAddr, ApiError> {
+fn parse_address(text: &str) -> Result<IpAddr, ApiError> {
     text.split_once('/')
         .map_or(text, |(address, _)| address)
         .parse()
-        .map_err(wrong)
+        .map_err(invalid_request)
 }
 
-pub(super) fn output(mut outcome: Outcome, add: &Add, added: &Added) -> Value {
+pub(super) fn build_result(mut result: CniResult, add: &AddRequest, added: &AddResult) -> Value {
     let inside = json!({"name": add.attachment.interface, "mac": added.mac, "mtu": added.mtu, "sandbox": add.netns});
-    outcome
+    result
         .interfaces
         .extend([json!({"name": added.host_device}), inside]);
     for (address, gateway) in &added.addresses {
-        let (version, anywhere) = if address.addr().is_ipv4() {
+        let (version, default_route) = if address.addr().is_ipv4() {
             ("4", "0.0.0.0/0")
         } else {
             ("6", "::/0")
         };
-        let mut ip = json!({"address": address, "interface": outcome.interfaces.len() - 1});
-        if outcome.cni_version.starts_with("0.") {
+        let mut ip = json!({"address": address, "interface": result.interfaces.len() - 1});
+        if result.cni_version.starts_with("0.") {
             ip["version"] = json!(version);
         }
         if let Some(gateway) = gateway {
             ip["gateway"] = json!(gateway);
-            outcome.routes.extend(
+            result.routes.extend(
                 added
                     .has_default_route
-                    .then(|| json!({"dst": anywhere, "gw": gateway})),
+                    .then(|| json!({"dst": default_route, "gw": gateway})),
             );
         }
-        outcome.ips.push(ip);
+        result.ips.push(ip);
     }
-    outcome.dns.extend(
+    result.dns.extend(
         added
             .resolver
             .map(|resolver| ("nameservers".into(), json!([resolver]))),
     );
-    json!(outcome)
+    json!(result)
 }

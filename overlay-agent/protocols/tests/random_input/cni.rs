@@ -1,7 +1,7 @@
 //! Fuzz targets for CNI and netavark plugin calls, and for port specifications.
 
 use overlay_core::address::{port::PublishedPort, service_port::ServicePort};
-use overlay_protocols::cni::{Operation, PluginCall};
+use overlay_protocols::cni::{CniOperation, PluginCall};
 
 /// Parses a plugin call. The first line is the command, the second is `CNI_ARGS`, and the rest is standard input.
 pub fn call(bytes: &[u8]) -> bool {
@@ -25,8 +25,8 @@ pub fn call(bytes: &[u8]) -> bool {
         input: input.into(),
     };
     let accepted = call.operation().and_then(|operation| match operation {
-        Operation::Add(add) => add
-            .request(|_| true)
+        CniOperation::Add(add) => add
+            .to_attach_request(|_| true)
             .map(|request| assert!(request.name.len() < 64)),
         _ => Ok(()),
     });

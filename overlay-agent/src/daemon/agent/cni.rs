@@ -8,7 +8,9 @@ use overlay_core::{
     dataplane::{desired::LocalEndpoint, endpoint_name::host_device_name},
     network::connectivity::ConnectivityOptions,
 };
-use overlay_protocols::cni::{Add, Added, Attachment, Operation, PluginAnswer, PluginCall};
+use overlay_protocols::cni::{
+    AddRequest, AddResult, Attachment, CniOperation, PluginAnswer, PluginCall,
+};
 
 use super::{
     current_node::{CurrentNode, HostState},
@@ -58,7 +60,7 @@ impl CniHandler {
         if matches!(
             (&operation, self.current.state()),
             (
-                Operation::Delete(_) | Operation::Collect { .. },
+                CniOperation::Delete(_) | CniOperation::GarbageCollect { .. },
                 HostState::None
             )
         ) {
@@ -69,10 +71,12 @@ impl CniHandler {
         self.catch_up(&running).await;
         let mut output = None;
         match operation {
-            Operation::Add(add) => output = Some(add.output(&self.add(&running, &add).await?)),
-            Operation::Delete(attachment) => self.remove(&running, |it| *it == attachment).await?,
-            Operation::Check(attachment, known) => check(&running, &attachment, &known).await?,
-            Operation::Collect {
+            CniOperation::Add(add) => output = Some(add.output(&self.add(&running, &add).await?)),
+            CniOperation::Delete(attachment) => {
+                self.remove(&running, |it| *it == attachment).await?
+            }
+            CniOperation::Check(attachment, known) => check(&running, &attachment, &known).await?,
+            CniOperation::GarbageCollect {
                 configuration,
                 valid,
             } => {
@@ -81,7 +85,7 @@ impl CniHandler {
                 })
                 .await?;
             }
-            Operation::Status { network } => {
+            CniOperation::Status { network } => {
                 lookup::vni(&running, &network)?;
                 if !self.current.takes_endpoints() {
                     return Err(ApiError::new(
@@ -95,7 +99,7 @@ impl CniHandler {
         Ok(PluginAnswer { output })
     }
 
-    async fn add(&self, running: &Arc<Node>, add: &Add) -> Result<Added, ApiError> {
+    async fn add(&self, running: &Arc<Node>, add: &AddRequest) -> Result<AddResult, ApiError> {
         let vni = lookup::vni(running, &add.network)?;
         self.remove(running, |it| *it == add.attachment).await?;
         let is_taken = |name: &str| {
@@ -106,14 +110,14 @@ impl CniHandler {
                     .any(|it| it.vni == vni && it.name == name)
             })
         };
-        let request = add.request(is_taken)?;
+        let request = add.to_attach_request(is_taken)?;
         exposed::check_ports(running, &request.exposed.ports, add.holds_ports)?;
         let name = request.name.clone();
         let endpoint = match self.endpoints.attach_container(running, request).await {
             // Two of one name start together.
             Err(_) if is_taken(&name) => {
                 self.endpoints
-                    .attach_container(running, add.request(is_taken)?)
+                    .attach_container(running, add.to_attach_request(is_taken)?)
                     .await?
             }
             attached => attached?,
@@ -125,7 +129,7 @@ impl CniHandler {
         added
     }
 
-    async fn added(&self, running: &Node, endpoint: &Endpoint) -> Result<Added, ApiError> {
+    async fn added(&self, running: &Node, endpoint: &Endpoint) -> Result<AddResult, ApiError> {
         if let Some(problem) = &endpoint.problem {
             return Err(ApiError::conflict(problem));
         }
@@ -145,7 +149,7 @@ impl CniHandler {
         let device = links::get(&handle, &host_device)
             .await
             .map_err(|error| errors::host(&error))?;
-        Ok(Added {
+        Ok(AddResult {
             host_device,
             mac: endpoint.mac,
             mtu: device.mtu,
@@ -184,7 +188,7 @@ impl CniHandler {
             let call = fs::read(&path)
                 .ok()
                 .and_then(|text| serde_json::from_slice::<PluginCall>(&text).ok());
-            if let Some(Ok(Operation::Delete(attachment))) = call.map(|call| call.operation())
+            if let Some(Ok(CniOperation::Delete(attachment))) = call.map(|call| call.operation())
                 && let Err(error) = self.remove(running, |it| *it == attachment).await
             {
                 tracing::warn!(%error, "failed to detach a container that has exited");
@@ -207,7 +211,7 @@ impl CniHandler {
 fn find(running: &Node, is_meant: impl Fn(&Attachment) -> bool) -> Vec<LocalEndpoint> {
     running.look(|member| {
         let all = member.endpoints().iter();
-        all.filter(|it| Attachment::of(it).is_some_and(|it| is_meant(&it)))
+        all.filter(|it| Attachment::from_endpoint(it).is_some_and(|it| is_meant(&it)))
             .cloned()
             .collect()
     })

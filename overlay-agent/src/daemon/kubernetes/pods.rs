@@ -119,9 +119,9 @@ impl Door {
                 let namespace = namespaces.look(|all| all.get(&of_namespace).cloned())?;
                 pods.look(|all| {
                     let ((of, pod), found) = all.range(name.clone()..).next()?;
-                    let is_it = (of, labels::shortened(pod)) == (&name.0, &name.1);
+                    let is_it = (of, labels::truncate_pod_name(pod)) == (&name.0, &name.1);
                     let namespace = namespace.unwrap_or_default();
-                    is_it.then(|| labels::of_endpoint(present, found, &namespace))
+                    is_it.then(|| labels::desired_endpoint_labels(present, found, &namespace))
                 })?
             });
             if let Some(wanted) = wanted.filter(|wanted| wanted != present) {
