@@ -6,7 +6,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use overlay_core::address::family::Family;
 
 use super::{
-    config::{self, Config, DEFAULT_PATH, remedy},
+    config::{self, Config, DEFAULT_PATH, reload_remedy},
     integration::{self, HelperPod, Integration},
     logging::Logging,
     restore_routes,
@@ -153,7 +153,7 @@ fn check(config: &Config) -> ExitCode {
         }
         return ExitCode::from(INPUT);
     }
-    for (setting, when) in config.for_new_nodes() {
+    for (setting, when) in config.join_only_settings() {
         eprintln!("overlay-agent: `{setting}`: {when}");
     }
     match toml::to_string(config) {
@@ -228,14 +228,14 @@ impl Configured {
             }
         };
         let reloaded = self.config.reload(&next);
-        for setting in &reloaded.kept {
+        for setting in &reloaded.ignored {
             tracing::warn!(
                 "`{setting}` has changed in {}: {}",
                 self.path().display(),
-                remedy(setting)
+                reload_remedy(setting)
             );
         }
-        for setting in &reloaded.taken {
+        for setting in &reloaded.applied {
             tracing::info!(
                 "applied the new value of `{setting}` from {}",
                 self.path().display()
@@ -243,7 +243,7 @@ impl Configured {
         }
         self.config = reloaded.config;
         self.logging.set_level(&self.config.log.level);
-        !reloaded.taken.is_empty()
+        !reloaded.applied.is_empty()
     }
 
     fn path(&self) -> &std::path::Path {

@@ -14,7 +14,7 @@ use crate::{
 pub const DEFAULT_PATH: &str = "/etc/overlay/overlay-agent.toml";
 const CONFIGURATION: Content = Content {
     name: "agent configuration file",
-    most: MAX_BYTES as u64,
+    most: MAX_CONFIG_BYTES as u64,
 };
 
 /// Why there is no configuration.
@@ -60,7 +60,7 @@ pub fn directories(config: &Config) -> Directories {
 /// Settings that make sense and cannot work on this host. An agent starts with them, because a node
 /// may be running that does not need them.
 pub fn faults(config: &Config) -> Vec<String> {
-    let mut faults = config.faults();
+    let mut faults = config.unusable_settings();
     let group = config.api.group.as_str();
     if config.api.group != GroupName::default() && !is_group(group) {
         faults.push(format!(
@@ -95,12 +95,12 @@ mod tests {
     fn huge_file_and_directory_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("agent.toml");
-        std::fs::write(&path, "#".repeat(MAX_BYTES + 1)).unwrap();
+        std::fs::write(&path, "#".repeat(MAX_CONFIG_BYTES + 1)).unwrap();
         assert!(matches!(
             load(Some(&path)),
             Err(LoadError::File(TextFileError::TooLong { .. }))
         ));
-        std::fs::write(&path, "#".repeat(MAX_BYTES)).unwrap();
+        std::fs::write(&path, "#".repeat(MAX_CONFIG_BYTES)).unwrap();
         assert_eq!(load(Some(&path)).unwrap(), Config::default());
         assert!(matches!(
             load(Some(directory.path())),

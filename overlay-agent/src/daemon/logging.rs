@@ -17,7 +17,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use super::config::{Level, Log, LogFormat};
+use super::config::{Log, LogFormat, LogLevel};
 use crate::log_layer::Visible;
 
 /// Why there is no log.
@@ -64,7 +64,7 @@ impl Logging {
         (Self { level }, layer)
     }
 
-    pub fn set_level(&self, level: &Level) {
+    pub fn set_level(&self, level: &LogLevel) {
         if self.level.reload(targets(level)).is_err() {
             tracing::error!("failed to change the log level, because logging has shut down");
         }
@@ -72,7 +72,7 @@ impl Logging {
 }
 
 /// What is asked for, without what a library warns of that needs nobody: an answer that came after its question was given up.
-fn targets(level: &Level) -> Targets {
+fn targets(level: &LogLevel) -> Targets {
     const LIBRARY: &str = "netlink_proto";
     let targets = level.targets().clone();
     match targets.iter().any(|(target, _)| target == LIBRARY) {

@@ -27,8 +27,8 @@ use serde::{Deserialize, Serialize};
 use toml::Value;
 
 pub use self::{
-    reload::{RELOADABLE, Reloaded, remedy},
-    values::{AbsolutePath, GroupName, Level, MetricsAddress, NoValue, Port, Upstream},
+    reload::{RELOADABLE, ReloadResult, reload_remedy},
+    values::{AbsolutePath, ConfigValueError, GroupName, LogLevel, MetricsAddress, Port, Upstream},
 };
 pub use overlay_core::cluster::DEFAULT_PORT;
 
@@ -41,14 +41,14 @@ pub const DEFAULT_STATE_DIR: &str = "/var/lib/overlay";
 pub const DEFAULT_RUN_DIR: &str = "/run/overlay";
 
 /// Length of the longest file.
-pub const MAX_BYTES: usize = 1 << 20;
+pub const MAX_CONFIG_BYTES: usize = 1 << 20;
 /// The most entries of a hash map in the kernel, whose buckets take 16 bytes of at most 4 GiB.
-const MAX_ENTRIES: i64 = 1 << 28;
+const MAX_MAP_ENTRIES: i64 = 1 << 28;
 
 /// Why a text is no configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("{}, line {line}{}: {message}", path.display(), of_setting(setting))]
+    #[error("{}, line {line}{}: {message}", path.display(), setting_suffix(setting))]
     Syntax {
         path: PathBuf,
         line: usize,
@@ -65,7 +65,7 @@ pub enum ConfigError {
     HostName(String),
 }
 
-fn of_setting(setting: &Option<String>) -> String {
+fn setting_suffix(setting: &Option<String>) -> String {
     setting
         .as_ref()
         .map(|setting| format!(", `{setting}`"))
@@ -124,9 +124,9 @@ pub struct DirectoryPaths {
 impl Default for DirectoryPaths {
     fn default() -> Self {
         Self {
-            state: AbsolutePath::known(DEFAULT_STATE_DIR),
-            run: AbsolutePath::known(DEFAULT_RUN_DIR),
-            pins: AbsolutePath::known(DEFAULT_PIN_ROOT),
+            state: AbsolutePath::from_static(DEFAULT_STATE_DIR),
+            run: AbsolutePath::from_static(DEFAULT_RUN_DIR),
+            pins: AbsolutePath::from_static(DEFAULT_PIN_ROOT),
         }
     }
 }
@@ -143,7 +143,7 @@ pub struct Api {
 impl Default for Api {
     fn default() -> Self {
         Self {
-            socket: AbsolutePath::known("/run/overlay/agent.sock"),
+            socket: AbsolutePath::from_static("/run/overlay/agent.sock"),
             group: GroupName::default(),
         }
     }
@@ -154,7 +154,7 @@ impl Default for Api {
 #[serde(deny_unknown_fields, default)]
 pub struct Log {
     pub format: LogFormat,
-    pub level: Level,
+    pub level: LogLevel,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -230,8 +230,8 @@ impl Default for Docker {
     fn default() -> Self {
         Self {
             enabled: true,
-            engine: AbsolutePath::known("/run/docker.sock"),
-            plugins: AbsolutePath::known("/run/docker/plugins"),
+            engine: AbsolutePath::from_static("/run/docker.sock"),
+            plugins: AbsolutePath::from_static("/run/docker/plugins"),
         }
     }
 }
@@ -285,8 +285,9 @@ impl Dns {
 impl Config {
     /// `path` is for errors.
     pub fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let config: Self = toml::from_str(text).map_err(|error| syntax(path, text, &error))?;
-        config.contradiction().map_or(Ok(config), |message| {
+        let config: Self =
+            toml::from_str(text).map_err(|error| syntax_error(path, text, &error))?;
+        config.find_conflict().map_or(Ok(config), |message| {
             Err(ConfigError::Contradiction {
                 path: path.to_owned(),
                 message,
@@ -295,7 +296,7 @@ impl Config {
     }
 
     /// What no single setting can tell.
-    fn contradiction(&self) -> Option<String> {
+    fn find_conflict(&self) -> Option<String> {
         let DirectoryPaths { state, run, pins } = &self.directories;
         for (a, first, b, second) in [
             ("state", state, "run", run),
@@ -334,39 +335,39 @@ impl Config {
     }
 
     /// Settings that make sense and cannot work on any host.
-    pub fn faults(&self) -> Vec<String> {
-        let mut faults = Vec::new();
+    pub fn unusable_settings(&self) -> Vec<String> {
+        let mut problems = Vec::new();
         let vxlan = desired::DataPlaneSettings::default().port;
         if self.control.port.get() == vxlan {
-            faults.push(format!(
+            problems.push(format!(
                 "`control.port` is {vxlan}, which is the VXLAN port: choose another port"
             ));
         }
-        let largest = |(name, _): &(String, Value)| name.starts_with("data_plane.map_sizes");
-        for (name, size) in self.settings().into_iter().filter(largest) {
-            if size.as_integer().is_some_and(|size| size > MAX_ENTRIES) {
-                faults.push(format!(
-                    "`{name}` is {size}, but the kernel limits a BPF map to {MAX_ENTRIES} entries"
+        let is_map_size = |(name, _): &(String, Value)| name.starts_with("data_plane.map_sizes");
+        for (name, size) in self.settings().into_iter().filter(is_map_size) {
+            if size.as_integer().is_some_and(|size| size > MAX_MAP_ENTRIES) {
+                problems.push(format!(
+                    "`{name}` is {size}, but the kernel limits a BPF map to {MAX_MAP_ENTRIES} entries"
                 ));
             }
         }
-        faults
+        problems
     }
 
     /// The settings that differ from their defaults and count when a node joins or makes a cluster, and
     /// how a node gets them that is in one.
-    pub fn for_new_nodes(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+    pub fn join_only_settings(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let port = self.control.port != Port::DEFAULT;
         let both = [("name", self.name.is_some()), ("control.port", port)];
         let set = both.into_iter().filter(|(_, is_set)| *is_set);
-        set.map(|(name, _)| (name, remedy(name)))
+        set.map(|(name, _)| (name, reload_remedy(name)))
     }
 
     /// The name set, else the first label of the host name.
     pub fn node_name(&self, host: &str) -> Result<NodeName, ConfigError> {
         match &self.name {
             Some(name) => Ok(name.clone()),
-            None => of_host_name(host),
+            None => node_name_from_hostname(host),
         }
     }
 
@@ -390,12 +391,12 @@ impl Config {
     }
 }
 
-fn of_host_name(host: &str) -> Result<NodeName, ConfigError> {
+fn node_name_from_hostname(host: &str) -> Result<NodeName, ConfigError> {
     let label = host.split('.').next().unwrap_or(host);
     NodeName::new(label.to_ascii_lowercase()).map_err(|_| ConfigError::HostName(host.to_owned()))
 }
 
-fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
+fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
     let at = error.span().map_or(0, |span| span.start.min(text.len()));
     let before = &text.as_bytes()[..at];
     let number = before.iter().filter(|&&byte| byte == b'\n').count();

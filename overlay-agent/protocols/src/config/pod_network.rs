@@ -11,10 +11,10 @@ use overlay_core::{
 use super::Kubernetes;
 use crate::api::network::{Network, NetworkCreate, SubnetSpec};
 
-pub const NAME: &str = "pods";
+pub const POD_NETWORK_NAME: &str = "pods";
 
 /// Where nobody names any: what most guides give to `kubeadm init`.
-const USUAL: [IpNet; 2] = [
+const DEFAULT_POD_SUBNETS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 244, 0, 0)), 16),
     IpNet::new_assert(
         IpAddr::V6(Ipv6Addr::new(0xfd00, 0x10, 0x244, 0, 0, 0, 0, 0)),
@@ -22,7 +22,7 @@ const USUAL: [IpNet; 2] = [
     ),
 ];
 
-const WAYS: ConnectivityOptions = ConnectivityOptions {
+const POD_CONNECTIVITY: ConnectivityOptions = ConnectivityOptions {
     egress: Some(true),
     internal: false,
     gateway: true,
@@ -30,18 +30,18 @@ const WAYS: ConnectivityOptions = ConnectivityOptions {
 };
 
 /// `of_proxy` is what kube-proxy takes for the pods' subnets. `families` are those that the cluster has.
-pub fn request(
+pub fn create_request(
     settings: &Kubernetes,
-    of_proxy: &[IpNet],
+    proxy_subnets: &[IpNet],
     families: &[IpAddr],
 ) -> Result<NetworkCreate, NameError> {
     let has_family = |subnet: &IpNet| {
         let mut all = families.iter();
         all.any(|address| address.is_ipv4() == subnet.addr().is_ipv4())
     };
-    let subnets = match (&settings.subnets[..], of_proxy) {
-        ([], []) => USUAL.into_iter().filter(has_family).collect(),
-        ([], named) | (named, _) => named.to_vec(),
+    let subnets = match (&settings.subnets[..], proxy_subnets) {
+        ([], []) => DEFAULT_POD_SUBNETS.into_iter().filter(has_family).collect(),
+        ([], configured) | (configured, _) => configured.to_vec(),
     };
     let subnets = subnets.into_iter().map(|subnet| SubnetSpec {
         subnet,
@@ -50,7 +50,7 @@ pub fn request(
         block_prefix: None,
     });
     Ok(NetworkCreate {
-        name: NetworkName::new(NAME)?,
+        name: NetworkName::new(POD_NETWORK_NAME)?,
         vni: None,
         encrypted: settings.encrypted,
         attachable: false,
@@ -58,12 +58,12 @@ pub fn request(
         mtu: None,
         subnets: subnets.collect(),
         rules: Vec::new(),
-        labels: WAYS.add_to_labels(Labels::default())?,
+        labels: POD_CONNECTIVITY.add_to_labels(Labels::default())?,
     })
 }
 
 /// How the network that is there differs from the settings.
-pub fn difference(settings: &Kubernetes, network: &Network) -> Option<&'static str> {
+pub fn settings_mismatch(settings: &Kubernetes, network: &Network) -> Option<&'static str> {
     let has = |subnet: &IpNet| network.subnets.iter().any(|it| it.subnet == *subnet);
     match (settings.encrypted, network.encrypted) {
         (true, false) => Some("is not encrypted, but `kubernetes.encrypted` is true"),
@@ -71,7 +71,7 @@ pub fn difference(settings: &Kubernetes, network: &Network) -> Option<&'static s
         _ if !settings.subnets.iter().all(has) => {
             Some("is missing one of the subnets in `kubernetes.subnets`")
         }
-        _ if ConnectivityOptions::from_labels(&network.labels) != WAYS => {
+        _ if ConnectivityOptions::from_labels(&network.labels) != POD_CONNECTIVITY => {
             Some("was created without `--opt egress` or without `--opt dns=false`")
         }
         _ => None,
@@ -83,21 +83,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnets_are_those_of_the_settings_or_of_kube_proxy_or_the_usual_ones() {
-        let chosen = |set: &[IpNet], of_proxy: &[IpNet], families: &[&str]| {
+    fn subnets_come_from_settings_then_kube_proxy_then_defaults() {
+        let chosen = |set: &[IpNet], proxy_subnets: &[IpNet], families: &[&str]| {
             let settings = Kubernetes {
                 subnets: set.to_vec(),
                 ..Kubernetes::default()
             };
             let families: Vec<_> = families.iter().map(|it| it.parse().unwrap()).collect();
-            let request = request(&settings, of_proxy, &families).unwrap();
+            let request = create_request(&settings, proxy_subnets, &families).unwrap();
             assert!(request.encrypted);
             Vec::from_iter(request.subnets.iter().map(|it| it.subnet))
         };
         let [a, b]: [IpNet; 2] = ["10.1.0.0/16", "10.2.0.0/16"].map(|it| it.parse().unwrap());
         assert_eq!(chosen(&[a], &[b], &["::1"]), [a]);
         assert_eq!(chosen(&[], &[b], &["::1"]), [b]);
-        assert_eq!(chosen(&[], &[], &["::1"]), USUAL[1..]);
-        assert_eq!(chosen(&[], &[], &["::1", "192.0.2.1"]), USUAL);
+        assert_eq!(chosen(&[], &[], &["::1"]), DEFAULT_POD_SUBNETS[1..]);
+        assert_eq!(chosen(&[], &[], &["::1", "192.0.2.1"]), DEFAULT_POD_SUBNETS);
     }
 }

@@ -16,17 +16,17 @@ pub const RELOADABLE: [&str; 4] = [
 
 /// What became of a configuration that was read again.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reloaded {
+pub struct ReloadResult {
     /// In force from now on.
     pub config: Config,
     /// Settings that changed and are taken over.
-    pub taken: Vec<String>,
+    pub applied: Vec<String>,
     /// Settings that changed and stay as they were.
-    pub kept: Vec<String>,
+    pub ignored: Vec<String>,
 }
 
 /// How a changed setting that a running daemon keeps comes into force.
-pub fn remedy(setting: &str) -> &'static str {
+pub fn reload_remedy(setting: &str) -> &'static str {
     match setting {
         "name" => {
             "this setting applies only when a node joins; rename this node with `overlay node \
@@ -46,24 +46,24 @@ pub fn remedy(setting: &str) -> &'static str {
 
 impl Config {
     /// This configuration with those settings of `next` that a running daemon takes over.
-    pub fn reload(&self, next: &Self) -> Reloaded {
-        let (ours, theirs) = (self.settings(), next.settings());
-        let names = ours
+    pub fn reload(&self, next: &Self) -> ReloadResult {
+        let (old, new) = (self.settings(), next.settings());
+        let names = old
             .keys()
-            .chain(theirs.keys().filter(|name| !ours.contains_key(*name)));
+            .chain(new.keys().filter(|name| !old.contains_key(*name)));
         let changed = names
-            .filter(|name| ours.get(*name) != theirs.get(*name))
+            .filter(|name| old.get(*name) != new.get(*name))
             .cloned();
-        let (taken, kept) = changed.partition(|name| RELOADABLE.contains(&name.as_str()));
+        let (applied, ignored) = changed.partition(|name| RELOADABLE.contains(&name.as_str()));
         let mut config = self.clone();
         config.data_plane.event_sample = next.data_plane.event_sample;
         config.data_plane.xdp = next.data_plane.xdp;
         config.dns.upstream.clone_from(&next.dns.upstream);
         config.log.level = next.log.level.clone();
-        Reloaded {
+        ReloadResult {
             config,
-            taken,
-            kept,
+            applied,
+            ignored,
         }
     }
 

@@ -8,12 +8,12 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
     Config::parse(Path::new("agent.toml"), text)
 }
 
-fn refusal(text: &str) -> String {
+fn parse_error(text: &str) -> String {
     parse(text).unwrap_err().to_string()
 }
 
 /// The example with its commented settings in force.
-fn uncommented() -> String {
+fn uncommented_example() -> String {
     let setting = |line: &str| {
         let rest = line.strip_prefix('#')?;
         let key = rest.split(" = ").next()?;
@@ -28,14 +28,14 @@ fn uncommented() -> String {
 }
 
 #[test]
-fn example_as_it_stands_is_the_defaults() {
+fn example_file_equals_the_defaults() {
     assert_eq!(parse(EXAMPLE).unwrap(), Config::default());
     assert_eq!(parse("").unwrap(), Config::default());
 }
 
 #[test]
 fn example_shows_every_setting_with_its_default() {
-    let shown = parse(&uncommented()).unwrap();
+    let shown = parse(&uncommented_example()).unwrap();
     let name = shown.name.clone().expect("the example shows `name`");
     let metrics = shown.metrics.clone();
     assert!(metrics.listen.is_some(), "the example shows where");
@@ -45,7 +45,7 @@ fn example_shows_every_setting_with_its_default() {
         ..Config::default()
     };
     assert_eq!(shown, expected);
-    let text = uncommented();
+    let text = uncommented_example();
     let table: toml::Table = text.parse().unwrap();
     for setting in expected.settings().keys() {
         let value = setting
@@ -58,7 +58,7 @@ fn example_shows_every_setting_with_its_default() {
 }
 
 #[test]
-fn example_says_which_settings_a_reload_takes_over() {
+fn example_marks_the_reloadable_settings() {
     let mut marked = BTreeSet::new();
     let mut section = String::new();
     let mut reload = false;
@@ -81,7 +81,7 @@ fn example_says_which_settings_a_reload_takes_over() {
 }
 
 #[test]
-fn reload_takes_over_what_it_says_and_names_the_rest() {
+fn reload_applies_reloadable_settings_and_lists_the_rest() {
     let config = parse("").unwrap();
     let next = parse(
         "name = \"other\"\n[log]\nlevel = \"debug\"\nformat = \"json\"\n[control]\nport = 1\n\
@@ -90,8 +90,8 @@ fn reload_takes_over_what_it_says_and_names_the_rest() {
     )
     .unwrap();
     let reloaded = config.reload(&next);
-    assert_eq!(reloaded.taken, RELOADABLE);
-    let kept = [
+    assert_eq!(reloaded.applied, RELOADABLE);
+    let ignored = [
         "control.port",
         "data_plane.map_sizes.peers",
         "dns.enabled",
@@ -99,46 +99,46 @@ fn reload_takes_over_what_it_says_and_names_the_rest() {
         "name",
     ];
     assert_eq!(
-        reloaded.kept.iter().collect::<BTreeSet<_>>(),
-        kept.map(str::to_owned).iter().collect()
+        reloaded.ignored.iter().collect::<BTreeSet<_>>(),
+        ignored.map(str::to_owned).iter().collect()
     );
     // What is in force differs from what was by exactly what was taken over.
     let again = config.reload(&reloaded.config);
-    assert_eq!(again.taken, RELOADABLE);
-    assert!(again.kept.is_empty(), "{again:?}");
-    assert_eq!(reloaded.config.reload(&next).taken, Vec::<String>::new());
+    assert_eq!(again.applied, RELOADABLE);
+    assert!(again.ignored.is_empty(), "{again:?}");
+    assert_eq!(reloaded.config.reload(&next).applied, Vec::<String>::new());
 }
 
 #[test]
 fn unchanged_file_changes_nothing() {
-    let config = parse(&uncommented()).unwrap();
+    let config = parse(&uncommented_example()).unwrap();
     let reloaded = config.reload(&config);
     assert_eq!(reloaded.config, config);
-    assert!(reloaded.taken.is_empty() && reloaded.kept.is_empty());
+    assert!(reloaded.applied.is_empty() && reloaded.ignored.is_empty());
 }
 
 #[test]
-fn error_names_the_line_and_the_setting_and_what_to_write() {
+fn error_includes_line_setting_and_remedy() {
     let text = "[log]\nlevel = \"info\"\n\n[control]\nport = 0\n";
-    let said = refusal(text);
-    assert!(said.contains("agent.toml, line 5, `port`"), "{said}");
-    assert!(said.contains("use 1 to 65535"), "{said}");
+    let message = parse_error(text);
+    assert!(message.contains("agent.toml, line 5, `port`"), "{message}");
+    assert!(message.contains("use 1 to 65535"), "{message}");
 }
 
 #[test]
-fn unknown_setting_is_refused_with_those_that_there_are() {
-    let said = refusal("[api]\nsokcet = \"/x\"\n");
-    assert!(said.contains("line 2"), "{said}");
+fn unknown_setting_error_lists_valid_settings() {
+    let message = parse_error("[api]\nsokcet = \"/x\"\n");
+    assert!(message.contains("line 2"), "{message}");
     assert!(
-        said.contains("`sokcet`") && said.contains("`socket`"),
-        "{said}"
+        message.contains("`sokcet`") && message.contains("`socket`"),
+        "{message}"
     );
-    assert!(refusal("[rotation]\n").contains("rotation"));
+    assert!(parse_error("[rotation]\n").contains("rotation"));
 }
 
 #[test]
-fn values_of_another_form_are_refused() {
-    for (text, says) in [
+fn malformed_values_are_rejected() {
+    for (text, expected) in [
         ("name = \"Node_1\"", "not a valid node name"),
         (
             "[directories]\nstate = \"var\"",
@@ -189,11 +189,11 @@ fn values_of_another_form_are_refused() {
         ),
         ("[metrics]\nport = 7791", "`listen`"),
     ] {
-        let said = refusal(text);
-        assert!(said.contains(says), "{text}: {said}");
+        let message = parse_error(text);
+        assert!(message.contains(expected), "{text}: {message}");
     }
     let many = format!("[dns]\nupstream = [{}]", "\"192.0.2.1\",".repeat(9));
-    assert!(refusal(&many).contains("remove some"));
+    assert!(parse_error(&many).contains("remove some"));
 }
 
 #[test]
@@ -214,23 +214,25 @@ fn resolvers_are_read_with_and_without_port() {
 }
 
 #[test]
-fn host_name_without_its_domain_names_the_node() {
+fn node_name_defaults_to_short_hostname() {
     assert_eq!(
-        of_host_name("Node-1.example.com").unwrap().as_str(),
+        node_name_from_hostname("Node-1.example.com")
+            .unwrap()
+            .as_str(),
         "node-1"
     );
-    let said = of_host_name("node_1").unwrap_err().to_string();
+    let message = node_name_from_hostname("node_1").unwrap_err().to_string();
     assert!(
-        said.contains("node_1") && said.contains("set `name`"),
-        "{said}"
+        message.contains("node_1") && message.contains("set `name`"),
+        "{message}"
     );
 }
 
 #[test]
-fn what_cannot_work_is_named_and_what_is_for_new_nodes_too() {
+fn unusable_and_join_only_settings_are_reported() {
     let faults = |text: &str| {
         let config = Config::parse(Path::new("agent.toml"), text).expect("it makes sense");
-        config.faults()
+        config.unusable_settings()
     };
     assert_eq!(faults(""), [""; 0]);
     for (text, named) in [
@@ -240,15 +242,18 @@ fn what_cannot_work_is_named_and_what_is_for_new_nodes_too() {
             "`data_plane.map_sizes.sas` is 300000000",
         ),
     ] {
-        let said = faults(text);
-        assert!(said.len() == 1 && said[0].contains(named), "{said:?}");
+        let message = faults(text);
+        assert!(
+            message.len() == 1 && message[0].contains(named),
+            "{message:?}"
+        );
     }
     let config = Config::parse(
         Path::new("agent.toml"),
         "name = \"a\"\n[control]\nport = 7791",
     );
     let config = config.expect("it makes sense");
-    let for_new: Vec<_> = config.for_new_nodes().map(|(name, _)| name).collect();
+    let for_new: Vec<_> = config.join_only_settings().map(|(name, _)| name).collect();
     assert_eq!(for_new, ["name", "control.port"]);
-    assert_eq!(Config::default().for_new_nodes().count(), 0);
+    assert_eq!(Config::default().join_only_settings().count(), 0);
 }

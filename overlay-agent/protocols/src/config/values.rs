@@ -14,7 +14,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 
 /// A text that is not what a setting takes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NoValue {
+pub enum ConfigValueError {
     #[error("`{0}` is not a valid absolute path: start it with `/` and do not use `..`")]
     Path(String),
     #[error("0 is not a valid port: use 1 to 65535")]
@@ -35,7 +35,7 @@ pub enum NoValue {
     )]
     Upstream(String),
     #[error("{0} is not the address of a single resolver: specify a unicast address")]
-    NoResolver(IpAddr),
+    NotUnicast(IpAddr),
     #[error(
         "`{0}` is not a valid listen address with a port: write it as 127.0.0.1:7791, \
          [::1]:7791, or 0.0.0.0:7791 for all interfaces"
@@ -59,22 +59,22 @@ macro_rules! text {
 pub struct AbsolutePath(PathBuf);
 
 impl AbsolutePath {
-    pub(super) fn known(path: &'static str) -> Self {
+    pub(super) fn from_static(path: &'static str) -> Self {
         Self(path.into())
     }
 }
 
 impl TryFrom<String> for AbsolutePath {
-    type Error = NoValue;
+    type Error = ConfigValueError;
 
-    fn try_from(text: String) -> Result<Self, NoValue> {
+    fn try_from(text: String) -> Result<Self, ConfigValueError> {
         let path = Path::new(&text);
         let plain = path.is_absolute() && !text.contains('\0');
         if plain && path.components().all(|part| part.as_os_str() != "..") {
             // Of its parts: two ways to write a path are equal.
             Ok(Self(path.components().collect()))
         } else {
-            Err(NoValue::Path(text))
+            Err(ConfigValueError::Path(text))
         }
     }
 }
@@ -101,10 +101,10 @@ impl Port {
 }
 
 impl TryFrom<u16> for Port {
-    type Error = NoValue;
+    type Error = ConfigValueError;
 
-    fn try_from(port: u16) -> Result<Self, NoValue> {
-        NonZero::new(port).map(Self).ok_or(NoValue::Port)
+    fn try_from(port: u16) -> Result<Self, ConfigValueError> {
+        NonZero::new(port).map(Self).ok_or(ConfigValueError::Port)
     }
 }
 
@@ -132,9 +132,9 @@ impl Default for GroupName {
 }
 
 impl TryFrom<String> for GroupName {
-    type Error = NoValue;
+    type Error = ConfigValueError;
 
-    fn try_from(text: String) -> Result<Self, NoValue> {
+    fn try_from(text: String) -> Result<Self, ConfigValueError> {
         let first = |b: &u8| b.is_ascii_lowercase() || *b == b'_';
         let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"_-".contains(&b);
         let is_name = (1..=32).contains(&text.len())
@@ -142,7 +142,7 @@ impl TryFrom<String> for GroupName {
             && text.bytes().all(inner);
         match is_name {
             true => Ok(Self(text)),
-            false => Err(NoValue::Group(text)),
+            false => Err(ConfigValueError::Group(text)),
         }
     }
 }
@@ -158,68 +158,68 @@ text!(GroupName);
 /// What is logged: a level, or levels of modules.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Level {
+pub struct LogLevel {
     text: String,
     targets: Targets,
 }
 
 // `Targets` could be and is not.
-impl Eq for Level {}
+impl Eq for LogLevel {}
 
-impl Level {
+impl LogLevel {
     pub fn targets(&self) -> &Targets {
         &self.targets
     }
 }
 
-impl Default for Level {
+impl Default for LogLevel {
     fn default() -> Self {
         Self {
             text: "info".to_owned(),
-            targets: without_library(Targets::new().with_default(tracing::Level::INFO), "info"),
+            targets: silence_openraft(Targets::new().with_default(tracing::Level::INFO), "info"),
         }
     }
 }
 
-impl TryFrom<String> for Level {
-    type Error = NoValue;
+impl TryFrom<String> for LogLevel {
+    type Error = ConfigValueError;
 
-    fn try_from(text: String) -> Result<Self, NoValue> {
-        let words = |part: &str| {
+    fn try_from(text: String) -> Result<Self, ConfigValueError> {
+        let has_valid_level = |part: &str| {
             // `Targets` takes any word for a module and logs all of it.
             let level = part.rsplit_once('=').map_or(part, |(_, level)| level);
             !level.is_empty() && LevelFilter::from_str(level).is_ok()
         };
         match Targets::from_str(&text) {
-            Ok(targets) if text.split(',').all(|part| words(part.trim())) => {
-                let targets = without_library(targets, &text);
+            Ok(targets) if text.split(',').all(|part| has_valid_level(part.trim())) => {
+                let targets = silence_openraft(targets, &text);
                 Ok(Self { text, targets })
             }
-            _ => Err(NoValue::Level(text)),
+            _ => Err(ConfigValueError::Level(text)),
         }
     }
 }
 
 /// Leaves out the lines of the library under the managers' log, unless the level names it or asks for
 /// all. While a manager is away it has several for each heartbeat, and `overlay status` says it once.
-fn without_library(targets: Targets, text: &str) -> Targets {
-    const LIBRARY: &str = "openraft";
+fn silence_openraft(targets: Targets, text: &str) -> Targets {
+    const OPENRAFT_TARGET: &str = "openraft";
     let all = [tracing::Level::DEBUG, tracing::Level::TRACE].map(LevelFilter::from_level);
     match targets.default_level() {
-        Some(level) if !text.contains(LIBRARY) && !all.contains(&level) => {
-            targets.with_target(LIBRARY, LevelFilter::OFF)
+        Some(level) if !text.contains(OPENRAFT_TARGET) && !all.contains(&level) => {
+            targets.with_target(OPENRAFT_TARGET, LevelFilter::OFF)
         }
         _ => targets,
     }
 }
 
-impl fmt::Display for Level {
+impl fmt::Display for LogLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-text!(Level);
+text!(LogLevel);
 
 /// A resolver; its port is 53 if none is named.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,17 +233,17 @@ impl Upstream {
 }
 
 impl TryFrom<String> for Upstream {
-    type Error = NoValue;
+    type Error = ConfigValueError;
 
-    fn try_from(text: String) -> Result<Self, NoValue> {
+    fn try_from(text: String) -> Result<Self, ConfigValueError> {
         let address = match (text.parse::<IpAddr>(), text.parse::<SocketAddr>()) {
             (Ok(ip), _) => SocketAddr::new(ip, 53),
             (_, Ok(address)) if address.port() != 0 => address,
-            _ => return Err(NoValue::Upstream(text)),
+            _ => return Err(ConfigValueError::Upstream(text)),
         };
         match crate::dns::may_ask(address) {
             true => Ok(Self(address)),
-            false => Err(NoValue::NoResolver(address.ip())),
+            false => Err(ConfigValueError::NotUnicast(address.ip())),
         }
     }
 }
@@ -271,16 +271,16 @@ impl MetricsAddress {
 }
 
 impl TryFrom<String> for MetricsAddress {
-    type Error = NoValue;
+    type Error = ConfigValueError;
 
-    fn try_from(text: String) -> Result<Self, NoValue> {
+    fn try_from(text: String) -> Result<Self, ConfigValueError> {
         let address = text.parse::<SocketAddr>().ok();
-        let of_a_host = |address: &SocketAddr| {
+        let is_bindable = |address: &SocketAddr| {
             let ip = address.ip().to_canonical();
             address.port() != 0 && !ip.is_multicast() && ip != IpAddr::V4(Ipv4Addr::BROADCAST)
         };
-        let address = address.filter(of_a_host);
-        address.map(Self).ok_or(NoValue::Metrics(text))
+        let address = address.filter(is_bindable);
+        address.map(Self).ok_or(ConfigValueError::Metrics(text))
     }
 }
 

@@ -20,10 +20,10 @@ pub fn config(bytes: &[u8]) -> bool {
     };
     let printed = toml::to_string(&config).expect("`check-config` prints it");
     assert_eq!(parse(&printed).expect("the printed file parses"), config);
-    config.faults();
+    config.unusable_settings();
     let reloaded = Config::default().reload(&config);
     assert_eq!(
-        reloaded.taken.is_empty(),
+        reloaded.applied.is_empty(),
         reloaded.config == Config::default()
     );
     true

@@ -91,7 +91,7 @@ impl Door {
             .await?
             .and_then(objects::pod_subnets);
         let of_proxy = of_proxy.unwrap_or_default();
-        let request = pod_network::request(&self.settings, &of_proxy, &own.families)?;
+        let request = pod_network::create_request(&self.settings, &of_proxy, &own.families)?;
         let made = self.api.create_network(request).await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
             let remedy = "set different subnets in `kubernetes.subnets` in overlay.yaml";

@@ -152,7 +152,7 @@ impl Door {
 
     /// `None` until this host is a member that sees it.
     fn network(&self) -> Option<Network> {
-        self.agent.network(pod_network::NAME)
+        self.agent.network(pod_network::POD_NETWORK_NAME)
     }
 
     /// Shows in the status why something was not done, and waits for the next time.

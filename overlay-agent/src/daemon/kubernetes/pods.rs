@@ -56,7 +56,7 @@ impl Door {
 
     /// With the list kubelet finds its Node ready, so it comes last.
     async fn offer(&self, network: &Network, is_shown: &mut Option<bool>) -> Result<()> {
-        if let Some(difference) = pod_network::difference(&self.settings, network) {
+        if let Some(difference) = pod_network::settings_mismatch(&self.settings, network) {
             return Err(trouble(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NETWORK_MISMATCH,
@@ -93,7 +93,7 @@ impl Door {
         // With 1.1.0 runtimes would ask for STATUS, and the Node would not be ready while its agent is away.
         let list = json!({
             "cniVersion": "1.0.0",
-            "name": pod_network::NAME,
+            "name": pod_network::POD_NETWORK_NAME,
             "plugins": [{"type": "ovl", "socket": self.socket, "capabilities": {"portMappings": true}}],
         });
         if is_shown {
