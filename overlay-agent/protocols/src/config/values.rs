@@ -241,7 +241,7 @@ impl TryFrom<String> for Upstream {
             (_, Ok(address)) if address.port() != 0 => address,
             _ => return Err(ConfigValueError::Upstream(text)),
         };
-        match crate::dns::may_ask(address) {
+        match crate::dns::is_valid_resolver(address) {
             true => Ok(Self(address)),
             false => Err(ConfigValueError::NotUnicast(address.ip())),
         }

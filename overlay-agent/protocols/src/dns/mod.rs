@@ -6,7 +6,7 @@ pub mod upstream;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// Whether a query can be forwarded there: not to nobody, and not to a group.
-pub fn may_ask(resolver: SocketAddr) -> bool {
+pub fn is_valid_resolver(resolver: SocketAddr) -> bool {
     let ip = resolver.ip().to_canonical();
     !ip.is_unspecified()
         && !ip.is_multicast()

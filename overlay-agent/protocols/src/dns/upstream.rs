@@ -7,31 +7,34 @@ use hickory_proto::rr::Name;
 use overlay_core::text::encoding;
 use resolv_conf::ScopedIp;
 
-use super::may_ask;
+use super::is_valid_resolver;
 
 /// Where this host names its resolvers.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Resolvers at the most.
-pub const MAX: usize = 8;
+pub const MAX_RESOLVERS: usize = 8;
 /// Search domains at the most.
-const MAX_SEARCH: usize = 32;
+const MAX_SEARCH_DOMAINS: usize = 32;
 
 /// The resolvers of a resolv.conf(5), in their order; the resolver of this host if it names none. Left
 /// out is what cannot be asked: addresses with a zone, groups.
-pub fn of_resolv_conf(text: &[u8]) -> Vec<SocketAddr> {
-    let named = parse(text).nameservers;
-    if named.is_empty() {
+pub fn parse_resolvers(text: &[u8]) -> Vec<SocketAddr> {
+    let configured = parse(text).nameservers;
+    if configured.is_empty() {
         return vec![SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 53)];
     }
     let mut resolvers: Vec<SocketAddr> = Vec::new();
-    for ip in named {
+    for ip in configured {
         let ip = match ip {
             ScopedIp::V4(v4) => IpAddr::V4(v4),
             ScopedIp::V6(v6, None) => IpAddr::V6(v6),
             ScopedIp::V6(_, Some(_)) => continue,
         };
         let resolver = SocketAddr::new(ip, 53);
-        if may_ask(resolver) && !resolvers.contains(&resolver) && resolvers.len() < MAX {
+        if is_valid_resolver(resolver)
+            && !resolvers.contains(&resolver)
+            && resolvers.len() < MAX_RESOLVERS
+        {
             resolvers.push(resolver);
         }
     }
@@ -42,16 +45,16 @@ pub fn of_resolv_conf(text: &[u8]) -> Vec<SocketAddr> {
 /// libc takes the domain of the host name.
 pub fn search_domains(text: &[u8], host_name: &str) -> Vec<Name> {
     let config = parse(text);
-    let mut named: Vec<&str> = config
+    let mut configured: Vec<&str> = config
         .get_last_search_or_domain()
         .map(String::as_str)
         .collect();
-    if named.is_empty() {
-        named.extend(host_name.split_once('.').map(|(_, domain)| domain));
+    if configured.is_empty() {
+        configured.extend(host_name.split_once('.').map(|(_, domain)| domain));
     }
-    let mut domains: Vec<Name> = named
+    let mut domains: Vec<Name> = configured
         .into_iter()
-        .take(MAX_SEARCH)
+        .take(MAX_SEARCH_DOMAINS)
         .filter_map(|domain| Name::from_ascii(domain).ok())
         .filter(|domain| domain.iter().next().is_some())
         .collect();
@@ -78,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn search_domains_are_those_that_libc_takes() {
+    fn search_domains_match_libc() {
         let domains = |text: &str, host: &str| {
             let domains = search_domains(text.as_bytes(), host);
             domains.iter().map(Name::to_string).collect::<Vec<_>>()
@@ -101,43 +104,43 @@ mod tests {
     }
 
     fn resolvers(text: &str) -> Vec<String> {
-        let resolvers = of_resolv_conf(text.as_bytes());
+        let resolvers = parse_resolvers(text.as_bytes());
         resolvers.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn resolvers_are_asked_in_their_order_and_each_once() {
+    fn resolvers_keep_their_order_without_duplicates() {
         let text = "# made by hand\nsearch example.com\nnameserver 192.0.2.2\nnameserver 2001:db8::1\n\
                     nameserver 192.0.2.2\noptions ndots:1\n";
         assert_eq!(resolvers(text), ["192.0.2.2:53", "[2001:db8::1]:53"]);
     }
 
     #[test]
-    fn file_from_windows_names_the_same() {
+    fn bom_and_crlf_are_accepted() {
         let text = "\u{feff}nameserver 192.0.2.2\r\nnameserver 2001:db8::1\r\n";
         assert_eq!(resolvers(text), ["192.0.2.2:53", "[2001:db8::1]:53"]);
     }
 
     #[test]
-    fn host_without_resolvers_has_one_of_its_own() {
+    fn missing_nameserver_defaults_to_localhost() {
         for text in ["", "search example.com\n", "# nameserver 192.0.2.2\n"] {
             assert_eq!(resolvers(text), ["127.0.0.1:53"], "{text}");
         }
     }
 
     #[test]
-    fn broken_line_hides_no_other() {
+    fn malformed_lines_are_skipped() {
         let text = "nameserver\nnonsense\nnameserver 192.0.2.300\nnameserver 192.0.2.2\n\u{0}\n";
         assert_eq!(resolvers(text), ["192.0.2.2:53"]);
     }
 
     #[test]
-    fn what_cannot_be_asked_is_left_out() {
+    fn unusable_and_excess_resolvers_are_omitted() {
         let text = "nameserver 0.0.0.0\nnameserver fe80::1%eth0\nnameserver 224.0.0.1\n";
         assert_eq!(resolvers(text), Vec::<String>::new());
         let many: String = (1..20)
             .map(|n| format!("nameserver 192.0.2.{n}\n"))
             .collect();
-        assert_eq!(resolvers(&many).len(), MAX);
+        assert_eq!(resolvers(&many).len(), MAX_RESOLVERS);
     }
 }

@@ -9,8 +9,8 @@ use hickory_proto::{
 use overlay_core::dns_names::{DnsNames, DnsNamesBuilder};
 use overlay_ebpf::abi::Vni;
 use overlay_protocols::dns::{
-    answer::{MAX_UDP, Others, Query, Transport, Verdict, decide},
-    upstream::{self, of_resolv_conf, search_domains},
+    answer::{ForwardTarget, MAX_UDP_PAYLOAD, Query, QueryVerdict, Transport, handle_query},
+    upstream::{self, parse_resolvers, search_domains},
 };
 
 fn vni() -> Vni {
@@ -27,8 +27,8 @@ fn names() -> &'static DnsNames {
 static SEARCH_DOMAINS: LazyLock<Vec<Name>> =
     LazyLock::new(|| search_domains(b"search corp.example\n", "node-1"));
 
-fn host() -> Others<'static> {
-    Others::Host {
+fn host() -> ForwardTarget<'static> {
+    ForwardTarget::Host {
         search: &SEARCH_DOMAINS,
     }
 }
@@ -54,30 +54,30 @@ pub fn query(bytes: &[u8]) -> bool {
     let cases = [
         (Transport::Udp, host()),
         (Transport::Tcp, host()),
-        (Transport::Udp, Others::Engine),
+        (Transport::Udp, ForwardTarget::Docker),
     ];
     let decide_case = |(transport, others)| {
-        let verdict = decide(bytes, transport, names, &[vni()], others, 1);
+        let verdict = handle_query(bytes, transport, names, &[vni()], others, 1);
         (transport, verdict)
     };
     let accepted = cases
         .map(decide_case)
         .map(|(transport, verdict)| match verdict {
-            Verdict::Drop => false,
-            Verdict::Answer(answer) => {
-                assert!(transport == Transport::Tcp || answer.len() <= MAX_UDP);
+            QueryVerdict::Drop => false,
+            QueryVerdict::Respond(answer) => {
+                assert!(transport == Transport::Tcp || answer.len() <= MAX_UDP_PAYLOAD);
                 assert_eq!(answer[..2], bytes[..2]);
                 let message = Message::from_vec(&answer).expect("well formed");
                 assert_eq!(message.message_type, MessageType::Response);
                 true
             }
-            Verdict::Forward(query) => {
-                let outgoing = query.outgoing(1).expect("can be written");
+            QueryVerdict::Forward(query) => {
+                let outgoing = query.to_upstream_query(1).expect("can be written");
                 let outgoing = Message::from_vec(&outgoing).expect("well formed");
                 assert_eq!(outgoing.queries, [query.question().clone()]);
                 let answer = outgoing.into_response().to_vec().expect("can be written");
                 assert!(
-                    query.incoming(1, &answer).is_some(),
+                    query.relay_response(1, &answer).is_some(),
                     "the matching response was rejected"
                 );
                 true
@@ -89,7 +89,7 @@ pub fn query(bytes: &[u8]) -> bool {
 /// Handles a response from an upstream resolver. An accepted response must fit the client's size limit and have the
 /// client's query ID.
 pub fn response(bytes: &[u8]) -> bool {
-    let relayed = forwarded_query().incoming(UPSTREAM_ID, bytes);
+    let relayed = forwarded_query().relay_response(UPSTREAM_ID, bytes);
     if let Some(relayed) = &relayed {
         assert!(relayed.len() <= 512);
         assert_eq!(relayed[..2], 4711_u16.to_be_bytes());
@@ -102,8 +102,8 @@ pub fn resolv_conf(bytes: &[u8]) -> bool {
     for domain in search_domains(bytes, "node-1") {
         assert!(domain.is_fqdn() && !domain.is_root());
     }
-    let resolvers = of_resolv_conf(bytes);
-    assert!(resolvers.len() <= upstream::MAX);
+    let resolvers = parse_resolvers(bytes);
+    assert!(resolvers.len() <= upstream::MAX_RESOLVERS);
     !resolvers.is_empty()
 }
 
@@ -124,8 +124,8 @@ fn encode(message: &Message) -> Vec<u8> {
 
 fn forwarded_query() -> Query {
     let query = encode(&query_message("example.com.", RecordType::A));
-    match decide(&query, Transport::Udp, names(), &[vni()], host(), 1) {
-        Verdict::Forward(query) => query,
+    match handle_query(&query, Transport::Udp, names(), &[vni()], host(), 1) {
+        QueryVerdict::Forward(query) => query,
         other => panic!("{other:?}"),
     }
 }
@@ -137,7 +137,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     edns.set_dnssec_ok(true);
     with_edns.edns = Some(edns);
     let outgoing = forwarded_query()
-        .outgoing(UPSTREAM_ID)
+        .to_upstream_query(UPSTREAM_ID)
         .expect("can be written");
     let mut upstream_response = Message::from_vec(&outgoing)
         .expect("well formed")

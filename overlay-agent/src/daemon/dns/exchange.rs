@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::answer::{MAX_UDP, Query, Transport};
+use super::answer::{MAX_UDP_PAYLOAD, Query, Transport};
 
 /// Datagrams that are no answer, before a resolver is given up: somebody guesses.
 const MAX_WRONG: usize = 16;
@@ -45,7 +45,7 @@ impl QuerySocket {
 pub async fn ask(query: &Query, socket: QuerySocket, resolver: SocketAddr) -> io::Result<Vec<u8>> {
     let id = rand::random();
     let bytes = query
-        .outgoing(id)
+        .to_upstream_query(id)
         .ok_or_else(|| io::Error::other("failed to encode the DNS query"))?;
     match socket {
         QuerySocket::Udp(socket) => {
@@ -61,10 +61,10 @@ pub async fn ask(query: &Query, socket: QuerySocket, resolver: SocketAddr) -> io
 async fn ask_udp(query: &Query, id: u16, bytes: &[u8], socket: &UdpSocket) -> io::Result<Vec<u8>> {
     socket.send(bytes).await?;
     // One more than may come: a datagram that is cut is known.
-    let mut buffer = [0; MAX_UDP + 1];
+    let mut buffer = [0; MAX_UDP_PAYLOAD + 1];
     for _ in 0..MAX_WRONG {
         let len = socket.recv(&mut buffer).await?;
-        if let Some(answer) = query.incoming(id, &buffer[..len]) {
+        if let Some(answer) = query.relay_response(id, &buffer[..len]) {
             return Ok(answer);
         }
     }
@@ -84,7 +84,7 @@ async fn ask_tcp(
     stream.read_exact(&mut len).await?;
     let mut answer = vec![0; u16::from_be_bytes(len).into()];
     stream.read_exact(&mut answer).await?;
-    query.incoming(id, &answer).ok_or_else(|| {
+    query.relay_response(id, &answer).ok_or_else(|| {
         io::Error::other("the received message is not a valid response to the query")
     })
 }

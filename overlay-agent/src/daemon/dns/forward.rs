@@ -109,7 +109,7 @@ impl Forwarder {
         query: &Query,
         answer: impl Future<Output = Option<Vec<u8>>>,
     ) -> Option<Vec<u8>> {
-        let failure = || query.refusal(ResponseCode::ServFail);
+        let failure = || query.error_response(ResponseCode::ServFail);
         let Ok(_place) = self.places.try_acquire() else {
             tracing::warn!(
                 "rejected a DNS query, because {} queries are already in progress",
@@ -143,7 +143,7 @@ impl Forwarder {
                 ask(query, socket, resolvers[place]).await
             };
             match timeout_at(by, asked).await {
-                Ok(Ok(answer)) if Query::is_refused(&answer) => refused = Some(answer),
+                Ok(Ok(answer)) if Query::is_upstream_failure(&answer) => refused = Some(answer),
                 Ok(Ok(answer)) => {
                     self.first.store(place, Ordering::Relaxed);
                     return Some(answer);

@@ -108,7 +108,7 @@ impl ResolvConf {
         let configured = lock(configured).clone();
         match configured.is_empty() {
             false => configured,
-            true => upstream::of_resolv_conf(&self.0),
+            true => upstream::parse_resolvers(&self.0),
         }
     }
 

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::{
-    answer::{MAX_QUERY, Others, Query, Transport, Verdict, decide},
+    answer::{ForwardTarget, MAX_QUERY_BYTES, Query, QueryVerdict, Transport, handle_query},
     beside_engine::EngineServer,
     exchange::write_message,
     forward::Forwarder,
@@ -180,16 +180,16 @@ impl Container {
         let scope = Arc::clone(&lock(&self.scope));
         let search = Arc::clone(&lock(&self.shared.search));
         let others = match self.engine {
-            Some(_) => Others::Engine,
-            None => Others::Host { search: &search },
+            Some(_) => ForwardTarget::Docker,
+            None => ForwardTarget::Host { search: &search },
         };
-        match decide(bytes, transport, &names, &scope, others, rand::random()) {
-            Verdict::Drop => QueryDecision::Nothing,
-            Verdict::Answer(answer) => QueryDecision::Answer(answer),
-            Verdict::Forward(query) => match Arc::clone(&self.forwarded).try_acquire_owned() {
+        match handle_query(bytes, transport, &names, &scope, others, rand::random()) {
+            QueryVerdict::Drop => QueryDecision::Nothing,
+            QueryVerdict::Respond(answer) => QueryDecision::Answer(answer),
+            QueryVerdict::Forward(query) => match Arc::clone(&self.forwarded).try_acquire_owned() {
                 Ok(place) => QueryDecision::Forward(query, place),
                 Err(_) => query
-                    .refusal(ResponseCode::ServFail)
+                    .error_response(ResponseCode::ServFail)
                     .map_or(QueryDecision::Nothing, QueryDecision::Answer),
             },
         }
@@ -207,7 +207,7 @@ impl Container {
 async fn serve_udp(socket: Arc<UdpSocket>, container: Arc<Container>) {
     let mut forwards = JoinSet::new();
     // One more than may come: a datagram that is cut is known, and dropped.
-    let mut buffer = [0; MAX_QUERY + 1];
+    let mut buffer = [0; MAX_QUERY_BYTES + 1];
     loop {
         container.pace().await;
         while forwards.try_join_next().is_some() {}
@@ -263,7 +263,7 @@ async fn serve_tcp(listener: TcpListener, container: Arc<Container>) {
 
 async fn serve_connection(mut stream: TcpStream, container: Arc<Container>) {
     let idle = container.shared.limits.idle;
-    let mut buffer = [0; MAX_QUERY];
+    let mut buffer = [0; MAX_QUERY_BYTES];
     while let Ok(Ok(len)) = timeout(idle, read_message(&mut stream, &mut buffer)).await {
         container.pace().await;
         let answer = match container.decide(&buffer[..len], Transport::Tcp) {

@@ -11,8 +11,8 @@ const SEED: u64 = 7;
 static SEARCH: LazyLock<Vec<Name>> =
     LazyLock::new(|| vec![Name::from_str("corp.example.").unwrap()]);
 
-fn host() -> Others<'static> {
-    Others::Host { search: &SEARCH }
+fn host() -> ForwardTarget<'static> {
+    ForwardTarget::Host { search: &SEARCH }
 }
 
 fn vni() -> Vni {
@@ -52,14 +52,14 @@ fn question(name: &str, asked: RecordType) -> Message {
     message
 }
 
-fn verdict(message: &Message, transport: Transport) -> Verdict {
+fn verdict(message: &Message, transport: Transport) -> QueryVerdict {
     let bytes = message.to_vec().unwrap();
-    decide(&bytes, transport, names(), &[vni()], host(), SEED)
+    handle_query(&bytes, transport, names(), &[vni()], host(), SEED)
 }
 
 fn answer_to(message: &Message, transport: Transport) -> Message {
     match verdict(message, transport) {
-        Verdict::Answer(bytes) => Message::from_vec(&bytes).unwrap(),
+        QueryVerdict::Respond(bytes) => Message::from_vec(&bytes).unwrap(),
         other => panic!("{other:?}"),
     }
 }
@@ -71,7 +71,7 @@ fn answer(name: &str, asked: RecordType) -> Message {
 fn is_forwarded(name: &str, asked: RecordType) -> bool {
     matches!(
         verdict(&question(name, asked), Transport::Udp),
-        Verdict::Forward(_)
+        QueryVerdict::Forward(_)
     )
 }
 
@@ -108,19 +108,19 @@ fn nothing_is_missing_before_the_other_nodes_have_told_their_names() {
     partial.incomplete = true;
     let code = |name: &str, others| {
         let query = question(name, RecordType::A).to_vec().unwrap();
-        match decide(&query, Transport::Udp, &partial, &[vni()], others, SEED) {
-            Verdict::Answer(bytes) => Message::from_vec(&bytes).unwrap().response_code,
-            Verdict::Forward(query) => {
-                let asked = Message::from_vec(&query.outgoing(1).unwrap()).unwrap();
+        match handle_query(&query, Transport::Udp, &partial, &[vni()], others, SEED) {
+            QueryVerdict::Respond(bytes) => Message::from_vec(&bytes).unwrap().response_code,
+            QueryVerdict::Forward(query) => {
+                let asked = Message::from_vec(&query.to_upstream_query(1).unwrap()).unwrap();
                 let mut answer = asked.into_response();
                 answer.metadata.response_code = ResponseCode::NXDomain;
-                let answer = query.incoming(1, &answer.to_vec().unwrap());
+                let answer = query.relay_response(1, &answer.to_vec().unwrap());
                 Message::from_vec(&answer.unwrap()).unwrap().response_code
             }
-            Verdict::Drop => panic!("{name}"),
+            QueryVerdict::Drop => panic!("{name}"),
         }
     };
-    for others in [host(), Others::Engine] {
+    for others in [host(), ForwardTarget::Docker] {
         assert_eq!(code("web.", others), ResponseCode::NoError);
         for unknown in ["wbe.", "api.example.com.", "9.9.0.10.in-addr.arpa."] {
             assert_eq!(code(unknown, others), ResponseCode::ServFail, "{unknown}");
@@ -222,8 +222,8 @@ fn addresses_point_to_names_and_those_of_the_subnets_to_no_other() {
 fn a_docker_engine_is_asked_for_all_that_no_endpoint_has() {
     let by_engine = |name, asked| {
         let bytes = question(name, asked).to_vec().unwrap();
-        let others = Others::Engine;
-        decide(&bytes, Transport::Udp, names(), &[vni()], others, SEED)
+        let others = ForwardTarget::Docker;
+        handle_query(&bytes, Transport::Udp, names(), &[vni()], others, SEED)
     };
     for (name, asked) in [
         ("redis.", RecordType::A),
@@ -233,7 +233,7 @@ fn a_docker_engine_is_asked_for_all_that_no_endpoint_has() {
         ("9.9.0.10.in-addr.arpa.", RecordType::PTR),
     ] {
         let verdict = by_engine(name, asked);
-        assert!(matches!(verdict, Verdict::Forward(_)), "{name}");
+        assert!(matches!(verdict, QueryVerdict::Forward(_)), "{name}");
     }
     for (name, asked) in [
         ("web.", RecordType::A),
@@ -243,7 +243,7 @@ fn a_docker_engine_is_asked_for_all_that_no_endpoint_has() {
         ("1.1.0.10.in-addr.arpa.", RecordType::PTR),
     ] {
         let verdict = by_engine(name, asked);
-        assert!(matches!(verdict, Verdict::Answer(_)), "{name}");
+        assert!(matches!(verdict, QueryVerdict::Respond(_)), "{name}");
     }
 }
 
@@ -264,8 +264,8 @@ fn each_address_of_a_service_is_first_as_often_as_the_others() {
     let bytes = question("web.", RecordType::A).to_vec().unwrap();
     let mut first = [0, 0];
     for seed in 0..200 {
-        let Verdict::Answer(bytes) =
-            decide(&bytes, Transport::Udp, names(), &[vni()], host(), seed)
+        let QueryVerdict::Respond(bytes) =
+            handle_query(&bytes, Transport::Udp, names(), &[vni()], host(), seed)
         else {
             panic!("no answer")
         };
@@ -281,13 +281,17 @@ fn each_address_of_a_service_is_first_as_often_as_the_others() {
 fn what_does_not_fit_into_a_datagram_is_cut_and_said_to_be() {
     let plain = question("many.", RecordType::A);
     let mut extended = plain.clone();
-    extended.edns = Some(edns(false));
+    extended.edns = Some(server_edns(false));
     let mut huge = plain.clone();
     let mut payload = Edns::new();
     payload.set_max_payload(u16::MAX);
     huge.edns = Some(payload);
-    for (message, limit) in [(plain, 512), (extended, MAX_UDP), (huge, MAX_UDP)] {
-        let Verdict::Answer(bytes) = verdict(&message, Transport::Udp) else {
+    for (message, limit) in [
+        (plain, 512),
+        (extended, MAX_UDP_PAYLOAD),
+        (huge, MAX_UDP_PAYLOAD),
+    ] {
+        let QueryVerdict::Respond(bytes) = verdict(&message, Transport::Udp) else {
             panic!("no answer")
         };
         assert!(
@@ -308,13 +312,14 @@ fn what_does_not_fit_into_a_datagram_is_cut_and_said_to_be() {
 fn small_payload_counts_as_the_smallest() {
     let mut message = question("web.", RecordType::A);
     let mut bytes = {
-        message.edns = Some(edns(true));
+        message.edns = Some(server_edns(true));
         message.to_vec().unwrap()
     };
     // The class of the OPT record, which ends with TTL and length.
     let class = bytes.len() - 8;
     bytes[class..class + 2].copy_from_slice(&[0, 1]);
-    let Verdict::Answer(bytes) = decide(&bytes, Transport::Udp, names(), &[vni()], host(), SEED)
+    let QueryVerdict::Respond(bytes) =
+        handle_query(&bytes, Transport::Udp, names(), &[vni()], host(), SEED)
     else {
         panic!("no answer")
     };
@@ -327,19 +332,19 @@ fn small_payload_counts_as_the_smallest() {
 fn what_is_no_query_gets_no_answer() {
     let mut response = question("web.", RecordType::A);
     response.metadata.message_type = MessageType::Response;
-    assert_eq!(verdict(&response, Transport::Udp), Verdict::Drop);
+    assert_eq!(verdict(&response, Transport::Udp), QueryVerdict::Drop);
     let bytes = question("web.", RecordType::A).to_vec().unwrap();
-    for len in 0..HEADER {
+    for len in 0..HEADER_LEN {
         let cut = &bytes[..len];
         assert_eq!(
-            decide(cut, Transport::Udp, names(), &[vni()], host(), SEED),
-            Verdict::Drop
+            handle_query(cut, Transport::Udp, names(), &[vni()], host(), SEED),
+            QueryVerdict::Drop
         );
     }
-    let long = [bytes, vec![0; MAX_QUERY]].concat();
+    let long = [bytes, vec![0; MAX_QUERY_BYTES]].concat();
     assert_eq!(
-        decide(&long, Transport::Udp, names(), &[vni()], host(), SEED),
-        Verdict::Drop
+        handle_query(&long, Transport::Udp, names(), &[vni()], host(), SEED),
+        QueryVerdict::Drop
     );
 }
 
@@ -372,7 +377,7 @@ fn what_is_not_understood_is_refused_by_its_name() {
     chaos.queries[0].set_query_class(DNSClass::CH);
     assert_eq!(code(&chaos), ResponseCode::Refused);
     let mut later = question("web.", RecordType::A);
-    let mut edns = edns(false);
+    let mut edns = server_edns(false);
     edns.set_version(1);
     later.edns = Some(edns);
     // 16 is BADVERS here, and BADSIG of TSIG (RFC 8945 section 3).
@@ -382,7 +387,9 @@ fn what_is_not_understood_is_refused_by_its_name() {
 #[test]
 fn asker_in_no_network_finds_no_names() {
     let bytes = question("web.", RecordType::A).to_vec().unwrap();
-    let Verdict::Answer(bytes) = decide(&bytes, Transport::Udp, names(), &[], host(), SEED) else {
+    let QueryVerdict::Respond(bytes) =
+        handle_query(&bytes, Transport::Udp, names(), &[], host(), SEED)
+    else {
         panic!("no answer")
     };
     let code = Message::from_vec(&bytes).unwrap().response_code;
@@ -391,14 +398,14 @@ fn asker_in_no_network_finds_no_names() {
 
 fn forwarded(message: &Message, transport: Transport) -> Query {
     match verdict(message, transport) {
-        Verdict::Forward(query) => query,
+        QueryVerdict::Forward(query) => query,
         other => panic!("{other:?}"),
     }
 }
 
 /// What another resolver says to `query`, asked as 1.
 fn elsewhere(query: &Query) -> Message {
-    let outgoing = Message::from_vec(&query.outgoing(1).unwrap()).unwrap();
+    let outgoing = Message::from_vec(&query.to_upstream_query(1).unwrap()).unwrap();
     let mut answer = outgoing.into_response();
     let name = query.question.name().clone();
     answer.add_answer(Record::from_rdata(
@@ -418,9 +425,9 @@ fn what_is_forwarded_has_another_number_and_only_what_is_understood() {
         0,
         RData::A(rdata::A::new(192, 0, 2, 1)),
     ));
-    message.edns = Some(edns(true));
+    message.edns = Some(server_edns(true));
     let query = forwarded(&message, Transport::Udp);
-    let outgoing = Message::from_vec(&query.outgoing(99).unwrap()).unwrap();
+    let outgoing = Message::from_vec(&query.to_upstream_query(99).unwrap()).unwrap();
     assert_eq!(outgoing.id, 99);
     assert!(outgoing.recursion_desired && outgoing.checking_disabled);
     assert_eq!(outgoing.queries, message.queries);
@@ -433,7 +440,7 @@ fn what_is_forwarded_has_another_number_and_only_what_is_understood() {
 fn answer_from_elsewhere_is_the_clients_with_its_number() {
     let query = forwarded(&question("Example.com.", RecordType::A), Transport::Udp);
     let answer = elsewhere(&query);
-    let bytes = query.incoming(1, &answer.to_vec().unwrap()).unwrap();
+    let bytes = query.relay_response(1, &answer.to_vec().unwrap()).unwrap();
     let taken = Message::from_vec(&bytes).unwrap();
     assert_eq!(taken.id, 4711);
     assert_eq!(taken.answers, answer.answers);
@@ -443,7 +450,7 @@ fn answer_from_elsewhere_is_the_clients_with_its_number() {
 fn answer_to_another_question_or_number_is_none() {
     let query = forwarded(&question("example.com.", RecordType::A), Transport::Udp);
     let answer = elsewhere(&query);
-    let is_taken = |answer: &Message| query.incoming(1, &answer.to_vec().unwrap()).is_some();
+    let is_taken = |answer: &Message| query.relay_response(1, &answer.to_vec().unwrap()).is_some();
     assert!(is_taken(&answer));
     let mut guessed = answer.clone();
     guessed.metadata.id = 2;
@@ -459,8 +466,8 @@ fn answer_to_another_question_or_number_is_none() {
         assert!(!is_taken(&wrong), "{wrong}");
     }
     let bytes = answer.to_vec().unwrap();
-    for len in 0..HEADER {
-        assert_eq!(query.incoming(1, &bytes[..len]), None);
+    for len in 0..HEADER_LEN {
+        assert_eq!(query.relay_response(1, &bytes[..len]), None);
     }
 }
 
@@ -478,43 +485,43 @@ fn answer_that_is_longer_than_the_client_takes_is_asked_for_over_tcp() {
         ));
     }
     let long = long.to_vec().unwrap();
-    let bytes = over_udp.incoming(1, &long).unwrap();
+    let bytes = over_udp.relay_response(1, &long).unwrap();
     let cut = Message::from_vec(&bytes).unwrap();
     assert!(cut.truncation && cut.answers.is_empty() && bytes.len() <= 512);
     let over_tcp = forwarded(&message, Transport::Tcp);
-    let whole = Message::from_vec(&over_tcp.incoming(1, &long).unwrap()).unwrap();
+    let whole = Message::from_vec(&over_tcp.relay_response(1, &long).unwrap()).unwrap();
     assert_eq!(whole.answers.len(), 101);
 }
 
 #[test]
 fn refusals_of_a_resolver_are_known() {
     let query = forwarded(&question("example.com.", RecordType::A), Transport::Udp);
-    let is_refused = |code| Query::is_refused(&query.refusal(code).unwrap());
+    let is_refused = |code| Query::is_upstream_failure(&query.error_response(code).unwrap());
     assert!(is_refused(ResponseCode::ServFail) && is_refused(ResponseCode::Refused));
     assert!(!is_refused(ResponseCode::NXDomain) && !is_refused(ResponseCode::NoError));
 }
 
 /// A refusal, or an answer that fits; never more than asked for.
 fn holds(bytes: &[u8], transport: Transport) {
-    match decide(bytes, transport, names(), &[vni()], host(), SEED) {
-        Verdict::Drop => {}
-        Verdict::Answer(answer) => {
-            assert!(transport == Transport::Tcp || answer.len() <= MAX_UDP);
+    match handle_query(bytes, transport, names(), &[vni()], host(), SEED) {
+        QueryVerdict::Drop => {}
+        QueryVerdict::Respond(answer) => {
+            assert!(transport == Transport::Tcp || answer.len() <= MAX_UDP_PAYLOAD);
             assert_eq!(answer[..2], bytes[..2], "the number");
             let message = Message::from_vec(&answer).unwrap();
             assert_eq!(message.message_type, MessageType::Response);
             // What answers is itself no query.
-            let again = decide(&answer, transport, names(), &[vni()], host(), SEED);
-            assert_eq!(again, Verdict::Drop);
+            let again = handle_query(&answer, transport, names(), &[vni()], host(), SEED);
+            assert_eq!(again, QueryVerdict::Drop);
         }
-        Verdict::Forward(query) => {
-            let outgoing = query.outgoing(1).unwrap();
+        QueryVerdict::Forward(query) => {
+            let outgoing = query.to_upstream_query(1).unwrap();
             assert!(outgoing.len() <= 12 + 255 + 4 + 11);
             let again = Message::from_vec(&outgoing).unwrap();
-            assert!(same(&again.queries[0], &query.question));
+            assert!(is_same_question(&again.queries[0], &query.question));
             assert!(
                 query
-                    .incoming(1, &elsewhere(&query).to_vec().unwrap())
+                    .relay_response(1, &elsewhere(&query).to_vec().unwrap())
                     .is_some()
             );
         }
@@ -539,7 +546,7 @@ proptest! {
         if let Ok(name) = Name::from_str(&name) {
             let mut message = question("web.", RecordType::A);
             message.queries[0] = Question::query(name, asked.into());
-            message.edns = Some(edns(false));
+            message.edns = Some(server_edns(false));
             let mut bytes = message.to_vec().unwrap();
             for (at, byte) in changes {
                 let at = at.index(bytes.len());
@@ -556,12 +563,12 @@ proptest! {
         after in proptest::collection::vec(any::<u8>(), 0..600),
     ) {
         let query = forwarded(&question("example.com.", RecordType::A), Transport::Udp);
-        prop_assert_eq!(query.incoming(1, &bytes), None);
+        prop_assert_eq!(query.relay_response(1, &bytes), None);
         // A true beginning, and anything after.
         let mut answer = elsewhere(&query).to_vec().unwrap();
-        answer.truncate(HEADER + 13 + 4);
+        answer.truncate(HEADER_LEN + 13 + 4);
         answer.extend(after);
-        let taken = query.incoming(1, &answer).unwrap();
+        let taken = query.relay_response(1, &answer).unwrap();
         prop_assert!(taken.len() <= 512);
     }
 }

@@ -11,7 +11,7 @@ use tokio::{
 
 use super::*;
 use crate::daemon::dns::{
-    answer::{Others, Transport, Verdict, decide},
+    answer::{ForwardTarget, QueryVerdict, Transport, handle_query},
     exchange::write_message,
     names::DnsNames,
 };
@@ -24,9 +24,9 @@ fn query(name: &str, transport: Transport) -> Query {
         RecordType::A,
     ));
     let bytes = message.to_vec().unwrap();
-    let others = Others::Host { search: &[] };
-    match decide(&bytes, transport, &DnsNames::default(), &[], others, 0) {
-        Verdict::Forward(query) => query,
+    let others = ForwardTarget::Host { search: &[] };
+    match handle_query(&bytes, transport, &DnsNames::default(), &[], others, 0) {
+        QueryVerdict::Forward(query) => query,
         other => panic!("{other:?}"),
     }
 }
