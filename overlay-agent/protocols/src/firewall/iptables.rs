@@ -5,7 +5,7 @@ use overlay_core::{
     firewall::{Chain, Condition, Rule, Table, Verdict, accept},
 };
 
-use super::address_range;
+use super::parse_address_range;
 
 /// Parses the listing of a table or of one chain. Lines that are neither a policy nor a rule are skipped.
 pub fn parse(listing: &str) -> Table {
@@ -13,7 +13,7 @@ pub fn parse(listing: &str) -> Table {
         complete: true,
         ..Table::default()
     };
-    let words = split(listing);
+    let words = tokenize(listing);
     for line in &words {
         let [command, name, rest @ ..] = line.as_slice() else {
             continue;
@@ -32,10 +32,10 @@ pub fn parse(listing: &str) -> Table {
 }
 
 /// The arguments that describe the agent's accept rule for `passing`.
-pub fn accept_arguments(passing: AcceptedTraffic) -> Vec<String> {
+pub fn accept_arguments(traffic: AcceptedTraffic) -> Vec<String> {
     let mut arguments = Vec::new();
     let mut add = |words: &[&str]| arguments.extend(words.iter().map(|word| (*word).to_owned()));
-    for condition in accept::conditions(passing) {
+    for condition in accept::conditions(traffic) {
         match condition {
             Condition::InputInterface(names) => add(&["-i", &names[0].replace('*', "+")]),
             Condition::OutputInterface(names) => add(&["-o", &names[0].replace('*', "+")]),
@@ -43,13 +43,13 @@ pub fn accept_arguments(passing: AcceptedTraffic) -> Vec<String> {
             other => unreachable!("no accept rule has the condition {other:?}"),
         }
     }
-    let comment = accept::comment(passing);
+    let comment = accept::comment(traffic);
     add(&["-m", "comment", "--comment", comment, "-j", "ACCEPT"]);
     arguments
 }
 
 /// Splits a listing into lines of words. A quoted word may hold spaces, line breaks and escaped quotes.
-fn split(listing: &str) -> Vec<Vec<String>> {
+fn tokenize(listing: &str) -> Vec<Vec<String>> {
     let (mut lines, mut line, mut word) = (Vec::new(), Vec::new(), None::<String>);
     let mut quoted = false;
     let mut characters = listing.chars().chain(['\n']);
@@ -83,7 +83,7 @@ fn parse_rule(words: &[String]) -> Rule {
                 continue;
             }
             "-j" | "-g" => {
-                rule.verdict = verdict(option, value());
+                rule.verdict = parse_verdict(option, value());
                 // The remaining words are options of the target.
                 break;
             }
@@ -95,12 +95,12 @@ fn parse_rule(words: &[String]) -> Rule {
                 "comment" | "conntrack" | "mark" | "state" => continue,
                 _ => None,
             },
-            "-i" => Some(Condition::InputInterface(interface(value()))),
-            "-o" => Some(Condition::OutputInterface(interface(value()))),
-            "-s" => address_range(value()).map(|range| Condition::Source(vec![range])),
-            "-d" => address_range(value()).map(|range| Condition::Destination(vec![range])),
-            "--ctstate" | "--state" => states(value()),
-            "--mark" => mark(value()),
+            "-i" => Some(Condition::InputInterface(parse_interface(value()))),
+            "-o" => Some(Condition::OutputInterface(parse_interface(value()))),
+            "-s" => parse_address_range(value()).map(|range| Condition::Source(vec![range])),
+            "-d" => parse_address_range(value()).map(|range| Condition::Destination(vec![range])),
+            "--ctstate" | "--state" => parse_states(value()),
+            "--mark" => parse_mark(value()),
             _ => None,
         };
         let condition = condition.unwrap_or(Condition::Unknown);
@@ -111,7 +111,7 @@ fn parse_rule(words: &[String]) -> Rule {
 }
 
 /// A target extension such as `LOG` is parsed as a jump to a chain that does not exist, which has no effect.
-fn verdict(option: &str, target: &str) -> Verdict {
+fn parse_verdict(option: &str, target: &str) -> Verdict {
     match target {
         "ACCEPT" => Verdict::Accept,
         "DROP" | "REJECT" => Verdict::Drop,
@@ -122,18 +122,18 @@ fn verdict(option: &str, target: &str) -> Verdict {
     }
 }
 
-fn interface(name: &str) -> Vec<String> {
+fn parse_interface(name: &str) -> Vec<String> {
     let prefix = name.strip_suffix('+');
     vec![prefix.map_or_else(|| name.to_owned(), |prefix| format!("{prefix}*"))]
 }
 
-fn states(list: &str) -> Option<Condition> {
+fn parse_states(list: &str) -> Option<Condition> {
     // `SNAT` and `DNAT` are flags that a connection has in addition to its state.
     let states = list.split(',').map(str::to_lowercase);
     (!list.contains("NAT")).then(|| Condition::State(states.collect()))
 }
 
-fn mark(value: &str) -> Option<Condition> {
+fn parse_mark(value: &str) -> Option<Condition> {
     let mark = u32::from_str_radix(value.strip_prefix("0x")?, 16);
     mark.ok().map(Condition::Mark)
 }

@@ -7,7 +7,7 @@ pub mod iptables;
 pub mod nftables;
 
 /// Parses an address or a prefix in CIDR notation.
-fn address_range(text: &str) -> Option<RangeInclusive<IpAddr>> {
+fn parse_address_range(text: &str) -> Option<RangeInclusive<IpAddr>> {
     match text.parse::<ipnet::IpNet>() {
         Ok(prefix) => Some(prefix.network()..=prefix.broadcast()),
         Err(_) => text.parse().ok().map(|address| address..=address),

@@ -9,7 +9,7 @@ use overlay_core::{
 };
 use serde_json::{Value, json};
 
-use super::address_range;
+use super::parse_address_range;
 
 /// Parses the objects that `nft -j list chain` prints.
 pub fn parse(listing: &[Value]) -> Chain {
@@ -73,8 +73,8 @@ pub fn add_iptables_matches(chain: &mut Chain, iptables: &Chain) {
 }
 
 /// The statements of the agent's accept rule for `passing`, in the form that `iptables-nft` writes and can print.
-pub fn accept_statements(passing: AcceptedTraffic) -> Vec<Value> {
-    let conditions = accept::conditions(passing).into_iter().map(|condition| {
+pub fn accept_statements(traffic: AcceptedTraffic) -> Vec<Value> {
+    let conditions = accept::conditions(traffic).into_iter().map(|condition| {
         let (key, value) = match condition {
             Condition::InputInterface(names) => ("iifname", json!(names[0])),
             Condition::OutputInterface(names) => ("oifname", json!(names[0])),
@@ -101,8 +101,8 @@ fn parse_rule(object: &Value) -> Vec<Rule> {
             "counter" | "flow" | "log" | "mangle" | "notrack" | "set" => {}
             "limit" | "quota" | "meter" | "ct count" => rule.conditions.push(Condition::Unknown),
             "match" => rule.conditions.extend(match body["op"].as_str() {
-                Some("==" | "in") => conditions(&body["left"], &body["right"], false),
-                Some("!=") => conditions(&body["left"], &body["right"], true),
+                Some("==" | "in") => parse_conditions(&body["left"], &body["right"], false),
+                Some("!=") => parse_conditions(&body["left"], &body["right"], true),
                 _ => vec![Condition::Unknown],
             }),
             "xt" => match (body["type"].as_str(), body["name"].as_str()) {
@@ -117,7 +117,7 @@ fn parse_rule(object: &Value) -> Vec<Rule> {
                 }
             },
             "vmap" => return expand_verdict_map(rule, body),
-            _ => rule.verdict = verdict(kind, body),
+            _ => rule.verdict = parse_verdict(kind, body),
         }
     }
     vec![rule]
@@ -134,9 +134,9 @@ fn expand_verdict_map(mut rule: Rule, map: &Value) -> Vec<Rule> {
     let expand = |entry: &Value| {
         let mut rule = rule.clone();
         rule.conditions
-            .extend(conditions(&map["key"], &entry[0], false));
-        rule.verdict =
-            only_field(&entry[1]).map_or(Verdict::Unknown, |(kind, body)| verdict(kind, body));
+            .extend(parse_conditions(&map["key"], &entry[0], false));
+        rule.verdict = only_field(&entry[1])
+            .map_or(Verdict::Unknown, |(kind, body)| parse_verdict(kind, body));
         rule
     };
     entries.iter().map(expand).collect()
@@ -147,7 +147,7 @@ fn only_field(object: &Value) -> Option<(&str, &Value)> {
     Some((name, value))
 }
 
-fn verdict(kind: &str, body: &Value) -> Verdict {
+fn parse_verdict(kind: &str, body: &Value) -> Verdict {
     match (kind, body["target"].as_str()) {
         ("accept", _) => Verdict::Accept,
         ("continue", _) => Verdict::Continue,
@@ -160,19 +160,19 @@ fn verdict(kind: &str, body: &Value) -> Verdict {
 }
 
 /// The conditions for comparing `left` with the value or set `right`.
-fn conditions(left: &Value, right: &Value, negated: bool) -> Vec<Condition> {
+fn parse_conditions(left: &Value, right: &Value, negated: bool) -> Vec<Condition> {
     let set = right.get("set").unwrap_or(right).as_array();
     let values = set.map_or(std::slice::from_ref(right), Vec::as_slice);
-    let names = || values.iter().map(name).collect::<Option<Vec<_>>>();
-    let ranges = || values.iter().map(range).collect::<Option<Vec<_>>>();
-    let header = family(&left["payload"]["protocol"]);
+    let names = || values.iter().map(parse_name).collect::<Option<Vec<_>>>();
+    let ranges = || values.iter().map(parse_range).collect::<Option<Vec<_>>>();
+    let header = parse_family(&left["payload"]["protocol"]);
     let field = header.and(left["payload"]["field"].as_str());
     let condition = match field.or(left["meta"]["key"].as_str()) {
         Some("saddr") => ranges().map(Condition::Source),
         Some("daddr") => ranges().map(Condition::Destination),
         Some("iifname" | "iif") => names().map(Condition::InputInterface),
         Some("oifname" | "oif") => names().map(Condition::OutputInterface),
-        Some("nfproto") => family(right).map(Condition::Family),
+        Some("nfproto") => parse_family(right).map(Condition::Family),
         Some("mark") => right
             .as_u64()
             .and_then(|mark| mark.try_into().ok())
@@ -186,7 +186,7 @@ fn conditions(left: &Value, right: &Value, negated: bool) -> Vec<Condition> {
     header.into_iter().chain([condition]).collect()
 }
 
-fn family(value: &Value) -> Option<Family> {
+fn parse_family(value: &Value) -> Option<Family> {
     match value.as_str()? {
         "ip" | "ipv4" => Some(Family::V4),
         "ip6" | "ipv6" => Some(Family::V6),
@@ -195,17 +195,17 @@ fn family(value: &Value) -> Option<Family> {
 }
 
 /// `None` for a reference to a named set.
-fn name(value: &Value) -> Option<String> {
+fn parse_name(value: &Value) -> Option<String> {
     let name = value.as_str().filter(|name| !name.starts_with('@'));
     name.map(str::to_owned)
 }
 
-fn range(value: &Value) -> Option<RangeInclusive<IpAddr>> {
+fn parse_range(value: &Value) -> Option<RangeInclusive<IpAddr>> {
     if let Some(prefix) = value.get("prefix") {
-        return address_range(&format!("{}/{}", prefix["addr"].as_str()?, prefix["len"]));
+        return parse_address_range(&format!("{}/{}", prefix["addr"].as_str()?, prefix["len"]));
     }
     match value.get("range") {
         Some(ends) => Some(ends[0].as_str()?.parse().ok()?..=ends[1].as_str()?.parse().ok()?),
-        None => address_range(value.as_str()?),
+        None => parse_address_range(value.as_str()?),
     }
 }

@@ -19,10 +19,10 @@ fn table(policy: &str, rules: &[&str]) -> Table {
     let mut listing = format!("-P FORWARD {policy}\n");
     for rule in rules {
         let mut rule = (*rule).to_owned();
-        for passing in [ReplyFromGateway, FromGateway, ToGateway, Reentered, Esp] {
-            let arguments = iptables::accept_arguments(passing).into_iter();
+        for traffic in [ReplyFromGateway, FromGateway, ToGateway, Reentered, Esp] {
+            let arguments = iptables::accept_arguments(traffic).into_iter();
             let quoted: Vec<_> = arguments.map(|word| format!("\"{word}\"")).collect();
-            rule = rule.replace(&format!("{passing:?}"), &quoted.join(" "));
+            rule = rule.replace(&format!("{traffic:?}"), &quoted.join(" "));
         }
         listing += &format!("-A {rule}\n");
     }
@@ -104,9 +104,9 @@ fn accept_rule_is_out_of_place_if_it_shadows_a_rule_that_may_drop() {
 
 #[test]
 fn tunnel_traffic_is_accepted_at_the_head() {
-    for passing in [Reentered, Esp] {
-        let (own, other) = (format!("FORWARD {passing:?}"), "FORWARD -j other");
-        let in_place = |rules: &[&str]| is_in_place(&table("DROP", rules), "FORWARD", passing);
+    for traffic in [Reentered, Esp] {
+        let (own, other) = (format!("FORWARD {traffic:?}"), "FORWARD -j other");
+        let in_place = |rules: &[&str]| is_in_place(&table("DROP", rules), "FORWARD", traffic);
         assert_eq!(in_place(&[&own, other]), Ok(true));
         assert_eq!(in_place(&[other, &own]), Ok(false));
         assert_eq!(in_place(&[other]), Ok(false));
@@ -114,7 +114,7 @@ fn tunnel_traffic_is_accepted_at_the_head() {
 }
 
 #[test]
-fn rules_of_the_administrator_are_not_taken_for_own_rules() {
+fn administrator_rules_are_not_mistaken_for_agent_rules() {
     let table = table(
         "DROP",
         &[
