@@ -9,7 +9,7 @@ use overlay_ebpf::abi::PeerIndex;
 
 /// The node id and the control address of a manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Address {
+pub struct ManagerAddress {
     pub node: NodeId,
     pub control: SocketAddr,
 }
@@ -17,28 +17,28 @@ pub struct Address {
 /// The text is not the address of a manager.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a valid manager address: expected a node ID, an @ and a socket address")]
-pub struct AddressError(String);
+pub struct ManagerAddressError(String);
 
-impl Address {
+impl ManagerAddress {
     pub fn to_raft(self) -> BasicNode {
         BasicNode::new(self)
     }
 
-    pub fn of_raft(node: &BasicNode) -> Result<Self, AddressError> {
+    pub fn from_raft(node: &BasicNode) -> Result<Self, ManagerAddressError> {
         node.addr.parse()
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for ManagerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.node, self.control)
     }
 }
 
-impl FromStr for Address {
-    type Err = AddressError;
+impl FromStr for ManagerAddress {
+    type Err = ManagerAddressError;
 
-    fn from_str(text: &str) -> Result<Self, AddressError> {
+    fn from_str(text: &str) -> Result<Self, ManagerAddressError> {
         text.split_once('@')
             .and_then(|(node, control)| {
                 Some(Self {
@@ -46,29 +46,29 @@ impl FromStr for Address {
                     control: control.parse().ok()?,
                 })
             })
-            .ok_or_else(|| AddressError(text.to_owned()))
+            .ok_or_else(|| ManagerAddressError(text.to_owned()))
     }
 }
 
 /// The number of a manager in raft, which is its node index.
-pub fn id(index: PeerIndex) -> u64 {
+pub fn raft_id(index: PeerIndex) -> u64 {
     index.get().into()
 }
 
 /// The node index of a manager, from its number in raft.
-pub fn index(id: u64) -> Option<PeerIndex> {
+pub fn peer_index(id: u64) -> Option<PeerIndex> {
     u32::try_from(id)
         .ok()
         .and_then(|index| PeerIndex::new(index).ok())
 }
 
 /// The member with this number, at its present control address.
-pub fn in_roster(log: &ClusterState, id: u64) -> Option<Address> {
-    let index = index(id)?;
+pub fn lookup_in_member_list(log: &ClusterState, id: u64) -> Option<ManagerAddress> {
+    let index = peer_index(id)?;
     log.member_list()
         .iter()
         .find(|(_, member)| member.index == index && member.is_present())
-        .map(|(node, member)| Address {
+        .map(|(node, member)| ManagerAddress {
             node: *node,
             control: member.contact.control,
         })
@@ -79,13 +79,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_they_are_written_and_nothing_else_is() {
+    fn address_round_trips_and_malformed_text_is_rejected() {
         for control in ["192.0.2.1:7946", "[2001:db8::1]:7946"] {
-            let address = Address {
+            let address = ManagerAddress {
                 node: NodeId::from_bytes([0xab; 16]),
                 control: control.parse().expect("an address"),
             };
-            assert_eq!(Address::of_raft(&address.to_raft()), Ok(address));
+            assert_eq!(ManagerAddress::from_raft(&address.to_raft()), Ok(address));
         }
         for text in [
             "",
@@ -94,7 +94,7 @@ mod tests {
             "ab@192.0.2.1:7946",
             "@192.0.2.1:1",
         ] {
-            let error = text.parse::<Address>().expect_err("no address");
+            let error = text.parse::<ManagerAddress>().expect_err("no address");
             assert!(error.to_string().starts_with(&format!("`{text}`")));
         }
     }

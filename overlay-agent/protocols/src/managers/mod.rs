@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
     /// The types on which the managers agree. A manager's id in raft is its node index.
-    pub Managers:
+    pub RaftTypes:
         D = Proposal,
-        R = Applied,
+        R = ApplyResult,
         NodeId = u64,
         Node = openraft::BasicNode,
-        Entry = openraft::Entry<Managers>,
+        Entry = openraft::Entry<RaftTypes>,
         SnapshotData = Cursor<Vec<u8>>,
         AsyncRuntime = openraft::TokioRuntime,
 );
@@ -35,4 +35,4 @@ pub struct Proposal {
 
 /// The result of a log entry; `None` for the entries that openraft writes for itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Applied(pub Option<Result<CommandOutcome, LogCommandError>>);
+pub struct ApplyResult(pub Option<Result<CommandOutcome, LogCommandError>>);

@@ -17,58 +17,61 @@ use overlay_core::{
 use overlay_ebpf::abi::PeerIndex;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::Managers;
-use super::address::{Address, id};
+use super::RaftTypes;
+use super::address::{ManagerAddress, raft_id};
 
 const VERSION: u8 = 1;
 
 /// The most managers in one membership, with those that are to become voters.
 const MAX_MANAGERS: usize = 256;
 
-pub type Append = AppendEntriesRequest<Managers>;
-pub type Appended = AppendEntriesResponse<u64>;
-pub type Vote = VoteRequest<u64>;
-pub type Voted = VoteResponse<u64>;
-pub type Chunk = InstallSnapshotRequest<Managers>;
-pub type Chunked = Result<InstallSnapshotResponse<u64>, InstallSnapshotError>;
+pub type AppendRequest = AppendEntriesRequest<RaftTypes>;
+pub type AppendResponse = AppendEntriesResponse<u64>;
+pub type RaftVoteRequest = VoteRequest<u64>;
+pub type RaftVoteResponse = VoteResponse<u64>;
+pub type SnapshotChunkRequest = InstallSnapshotRequest<RaftTypes>;
+pub type SnapshotChunkResponse = Result<InstallSnapshotResponse<u64>, InstallSnapshotError>;
 
 /// The message is longer than [`MAX_PAYLOAD_LEN`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a Raft message between managers has {0} bytes, but the limit is {MAX_PAYLOAD_LEN}")]
-pub struct TooLong(pub usize);
+pub struct MessageTooLong(pub usize);
 
 /// A message from another manager.
-pub trait Received: DeserializeOwned {
+pub trait InboundMessage: DeserializeOwned {
     const NAME: &'static str;
 
     /// What is wrong with the message if manager `from` sent it; `None` if nothing is.
-    fn fault(&self, from: PeerIndex) -> Option<&'static str>;
+    fn validation_error(&self, from: PeerIndex) -> Option<&'static str>;
 }
 
-pub fn encode(message: &impl Serialize) -> Result<RaftPayload, TooLong> {
+pub fn encode(message: &impl Serialize) -> Result<RaftPayload, MessageTooLong> {
     let bytes = wire::encode(VERSION, message);
     if bytes.len() > MAX_PAYLOAD_LEN {
-        return Err(TooLong(bytes.len()));
+        return Err(MessageTooLong(bytes.len()));
     }
     Ok(RaftPayload::new(bytes))
 }
 
 /// Decodes and checks a message that manager `from` has sent.
-pub fn decode<T: Received>(body: &RaftPayload, from: PeerIndex) -> Result<T, RaftRequestError> {
+pub fn decode<T: InboundMessage>(
+    body: &RaftPayload,
+    from: PeerIndex,
+) -> Result<T, RaftRequestError> {
     let message: T = wire::decode(T::NAME, VERSION, MAX_PAYLOAD_LEN, body.as_bytes())
         .map_err(|error| RaftRequestError::Malformed(error.to_string()))?;
-    match message.fault(from) {
+    match message.validation_error(from) {
         None => Ok(message),
         Some(fault) => Err(RaftRequestError::Malformed(format!("{}: {fault}", T::NAME))),
     }
 }
 
 /// Whether a vote names its sender: a manager can stand for election or lead only in its own name.
-fn is_of(vote: &openraft::Vote<u64>, from: PeerIndex) -> bool {
-    vote.leader_id.node_id == id(from)
+fn is_vote_for_sender(vote: &openraft::Vote<u64>, from: PeerIndex) -> bool {
+    vote.leader_id.node_id == raft_id(from)
 }
 
-fn membership_fault(membership: &Membership<u64, openraft::BasicNode>) -> Option<&'static str> {
+fn membership_error(membership: &Membership<u64, openraft::BasicNode>) -> Option<&'static str> {
     let configs = membership.get_joint_config();
     let sizes = 1..=2;
     if !sizes.contains(&configs.len()) || configs.iter().any(|config| config.is_empty()) {
@@ -83,15 +86,15 @@ fn membership_fault(membership: &Membership<u64, openraft::BasicNode>) -> Option
     }
     membership
         .nodes()
-        .any(|(_, node)| Address::of_raft(node).is_err())
+        .any(|(_, node)| ManagerAddress::from_raft(node).is_err())
         .then_some("the membership has a manager without a node ID")
 }
 
-impl Received for Append {
+impl InboundMessage for AppendRequest {
     const NAME: &'static str = "append-entries request";
 
-    fn fault(&self, from: PeerIndex) -> Option<&'static str> {
-        if !is_of(&self.vote, from) {
+    fn validation_error(&self, from: PeerIndex) -> Option<&'static str> {
+        if !is_vote_for_sender(&self.vote, from) {
             return Some("the sender is not the leader named in the message");
         }
         let mut next = self.prev_log_id.map_or(0, |id| id.index.saturating_add(1));
@@ -101,20 +104,20 @@ impl Received for Append {
             }
             next = next.saturating_add(1);
             if let EntryPayload::Membership(membership) = &entry.payload
-                && let Some(fault) = membership_fault(membership)
+                && let Some(error) = membership_error(membership)
             {
-                return Some(fault);
+                return Some(error);
             }
         }
         None
     }
 }
 
-impl Received for Vote {
+impl InboundMessage for RaftVoteRequest {
     const NAME: &'static str = "vote request";
 
-    fn fault(&self, from: PeerIndex) -> Option<&'static str> {
-        if !is_of(&self.vote, from) {
+    fn validation_error(&self, from: PeerIndex) -> Option<&'static str> {
+        if !is_vote_for_sender(&self.vote, from) {
             Some("the sender is not the candidate named in the message")
         } else if self.vote.committed {
             Some("the vote is already marked as committed")
@@ -124,45 +127,45 @@ impl Received for Vote {
     }
 }
 
-impl Received for Chunk {
+impl InboundMessage for SnapshotChunkRequest {
     const NAME: &'static str = "snapshot chunk";
 
-    fn fault(&self, from: PeerIndex) -> Option<&'static str> {
+    fn validation_error(&self, from: PeerIndex) -> Option<&'static str> {
         let end = self.offset.saturating_add(self.data.len() as u64);
-        if !is_of(&self.vote, from) {
+        if !is_vote_for_sender(&self.vote, from) {
             Some("the sender is not the leader named in the message")
         } else if end > snapshot::MAX_LEN as u64 {
             Some("the chunk ends beyond the maximum snapshot size")
         } else if self.meta.snapshot_id.len() > 128 {
             Some("the snapshot ID is too long")
         } else {
-            membership_fault(self.meta.last_membership.membership())
+            membership_error(self.meta.last_membership.membership())
                 // The snapshot belongs to a log that has no membership yet.
                 .filter(|_| self.meta.last_membership.log_id().is_some())
         }
     }
 }
 
-impl Received for Appended {
+impl InboundMessage for AppendResponse {
     const NAME: &'static str = "append-entries response";
 
-    fn fault(&self, _: PeerIndex) -> Option<&'static str> {
+    fn validation_error(&self, _: PeerIndex) -> Option<&'static str> {
         None
     }
 }
 
-impl Received for Voted {
+impl InboundMessage for RaftVoteResponse {
     const NAME: &'static str = "vote response";
 
-    fn fault(&self, _: PeerIndex) -> Option<&'static str> {
+    fn validation_error(&self, _: PeerIndex) -> Option<&'static str> {
         None
     }
 }
 
-impl Received for Chunked {
+impl InboundMessage for SnapshotChunkResponse {
     const NAME: &'static str = "snapshot chunk response";
 
-    fn fault(&self, _: PeerIndex) -> Option<&'static str> {
+    fn validation_error(&self, _: PeerIndex) -> Option<&'static str> {
         None
     }
 }
@@ -188,7 +191,7 @@ mod tests {
 
     fn managers(ids: &[u64]) -> Membership<u64, openraft::BasicNode> {
         let node = |id: &u64| {
-            let address = Address {
+            let address = ManagerAddress {
                 node: NodeId::from_bytes([*id as u8; 16]),
                 control: ([192, 0, 2, *id as u8], 7946).into(),
             };
@@ -201,7 +204,7 @@ mod tests {
         )
     }
 
-    fn append(entries: u64) -> Append {
+    fn append(entries: u64) -> AppendRequest {
         let command = Command::Leave {
             node: NodeId::from_bytes([4; 16]),
         };
@@ -216,7 +219,7 @@ mod tests {
         if let Some(last) = entries.last_mut() {
             last.payload = EntryPayload::Membership(managers(&[1, 2, 3]));
         }
-        Append {
+        AppendRequest {
             vote: openraft::Vote::new_committed(3, 1),
             prev_log_id: Some(log_id(7)),
             entries,
@@ -224,8 +227,8 @@ mod tests {
         }
     }
 
-    fn chunk() -> Chunk {
-        Chunk {
+    fn chunk() -> SnapshotChunkRequest {
+        SnapshotChunkRequest {
             vote: openraft::Vote::new_committed(3, 1),
             meta: SnapshotMeta {
                 last_log_id: Some(log_id(6)),
@@ -238,11 +241,11 @@ mod tests {
         }
     }
 
-    fn vote() -> Vote {
-        Vote::new(openraft::Vote::new(4, 1), Some(log_id(7)))
+    fn vote() -> RaftVoteRequest {
+        RaftVoteRequest::new(openraft::Vote::new(4, 1), Some(log_id(7)))
     }
 
-    fn fault<T: Received + Serialize>(message: &T, from: u32) -> Option<String> {
+    fn decode_error<T: InboundMessage + Serialize>(message: &T, from: u32) -> Option<String> {
         let body = encode(message).expect("short");
         decode::<T>(&body, manager(from))
             .err()
@@ -250,51 +253,69 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_read_as_they_are_written() {
+    fn messages_round_trip() {
         let body = encode(&append(3)).expect("short");
-        let again: Append = decode(&body, manager(1)).expect("good");
+        let again: AppendRequest = decode(&body, manager(1)).expect("good");
         assert_eq!(encode(&again), Ok(body));
         let body = encode(&chunk()).expect("short");
-        assert_eq!(decode::<Chunk>(&body, manager(1)), Ok(chunk()));
+        assert_eq!(
+            decode::<SnapshotChunkRequest>(&body, manager(1)),
+            Ok(chunk())
+        );
         let body = encode(&vote()).expect("short");
-        assert_eq!(decode::<Vote>(&body, manager(1)), Ok(vote()));
-        let answer: Chunked = Ok(InstallSnapshotResponse {
+        assert_eq!(decode::<RaftVoteRequest>(&body, manager(1)), Ok(vote()));
+        let response: SnapshotChunkResponse = Ok(InstallSnapshotResponse {
             vote: openraft::Vote::new(4, 1),
         });
-        let body = encode(&answer).expect("short");
-        assert_eq!(decode::<Chunked>(&body, manager(1)), Ok(answer));
+        let body = encode(&response).expect("short");
+        assert_eq!(
+            decode::<SnapshotChunkResponse>(&body, manager(1)),
+            Ok(response)
+        );
     }
 
     #[test]
-    fn nobody_speaks_for_another_manager() {
-        for fault in [fault(&append(1), 2), fault(&vote(), 2), fault(&chunk(), 2)] {
-            assert!(fault.expect("refused").contains("the sender is not the"));
+    fn spoofed_sender_and_committed_vote_are_rejected() {
+        for error in [
+            decode_error(&append(1), 2),
+            decode_error(&vote(), 2),
+            decode_error(&chunk(), 2),
+        ] {
+            assert!(error.expect("refused").contains("the sender is not the"));
         }
-        let mut decided = vote();
-        decided.vote.committed = true;
+        let mut committed = vote();
+        committed.vote.committed = true;
         assert!(
-            fault(&decided, 1)
+            decode_error(&committed, 1)
                 .expect("refused")
                 .contains("marked as committed")
         );
     }
 
     #[test]
-    fn what_openraft_would_believe_is_checked() {
+    fn fields_that_openraft_trusts_are_validated() {
         let mut gap = append(3);
         gap.entries.remove(1);
-        assert!(fault(&gap, 1).expect("refused").contains("not consecutive"));
-        let mut nobody = append(2);
+        assert!(
+            decode_error(&gap, 1)
+                .expect("refused")
+                .contains("not consecutive")
+        );
+        let mut missing_node_id = append(2);
         let voter = vec![BTreeSet::from([1])];
-        nobody.entries[1].payload = EntryPayload::Membership(Membership::new(
+        missing_node_id.entries[1].payload = EntryPayload::Membership(Membership::new(
             voter,
             BTreeMap::from([(1, openraft::BasicNode::new("192.0.2.1:7946"))]),
         ));
-        assert!(fault(&nobody, 1).expect("refused").contains("node ID"));
+        assert!(
+            decode_error(&missing_node_id, 1)
+                .expect("refused")
+                .contains("node ID")
+        );
         let mut empty = append(1);
         empty.entries[0].payload = EntryPayload::Membership(Membership::default());
         assert!(
-            fault(&empty, 1)
+            decode_error(&empty, 1)
                 .expect("refused")
                 .contains("set of managers is not valid")
         );
@@ -303,18 +324,18 @@ mod tests {
             BTreeMap::<u64, openraft::BasicNode>::new(),
         ));
         assert!(
-            fault(&empty, 1)
+            decode_error(&empty, 1)
                 .expect("refused")
                 .contains("set of managers is not valid")
         );
         let mut far = chunk();
         far.offset = u64::MAX;
         assert!(
-            fault(&far, 1)
+            decode_error(&far, 1)
                 .expect("refused")
                 .contains("beyond the maximum snapshot size")
         );
-        let long = Chunk {
+        let long = SnapshotChunkRequest {
             data: vec![0; MAX_PAYLOAD_LEN],
             ..chunk()
         };
@@ -323,7 +344,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_is_refused_or_read_without_panic(
+        fn decoder_never_panics_on_random_input(
             mut bytes in vec(any::<u8>(), 0..300),
             from in 1..4u32,
             versioned: bool,
@@ -331,11 +352,11 @@ mod tests {
             if versioned && !bytes.is_empty() {
                 bytes[0] = VERSION;
             }
-            any_message(bytes, from);
+            decode_as_every_type(bytes, from);
         }
 
         #[test]
-        fn changed_messages_are_refused_or_read_without_panic(
+        fn decoder_never_panics_on_mutated_messages(
             which in 0..3,
             changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..5),
             from in 1..4u32,
@@ -350,20 +371,20 @@ mod tests {
                 let at = at.index(bytes.len());
                 bytes[at] = byte;
             }
-            any_message(bytes, from);
+            decode_as_every_type(bytes, from);
         }
     }
 
-    fn any_message(bytes: Vec<u8>, from: u32) {
+    fn decode_as_every_type(bytes: Vec<u8>, from: u32) {
         let body = RaftPayload::new(bytes.into());
         let from = manager(from);
-        if let Ok(message) = decode::<Append>(&body, from) {
-            assert_eq!(message.vote.leader_id.node_id, id(from));
+        if let Ok(message) = decode::<AppendRequest>(&body, from) {
+            assert_eq!(message.vote.leader_id.node_id, raft_id(from));
         }
-        let _ = decode::<Chunk>(&body, from);
-        let _ = decode::<Vote>(&body, from);
-        let _ = decode::<Appended>(&body, from);
-        let _ = decode::<Voted>(&body, from);
-        let _ = decode::<Chunked>(&body, from);
+        let _ = decode::<SnapshotChunkRequest>(&body, from);
+        let _ = decode::<RaftVoteRequest>(&body, from);
+        let _ = decode::<AppendResponse>(&body, from);
+        let _ = decode::<RaftVoteResponse>(&body, from);
+        let _ = decode::<SnapshotChunkResponse>(&body, from);
     }
 }

@@ -12,8 +12,11 @@ use overlay_core::{
 use overlay_ebpf::abi::PeerIndex;
 use overlay_protocols::managers::{
     Proposal,
-    address::Address,
-    wire::{Append, Appended, Chunk, Chunked, Received, Vote, Voted, decode, encode},
+    address::ManagerAddress,
+    wire::{
+        AppendRequest, AppendResponse, InboundMessage, RaftVoteRequest, RaftVoteResponse,
+        SnapshotChunkRequest, SnapshotChunkResponse, decode, encode,
+    },
 };
 use serde::Serialize;
 
@@ -21,18 +24,18 @@ use serde::Serialize;
 pub fn message(bytes: &[u8]) -> bool {
     let body = RaftPayload::new(bytes.to_vec().into());
     [
-        round_trip::<Append>,
-        round_trip::<Vote>,
-        round_trip::<Chunk>,
-        round_trip::<Appended>,
-        round_trip::<Voted>,
-        round_trip::<Chunked>,
+        round_trip::<AppendRequest>,
+        round_trip::<RaftVoteRequest>,
+        round_trip::<SnapshotChunkRequest>,
+        round_trip::<AppendResponse>,
+        round_trip::<RaftVoteResponse>,
+        round_trip::<SnapshotChunkResponse>,
     ]
     .into_iter()
     .fold(false, |accepted, round_trip| round_trip(&body) | accepted)
 }
 
-fn round_trip<T: Received + Serialize>(body: &RaftPayload) -> bool {
+fn round_trip<T: InboundMessage + Serialize>(body: &RaftPayload) -> bool {
     let from = PeerIndex::new(1).expect("an index");
     let Ok(message) = decode::<T>(body, from) else {
         return false;
@@ -47,7 +50,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let log_id = |index| LogId::new(CommittedLeaderId::new(3, 1), index);
     let managers = || {
         let node = |n: u8| {
-            let address = Address {
+            let address = ManagerAddress {
                 node: NodeId::from_bytes([n; 16]),
                 control: ([192, 0, 2, n], 7946).into(),
             };
@@ -67,7 +70,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         EntryPayload::Membership(managers()),
         EntryPayload::Blank,
     ];
-    let append = Append {
+    let append = AppendRequest {
         vote: openraft::Vote::new_committed(3, 1),
         prev_log_id: Some(log_id(7)),
         entries: (8..)
@@ -79,7 +82,7 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
             .collect(),
         leader_commit: Some(log_id(6)),
     };
-    let chunk = Chunk {
+    let chunk = SnapshotChunkRequest {
         vote: openraft::Vote::new_committed(3, 1),
         meta: SnapshotMeta {
             last_log_id: Some(log_id(6)),
@@ -91,8 +94,8 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         done: true,
     };
     let vote = openraft::Vote::new(4, 1);
-    let appended: Appended = AppendEntriesResponse::PartialSuccess(Some(log_id(9)));
-    let chunked: Chunked = Ok(InstallSnapshotResponse { vote });
+    let appended: AppendResponse = AppendEntriesResponse::PartialSuccess(Some(log_id(9)));
+    let chunked: SnapshotChunkResponse = Ok(InstallSnapshotResponse { vote });
     let bytes = |message: Result<RaftPayload, _>| {
         message
             .expect("the seed fits the size limit")
@@ -104,12 +107,12 @@ pub fn generate_seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("manager_message", bytes(encode(&chunk))),
         (
             "manager_message",
-            bytes(encode(&Vote::new(vote, Some(log_id(7))))),
+            bytes(encode(&RaftVoteRequest::new(vote, Some(log_id(7))))),
         ),
         ("manager_message", bytes(encode(&appended))),
         (
             "manager_message",
-            bytes(encode(&Voted::new(vote, Some(log_id(7)), true))),
+            bytes(encode(&RaftVoteResponse::new(vote, Some(log_id(7)), true))),
         ),
         ("manager_message", bytes(encode(&chunked))),
     ]

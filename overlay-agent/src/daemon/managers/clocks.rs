@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     Inner,
-    address::{self, id},
+    address::{self, raft_id},
 };
 use crate::{daemon::store::Proposal, finding::Finding};
 
@@ -93,13 +93,13 @@ impl Inner {
             let members = log.map(|log| log.member_list().managers());
             let known = members.into_iter().flatten();
             known
-                .map(|(_, member)| id(member.index))
-                .filter(|of| *of != id(self.setup.index) && voters.contains(of))
+                .map(|(_, member)| raft_id(member.index))
+                .filter(|of| *of != raft_id(self.setup.index) && voters.contains(of))
                 .collect::<Vec<_>>()
         });
         let answers = asked.into_iter().map(|of| async move {
             let request = RaftRequest::Clock {
-                head: self.links.head(address::index(of)?),
+                head: self.links.head(address::peer_index(of)?),
             };
             let asked = self.links.call(of, self.known_address(of), request);
             match timeout(ANSWER, asked).await {
@@ -118,7 +118,9 @@ impl Inner {
             ClockAgreement::Skewed(time) => Some(time),
             ClockAgreement::NoMajority => None,
         };
-        let all = answers.into_iter().chain([(id(self.setup.index), own)]);
+        let all = answers
+            .into_iter()
+            .chain([(raft_id(self.setup.index), own)]);
         let is_off =
             |time: Timestamp| right.filter(|right| time.abs_diff(*right) > CLOCK_TOLERANCE);
         let notes = all.filter_map(|(of, time)| {

@@ -10,7 +10,7 @@ use overlay_core::{
     replicated::{command::Command, state::ClusterState},
 };
 
-use super::address::{Address, id};
+use super::address::{ManagerAddress, raft_id};
 
 /// The managers, as the leader sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct Voting {
     /// The number of the leader.
     pub own: u64,
     /// The members of the roster whose role is manager.
-    pub managers: BTreeMap<u64, Address>,
+    pub managers: BTreeMap<u64, ManagerAddress>,
     pub voters: BTreeSet<u64>,
     /// The managers that get the log and have no vote.
     pub learners: BTreeSet<u64>,
@@ -37,7 +37,7 @@ pub enum VoterStep {
     /// Ends a change that an earlier leader began.
     FinishChange,
     /// Gives the log to a manager.
-    AddLearner(u64, Address),
+    AddLearner(u64, ManagerAddress),
     /// Gives a vote to a manager that has the log.
     Promote(u64),
     /// Takes the vote and the log from a node that is not a manager any more.
@@ -149,20 +149,20 @@ pub fn without(voting: &Voting, gone: u64) -> Result<BTreeSet<u64>, Needed> {
 pub fn manager_to_remove(log: &ClusterState, command: &Command) -> Option<(NodeId, u64)> {
     let node = prepare::departing_manager(command)?;
     let member = log.member_list().get(node).filter(|it| it.is_manager())?;
-    Some((*node, id(member.index)))
+    Some((*node, raft_id(member.index)))
 }
 
 /// The managers of the roster that can read the log, by their number in raft. Releases before rows read none with rows.
-pub fn managers(log: &ClusterState) -> BTreeMap<u64, Address> {
+pub fn managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
     let managers = log.member_list().managers();
     managers
         .filter(|(_, member)| rows::supported_by(&member.contact.software) || !log.has_had_rows())
         .map(|(node, member)| {
-            let address = Address {
+            let address = ManagerAddress {
                 node: *node,
                 control: member.contact.control,
             };
-            (id(member.index), address)
+            (raft_id(member.index), address)
         })
         .collect()
 }
@@ -173,9 +173,9 @@ mod tests {
 
     use super::*;
 
-    fn address(n: u64) -> Address {
+    fn address(n: u64) -> ManagerAddress {
         let n = u8::try_from(n).expect("a byte");
-        Address {
+        ManagerAddress {
             node: NodeId::from_bytes([n; 16]),
             control: ([192, 0, 2, n], 7946).into(),
         }

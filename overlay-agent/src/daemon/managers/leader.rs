@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{
     Inner,
-    address::{self, id},
+    address::{self, raft_id},
     duties::{self, VoterStep, Voting},
 };
 
@@ -226,11 +226,11 @@ impl Inner {
                 leader = now;
                 self.reports.all_fresh();
             }
-            let own = id(self.setup.index);
+            let own = raft_id(self.setup.index);
             let Some(to) = leader.filter(|leader| *leader != own) else {
                 continue;
             };
-            let Some(index) = address::index(to) else {
+            let Some(index) = address::peer_index(to) else {
                 continue;
             };
             loop {

@@ -16,7 +16,7 @@ use overlay_core::{
 use overlay_ebpf::abi::PeerIndex;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::address::{self, Address, id};
+use super::address::{self, ManagerAddress, raft_id};
 use crate::daemon::{
     control::{
         client::{ClientError, ControlClient},
@@ -110,13 +110,13 @@ impl Links {
         let heard = lock(&self.heard);
         let lately = |(_, at): &(&u64, &Instant)| at.elapsed() <= time;
         let others = heard.iter().filter(lately).map(|(from, _)| *from);
-        others.chain([id(self.own)]).collect()
+        others.chain([raft_id(self.own)]).collect()
     }
 
     /// The address of manager `to`, from the log, or else from raft's membership.
-    fn locate(&self, to: u64, known: Option<Address>) -> Option<Address> {
+    fn locate(&self, to: u64, known: Option<ManagerAddress>) -> Option<ManagerAddress> {
         self.reader
-            .with(|state| address::in_roster(state.cluster()?, to))
+            .with(|state| address::lookup_in_member_list(state.cluster()?, to))
             .or(known)
     }
 
@@ -134,7 +134,7 @@ impl Links {
     pub async fn call(
         self: &Arc<Self>,
         to: u64,
-        known: Option<Address>,
+        known: Option<ManagerAddress>,
         request: RaftRequest,
     ) -> Result<RaftResponse, CallError> {
         let way = self.way(to);
@@ -175,7 +175,7 @@ impl Links {
     async fn ask(
         &self,
         way: &Way,
-        to: Address,
+        to: ManagerAddress,
         request: &RaftRequest,
     ) -> Result<RaftResponse, ClientError> {
         let kept = lock(&way.idle).pop();

@@ -49,7 +49,7 @@ use tokio::{
 };
 
 use self::{
-    address::{Address, id},
+    address::{ManagerAddress, raft_id},
     clocks::Clocks,
     duties::{Voting, has_majority},
     links::Links,
@@ -62,7 +62,7 @@ pub use self::{
     start::{await_promotion, forget, found, open, restore},
 };
 use crate::{
-    daemon::store::{Managers as Types, StateReader},
+    daemon::store::{RaftTypes as Types, StateReader},
     finding::Finding,
 };
 
@@ -198,7 +198,7 @@ impl Inner {
     fn leads(&self, metrics: &Metrics) -> bool {
         metrics.running_state.is_ok()
             && metrics.state == ServerState::Leader
-            && metrics.current_leader == Some(id(self.setup.index))
+            && metrics.current_leader == Some(raft_id(self.setup.index))
     }
 
     /// Whether this manager leads and has applied everything that earlier leaders decided.
@@ -213,17 +213,17 @@ impl Inner {
 
     fn leader(&self) -> Option<(NodeId, SocketAddr)> {
         let leader = self.raft.metrics().borrow().current_leader?;
-        let in_roster = self.with_log(|log| address::in_roster(log?, leader));
-        let Address { node, control } = in_roster.or_else(|| self.known_address(leader))?;
+        let in_roster = self.with_log(|log| address::lookup_in_member_list(log?, leader));
+        let ManagerAddress { node, control } = in_roster.or_else(|| self.known_address(leader))?;
         Some((node, control))
     }
 
     /// The address of a manager in raft's membership.
-    fn known_address(&self, of: u64) -> Option<Address> {
+    fn known_address(&self, of: u64) -> Option<ManagerAddress> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
-        Address::of_raft(membership.get_node(&of)?).ok()
+        ManagerAddress::from_raft(membership.get_node(&of)?).ok()
     }
 
     fn voters(&self) -> BTreeSet<u64> {
@@ -242,7 +242,7 @@ impl Inner {
         // A few entries may be on their way.
         let near = |matched: u64| matched + 8 >= last;
         Some(Voting {
-            own: id(self.setup.index),
+            own: raft_id(self.setup.index),
             managers,
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
@@ -271,7 +271,7 @@ impl Inner {
             // A leader that has just restarted still counts itself as the leader.
             return metrics
                 .current_leader
-                .is_some_and(|leader| leader != id(self.setup.index) && self.hears(leader));
+                .is_some_and(|leader| leader != raft_id(self.setup.index) && self.hears(leader));
         }
         let answering = self.links.answering(self.setup.timing.silence());
         let configs = metrics.membership_config.membership().get_joint_config();
@@ -284,7 +284,7 @@ impl Inner {
     fn name(&self, of: u64) -> String {
         let name = self.with_log(|log| {
             let roster = log?.member_list();
-            let (_, member) = roster.iter().find(|(_, it)| id(it.index) == of)?;
+            let (_, member) = roster.iter().find(|(_, it)| raft_id(it.index) == of)?;
             Some(member.name.to_string())
         });
         name.unwrap_or_else(|| format!("number {of}"))

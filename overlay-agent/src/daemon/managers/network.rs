@@ -11,11 +11,14 @@ use overlay_core::control::raft::{RaftHeader, RaftPayload, RaftRequest, RaftResp
 use overlay_ebpf::abi::PeerIndex;
 
 use super::{
-    address::{self, Address},
+    address::{self, ManagerAddress},
     links::{CallError, Links},
-    wire::{self, Append, Appended, Chunk, Chunked, Received, Vote, Voted},
+    wire::{
+        self, AppendRequest, AppendResponse, InboundMessage, RaftVoteRequest, RaftVoteResponse,
+        SnapshotChunkRequest, SnapshotChunkResponse,
+    },
 };
-use crate::daemon::store::Managers;
+use crate::daemon::store::RaftTypes;
 
 type Error<E = openraft::error::Infallible> = RPCError<u64, BasicNode, RaftError<u64, E>>;
 
@@ -27,14 +30,14 @@ fn unreachable<E: std::error::Error>(error: &(impl std::error::Error + 'static))
 /// Opens a [`Line`] to each of the other managers, for openraft.
 pub struct RaftLinks(pub Arc<Links>);
 
-impl RaftNetworkFactory<Managers> for RaftLinks {
+impl RaftNetworkFactory<RaftTypes> for RaftLinks {
     type Network = Line;
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Line {
         Line {
             links: self.0.clone(),
             target,
-            known: Address::of_raft(node).ok(),
+            known: ManagerAddress::from_raft(node).ok(),
         }
     }
 }
@@ -43,17 +46,18 @@ impl RaftNetworkFactory<Managers> for RaftLinks {
 pub struct Line {
     links: Arc<Links>,
     target: u64,
-    known: Option<Address>,
+    known: Option<ManagerAddress>,
 }
 
 impl Line {
-    async fn call<T: Received, E: std::error::Error>(
+    async fn call<T: InboundMessage, E: std::error::Error>(
         &self,
         request: impl FnOnce(RaftHeader) -> RaftRequest,
         body: impl FnOnce(RaftResponse) -> Option<RaftPayload>,
     ) -> Result<T, Error<E>> {
         let to = self.target;
-        let index = address::index(to).ok_or_else(|| unreachable(&CallError::NoAddress { to }))?;
+        let index =
+            address::peer_index(to).ok_or_else(|| unreachable(&CallError::NoAddress { to }))?;
         let request = request(self.links.head(index));
         let response = self
             .links
@@ -65,7 +69,7 @@ impl Line {
     }
 
     #[allow(clippy::result_large_err, reason = "the error is openraft's")]
-    fn decode<T: Received, E: std::error::Error>(
+    fn decode<T: InboundMessage, E: std::error::Error>(
         &self,
         body: &RaftPayload,
         from: PeerIndex,
@@ -77,8 +81,12 @@ impl Line {
     }
 }
 
-impl RaftNetwork<Managers> for Line {
-    async fn append_entries(&mut self, request: Append, _: RPCOption) -> Result<Appended, Error> {
+impl RaftNetwork<RaftTypes> for Line {
+    async fn append_entries(
+        &mut self,
+        request: AppendRequest,
+        _: RPCOption,
+    ) -> Result<AppendResponse, Error> {
         let body = wire::encode(&request).map_err(|error| match request.entries.len() as u64 {
             0 | 1 => unreachable(&error),
             entries => RPCError::PayloadTooLarge(PayloadTooLarge::new_entries_hint(entries / 2)),
@@ -96,12 +104,12 @@ impl RaftNetwork<Managers> for Line {
 
     async fn install_snapshot(
         &mut self,
-        request: Chunk,
+        request: SnapshotChunkRequest,
         _: RPCOption,
     ) -> Result<openraft::raft::InstallSnapshotResponse<u64>, Error<InstallSnapshotError>> {
         let body = wire::encode(&request).map_err(|error| unreachable(&error))?;
         drop(request);
-        let chunked: Chunked = self
+        let chunked: SnapshotChunkResponse = self
             .call(
                 |head| RaftRequest::Snapshot { head, body },
                 |response| match response {
@@ -116,7 +124,11 @@ impl RaftNetwork<Managers> for Line {
         })
     }
 
-    async fn vote(&mut self, request: Vote, _: RPCOption) -> Result<Voted, Error> {
+    async fn vote(
+        &mut self,
+        request: RaftVoteRequest,
+        _: RPCOption,
+    ) -> Result<RaftVoteResponse, Error> {
         let body = wire::encode(&request).map_err(|error| unreachable(&error))?;
         self.call(
             |head| RaftRequest::Vote { head, body },

@@ -25,12 +25,12 @@ use tokio::{
 
 use super::{
     Inner, Managers,
-    address::id,
+    address::raft_id,
     duties::{self, VoterStep},
 };
 use crate::daemon::{
     control::request_handler::forward,
-    store::{Applied, Proposal},
+    store::{ApplyResult, Proposal},
 };
 
 /// How often a block is chosen that turns out to be taken.
@@ -228,8 +228,8 @@ impl Inner {
         let written = timeout(time, self.raft.client_write(Proposal { at, command }));
         match written.await {
             Ok(Ok(response)) => match response.data {
-                Applied(Some(decided)) => Ok(decided?),
-                Applied(None) => Err(CommandProposalError::OutcomeUnknown(
+                ApplyResult(Some(decided)) => Ok(decided?),
+                ApplyResult(None) => Err(CommandProposalError::OutcomeUnknown(
                     "the Raft log entry produced no result".into(),
                 )),
             },
@@ -276,7 +276,7 @@ impl Inner {
                     &format_args!("cannot remove {name} from the managers: {needed}"),
                 )));
             }
-            if of == id(self.setup.index) {
+            if of == raft_id(self.setup.index) {
                 drop(changing);
                 return self.hand_over(command).await;
             }
@@ -305,7 +305,7 @@ impl Inner {
     /// away its own vote would continue to lead, and no other would be elected.
     async fn hand_over(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         let alone = self.writing.write().await;
-        let own = id(self.setup.index);
+        let own = raft_id(self.setup.index);
         let mut metrics = self.raft.metrics();
         let config = self.raft.runtime_config();
         // The other managers hear from no leader and elect one of them.

@@ -11,8 +11,8 @@ use serde::Serialize;
 
 use super::{
     Inner, Managers,
-    address::id,
-    wire::{self, Append, Chunk, Vote},
+    address::raft_id,
+    wire::{self, AppendRequest, RaftVoteRequest, SnapshotChunkRequest},
 };
 
 impl Managers {
@@ -44,20 +44,20 @@ impl Inner {
     ) -> Result<RaftResponse, RaftRequestError> {
         let head: RaftHeader = *request.header();
         self.with_log(|log| raft::check(&head, caller, self.setup.index, log))?;
-        self.links.hear(id(head.from));
+        self.links.hear(raft_id(head.from));
         match request {
             RaftRequest::Append { body: sent, .. } => {
-                let request: Append = wire::decode(&sent, head.from)?;
+                let request: AppendRequest = wire::decode(&sent, head.from)?;
                 let answer = self.raft.append_entries(request).await;
                 Ok(RaftResponse::Append(body(&answer.map_err(stopped)?)?))
             }
             RaftRequest::Vote { body: sent, .. } => {
-                let request: Vote = wire::decode(&sent, head.from)?;
+                let request: RaftVoteRequest = wire::decode(&sent, head.from)?;
                 let answer = self.raft.vote(request).await;
                 Ok(RaftResponse::Vote(body(&answer.map_err(stopped)?)?))
             }
             RaftRequest::Snapshot { body: sent, .. } => {
-                let request: Chunk = wire::decode(&sent, head.from)?;
+                let request: SnapshotChunkRequest = wire::decode(&sent, head.from)?;
                 let answer = match self.raft.install_snapshot(request).await {
                     Ok(answer) => Ok(answer),
                     Err(RaftError::APIError(error)) => Err(error),

@@ -14,7 +14,7 @@ use overlay_ebpf::abi::{PeerIndex, Vni};
 use rand::{SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 
-use super::address::Address;
+use super::address::ManagerAddress;
 use crate::daemon::{control::client::ControlClient, store::seal::Seal};
 
 /// The source of the time in the managers' log.
@@ -120,8 +120,8 @@ pub struct ManagerSetup {
 }
 
 impl ManagerSetup {
-    pub(super) const fn address(&self) -> Address {
-        Address {
+    pub(super) const fn address(&self) -> ManagerAddress {
+        ManagerAddress {
             node: self.node,
             control: self.control,
         }

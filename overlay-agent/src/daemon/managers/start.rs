@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     Inner, ManagerSetup, Managers, ManagersError, Timing,
-    address::{Address, id},
+    address::{ManagerAddress, raft_id},
     clocks::Clocks,
     links::Links,
     network::RaftLinks,
@@ -102,7 +102,7 @@ async fn start(setup: ManagerSetup) -> Result<Managers, ManagersError> {
     let reader = machine.reader();
     let links = Links::new(setup.client.clone(), setup.index, reader.clone());
     let network = RaftLinks(links.clone());
-    let raft = Raft::new(id(setup.index), config, network, log, machine)
+    let raft = Raft::new(raft_id(setup.index), config, network, log, machine)
         .await
         .map_err(|error| ManagersError::Raft(error.to_string()))?;
     let inner = Arc::new(Inner {
@@ -147,7 +147,7 @@ impl Inner {
     /// Makes this manager the leader at once if it is the only voter, because there is no other to
     /// wait for.
     async fn lead_alone(&self) -> Result<(), ManagersError> {
-        let own = id(self.setup.index);
+        let own = raft_id(self.setup.index);
         let stopped = |error: &dyn std::fmt::Display| ManagersError::Raft(error.to_string());
         let alone = self.raft.with_raft_state(move |state| {
             let membership = state.membership_state.effective();
@@ -180,7 +180,7 @@ impl Managers {
 /// Creates a cluster whose first manager is this node. Completes an earlier attempt that was
 /// interrupted.
 pub async fn found(setup: ManagerSetup, genesis: Genesis) -> Result<Managers, ManagersError> {
-    if id(setup.index) != 1 {
+    if raft_id(setup.index) != 1 {
         return Err(ManagersError::FirstIndex(setup.index));
     }
     let managers = start(setup).await?;
@@ -198,7 +198,7 @@ async fn first(inner: &Inner, genesis: Genesis) -> Result<(), ManagersError> {
     if begun.map_err(|error| raft(error.to_string()))? {
         inner.lead_alone().await?;
     } else {
-        let own = (id(inner.setup.index), inner.setup.address().to_raft());
+        let own = (raft_id(inner.setup.index), inner.setup.address().to_raft());
         let nodes = std::collections::BTreeMap::from([own]);
         let begun = inner.raft.initialize(nodes).await;
         begun.map_err(|error| raft(error.to_string()))?;
@@ -298,11 +298,11 @@ pub async fn restore(
         .map(|(node, _)| *node)
         .filter(|node| *node != setup.node)
         .collect();
-    let address: Address = setup.address();
+    let address: ManagerAddress = setup.address();
     store::restore(
         &setup.store,
         setup.seal.clone(),
-        id(setup.index),
+        raft_id(setup.index),
         address.to_raft(),
         backup,
     )

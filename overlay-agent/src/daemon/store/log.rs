@@ -12,7 +12,7 @@ use openraft::{
 };
 
 use super::{
-    Entry, LogId, Managers, StorageError, Vote,
+    Entry, LogId, RaftTypes, StorageError, Vote,
     database::{Database, StoreChange, Sync},
     error::Raft as _,
     seal::SealedValue,
@@ -33,7 +33,7 @@ impl LogStore {
     }
 }
 
-impl RaftLogReader<Managers> for LogStore {
+impl RaftLogReader<RaftTypes> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -54,10 +54,10 @@ impl RaftLogReader<Managers> for LogStore {
     }
 }
 
-impl RaftLogStorage<Managers> for LogStore {
+impl RaftLogStorage<RaftTypes> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Managers>, StorageError> {
+    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
         let purged: Option<LogId> = self
             .database
             .get(SealedValue::Purged)
@@ -110,7 +110,7 @@ impl RaftLogStorage<Managers> for LogStore {
     async fn append<I>(
         &mut self,
         entries: I,
-        callback: LogFlushed<Managers>,
+        callback: LogFlushed<RaftTypes>,
     ) -> Result<(), StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,

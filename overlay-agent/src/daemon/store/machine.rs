@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;
 
 use super::{
-    Applied, Entry, LogId, Managers, Membership, Proposal, SnapshotMeta, StorageError,
+    ApplyResult, Entry, LogId, Membership, Proposal, RaftTypes, SnapshotMeta, StorageError,
     database::{Database, Sync},
     error::{Raft as _, StoreError},
     seal::SealedValue,
@@ -126,7 +126,7 @@ impl Machine {
 
     /// Writes a snapshot to disk, unless there is a newer one.
     #[cfg(test)]
-    pub(super) async fn keep(&self, snapshot: Snapshot<Managers>) -> Result<(), StoreError> {
+    pub(super) async fn keep(&self, snapshot: Snapshot<RaftTypes>) -> Result<(), StoreError> {
         let stored = Stored {
             meta: snapshot.meta,
             state: snapshot.snapshot.into_inner().into(),
@@ -148,7 +148,7 @@ fn decode(bytes: &[u8]) -> Result<LogState, StoreError> {
     })
 }
 
-impl RaftStateMachine<Managers> for Machine {
+impl RaftStateMachine<RaftTypes> for Machine {
     type SnapshotBuilder = SnapshotMaker;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
@@ -156,7 +156,7 @@ impl RaftStateMachine<Managers> for Machine {
         Ok((present.last, present.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -166,7 +166,7 @@ impl RaftStateMachine<Managers> for Machine {
             let mut present = self.shared.write();
             for Entry { log_id, payload } in entries {
                 present.last = Some(log_id);
-                applied.push(Applied(match payload {
+                applied.push(ApplyResult(match payload {
                     EntryPayload::Blank => None,
                     EntryPayload::Normal(Proposal { at, command }) => {
                         Some(present.state.apply(at, command))
@@ -216,7 +216,7 @@ impl RaftStateMachine<Managers> for Machine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Managers>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<RaftTypes>>, StorageError> {
         let stored: Option<Stored> = self
             .shared
             .database
@@ -226,7 +226,7 @@ impl RaftStateMachine<Managers> for Machine {
     }
 }
 
-fn snapshot(Stored { meta, mut state }: Stored) -> Snapshot<Managers> {
+fn snapshot(Stored { meta, mut state }: Stored) -> Snapshot<RaftTypes> {
     Snapshot {
         meta,
         snapshot: Box::new(Cursor::new(std::mem::take(&mut *state))),
@@ -238,8 +238,8 @@ pub struct SnapshotMaker {
     shared: Arc<Shared>,
 }
 
-impl RaftSnapshotBuilder<Managers> for SnapshotMaker {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Managers>, StorageError> {
+impl RaftSnapshotBuilder<RaftTypes> for SnapshotMaker {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
         let stored = {
             let present = self.shared.read();
             // Equal log ids give equal bytes, so the log id names the snapshot.

@@ -14,7 +14,7 @@ pub mod seal;
 
 use std::{path::Path, sync::Arc};
 
-pub use overlay_protocols::managers::{Applied, Managers, Proposal};
+pub use overlay_protocols::managers::{ApplyResult, Proposal, RaftTypes};
 
 use self::{database::Database, seal::Seal};
 pub use self::{
@@ -26,7 +26,7 @@ pub use self::{
 
 type LogId = openraft::LogId<u64>;
 type Vote = openraft::Vote<u64>;
-type Entry = openraft::Entry<Managers>;
+type Entry = openraft::Entry<RaftTypes>;
 type Membership = openraft::StoredMembership<u64, openraft::BasicNode>;
 type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::BasicNode>;
 type StorageError = openraft::StorageError<u64>;

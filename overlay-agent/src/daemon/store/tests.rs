@@ -88,7 +88,7 @@ fn file(directory: &tempfile::TempDir) -> PathBuf {
 
 struct Builder;
 
-impl StoreBuilder<Managers, LogStore, Machine, tempfile::TempDir> for Builder {
+impl StoreBuilder<RaftTypes, LogStore, Machine, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError> {
         let directory = tempfile::tempdir().expect("a directory");
         let (log, machine) = open_in(&directory);
@@ -162,7 +162,7 @@ fn settings(lanes: u8) -> Proposal {
 /// The network of the only manager, which has nobody to call.
 struct Nobody;
 
-impl RaftNetworkFactory<Managers> for Nobody {
+impl RaftNetworkFactory<RaftTypes> for Nobody {
     type Network = Self;
 
     async fn new_client(&mut self, _target: u64, _node: &BasicNode) -> Self {
@@ -177,10 +177,10 @@ fn unreachable<E: std::error::Error>() -> RpcError<E> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl RaftNetwork<Managers> for Nobody {
+impl RaftNetwork<RaftTypes> for Nobody {
     async fn append_entries(
         &mut self,
-        _request: AppendEntriesRequest<Managers>,
+        _request: AppendEntriesRequest<RaftTypes>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
         Err(unreachable())
@@ -188,7 +188,7 @@ impl RaftNetwork<Managers> for Nobody {
 
     async fn install_snapshot(
         &mut self,
-        _request: InstallSnapshotRequest<Managers>,
+        _request: InstallSnapshotRequest<RaftTypes>,
         _option: RPCOption,
     ) -> Result<InstallSnapshotResponse<u64>, RpcError<InstallSnapshotError>> {
         Err(unreachable())
@@ -219,7 +219,7 @@ async fn open_again(
     panic!("somebody holds the store");
 }
 
-async fn start(directory: &tempfile::TempDir) -> (Raft<Managers>, StateReader) {
+async fn start(directory: &tempfile::TempDir) -> (Raft<RaftTypes>, StateReader) {
     let (log, machine) = open_again(directory, 1).await.expect("opens");
     let reader = machine.reader();
     let config = Arc::new(Config::default().validate().expect("sound"));
@@ -319,7 +319,7 @@ async fn nothing_on_disk_is_readable_without_the_seal() {
 async fn an_older_snapshot_does_not_replace_a_newer_one() {
     let directory = tempfile::tempdir().expect("a directory");
     let (_, mut machine) = open_in(&directory);
-    let entry = |index| openraft::testing::blank_ent::<Managers>(1, 1, index);
+    let entry = |index| openraft::testing::blank_ent::<RaftTypes>(1, 1, index);
     machine.apply([entry(1)]).await.expect("applied");
     let mut maker = machine.get_snapshot_builder().await;
     let older = maker.build_snapshot().await.expect("a snapshot");
