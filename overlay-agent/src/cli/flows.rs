@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use anyhow::anyhow;
 use overlay_core::text::visible;
-use overlay_protocols::overview::flows::{FlowId, id, rank};
+use overlay_protocols::overview::flows::{FlowId, flow_id, sort_key};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
@@ -56,7 +56,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         return Ok(Outcome::Good);
     }
     let mut flows: Vec<Flow> = seen.flows.into_values().collect();
-    flows.sort_by_cached_key(rank);
+    flows.sort_by_cached_key(sort_key);
     let head = [
         "CLIENT",
         "SERVER",
@@ -125,7 +125,7 @@ async fn collect(
             seen.flows.clear();
         }
         seen.flows
-            .extend(answer.flows.into_iter().map(|flow| (id(&flow), flow)));
+            .extend(answer.flows.into_iter().map(|flow| (flow_id(&flow), flow)));
         if is_last {
             return Ok(());
         }
@@ -142,7 +142,7 @@ fn follow(
     let state = |flow: &Flow| (flow.verdict, flow.closed);
     let time = crate::clock::now();
     for flow in now {
-        if before.get(&id(flow)).map(state) == Some(state(flow)) {
+        if before.get(&flow_id(flow)).map(state) == Some(state(flow)) {
             continue;
         }
         let [

@@ -144,9 +144,12 @@ impl<'a> Top<'a> {
             );
             other_containers = traffic.other_containers.saturating_add(other_containers);
             problems.extend(traffic.links.iter().filter_map(|link| link.blocked.clone()));
-            problems.extend(rules::missed(node, traffic.missed_per_second));
+            problems.extend(rules::uncounted_packets_warning(
+                node,
+                traffic.missed_per_second,
+            ));
         }
-        problems.extend(rules::hidden(&overview.networks));
+        problems.extend(rules::hidden_networks_warning(&overview.networks));
         containers.sort_by_key(|container| Reverse(container.traffic.per_second.bytes()));
         Self {
             time: overview.time,

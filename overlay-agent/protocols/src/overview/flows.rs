@@ -30,7 +30,8 @@ impl FlowFilters {
     }
 
     pub fn take(&self, flow: &Flow) -> bool {
-        any(&self.verdict, |verdict| *verdict == flow.verdict) && self.take_any_verdict(flow)
+        is_empty_or_any(&self.verdict, |verdict| *verdict == flow.verdict)
+            && self.matches_ignoring_verdict(flow)
     }
 
     /// What a host tells of its flows, and how many more would match. The host at the other end of a flow may have another
@@ -39,33 +40,39 @@ impl FlowFilters {
         &self,
         flows: impl Iterator<Item = &'a Flow>,
         host: &str,
-        most: usize,
+        max_flows: usize,
     ) -> (Vec<Flow>, usize) {
         let (mut chosen, others): (Vec<_>, Vec<_>) = flows.partition(|flow| self.take(flow));
-        let left_out = chosen.len().saturating_sub(most);
+        let omitted = chosen.len().saturating_sub(max_flows);
         let texts = [&self.name, &self.destination, &self.service, &self.protocol];
         let may_name_service = !self.port.is_empty() || texts.iter().any(|it| !it.is_empty());
         chosen.extend(others.into_iter().filter(|flow| {
             let has_drops = flow.verdict != Verdict::Forwarded;
-            if self.take_any_verdict(flow) {
+            if self.matches_ignoring_verdict(flow) {
                 return has_drops || may_name_service && flow.service.is_some();
             }
             let is_moved = u32::from(flow.client.port) < Connection::CHOSEN;
             may_name_service && flow.client.node.as_deref() != Some(host) && (is_moved || has_drops)
         }));
-        (chosen.into_iter().take(most).cloned().collect(), left_out)
+        (
+            chosen.into_iter().take(max_flows).cloned().collect(),
+            omitted,
+        )
     }
 
-    fn take_any_verdict(&self, flow: &Flow) -> bool {
-        self.take_as(flow, &flow.client, &flow.server)
-            || flow.guessed && self.take_as(flow, &flow.server, &flow.client)
+    fn matches_ignoring_verdict(&self, flow: &Flow) -> bool {
+        self.matches_with_roles(flow, &flow.client, &flow.server)
+            || flow.guessed && self.matches_with_roles(flow, &flow.server, &flow.client)
     }
 
-    fn take_as(&self, flow: &Flow, client: &FlowParty, server: &FlowParty) -> bool {
+    fn matches_with_roles(&self, flow: &Flow, client: &FlowParty, server: &FlowParty) -> bool {
         let service = flow.service.as_ref();
-        let is_party = |party: &FlowParty, text: &str| is_named(&party.name, party.address, text);
-        let is_service =
-            |text: &str| service.is_some_and(|it| is_named(&it.name, it.address, text));
+        let is_party = |party: &FlowParty, text: &str| {
+            matches_name_or_address(&party.name, party.address, text)
+        };
+        let is_service = |text: &str| {
+            service.is_some_and(|it| matches_name_or_address(&it.name, it.address, text))
+        };
         let is_target = |text: &str| is_party(server, text) || is_service(text);
         let serves = |port| server.port == port || service.is_some_and(|it| it.port == port);
         let is_protocol = |text: &str| {
@@ -75,35 +82,37 @@ impl FlowFilters {
             text.eq_ignore_ascii_case(&flow.protocol) || text.split_once(' ').is_some_and(with_port)
         };
         let client_port = service.map_or(client.port, |service| service.client_port);
-        any(&self.name, |name| is_party(client, name) || is_target(name))
-            && any(&self.source, |name| is_party(client, name))
-            && any(&self.destination, |name| is_target(name))
-            && any(&self.service, |name| is_service(name))
-            && any(&self.node, |node| {
+        is_empty_or_any(&self.name, |name| is_party(client, name) || is_target(name))
+            && is_empty_or_any(&self.source, |name| is_party(client, name))
+            && is_empty_or_any(&self.destination, |name| is_target(name))
+            && is_empty_or_any(&self.service, |name| is_service(name))
+            && is_empty_or_any(&self.node, |node| {
                 [client, server]
                     .iter()
                     .any(|end| end.node.as_ref() == Some(node))
             })
-            && any(&self.network, |network| *network == flow.network)
-            && any(&self.protocol, |protocol| is_protocol(protocol))
-            && any(&self.port, |port| {
+            && is_empty_or_any(&self.network, |network| *network == flow.network)
+            && is_empty_or_any(&self.protocol, |protocol| is_protocol(protocol))
+            && is_empty_or_any(&self.port, |port| {
                 serves(*port) || [client.port, client_port].contains(port)
             })
-            && any(&self.encryption, |way| *way == flow.encryption)
+            && is_empty_or_any(&self.encryption, |encryption| {
+                *encryption == flow.encryption
+            })
     }
 }
 
-fn any<T>(values: &[T], holds: impl Fn(&T) -> bool) -> bool {
-    values.is_empty() || values.iter().any(holds)
+fn is_empty_or_any<T>(values: &[T], predicate: impl Fn(&T) -> bool) -> bool {
+    values.is_empty() || values.iter().any(predicate)
 }
 
-fn is_named(name: &Option<String>, address: IpAddr, text: &str) -> bool {
+fn matches_name_or_address(name: &Option<String>, address: IpAddr, text: &str) -> bool {
     name.as_ref()
         .is_some_and(|name| name.eq_ignore_ascii_case(text))
         || text.parse() == Ok(address)
 }
 
-pub(super) const fn verdict(client: &FlowParty, server: &FlowParty) -> Verdict {
+pub(super) const fn flow_verdict(client: &FlowParty, server: &FlowParty) -> Verdict {
     match (
         client.packets | server.packets,
         client.dropped | server.dropped,
@@ -115,7 +124,7 @@ pub(super) const fn verdict(client: &FlowParty, server: &FlowParty) -> Verdict {
 }
 
 /// Less for what is listed first: flows with drops, then the fastest, then the largest.
-pub fn rank(flow: &Flow) -> impl Ord + use<> {
+pub fn sort_key(flow: &Flow) -> impl Ord + use<> {
     let bytes = flow.client.bytes.saturating_add(flow.server.bytes);
     let has_drops = flow.verdict != Verdict::Forwarded;
     Reverse((has_drops, flow.bytes_per_second(), bytes))
@@ -124,14 +133,14 @@ pub fn rank(flow: &Flow) -> impl Ord + use<> {
 /// What is the same in both hosts' flows of one connection.
 pub type FlowId = (String, String, [(IpAddr, u16); 2]);
 
-pub fn id(flow: &Flow) -> FlowId {
+pub fn flow_id(flow: &Flow) -> FlowId {
     let mut ends = [&flow.client, &flow.server].map(|end| (end.address, end.port));
     ends.sort_unstable();
     (flow.network.clone(), flow.protocol.clone(), ends)
 }
 
 /// A host is believed only of flows that it has an end of or has dropped, and of no drops but its own.
-pub fn told_by(host: &str, mut flow: Flow) -> Option<Flow> {
+pub fn validate_reported_flow(host: &str, mut flow: Flow) -> Option<Flow> {
     let is_end = [&flow.client, &flow.server]
         .iter()
         .any(|end| end.node.as_deref() == Some(host));
@@ -145,30 +154,30 @@ pub fn told_by(host: &str, mut flow: Flow) -> Option<Flow> {
 pub fn merge<'a>(counted: impl IntoIterator<Item = (&'a str, Flow)>) -> Vec<Flow> {
     let mut merged = BTreeMap::new();
     for (host, flow) in counted {
-        match merged.entry(id(&flow)) {
+        match merged.entry(flow_id(&flow)) {
             Entry::Vacant(entry) => drop(entry.insert(flow)),
-            Entry::Occupied(mut entry) => complete(entry.get_mut(), flow, host),
+            Entry::Occupied(mut entry) => merge_into(entry.get_mut(), flow, host),
         }
     }
     let mut flows: Vec<Flow> = merged.into_values().collect();
-    flows.sort_by_cached_key(rank);
+    flows.sort_by_cached_key(sort_key);
     flows
 }
 
 /// Adds what `host` has counted to what the host at the other end has.
-fn complete(known: &mut Flow, mut told: Flow, host: &str) {
-    if known.client.address != told.client.address {
+fn merge_into(known: &mut Flow, mut reported: Flow, host: &str) {
+    if known.client.address != reported.client.address {
         // One host has not seen the beginning. Who knows of a service knows the client.
-        let turned = if told.service.is_some() || known.guessed && !told.guessed {
+        let swapped = if reported.service.is_some() || known.guessed && !reported.guessed {
             &mut *known
         } else {
-            &mut told
+            &mut reported
         };
-        mem::swap(&mut turned.client, &mut turned.server);
+        mem::swap(&mut swapped.client, &mut swapped.server);
     }
     for (known, mut received) in [
-        (&mut known.client, told.client),
-        (&mut known.server, told.server),
+        (&mut known.client, reported.client),
+        (&mut known.server, reported.server),
     ] {
         if received.node.as_deref() == Some(host) {
             mem::swap(known, &mut received);
@@ -181,27 +190,27 @@ fn complete(known: &mut Flow, mut told: Flow, host: &str) {
             known.bytes_per_second = received.bytes_per_second;
         }
     }
-    known.service = known.service.take().or(told.service);
-    known.drop = known.drop.take().or(told.drop);
-    known.closed |= told.closed;
-    known.guessed &= told.guessed;
-    known.verdict = verdict(&known.client, &known.server);
+    known.service = known.service.take().or(reported.service);
+    known.drop = known.drop.take().or(reported.drop);
+    known.closed |= reported.closed;
+    known.guessed &= reported.guessed;
+    known.verdict = flow_verdict(&known.client, &known.server);
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{counted::Counts, testing::Scene},
+        super::{flow_counters::FlowSnapshot, testing::FlowFixture},
         *,
     };
 
     /// Of the client's host, and of the server's, which takes the server for the client.
     fn both_ends() -> [Flow; 2] {
-        let mut scene = Scene::new();
-        let counted = scene.flow(("shop", 2000), ("db", 5432));
-        counted.sends(0, 10, 1000).sends(1, 4, 400);
-        counted.retransmits(0, 2).by_service(80);
-        let at_client = scene.describe(&Counts::default()).remove(0);
+        let mut fixture = FlowFixture::new();
+        let counted = fixture.flow(("shop", 2000), ("db", 5432));
+        counted.add_sent(0, 10, 1000).add_sent(1, 4, 400);
+        counted.add_retransmits(0, 2).via_service(80);
+        let at_client = fixture.to_flows(&FlowSnapshot::default()).remove(0);
         let mut at_server = at_client.clone();
         at_server.service = None;
         at_server.client.retransmits = None;
@@ -213,14 +222,15 @@ mod tests {
 
     fn merged(flows: [Flow; 2], hosts: [&str; 2]) -> Flow {
         let [one, other] = flows;
-        let told = [(hosts[0], one), (hosts[1], other)];
-        let [there, back] = [told.clone(), [told[1].clone(), told[0].clone()]].map(merge);
+        let reported = [(hosts[0], one), (hosts[1], other)];
+        let [there, back] =
+            [reported.clone(), [reported[1].clone(), reported[0].clone()]].map(merge);
         assert_eq!((there.len(), &there), (1, &back));
         there[0].clone()
     }
 
     #[test]
-    fn each_end_is_told_by_its_own_host_and_a_drop_by_either() {
+    fn merge_takes_each_end_from_its_host_and_drops_from_either() {
         let flows = both_ends();
         let hosts = [&flows[0].client, &flows[0].server].map(|end| end.node.clone().unwrap());
         let hosts = hosts.each_ref().map(String::as_str);
@@ -251,29 +261,31 @@ mod tests {
             ..FlowFilters::default()
         };
         let hosts = [&at_client.client, &at_client.server].map(|end| end.node.clone().unwrap());
-        let told = hosts
+        let reported = hosts
             .iter()
             .zip([&at_client, &at_server])
             .flat_map(|(host, flow)| {
-                let (chosen, left_out) = filters.choose([flow].into_iter(), host, 10);
-                assert_eq!(left_out, 0);
+                let (chosen, omitted) = filters.choose([flow].into_iter(), host, 10);
+                assert_eq!(omitted, 0);
                 chosen.into_iter().map(|flow| (host.as_str(), flow))
             });
-        assert!(filters.take(&merge(told)[0]));
+        assert!(filters.take(&merge(reported)[0]));
     }
 
     #[test]
-    fn a_host_is_not_believed_of_what_others_forward() {
+    fn flows_reported_by_uninvolved_hosts_are_ignored() {
         let [flow, _] = both_ends();
-        assert!(told_by(flow.client.node.as_ref().unwrap(), flow.clone()).is_some());
-        assert_eq!(told_by("a-third", flow), None);
+        assert!(validate_reported_flow(flow.client.node.as_ref().unwrap(), flow.clone()).is_some());
+        assert_eq!(validate_reported_flow("a-third", flow), None);
     }
 
     #[test]
-    fn ends_that_are_guessed_match_either_way() {
-        let mut scene = Scene::new();
-        scene.flow(("shop", 40_000), ("db", 50_051)).sends(0, 1, 60);
-        let flow = scene.describe(&Counts::default()).remove(0);
+    fn guessed_roles_match_in_both_directions() {
+        let mut fixture = FlowFixture::new();
+        fixture
+            .flow(("shop", 40_000), ("db", 50_051))
+            .add_sent(0, 1, 60);
+        let flow = fixture.to_flows(&FlowSnapshot::default()).remove(0);
         let filters = r#"{"source":["shop"],"protocol":["tcp 50051"]}"#;
         assert!(
             flow.guessed
@@ -284,9 +296,9 @@ mod tests {
     }
 
     #[test]
-    fn of_each_key_one_value_must_match() {
+    fn filters_require_one_matching_value_per_key() {
         let [flow, _] = both_ends();
-        let takes = |filters: &str| {
+        let is_match = |filters: &str| {
             serde_json::from_str::<FlowFilters>(filters)
                 .unwrap()
                 .take(&flow)
@@ -299,7 +311,7 @@ mod tests {
             r#"{"destination":["sql"],"service":["sql"],"encryption":["encrypted"]}"#,
             r#"{"protocol":["tcp 80"],"port":[5432]}"#,
         ] {
-            assert!(takes(filters), "{filters}");
+            assert!(is_match(filters), "{filters}");
         }
         for filters in [
             r#"{"source":["db"]}"#,
@@ -309,7 +321,7 @@ mod tests {
             r#"{"node":["nowhere"]}"#,
             r#"{"network":["other"]}"#,
         ] {
-            assert!(!takes(filters), "{filters}");
+            assert!(!is_match(filters), "{filters}");
         }
     }
 }

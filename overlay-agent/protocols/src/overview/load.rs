@@ -11,10 +11,10 @@ use crate::api::{
 };
 
 /// From this share on, a link or a processor is at its limit.
-const FULL_PERCENT: u8 = 80;
+const SATURATION_PERCENT: u8 = 80;
 /// Queues are, from so many drops in a second and one packet in so many. Drivers also count frames of unknown protocols.
-const DROPS: u64 = 10;
-const ONE_IN: u64 = 1000;
+const MIN_DROPS_PER_SECOND: u64 = 10;
+const MAX_PACKETS_PER_DROP: u64 = 1000;
 
 /// The counters of a host at one moment.
 #[derive(Debug, Clone, Default)]
@@ -39,8 +39,8 @@ pub struct DeviceCounters {
 impl Load {
     pub fn between(before: &LoadCounters, now: &LoadCounters) -> Self {
         let time = now.time.saturating_sub(before.time);
-        let processors = now.soft_interrupts.iter().zip(&before.soft_interrupts);
-        let busiest = processors.map(|(now, before)| now.saturating_sub(*before));
+        let cpus = now.soft_interrupts.iter().zip(&before.soft_interrupts);
+        let busiest = cpus.map(|(now, before)| now.saturating_sub(*before));
         let busiest = busiest.max().unwrap_or_default();
         let devices = now.devices.iter().filter_map(|(name, now)| {
             Some(DeviceLoad::between(
@@ -52,7 +52,7 @@ impl Load {
         });
         let mut load = Self {
             device: devices
-                .max_by_key(|it| (it.overflows(), it.used_percent, it.packets_per_second)),
+                .max_by_key(|it| (it.has_queue_drops(), it.used_percent, it.packets_per_second)),
             soft_interrupts_percent: percent(busiest.as_micros(), time.as_micros()),
             limit: None,
         };
@@ -68,7 +68,7 @@ impl Load {
 
     fn find_limit(&self) -> Option<(ProblemCode, String, &'static str)> {
         let device = self.device.as_ref();
-        let is_full = |percent: u8| percent >= FULL_PERCENT;
+        let is_full = |percent: u8| percent >= SATURATION_PERCENT;
         if let Some(device) = device.filter(|it| it.used_percent.is_some_and(is_full)) {
             let (name, used) = (&device.name, device.used_percent?);
             let gigabits = f64::from(device.speed_megabits?) / 1000.0;
@@ -79,7 +79,7 @@ impl Load {
                  on the same host",
             ));
         }
-        if let Some(device) = device.filter(|device| device.overflows()) {
+        if let Some(device) = device.filter(|device| device.has_queue_drops()) {
             let (name, dropped) = (&device.name, device.dropped_per_second);
             return Some((
                 ProblemCode::QUEUE_DROPS,
@@ -100,11 +100,11 @@ impl Load {
     }
 
     /// Greater for a host that is nearer to a limit.
-    fn strain(&self) -> (bool, u8) {
+    fn saturation(&self) -> (bool, u8) {
         let device = self.device.as_ref();
         let used = device.and_then(|device| device.used_percent).unwrap_or(0);
-        let overflows = device.is_some_and(DeviceLoad::overflows);
-        (overflows, used.max(self.soft_interrupts_percent))
+        let has_drops = device.is_some_and(DeviceLoad::has_queue_drops);
+        (has_drops, used.max(self.soft_interrupts_percent))
     }
 }
 
@@ -126,23 +126,24 @@ impl DeviceLoad {
         }
     }
 
-    fn overflows(&self) -> bool {
-        self.dropped_per_second >= DROPS.max(self.packets_per_second / ONE_IN)
+    fn has_queue_drops(&self) -> bool {
+        self.dropped_per_second
+            >= MIN_DROPS_PER_SECOND.max(self.packets_per_second / MAX_PACKETS_PER_DROP)
     }
 }
 
-fn percent(part: u128, whole: u128) -> u8 {
-    (part * 100 / whole.max(1)).min(100) as u8
+fn percent(part: u128, total: u128) -> u8 {
+    (part * 100 / total.max(1)).min(100) as u8
 }
 
 /// Of the hosts that are at a limit, the one that is furthest.
-pub fn bottleneck(hosts: &[Host]) -> Option<&Host> {
+pub fn find_bottleneck(hosts: &[Host]) -> Option<&Host> {
     let loads = hosts
         .iter()
         .filter_map(|host| Some((host, &host.report.as_ref()?.load)));
     let limited = loads.filter(|(_, load)| load.limit.is_some());
     limited
-        .max_by_key(|(_, load)| load.strain())
+        .max_by_key(|(_, load)| load.saturation())
         .map(|(host, _)| host)
 }
 
@@ -169,27 +170,27 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_is_named_with_its_figure() {
-        let said = |load: Load| load.limit.map(|limit| limit.message).unwrap_or_default();
+    fn each_limit_is_reported_with_its_measurement() {
+        let message = |load: Load| load.limit.map(|limit| limit.message).unwrap_or_default();
         assert_eq!(
-            said(load(60_000_000, 0, 0)),
+            message(load(60_000_000, 0, 0)),
             "eth0 is using 96% of its 1 Gbit/s link"
         );
         assert_eq!(
-            said(load(1_000_000, 50, 0)),
+            message(load(1_000_000, 50, 0)),
             "the queues of eth0 drop 100 packets per second"
         );
         assert_eq!(
-            said(load(0, 0, 450)),
+            message(load(0, 0, 450)),
             "one CPU spends 90% of its time in soft interrupts"
         );
-        assert_eq!(said(load(0, 2, 0)), "", "frames of a switch");
-        assert_eq!(said(load(40_000_000, 20, 300)), "");
+        assert_eq!(message(load(0, 2, 0)), "", "frames of a switch");
+        assert_eq!(message(load(40_000_000, 20, 300)), "");
     }
 
     #[test]
-    fn a_host_that_drops_is_further_than_one_that_is_busy() {
-        assert!(load(1_000_000, 50, 0).strain() > load(60_000_000, 0, 500).strain());
-        assert!(load(60_000_000, 0, 0).strain() > load(0, 0, 450).strain());
+    fn queue_drops_rank_above_high_utilization() {
+        assert!(load(1_000_000, 50, 0).saturation() > load(60_000_000, 0, 500).saturation());
+        assert!(load(60_000_000, 0, 0).saturation() > load(0, 0, 450).saturation());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Questions and answers are JSON inside messages between members, so that a release may add fields.
 
-pub mod counted;
+pub mod flow_counters;
 pub mod flows;
 pub mod load;
 #[cfg(test)]
@@ -20,19 +20,24 @@ use crate::api::{
 };
 
 /// The longest list in a [`HostReport`](crate::api::overview::HostReport).
-pub const MOST_LISTED: usize = 200;
+pub const MAX_LIST_ITEMS: usize = 200;
 /// The most flows in a [`FlowList`].
-pub const MOST_FLOWS: usize = 2000;
+pub const MAX_FLOWS: usize = 2000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Question {
+pub enum OverviewRequest {
     /// Answered by a [`HostReport`](crate::api::overview::HostReport) whose lists have at most so many items.
-    Report { traffic: bool, most: usize },
+    Report {
+        traffic: bool,
+        #[serde(rename = "most")]
+        max_items: usize,
+    },
     /// Answered by a [`FlowList`].
     Flows {
         filters: Box<FlowFilters>,
-        most: usize,
+        #[serde(rename = "most")]
+        max_items: usize,
     },
 }
 
@@ -46,17 +51,17 @@ pub struct FlowList {
 }
 
 /// The length of each host's lists: all answers together are no longer than those of forty hosts.
-pub fn listed(hosts: usize) -> usize {
-    (40 * MOST_LISTED / hosts.max(1)).clamp(4, MOST_LISTED)
+pub fn list_limit(hosts: usize) -> usize {
+    (40 * MAX_LIST_ITEMS / hosts.max(1)).clamp(4, MAX_LIST_ITEMS)
 }
 
 /// The same for flows.
-pub fn listed_flows(hosts: usize) -> usize {
-    (10 * MOST_FLOWS / hosts.max(1)).clamp(10, MOST_FLOWS)
+pub fn flow_limit(hosts: usize) -> usize {
+    (10 * MAX_FLOWS / hosts.max(1)).clamp(10, MAX_FLOWS)
 }
 
 /// The warning that a host's figures are too low, if it misses packets.
-pub fn missed(host: &str, per_second: u64) -> Option<Problem> {
+pub fn uncounted_packets_warning(host: &str, per_second: u64) -> Option<Problem> {
     (per_second > 0).then(|| Problem {
         severity: Severity::Warning,
         code: ProblemCode::FLOWS_UNCOUNTED,
@@ -70,7 +75,7 @@ pub fn missed(host: &str, per_second: u64) -> Option<Problem> {
 }
 
 /// The warning that a worker sees only its own part of some networks, if there are any.
-pub fn hidden(names: &NetworkNames) -> Option<Problem> {
+pub fn hidden_networks_warning(names: &NetworkNames) -> Option<Problem> {
     (!names.hidden.is_empty()).then(|| Problem {
         severity: Severity::Warning,
         code: ProblemCode::NETWORKS_HIDDEN,

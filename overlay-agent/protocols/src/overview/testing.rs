@@ -9,22 +9,22 @@ use overlay_ebpf::{
     packet::ip_protocol::TCP,
 };
 
-use super::counted::{Counts, Owner, Owners};
+use super::flow_counters::{AddressOwner, AddressOwners, FlowSnapshot};
 use crate::api::flow::Flow;
 
-pub struct Scene {
-    pub counts: Counts,
+pub struct FlowFixture {
+    pub snapshot: FlowSnapshot,
     view: ClusterView,
-    owners: Owners,
+    owners: AddressOwners,
     vni: u32,
 }
 
-impl Scene {
+impl FlowFixture {
     pub fn new() -> Self {
         let view = testing::view();
         let network = view.networks.values().find(|it| it.encrypted).unwrap();
         let other = *view.peers.keys().find(|id| **id != view.node).unwrap();
-        let endpoint = |name: &str, node| Owner::Endpoint {
+        let endpoint = |name: &str, node| AddressOwner::Endpoint {
             name: name.into(),
             node,
         };
@@ -32,14 +32,14 @@ impl Scene {
             endpoint("shop", view.node),
             endpoint("cache", view.node),
             endpoint("db", other),
-            Owner::Service { name: "sql".into() },
+            AddressOwner::Service { name: "sql".into() },
         ];
         let (vni, subnet) = (network.vni.get(), network.subnets.values().next().unwrap());
         let addresses = subnet.net().hosts().skip(1).map(|address| (vni, address));
         Self {
-            counts: Counts {
+            snapshot: FlowSnapshot {
                 time: Duration::from_secs(100),
-                ..Counts::default()
+                ..FlowSnapshot::default()
             },
             owners: addresses.zip(all).collect(),
             view,
@@ -47,12 +47,15 @@ impl Scene {
         }
     }
 
-    fn ip(&self, who: &str) -> Ip {
+    fn ip(&self, name_or_address: &str) -> Ip {
         let named = self.owners.iter().find(|(_, owner)| {
-            let (Owner::Endpoint { name, .. } | Owner::Service { name }) = owner;
-            name == who
+            let (AddressOwner::Endpoint { name, .. } | AddressOwner::Service { name }) = owner;
+            name == name_or_address
         });
-        match named.map_or_else(|| who.parse().unwrap(), |((_, address), _)| *address) {
+        match named.map_or_else(
+            || name_or_address.parse().unwrap(),
+            |((_, address), _)| *address,
+        ) {
             IpAddr::V4(address) => Ip {
                 bytes: mapped(address.octets()),
             },
@@ -61,58 +64,58 @@ impl Scene {
     }
 
     /// The entry of a connection of TCP that has just had a packet. Its first end is the client, which is on this host.
-    pub fn flow(&mut self, client: (&str, u16), server: (&str, u16)) -> Entry<'_> {
+    pub fn flow(&mut self, client: (&str, u16), server: (&str, u16)) -> FlowEditor<'_> {
         let key = CountedFlowKey {
             addresses: [self.ip(client.0), self.ip(server.0)],
             ports: [client.1, server.1],
             vni: self.vni,
             protocol: TCP.into(),
         };
-        let (service, seen) = (self.ip("sql"), self.counts.time.as_nanos() as u64);
+        let (service, seen) = (self.ip("sql"), self.snapshot.time.as_nanos() as u64);
         let flow = self
-            .counts
+            .snapshot
             .flows
             .entry(key)
             .or_insert_with(CountedFlow::zeroed);
         flow.seen = seen;
         flow.ends[0].flags |= FlowEnd::LOCAL;
-        Entry {
+        FlowEditor {
             flow: std::cell::Cell::from_mut(flow),
             service,
         }
     }
 
-    pub fn describe(&self, before: &Counts) -> Vec<Flow> {
-        self.counts.describe(before, &self.owners, &self.view)
+    pub fn to_flows(&self, before: &FlowSnapshot) -> Vec<Flow> {
+        self.snapshot.to_flows(before, &self.owners, &self.view)
     }
 }
 
-pub struct Entry<'a> {
+pub struct FlowEditor<'a> {
     flow: &'a std::cell::Cell<CountedFlow>,
     service: Ip,
 }
 
-impl Entry<'_> {
-    fn change(&self, change: impl FnOnce(&mut CountedFlow)) -> &Self {
+impl FlowEditor<'_> {
+    fn update(&self, change: impl FnOnce(&mut CountedFlow)) -> &Self {
         let mut flow = self.flow.get();
         change(&mut flow);
         self.flow.set(flow);
         self
     }
 
-    pub fn sends(&self, end: usize, packets: u64, bytes: u64) -> &Self {
-        self.change(|flow| {
+    pub fn add_sent(&self, end: usize, packets: u64, bytes: u64) -> &Self {
+        self.update(|flow| {
             flow.ends[end].packets += packets;
             flow.ends[end].bytes += bytes;
         })
     }
 
-    pub fn retransmits(&self, end: usize, segments: u64) -> &Self {
-        self.change(|flow| flow.ends[end].retransmits += segments)
+    pub fn add_retransmits(&self, end: usize, segments: u64) -> &Self {
+        self.update(|flow| flow.ends[end].retransmits += segments)
     }
 
-    pub fn by_service(&self, port: u16) -> &Self {
-        self.change(|flow| {
+    pub fn via_service(&self, port: u16) -> &Self {
+        self.update(|flow| {
             (flow.service, flow.service_port) = (self.service, port);
             flow.ends[0].flags |= FlowEnd::OPENED;
         })

@@ -11,13 +11,13 @@ use crate::api::{
 };
 
 /// Partners that are listed of each container.
-const PARTNERS: usize = 8;
+const MAX_LISTED_PARTNERS: usize = 8;
 
 /// The containers of `host` that have flows, the fastest first.
-pub fn containers(flows: &[Flow], host: &str) -> Vec<ContainerTraffic> {
+pub fn sum_by_container(flows: &[Flow], host: &str) -> Vec<ContainerTraffic> {
     type Partners<'a> = BTreeMap<(String, Option<&'a str>, Option<&'a str>), (Partner, u64)>;
     let mut found: BTreeMap<(&str, String), Partners> = BTreeMap::new();
-    for (flow, own, other) in ends_on(flows, host) {
+    for (flow, own, other) in ends_on_host(flows, host) {
         // What comes from outside is in the list of the container that gets it.
         if own.name.is_none() && flow.encryption == FlowEncryption::Outside {
             continue;
@@ -37,14 +37,16 @@ pub fn containers(flows: &[Flow], host: &str) -> Vec<ContainerTraffic> {
             };
             (partner, 0)
         });
-        partner.per_second.add(Rates::of(own, other));
+        partner
+            .per_second
+            .accumulate(Rates::from_parties(own, other));
         if own.round_trip_microseconds.is_some() && flow.bytes_per_second() >= *fastest {
             partner.round_trip_microseconds = own.round_trip_microseconds;
             *fastest = flow.bytes_per_second();
         }
     }
     let summed = found.into_iter().map(|((network, name), partners)| {
-        container(
+        sum_partners(
             name,
             network,
             partners.into_values().map(|(it, _)| it).collect(),
@@ -55,15 +57,15 @@ pub fn containers(flows: &[Flow], host: &str) -> Vec<ContainerTraffic> {
     containers
 }
 
-fn container(name: String, network: &str, mut partners: Vec<Partner>) -> ContainerTraffic {
+fn sum_partners(name: String, network: &str, mut partners: Vec<Partner>) -> ContainerTraffic {
     let mut per_second = Rates::default();
     for partner in &partners {
-        per_second.add(partner.per_second);
+        per_second.accumulate(partner.per_second);
     }
     let encryption: BTreeSet<_> = partners.iter().map(|partner| partner.encryption).collect();
-    let other_partners = partners.len().saturating_sub(PARTNERS);
+    let other_partners = partners.len().saturating_sub(MAX_LISTED_PARTNERS);
     partners.sort_by_key(|partner| Reverse(partner.per_second.bytes()));
-    partners.truncate(PARTNERS);
+    partners.truncate(MAX_LISTED_PARTNERS);
     ContainerTraffic {
         name,
         network: network.to_owned(),
@@ -75,20 +77,20 @@ fn container(name: String, network: &str, mut partners: Vec<Partner>) -> Contain
 }
 
 /// What passes between `host` and each peer, by its name and whether it is encrypted.
-pub fn links<'a>(flows: &'a [Flow], host: &str) -> BTreeMap<(&'a str, bool), Rates> {
+pub fn sum_by_peer<'a>(flows: &'a [Flow], host: &str) -> BTreeMap<(&'a str, bool), Rates> {
     let mut links: BTreeMap<_, Rates> = BTreeMap::new();
-    for (flow, own, other) in ends_on(flows, host) {
+    for (flow, own, other) in ends_on_host(flows, host) {
         if let Some(peer) = other.node.as_deref().filter(|peer| *peer != host) {
             let is_encrypted = flow.encryption == FlowEncryption::Encrypted;
             let link = links.entry((peer, is_encrypted)).or_default();
-            link.add(Rates::of(own, other));
+            link.accumulate(Rates::from_parties(own, other));
         }
     }
     links
 }
 
 /// Each end that is on the host, with its flow and the other end.
-fn ends_on<'a>(
+fn ends_on_host<'a>(
     flows: &'a [Flow],
     host: &str,
 ) -> impl Iterator<Item = (&'a Flow, &'a FlowParty, &'a FlowParty)> {
@@ -100,7 +102,7 @@ fn ends_on<'a>(
 }
 
 impl Rates {
-    fn of(own: &FlowParty, other: &FlowParty) -> Self {
+    fn from_parties(own: &FlowParty, other: &FlowParty) -> Self {
         Self {
             sent_bytes: own.bytes_per_second,
             received_bytes: other.bytes_per_second,
@@ -109,7 +111,7 @@ impl Rates {
         }
     }
 
-    const fn add(&mut self, more: Self) {
+    const fn accumulate(&mut self, more: Self) {
         self.sent_bytes += more.sent_bytes;
         self.received_bytes += more.received_bytes;
         self.retransmits += more.retransmits;
@@ -121,24 +123,29 @@ impl Rates {
 mod tests {
     use std::time::Duration;
 
-    use super::{super::testing::Scene, *};
+    use super::{super::testing::FlowFixture, *};
 
     #[test]
     fn connections_add_up_by_container_by_partner_and_by_peer() {
-        let mut scene = Scene::new();
-        let before = scene.counts.clone();
-        scene.counts.time += Duration::from_secs(1);
+        let mut fixture = FlowFixture::new();
+        let before = fixture.snapshot.clone();
+        fixture.snapshot.time += Duration::from_secs(1);
         for port in [40_000, 40_001] {
-            let counted = scene.flow(("shop", port), ("db", 5432));
-            counted.sends(0, 1, 1000).sends(1, 1, 70).retransmits(0, 3);
+            let counted = fixture.flow(("shop", port), ("db", 5432));
+            counted
+                .add_sent(0, 1, 1000)
+                .add_sent(1, 1, 70)
+                .add_retransmits(0, 3);
         }
-        scene.flow(("shop", 40_002), ("cache", 6379)).sends(0, 1, 5);
-        let flows = scene.describe(&before);
+        fixture
+            .flow(("shop", 40_002), ("cache", 6379))
+            .add_sent(0, 1, 5);
+        let flows = fixture.to_flows(&before);
         let with_db = flows.iter().find(|flow| flow.server.port == 5432).unwrap();
         let [here, there] =
             [&with_db.client, &with_db.server].map(|end| end.node.as_deref().unwrap());
 
-        let [shop, cache] = &containers(&flows, here)[..] else {
+        let [shop, cache] = &sum_by_container(&flows, here)[..] else {
             panic!("two containers");
         };
         let to_db = Rates {
@@ -160,6 +167,6 @@ mod tests {
             (&*shop.partners[0].name, shop.partners[0].per_second),
             ("db", to_db)
         );
-        assert_eq!(links(&flows, here), [((there, true), to_db)].into());
+        assert_eq!(sum_by_peer(&flows, here), [((there, true), to_db)].into());
     }
 }

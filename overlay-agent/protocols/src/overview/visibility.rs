@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_attributed_to_a_visible_network_is_hidden() {
+    fn unattributable_problems_are_hidden() {
         let worker = visibility(2, Role::Worker);
         let parse = |subject| serde_json::from_value::<Subject>(subject).unwrap();
         let later_code = serde_json::from_value("of_a_later_release".into()).unwrap();

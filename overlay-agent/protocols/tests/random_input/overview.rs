@@ -2,7 +2,7 @@
 
 use overlay_protocols::{
     api::{flow::FlowFilters, overview::HostReport},
-    overview::{FlowList, Question, flows},
+    overview::{FlowList, OverviewRequest, flows},
 };
 
 /// Parses a request, a flow list or a host report. Selecting and merging flows must work with any counter values, and
@@ -13,7 +13,7 @@ pub fn message(bytes: &[u8]) -> bool {
         parse_flow_list(FLOW_LIST.as_bytes()).unwrap_or_default(),
     );
     if let Ok(request) = serde_json::from_slice(bytes) {
-        if let Question::Flows {
+        if let OverviewRequest::Flows {
             filters: requested, ..
         } = request
         {

@@ -15,7 +15,7 @@ use overlay_core::{
     text::visible,
 };
 use overlay_protocols::overview::{
-    self as rules, FlowList, MOST_LISTED, Question, flows, load, visibility::Visibility,
+    self as rules, FlowList, MAX_LIST_ITEMS, OverviewRequest, flows, load, visibility::Visibility,
 };
 use serde::de::DeserializeOwned;
 
@@ -43,14 +43,14 @@ impl OverviewClient {
     pub(super) async fn overview(&self, query: OverviewQuery) -> Result<Overview, ApiError> {
         let running = self.current.running()?;
         let view = running.view();
-        let most = rules::listed(view.peers.len());
+        let most = rules::list_limit(view.peers.len());
         let mut peers = view.peers.iter();
         let focus = peers.find(|(_, peer)| query.focus.as_deref() == Some(peer.name.as_str()));
         let (own, focus) = (view.node, focus.map(|(node, _)| *node));
-        let question = |node: &NodeId| Question::Report {
+        let question = |node: &NodeId| OverviewRequest::Report {
             traffic: query.traffic,
-            most: match [Some(own), focus].contains(&Some(*node)) {
-                true => MOST_LISTED,
+            max_items: match [Some(own), focus].contains(&Some(*node)) {
+                true => MAX_LIST_ITEMS,
                 false => most,
             },
         };
@@ -90,17 +90,17 @@ impl OverviewClient {
             time: now,
             epoch: status::epoch(&view),
             networks: network_names(&running),
-            bottleneck: load::bottleneck(&hosts).map(|host| host.name.clone()),
+            bottleneck: load::find_bottleneck(&hosts).map(|host| host.name.clone()),
             hosts,
         })
     }
 
     pub(super) async fn flows(&self, filters: FlowFilters) -> Result<Flows, ApiError> {
         let running = self.current.running()?;
-        let most = rules::listed_flows(running.view().peers.len());
-        let question = Question::Flows {
+        let most = rules::flow_limit(running.view().peers.len());
+        let question = OverviewRequest::Flows {
             filters: Box::new(filters.clone()),
-            most,
+            max_items: most,
         };
         check(&filters)?;
         let mut answers = self
@@ -119,11 +119,11 @@ impl OverviewClient {
             counted.extend(
                 list.flows
                     .drain(..)
-                    .filter_map(|flow| Some((name, flows::told_by(name, flow)?))),
+                    .filter_map(|flow| Some((name, flows::validate_reported_flow(name, flow)?))),
             );
             problems.extend(gaps(name, list));
         }
-        problems.extend(rules::hidden(&network_names(&running)));
+        problems.extend(rules::hidden_networks_warning(&network_names(&running)));
         let mut flows = flows::merge(counted);
         flows.retain(|flow| filters.take(flow));
         Ok(Flows { flows, problems })
@@ -134,7 +134,7 @@ impl OverviewClient {
         &self,
         running: &Arc<Node>,
         live: bool,
-        question: impl Fn(&NodeId) -> Question,
+        question: impl Fn(&NodeId) -> OverviewRequest,
     ) -> Result<Vec<(ListedNode, Result<T, Silence>)>, ApiError> {
         let own = running.view().node;
         let of_own = encode(&question(&own));
@@ -197,7 +197,7 @@ fn network_names(running: &Node) -> NetworkNames {
     names
 }
 
-fn encode(question: &Question) -> Vec<u8> {
+fn encode(question: &OverviewRequest) -> Vec<u8> {
     serde_json::to_vec(question).unwrap_or_default()
 }
 
@@ -262,7 +262,8 @@ fn gaps(name: &str, list: &FlowList) -> impl Iterator<Item = Problem> {
         message: format!("{name} has {} more flows that are not shown", list.left_out),
         remedy: "narrow the list with `--filter`".into(),
     });
-    left_out
-        .into_iter()
-        .chain(rules::missed(name, list.missed_per_second))
+    left_out.into_iter().chain(rules::uncounted_packets_warning(
+        name,
+        list.missed_per_second,
+    ))
 }

@@ -8,7 +8,7 @@ use overlay_core::{
     probe::{PathId, PathKind, cause::WireProtocol},
 };
 use overlay_protocols::overview::{
-    FlowList, MOST_FLOWS, MOST_LISTED, Question, visibility::Visibility,
+    FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
 };
 
 use super::sampler::{Sample, Sampler, TrafficSample};
@@ -65,10 +65,13 @@ impl OverviewResponder {
         // Called after the sample is taken, so that it knows every network in the sample.
         let visibility = || Visibility::new(caller, &running.view());
         let answer = match question {
-            Question::Report { traffic, most } => {
+            OverviewRequest::Report {
+                traffic,
+                max_items: most,
+            } => {
                 let sample = self.sampler.get(traffic).await?;
                 let visibility = visibility();
-                let most = most.min(MOST_LISTED);
+                let most = most.min(MAX_LIST_ITEMS);
                 let mut report = report(&running, &sample, &visibility, most.min(FEW));
                 let counted = sample.traffic.as_ref().filter(|_| traffic);
                 report.traffic = counted.map(|counted| {
@@ -76,14 +79,17 @@ impl OverviewResponder {
                 });
                 serde_json::to_vec(&report)
             }
-            Question::Flows { filters, most } => {
+            OverviewRequest::Flows {
+                filters,
+                max_items: most,
+            } => {
                 check(&filters)?;
                 let sample = self.sampler.get(true).await?;
                 let visibility = visibility();
                 let all = sample.traffic.iter().flat_map(|counted| &counted.flows);
                 let shown = all.filter(|flow| visibility.shows_network(&flow.network));
                 let own = running.view().own_name();
-                let (flows, left_out) = filters.choose(shown, &own, most.min(MOST_FLOWS));
+                let (flows, left_out) = filters.choose(shown, &own, most.min(MAX_FLOWS));
                 serde_json::to_vec(&FlowList {
                     flows,
                     left_out,

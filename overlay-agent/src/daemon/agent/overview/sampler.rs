@@ -9,7 +9,7 @@ use std::{
 
 use overlay_core::probe::{PathId, PathKind};
 use overlay_protocols::overview::{
-    counted::{Counts, Owner, Owners},
+    flow_counters::{AddressOwner, AddressOwners, FlowSnapshot},
     flows, per_second, traffic,
 };
 use tokio::{
@@ -251,9 +251,9 @@ enum Reading {
 /// What one reading of the maps leaves for the next.
 #[derive(Default)]
 struct FlowCounter {
-    counts: Counts,
+    counts: FlowSnapshot,
     /// A container that has ended keeps its name while its flows are listed.
-    owners: Owners,
+    owners: AddressOwners,
 }
 
 impl FlowCounter {
@@ -266,18 +266,18 @@ impl FlowCounter {
     ) -> anyhow::Result<(Self, Option<TrafficSample>)> {
         let (pins, running) = (pins.to_owned(), running.clone());
         let read = spawn_blocking(move || {
-            let (mut counts, mut missed, mut expired) = (Counts::default(), 0, Vec::new());
+            let (mut counts, mut missed, mut expired) = (FlowSnapshot::default(), 0, Vec::new());
             counts.time = bpf::since_boot();
             // The maps are opened each time, because the data plane may be made anew.
             if let Some(mut maps) = CountedFlows::open(&pins)? {
                 missed = maps.count_for(LEASE)?;
                 counts.flows = maps.read()?;
-                expired = counts.expired(&self.counts);
+                expired = counts.expired_keys(&self.counts);
                 maps.forget(&expired)?;
             }
             self.find_owners(&running, &counts);
             let sample = (reading == Reading::Rates).then(|| {
-                let flows = counts.describe(&self.counts, &self.owners, &running.view());
+                let flows = counts.to_flows(&self.counts, &self.owners, &running.view());
                 let missed = per_second(missed, counts.time.saturating_sub(self.counts.time));
                 summary(&running, flows, missed)
             });
@@ -291,16 +291,16 @@ impl FlowCounter {
         read.await?
     }
 
-    fn find_owners(&mut self, running: &Node, counts: &Counts) {
+    fn find_owners(&mut self, running: &Node, counts: &FlowSnapshot) {
         let wanted = counts.addresses();
         self.owners.retain(|address, _| wanted.contains(address));
-        let mut note = |vni: overlay_ebpf::abi::Vni, address, owner: &dyn Fn() -> Owner| {
+        let mut note = |vni: overlay_ebpf::abi::Vni, address, owner: &dyn Fn() -> AddressOwner| {
             if wanted.contains(&(vni.get(), address)) {
                 self.owners.insert((vni.get(), address), owner());
             }
         };
         running.look(|member| {
-            let endpoint = |name: &str, node| Owner::Endpoint {
+            let endpoint = |name: &str, node| AddressOwner::Endpoint {
                 name: name.to_owned(),
                 node,
             };
@@ -324,7 +324,9 @@ impl FlowCounter {
                 services.chain(orchestrated.map(|it| (it.vni, &it.name, &it.addresses)))
             {
                 for address in addresses {
-                    note(vni, *address, &|| Owner::Service { name: name.clone() });
+                    note(vni, *address, &|| AddressOwner::Service {
+                        name: name.clone(),
+                    });
                 }
             }
         });
@@ -332,10 +334,10 @@ impl FlowCounter {
 }
 
 fn summary(running: &Node, mut flows: Vec<Flow>, missed_per_second: u64) -> TrafficSample {
-    flows.sort_by_cached_key(flows::rank);
+    flows.sort_by_cached_key(flows::sort_key);
     let view = running.view();
     let own = view.own_name();
-    let rates = traffic::links(&flows, &own);
+    let rates = traffic::sum_by_peer(&flows, &own);
     let mut links = Vec::new();
     running.look(|member| {
         for (node, peer) in &view.peers {
@@ -362,7 +364,7 @@ fn summary(running: &Node, mut flows: Vec<Flow>, missed_per_second: u64) -> Traf
         )
     });
     TrafficSample {
-        containers: traffic::containers(&flows, &own),
+        containers: traffic::sum_by_container(&flows, &own),
         links,
         flows,
         missed_per_second,

@@ -12,15 +12,15 @@ use overlay_ebpf::{
     packet::ip_protocol::{ICMP, TCP, UDP},
 };
 
-use super::{flows::verdict, per_second};
+use super::{flows::flow_verdict, per_second};
 use crate::api::flow::{Flow, FlowDrop, FlowEncryption, FlowParty, FlowService};
 
 /// How long a flow is listed after its last packet.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maps at one moment.
 #[derive(Debug, Clone, Default)]
-pub struct Counts {
+pub struct FlowSnapshot {
     /// By the clock of the programs.
     pub time: Duration,
     pub flows: BTreeMap<CountedFlowKey, CountedFlow>,
@@ -28,64 +28,64 @@ pub struct Counts {
 
 /// Who has an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Owner {
+pub enum AddressOwner {
     Endpoint { name: String, node: NodeId },
     Service { name: String },
 }
 
 /// By VNI and address.
-pub type Owners = BTreeMap<(u32, IpAddr), Owner>;
+pub type AddressOwners = BTreeMap<(u32, IpAddr), AddressOwner>;
 
-impl Counts {
-    /// The addresses whose owners [`Self::describe`] wants to know, each with its VNI.
+impl FlowSnapshot {
+    /// The addresses whose owners [`Self::to_flows`] wants to know, each with its VNI.
     pub fn addresses(&self) -> BTreeSet<(u32, IpAddr)> {
-        let of_flow = |(key, flow): (&CountedFlowKey, &CountedFlow)| {
+        let flow_addresses = |(key, flow): (&CountedFlowKey, &CountedFlow)| {
             let [one, other] = key.addresses;
-            [one, other, flow.service].map(|ip| (key.vni, address(ip)))
+            [one, other, flow.service].map(|ip| (key.vni, to_ip_addr(ip)))
         };
-        self.flows.iter().flat_map(of_flow).collect()
+        self.flows.iter().flat_map(flow_addresses).collect()
     }
 
     /// The entries to remove. When the map fills up, those go early that have had no packet since `before`, or have ended.
-    pub fn expired(&self, before: &Self) -> Vec<CountedFlowKey> {
+    pub fn expired_keys(&self, before: &Self) -> Vec<CountedFlowKey> {
         let is_filling = self.flows.len() > CountedFlowKey::MOST / 2;
         let since = match is_filling {
             true => before.time,
-            false => self.time.saturating_sub(IDLE),
+            false => self.time.saturating_sub(IDLE_TIMEOUT),
         };
-        let has_ended = |flow: &CountedFlow| flow.ends.iter().all(|end| end.has(FlowEnd::CLOSED));
+        let is_closed = |flow: &CountedFlow| flow.ends.iter().all(|end| end.has(FlowEnd::CLOSED));
         let expired = self.flows.iter().filter(|(_, flow)| {
-            Duration::from_nanos(flow.seen) < since || is_filling && has_ended(flow)
+            Duration::from_nanos(flow.seen) < since || is_filling && is_closed(flow)
         });
         expired.map(|(key, _)| *key).collect()
     }
 
     /// Each flow of a network in the view, with its rates since `before`.
-    pub fn describe(&self, before: &Self, owners: &Owners, view: &ClusterView) -> Vec<Flow> {
+    pub fn to_flows(&self, before: &Self, owners: &AddressOwners, view: &ClusterView) -> Vec<Flow> {
         let peers = view.peers.iter();
-        let describer = Describer {
-            time: self.time.saturating_sub(before.time),
+        let resolver = FlowResolver {
+            elapsed: self.time.saturating_sub(before.time),
             owners,
             view,
             nodes: peers.map(|(id, peer)| (peer.index.get(), *id)).collect(),
         };
         let flows = self.flows.iter();
-        let flows = flows.filter(|(key, _)| !is_chatter(key));
+        let flows = flows.filter(|(key, _)| !is_ipv6_link_multicast(key));
         flows
-            .filter_map(|(key, flow)| describer.flow(key, flow, before.flows.get(key)))
+            .filter_map(|(key, flow)| resolver.flow(key, flow, before.flows.get(key)))
             .collect()
     }
 }
 
-struct Describer<'a> {
-    time: Duration,
-    owners: &'a Owners,
+struct FlowResolver<'a> {
+    elapsed: Duration,
+    owners: &'a AddressOwners,
     view: &'a ClusterView,
     /// By index.
     nodes: BTreeMap<u32, NodeId>,
 }
 
-impl Describer<'_> {
+impl FlowResolver<'_> {
     fn flow(
         &self,
         key: &CountedFlowKey,
@@ -93,7 +93,7 @@ impl Describer<'_> {
         before: Option<&CountedFlow>,
     ) -> Option<Flow> {
         let network = self.view.networks.get(&Vni::new(key.vni).ok()?)?;
-        let (first, guessed) = client(key, counted);
+        let (first, guessed) = infer_client(key, counted);
         let [client, server] = [first, 1 - first].map(|end| self.party(key, counted, before, end));
         let here = self.node_name(&self.view.node)?;
         let is_here = |party: &FlowParty| party.node.as_ref() == Some(&here);
@@ -103,12 +103,12 @@ impl Describer<'_> {
             !party.address.is_multicast() && !subnets.any(|it| it.net().contains(&party.address))
         };
         let ends = [&client, &server];
-        let verdict = verdict(&client, &server);
+        let verdict = flow_verdict(&client, &server);
         let has_passed = ends.iter().any(|end| end.packets > 0);
-        let stays = has_passed && !ends.into_iter().any(is_elsewhere);
+        let stays_on_host = has_passed && !ends.into_iter().any(is_elsewhere);
         let encryption = match network.encrypted {
-            _ if stays && ends.into_iter().any(is_outside) => FlowEncryption::Outside,
-            _ if stays && ends.into_iter().all(is_here) => FlowEncryption::Local,
+            _ if stays_on_host && ends.into_iter().any(is_outside) => FlowEncryption::Outside,
+            _ if stays_on_host && ends.into_iter().all(is_here) => FlowEncryption::Local,
             true => FlowEncryption::Encrypted,
             false => FlowEncryption::Plain,
         };
@@ -144,18 +144,18 @@ impl Describer<'_> {
         before: Option<&CountedFlow>,
         number: usize,
     ) -> FlowParty {
-        let (end, address) = (&counted.ends[number], address(key.addresses[number]));
+        let (end, address) = (&counted.ends[number], to_ip_addr(key.addresses[number]));
         let rate = |count: fn(&FlowEnd) -> u64| {
             let before = before.map_or(0, |before| count(&before.ends[number]));
-            per_second(count(end).saturating_sub(before), self.time)
+            per_second(count(end).saturating_sub(before), self.elapsed)
         };
         let (name, node) = match self.owners.get(&(key.vni, address)) {
-            Some(Owner::Endpoint { name, node }) => (Some(name.clone()), Some(node)),
-            Some(Owner::Service { name }) if end.packets == 0 => (Some(name.clone()), None),
+            Some(AddressOwner::Endpoint { name, node }) => (Some(name.clone()), Some(node)),
+            Some(AddressOwner::Service { name }) if end.packets == 0 => (Some(name.clone()), None),
             _ if end.has(FlowEnd::LOCAL) => (None, Some(&self.view.node)),
             _ => (None, self.nodes.get(&counted.peer)),
         };
-        let is_followed =
+        let tracks_tcp =
             key.protocol == u64::from(TCP) && key.ports != [0; 2] && end.has(FlowEnd::LOCAL);
         FlowParty {
             name: name.filter(|name| !name.is_empty()),
@@ -167,10 +167,10 @@ impl Describer<'_> {
             dropped: end.dropped,
             bytes_per_second: rate(|end| end.bytes),
             dropped_per_second: rate(|end| end.dropped),
-            retransmits: is_followed.then_some(end.retransmits),
-            retransmits_per_second: is_followed.then(|| rate(|end| end.retransmits)),
+            retransmits: tracks_tcp.then_some(end.retransmits),
+            retransmits_per_second: tracks_tcp.then(|| rate(|end| end.retransmits)),
             round_trip_microseconds: Some(end.round_trip_micros)
-                .filter(|time| is_followed && *time > 0),
+                .filter(|time| tracks_tcp && *time > 0),
         }
     }
 
@@ -183,7 +183,7 @@ impl Describer<'_> {
         server: &FlowParty,
     ) -> Option<FlowService> {
         let name = |address| match self.owners.get(&(vni, address)) {
-            Some(Owner::Service { name }) => Some(name.clone()),
+            Some(AddressOwner::Service { name }) => Some(name.clone()),
             _ => None,
         };
         if counted.service == Ip::of([0; 2]) {
@@ -195,8 +195,8 @@ impl Describer<'_> {
             });
         }
         Some(FlowService {
-            name: name(address(counted.service)),
-            address: address(counted.service),
+            name: name(to_ip_addr(counted.service)),
+            address: to_ip_addr(counted.service),
             port: counted.service_port,
             client_port: counted.client_port,
         })
@@ -209,13 +209,13 @@ impl Describer<'_> {
 
 /// Which end is the client. Where no SYN and no service has said so, it is the one whose port is in the higher range
 /// (RFC 6335 section 6, with the ephemeral ports of Linux), or else, as a guess, the one that began.
-fn client(key: &CountedFlowKey, flow: &CountedFlow) -> (usize, bool) {
+fn infer_client(key: &CountedFlowKey, flow: &CountedFlow) -> (usize, bool) {
     let [one, other] = [0, 1].map(|number| {
         let (end, port) = (&flow.ends[number], key.ports[number]);
         let range = [1, 1024, 32_768].map(|first| port >= first);
         // Of TCP, the first packet that was counted is one from the middle.
-        let began = end.has(FlowEnd::FIRST) && key.protocol != u64::from(TCP);
-        (end.has(FlowEnd::OPENED), range, began, port)
+        let sent_first = end.has(FlowEnd::FIRST) && key.protocol != u64::from(TCP);
+        (end.has(FlowEnd::OPENED), range, sent_first, port)
     });
     (
         usize::from(other > one),
@@ -224,30 +224,33 @@ fn client(key: &CountedFlowKey, flow: &CountedFlow) -> (usize, bool) {
 }
 
 /// What IPv6 says on each link by itself: it asks for routers, and reports its groups.
-fn is_chatter(key: &CountedFlowKey) -> bool {
+fn is_ipv6_link_multicast(key: &CountedFlowKey) -> bool {
     let is_link_group = |ip: &Ip| ip.bytes.starts_with(&[0xff, 0x02]);
     key.ports == [0; 2] && key.addresses.iter().any(is_link_group)
 }
 
-fn address(ip: Ip) -> IpAddr {
+fn to_ip_addr(ip: Ip) -> IpAddr {
     Ipv6Addr::from(ip.bytes).to_canonical()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::testing::Scene, *};
+    use super::{super::testing::FlowFixture, *};
     use crate::api::flow::Verdict;
 
     #[test]
-    fn a_flow_has_names_its_service_and_the_rates_since_the_last_look() {
-        let mut scene = Scene::new();
-        let counted = scene.flow(("shop", 2000), ("db", 5432));
-        counted.sends(0, 10, 1000).sends(1, 5, 500);
-        let before = scene.counts.clone();
-        scene.counts.time += Duration::from_millis(500);
-        let counted = scene.flow(("shop", 2000), ("db", 5432));
-        counted.sends(0, 10, 1000).retransmits(0, 1).by_service(80);
-        let [flow] = &scene.describe(&before)[..] else {
+    fn flow_has_names_service_and_rates_since_last_snapshot() {
+        let mut fixture = FlowFixture::new();
+        let counted = fixture.flow(("shop", 2000), ("db", 5432));
+        counted.add_sent(0, 10, 1000).add_sent(1, 5, 500);
+        let before = fixture.snapshot.clone();
+        fixture.snapshot.time += Duration::from_millis(500);
+        let counted = fixture.flow(("shop", 2000), ("db", 5432));
+        counted
+            .add_sent(0, 10, 1000)
+            .add_retransmits(0, 1)
+            .via_service(80);
+        let [flow] = &fixture.to_flows(&before)[..] else {
             panic!("one flow");
         };
         let (client, server) = (&flow.client, &flow.server);
@@ -262,33 +265,35 @@ mod tests {
     }
 
     #[test]
-    fn only_what_passes_between_hosts_is_called_encrypted() {
+    fn only_inter_host_flows_are_reported_as_encrypted() {
         for (server, encryption) in [
             ("db", FlowEncryption::Encrypted),
             ("cache", FlowEncryption::Local),
             ("198.51.100.7", FlowEncryption::Outside),
         ] {
-            let mut scene = Scene::new();
-            scene.flow(("shop", 40_000), (server, 443)).sends(0, 1, 60);
-            let flows = scene.describe(&Counts::default());
+            let mut fixture = FlowFixture::new();
+            fixture
+                .flow(("shop", 40_000), (server, 443))
+                .add_sent(0, 1, 60);
+            let flows = fixture.to_flows(&FlowSnapshot::default());
             assert_eq!(flows[0].encryption, encryption, "{server}");
             assert_eq!(flows[0].server.title(), server);
         }
     }
 
     #[test]
-    fn idle_flows_go_after_a_while_and_sooner_when_the_map_fills_up() {
-        let mut scene = Scene::new();
-        scene.flow(("shop", 1), ("db", 1));
-        scene.counts.time += IDLE;
-        scene.flow(("shop", 2), ("db", 1));
-        scene.counts.time += Duration::from_secs(1);
-        let before = scene.counts.clone();
-        scene.counts.time += Duration::from_secs(1);
-        assert_eq!(scene.counts.expired(&before).len(), 1);
+    fn idle_flows_expire_and_sooner_when_the_map_fills() {
+        let mut fixture = FlowFixture::new();
+        fixture.flow(("shop", 1), ("db", 1));
+        fixture.snapshot.time += IDLE_TIMEOUT;
+        fixture.flow(("shop", 2), ("db", 1));
+        fixture.snapshot.time += Duration::from_secs(1);
+        let before = fixture.snapshot.clone();
+        fixture.snapshot.time += Duration::from_secs(1);
+        assert_eq!(fixture.snapshot.expired_keys(&before).len(), 1);
         for port in 0..CountedFlowKey::MOST / 2 {
-            scene.flow(("shop", port as u16), ("db", 2));
+            fixture.flow(("shop", port as u16), ("db", 2));
         }
-        assert_eq!(scene.counts.expired(&before).len(), 2);
+        assert_eq!(fixture.snapshot.expired_keys(&before).len(), 2);
     }
 }
