@@ -42,21 +42,21 @@ impl Finding {
     }
 
     #[must_use]
-    pub fn about(mut self, subjects: impl IntoIterator<Item = Subject>) -> Self {
+    pub fn with_subjects(mut self, subjects: impl IntoIterator<Item = Subject>) -> Self {
         self.subjects.extend(subjects);
         self
     }
 
     /// Replaces a remedy that refers to a keys file, because a cluster gets its keys from the managers.
     #[must_use]
-    pub fn in_cluster(mut self) -> Self {
+    pub fn with_cluster_remedy(mut self) -> Self {
         if let Some(remedy) = dataplane::problem::remedy_in_cluster(&self.code) {
             self.message = self.message.with_remedy(remedy);
         }
         self
     }
 
-    pub fn of_alarm(alarm: &Alarm, view: &ClusterView) -> Self {
+    pub fn from_alarm(alarm: &Alarm, view: &ClusterView) -> Self {
         let (code, index) = match alarm {
             Alarm::Cloned { .. } => (ProblemCode::NODE_CLONED, None),
             Alarm::GenerationBehind { .. } => (ProblemCode::NODE_STATE_OUTDATED, None),
@@ -71,18 +71,18 @@ impl Finding {
         let peer = view.peers.values().find(|peer| Some(peer.index) == index);
         Self {
             severity: Severity::Alarm,
-            ..Self::error(code, alarm).about(peer.map(|peer| Subject::node(&peer.name)))
+            ..Self::error(code, alarm).with_subjects(peer.map(|peer| Subject::node(&peer.name)))
         }
     }
 
-    pub fn of_rejected(rejected: &RejectedEndpoint, view: &ClusterView) -> Self {
+    pub fn from_rejected_endpoint(rejected: &RejectedEndpoint, view: &ClusterView) -> Self {
         let (owner, network) = (
             view.peers.get(&rejected.owner),
             view.networks.get(&rejected.vni),
         );
         Self::warning(ProblemCode::ENDPOINT_REJECTED, rejected)
-            .about(owner.map(|owner| Subject::node(&owner.name)))
-            .about(network.map(|network| Subject::network(&network.name)))
+            .with_subjects(owner.map(|owner| Subject::node(&owner.name)))
+            .with_subjects(network.map(|network| Subject::network(&network.name)))
     }
 }
 
@@ -99,14 +99,14 @@ impl From<&dataplane::problem::Problem> for Finding {
             true => Self::error(code, problem),
             false => Self::warning(code, problem),
         };
-        finding.about(problem.subject.subject())
+        finding.with_subjects(problem.subject.subject())
     }
 }
 
 impl From<&PathProblem> for Finding {
     fn from(problem: &PathProblem) -> Self {
         let text = format_args!("{}{LABELLED_REMEDY}{}", problem.message, problem.remedy);
-        Self::error(problem.code.clone(), text).about(problem.subjects.clone())
+        Self::error(problem.code.clone(), text).with_subjects(problem.subjects.clone())
     }
 }
 
@@ -145,7 +145,10 @@ mod tests {
             message: format!("endpoint web: closed: {reason}"),
             remedy: "Do: this".into(),
         };
-        assert_eq!(Problem::from(Finding::from(&closes).in_cluster()), expected);
+        assert_eq!(
+            Problem::from(Finding::from(&closes).with_cluster_remedy()),
+            expected
+        );
         let warning = DataPlaneProblem {
             closes: false,
             ..closes
@@ -163,7 +166,7 @@ mod tests {
         ] {
             let problem =
                 DataPlaneProblem::closing(code, ProblemSubject::Node, "no key", "run keygen");
-            let text = Finding::from(&problem).in_cluster().to_string();
+            let text = Finding::from(&problem).with_cluster_remedy().to_string();
             assert!(
                 text.starts_with("node: closed: no key; remedy: run `overlay keys"),
                 "{text}"

@@ -15,42 +15,43 @@ use tokio::{
 };
 
 /// Connections at a time. The oldest is cut for a new one: an answer takes a moment, so that one is held open.
-pub const CONNECTIONS: usize = 32;
+pub const MAX_CONNECTIONS: usize = 32;
 /// For a request to come.
-pub const HEAD: Duration = Duration::from_secs(5);
+pub const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a whole connection.
-const WHOLE: Duration = Duration::from_secs(30);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub type Answer = Response<Full<Bytes>>;
+pub type HttpResponse = Response<Full<Bytes>>;
 
 /// Answers one request on each connection until `stop` ends, and then cuts what is left.
 pub async fn serve<F>(
     listener: TcpListener,
     stop: impl Future,
-    answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+    handler: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
 ) where
-    F: Future<Output = Answer> + Send + 'static,
+    F: Future<Output = HttpResponse> + Send + 'static,
 {
     let mut connections = JoinSet::new();
-    let mut places: VecDeque<AbortHandle> = VecDeque::new();
+    let mut abort_handles: VecDeque<AbortHandle> = VecDeque::new();
     tokio::pin!(stop);
     loop {
         let accepted = tokio::select! {
             _ = &mut stop => break,
             Some(_) = connections.join_next() => {
-                places.retain(|connection| !connection.is_finished());
+                abort_handles.retain(|connection| !connection.is_finished());
                 continue;
             }
             accepted = listener.accept() => accepted,
         };
         match accepted {
             Ok((stream, _)) => {
-                if places.len() >= CONNECTIONS
-                    && let Some(oldest) = places.pop_front()
+                if abort_handles.len() >= MAX_CONNECTIONS
+                    && let Some(oldest) = abort_handles.pop_front()
                 {
                     oldest.abort();
                 }
-                places.push_back(connections.spawn(talk(stream, answer.clone())));
+                abort_handles
+                    .push_back(connections.spawn(serve_connection(stream, handler.clone())));
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept an HTTP connection");
@@ -61,7 +62,7 @@ pub async fn serve<F>(
     connections.shutdown().await;
 }
 
-async fn talk<F: Future<Output = Answer>>(
+async fn serve_connection<F: Future<Output = HttpResponse>>(
     stream: TcpStream,
     answer: impl Fn(Request<Incoming>) -> F,
 ) {
@@ -71,11 +72,11 @@ async fn talk<F: Future<Output = Answer>>(
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
+        .header_read_timeout(HEADER_READ_TIMEOUT)
         .keep_alive(false)
         .max_buf_size(16 * 1024)
         .serve_connection(TokioIo::new(stream), service);
-    match timeout(WHOLE, connection).await {
+    match timeout(CONNECTION_TIMEOUT, connection).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "HTTP request failed"),
         Err(_) => tracing::debug!("HTTP request timed out"),
@@ -83,22 +84,26 @@ async fn talk<F: Future<Output = Answer>>(
 }
 
 /// An answer in words.
-pub fn refusal(status: StatusCode, said: impl Into<Bytes>) -> Answer {
-    response(status, "text/plain; charset=utf-8", said)
+pub fn error_response(status: StatusCode, message: impl Into<Bytes>) -> HttpResponse {
+    response(status, "text/plain; charset=utf-8", message)
 }
 
 /// The answer to any method but GET.
-pub fn use_get() -> Answer {
-    let mut refusal = refusal(
+pub fn method_not_allowed() -> HttpResponse {
+    let mut response = error_response(
         StatusCode::METHOD_NOT_ALLOWED,
         "method not allowed: use GET\n",
     );
     let allowed = header::HeaderValue::from_static("GET");
-    refusal.headers_mut().insert(header::ALLOW, allowed);
-    refusal
+    response.headers_mut().insert(header::ALLOW, allowed);
+    response
 }
 
-pub fn response(status: StatusCode, media_type: &'static str, body: impl Into<Bytes>) -> Answer {
+pub fn response(
+    status: StatusCode,
+    media_type: &'static str,
+    body: impl Into<Bytes>,
+) -> HttpResponse {
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     let media_type = header::HeaderValue::from_static(media_type);

@@ -14,46 +14,46 @@ use tracing_subscriber::{Layer, layer::Context};
 
 /// An output whose events have nothing that a terminal acts on. A line end in a field is escaped, too: a name cannot look like
 /// another event. A message may have several lines.
-pub struct Visible<L> {
-    output: L,
+pub struct EscapingLayer<L> {
+    inner: L,
     /// Whether readers see the message alone, so that it must say what the fields say.
-    message_alone: bool,
+    fields_in_message: bool,
 }
 
-impl<L> Visible<L> {
-    pub const fn new(output: L) -> Self {
+impl<L> EscapingLayer<L> {
+    pub const fn new(inner: L) -> Self {
         Self {
-            output,
-            message_alone: false,
+            inner,
+            fields_in_message: false,
         }
     }
 
     /// For an output that keeps the fields, and shows only the message: the fields follow it there, too.
-    pub const fn with_fields_in_message(output: L) -> Self {
+    pub const fn with_fields_in_message(inner: L) -> Self {
         Self {
-            output,
-            message_alone: true,
+            inner,
+            fields_in_message: true,
         }
     }
 }
 
-impl<S: Subscriber, L: Layer<S>> Layer<S> for Visible<L> {
+impl<S: Subscriber, L: Layer<S>> Layer<S> for EscapingLayer<L> {
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        let mut look = Look(false);
-        event.record(&mut look);
-        let fields = if self.message_alone {
-            let mut fields = Fields(String::new());
+        let mut detector = EscapeDetector(false);
+        event.record(&mut detector);
+        let fields = if self.fields_in_message {
+            let mut fields = FieldFormatter(String::new());
             event.record(&mut fields);
             fields.0
         } else {
             String::new()
         };
-        if !look.0 && fields.is_empty() {
-            return self.output.on_event(event, context);
+        if !detector.0 && fields.is_empty() {
+            return self.inner.on_event(event, context);
         }
-        let mut escaped = Escaped {
+        let mut escaped = EscapedValues {
             values: Vec::new(),
-            after_message: fields,
+            message_suffix: fields,
         };
         event.record(&mut escaped);
         let Some((first, _)) = escaped.values.first() else {
@@ -66,44 +66,43 @@ impl<S: Subscriber, L: Layer<S>> Layer<S> for Visible<L> {
         }
         let metadata = event.metadata();
         let values = metadata.fields().value_set(&values);
-        self.output
-            .on_event(&Event::new(metadata, &values), context);
+        self.inner.on_event(&Event::new(metadata, &values), context);
     }
 
     fn on_layer(&mut self, subscriber: &mut S) {
-        self.output.on_layer(subscriber);
+        self.inner.on_layer(subscriber);
     }
 
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
-        self.output.register_callsite(metadata)
+        self.inner.register_callsite(metadata)
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, context: Context<'_, S>) -> bool {
-        self.output.enabled(metadata, context)
+        self.inner.enabled(metadata, context)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        self.output.max_level_hint()
+        self.inner.max_level_hint()
     }
 
     fn on_new_span(&self, span: &span::Attributes<'_>, id: &span::Id, context: Context<'_, S>) {
-        self.output.on_new_span(span, id, context);
+        self.inner.on_new_span(span, id, context);
     }
 
     fn on_record(&self, span: &span::Id, values: &span::Record<'_>, context: Context<'_, S>) {
-        self.output.on_record(span, values, context);
+        self.inner.on_record(span, values, context);
     }
 
     fn on_enter(&self, id: &span::Id, context: Context<'_, S>) {
-        self.output.on_enter(id, context);
+        self.inner.on_enter(id, context);
     }
 
     fn on_exit(&self, id: &span::Id, context: Context<'_, S>) {
-        self.output.on_exit(id, context);
+        self.inner.on_exit(id, context);
     }
 
     fn on_close(&self, id: span::Id, context: Context<'_, S>) {
-        self.output.on_close(id, context);
+        self.inner.on_close(id, context);
     }
 }
 
@@ -112,12 +111,12 @@ fn is_message(field: &Field) -> bool {
 }
 
 /// Whether an event has something to escape. Most have not, and are not copied.
-struct Look(bool);
+struct EscapeDetector(bool);
 
-impl Visit for Look {
+impl Visit for EscapeDetector {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        struct Find<'a>(&'a mut bool, bool);
-        impl fmt::Write for Find<'_> {
+        struct ControlCharFinder<'a>(&'a mut bool, bool);
+        impl fmt::Write for ControlCharFinder<'_> {
             fn write_str(&mut self, part: &str) -> fmt::Result {
                 let keeps_lines = self.1;
                 *self.0 |= part.contains(|character| {
@@ -127,7 +126,10 @@ impl Visit for Look {
                 Ok(())
             }
         }
-        let _ = write!(Find(&mut self.0, is_message(field)), "{value:?}");
+        let _ = write!(
+            ControlCharFinder(&mut self.0, is_message(field)),
+            "{value:?}"
+        );
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
@@ -136,9 +138,9 @@ impl Visit for Look {
 }
 
 /// The fields of an event but for its message, as text that can follow it.
-struct Fields(String);
+struct FieldFormatter(String);
 
-impl Visit for Fields {
+impl Visit for FieldFormatter {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if !is_message(field) {
             let value = format!("{value:?}");
@@ -152,22 +154,22 @@ impl Visit for Fields {
 }
 
 /// The values of an event, escaped.
-struct Escaped {
+struct EscapedValues {
     values: Vec<(Field, Box<dyn Value>)>,
-    after_message: String,
+    message_suffix: String,
 }
 
-impl Escaped {
+impl EscapedValues {
     fn push(&mut self, field: &Field, value: impl Value + 'static) {
         self.values.push((field.clone(), Box::new(value)));
     }
 }
 
-impl Visit for Escaped {
+impl Visit for EscapedValues {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
         let text = if is_message(field) {
-            visible::escape_text(&text).into_owned() + &self.after_message
+            visible::escape_text(&text).into_owned() + &self.message_suffix
         } else {
             visible::escape_line(&text).into_owned()
         };
@@ -211,8 +213,8 @@ mod tests {
     use super::*;
 
     /// What two events write by an output.
-    fn written(
-        output: Visible<impl Layer<Registry> + Send + Sync>,
+    fn log_sample_events(
+        output: EscapingLayer<impl Layer<Registry> + Send + Sync>,
         mut file: &std::fs::File,
     ) -> String {
         let subscriber = tracing_subscriber::registry().with(output);
@@ -230,10 +232,10 @@ mod tests {
     }
 
     #[test]
-    fn no_output_has_what_a_terminal_acts_on() {
+    fn text_and_json_logs_escape_control_characters() {
         let file = Arc::new(tempfile::tempfile().unwrap());
         let layer = fmt::layer().with_ansi(false).with_writer(file.clone());
-        let text = written(Visible::new(layer), &file);
+        let text = log_sample_events(EscapingLayer::new(layer), &file);
         assert!(
             !text.contains(|c| visible::is_control(c) && c != '\n'),
             "{text}"
@@ -252,7 +254,7 @@ mod tests {
             .json()
             .flatten_event(true)
             .with_writer(file.clone());
-        let text = written(Visible::new(layer), &file);
+        let text = log_sample_events(EscapingLayer::new(layer), &file);
         assert!(
             !text.contains(|c| visible::is_control(c) && c != '\n'),
             "{text}"
@@ -269,13 +271,13 @@ mod tests {
     }
 
     #[test]
-    fn who_sees_the_message_alone_sees_the_fields_in_it() {
+    fn message_only_output_appends_fields_to_message() {
         let file = Arc::new(tempfile::tempfile().unwrap());
         let layer = fmt::layer()
             .json()
             .flatten_event(true)
             .with_writer(file.clone());
-        let text = written(Visible::with_fields_in_message(layer), &file);
+        let text = log_sample_events(EscapingLayer::with_fields_in_message(layer), &file);
         let lines: Vec<serde_json::Value> = text
             .lines()
             .map(|line| serde_json::from_str(line).unwrap())

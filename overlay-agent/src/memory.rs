@@ -3,31 +3,31 @@
 
 /// Sets it up. Before there are threads, each of which would get an arena of its own.
 #[cfg(target_env = "gnu")]
-pub fn set_up() {
+pub fn configure_allocator() {
     /// Bytes from which an allocation is mapped by itself, and unmapped when it is freed. Without it glibc raises the
     /// limit up to 32 MiB as such allocations are freed.
-    const MAPPED: libc::c_int = 128 << 10;
+    const MMAP_THRESHOLD: libc::c_int = 128 << 10;
     /// Bytes free at the end of the heap that are given back.
-    const TRIMMED: libc::c_int = 128 << 10;
+    const TRIM_THRESHOLD: libc::c_int = 128 << 10;
     for (parameter, value) in [
         (libc::M_ARENA_MAX, 1),
-        (libc::M_MMAP_THRESHOLD, MAPPED),
-        (libc::M_TRIM_THRESHOLD, TRIMMED),
+        (libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD),
+        (libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD),
     ] {
         // SAFETY: it takes two numbers, and locks what it changes.
-        let _as_before = unsafe { libc::mallopt(parameter, value) };
+        let _status = unsafe { libc::mallopt(parameter, value) };
     }
 }
 
 /// Gives the pages between what is in use back to the kernel. Some milliseconds.
 #[cfg(target_env = "gnu")]
-pub fn give_back() {
+pub fn trim_heap() {
     // SAFETY: it takes a number, and locks the heap.
-    let _whether = unsafe { libc::malloc_trim(0) };
+    let _released = unsafe { libc::malloc_trim(0) };
 }
 
 #[cfg(not(target_env = "gnu"))]
-pub fn set_up() {}
+pub fn configure_allocator() {}
 
 #[cfg(not(target_env = "gnu"))]
-pub fn give_back() {}
+pub fn trim_heap() {}

@@ -12,19 +12,19 @@ use std::{
 use overlay_core::text::visible;
 
 /// Writes text to a terminal, a pipe or a file, and reports that nobody reads it any more.
-pub fn write(out: &mut (impl Write + ?Sized), text: impl fmt::Display) -> io::Result<()> {
+pub fn write_escaped(out: &mut (impl Write + ?Sized), text: impl fmt::Display) -> io::Result<()> {
     out.write_all(visible::escape_text(&text.to_string()).as_bytes())?;
     out.flush()
 }
 
 /// Writes to standard output, which may be closed.
 pub fn out(text: fmt::Arguments<'_>) {
-    let _closed = write(&mut io::stdout(), text);
+    let _closed = write_escaped(&mut io::stdout(), text);
 }
 
 /// Writes to standard error, which may be closed.
 pub fn err(text: fmt::Arguments<'_>) {
-    let _closed = write(&mut io::stderr(), text);
+    let _closed = write_escaped(&mut io::stderr(), text);
 }
 
 macro_rules! print {
@@ -52,9 +52,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_have_written_is_shown_and_not_acted_on() {
+    fn control_characters_are_escaped() {
         let mut out = Vec::new();
-        write(
+        write_escaped(
             &mut out,
             format_args!("{}\n", "a\u{1b}]0;title\u{7}\u{202e}b"),
         )
@@ -63,10 +63,10 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_reader_is_reported_and_ends_nothing() {
+    fn broken_pipe_is_returned_as_error() {
         let (reader, mut writer) = io::pipe().unwrap();
         drop(reader);
-        let error = write(&mut writer, "text").unwrap_err();
+        let error = write_escaped(&mut writer, "text").unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
     }
 }

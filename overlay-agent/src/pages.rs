@@ -12,13 +12,13 @@ use clap_mangen::Man;
 /// A directory for manual pages that cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write man pages to {}: {source}", directory.display())]
-pub struct PagesError {
+pub struct ManPageError {
     directory: PathBuf,
     source: io::Error,
 }
 
 /// Completions of a command for a shell.
-pub fn completions(mut command: Command, shell: Shell) -> String {
+pub fn static_completions(mut command: Command, shell: Shell) -> String {
     let name = command.get_name().to_owned();
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, name, &mut script);
@@ -26,7 +26,7 @@ pub fn completions(mut command: Command, shell: Shell) -> String {
 }
 
 /// The same for a command that completes what a shell shows as it runs.
-pub fn live_completions(name: &str, shell: Shell) -> io::Result<String> {
+pub fn dynamic_completions(name: &str, shell: Shell) -> io::Result<String> {
     let mut script = Vec::new();
     let shells = Shells::builtins();
     let shell = shells.completer(&shell.to_string());
@@ -36,10 +36,10 @@ pub fn live_completions(name: &str, shell: Shell) -> io::Result<String> {
 }
 
 /// Writes a page for each command and each of its subcommands.
-pub fn manual(
+pub fn write_man_pages(
     commands: impl IntoIterator<Item = Command>,
     directory: &Path,
-) -> Result<(), PagesError> {
+) -> Result<(), ManPageError> {
     let write = || {
         fs::create_dir_all(directory)?;
         for command in commands {
@@ -49,7 +49,7 @@ pub fn manual(
         }
         Ok(())
     };
-    write().map_err(|source| PagesError {
+    write().map_err(|source| ManPageError {
         directory: directory.to_owned(),
         source,
     })
@@ -80,24 +80,24 @@ mod tests {
     }
 
     /// Names of the pages of a command and all that is below it.
-    fn pages(command: &Command, above: &str, into: &mut BTreeSet<String>) {
-        let name = format!("{above}{}", command.get_name());
+    fn collect_page_names(command: &Command, prefix: &str, into: &mut BTreeSet<String>) {
+        let name = format!("{prefix}{}", command.get_name());
         into.insert(format!("{name}.1"));
         for below in command.get_subcommands() {
             if !below.is_hide_set() {
-                pages(below, &format!("{name}-"), into);
+                collect_page_names(below, &format!("{name}-"), into);
             }
         }
     }
 
     #[test]
-    fn each_command_has_a_page_that_says_what_it_is_for() {
+    fn every_command_has_a_man_page_with_a_summary() {
         let directory = tempfile::tempdir().unwrap();
         let out = directory.path().join("man/man1");
-        manual(definitions(), &out).unwrap();
+        write_man_pages(definitions(), &out).unwrap();
         let mut expected = BTreeSet::new();
         for definition in definitions() {
-            pages(&definition, "", &mut expected);
+            collect_page_names(&definition, "", &mut expected);
         }
         for page in &expected {
             let text = fs::read_to_string(out.join(page))
@@ -122,13 +122,13 @@ mod tests {
     }
 
     #[test]
-    fn directory_that_cannot_be_written_to_is_named() {
-        let error = manual(definitions(), Path::new("/proc/version/man")).unwrap_err();
+    fn error_names_the_unwritable_directory() {
+        let error = write_man_pages(definitions(), Path::new("/proc/version/man")).unwrap_err();
         assert!(error.to_string().contains("/proc/version/man"), "{error}");
     }
 
     #[test]
-    fn completions_know_the_commands_and_their_shell() {
+    fn completion_scripts_list_commands_and_parse() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("script");
         for definition in definitions() {
@@ -139,7 +139,7 @@ mod tests {
                 .get_name()
                 .to_owned();
             for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
-                let script = completions(definition.clone(), shell);
+                let script = static_completions(definition.clone(), shell);
                 assert!(script.contains(&command), "{shell}");
                 fs::write(&path, &script).unwrap();
                 let mut read = process::Command::new(shell.to_string());
@@ -149,8 +149,8 @@ mod tests {
                     }
                     output => {
                         let output = output.unwrap();
-                        let said = String::from_utf8_lossy(&output.stderr);
-                        assert!(output.status.success(), "{shell}: {said}");
+                        let stderr = String::from_utf8_lossy(&output.stderr);
+                        assert!(output.status.success(), "{shell}: {stderr}");
                     }
                 }
             }

@@ -5,10 +5,10 @@ use std::{fs, io, os::unix::fs::PermissionsExt as _, path::Path};
 use anyhow::Context as _;
 
 /// The plugin of this release: beside this program where it was built, else where the package has it.
-pub fn program() -> anyhow::Result<Vec<u8>> {
+pub fn read_binary() -> anyhow::Result<Vec<u8>> {
     let own = std::env::current_exe()?;
-    let [built, packed] = ["ovl", "../lib/cni/ovl"].map(|name| own.with_file_name(name));
-    let found = fs::read(&built).or_else(|_| fs::read(packed)).ok();
+    let [built, packaged] = ["ovl", "../lib/cni/ovl"].map(|name| own.with_file_name(name));
+    let found = fs::read(&built).or_else(|_| fs::read(packaged)).ok();
     found.with_context(|| {
         format!(
             "the `ovl` plugin was not found at {}: build it with `cargo xtask build`",
@@ -18,7 +18,7 @@ pub fn program() -> anyhow::Result<Vec<u8>> {
 }
 
 /// Runtimes read and run these files at any time.
-pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+pub fn write_atomically(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     if fs::read(path).is_ok_and(|found| found == content) {
         return Ok(());
     }

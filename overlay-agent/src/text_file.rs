@@ -12,10 +12,10 @@ use zeroize::Zeroizing;
 
 /// What a file is to hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Content {
+pub struct FileSpec {
     pub name: &'static str,
     /// Bytes that nothing of this kind has. So the wrong file is refused before it fills the memory.
-    pub most: u64,
+    pub max_bytes: u64,
 }
 
 /// Why there is no text. It quotes nothing of the file.
@@ -23,8 +23,8 @@ pub struct Content {
 pub enum TextFileError {
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("{} is too large to be the {} (limit: {} bytes): check the file name", path.display(), content.name, content.most)]
-    TooLong { path: PathBuf, content: Content },
+    #[error("{} is too large to be the {} (limit: {} bytes): check the file name", path.display(), content.name, content.max_bytes)]
+    TooLong { path: PathBuf, content: FileSpec },
     #[error("{} {source}", path.display())]
     NotText {
         path: PathBuf,
@@ -39,7 +39,7 @@ impl TextFileError {
 }
 
 /// The text of a file.
-pub fn read(path: &Path, content: Content) -> Result<Zeroizing<String>, TextFileError> {
+pub fn read(path: &Path, content: FileSpec) -> Result<Zeroizing<String>, TextFileError> {
     let file = File::open(path).map_err(|source| TextFileError::Read {
         path: path.to_owned(),
         source,
@@ -51,7 +51,7 @@ pub fn read(path: &Path, content: Content) -> Result<Zeroizing<String>, TextFile
 pub fn read_open(
     file: &File,
     path: &Path,
-    content: Content,
+    content: FileSpec,
 ) -> Result<Zeroizing<String>, TextFileError> {
     let failed = |source| TextFileError::Read {
         path: path.to_owned(),
@@ -63,11 +63,11 @@ pub fn read_open(
     };
     // Pipes have no length.
     let length = file.metadata().map_err(failed)?.len();
-    if length > content.most {
+    if length > content.max_bytes {
         return Err(too_long());
     }
-    let bytes = collect(file, length, content.most).map_err(failed)?;
-    if bytes.len() as u64 > content.most {
+    let bytes = read_limited(file, length, content.max_bytes).map_err(failed)?;
+    if bytes.len() as u64 > content.max_bytes {
         return Err(too_long());
     }
     encoding::decode(&bytes).map_err(|source| TextFileError::NotText {
@@ -77,29 +77,29 @@ pub fn read_open(
 }
 
 /// Reads to the end, or one byte beyond `most`. A vector that grows by itself would leave copies of a secret behind.
-fn collect(input: impl Read, expected: u64, most: u64) -> io::Result<Zeroizing<Vec<u8>>> {
-    let mut input = input.take(most.saturating_add(1));
+fn read_limited(input: impl Read, expected: u64, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    let mut input = input.take(max_bytes.saturating_add(1));
     let capacity = usize::try_from(expected).unwrap_or(0).max(4096) + 1;
     let mut bytes = Zeroizing::new(Vec::with_capacity(capacity));
     loop {
-        let room = bytes.capacity() - bytes.len();
-        if room == 0 {
+        let spare = bytes.capacity() - bytes.len();
+        if spare == 0 {
             let mut larger = Zeroizing::new(Vec::with_capacity(bytes.capacity() * 2));
             larger.extend_from_slice(&bytes);
             bytes = larger;
             continue;
         }
-        let read = Read::take(&mut input, room as u64).read_to_end(&mut bytes)?;
-        if read < room {
+        let read = Read::take(&mut input, spare as u64).read_to_end(&mut bytes)?;
+        if read < spare {
             return Ok(bytes);
         }
     }
 }
 
 /// The first line of an input that may stay open.
-pub fn first_line(input: &mut dyn BufRead, most: u64) -> io::Result<Zeroizing<String>> {
-    let mut input = input.take(most);
-    let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(most).unwrap_or(0)));
+pub fn read_first_line(input: &mut dyn BufRead, max_bytes: u64) -> io::Result<Zeroizing<String>> {
+    let mut input = input.take(max_bytes);
+    let mut bytes = Zeroizing::new(Vec::with_capacity(usize::try_from(max_bytes).unwrap_or(0)));
     input.read_until(b'\n', &mut bytes)?;
     if encoding::is_utf16(&bytes) && bytes.len() % 2 == 1 {
         // The other half of the line end.
@@ -119,25 +119,28 @@ mod tests {
 
     use super::*;
 
-    const SMALL: Content = Content {
+    const SMALL: FileSpec = FileSpec {
         name: "small text",
-        most: 10_000,
+        max_bytes: 10_000,
     };
 
     #[test]
-    fn files_are_read_whole_and_errors_name_them() {
+    fn files_are_read_fully_and_errors_include_the_path() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         let text = "a line\r\n".repeat(1000);
         fs::write(&path, format!("\u{feff}{text}")).unwrap();
         assert_eq!(*read(&path, SMALL).unwrap(), text.replace('\r', ""));
-        for (bytes, why) in [
+        for (bytes, message) in [
             (vec![b'a'; 10_001], "too large to be the small text"),
             (b"a\xe9".to_vec(), "save it as UTF-8"),
         ] {
             fs::write(&path, bytes).unwrap();
             let error = read(&path, SMALL).unwrap_err().to_string();
-            assert!(error.contains(why) && error.contains("/file "), "{error}");
+            assert!(
+                error.contains(message) && error.contains("/file "),
+                "{error}"
+            );
         }
         fs::remove_file(&path).unwrap();
         assert!(read(&path, SMALL).unwrap_err().is_missing());
@@ -147,26 +150,29 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_collected_however_they_come() {
+    fn read_limited_handles_any_length_and_size_hint() {
         for length in [0_usize, 1, 4095, 4096, 4097, 8193, 9999, 10_000] {
             let all: Vec<u8> = (0..length).map(|n| n as u8).collect();
-            assert_eq!(*collect(&all[..], 0, 10_000).unwrap(), all);
-            assert_eq!(*collect(&all[..], length as u64, 10_000).unwrap(), all);
+            assert_eq!(*read_limited(&all[..], 0, 10_000).unwrap(), all);
+            assert_eq!(*read_limited(&all[..], length as u64, 10_000).unwrap(), all);
         }
-        assert_eq!(collect(io::repeat(7), 0, 10_000).unwrap().len(), 10_001);
+        assert_eq!(
+            read_limited(io::repeat(7), 0, 10_000).unwrap().len(),
+            10_001
+        );
     }
 
     #[test]
-    fn a_line_ends_before_the_next_in_every_encoding() {
+    fn first_line_stops_at_newline_in_every_encoding() {
         let utf16: Vec<u8> = "\u{feff}one\r\ntwo\r\n"
             .encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect();
         for bytes in [b"one\ntwo\n", b"one\r\ntwo", b"one", &utf16[..]] as [&[u8]; 4] {
             let mut input = bytes;
-            assert_eq!(first_line(&mut input, 4096).unwrap().trim(), "one");
+            assert_eq!(read_first_line(&mut input, 4096).unwrap().trim(), "one");
         }
-        let error = first_line(&mut &b"\xe9\n"[..], 4096).unwrap_err();
+        let error = read_first_line(&mut &b"\xe9\n"[..], 4096).unwrap_err();
         assert!(error.to_string().contains("save it as UTF-8"), "{error}");
     }
 }

@@ -15,12 +15,12 @@ use crate::{
         key_file,
         last_desired::{LastDesired, Record},
     },
-    text_file::{self, Content},
+    text_file::{self, FileSpec},
 };
 
-const DATA_PLANE: Content = Content {
+const DATA_PLANE: FileSpec = FileSpec {
     name: "data-plane file",
-    most: 1 << 28,
+    max_bytes: 1 << 28,
 };
 
 #[derive(Debug, clap::Args)]

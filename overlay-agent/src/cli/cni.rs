@@ -50,7 +50,7 @@ pub fn run(
         force,
     } = arguments;
     let network = NetworkName::new(network).map_err(Failure::input)?;
-    let program = plugin::program()?;
+    let program = plugin::read_binary()?;
     let mut files: Vec<_> = PLUGINS
         .iter()
         .map(|at| (root.join(at), program.clone(), 0o755))
@@ -76,7 +76,7 @@ pub fn run(
         files.push((at, text, 0o644));
     }
     for (at, content, mode) in files {
-        plugin::replace(&at, &content, mode).map_err(|error| {
+        plugin::write_atomically(&at, &content, mode).map_err(|error| {
             let remedy = if error.kind() == io::ErrorKind::PermissionDenied {
                 ": run the command as root"
             } else {

@@ -84,7 +84,7 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
             Format::Table => line(&event),
         };
         // Without a reader this would go on for ever.
-        output::write(
+        output::write_escaped(
             &mut io::stdout(),
             format_args!("{}\n", visible::escape_line(&text)),
         )?;

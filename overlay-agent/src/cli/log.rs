@@ -31,7 +31,7 @@ impl Log for Print {
 
     fn log(&self, record: &Record<'_>) {
         let text = line(record);
-        if output::write(&mut io::stdout(), format_args!("{text}\n")).is_err() {
+        if output::write_escaped(&mut io::stdout(), format_args!("{text}\n")).is_err() {
             self.closed.store(true, Ordering::Relaxed);
         }
     }

@@ -63,7 +63,7 @@ use crate::{
         bpf::{DEFAULT_PIN_ROOT, Pinned},
         host::Directories,
     },
-    log_layer::Visible,
+    log_layer::EscapingLayer,
     pages,
     state::{DEFAULT_RUN_DIR, DEFAULT_STATE_DIR},
 };
@@ -335,7 +335,7 @@ pub fn main() -> ExitCode {
 fn fail(error: &anyhow::Error, status: u8) -> ExitCode {
     let error = sentence(error);
     eprintln!("overlay: {error}");
-    arguments::explain(&error);
+    arguments::print_typo_hint(&error);
     ExitCode::from(status)
 }
 
@@ -365,11 +365,11 @@ async fn run(arguments: Arguments) -> Result<Outcome, Failure> {
         Command::Cni(command) => cni::run(context, &socket, command),
         Command::Capture(arguments) => capture::run(context, &directories, &arguments).await,
         Command::Completions { shell } => {
-            print!("{}", pages::live_completions("overlay", shell)?);
+            print!("{}", pages::dynamic_completions("overlay", shell)?);
             Ok(Outcome::Good)
         }
         Command::Man { out } => {
-            pages::manual([self::command(), daemon::command::definition()], &out)?;
+            pages::write_man_pages([self::command(), daemon::command::definition()], &out)?;
             Ok(Outcome::Good)
         }
         command => ask(context, command).await,
@@ -457,6 +457,6 @@ fn log(verbose: u8) {
         .with_ansi(std::io::stderr().is_terminal());
     tracing_subscriber::registry()
         .with(filter)
-        .with(Visible::new(output))
+        .with(EscapingLayer::new(output))
         .init();
 }

@@ -14,12 +14,12 @@ use zeroize::Zeroizing;
 use super::{Failure, terminal::Terminal};
 use crate::{
     state::private_file,
-    text_file::{self, Content},
+    text_file::{self, FileSpec},
 };
 
-const SECRET: Content = Content {
+const SECRET: FileSpec = FileSpec {
     name: "secret",
-    most: 4096,
+    max_bytes: 4096,
 };
 
 /// The secret in a file, or with `-` from standard input. White space around it is not of it.

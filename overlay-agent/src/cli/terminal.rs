@@ -52,17 +52,17 @@ impl Terminal {
 
     /// Writes to standard output.
     pub fn print(&mut self, text: impl fmt::Display) -> io::Result<()> {
-        output::write(&mut self.out, text)
+        output::write_escaped(&mut self.out, text)
     }
 
     /// Writes a line to standard output.
     pub fn line(&mut self, text: impl fmt::Display) -> io::Result<()> {
-        output::write(&mut self.out, format_args!("{text}\n"))
+        output::write_escaped(&mut self.out, format_args!("{text}\n"))
     }
 
     /// Writes a line to standard error.
     pub fn note(&mut self, text: impl fmt::Display) -> io::Result<()> {
-        output::write(&mut self.err, format_args!("{text}\n"))
+        output::write_escaped(&mut self.err, format_args!("{text}\n"))
     }
 
     /// Asks before something that cannot be undone. Without a terminal only `yes` lets it pass.
@@ -75,7 +75,7 @@ impl Terminal {
                 "confirmation required: {warning} Pass --yes to confirm"
             )));
         }
-        output::write(
+        output::write_escaped(
             &mut self.err,
             format_args!("WARNING! {warning}\nAre you sure you want to continue? [y/N] "),
         )?;
@@ -93,7 +93,7 @@ impl Terminal {
         let mut text = if self.interactive && io::stdin().is_terminal() {
             Zeroizing::new(rpassword::prompt_password(format!("{prompt}: "))?)
         } else {
-            text_file::first_line(&mut *self.input, SECRET_BYTES)
+            text_file::read_first_line(&mut *self.input, SECRET_BYTES)
                 .context("cannot read standard input")
                 .map_err(Failure::Input)?
         };

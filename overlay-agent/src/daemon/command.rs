@@ -130,7 +130,7 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
             }
         },
         Command::Completions { shell } => {
-            print!("{}", pages::completions(definition(), shell));
+            print!("{}", pages::static_completions(definition(), shell));
             ExitCode::SUCCESS
         }
         Command::CheckConfig(file) => match file.load() {
@@ -173,7 +173,7 @@ fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -
         eprintln!("overlay-agent: {error}");
         ExitCode::from(HOST)
     };
-    memory::set_up();
+    memory::configure_allocator();
     let logging = match Logging::start(&config.log) {
         Ok(logging) => logging,
         Err(error) => return fails(&error),

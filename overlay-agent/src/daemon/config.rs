@@ -7,14 +7,14 @@ pub use overlay_protocols::config::*;
 
 use crate::{
     kernel::host::Directories,
-    text_file::{self, Content, TextFileError},
+    text_file::{self, FileSpec, TextFileError},
 };
 
 /// Read if no other file is named; it need not exist.
 pub const DEFAULT_PATH: &str = "/etc/overlay/overlay-agent.toml";
-const CONFIGURATION: Content = Content {
+const CONFIGURATION: FileSpec = FileSpec {
     name: "agent configuration file",
-    most: MAX_CONFIG_BYTES as u64,
+    max_bytes: MAX_CONFIG_BYTES as u64,
 };
 
 /// Why there is no configuration.

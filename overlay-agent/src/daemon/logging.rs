@@ -18,7 +18,7 @@ use tracing_subscriber::{
 };
 
 use super::config::{Log, LogFormat, LogLevel};
-use crate::log_layer::Visible;
+use crate::log_layer::EscapingLayer;
 
 /// Why there is no log.
 #[derive(Debug, thiserror::Error)]
@@ -46,8 +46,8 @@ impl Logging {
         let output = output(format)?;
         let output = match format {
             // `journalctl` shows no fields.
-            LogFormat::Journal => Visible::with_fields_in_message(output),
-            _ => Visible::new(output),
+            LogFormat::Journal => EscapingLayer::with_fields_in_message(output),
+            _ => EscapingLayer::new(output),
         };
         tracing_subscriber::registry()
             .with(level)

@@ -615,7 +615,8 @@ impl Reconciler {
                  exists{LABELLED_REMEDY}no action is needed; the endpoint is recreated when the \
                  namespace exists again"
             );
-            Finding::error(ProblemCode::ENDPOINT_NETNS_MISSING, text).about(subject.subject())
+            Finding::error(ProblemCode::ENDPOINT_NETNS_MISSING, text)
+                .with_subjects(subject.subject())
         };
         now.extend(
             self.desired

@@ -269,7 +269,7 @@ impl HostDataPath {
 
     fn give_back(&mut self) {
         self.give_back_at = Instant::now() + GIVE_BACK_ANYWAY;
-        memory::give_back();
+        memory::trim_heap();
     }
 
     fn recorded(&mut self) {
@@ -305,7 +305,7 @@ impl HostDataPath {
             let closing = report.problems.iter().filter(|problem| problem.closes);
             let closed = closing.filter_map(|problem| match &problem.subject {
                 ProblemSubject::Network(vni, _) => {
-                    Some((*vni, Finding::from(problem).in_cluster().message))
+                    Some((*vni, Finding::from(problem).with_cluster_remedy().message))
                 }
                 _ => None,
             });
@@ -331,7 +331,7 @@ impl HostDataPath {
             problems: reconciler
                 .problems()
                 .iter()
-                .map(|problem| problem.clone().in_cluster())
+                .map(|problem| problem.clone().with_cluster_remedy())
                 .collect(),
             refused: BTreeMap::new(),
             gone: reconciler.gone_endpoints().clone(),
@@ -357,7 +357,7 @@ impl HostDataPath {
                 let finding = Finding::error(ProblemCode::KERNEL_CHANGE_FAILED, text);
                 outcome
                     .problems
-                    .insert(finding.about(step_subject(desired, &failure.step)));
+                    .insert(finding.with_subjects(step_subject(desired, &failure.step)));
                 let of_ports = matches!(failure.step, Step::GatewayTable(_));
                 let published = desired
                     .local_endpoints
@@ -376,7 +376,7 @@ impl HostDataPath {
                 let finding = Finding::error(ProblemCode::KERNEL_CHANGE_REVERTED, text);
                 outcome
                     .problems
-                    .insert(finding.about(step_subject(desired, step)));
+                    .insert(finding.with_subjects(step_subject(desired, step)));
             }
         }
         let closing = report.and_then(|report| {
@@ -391,7 +391,7 @@ impl HostDataPath {
             if !stands {
                 let why = || match (&self.problem, closing) {
                     (Some(problem), _) => problem.clone(),
-                    (None, Some(problem)) => Finding::from(problem).in_cluster().message,
+                    (None, Some(problem)) => Finding::from(problem).with_cluster_remedy().message,
                     (None, None) => "the endpoint's device does not exist".into(),
                 };
                 outcome.refused.entry(device).or_insert_with(why);

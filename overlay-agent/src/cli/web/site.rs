@@ -12,7 +12,7 @@ use crate::{
         client::{ApiClient, ClientError},
         endpoint::EndpointQuery,
     },
-    http_server::{Answer, refusal, response, use_get},
+    http_server::{HttpResponse, error_response, method_not_allowed, response},
 };
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -73,7 +73,7 @@ impl Site {
         &self.secret
     }
 
-    pub async fn answer<B>(self: Arc<Self>, request: Request<B>) -> Answer {
+    pub async fn answer<B>(self: Arc<Self>, request: Request<B>) -> HttpResponse {
         let (request, _) = request.into_parts();
         let mut answer = self.find(&request.method, &request.uri).await;
         for (name, value) in HEADERS {
@@ -84,7 +84,7 @@ impl Site {
         answer
     }
 
-    async fn find(&self, method: &Method, uri: &hyper::Uri) -> Answer {
+    async fn find(&self, method: &Method, uri: &hyper::Uri) -> HttpResponse {
         let path = uri
             .path()
             .strip_prefix('/')
@@ -94,16 +94,16 @@ impl Site {
         let Some((_, name)) = path.filter(is_secret) else {
             let said =
                 "open the complete URL that `overlay web` printed, including the trailing slash\n";
-            return refusal(StatusCode::FORBIDDEN, said);
+            return error_response(StatusCode::FORBIDDEN, said);
         };
         if method != Method::GET {
-            return use_get();
+            return method_not_allowed();
         }
         let name = match name {
             "overview" => {
                 return match serde_urlencoded::from_str(uri.query().unwrap_or_default()) {
                     Ok(query) => json(self.client.overview(&query).await),
-                    Err(error) => refusal(StatusCode::BAD_REQUEST, error.to_string()),
+                    Err(error) => error_response(StatusCode::BAD_REQUEST, error.to_string()),
                 };
             }
             "inventory" => return json(self.inventory().await),
@@ -112,7 +112,7 @@ impl Site {
         };
         match FILES.iter().find(|(known, ..)| *known == name) {
             Some((_, media_type, content)) => response(StatusCode::OK, media_type, *content),
-            None => refusal(StatusCode::NOT_FOUND, "the web UI has no such file\n"),
+            None => error_response(StatusCode::NOT_FOUND, "the web UI has no such file\n"),
         }
     }
 
@@ -136,11 +136,11 @@ impl Site {
     }
 }
 
-fn json(answer: Result<impl Serialize, ClientError>) -> Answer {
+fn json(answer: Result<impl Serialize, ClientError>) -> HttpResponse {
     let answer = answer.map_err(|error| error.to_string());
     match answer.and_then(|it| serde_json::to_vec(&it).map_err(|error| error.to_string())) {
         Ok(json) => response(StatusCode::OK, "application/json", json),
-        Err(error) => refusal(StatusCode::BAD_GATEWAY, error),
+        Err(error) => error_response(StatusCode::BAD_GATEWAY, error),
     }
 }
 

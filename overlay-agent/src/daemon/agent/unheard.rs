@@ -42,7 +42,7 @@ pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
         let ports = firewall(port);
         let text = format_args!("{names} {verb} {ports}");
         Finding::error(ProblemCode::GOSSIP_BLOCKED, text)
-            .about(subjects)
+            .with_subjects(subjects)
             .into()
     };
     ports.into_iter().map(problem).collect()

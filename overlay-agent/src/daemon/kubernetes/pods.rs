@@ -89,7 +89,7 @@ impl Door {
     }
 
     fn show(&self, is_shown: bool) -> Result<()> {
-        plugin::replace(PLUGIN.as_ref(), &plugin::program()?, 0o755)?;
+        plugin::write_atomically(PLUGIN.as_ref(), &plugin::read_binary()?, 0o755)?;
         // With 1.1.0 runtimes would ask for STATUS, and the Node would not be ready while its agent is away.
         let list = json!({
             "cniVersion": "1.0.0",
@@ -97,7 +97,7 @@ impl Door {
             "plugins": [{"type": "ovl", "socket": self.socket, "capabilities": {"portMappings": true}}],
         });
         if is_shown {
-            plugin::replace(LIST.as_ref(), format!("{list:#}\n").as_bytes(), 0o644)?;
+            plugin::write_atomically(LIST.as_ref(), format!("{list:#}\n").as_bytes(), 0o644)?;
         } else if Path::new(LIST).exists() {
             fs::remove_file(LIST)?;
         }

@@ -131,7 +131,8 @@ impl Inner {
                  {right}{REMEDY}correct that manager's clock"
             );
             Some(
-                Finding::error(ProblemCode::MANAGER_CLOCK_SKEW, text).about([Subject::node(&name)]),
+                Finding::error(ProblemCode::MANAGER_CLOCK_SKEW, text)
+                    .with_subjects([Subject::node(&name)]),
             )
         });
         *self.clocks.state() = Compared {

@@ -392,7 +392,7 @@ impl Inner {
             let text = format!("manager {name} {state} while too few managers are reachable");
             notes.push(
                 Finding::error(ProblemCode::MANAGER_VOTE_PENDING, text)
-                    .about([Subject::node(name)]),
+                    .with_subjects([Subject::node(name)]),
             );
         }
         if self.leads(&metrics) {

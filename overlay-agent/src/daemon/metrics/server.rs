@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{TextFormat, exposition::expose, readings::Readings};
-use crate::http_server::{self, Answer, refusal, response, use_get};
+use crate::http_server::{self, HttpResponse, error_response, method_not_allowed, response};
 
 pub const PATH: &str = "/metrics";
 
@@ -45,13 +45,13 @@ impl<S: Source> MetricsServer<S> {
         http_server::serve(listener, stop, move |request| self.clone().answer(request)).await;
     }
 
-    async fn answer<B: Body>(self: Arc<Self>, request: Request<B>) -> Answer {
+    async fn answer<B: Body>(self: Arc<Self>, request: Request<B>) -> HttpResponse {
         if request.uri().path() != PATH {
             let said = format!("not found: the metrics are at {PATH}\n");
-            return refusal(StatusCode::NOT_FOUND, said);
+            return error_response(StatusCode::NOT_FOUND, said);
         }
         if request.method() != Method::GET {
-            return use_get();
+            return method_not_allowed();
         }
         let accept = request.headers().get_all(header::ACCEPT).iter();
         let accept: Vec<_> = accept.filter_map(|value| value.to_str().ok()).collect();
@@ -60,11 +60,11 @@ impl<S: Source> MetricsServer<S> {
             let said = "timed out reading the metrics because the agent is busy: check `overlay \
                  status`, then scrape again\n"
                 .to_owned();
-            return refusal(StatusCode::SERVICE_UNAVAILABLE, said);
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, said);
         };
         match expose(readings, format) {
             Ok(text) => response(StatusCode::OK, format.media_type(), text),
-            Err(error) => refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }
     }
 
@@ -94,7 +94,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::http_server::{CONNECTIONS, HEAD};
+    use crate::http_server::{HEADER_READ_TIMEOUT, MAX_CONNECTIONS};
 
     /// Counts how often it is read.
     #[derive(Clone, Default)]
@@ -164,13 +164,16 @@ mod tests {
     async fn idle_connections_in_numbers_hold_up_neither_a_scrape_nor_the_end() {
         let (address, _, stop, server) = start().await;
         let mut idle = Vec::new();
-        for _ in 0..3 * CONNECTIONS {
+        for _ in 0..3 * MAX_CONNECTIONS {
             idle.push(TcpStream::connect(address).await.unwrap());
         }
-        let answer = timeout(HEAD / 2, ask(address, "GET /metrics")).await;
+        let answer = timeout(HEADER_READ_TIMEOUT / 2, ask(address, "GET /metrics")).await;
         assert!(answer.unwrap().starts_with("HTTP/1.1 200 "));
         stop.send_replace(true);
-        timeout(HEAD / 2, server).await.unwrap().unwrap();
+        timeout(HEADER_READ_TIMEOUT / 2, server)
+            .await
+            .unwrap()
+            .unwrap();
         assert!(TcpStream::connect(address).await.is_err());
     }
 }

@@ -169,7 +169,7 @@ impl SharedMachine {
             }
             NodeAction::Alarm(_) if self.state().leaves => {}
             NodeAction::Alarm(alarm) => {
-                let alarm = Finding::of_alarm(&alarm, &self.view());
+                let alarm = Finding::from_alarm(&alarm, &self.view());
                 let mut state = self.state();
                 if state.alarms.len() == ALARMS {
                     state.alarms.pop_front();
@@ -179,10 +179,11 @@ impl SharedMachine {
                 self.reporter.tell(What::Alarm(alarm));
             }
             NodeAction::ReportRejected(rejected) => {
-                self.reporter.tell(What::Rejected(Finding::of_rejected(
-                    &rejected,
-                    &self.view(),
-                )));
+                self.reporter
+                    .tell(What::Rejected(Finding::from_rejected_endpoint(
+                        &rejected,
+                        &self.view(),
+                    )));
             }
         }
     }

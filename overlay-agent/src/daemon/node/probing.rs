@@ -254,7 +254,7 @@ impl Probing {
         for problem in before.difference(&now) {
             let solved = Finding::error(problem.code.clone(), &problem.message);
             self.reporter
-                .tell(What::Solved(solved.about(problem.subjects.clone())));
+                .tell(What::Solved(solved.with_subjects(problem.subjects.clone())));
         }
     }
 

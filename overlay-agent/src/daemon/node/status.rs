@@ -154,7 +154,7 @@ impl Node {
             alarms: state.alarms.iter().cloned().collect(),
             rejected: member
                 .rejected_endpoints()
-                .map(|it| Finding::of_rejected(it, view))
+                .map(|it| Finding::from_rejected_endpoint(it, view))
                 .collect(),
             problems: problems
                 .into_iter()

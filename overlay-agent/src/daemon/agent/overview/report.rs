@@ -291,7 +291,7 @@ mod tests {
                 mac: MacAddr([2, 0, 0, 0, 0, 1]),
                 reason: RejectionReason::NotLeased(testing::ip(network, 3, 9)),
             };
-            What::Rejected(Finding::of_rejected(&rejected, &view))
+            What::Rejected(Finding::from_rejected_endpoint(&rejected, &view))
         };
         let text = || "10.0.3.9".to_owned();
         let events = [
