@@ -227,7 +227,7 @@ mod tests {
 
     const HEADING: &str = "## Calls\n";
 
-    fn page() -> PathBuf {
+    fn document_path() -> PathBuf {
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/api.md")
     }
 
@@ -239,7 +239,7 @@ mod tests {
         names.collect::<Vec<_>>().join(", ")
     }
 
-    fn reference() -> String {
+    fn generate_reference() -> String {
         let mut text = format!(
             "{HEADING}\nAny call can fail with these error codes: {}.\n",
             codes(EVERYWHERE)
@@ -290,11 +290,11 @@ mod tests {
     }
 
     #[test]
-    fn the_reference_in_the_documentation_is_of_this_list() {
-        let page = fs::read_to_string(page()).expect("the page");
+    fn api_reference_is_up_to_date() {
+        let page = fs::read_to_string(document_path()).expect("the page");
         let at = page.find(HEADING).expect("the list");
         assert!(
-            page[at..] == reference(),
+            page[at..] == generate_reference(),
             "docs/reference/api.md is out of date: run `cargo test -p overlay-agent --lib -- --ignored write_reference`"
         );
     }
@@ -302,9 +302,9 @@ mod tests {
     #[test]
     #[ignore = "writes docs/reference/api.md, after a change of the list"]
     fn write_reference() {
-        let mut text = fs::read_to_string(page()).expect("the page");
+        let mut text = fs::read_to_string(document_path()).expect("the page");
         text.truncate(text.find(HEADING).unwrap_or(text.len()));
-        fs::write(page(), text + &reference()).expect("writes");
+        fs::write(document_path(), text + &generate_reference()).expect("writes");
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_calls_are_the_same() {
+    fn routes_are_unique() {
         for (number, call) in CALLS.iter().enumerate() {
             for other in &CALLS[..number] {
                 assert_ne!((call.method, call.path), (other.method, other.path));

@@ -74,30 +74,30 @@ impl ClientError {
 type Result<T> = std::result::Result<T, ClientError>;
 
 /// Longer than the agent takes: its refusal says more than a timeout.
-const ANSWER: Duration = Duration::from_secs(200);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(200);
 /// Bytes of an answer. The longest is a backup.
-const ANSWER_BYTES: usize = 256 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
 /// A client of the agent of this host. Each request has a connection of its own.
 #[derive(Debug, Clone)]
 pub struct ApiClient {
     socket: PathBuf,
-    answer: Duration,
+    timeout: Duration,
 }
 
 impl ApiClient {
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into(),
-            answer: ANSWER,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 
     /// The same with less patience.
-    pub fn within(&self, answer: Duration) -> Self {
+    pub fn within(&self, timeout: Duration) -> Self {
         Self {
             socket: self.socket.clone(),
-            answer,
+            timeout,
         }
     }
 
@@ -106,9 +106,9 @@ impl ApiClient {
     }
 
     async fn stream(&self, method: Method, path: &str) -> Result<Events> {
-        let (response, connection) = self.ask(method, path, Bytes::new()).await?;
+        let (response, connection) = self.send_request(method, path, Bytes::new()).await?;
         if response.status() != StatusCode::OK {
-            return Err(refusal(response).await);
+            return Err(error_from_response(response).await);
         }
         Ok(Events {
             body: response.into_body(),
@@ -124,29 +124,29 @@ impl ApiClient {
         body: Bytes,
     ) -> Result<T> {
         let exchange = async {
-            let (response, _connection) = self.ask(method, path, body).await?;
+            let (response, _connection) = self.send_request(method, path, body).await?;
             if !response.status().is_success() {
-                return Err(refusal(response).await);
+                return Err(error_from_response(response).await);
             }
-            let bytes = collect(response.into_body()).await?;
+            let bytes = read_body(response.into_body()).await?;
             serde_json::from_slice(&bytes).map_err(|error| ClientError::Answer(error.to_string()))
         };
-        timeout(self.answer, exchange)
+        timeout(self.timeout, exchange)
             .await
-            .map_err(|_| ClientError::Silent(self.answer))?
+            .map_err(|_| ClientError::Silent(self.timeout))?
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
         method: Method,
         path: &str,
         body: Bytes,
-    ) -> Result<(Response<Incoming>, Connection)> {
+    ) -> Result<(Response<Incoming>, ConnectionTask)> {
         let stream = UnixStream::connect(&self.socket)
             .await
-            .map_err(|source| self.no_connection(source))?;
+            .map_err(|source| self.connect_error(source))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let connection = Connection(tokio::spawn(async move {
+        let connection = ConnectionTask(tokio::spawn(async move {
             // What breaks it is told to who waits for the answer.
             let _ = connection.await;
         }));
@@ -162,7 +162,7 @@ impl ApiClient {
         Ok((sender.send_request(request).await?, connection))
     }
 
-    fn no_connection(&self, source: io::Error) -> ClientError {
+    fn connect_error(&self, source: io::Error) -> ClientError {
         let path = self.socket.clone();
         match source.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
@@ -236,9 +236,9 @@ fn json(request: &impl Serialize) -> Result<Bytes> {
 }
 
 /// The task that moves the bytes of a connection.
-struct Connection(JoinHandle<()>);
+struct ConnectionTask(JoinHandle<()>);
 
-impl std::ops::Drop for Connection {
+impl std::ops::Drop for ConnectionTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -249,7 +249,7 @@ pub struct Events {
     body: Incoming,
     /// Bytes of a line that has no end yet.
     line: Vec<u8>,
-    _connection: Connection,
+    _connection: ConnectionTask,
 }
 
 impl Events {
@@ -262,7 +262,7 @@ impl Events {
                     .map(Some)
                     .map_err(|error| ClientError::Answer(error.to_string()));
             }
-            if self.line.len() > MAX_LINE {
+            if self.line.len() > MAX_EVENT_LINE_BYTES {
                 return Err(ClientError::Answer("a line exceeds the size limit".into()));
             }
             match self.body.frame().await {
@@ -277,7 +277,7 @@ impl Events {
     }
 }
 
-const MAX_LINE: usize = 1024 * 1024;
+const MAX_EVENT_LINE_BYTES: usize = 1024 * 1024;
 
 fn with_query(path: &str, query: &impl Serialize) -> Result<String> {
     let query = serde_urlencoded::to_string(query)
@@ -285,9 +285,9 @@ fn with_query(path: &str, query: &impl Serialize) -> Result<String> {
     Ok(format!("{path}?{query}"))
 }
 
-async fn refusal(response: Response<Incoming>) -> ClientError {
+async fn error_from_response(response: Response<Incoming>) -> ClientError {
     let status = response.status();
-    match collect(response.into_body()).await {
+    match read_body(response.into_body()).await {
         Ok(bytes) => match serde_json::from_slice::<ApiError>(&bytes) {
             Ok(error) => ClientError::Refused(error),
             Err(_) => ClientError::Answer(format!("HTTP status {status}")),
@@ -297,11 +297,11 @@ async fn refusal(response: Response<Incoming>) -> ClientError {
 }
 
 /// Answers may hold tokens and keys: what they are collected in is zeroized.
-async fn collect(mut body: Incoming) -> Result<Zeroizing<Vec<u8>>> {
+async fn read_body(mut body: Incoming) -> Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::new());
     while let Some(frame) = body.frame().await {
         if let Ok(data) = frame?.into_data() {
-            if bytes.len() + data.len() > ANSWER_BYTES {
+            if bytes.len() + data.len() > MAX_RESPONSE_BYTES {
                 return Err(ClientError::Answer(
                     "the response exceeds the size limit".into(),
                 ));

@@ -11,11 +11,11 @@ use super::{
     status::{Problem, Severity},
 };
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/codes.md");
+const DOCUMENT_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/codes.md");
 /// The generated part of the page starts here.
 const HEADING: &str = "\n## Problem codes\n";
 
-fn reference() -> String {
+fn generate_reference() -> String {
     let mut text = String::new();
     for (heading, rows) in [
         (HEADING, ProblemCode::ALL),
@@ -40,7 +40,9 @@ fn reference() -> String {
 #[test]
 fn the_documentation_lists_every_code() {
     assert!(
-        fs::read_to_string(PAGE).unwrap().ends_with(&reference()),
+        fs::read_to_string(DOCUMENT_PATH)
+            .unwrap()
+            .ends_with(&generate_reference()),
         "docs/reference/codes.md is out of date: run `cargo test -p overlay-agent --lib -- --ignored write_reference`"
     );
 }
@@ -48,9 +50,9 @@ fn the_documentation_lists_every_code() {
 #[test]
 #[ignore = "writes docs/reference/codes.md, after a change of the codes"]
 fn write_reference() {
-    let mut page = fs::read_to_string(PAGE).unwrap();
+    let mut page = fs::read_to_string(DOCUMENT_PATH).unwrap();
     page.truncate(page.find(HEADING).unwrap_or(page.len()));
-    fs::write(PAGE, page + &reference()).unwrap();
+    fs::write(DOCUMENT_PATH, page + &generate_reference()).unwrap();
 }
 
 #[test]
@@ -83,7 +85,7 @@ fn problems_and_events_of_release_0_4_get_the_code_unknown() {
 }
 
 #[test]
-fn codes_of_later_releases_are_passed_on() {
+fn codes_of_later_releases_are_preserved() {
     let subjects = json!([{"kind": "policy", "name": "a", "namespace": "b"}]);
     let problem = json!({"severity": "error", "code": "policy_invalid", "subjects": subjects, "message": "m"});
     let problem: Problem = serde_json::from_value(problem).unwrap();

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_cannot_leave_their_place_in_a_path() {
+    fn path_parameters_are_percent_encoded() {
         assert_eq!(
             fill("/v1/endpoints/{network}/{name}", &["my-net", "../x?y=1"]),
             "/v1/endpoints/my-net/%2E%2E%2Fx%3Fy%3D1"
