@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use clap::Subcommand;
 
 use super::{
-    Context, Failure, Format, Outcome, filter_keys,
+    CliError, Context, Format, Outcome, filter_keys,
     listing::{Listing, json},
     table::optional,
     values,
@@ -53,7 +53,7 @@ pub struct ReleaseArguments {
     addresses: Vec<IpAddr>,
 }
 
-pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outcome, CliError> {
     match command {
         AddressCommand::Reserve(arguments) => {
             let request = ReserveRequest {
@@ -63,7 +63,7 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
                 owner: arguments.owner.unwrap_or_default(),
             };
             // Its refusals need no agent.
-            request.clone().into_request().map_err(Failure::input)?;
+            request.clone().into_request().map_err(CliError::input)?;
             let kept = context.client.reserve(&request).await?;
             context.terminal.print(match arguments.format {
                 Format::Json => json(&kept)?,
@@ -83,7 +83,7 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
     }
 }
 
-async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
+async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::ADDRESSES)?;
     let mut kept = context.client.reservations().await?;
     kept.retain(|it| {

@@ -8,7 +8,7 @@ use overlay_core::dataplane::{
     validate,
 };
 
-use super::{Failure, Outcome, human, report, stop::Stop};
+use super::{CliError, Outcome, human, report, stop::Stop};
 use crate::{
     kernel::host::{Directories, Host},
     state::{
@@ -36,7 +36,7 @@ pub struct Arguments {
     quiet: bool,
 }
 
-pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
     let desired = read(&arguments.file)?;
     let (mut host, before) = open(&directories, &desired)?;
     if arguments.dry_run {
@@ -54,7 +54,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     }
     let report = match applied {
         Ok(report) => report,
-        Err(error @ ReconcileError::Invalid(_)) => return Err(Failure::input(error)),
+        Err(error @ ReconcileError::Invalid(_)) => return Err(CliError::input(error)),
         Err(error) => return Err(error.into()),
     };
     if report.failed.is_empty() && !report.interrupted {
@@ -68,7 +68,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
 pub(super) fn open(
     directories: &Directories,
     desired: &DataPlane,
-) -> Result<(Host, Vec<DataPlaneSettings>), Failure> {
+) -> Result<(Host, Vec<DataPlaneSettings>), CliError> {
     let last = LastDesired::read(&directories.run)?;
     let before = last.as_ref().map(LastDesired::settings).unwrap_or_default();
     let host = Host::open(directories.clone(), &desired.settings, &before)?;
@@ -76,36 +76,36 @@ pub(super) fn open(
 }
 
 /// The valid data plane of the file, with the keys that the file names.
-pub(super) fn read(path: &Path) -> Result<DataPlane, Failure> {
-    let text = text_file::read(path, DATA_PLANE).map_err(Failure::input)?;
+pub(super) fn read(path: &Path) -> Result<DataPlane, CliError> {
+    let text = text_file::read(path, DATA_PLANE).map_err(CliError::input)?;
     let file = File::parse(&text, Format::detect(path, &text))
         .with_context(|| format!("{}", path.display()))
-        .map_err(Failure::Input)?;
+        .map_err(CliError::Input)?;
     let keys: Vec<KeyEntry> = match &file.keys {
         Some(keys) => {
             let directory = path.parent().unwrap_or(Path::new(""));
-            key_file::read(&directory.join(keys)).map_err(Failure::input)?
+            key_file::read(&directory.join(keys)).map_err(CliError::input)?
         }
         None => Vec::new(),
     };
     let desired = file
         .to_data_plane(&keys)
         .with_context(|| format!("{}", path.display()))
-        .map_err(Failure::Input)?;
+        .map_err(CliError::Input)?;
     validate::validate(&desired).map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        Failure::Input(anyhow!("{}:\n  {}", path.display(), lines.join("\n  ")))
+        CliError::Input(anyhow!("{}:\n  {}", path.display(), lines.join("\n  ")))
     })?;
     Ok(desired)
 }
 
-async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, Failure> {
+async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, CliError> {
     let facts = host.underlay_state(desired).await?;
     let observed = host.observe().await?;
     let used = host.used_keys()?;
     let plan = reconcile::plan(desired, &facts, &observed, &used).map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        Failure::Input(anyhow!("{}", lines.join("\n")))
+        CliError::Input(anyhow!("{}", lines.join("\n")))
     })?;
     for step in &plan.steps {
         println!("would {step}");

@@ -11,7 +11,7 @@ use clap::Subcommand;
 use overlay_core::cluster::{identity::Role, names::NodeName};
 
 use super::{
-    Context, Failure, Outcome,
+    CliError, Context, Outcome,
     membership::at,
     secret_file::{self, NewFile},
     values,
@@ -75,7 +75,7 @@ pub enum Ca {
 pub async fn backup(
     context: &mut Context,
     arguments: &BackupArguments,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let out = NewFile::create(&arguments.out)?;
     let key_out = NewFile::create(&arguments.key_out)?;
     let made = context.client.backup().await?;
@@ -94,7 +94,7 @@ pub async fn backup(
 pub async fn restore(
     context: &mut Context,
     arguments: RestoreArguments,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     values::check_place(&arguments.advertise, arguments.listen)?;
     let given = match (&arguments.file, &arguments.key_file) {
         (Some(file), Some(key_file)) => {
@@ -146,14 +146,14 @@ pub async fn restore(
     Ok(Outcome::Good)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+fn read(path: &Path) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(MAX + 1).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read the backup {}", path.display()))
-        .map_err(Failure::Input)?;
+        .map_err(CliError::Input)?;
     if bytes.len() as u64 > MAX {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "{} is too large to be a backup: check the file name",
             path.display()
         )));
@@ -161,7 +161,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     Ok(bytes)
 }
 
-pub async fn ca(context: &mut Context, ca: &Ca) -> Result<Outcome, Failure> {
+pub async fn ca(context: &mut Context, ca: &Ca) -> Result<Outcome, CliError> {
     match ca {
         Ca::Rotate => {
             let rotation = context.client.rotate_ca().await?;

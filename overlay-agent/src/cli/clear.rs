@@ -2,7 +2,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use anyhow::anyhow;
 
-use super::{Failure, Outcome, report, stop::Stop};
+use super::{CliError, Outcome, report, stop::Stop};
 use crate::kernel::{host::Directories, removal};
 
 #[derive(Debug, clap::Args)]
@@ -15,9 +15,9 @@ pub struct Arguments {
 
 pub const YES: Arguments = Arguments { yes: true };
 
-pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
     if !arguments.yes && !confirmed()? {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "confirmation required: pass --yes to remove the data plane and stop all overlay \
              traffic on this host"
         )));

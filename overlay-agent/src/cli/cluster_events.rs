@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use overlay_core::text::visible;
 use tokio::time::{Instant, sleep};
 
-use super::{Context, Failure, Format, Outcome, filter_keys, human, listing::Filters};
+use super::{CliError, Context, Format, Outcome, filter_keys, human, listing::Filters};
 use crate::api::{
     client::{ApiClient, ClientError, Events},
     error::Code,
@@ -31,11 +31,11 @@ pub struct Arguments {
     format: Format,
 }
 
-pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let filters = arguments.filters.resolve(filter_keys::EVENTS)?;
     let kinds = Kind::ALL.map(Kind::name);
     if let Some(other) = filters.values("type").find(|kind| !kinds.contains(kind)) {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "unknown event type `{other}`: use one of {}",
             kinds.join(", ")
         )));
@@ -79,8 +79,8 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
 }
 
 /// Whether the connection broke because the agent is gone.
-fn is_end(error: &Failure) -> bool {
-    let Failure::Host(error) = error else {
+fn is_end(error: &CliError) -> bool {
+    let CliError::Host(error) = error else {
         return false;
     };
     matches!(error.downcast_ref(), Some(ClientError::Broken(_)))
@@ -121,7 +121,7 @@ async fn print(
     filters: &Filters,
     events: &mut Events,
     last: &mut Option<u64>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let mut first = true;
     while let Some(event) = events.next().await? {
         let missed = last.map_or(0, |last| event.sequence.saturating_sub(last + 1));

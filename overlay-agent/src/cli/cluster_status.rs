@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_core::text::visible;
 
-use super::{Context, Failure, Format, Outcome, human, listing::json, status, table};
+use super::{CliError, Context, Format, Outcome, human, listing::json, status, table};
 use crate::{
     api::{
         node::Availability,
@@ -17,7 +17,7 @@ use crate::{
 /// Hosts that are named before a problem that they all have.
 const NAMED: usize = 3;
 
-pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliError> {
     let client = context.client.within(status::PATIENCE);
     let overview = client.overview(&OverviewQuery::default()).await?;
     context.terminal.print(match format {

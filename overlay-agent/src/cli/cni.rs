@@ -11,7 +11,7 @@ use overlay_core::cluster::names::NetworkName;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::{Context, Failure, Outcome};
+use super::{CliError, Context, Outcome};
 use crate::{api::SOCKET_NAME, plugin, state::DEFAULT_RUN_DIR};
 
 /// Where runtimes look for plugins: by CNI's convention, as Debian builds them, and netavark.
@@ -43,13 +43,13 @@ pub fn run(
     mut context: Context,
     socket: &Path,
     CniCommand::Install(arguments): CniCommand,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let InstallArguments {
         network,
         root,
         force,
     } = arguments;
-    let network = NetworkName::new(network).map_err(Failure::input)?;
+    let network = NetworkName::new(network).map_err(CliError::input)?;
     let program = plugin::read_binary()?;
     let mut files: Vec<_> = PLUGINS
         .iter()

@@ -1,6 +1,6 @@
 //! `confirm-time`: the managers go on after a long time without a decision.
 
-use super::{Context, Failure, Outcome};
+use super::{CliError, Context, Outcome};
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -9,7 +9,7 @@ pub struct Arguments {
     yes: bool,
 }
 
-pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     context.terminal.confirm(
         arguments.yes,
         &format!(

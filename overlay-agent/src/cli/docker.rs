@@ -11,7 +11,7 @@ use clap::Subcommand;
 use serde_json::json;
 use tokio::net::{UnixListener, UnixStream};
 
-use super::{Context, Failure, Outcome};
+use super::{CliError, Context, Outcome};
 use crate::{
     daemon::{
         config,
@@ -53,13 +53,13 @@ pub async fn run(
     mut context: Context,
     directories: &Directories,
     command: DockerCommand,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     match command {
         DockerCommand::EnableSwarm(EngineArguments { engine }) => {
             let socket = directories.run.join(SWARM_SOCKET);
             let sockets = socket.parent().unwrap_or(Path::new("/"));
             if !socket.exists() {
-                return Err(Failure::Host(anyhow!(
+                return Err(CliError::Host(anyhow!(
                     "the agent's Docker Swarm socket was not found in {}: make sure that Docker \
                      is running on this host, and start the agent with `docker.enabled` set in \
                      its configuration",
@@ -67,7 +67,7 @@ pub async fn run(
                 )));
             }
             let engine = Engine::new(engine);
-            let files = plugin(sockets).map_err(Failure::Host)?;
+            let files = plugin(sockets).map_err(CliError::Host)?;
             match engine.create_plugin(DRIVER, files).await {
                 Err(error) if error.is_there_already() => {}
                 made => made.map_err(host)?,
@@ -84,13 +84,13 @@ pub async fn run(
             engine.disable_plugin(DRIVER).await.map_err(host)?;
             engine.remove_plugin(DRIVER).await.map_err(host)?;
         }
-        DockerCommand::Relay => relay().await.map_err(Failure::Host)?,
+        DockerCommand::Relay => relay().await.map_err(CliError::Host)?,
     }
     Ok(Outcome::Good)
 }
 
-fn host(error: impl Into<anyhow::Error>) -> Failure {
-    Failure::Host(error.into())
+fn host(error: impl Into<anyhow::Error>) -> CliError {
+    CliError::Host(error.into())
 }
 
 /// The plugin as the engine takes it: a description, and a root folder with this program.

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use overlay_core::dataplane::desired::DataPlaneSettings;
 
-use super::{Context, Failure, Format, FormatArguments, Outcome, table};
+use super::{CliError, Context, Format, FormatArguments, Outcome, table};
 use crate::{
     daemon::config,
     doctor::{
@@ -25,7 +25,7 @@ pub async fn run(
     context: Context,
     directories: &Directories,
     arguments: &FormatArguments,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     // With a data plane applied, its port and VTEPs are what matters.
     let last = match LastDesired::read(&directories.run) {
         // Members of the group `overlay` may not read it.

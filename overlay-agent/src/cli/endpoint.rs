@@ -10,7 +10,7 @@ use overlay_core::{
 use overlay_ebpf::abi::MacAddr;
 
 use super::{
-    Context, Failure, Format, Outcome, filter_keys, human,
+    CliError, Context, Format, Outcome, filter_keys, human,
     listing::{Listing, joined, json, labels},
     table, values,
 };
@@ -156,7 +156,7 @@ pub struct InspectArguments {
     endpoints: Vec<String>,
 }
 
-pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outcome, CliError> {
     match command {
         EndpointCommand::Attach(arguments) if arguments.place.host => {
             let gateway = context.client.attach_host(&arguments.network).await?;
@@ -171,7 +171,7 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
                 (_, Some(pid), _) => Netns::Pid(pid),
                 (.., Some(path)) => Netns::Path(path),
                 (None, None, None) => {
-                    return Err(Failure::Input(anyhow!(
+                    return Err(CliError::Input(anyhow!(
                         "no network namespace was specified: pass --netns, --pid or --path"
                     )));
                 }
@@ -210,7 +210,7 @@ pub async fn attach(
     netns: Netns,
     options: AttachOptions,
     managed: bool,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let format = options.format;
     let request = EndpointAttach {
         network,
@@ -230,9 +230,9 @@ pub async fn attach(
         managed,
     };
     // Its refusals need no agent.
-    let checked = request.clone().into_request().map_err(Failure::input)?;
+    let checked = request.clone().into_request().map_err(CliError::input)?;
     if request.name.is_none() && !is_dns_label(&checked.name, b"-") {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "the network namespace name `{}` is not a valid DNS label, so it cannot be the \
              endpoint name: specify a name with `--name`",
             checked.name
@@ -246,7 +246,7 @@ fn print_attached(
     context: &mut Context,
     endpoint: &Endpoint,
     format: Format,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let text = match format {
         Format::Json => json(endpoint)?,
         Format::Table => format!(
@@ -266,7 +266,7 @@ fn print_attached(
     }
 }
 
-async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Failure> {
+async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, CliError> {
     let filters = arguments.listing.filters.resolve(filter_keys::ENDPOINTS)?;
     let query = EndpointQuery {
         network: arguments.network,

@@ -4,7 +4,7 @@ use overlay_core::text::visible;
 use overlay_ebpf::abi::{DropEvent, MacAddr};
 use serde::Serialize;
 
-use super::{Failure, Format, Outcome};
+use super::{CliError, Format, Outcome};
 use crate::{
     kernel::{bpf::BpfError, host::Directories, links, rtnl},
     output,
@@ -46,7 +46,7 @@ struct Event<'a> {
     ether_type: String,
 }
 
-pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
     let pinned = super::loaded(directories)?;
     let names = Names::of(directories)?;
     let rtnl = rtnl::Handle::open()?;
@@ -100,7 +100,7 @@ struct Names {
 }
 
 impl Names {
-    fn of(directories: &Directories) -> Result<Self, Failure> {
+    fn of(directories: &Directories) -> Result<Self, CliError> {
         let Some(last) = LastDesired::read(&directories.run)? else {
             return Ok(Self::default());
         };

@@ -4,14 +4,14 @@ use crate::api::client::ClientError;
 
 /// A command that did not run.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(super) enum CliError {
     /// 2: what was asked for makes no sense.
     Input(anyhow::Error),
     /// 1: it makes sense, and this host could not.
     Host(anyhow::Error),
 }
 
-impl<E: Into<anyhow::Error>> From<E> for Failure {
+impl<E: Into<anyhow::Error>> From<E> for CliError {
     fn from(error: E) -> Self {
         let error = error.into();
         match error.downcast_ref::<ClientError>() {
@@ -21,7 +21,7 @@ impl<E: Into<anyhow::Error>> From<E> for Failure {
     }
 }
 
-impl Failure {
+impl CliError {
     pub(super) fn input(error: impl Into<anyhow::Error>) -> Self {
         Self::Input(error.into())
     }

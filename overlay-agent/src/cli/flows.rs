@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Context, Failure, Format, Outcome, filter_keys, human,
+    CliError, Context, Format, Outcome, filter_keys, human,
     listing::{Filters, json},
     ping::millis,
     status, table, values,
@@ -45,7 +45,7 @@ struct Seen {
     problems: Vec<Problem>,
 }
 
-pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let filters = filters(&arguments.filters)?;
     let mut seen = Seen::default();
     tokio::select! {
@@ -85,7 +85,7 @@ async fn collect(
     arguments: &Arguments,
     filters: &FlowFilters,
     seen: &mut Seen,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let client = context.client.within(status::PATIENCE);
     let begun = Instant::now();
     // `None` before the first answer.
@@ -138,7 +138,7 @@ fn follow(
     format: Format,
     before: &BTreeMap<FlowId, Flow>,
     now: &[Flow],
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let state = |flow: &Flow| (flow.verdict, flow.closed);
     let time = crate::clock::now();
     for flow in now {
@@ -170,12 +170,12 @@ fn follow(
     Ok(())
 }
 
-fn filters(given: &Filters) -> Result<FlowFilters, Failure> {
+fn filters(given: &Filters) -> Result<FlowFilters, CliError> {
     let given = &given.resolve(filter_keys::FLOWS)?;
     let texts = |key| given.values(key).map(str::to_owned).collect::<Vec<_>>();
     let port = |port: &str| {
         let wrong = |_| {
-            Failure::Input(anyhow!(
+            CliError::Input(anyhow!(
                 "`{port}` is not a valid port: specify a number from 0 to 65535"
             ))
         };
@@ -195,10 +195,10 @@ fn filters(given: &Filters) -> Result<FlowFilters, Failure> {
     })
 }
 
-fn choices<T: DeserializeOwned>(given: &Filters, key: &str, all: &str) -> Result<Vec<T>, Failure> {
+fn choices<T: DeserializeOwned>(given: &Filters, key: &str, all: &str) -> Result<Vec<T>, CliError> {
     let choice = |value: &str| {
         let wrong = |_| {
-            Failure::Input(anyhow!(
+            CliError::Input(anyhow!(
                 "`{value}` is not a valid value for the filter `{key}`: use one of {all}"
             ))
         };

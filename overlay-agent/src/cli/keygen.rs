@@ -3,7 +3,7 @@ use std::{collections::BTreeSet, path::PathBuf, thread};
 use anyhow::anyhow;
 use overlay_ebpf::abi::{Epoch, PeerIndex, Slot};
 
-use super::{Failure, Outcome, human};
+use super::{CliError, Outcome, human};
 use crate::state::key_file;
 
 /// In the name of `--out`: one file per node, with that node's keys alone.
@@ -44,10 +44,10 @@ fn node(text: &str) -> Result<PeerIndex, String> {
     PeerIndex::new(index).map_err(|error| error.to_string())
 }
 
-pub fn run(arguments: &Arguments) -> Result<Outcome, Failure> {
+pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
     let nodes: BTreeSet<PeerIndex> = arguments.nodes.iter().copied().collect();
     if nodes.len() < 2 || nodes.len() != arguments.nodes.len() {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "--nodes: specify at least two node indices, without duplicates"
         )));
     }
@@ -79,11 +79,11 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, Failure> {
                 .filter(|key| key.sender == node || key.receiver == node)
                 .cloned()
                 .collect();
-            write(&path, &own).map_err(Failure::input)?;
+            write(&path, &own).map_err(CliError::input)?;
             println!("{}: {} keys for node {node}", path.display(), own.len());
         }
     } else {
-        write(&arguments.out, &keys).map_err(Failure::input)?;
+        write(&arguments.out, &keys).map_err(CliError::input)?;
         println!(
             "{}: {} keys, {} per node pair and direction, epoch {}, slot {}",
             arguments.out.display(),

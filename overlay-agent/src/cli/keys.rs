@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use clap::Subcommand;
 
 use super::{
-    Context, Failure, Format, FormatArguments, Outcome, human, listing::json, table, values,
+    CliError, Context, Format, FormatArguments, Outcome, human, listing::json, table, values,
 };
 use crate::api::{
     Time,
@@ -51,7 +51,7 @@ pub struct PolicyArguments {
     grace: Option<Duration>,
 }
 
-pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome, CliError> {
     match command {
         KeysCommand::Status(arguments) => status(context, arguments).await,
         KeysCommand::Rotate(arguments) => rotate(context, arguments).await,
@@ -76,7 +76,7 @@ pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome
     }
 }
 
-async fn status(context: &mut Context, arguments: &FormatArguments) -> Result<Outcome, Failure> {
+async fn status(context: &mut Context, arguments: &FormatArguments) -> Result<Outcome, CliError> {
     let keys = context.client.keys().await?;
     let text = match arguments.format {
         Format::Json => json(&keys)?,
@@ -188,7 +188,7 @@ fn of_peer(peer: &PeerKeys) -> [String; 8] {
     }
 }
 
-async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Outcome, Failure> {
+async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Outcome, CliError> {
     let begun = context.client.rotate_keys().await?;
     let target = begun.epoch.number;
     if !arguments.wait {
@@ -201,7 +201,7 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
     let waiting = follow(context, target);
     match tokio::time::timeout(arguments.timeout, waiting).await {
         Ok(done) => done,
-        Err(_) => Err(Failure::Host(anyhow!(
+        Err(_) => Err(CliError::Host(anyhow!(
             "the key rotation to epoch {target} did not finish within {} and is still in \
              progress: run `overlay keys status` to see which nodes delay it",
             humantime::format_duration(arguments.timeout)
@@ -210,7 +210,7 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
 }
 
 /// Tells each phase until the rotation is over.
-async fn follow(context: &mut Context, target: u32) -> Result<Outcome, Failure> {
+async fn follow(context: &mut Context, target: u32) -> Result<Outcome, CliError> {
     let mut told = None;
     loop {
         // A manager that hands over the lead is no reason to stop looking.

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{Context, Failure, Format, Outcome, filter_keys::FilterKeys, table};
+use super::{CliError, Context, Format, Outcome, filter_keys::FilterKeys, table};
 use anyhow::anyhow;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -38,11 +38,11 @@ impl Filters {
     }
 
     /// Replaces aliases with the keys that they stand for. Rejects unknown keys, which would match nothing or everything.
-    pub fn resolve(&self, known: FilterKeys) -> Result<Self, Failure> {
+    pub fn resolve(&self, known: FilterKeys) -> Result<Self, CliError> {
         let mut filters = Vec::new();
         for (given, value) in &self.filters {
             let key = known.resolve(given).ok_or_else(|| {
-                Failure::Input(anyhow!("unknown filter `{given}`: use one of {known}"))
+                CliError::Input(anyhow!("unknown filter `{given}`: use one of {known}"))
             })?;
             filters.push((key.to_owned(), value.clone()));
         }
@@ -81,7 +81,7 @@ impl Listing {
         name: impl Fn(&T) -> String,
         head: [&str; N],
         row: impl Fn(&T) -> [String; N],
-    ) -> Result<Outcome, Failure> {
+    ) -> Result<Outcome, CliError> {
         let text = if self.quiet {
             items.iter().map(|item| name(item) + "\n").collect()
         } else {
@@ -96,7 +96,7 @@ impl Listing {
 }
 
 /// JSON for people and programs.
-pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<String, Failure> {
+pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
     Ok(serde_json::to_string_pretty(value)? + "\n")
 }
 

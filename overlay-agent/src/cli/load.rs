@@ -3,7 +3,7 @@ use overlay_core::dataplane::{
     objects::{Attachment, Program},
 };
 
-use super::{Failure, Outcome};
+use super::{CliError, Outcome};
 use crate::kernel::{
     bpf::Bpf,
     host::Directories,
@@ -29,11 +29,11 @@ enum Mode {
     Off,
 }
 
-pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
     let rtnl = rtnl::Handle::open()?;
     let device = links::get(&rtnl, &arguments.iface)
         .await
-        .map_err(Failure::input)?;
+        .map_err(CliError::input)?;
     let programs = match device.link_layer {
         LinkLayer::Ethernet => vec![
             Some(Program::UnderlayAudit),
@@ -47,7 +47,7 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
         // Encrypted networks alone can use it: nothing comes in but by IPsec.
         LinkLayer::None => vec![Some(Program::UnderlayAuditL3)],
         LinkLayer::Other(kind) => {
-            return Err(Failure::input(anyhow::anyhow!(
+            return Err(CliError::input(anyhow::anyhow!(
                 "{} has link-layer type {kind}, which the BPF programs cannot parse: use an \
                  Ethernet or IP device",
                 device.name

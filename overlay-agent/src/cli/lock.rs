@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::anyhow;
 use overlay_core::cluster::identity::unlock;
 
-use super::{Context, Failure, Outcome, membership::how_to_unlock, secret_file};
+use super::{CliError, Context, Outcome, membership::how_to_unlock, secret_file};
 use crate::api::cluster::{AutolockRequest, UnlockKey, UnlockRequest};
 
 #[derive(Debug, clap::Args)]
@@ -46,23 +46,23 @@ enum Switch {
 pub async fn unlock(
     context: &mut Context,
     arguments: &UnlockArguments,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let key = secret_file::read(&arguments.key_file, "Unlock key", &mut context.terminal)?;
-    key.parse::<unlock::UnlockKey>().map_err(Failure::input)?;
+    key.parse::<unlock::UnlockKey>().map_err(CliError::input)?;
     let key = key.into();
     context.client.unlock(&UnlockRequest { key }).await?;
     context.terminal.line("Manager unlocked.")?;
     Ok(Outcome::Good)
 }
 
-pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outcome, Failure> {
+pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outcome, CliError> {
     let key = if arguments.rotate {
         context.client.rotate_unlock_key().await?
     } else {
         context.client.unlock_key().await?
     };
     if key.key.is_none() {
-        return Err(Failure::Host(anyhow!(if key.autolock {
+        return Err(CliError::Host(anyhow!(if key.autolock {
             "autolock is on, but this manager does not store its unlock key: use your saved \
              copy, or run `overlay unlock-key --rotate` to generate a new key"
         } else {
@@ -81,7 +81,7 @@ pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outc
 pub async fn autolock(
     context: &mut Context,
     arguments: &AutolockArguments,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let on = arguments.autolock == Switch::On;
     let key = context
         .client
@@ -98,7 +98,7 @@ pub async fn autolock(
     print(context, &key, arguments.quiet)
 }
 
-fn print(context: &mut Context, key: &UnlockKey, quiet: bool) -> Result<Outcome, Failure> {
+fn print(context: &mut Context, key: &UnlockKey, quiet: bool) -> Result<Outcome, CliError> {
     match &key.key {
         None => {}
         Some(key) if quiet => context.terminal.line(key.expose())?,

@@ -9,7 +9,7 @@ use std::{
 
 use log::{Log, Metadata, Record};
 
-use super::{Failure, Outcome, loaded};
+use super::{CliError, Outcome, loaded};
 use crate::{
     kernel::{bpf::Logs, host::Directories},
     output,
@@ -47,7 +47,7 @@ fn line(record: &Record<'_>) -> String {
     format!("{:<5} {place}: {}", record.level(), record.args())
 }
 
-pub async fn run(directories: &Directories) -> Result<Outcome, Failure> {
+pub async fn run(directories: &Directories) -> Result<Outcome, CliError> {
     let print = Print::default();
     let mut logs = Logs::open(&loaded(directories)?, print.clone())?;
     let mut look = tokio::time::interval(LOOK);

@@ -12,7 +12,7 @@ use overlay_core::cluster::{
     names::NodeName,
 };
 
-use super::{Context, Failure, Outcome, secret_file, values};
+use super::{CliError, Context, Outcome, secret_file, values};
 use crate::{
     api::{
         SecretText,
@@ -104,7 +104,7 @@ pub struct LeaveArguments {
     yes: bool,
 }
 
-pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Outcome, Failure> {
+pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Outcome, CliError> {
     let InitArguments {
         advertise,
         place,
@@ -119,7 +119,7 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
             subnet_pools: pools.iter().copied().map(Into::into).collect(),
             ..ClusterSettings::default()
         };
-        settings.check().map_err(Failure::input)?;
+        settings.check().map_err(CliError::input)?;
     }
     let port = vxlan_port.unwrap_or(ClusterSettings::default().port);
     if let Some(others) = port_sharers(port).await {
@@ -192,7 +192,7 @@ pub fn how_to_unlock(key: &SecretText) -> String {
     )
 }
 
-pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Outcome, Failure> {
+pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Outcome, CliError> {
     let JoinArguments {
         token_file,
         managers,
@@ -202,7 +202,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
     values::check_place(&advertise, place.listen)?;
     let labels = values::labels(&place.labels)?;
     let token = secret_file::read(&token_file, "Join token", &mut context.terminal)?;
-    token.parse::<token::JoinToken>().map_err(Failure::input)?;
+    token.parse::<token::JoinToken>().map_err(CliError::input)?;
     let mut addresses = Vec::new();
     for manager in &managers {
         addresses.extend(manager.resolve().await?);
@@ -234,7 +234,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
     Ok(Outcome::Good)
 }
 
-pub async fn leave(context: &mut Context, arguments: &LeaveArguments) -> Result<Outcome, Failure> {
+pub async fn leave(context: &mut Context, arguments: &LeaveArguments) -> Result<Outcome, CliError> {
     context.terminal.confirm(
         arguments.yes,
         "This node will leave the cluster, and its endpoints will be disconnected from their \

@@ -55,7 +55,7 @@ use clap::{Parser, Subcommand, ValueEnum};
 use clap_complete::CompleteEnv;
 use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-use self::{failure::Failure, terminal::Terminal};
+use self::{failure::CliError, terminal::Terminal};
 use crate::{
     api::{SOCKET_NAME, client::ApiClient},
     arguments, daemon,
@@ -326,9 +326,9 @@ pub fn main() -> ExitCode {
         Ok(Outcome::Good) => ExitCode::SUCCESS,
         Ok(Outcome::Problem) => ExitCode::from(1),
         // Who reads the output has read enough.
-        Err(Failure::Host(error)) if is_broken_pipe(&error) => ExitCode::SUCCESS,
-        Err(Failure::Host(error)) => fail(&error, 1),
-        Err(Failure::Input(error)) => fail(&error, 2),
+        Err(CliError::Host(error)) if is_broken_pipe(&error) => ExitCode::SUCCESS,
+        Err(CliError::Host(error)) => fail(&error, 1),
+        Err(CliError::Input(error)) => fail(&error, 2),
     }
 }
 
@@ -345,7 +345,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
         .is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }
 
-async fn run(arguments: Arguments) -> Result<Outcome, Failure> {
+async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
     let socket = arguments
         .socket
         .unwrap_or_else(|| arguments.run_dir.join(SOCKET_NAME));
@@ -377,7 +377,7 @@ async fn run(arguments: Arguments) -> Result<Outcome, Failure> {
 }
 
 /// The commands that the agent answers.
-async fn ask(mut context: Context, command: Command) -> Result<Outcome, Failure> {
+async fn ask(mut context: Context, command: Command) -> Result<Outcome, CliError> {
     let context = &mut context;
     match command {
         Command::Init(arguments) => membership::init(context, arguments).await,
@@ -413,13 +413,13 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, Failure>
         | Command::Cni(_)
         | Command::Capture(_)
         | Command::Completions { .. }
-        | Command::Man { .. } => Err(Failure::Host(anyhow!(
+        | Command::Man { .. } => Err(CliError::Host(anyhow!(
             "internal error: this command is not handled by the agent"
         ))),
     }
 }
 
-async fn dataplane(directories: Directories, command: Dataplane) -> Result<Outcome, Failure> {
+async fn dataplane(directories: Directories, command: Dataplane) -> Result<Outcome, CliError> {
     match command {
         Dataplane::Apply(arguments) => apply::run(directories, &arguments).await,
         Dataplane::Watch(arguments) => watch::run(directories, &arguments).await,
@@ -435,9 +435,9 @@ async fn dataplane(directories: Directories, command: Dataplane) -> Result<Outco
 }
 
 /// The loaded data plane, to look at.
-fn loaded(directories: &Directories) -> Result<Pinned, Failure> {
+fn loaded(directories: &Directories) -> Result<Pinned, CliError> {
     Pinned::open(&directories.pins)?.ok_or_else(|| {
-        Failure::Host(anyhow!(
+        CliError::Host(anyhow!(
             "no BPF programs are pinned under {}: run `overlay dataplane apply` to load them",
             directories.pins.display()
         ))

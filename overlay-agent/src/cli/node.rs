@@ -4,7 +4,7 @@ use clap::Subcommand;
 use overlay_core::cluster::{identity::Role, names::NodeName};
 
 use super::{
-    Context, Failure, Format, Outcome, filter_keys,
+    CliError, Context, Format, Outcome, filter_keys,
     listing::{Listing, joined, json, labels},
     values,
 };
@@ -103,7 +103,7 @@ pub struct UpdateArguments {
     node: String,
 }
 
-pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome, CliError> {
     match command {
         NodeCommand::Ls(listing) => ls(context, &listing).await,
         NodeCommand::Inspect(arguments) => inspect(context, &arguments).await,
@@ -147,7 +147,7 @@ fn availability(availability: Availability) -> NodeUpdate {
     }
 }
 
-fn changes(change: &Change) -> Result<NodeUpdate, Failure> {
+fn changes(change: &Change) -> Result<NodeUpdate, CliError> {
     let availability = match change.availability.as_deref() {
         None => None,
         Some("active") => Some(Availability::Active),
@@ -158,7 +158,7 @@ fn changes(change: &Change) -> Result<NodeUpdate, Failure> {
         .iter()
         .find(|(key, _)| change.label_rm.contains(key))
     {
-        return Err(Failure::Input(anyhow::anyhow!(
+        return Err(CliError::Input(anyhow::anyhow!(
             "label `{key}` cannot be both added and removed: use either --label-add or --label-rm"
         )));
     }
@@ -169,7 +169,7 @@ fn changes(change: &Change) -> Result<NodeUpdate, Failure> {
             .as_deref()
             .map(str::parse)
             .transpose()
-            .map_err(Failure::input)?,
+            .map_err(CliError::input)?,
         availability,
         labels_add: values::labels(&change.label_add)?,
         labels_remove: change.label_rm.clone(),
@@ -182,7 +182,7 @@ async fn update(
     nodes: &Nodes,
     update: &NodeUpdate,
     done: &str,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     for node in &nodes.nodes {
         let node = context.client.update_node(node, update).await?;
         context
@@ -192,7 +192,7 @@ async fn update(
     Ok(Outcome::Good)
 }
 
-async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, Failure> {
+async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, CliError> {
     let names = arguments.nodes.nodes.join(", ");
     let warning = if arguments.force {
         format!(
@@ -225,7 +225,7 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, F
     Ok(Outcome::Good)
 }
 
-async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
+async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::NODES)?;
     let mut nodes = context.client.nodes().await?;
     nodes.retain(|node| {
@@ -275,7 +275,7 @@ async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure
     Ok(Outcome::Good)
 }
 
-async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<Outcome, Failure> {
+async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<Outcome, CliError> {
     let mut nodes = Vec::new();
     for node in &arguments.nodes {
         nodes.push(context.client.node(node).await?);

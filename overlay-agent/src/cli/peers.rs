@@ -1,12 +1,12 @@
 use super::{
-    Context, Failure, Outcome, filter_keys, human,
+    CliError, Context, Outcome, filter_keys, human,
     listing::{Listing, joined},
     ping::millis,
     table::optional,
 };
 use crate::api::status::{Peer, PeerPath};
 
-pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::PEERS)?;
     let mut peers = context.client.peers().await?;
     peers.retain(|peer| {

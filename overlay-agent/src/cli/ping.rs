@@ -5,7 +5,7 @@ use std::{num::NonZeroU32, time::Duration};
 use serde::Serialize;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{Context, Failure, Format, Outcome, listing::json};
+use super::{CliError, Context, Format, Outcome, listing::json};
 use crate::api::{
     node::PingedPath,
     status::{NetworkKind, Problem},
@@ -100,7 +100,7 @@ fn summary(network: NetworkKind, paths: &[&PingedPath]) -> Summary {
     }
 }
 
-pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let text = arguments.format == Format::Table;
     let mut rounds = Rounds::default();
     let mut name = arguments.node.clone();

@@ -11,7 +11,7 @@ use anyhow::{Context as _, anyhow};
 use overlay_core::text::mistake::find_mistake;
 use zeroize::Zeroizing;
 
-use super::{Failure, terminal::Terminal};
+use super::{CliError, terminal::Terminal};
 use crate::{
     state::private_file,
     text_file::{self, FileSpec},
@@ -27,7 +27,7 @@ pub fn read(
     path: &Path,
     prompt: &str,
     terminal: &mut Terminal,
-) -> Result<Zeroizing<String>, Failure> {
+) -> Result<Zeroizing<String>, CliError> {
     let secret = if path == Path::new("-") {
         terminal.secret(prompt)?
     } else {
@@ -35,32 +35,32 @@ pub fn read(
     };
     // All secrets are letters, digits and hyphens. Word processors make dashes of those.
     match find_mistake(&secret) {
-        Some(found) => Err(Failure::Input(anyhow!(
+        Some(found) => Err(CliError::Input(anyhow!(
             "the secret was altered when it was copied: {found}, or copy it as plain text"
         ))),
         None => Ok(secret),
     }
 }
 
-fn read_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
+fn read_file(path: &Path) -> Result<Zeroizing<String>, CliError> {
     let file = File::open(path)
         .with_context(|| format!("cannot open {}", path.display()))
-        .map_err(Failure::Input)?;
+        .map_err(CliError::Input)?;
     let found = file
         .metadata()
         .with_context(|| format!("cannot read the metadata of {}", path.display()))?;
     if found.is_file() && found.mode() & 0o077 != 0 {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "{} contains a secret but is accessible to other users (mode {:04o}): run `chmod \
              600` on the file, and treat the secret as compromised",
             path.display(),
             found.mode() & 0o7777
         )));
     }
-    let text = text_file::read_open(&file, path, SECRET).map_err(Failure::input)?;
+    let text = text_file::read_open(&file, path, SECRET).map_err(CliError::input)?;
     let trimmed = Zeroizing::new(text.trim().to_owned());
     if trimmed.is_empty() {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "{} is empty: write the secret to this file",
             path.display()
         )));
@@ -69,7 +69,7 @@ fn read_file(path: &Path) -> Result<Zeroizing<String>, Failure> {
 }
 
 /// Creates a file, mode 0600.
-pub fn create(path: &Path) -> Result<File, Failure> {
+pub fn create(path: &Path) -> Result<File, CliError> {
     private_file::create(path)
         .with_context(|| {
             format!(
@@ -77,7 +77,7 @@ pub fn create(path: &Path) -> Result<File, Failure> {
                 path.display()
             )
         })
-        .map_err(Failure::Input)
+        .map_err(CliError::Input)
 }
 
 /// A new file, mode 0600. It is removed when dropped, unless it was finished.
@@ -88,7 +88,7 @@ pub struct NewFile {
 }
 
 impl NewFile {
-    pub fn create(path: &Path) -> Result<Self, Failure> {
+    pub fn create(path: &Path) -> Result<Self, CliError> {
         let file = create(path)?;
         Ok(Self {
             path: path.to_owned(),
@@ -97,7 +97,7 @@ impl NewFile {
         })
     }
 
-    pub fn finish(mut self, content: &[u8]) -> Result<(), Failure> {
+    pub fn finish(mut self, content: &[u8]) -> Result<(), CliError> {
         self.file
             .write_all(content)
             .and_then(|()| self.file.sync_all())
@@ -122,14 +122,14 @@ mod tests {
 
     use super::*;
 
-    fn reading(path: &Path, input: &'static str) -> Result<Zeroizing<String>, Failure> {
+    fn reading(path: &Path, input: &'static str) -> Result<Zeroizing<String>, CliError> {
         let mut terminal = Terminal::scripted(std::io::sink(), std::io::sink(), input, false);
         read(path, "Token", &mut terminal)
     }
 
-    fn why(result: Result<Zeroizing<String>, Failure>) -> String {
+    fn why(result: Result<Zeroizing<String>, CliError>) -> String {
         match result.map(|_| ()).unwrap_err() {
-            Failure::Input(error) | Failure::Host(error) => format!("{error:#}"),
+            CliError::Input(error) | CliError::Host(error) => format!("{error:#}"),
         }
     }
 

@@ -14,7 +14,7 @@ use overlay_core::{
 };
 
 use super::{
-    Context, Failure, Format, Outcome, filter_keys,
+    CliError, Context, Format, Outcome, filter_keys,
     listing::{Listing, joined, json, labels},
     table, values,
 };
@@ -130,12 +130,12 @@ pub struct RmArguments {
 
 impl Choices {
     /// What is given. Its refusals need no agent.
-    fn update(&self) -> Result<ServiceUpdate, Failure> {
+    fn update(&self) -> Result<ServiceUpdate, CliError> {
         let facts = ServiceAttributes {
             ports: self.ports.iter().copied().collect(),
             ..ServiceAttributes::default()
         };
-        facts.check_ports().map_err(Failure::input)?;
+        facts.check_ports().map_err(CliError::input)?;
         Ok(ServiceUpdate {
             ports: Some(self.ports.clone()).filter(|ports| !ports.is_empty()),
             selector: Some(values::labels(&self.selector)?).filter(|labels| !labels.is_empty()),
@@ -147,7 +147,7 @@ impl Choices {
     }
 }
 
-pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outcome, CliError> {
     match command {
         ServiceCommand::Create(arguments) => create(context, arguments).await?,
         ServiceCommand::Ls(listing) => return ls(context, &listing).await,
@@ -185,7 +185,7 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
     Ok(Outcome::Good)
 }
 
-async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(), Failure> {
+async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(), CliError> {
     let given = arguments.choices.update()?;
     let request = ServiceCreate {
         name: arguments.name,
@@ -203,7 +203,11 @@ async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(),
 }
 
 /// The services of these names, each once.
-async fn find(context: &Context, names: &[String], place: &Place) -> Result<Vec<Service>, Failure> {
+async fn find(
+    context: &Context,
+    names: &[String],
+    place: &Place,
+) -> Result<Vec<Service>, CliError> {
     let all = match place.network {
         Some(_) => Vec::new(),
         None => context.client.services().await?,
@@ -221,11 +225,11 @@ async fn find(context: &Context, names: &[String], place: &Place) -> Result<Vec<
                 let error = anyhow!(
                     "service {name} does not exist: run `overlay service ls` to list the services"
                 );
-                return Err(Failure::Host(error));
+                return Err(CliError::Host(error));
             }
             (None, several) => {
                 let networks = joined(several.iter().map(|it| &it.network));
-                return Err(Failure::Input(anyhow!(
+                return Err(CliError::Input(anyhow!(
                     "service {name} exists in several networks ({networks}): select one with \
                      --network"
                 )));
@@ -238,7 +242,7 @@ async fn find(context: &Context, names: &[String], place: &Place) -> Result<Vec<
     Ok(found)
 }
 
-async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
+async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::SERVICES)?;
     let mut services = context.client.services().await?;
     services.retain(|it| {

@@ -12,7 +12,7 @@ use overlay_ebpf::abi::{MacAddr, NetworkFlags, SaDirection};
 use serde::Serialize;
 
 use super::{
-    Failure, Format, FormatArguments, Outcome,
+    CliError, Format, FormatArguments, Outcome,
     table::{self, optional},
 };
 use crate::{
@@ -117,7 +117,7 @@ struct Drop {
 pub async fn run(
     directories: Directories,
     arguments: &FormatArguments,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let last = LastDesired::read(&directories.run)?;
     let desired = last.as_ref().map(LastDesired::desired).transpose()?;
     let settings = match &last {
@@ -134,7 +134,7 @@ pub async fn run(
     Ok(Outcome::good_if(equal && view.problems.is_empty()))
 }
 
-async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, Failure> {
+async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, CliError> {
     let mut observed = host.observe().await?;
     if let Some(desired) = &mut desired {
         probes::remove_probe_objects(&mut observed, desired.node.index);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use overlay_core::cluster::identity::Role;
 
 use super::{
-    Context, Failure, Format, Outcome, human,
+    CliError, Context, Format, Outcome, human,
     listing::{joined, json},
     table,
 };
@@ -27,7 +27,7 @@ pub struct Arguments {
     pub format: Format,
 }
 
-pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let status = context.client.within(PATIENCE).status().await?;
     let text = match arguments.format {
         Format::Json => json(&status)?,

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use zeroize::Zeroizing;
 
-use super::failure::Failure;
+use super::failure::CliError;
 use crate::{output, text_file};
 
 /// Longest secret that is read: of a backup key, with room to spare.
@@ -66,12 +66,12 @@ impl Terminal {
     }
 
     /// Asks before something that cannot be undone. Without a terminal only `yes` lets it pass.
-    pub fn confirm(&mut self, yes: bool, warning: &str) -> Result<(), Failure> {
+    pub fn confirm(&mut self, yes: bool, warning: &str) -> Result<(), CliError> {
         if yes {
             return Ok(());
         }
         if !self.interactive {
-            return Err(Failure::Input(anyhow!(
+            return Err(CliError::Input(anyhow!(
                 "confirmation required: {warning} Pass --yes to confirm"
             )));
         }
@@ -84,23 +84,23 @@ impl Terminal {
         if matches!(answer.trim(), "y" | "Y" | "yes") {
             Ok(())
         } else {
-            Err(Failure::Host(anyhow!("cancelled; nothing was changed")))
+            Err(CliError::Host(anyhow!("cancelled; nothing was changed")))
         }
     }
 
     /// Reads a secret from standard input: one line, which a terminal does not show.
-    pub fn secret(&mut self, prompt: &str) -> Result<Zeroizing<String>, Failure> {
+    pub fn secret(&mut self, prompt: &str) -> Result<Zeroizing<String>, CliError> {
         let mut text = if self.interactive && io::stdin().is_terminal() {
             Zeroizing::new(rpassword::prompt_password(format!("{prompt}: "))?)
         } else {
             text_file::read_first_line(&mut *self.input, SECRET_BYTES)
                 .context("cannot read standard input")
-                .map_err(Failure::Input)?
+                .map_err(CliError::Input)?
         };
         let end = text.trim_end().len();
         text.truncate(end);
         if text.is_empty() {
-            return Err(Failure::Input(anyhow!(
+            return Err(CliError::Input(anyhow!(
                 "standard input is empty: pipe the secret to this command, or specify a file"
             )));
         }

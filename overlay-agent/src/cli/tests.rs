@@ -7,7 +7,7 @@ use std::{cell::RefCell, fs, io::Write, os::unix::fs::PermissionsExt as _, path:
 
 use clap::Parser as _;
 
-use super::{Arguments, Context, Failure, Outcome, Terminal, ask, command, sentence};
+use super::{Arguments, CliError, Context, Outcome, Terminal, ask, command, sentence};
 use crate::{
     api::{ApiError, Code, client::ApiClient},
     daemon::api::testing::{Fake, Running, TOKEN, UNLOCK_KEY},
@@ -72,8 +72,8 @@ async fn run_at(socket: &Path, line: &str, typed: Typed) -> Ended {
     let (status, why) = match ask(context, arguments.command).await {
         Ok(Outcome::Good) => (0, String::new()),
         Ok(Outcome::Problem) => (1, String::new()),
-        Err(Failure::Host(error)) => (1, sentence(&error)),
-        Err(Failure::Input(error)) => (2, sentence(&error)),
+        Err(CliError::Host(error)) => (1, sentence(&error)),
+        Err(CliError::Input(error)) => (2, sentence(&error)),
     };
     Ended {
         status,

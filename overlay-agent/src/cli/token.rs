@@ -4,7 +4,7 @@ use clap::Subcommand;
 use overlay_core::cluster::identity::Role;
 
 use super::{
-    Context, Failure, Format, Outcome, human, listing::json, membership::how_to_join, values,
+    CliError, Context, Format, Outcome, human, listing::json, membership::how_to_join, values,
 };
 use crate::api::cluster::{JoinToken, RotateToken};
 
@@ -38,7 +38,7 @@ pub struct RotateArguments {
     expires: Option<Duration>,
 }
 
-pub async fn run(context: &mut Context, token: &Token) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, token: &Token) -> Result<Outcome, CliError> {
     match token {
         Token::Show(arguments) => {
             let token = context.client.token(role(arguments)?).await?;
@@ -56,8 +56,8 @@ pub async fn run(context: &mut Context, token: &Token) -> Result<Outcome, Failur
     }
 }
 
-fn role(arguments: &Arguments) -> Result<Role, Failure> {
-    arguments.role.parse().map_err(Failure::input)
+fn role(arguments: &Arguments) -> Result<Role, CliError> {
+    arguments.role.parse().map_err(CliError::input)
 }
 
 fn print(
@@ -65,7 +65,7 @@ fn print(
     arguments: &Arguments,
     token: &JoinToken,
     done: &str,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let text = match arguments.format {
         _ if arguments.quiet => format!("{}\n", token.token.expose()),
         Format::Json => json(token)?,

@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    Context, Failure, Format, Outcome, cluster_status, human,
+    CliError, Context, Format, Outcome, cluster_status, human,
     listing::{joined, json},
     status, table,
 };
@@ -62,7 +62,7 @@ struct HostLoad<'a> {
     load: Option<&'a Load>,
 }
 
-pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     tokio::select! {
         ended = show(context, arguments) => ended,
         interrupted = tokio::signal::ctrl_c() => {
@@ -72,7 +72,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     }
 }
 
-async fn show(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+async fn show(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let client = context.client.within(status::PATIENCE);
     let mut query = OverviewQuery {
         traffic: true,

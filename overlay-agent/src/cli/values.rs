@@ -22,7 +22,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::MacAddr;
 
-use super::Failure;
+use super::CliError;
 use crate::api::{DEFAULT_PORT, cluster::SubnetPool};
 
 pub fn address(text: &str) -> Result<IpAddr, String> {
@@ -93,7 +93,7 @@ pub fn manager(text: &str) -> Result<Manager, String> {
 
 impl Manager {
     /// Its addresses, by the resolver of this host.
-    pub async fn resolve(&self) -> Result<Vec<SocketAddr>, Failure> {
+    pub async fn resolve(&self) -> Result<Vec<SocketAddr>, CliError> {
         match self {
             Self::Address(address) => Ok(vec![*address]),
             Self::Host(host, port) => {
@@ -152,16 +152,16 @@ pub fn label(text: &str) -> Result<(String, String), String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-pub fn labels(labels: &[(String, String)]) -> Result<Labels, Failure> {
+pub fn labels(labels: &[(String, String)]) -> Result<Labels, CliError> {
     let mut all = BTreeMap::new();
     for (key, value) in labels {
         if all.insert(key.clone(), value.clone()).is_some() {
-            return Err(Failure::Input(anyhow!(
+            return Err(CliError::Input(anyhow!(
                 "label `{key}` is specified more than once: specify it only once"
             )));
         }
     }
-    Labels::new(all).map_err(Failure::input)
+    Labels::new(all).map_err(CliError::input)
 }
 
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -188,14 +188,14 @@ pub fn interval(text: &str) -> Result<Duration, String> {
 }
 
 /// Checks what a node says of itself, as the managers will.
-pub fn check_place(advertise: &[IpAddr], listen: Option<SocketAddr>) -> Result<(), Failure> {
+pub fn check_place(advertise: &[IpAddr], listen: Option<SocketAddr>) -> Result<(), CliError> {
     let Some(first) = advertise.first() else {
         return Ok(());
     };
     for family in [Family::V4, Family::V6] {
         let of_family = |address: &&IpAddr| Family::from_address(**address) == family;
         if let [first, second, ..] = advertise.iter().filter(of_family).collect::<Vec<_>>()[..] {
-            return Err(Failure::Input(anyhow!(
+            return Err(CliError::Input(anyhow!(
                 "--advertise has two addresses of the same IP family, {first} and {second}: \
                  specify at most one IPv4 and one IPv6 address"
             )));
@@ -206,7 +206,7 @@ pub fn check_place(advertise: &[IpAddr], listen: Option<SocketAddr>) -> Result<(
         control: SocketAddr::new(*first, listen.map_or(DEFAULT_PORT, |listen| listen.port())),
         software: SoftwareVersion::new(env!("CARGO_PKG_VERSION"))?,
     };
-    contact.check().map_err(Failure::input)
+    contact.check().map_err(CliError::input)
 }
 
 #[cfg(test)]
@@ -293,7 +293,7 @@ mod tests {
             ("a".to_owned(), "1".to_owned()),
             ("a".to_owned(), "2".to_owned()),
         ];
-        assert!(matches!(labels(&twice), Err(Failure::Input(_))));
+        assert!(matches!(labels(&twice), Err(CliError::Input(_))));
     }
 
     #[test]
@@ -302,7 +302,7 @@ mod tests {
             let addresses: Vec<_> = addresses.iter().map(|a| a.parse().unwrap()).collect();
             match check_place(&addresses, None) {
                 Ok(()) => String::new(),
-                Err(Failure::Input(error) | Failure::Host(error)) => error.to_string(),
+                Err(CliError::Input(error) | CliError::Host(error)) => error.to_string(),
             }
         };
         assert_eq!(why(&["192.0.2.1", "2001:db8::1"]), "");

@@ -1,6 +1,6 @@
 use serde::Serialize;
 
-use super::{Failure, Outcome};
+use super::{CliError, Outcome};
 use crate::kernel::bpf::{Bpf, Verified};
 
 #[derive(Debug, clap::Args)]
@@ -35,7 +35,7 @@ impl From<Verified> for Line {
     }
 }
 
-pub fn run(arguments: &Arguments) -> Result<Outcome, Failure> {
+pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
     let lines: Vec<Line> = Bpf::verify()?.into_iter().map(Line::from).collect();
     for line in &lines {
         if arguments.json {

@@ -10,7 +10,7 @@ use overlay_core::dataplane::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Failure, Outcome, apply, report, stop::Stop};
+use super::{CliError, Outcome, apply, report, stop::Stop};
 use crate::{
     kernel::{host::Directories, monitor::Monitor},
     reconciler::checks::{CheckError, DriftEvent, Reconciler, next_look},
@@ -24,7 +24,7 @@ pub struct Arguments {
     file: PathBuf,
 }
 
-pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
     let mut hangup = signal(SignalKind::hangup())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -52,7 +52,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
                 pace.on_drift_found(start.elapsed());
             }
             () = tokio::time::sleep_until(at(start + pace.next_check_at())) => {
-                if let Err(Failure::Input(error) | Failure::Host(error)) =
+                if let Err(CliError::Input(error) | CliError::Host(error)) =
                     watch.check(&mut pace, start).await
                 {
                     tracing::error!("failed to check the data plane; retrying: {error:#}");
@@ -85,7 +85,7 @@ struct Watch {
 }
 
 impl Watch {
-    fn start(directories: Directories, path: PathBuf) -> Result<Self, Failure> {
+    fn start(directories: Directories, path: PathBuf) -> Result<Self, CliError> {
         let desired = apply::read(&path)?;
         let (mut host, before) = apply::open(&directories, &desired)?;
         let stop = Stop::watch()?;
@@ -101,10 +101,10 @@ impl Watch {
     }
 
     /// Reads the file again. One that makes no sense changes nothing.
-    fn reload(&mut self) -> Result<(), Failure> {
+    fn reload(&mut self) -> Result<(), CliError> {
         let desired = match apply::read(&self.file) {
             Ok(read) => read,
-            Err(Failure::Input(error) | Failure::Host(error)) => {
+            Err(CliError::Input(error) | CliError::Host(error)) => {
                 tracing::error!(
                     "failed to reload the data-plane file; the data plane is unchanged: {error:#}"
                 );
@@ -124,7 +124,7 @@ impl Watch {
         &mut self,
         pace: &mut CheckScheduler,
         start: Instant,
-    ) -> Result<ReconcileReport, Failure> {
+    ) -> Result<ReconcileReport, CliError> {
         let stop = self.stop.clone();
         let checked = self
             .reconciler
@@ -146,9 +146,9 @@ impl Watch {
     }
 }
 
-fn failure(error: ReconcileError<CheckError>) -> Failure {
+fn failure(error: ReconcileError<CheckError>) -> CliError {
     match error {
-        error @ ReconcileError::Invalid(_) => Failure::input(error),
+        error @ ReconcileError::Invalid(_) => CliError::input(error),
         error => error.into(),
     }
 }

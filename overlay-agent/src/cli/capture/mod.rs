@@ -23,7 +23,7 @@ use self::{
     order::{Order, Packet, Way},
     tap::Tap,
 };
-use super::{Context, Failure, Outcome, human, loaded, secret_file, values};
+use super::{CliError, Context, Outcome, human, loaded, secret_file, values};
 use crate::{
     api::endpoint::{Endpoint, EndpointQuery},
     kernel::{
@@ -74,9 +74,9 @@ pub async fn run(
     mut context: Context,
     directories: &Directories,
     arguments: &Arguments,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     if !rustix::process::geteuid().is_root() {
-        return Err(Failure::Host(anyhow!(
+        return Err(CliError::Host(anyhow!(
             "capturing container traffic requires root privileges: run the command as root"
         )));
     }
@@ -93,7 +93,7 @@ pub async fn run(
     let there = context.client.endpoints(&query).await?;
     let mut wanted = arguments.endpoints.iter();
     if let Some(missing) = wanted.find(|wanted| there.iter().all(|it| it.name != **wanted)) {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "this node has no endpoint `{missing}` in network {name}: run `overlay endpoint ls` \
              to list the endpoints"
         )));
@@ -225,7 +225,7 @@ impl Capture<'_> {
     }
 
     /// Writes what is older; whether that is all that was asked for.
-    fn write(&mut self, until: Duration) -> Result<bool, Failure> {
+    fn write(&mut self, until: Duration) -> Result<bool, CliError> {
         let limit = self.arguments.count.map_or(u64::MAX, NonZeroU64::get);
         let only = !self.arguments.endpoints.is_empty();
         for packet in self.order.until(until) {
@@ -258,7 +258,7 @@ impl Taps {
         &mut self,
         endpoints: Vec<Endpoint>,
         capture: &mut Capture<'_>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         let wanted = &capture.arguments.endpoints;
         let endpoints = endpoints
             .into_iter()
@@ -305,7 +305,7 @@ fn now() -> Duration {
 }
 
 /// Each drop is told to one reader.
-fn only(run: &Path) -> Result<File, Failure> {
+fn only(run: &Path) -> Result<File, CliError> {
     let path = run.join("capture.lock");
     let mut options = OpenOptions::new();
     let file = options
@@ -317,17 +317,17 @@ fn only(run: &Path) -> Result<File, Failure> {
     let file = file.with_context(|| format!("cannot open {}", path.display()))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(_) => Err(Failure::Host(anyhow!(
+        Err(_) => Err(CliError::Host(anyhow!(
             "another `overlay capture` is running on this host: stop it first"
         ))),
     }
 }
 
-fn open(path: &Path) -> Result<Box<dyn Write>, Failure> {
+fn open(path: &Path) -> Result<Box<dyn Write>, CliError> {
     if path == Path::new("-") {
         let out = io::stdout();
         if out.is_terminal() {
-            return Err(Failure::Input(anyhow!(
+            return Err(CliError::Input(anyhow!(
                 "cannot write captured packets to a terminal: specify a file, or pipe the output \
                  to a program (`| wireshark -k -i -`)"
             )));

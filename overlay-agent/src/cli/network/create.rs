@@ -8,7 +8,7 @@ use overlay_core::{
     network::{networks::ClusterNetwork, rules::Rule},
 };
 
-use super::{Context, Failure, Outcome, values};
+use super::{CliError, Context, Outcome, values};
 use crate::api::{
     network::{NetworkCreate, SubnetSpec},
     network_options::NetworkOptions,
@@ -158,7 +158,7 @@ fn subnets(
     nets: &[IpNet],
     gateways: &[IpAddr],
     ranges: &[IpNet],
-) -> Result<Vec<SubnetSpec>, Failure> {
+) -> Result<Vec<SubnetSpec>, CliError> {
     let mut specs: Vec<SubnetSpec> = nets
         .iter()
         .map(|net| SubnetSpec {
@@ -173,7 +173,7 @@ fn subnets(
             .iter_mut()
             .find(|spec| spec.subnet.contains(gateway) && spec.gateway.is_none())
             .ok_or_else(|| {
-                Failure::Input(anyhow!(
+                CliError::Input(anyhow!(
                     "gateway {gateway} is not in any subnet, or its subnet already has a \
                      gateway: specify at most one gateway per subnet, inside that subnet"
                 ))
@@ -185,7 +185,7 @@ fn subnets(
             .iter_mut()
             .find(|spec| spec.subnet.contains(range) && spec.ip_range.is_none())
             .ok_or_else(|| {
-                Failure::Input(anyhow!(
+                CliError::Input(anyhow!(
                     "ip-range {range} is not in any subnet, or its subnet already has a range: \
                      specify at most one range per subnet, inside that subnet"
                 ))
@@ -196,15 +196,15 @@ fn subnets(
 }
 
 /// What the managers would refuse whatever their state is.
-fn check(request: &NetworkCreate) -> Result<(), Failure> {
+fn check(request: &NetworkCreate) -> Result<(), CliError> {
     let mut families = Vec::new();
     for spec in &request.subnets {
-        let subnet = Subnet::new(&SubnetRequest::from(spec.clone())).map_err(Failure::input)?;
+        let subnet = Subnet::new(&SubnetRequest::from(spec.clone())).map_err(CliError::input)?;
         if let Some(mtu) = request.mtu {
-            check_mtu(mtu, subnet.family()).map_err(Failure::input)?;
+            check_mtu(mtu, subnet.family()).map_err(CliError::input)?;
         }
         if families.contains(&subnet.family()) {
-            return Err(Failure::Input(anyhow!(
+            return Err(CliError::Input(anyhow!(
                 "network {} has two subnets of the same IP family: specify at most one IPv4 and \
                  one IPv6 subnet",
                 request.name
@@ -213,7 +213,7 @@ fn check(request: &NetworkCreate) -> Result<(), Failure> {
         families.push(subnet.family());
     }
     if request.rules.len() > ClusterNetwork::MAX_RULES {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "too many constraints ({}, the maximum is {}): remove some of them",
             request.rules.len(),
             ClusterNetwork::MAX_RULES
@@ -222,17 +222,17 @@ fn check(request: &NetworkCreate) -> Result<(), Failure> {
     Ok(())
 }
 
-fn request(arguments: Arguments) -> Result<NetworkCreate, Failure> {
+fn request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
     if let Some(why) = unsupported(&arguments) {
-        return Err(Failure::Input(anyhow!(why)));
+        return Err(CliError::Input(anyhow!(why)));
     }
-    let options = options(&arguments.options).map_err(|why| Failure::Input(anyhow!(why)))?;
+    let options = options(&arguments.options).map_err(|why| CliError::Input(anyhow!(why)))?;
     let has_value = |option: &&String| option.starts_with("encrypted=");
     if arguments.encrypted
         && !options.encrypted
         && let Some(option) = arguments.options.iter().find(has_value)
     {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "--encrypted conflicts with `--opt {option}`: remove one of them"
         )));
     }
@@ -249,13 +249,13 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, Failure> {
             .ways(false)
             .add_to_labels(values::labels(&arguments.labels)?)
             .and_then(|labels| options.label_services(labels))
-            .map_err(Failure::input)?,
+            .map_err(CliError::input)?,
     };
     check(&request)?;
     Ok(request)
 }
 
-pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome, CliError> {
     let request = request(arguments)?;
     let network = context.client.create_network(&request).await?;
     context.terminal.line(network.name)?;
@@ -279,7 +279,7 @@ mod tests {
         let line = std::iter::once("create").chain(line.split_whitespace());
         let create = Create::try_parse_from(line).map_err(|error| error.to_string())?;
         request(create.arguments).map_err(|failure| match failure {
-            Failure::Input(error) | Failure::Host(error) => error.to_string(),
+            CliError::Input(error) | CliError::Host(error) => error.to_string(),
         })
     }
 

@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use clap::Subcommand;
 
 use super::{
-    Context, Failure, Format, Outcome,
+    CliError, Context, Format, Outcome,
     endpoint::{self, AttachOptions},
     filter_keys, human,
     listing::{self, Filters, Listing, joined, json, labels},
@@ -141,7 +141,7 @@ fn netns(text: &str) -> Result<Netns, String> {
     Ok(Netns::Name(text.to_owned()))
 }
 
-pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outcome, CliError> {
     match command {
         NetworkCommand::Create(arguments) => create::run(context, *arguments).await,
         NetworkCommand::Ls(listing) => ls(context, &listing).await,
@@ -171,7 +171,7 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
     }
 }
 
-async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure> {
+async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::NETWORKS)?;
     let mut networks = context.client.networks().await?;
     let is = |wanted: &str, holds: bool| wanted == if holds { "true" } else { "false" };
@@ -215,7 +215,7 @@ async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, Failure
 const DRIVER: &str = "overlay";
 const SCOPE: &str = "cluster";
 
-async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<Outcome, Failure> {
+async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<Outcome, CliError> {
     let mut networks = Vec::new();
     for network in &arguments.networks {
         networks.push(context.client.network(network).await?);
@@ -284,7 +284,7 @@ fn pretty(detail: &NetworkDetail, now: Time) -> String {
     text
 }
 
-async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, Failure> {
+async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, CliError> {
     context.terminal.confirm(
         arguments.yes,
         &format!("This will remove {}.", arguments.networks.join(", ")),
@@ -302,7 +302,7 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, F
 async fn disconnect(
     context: &mut Context,
     arguments: &DisconnectArguments,
-) -> Result<Outcome, Failure> {
+) -> Result<Outcome, CliError> {
     let query = EndpointQuery {
         network: Some(arguments.network.clone()),
         all: false,
@@ -326,7 +326,7 @@ async fn disconnect(
         None => endpoints.iter().filter(in_it).collect(),
     };
     if found.is_empty() && !arguments.force {
-        return Err(Failure::Host(anyhow!(
+        return Err(CliError::Host(anyhow!(
             "{} is not connected to network {} on this node: run `overlay endpoint ls {}` to \
              list the connected endpoints",
             arguments.container,
@@ -343,16 +343,16 @@ async fn disconnect(
     Ok(Outcome::Good)
 }
 
-async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outcome, Failure> {
+async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outcome, CliError> {
     let filters = Filters::new(arguments.filters.clone()).resolve(filter_keys::PRUNE)?;
     let mut until = filters.values("until");
     let older: Option<Duration> = until
         .next()
         .map(values::duration)
         .transpose()
-        .map_err(|why| Failure::Input(anyhow!("invalid filter `until`: {why}")))?;
+        .map_err(|why| CliError::Input(anyhow!("invalid filter `until`: {why}")))?;
     if until.next().is_some() {
-        return Err(Failure::Input(anyhow!(
+        return Err(CliError::Input(anyhow!(
             "filter `until` is specified more than once: specify it only once"
         )));
     }
@@ -360,7 +360,7 @@ async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outc
         .values("label")
         .map(|label| match label.split_once('=') {
             Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-            None => Err(Failure::Input(anyhow!(
+            None => Err(CliError::Input(anyhow!(
                 "filter `label={label}` has no value: write label=KEY=VALUE"
             ))),
         })

@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use tokio::net::TcpListener;
 
 use self::site::Site;
-use super::{Context, Failure, Outcome, status};
+use super::{CliError, Context, Outcome, status};
 use crate::http_server;
 
 #[derive(Debug, clap::Args)]
@@ -18,7 +18,7 @@ pub struct Arguments {
     port: Option<u16>,
 }
 
-pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, Failure> {
+pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     // Who may not use the agent, or has no cluster, hears so here and not in the browser.
     context.client.within(status::PATIENCE).node("self").await?;
     let port = arguments.port.unwrap_or(0);
