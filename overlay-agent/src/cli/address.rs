@@ -69,7 +69,7 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
                 Format::Json => json(&kept)?,
                 Format::Table => format!("{}\n", kept.address),
             })?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
         AddressCommand::Ls(listing) => ls(context, &listing).await,
         AddressCommand::Release(arguments) => {
@@ -78,7 +78,7 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
                 context.client.end_reservation(network, address).await?;
                 context.terminal.line(address)?;
             }
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
     }
 }

@@ -88,7 +88,7 @@ pub async fn backup(
         arguments.out.display(),
         arguments.key_out.display()
     ))?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 pub async fn restore(
@@ -143,7 +143,7 @@ pub async fn restore(
             worker.token.expose()
         ))?;
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, CliError> {
@@ -173,7 +173,7 @@ pub async fn ca(context: &mut Context, ca: &Ca) -> Result<Outcome, CliError> {
                  no longer valid. Run `overlay token show` to print the new ones.",
                 rotation.root
             ))?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
     }
 }

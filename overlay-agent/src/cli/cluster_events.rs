@@ -70,10 +70,10 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         }
     };
     tokio::select! {
-        ended = read => ended.map(|()| Outcome::Good),
+        ended = read => ended.map(|()| Outcome::Success),
         interrupted = tokio::signal::ctrl_c() => {
             interrupted?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
     }
 }

@@ -86,7 +86,7 @@ pub fn run(
         })?;
         context.terminal.line(at.display().to_string())?;
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 fn configurations(network: &NetworkName, socket: &Path) -> anyhow::Result<[(String, Value); 2]> {

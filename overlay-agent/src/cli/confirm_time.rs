@@ -23,5 +23,5 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         "Confirmed that the current time is {}. The previous change to the cluster state was at {}.",
         confirmed.time, confirmed.before
     ))?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }

@@ -86,7 +86,7 @@ pub async fn run(
         }
         DockerCommand::Relay => relay().await.map_err(CliError::Host)?,
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 fn host(error: impl Into<anyhow::Error>) -> CliError {

@@ -190,7 +190,7 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
                 context.client.detach(&arguments.network, name).await?;
                 context.terminal.line(name)?;
             }
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
         EndpointCommand::Ls(arguments) => ls(context, arguments).await,
         EndpointCommand::Inspect(arguments) => {
@@ -199,7 +199,7 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
                 found.push(context.client.endpoint(&arguments.network, name).await?);
             }
             context.terminal.print(json(&found)?)?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
     }
 }
@@ -258,7 +258,7 @@ fn print_attached(
     };
     context.terminal.print(text)?;
     match &endpoint.problem {
-        None => Ok(Outcome::Good),
+        None => Ok(Outcome::Success),
         Some(problem) => {
             context.terminal.note(format!("overlay: {problem}"))?;
             Ok(Outcome::Problem)

@@ -89,7 +89,7 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
             format_args!("{}\n", visible::escape_line(&text)),
         )?;
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 /// Of the data plane that was applied last.

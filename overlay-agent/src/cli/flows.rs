@@ -53,7 +53,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         interrupted = tokio::signal::ctrl_c() => interrupted?,
     }
     if arguments.follow {
-        return Ok(Outcome::Good);
+        return Ok(Outcome::Success);
     }
     let mut flows: Vec<Flow> = seen.flows.into_values().collect();
     flows.sort_by_cached_key(sort_key);

@@ -93,5 +93,5 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
             arguments.slot
         );
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }

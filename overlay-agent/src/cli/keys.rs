@@ -71,7 +71,7 @@ pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome
                 words(policy.deadline_seconds),
                 words(policy.grace_seconds)
             ))?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
     }
 }
@@ -196,7 +196,7 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
             "Key rotation to epoch {target} has started. Run `overlay keys status` to see its \
              progress."
         ))?;
-        return Ok(Outcome::Good);
+        return Ok(Outcome::Success);
     }
     let waiting = follow(context, target);
     match tokio::time::timeout(arguments.timeout, waiting).await {
@@ -220,7 +220,7 @@ async fn follow(context: &mut Context, target: u32) -> Result<Outcome, CliError>
                 context.terminal.line(format!(
                     "Epoch {target} is active and the old keys have been removed."
                 ))?;
-                return Ok(Outcome::Good);
+                return Ok(Outcome::Success);
             }
             let phase = cluster.phase;
             if phase != Phase::Stable && told != Some(phase) {

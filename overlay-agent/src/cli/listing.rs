@@ -91,7 +91,7 @@ impl Listing {
             }
         };
         context.terminal.print(text)?;
-        Ok(Outcome::Good)
+        Ok(Outcome::Success)
     }
 }
 

@@ -71,5 +71,5 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
         println!("attached {program} to {}", arguments.iface);
     }
     println!("pinned under {}", directories.pins.display());
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }

@@ -52,7 +52,7 @@ pub async fn unlock(
     let key = key.into();
     context.client.unlock(&UnlockRequest { key }).await?;
     context.terminal.line("Manager unlocked.")?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outcome, CliError> {
@@ -104,5 +104,5 @@ fn print(context: &mut Context, key: &UnlockKey, quiet: bool) -> Result<Outcome,
         Some(key) if quiet => context.terminal.line(key.expose())?,
         Some(key) => context.terminal.print(how_to_unlock(key))?,
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }

@@ -56,7 +56,7 @@ pub async fn run(directories: &Directories) -> Result<Outcome, CliError> {
             more = logs.more() => more?,
             interrupted = tokio::signal::ctrl_c() => {
                 interrupted?;
-                return Ok(Outcome::Good);
+                return Ok(Outcome::Success);
             }
             _ = look.tick() => {
                 let pinned = loaded(directories)?;
@@ -67,7 +67,7 @@ pub async fn run(directories: &Directories) -> Result<Outcome, CliError> {
             }
         }
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 #[cfg(test)]

@@ -143,7 +143,7 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
         })
         .await?;
     context.terminal.print(initialised(&made))?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 /// Who else has the port on this host; `None` if nobody has, or nobody can tell.
@@ -231,7 +231,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
         "Node {} ({}) joined cluster {} as a {}.",
         joined.name, joined.node, joined.cluster, joined.role
     ))?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 pub async fn leave(context: &mut Context, arguments: &LeaveArguments) -> Result<Outcome, CliError> {
@@ -243,5 +243,5 @@ pub async fn leave(context: &mut Context, arguments: &LeaveArguments) -> Result<
     let force = arguments.force;
     context.client.leave(&LeaveRequest { force }).await?;
     context.terminal.line("Node left the cluster.")?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }

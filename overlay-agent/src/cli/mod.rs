@@ -267,14 +267,14 @@ struct FormatArguments {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     /// 0: everything is as it was asked for.
-    Good,
+    Success,
     /// 1: something is reported; what it concerns stays closed.
     Problem,
 }
 
 impl Outcome {
     const fn good_if(good: bool) -> Self {
-        if good { Self::Good } else { Self::Problem }
+        if good { Self::Success } else { Self::Problem }
     }
 }
 
@@ -323,7 +323,7 @@ pub fn main() -> ExitCode {
         }
     };
     match runtime.block_on(run(arguments)) {
-        Ok(Outcome::Good) => ExitCode::SUCCESS,
+        Ok(Outcome::Success) => ExitCode::SUCCESS,
         Ok(Outcome::Problem) => ExitCode::from(1),
         // Who reads the output has read enough.
         Err(CliError::Host(error)) if is_broken_pipe(&error) => ExitCode::SUCCESS,
@@ -366,11 +366,11 @@ async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
         Command::Capture(arguments) => capture::run(context, &directories, &arguments).await,
         Command::Completions { shell } => {
             print!("{}", pages::dynamic_completions("overlay", shell)?);
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
         Command::Man { out } => {
             pages::write_man_pages([self::command(), daemon::command::definition()], &out)?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
         command => ask(context, command).await,
     }

@@ -128,7 +128,7 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
             let update = changes(&arguments.change)?;
             let node = context.client.update_node(&arguments.node, &update).await?;
             context.terminal.line(node.name)?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
     }
 }
@@ -189,7 +189,7 @@ async fn update(
             .terminal
             .line(format!("Node {} {done}.", node.name))?;
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, CliError> {
@@ -222,7 +222,7 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
             ))?;
         }
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
@@ -272,7 +272,7 @@ async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliErro
                 .note(format!("overlay: {} {reason}", node.name))?;
         }
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<Outcome, CliError> {
@@ -286,7 +286,7 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
         json(&nodes)?
     };
     context.terminal.print(text)?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 fn pretty(node: &Node) -> String {

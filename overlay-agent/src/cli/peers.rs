@@ -53,7 +53,7 @@ pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Cl
             ]
         },
     )?;
-    let mut outcome = Outcome::Good;
+    let mut outcome = Outcome::Success;
     for peer in &peers {
         if let Some(reason) = &peer.reason {
             context

@@ -182,7 +182,7 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
             }
         }
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(), CliError> {

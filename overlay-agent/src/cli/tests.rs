@@ -70,7 +70,7 @@ async fn run_at(socket: &Path, line: &str, typed: Typed) -> Ended {
         terminal: Terminal::scripted(out.clone(), err.clone(), input, interactive),
     };
     let (status, why) = match ask(context, arguments.command).await {
-        Ok(Outcome::Good) => (0, String::new()),
+        Ok(Outcome::Success) => (0, String::new()),
         Ok(Outcome::Problem) => (1, String::new()),
         Err(CliError::Host(error)) => (1, sentence(&error)),
         Err(CliError::Input(error)) => (2, sentence(&error)),

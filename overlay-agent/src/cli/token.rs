@@ -82,5 +82,5 @@ fn print(
         }
     };
     context.terminal.print(text)?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }

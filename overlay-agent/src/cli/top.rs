@@ -67,7 +67,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         ended = show(context, arguments) => ended,
         interrupted = tokio::signal::ctrl_c() => {
             interrupted?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
     }
 }
@@ -100,7 +100,7 @@ async fn show(context: &mut Context, arguments: &Arguments) -> Result<Outcome, C
             }
         }
         if arguments.once {
-            return Ok(Outcome::Good);
+            return Ok(Outcome::Success);
         }
         query.live = true;
         sleep_until(next).await;

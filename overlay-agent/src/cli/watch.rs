@@ -72,7 +72,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
         }
     }
     println!("stopped watching; the data plane remains in place");
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 struct Watch {

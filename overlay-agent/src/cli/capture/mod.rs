@@ -183,7 +183,7 @@ pub async fn run(
             human::count_u64(taps.missed, "packet", "packets")
         ))?;
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 struct Capture<'a> {

@@ -259,7 +259,7 @@ pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome,
     let request = request(arguments)?;
     let network = context.client.create_network(&request).await?;
     context.terminal.line(network.name)?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 #[cfg(test)]

@@ -154,7 +154,7 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
             let update = NetworkUpdate { description };
             context.client.update_network(&network, &update).await?;
             context.terminal.line(&network)?;
-            Ok(Outcome::Good)
+            Ok(Outcome::Success)
         }
         NetworkCommand::Rm(arguments) => rm(context, &arguments).await,
         NetworkCommand::Connect(arguments) => {
@@ -229,7 +229,7 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
         }
     };
     context.terminal.print(text)?;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 fn pretty(detail: &NetworkDetail, now: Time) -> String {
@@ -296,7 +296,7 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 async fn disconnect(
@@ -310,7 +310,7 @@ async fn disconnect(
     let endpoints = match context.client.endpoints(&query).await {
         Ok(endpoints) => endpoints,
         Err(ClientError::Refused(error)) if arguments.force && error.code == Code::NotFound => {
-            return Ok(Outcome::Good);
+            return Ok(Outcome::Success);
         }
         Err(error) => return Err(error.into()),
     };
@@ -340,7 +340,7 @@ async fn disconnect(
             .detach(&endpoint.network, &endpoint.name)
             .await?;
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outcome, CliError> {
@@ -380,7 +380,7 @@ async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outc
             context.terminal.line(network)?;
         }
     }
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
 
 #[cfg(test)]

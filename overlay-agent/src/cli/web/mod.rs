@@ -54,5 +54,5 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     ))?;
     let answer = move |request| site.clone().answer(request);
     http_server::serve(listener, interrupts.recv(), answer).await;
-    Ok(Outcome::Good)
+    Ok(Outcome::Success)
 }
