@@ -31,7 +31,7 @@ pub struct ReserveArguments {
     /// Network in which to reserve the address
     network: String,
     /// Address to reserve [default: any free address]
-    #[arg(long, visible_alias = "ip6", value_name = "ADDR", value_parser = values::address)]
+    #[arg(long, visible_alias = "ip6", value_name = "ADDR", value_parser = values::parse_address)]
     ip: Option<IpAddr>,
     /// Allocate an IPv6 address
     #[arg(long, conflicts_with = "ip")]
@@ -49,7 +49,7 @@ pub struct ReleaseArguments {
     /// Network in which the addresses are reserved
     network: String,
     /// Addresses to release
-    #[arg(required = true, value_name = "ADDR", value_parser = values::address)]
+    #[arg(required = true, value_name = "ADDR", value_parser = values::parse_address)]
     addresses: Vec<IpAddr>,
 }
 

@@ -46,11 +46,11 @@ pub struct RestoreArguments {
         visible_alias = "advertise-addr",
         value_name = "ADDR[,ADDR]",
         value_delimiter = ',',
-        value_parser = values::address
+        value_parser = values::parse_address
     )]
     advertise: Vec<IpAddr>,
     /// Address on which the agent listens for connections from other nodes
-    #[arg(long, visible_alias = "listen-addr", value_name = "ADDR[:PORT]", value_parser = values::listen)]
+    #[arg(long, visible_alias = "listen-addr", value_name = "ADDR[:PORT]", value_parser = values::parse_listen_address)]
     listen: Option<SocketAddr>,
     /// Node name for this host, if the host is new to the cluster [default: the hostname]
     #[arg(long)]
@@ -95,7 +95,7 @@ pub async fn restore(
     context: &mut Context,
     arguments: RestoreArguments,
 ) -> Result<Outcome, CliError> {
-    values::check_place(&arguments.advertise, arguments.listen)?;
+    values::validate_node_addresses(&arguments.advertise, arguments.listen)?;
     let given = match (&arguments.file, &arguments.key_file) {
         (Some(file), Some(key_file)) => {
             let backup = read(file)?;

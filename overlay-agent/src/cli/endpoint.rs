@@ -69,10 +69,10 @@ pub struct AttachArguments {
 pub struct AttachOptions {
     /// IP address of the endpoint. An address is allocated for each IP family that you do not
     /// specify
-    #[arg(long, visible_alias = "ip6", value_name = "ADDR", value_parser = values::address)]
+    #[arg(long, visible_alias = "ip6", value_name = "ADDR", value_parser = values::parse_address)]
     ip: Vec<IpAddr>,
     /// MAC address [default: derived from the IP address]
-    #[arg(long, visible_alias = "mac-address", value_name = "MAC", value_parser = values::mac)]
+    #[arg(long, visible_alias = "mac-address", value_name = "MAC", value_parser = values::parse_mac)]
     mac: Option<MacAddr>,
     /// Name of the interface in the network namespace
     #[arg(long, value_name = "NAME", default_value = DEFAULT_INTERFACE)]
@@ -82,7 +82,7 @@ pub struct AttachOptions {
     #[arg(long)]
     name: Option<String>,
     /// Set a label on the endpoint. `network create --constraint` uses labels to limit who can attach
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::parse_label)]
     labels: Vec<(String, String)>,
     /// Add a route in the network namespace that sends this subnet through the new interface.
     /// Routes to the network's own subnets are always added
@@ -93,7 +93,7 @@ pub struct AttachOptions {
     publish: Vec<PublishedPort>,
     /// Route a subnet to the endpoint. The endpoint receives the packets for this subnet and may
     /// send from its addresses
-    #[arg(long, value_name = "NET", value_parser = values::net)]
+    #[arg(long, value_name = "NET", value_parser = values::parse_subnet)]
     owns: Vec<ipnet::IpNet>,
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
@@ -224,7 +224,7 @@ pub async fn attach(
         mac: options.mac,
         addresses: options.ip,
         routes: options.routes,
-        labels: values::labels(&options.labels)?,
+        labels: values::collect_labels(&options.labels)?,
         publish: options.publish,
         owns: options.owns.into_iter().map(OwnedSpec).collect(),
         managed,

@@ -25,7 +25,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// Monitor connections for this duration, then print them
-    #[arg(short, long, value_parser = values::duration, default_value = "3s")]
+    #[arg(short, long, value_parser = values::parse_duration, default_value = "3s")]
     duration: Duration,
     /// Run until interrupted, even across agent restarts. Print a line whenever a connection
     /// starts, its verdict (forwarded, dropped or partial) changes, or a TCP connection closes

@@ -32,7 +32,7 @@ pub struct RotateArguments {
     #[arg(short, long)]
     wait: bool,
     /// Stop waiting after this duration. The rotation itself continues
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = values::parse_duration)]
     timeout: Duration,
 }
 
@@ -40,14 +40,14 @@ pub struct RotateArguments {
 #[group(required = true, multiple = true)]
 pub struct PolicyArguments {
     /// Time between key rotations, from 10m to 7d
-    #[arg(long, value_name = "DURATION", value_parser = values::interval)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_rotation_interval)]
     interval: Option<Duration>,
     /// How long a rotation waits for slow nodes before it continues without them
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     deadline: Option<Duration>,
     /// How long nodes still accept the old keys after all nodes have started sending with the new
     /// keys
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     grace: Option<Duration>,
 }
 

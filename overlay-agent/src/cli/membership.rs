@@ -26,13 +26,13 @@ use crate::{
 struct Place {
     /// Address on which the agent listens for connections from other nodes [default: the first
     /// advertised address, port 7790]
-    #[arg(long, visible_alias = "listen-addr", value_name = "ADDR[:PORT]", value_parser = values::listen)]
+    #[arg(long, visible_alias = "listen-addr", value_name = "ADDR[:PORT]", value_parser = values::parse_listen_address)]
     listen: Option<SocketAddr>,
     /// Name of the node [default: the hostname]
     #[arg(long)]
     name: Option<NodeName>,
     /// Set a label on the node. `network create --constraint` uses labels to limit who can attach
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::parse_label)]
     labels: Vec<(String, String)>,
 }
 
@@ -46,7 +46,7 @@ pub struct InitArguments {
         required = true,
         value_name = "ADDR[,ADDR]",
         value_delimiter = ',',
-        value_parser = values::address
+        value_parser = values::parse_address
     )]
     advertise: Vec<IpAddr>,
     #[command(flatten)]
@@ -56,14 +56,14 @@ pub struct InitArguments {
     #[arg(long)]
     autolock: bool,
     /// Time between key rotations, from 10m to 7d [default: 12h]
-    #[arg(long, value_name = "DURATION", value_parser = values::interval)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_rotation_interval)]
     key_rotation_interval: Option<Duration>,
     /// Address pool from which subnets are allocated to networks [default: 10.0.0.0/8,size=24]
     #[arg(
         long = "default-subnet-pool",
         visible_alias = "default-addr-pool",
         value_name = "NET[,size=PREFIX]",
-        value_parser = values::pool
+        value_parser = values::parse_pool
     )]
     pools: Vec<SubnetPool>,
     /// UDP port for VXLAN traffic between all nodes of the cluster. Change it to avoid sharing the
@@ -78,8 +78,8 @@ pub struct JoinArguments {
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
     /// Addresses or hostnames of managers. The first manager that responds is used
-    #[arg(required = true, value_name = "ADDRESS", value_parser = values::manager)]
-    managers: Vec<values::Manager>,
+    #[arg(required = true, value_name = "ADDRESS", value_parser = values::parse_manager)]
+    managers: Vec<values::ManagerTarget>,
     /// Addresses at which other nodes can reach this node [default: the local address used to reach
     /// the manager]
     #[arg(
@@ -87,7 +87,7 @@ pub struct JoinArguments {
         visible_alias = "advertise-addr",
         value_name = "ADDR[,ADDR]",
         value_delimiter = ',',
-        value_parser = values::address
+        value_parser = values::parse_address
     )]
     advertise: Vec<IpAddr>,
     #[command(flatten)]
@@ -113,7 +113,7 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
         pools,
         vxlan_port,
     } = arguments;
-    values::check_place(&advertise, place.listen)?;
+    values::validate_node_addresses(&advertise, place.listen)?;
     if !pools.is_empty() {
         let settings = ClusterSettings {
             subnet_pools: pools.iter().copied().map(Into::into).collect(),
@@ -135,7 +135,7 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
             advertise,
             listen: place.listen,
             name: place.name,
-            labels: values::labels(&place.labels)?,
+            labels: values::collect_labels(&place.labels)?,
             autolock,
             key_rotation_interval_seconds: key_rotation_interval.map(|interval| interval.as_secs()),
             subnet_pools: pools,
@@ -199,8 +199,8 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
         advertise,
         place,
     } = arguments;
-    values::check_place(&advertise, place.listen)?;
-    let labels = values::labels(&place.labels)?;
+    values::validate_node_addresses(&advertise, place.listen)?;
+    let labels = values::collect_labels(&place.labels)?;
     let token = secret_file::read(&token_file, "Join token", &mut context.terminal)?;
     token.parse::<token::JoinToken>().map_err(CliError::input)?;
     let mut addresses = Vec::new();

@@ -72,7 +72,7 @@ pub struct Change {
     #[arg(long)]
     name: Option<NodeName>,
     /// Add a label, or change its value
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_label)]
     label_add: Vec<(String, String)>,
     /// Remove a label
     #[arg(long, value_name = "KEY")]
@@ -90,7 +90,7 @@ pub struct Change {
         visible_alias = "advertise-addr",
         value_name = "ADDR[,ADDR]",
         value_delimiter = ',',
-        value_parser = values::address
+        value_parser = values::parse_address
     )]
     advertise: Vec<IpAddr>,
 }
@@ -171,7 +171,7 @@ fn changes(change: &Change) -> Result<NodeUpdate, CliError> {
             .transpose()
             .map_err(CliError::input)?,
         availability,
-        labels_add: values::labels(&change.label_add)?,
+        labels_add: values::collect_labels(&change.label_add)?,
         labels_remove: change.label_rm.clone(),
         advertise: change.advertise.clone(),
     })

@@ -53,7 +53,7 @@ struct Choices {
     ports: Vec<ServicePort>,
     /// Select backends by label. Backends must have all specified labels [default: select the
     /// endpoints that have the same name as the service]
-    #[arg(long = "selector", value_name = "KEY=VALUE", value_parser = values::label)]
+    #[arg(long = "selector", value_name = "KEY=VALUE", value_parser = values::parse_label)]
     selector: Vec<(String, String)>,
     /// Whether connections from the same client always go to the same backend (session affinity)
     /// [default: none]
@@ -70,7 +70,7 @@ pub struct CreateArguments {
     #[arg(long)]
     network: String,
     /// Service address: one address, or one IPv4 and one IPv6 address [default: any free address]
-    #[arg(long = "ip", visible_alias = "ip6", value_name = "ADDR", value_parser = values::address)]
+    #[arg(long = "ip", visible_alias = "ip6", value_name = "ADDR", value_parser = values::parse_address)]
     addresses: Vec<IpAddr>,
     #[command(flatten)]
     choices: Choices,
@@ -138,7 +138,8 @@ impl Choices {
         facts.check_ports().map_err(CliError::input)?;
         Ok(ServiceUpdate {
             ports: Some(self.ports.clone()).filter(|ports| !ports.is_empty()),
-            selector: Some(values::labels(&self.selector)?).filter(|labels| !labels.is_empty()),
+            selector: Some(values::collect_labels(&self.selector)?)
+                .filter(|labels| !labels.is_empty()),
             affinity: self.affinity.map(|affinity| match affinity {
                 AffinityArgument::None => Affinity::None,
                 AffinityArgument::Client => Affinity::Client,

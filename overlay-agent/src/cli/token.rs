@@ -34,7 +34,7 @@ pub struct RotateArguments {
     #[command(flatten)]
     token: Arguments,
     /// Lifetime of the new token, such as 1h or 7d [default: never expires]
-    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     expires: Option<Duration>,
 }
 

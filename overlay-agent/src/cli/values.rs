@@ -25,15 +25,15 @@ use overlay_ebpf::abi::MacAddr;
 use super::CliError;
 use crate::api::{DEFAULT_PORT, cluster::SubnetPool};
 
-pub fn address(text: &str) -> Result<IpAddr, String> {
+pub fn parse_address(text: &str) -> Result<IpAddr, String> {
     text.trim()
         .parse()
         .map_err(|_| parse_error::INVALID_ADDRESS.to_owned())
 }
 
 /// An address with a port, or one alone and the port that is usual.
-pub fn listen(text: &str) -> Result<SocketAddr, String> {
-    socket_address(text).ok_or_else(|| {
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
+    parse_socket_address(text).ok_or_else(|| {
         format!(
             "not a valid listen address: write ADDRESS or ADDRESS:PORT (the default port is \
              {DEFAULT_PORT}), such as 192.0.2.1:{DEFAULT_PORT} or [2001:db8::1]:{DEFAULT_PORT}"
@@ -41,7 +41,7 @@ pub fn listen(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-fn socket_address(text: &str) -> Option<SocketAddr> {
+fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let text = text.trim();
     let bare = text
         .strip_prefix('[')
@@ -54,15 +54,15 @@ fn socket_address(text: &str) -> Option<SocketAddr> {
 
 /// Where a manager is: an address or a host name, with a port or without.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Manager {
+pub enum ManagerTarget {
     Address(SocketAddr),
     Host(String, u16),
 }
 
-pub fn manager(text: &str) -> Result<Manager, String> {
+pub fn parse_manager(text: &str) -> Result<ManagerTarget, String> {
     let text = text.trim();
-    if let Some(address) = socket_address(text) {
-        return Ok(Manager::Address(address));
+    if let Some(address) = parse_socket_address(text) {
+        return Ok(ManagerTarget::Address(address));
     }
     let bad = || {
         format!(
@@ -88,10 +88,10 @@ pub fn manager(text: &str) -> Result<Manager, String> {
     if port == 0 || numeric || name.len() > 253 || !name.split('.').all(label) {
         return Err(bad());
     }
-    Ok(Manager::Host(host.to_owned(), port))
+    Ok(ManagerTarget::Host(host.to_owned(), port))
 }
 
-impl Manager {
+impl ManagerTarget {
     /// Its addresses, by the resolver of this host.
     pub async fn resolve(&self) -> Result<Vec<SocketAddr>, CliError> {
         match self {
@@ -111,17 +111,17 @@ impl Manager {
     }
 }
 
-pub fn net(text: &str) -> Result<IpNet, String> {
+pub fn parse_subnet(text: &str) -> Result<IpNet, String> {
     subnet::parse(text).map_err(|error| error.to_string())
 }
 
-pub fn mac(text: &str) -> Result<MacAddr, String> {
+pub fn parse_mac(text: &str) -> Result<MacAddr, String> {
     text.parse()
         .map_err(|error: overlay_ebpf::abi::NoMacAddr| error.to_string())
 }
 
 /// `NET[,size=PREFIX]`.
-pub fn pool(text: &str) -> Result<SubnetPool, String> {
+pub fn parse_pool(text: &str) -> Result<SubnetPool, String> {
     let bad = || {
         "not a valid address pool: write NET or NET,size=PREFIX, such as 10.20.0.0/16,size=24 \
          (the default size is 24 for IPv4 and 64 for IPv6)"
@@ -146,13 +146,13 @@ pub fn pool(text: &str) -> Result<SubnetPool, String> {
 }
 
 /// `KEY=VALUE`, or `KEY` alone.
-pub fn label(text: &str) -> Result<(String, String), String> {
+pub fn parse_label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     check_label(key, value).map_err(|error| error.to_string())?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-pub fn labels(labels: &[(String, String)]) -> Result<Labels, CliError> {
+pub fn collect_labels(labels: &[(String, String)]) -> Result<Labels, CliError> {
     let mut all = BTreeMap::new();
     for (key, value) in labels {
         if all.insert(key.clone(), value.clone()).is_some() {
@@ -164,15 +164,15 @@ pub fn labels(labels: &[(String, String)]) -> Result<Labels, CliError> {
     Labels::new(all).map_err(CliError::input)
 }
 
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|_| {
         "not a valid duration: write a number and a unit, such as 30s, 90m, 12h or 7d".to_owned()
     })
 }
 
 /// How often keys rotate: 10 minutes to 7 days.
-pub fn interval(text: &str) -> Result<Duration, String> {
-    let interval = duration(text)?;
+pub fn parse_rotation_interval(text: &str) -> Result<Duration, String> {
+    let interval = parse_duration(text)?;
     let policy = RotationPolicy {
         interval,
         ..RotationPolicy::default()
@@ -188,7 +188,10 @@ pub fn interval(text: &str) -> Result<Duration, String> {
 }
 
 /// Checks what a node says of itself, as the managers will.
-pub fn check_place(advertise: &[IpAddr], listen: Option<SocketAddr>) -> Result<(), CliError> {
+pub fn validate_node_addresses(
+    advertise: &[IpAddr],
+    listen: Option<SocketAddr>,
+) -> Result<(), CliError> {
     let Some(first) = advertise.first() else {
         return Ok(());
     };
@@ -214,21 +217,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn managers_are_named_by_address_or_host() {
-        let address = |text: &str| Manager::Address(text.parse().unwrap());
+    fn manager_parses_as_address_or_hostname() {
+        let address = |text: &str| ManagerTarget::Address(text.parse().unwrap());
         for (text, expected) in [
             ("192.0.2.1", address("192.0.2.1:7790")),
             ("192.0.2.1:80", address("192.0.2.1:80")),
             ("2001:db8::1", address("[2001:db8::1]:7790")),
             ("[2001:db8::1]", address("[2001:db8::1]:7790")),
             ("[2001:db8::1]:80", address("[2001:db8::1]:80")),
-            ("m1", Manager::Host("m1".into(), 7790)),
+            ("m1", ManagerTarget::Host("m1".into(), 7790)),
             (
                 "m1.example.org:80",
-                Manager::Host("m1.example.org".into(), 80),
+                ManagerTarget::Host("m1.example.org".into(), 80),
             ),
         ] {
-            assert_eq!(manager(text), Ok(expected), "{text}");
+            assert_eq!(parse_manager(text), Ok(expected), "{text}");
         }
         for bad in [
             "",
@@ -248,66 +251,77 @@ mod tests {
             "10.0.0.01:7790",
             "0x0a000001",
         ] {
-            assert!(manager(bad).is_err(), "{bad}");
+            assert!(parse_manager(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn pools_have_a_size() {
-        let size = |text| pool(text).map(|pool| pool.prefix);
+    fn pool_size_is_parsed_or_defaulted() {
+        let size = |text| parse_pool(text).map(|pool| pool.prefix);
         assert_eq!(size("10.20.0.0/16"), Ok(24));
         assert_eq!(size("10.20.0.0/16,size=26"), Ok(26));
         assert_eq!(size("fd00::/48"), Ok(64));
-        assert!(pool("010.20.0.0/16").unwrap_err().contains("octal"));
+        assert!(parse_pool("010.20.0.0/16").unwrap_err().contains("octal"));
         for bad in ["10.20.0.0", "10.20.0.0/16,26", "10.20.0.0/16,size=x", ""] {
-            assert!(pool(bad).unwrap_err().contains("size=24"), "{bad}");
+            assert!(parse_pool(bad).unwrap_err().contains("size=24"), "{bad}");
         }
     }
 
     #[test]
-    fn intervals_have_bounds() {
+    fn rotation_interval_is_bounded() {
         for (text, seconds) in [
             ("10m", 600),
             ("12h", 43_200),
             ("7d", 604_800),
             ("1h 30m", 5400),
         ] {
-            assert_eq!(interval(text), Ok(Duration::from_secs(seconds)), "{text}");
+            assert_eq!(
+                parse_rotation_interval(text),
+                Ok(Duration::from_secs(seconds)),
+                "{text}"
+            );
         }
-        for (bad, why) in [
+        for (bad, message) in [
             ("9m", "between"),
             ("8d", "between"),
             ("12", "unit"),
             ("", "unit"),
         ] {
-            assert!(interval(bad).unwrap_err().contains(why), "{bad}");
+            assert!(
+                parse_rotation_interval(bad).unwrap_err().contains(message),
+                "{bad}"
+            );
         }
     }
 
     #[test]
-    fn labels_are_pairs_and_given_once() {
-        assert_eq!(label("zone=a"), Ok(("zone".into(), "a".into())));
-        assert_eq!(label("gpu"), Ok(("gpu".into(), String::new())));
-        assert!(label("=a").unwrap_err().contains("not a valid label key"));
+    fn labels_parse_and_reject_duplicates() {
+        assert_eq!(parse_label("zone=a"), Ok(("zone".into(), "a".into())));
+        assert_eq!(parse_label("gpu"), Ok(("gpu".into(), String::new())));
+        assert!(
+            parse_label("=a")
+                .unwrap_err()
+                .contains("not a valid label key")
+        );
         let twice = [
             ("a".to_owned(), "1".to_owned()),
             ("a".to_owned(), "2".to_owned()),
         ];
-        assert!(matches!(labels(&twice), Err(CliError::Input(_))));
+        assert!(matches!(collect_labels(&twice), Err(CliError::Input(_))));
     }
 
     #[test]
-    fn what_others_cannot_reach_is_not_advertised() {
-        let why = |addresses: &[&str]| {
+    fn invalid_advertise_addresses_are_rejected() {
+        let message = |addresses: &[&str]| {
             let addresses: Vec<_> = addresses.iter().map(|a| a.parse().unwrap()).collect();
-            match check_place(&addresses, None) {
+            match validate_node_addresses(&addresses, None) {
                 Ok(()) => String::new(),
                 Err(CliError::Input(error) | CliError::Host(error)) => error.to_string(),
             }
         };
-        assert_eq!(why(&["192.0.2.1", "2001:db8::1"]), "");
-        assert!(why(&["192.0.2.1", "192.0.2.2"]).contains("192.0.2.2"));
-        assert!(why(&["127.0.0.1"]).contains("loopback"));
-        assert!(why(&["0.0.0.0"]).contains("0.0.0.0"));
+        assert_eq!(message(&["192.0.2.1", "2001:db8::1"]), "");
+        assert!(message(&["192.0.2.1", "192.0.2.2"]).contains("192.0.2.2"));
+        assert!(message(&["127.0.0.1"]).contains("loopback"));
+        assert!(message(&["0.0.0.0"]).contains("0.0.0.0"));
     }
 }

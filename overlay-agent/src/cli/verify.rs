@@ -11,7 +11,7 @@ pub struct Arguments {
 }
 
 #[derive(Serialize)]
-struct Line {
+struct VerifierLine {
     program: &'static str,
     verified_insns: Option<u32>,
     jited_bytes: Option<u32>,
@@ -19,7 +19,7 @@ struct Line {
     error: Option<String>,
 }
 
-impl From<Verified> for Line {
+impl From<Verified> for VerifierLine {
     fn from(verified: Verified) -> Self {
         let (report, error) = match verified.outcome {
             Ok(report) => (Some(report), None),
@@ -36,7 +36,7 @@ impl From<Verified> for Line {
 }
 
 pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
-    let lines: Vec<Line> = Bpf::verify()?.into_iter().map(Line::from).collect();
+    let lines: Vec<VerifierLine> = Bpf::verify()?.into_iter().map(VerifierLine::from).collect();
     for line in &lines {
         if arguments.json {
             println!("{}", serde_json::to_string(line)?);
@@ -55,6 +55,6 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
         }
     }
     // With --json each line says its own verdict.
-    let refused = lines.iter().any(|line| line.error.is_some());
-    Ok(Outcome::good_if(!refused || arguments.json))
+    let any_rejected = lines.iter().any(|line| line.error.is_some());
+    Ok(Outcome::good_if(!any_rejected || arguments.json))
 }

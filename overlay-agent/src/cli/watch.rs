@@ -30,15 +30,15 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     let mut terminate = signal(SignalKind::terminate())?;
     // Before the first observation: what changes after it is heard of.
     let mut monitor = Monitor::open()?;
-    let mut watch = Watch::start(directories, arguments.file.clone())?;
+    let mut watch = DataPlaneWatcher::start(directories, arguments.file.clone())?;
 
     let start = Instant::now();
-    let mut pace = CheckScheduler::new(Duration::ZERO);
-    let first = watch.check(&mut pace, start).await?;
+    let mut scheduler = CheckScheduler::new(Duration::ZERO);
+    let first = watch.check(&mut scheduler, start).await?;
     report::print(&first, true);
     println!("watching {}", arguments.file.display());
 
-    let mut look_at = Instant::now() + next_look(Duration::ZERO);
+    let mut next_scan_at = Instant::now() + next_look(Duration::ZERO);
     let at = tokio::time::Instant::from_std;
     // Between steps it has been seen already.
     while !watch.stop.requested() {
@@ -49,25 +49,25 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
             _ = terminate.recv() => break,
             _ = hangup.recv() => {
                 watch.reload()?;
-                pace.on_drift_found(start.elapsed());
+                scheduler.on_drift_found(start.elapsed());
             }
-            () = tokio::time::sleep_until(at(start + pace.next_check_at())) => {
+            () = tokio::time::sleep_until(at(start + scheduler.next_check_at())) => {
                 if let Err(CliError::Input(error) | CliError::Host(error)) =
-                    watch.check(&mut pace, start).await
+                    watch.check(&mut scheduler, start).await
                 {
                     tracing::error!("failed to check the data plane; retrying: {error:#}");
                 }
             }
-            () = tokio::time::sleep_until(at(look_at)) => {
-                let began = Instant::now();
+            () = tokio::time::sleep_until(at(next_scan_at)) => {
+                let scan_started = Instant::now();
                 if watch.reconciler.differs().await {
-                    pace.on_drift_found(start.elapsed());
+                    scheduler.on_drift_found(start.elapsed());
                 }
-                look_at = Instant::now() + next_look(began.elapsed());
+                next_scan_at = Instant::now() + next_look(scan_started.elapsed());
             }
             heard = monitor.changed() => {
                 tracing::debug!(origin = %heard?, "received a change notification from the kernel");
-                pace.notified(start.elapsed());
+                scheduler.notified(start.elapsed());
             }
         }
     }
@@ -75,7 +75,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     Ok(Outcome::Success)
 }
 
-struct Watch {
+struct DataPlaneWatcher {
     directories: Directories,
     file: PathBuf,
     stop: Stop,
@@ -84,13 +84,13 @@ struct Watch {
     unsettled: bool,
 }
 
-impl Watch {
+impl DataPlaneWatcher {
     fn start(directories: Directories, path: PathBuf) -> Result<Self, CliError> {
         let desired = apply::read(&path)?;
-        let (mut host, before) = apply::open(&directories, &desired)?;
+        let (mut host, previous_settings) = apply::open(&directories, &desired)?;
         let stop = Stop::watch()?;
         host.take_over()?;
-        Record::new(&desired, &before).write(&directories.run)?;
+        Record::new(&desired, &previous_settings).write(&directories.run)?;
         Ok(Self {
             directories,
             file: path,
@@ -111,9 +111,9 @@ impl Watch {
                 return Ok(());
             }
         };
-        let (host, before) = apply::open(&self.directories, &desired)?;
+        let (host, previous_settings) = apply::open(&self.directories, &desired)?;
         self.reconciler.reopen(host, desired)?;
-        Record::new(self.reconciler.desired(), &before).write(&self.directories.run)?;
+        Record::new(self.reconciler.desired(), &previous_settings).write(&self.directories.run)?;
         tracing::warn!("reloaded {}", self.file.display());
         self.unsettled = true;
         Ok(())
@@ -122,14 +122,14 @@ impl Watch {
     /// Observes everything, says what others changed, and repairs it.
     async fn check(
         &mut self,
-        pace: &mut CheckScheduler,
+        scheduler: &mut CheckScheduler,
         start: Instant,
     ) -> Result<ReconcileReport, CliError> {
         let stop = self.stop.clone();
         let checked = self
             .reconciler
             .check_at(
-                pace,
+                scheduler,
                 start,
                 pending(),
                 || stop.requested(),
@@ -137,7 +137,7 @@ impl Watch {
                 &mut |drift: DriftEvent| drift.log(),
             )
             .await;
-        let report = checked.map_err(failure)?;
+        let report = checked.map_err(to_cli_error)?;
         if self.unsettled && report.failed.is_empty() && !report.interrupted {
             self.unsettled = false;
             Record::settled(self.reconciler.desired()).write(&self.directories.run)?;
@@ -146,7 +146,7 @@ impl Watch {
     }
 }
 
-fn failure(error: ReconcileError<CheckError>) -> CliError {
+fn to_cli_error(error: ReconcileError<CheckError>) -> CliError {
     match error {
         error @ ReconcileError::Invalid(_) => CliError::input(error),
         error => error.into(),

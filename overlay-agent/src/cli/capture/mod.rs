@@ -63,7 +63,7 @@ pub struct Arguments {
     #[arg(short, long)]
     count: Option<NonZeroU64>,
     /// Stop after this duration, such as 30s [default: run until interrupted]
-    #[arg(short, long, value_parser = values::duration)]
+    #[arg(short, long, value_parser = values::parse_duration)]
     duration: Option<Duration>,
     /// Maximum number of bytes to save from each packet
     #[arg(short, long, value_name = "BYTES", default_value_t = WHOLE, value_parser = clap::value_parser!(u32).range(14..=i64::from(WHOLE)))]

@@ -33,14 +33,14 @@ pub struct Arguments {
     options: Vec<String>,
     /// Subnet in CIDR notation: one subnet, or one IPv4 and one IPv6 subnet [default: allocated
     /// from the cluster's address pools]
-    #[arg(long = "subnet", value_name = "NET", value_parser = values::net)]
+    #[arg(long = "subnet", value_name = "NET", value_parser = values::parse_subnet)]
     subnets: Vec<IpNet>,
     /// Gateway address, which is never assigned to an endpoint. With `--opt gateway`, each host
     /// uses this address [default: the first address of the subnet]
-    #[arg(long = "gateway", value_name = "ADDR", value_parser = values::address, requires = "subnets")]
+    #[arg(long = "gateway", value_name = "ADDR", value_parser = values::parse_address, requires = "subnets")]
     gateways: Vec<IpAddr>,
     /// Allocate endpoint addresses from this part of the subnet
-    #[arg(long = "ip-range", value_name = "NET", value_parser = values::net, requires = "subnets")]
+    #[arg(long = "ip-range", value_name = "NET", value_parser = values::parse_subnet, requires = "subnets")]
     ranges: Vec<IpNet>,
     /// Allow any user with access to a node's agent to attach containers. If `false`, only an
     /// orchestrator (or `overlay endpoint attach --managed`) can attach them, as in Docker
@@ -54,7 +54,7 @@ pub struct Arguments {
     )]
     attachable: bool,
     /// Set a label on the network
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::label)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::parse_label)]
     labels: Vec<(String, String)>,
     /// Restrict which nodes and endpoints can attach, based on their labels: `node.KEY==VALUE`,
     /// `node.KEY!=VALUE`, `node.KEY`, `!node.KEY`, or the same forms with `endpoint.`
@@ -247,7 +247,7 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
         rules: arguments.rules,
         labels: options
             .ways(false)
-            .add_to_labels(values::labels(&arguments.labels)?)
+            .add_to_labels(values::collect_labels(&arguments.labels)?)
             .and_then(|labels| options.label_services(labels))
             .map_err(CliError::input)?,
     };

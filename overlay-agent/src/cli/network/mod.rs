@@ -348,7 +348,7 @@ async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outc
     let mut until = filters.values("until");
     let older: Option<Duration> = until
         .next()
-        .map(values::duration)
+        .map(values::parse_duration)
         .transpose()
         .map_err(|why| CliError::Input(anyhow!("invalid filter `until`: {why}")))?;
     if until.next().is_some() {
@@ -367,7 +367,7 @@ async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outc
         .collect::<Result<_, _>>()?;
     let request = PruneRequest {
         older_than_seconds: older.map(|older| older.as_secs()),
-        labels: values::labels(&wanted)?,
+        labels: values::collect_labels(&wanted)?,
     };
     context.terminal.confirm(
         arguments.yes,
