@@ -7,7 +7,7 @@ use clap::Subcommand;
 use super::{
     CliError, Context, Format, Outcome, filter_keys,
     listing::{Listing, json},
-    table::optional,
+    table::or_dash,
     values,
 };
 use crate::api::address::{IpFamily, Reservation, ReserveRequest};
@@ -76,7 +76,7 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
             for address in &arguments.addresses {
                 let network = &arguments.network;
                 context.client.end_reservation(network, address).await?;
-                context.terminal.line(address)?;
+                context.terminal.print_line(address)?;
             }
             Ok(Outcome::Success)
         }
@@ -106,7 +106,7 @@ async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliErro
             [
                 address.to_string(),
                 network.clone(),
-                optional(endpoint.as_ref()),
+                or_dash(endpoint.as_ref()),
                 owner.clone(),
             ]
         },

@@ -8,7 +8,7 @@ use overlay_core::dataplane::{
     validate,
 };
 
-use super::{CliError, Outcome, human, report, stop::Stop};
+use super::{CliError, Outcome, human, report, stop::StopSignal};
 use crate::{
     kernel::host::{Directories, Host},
     state::{
@@ -42,11 +42,11 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     if arguments.dry_run {
         return dry_run(&mut host, &desired).await;
     }
-    let stop = Stop::watch()?;
+    let stop = StopSignal::watch()?;
     host.take_over()?;
     Record::new(&desired, &before).write(&directories.run)?;
     let mut known = None;
-    let stopped = || stop.requested();
+    let stopped = || stop.is_requested();
     let applied =
         reconcile::reconcile_from(&mut host, &desired, &mut known, stopped, |_, _| {}).await;
     if let Some(known) = &known {

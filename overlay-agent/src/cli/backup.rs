@@ -82,7 +82,7 @@ pub async fn backup(
     // The key first: a backup without one is worth nothing.
     key_out.finish(format!("{}\n", made.key.expose()).as_bytes())?;
     out.finish(&made.backup.0)?;
-    context.terminal.line(format!(
+    context.terminal.print_line(format!(
         "{}: encrypted backup of the cluster state\n{}: backup key; store it separately from the \
          backup",
         arguments.out.display(),
@@ -129,7 +129,7 @@ pub async fn restore(
         })
         .await?;
     let node = &restored.membership;
-    context.terminal.line(format!(
+    context.terminal.print_line(format!(
         "Cluster {} restored: current node {} ({}) is now its manager.",
         node.cluster, node.name, node.node
     ))?;
@@ -168,7 +168,7 @@ pub async fn ca(context: &mut Context, ca: &Ca) -> Result<Outcome, CliError> {
             let until = rotation.old_until.map_or(String::new(), |until| {
                 format!("\nThe old root certificate is trusted until {until}.")
             });
-            context.terminal.line(format!(
+            context.terminal.print_line(format!(
                 "Rotated the cluster's root certificate to {}.{until}\nExisting join tokens are \
                  no longer valid. Run `overlay token show` to print the new ones.",
                 rotation.root

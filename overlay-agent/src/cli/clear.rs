@@ -2,7 +2,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use anyhow::anyhow;
 
-use super::{CliError, Outcome, report, stop::Stop};
+use super::{CliError, Outcome, report, stop::StopSignal};
 use crate::kernel::{host::Directories, removal};
 
 #[derive(Debug, clap::Args)]
@@ -22,8 +22,8 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
              traffic on this host"
         )));
     }
-    let stop = Stop::watch()?;
-    let report = removal::remove(&directories, || stop.requested()).await?;
+    let stop = StopSignal::watch()?;
+    let report = removal::remove(&directories, || stop.is_requested()).await?;
     Ok(report::print(&report, true))
 }
 

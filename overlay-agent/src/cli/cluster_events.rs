@@ -65,7 +65,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             }
             context
                 .terminal
-                .note("overlay: the agent has stopped; waiting for it to restart")?;
+                .eprint_line("overlay: the agent has stopped; waiting for it to restart")?;
             (agent, events) = next_agent(&context.client, agent, &mut query).await?;
         }
     };
@@ -127,7 +127,7 @@ async fn print(
         let missed = last.map_or(0, |last| event.sequence.saturating_sub(last + 1));
         // What the agent keeps has a beginning, whatever was asked for.
         if missed > 0 && !first {
-            context.terminal.note(format!(
+            context.terminal.eprint_line(format!(
                 "overlay: skipped {} that arrived too fast or {} no longer stored",
                 human::count_u64(missed, "event", "events"),
                 if missed == 1 { "is" } else { "are" }
@@ -140,7 +140,7 @@ async fn print(
                 Format::Json => serde_json::to_string(&event)?,
                 Format::Table => line(&event),
             };
-            context.terminal.line(visible::escape_line(&text))?;
+            context.terminal.print_line(visible::escape_line(&text))?;
         }
     }
     Ok(())

@@ -53,7 +53,7 @@ fn render(overview: &Overview) -> String {
         "SOFTIRQ",
         "QUEUE DROPS",
     ];
-    text += &table::columns(head, &rows);
+    text += &table::render_columns(head, &rows);
     text + &status::problems(&problems(hosts))
 }
 
@@ -150,9 +150,9 @@ fn row(host: &Host, overview: &Overview) -> [String; 12] {
         host.role.to_string(),
         host.software.clone(),
         state,
-        table::optional(report.map(|report| report.epoch)),
-        table::optional(report.map(|report| report.endpoints)),
-        table::optional(open.map(|report| format!("{} of {}", report.open, report.peers))),
+        table::or_dash(report.map(|report| report.epoch)),
+        table::or_dash(report.map(|report| report.endpoints)),
+        table::or_dash(open.map(|report| format!("{} of {}", report.open, report.peers))),
         sent,
         received,
         link,
@@ -176,7 +176,7 @@ pub fn load(host: &Host) -> [String; 5] {
         load.map(|load| format!("{}%", load.soft_interrupts_percent)),
         device.map(|device| format!("{}/s", device.dropped_per_second)),
     ]
-    .map(table::optional)
+    .map(table::or_dash)
 }
 
 /// Each once, with the hosts that have it.

@@ -84,7 +84,7 @@ pub fn run(
             };
             anyhow!("cannot write {}: {error}{remedy}", at.display())
         })?;
-        context.terminal.line(at.display().to_string())?;
+        context.terminal.print_line(at.display().to_string())?;
     }
     Ok(Outcome::Success)
 }

@@ -19,7 +19,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         ),
     )?;
     let confirmed = context.client.confirm_time().await?;
-    context.terminal.line(format!(
+    context.terminal.print_line(format!(
         "Confirmed that the current time is {}. The previous change to the cluster state was at {}.",
         confirmed.time, confirmed.before
     ))?;

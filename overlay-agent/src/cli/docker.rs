@@ -77,7 +77,7 @@ pub async fn run(
                 let _removed = engine.remove_plugin(DRIVER).await;
                 return Err(host(error));
             }
-            context.terminal.line(format!("{DRIVER}:latest"))?;
+            context.terminal.print_line(format!("{DRIVER}:latest"))?;
         }
         DockerCommand::DisableSwarm(EngineArguments { engine }) => {
             let engine = Engine::new(engine);

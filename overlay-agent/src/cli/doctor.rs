@@ -74,7 +74,7 @@ fn render_ports(ports: &Ports) -> String {
     let rows: Vec<[String; 2]> = ports::needed(ports)
         .map(|(what, purpose)| [what, purpose.into()])
         .collect();
-    table::render(
+    table::render_titled(
         "Firewalls must allow this traffic between all nodes, in both directions",
         ["OPEN", "FOR"],
         &rows,
@@ -93,7 +93,7 @@ fn render(checks: &[Check]) -> String {
             [verdict.into(), check.check.into(), check.detail.clone()]
         })
         .collect();
-    let mut text = table::render("Checks", ["RESULT", "CHECK", "FOUND"], &rows);
+    let mut text = table::render_titled("Checks", ["RESULT", "CHECK", "FOUND"], &rows);
     for check in checks {
         if let Some(remedy) = &check.remedy {
             text += &format!("{}: {}\n  remedy: {remedy}\n", check.check, check.detail);

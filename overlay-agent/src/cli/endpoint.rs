@@ -188,7 +188,7 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
         EndpointCommand::Detach(arguments) => {
             for name in &arguments.endpoints {
                 context.client.detach(&arguments.network, name).await?;
-                context.terminal.line(name)?;
+                context.terminal.print_line(name)?;
             }
             Ok(Outcome::Success)
         }
@@ -260,7 +260,9 @@ fn print_attached(
     match &endpoint.problem {
         None => Ok(Outcome::Success),
         Some(problem) => {
-            context.terminal.note(format!("overlay: {problem}"))?;
+            context
+                .terminal
+                .eprint_line(format!("overlay: {problem}"))?;
             Ok(Outcome::Problem)
         }
     }
@@ -313,7 +315,7 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
                 node.clone(),
                 match endpoint.gateway {
                     true => "(host)".into(),
-                    false => table::optional(netns.as_ref()),
+                    false => table::or_dash(netns.as_ref()),
                 },
                 if problem.is_some() { "closed" } else { "open" }.into(),
                 joined(&endpoint.published),
@@ -331,7 +333,7 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
     let number = human::count(closed.len(), "endpoint is", "endpoints are");
     context
         .terminal
-        .note(format!("overlay: {number} closed (traffic is dropped):"))?;
+        .eprint_line(format!("overlay: {number} closed (traffic is dropped):"))?;
     for (endpoint, problem) in closed {
         let labels = labels(&endpoint.labels);
         let labels = if labels.is_empty() {
@@ -341,7 +343,7 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
         };
         context
             .terminal
-            .note(format!("  {}{labels}: {problem}", endpoint.name))?;
+            .eprint_line(format!("  {}{labels}: {problem}", endpoint.name))?;
     }
     Ok(Outcome::Problem)
 }

@@ -72,7 +72,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     ];
     context.terminal.print(match arguments.format {
         Format::Json => json(&flows)?,
-        Format::Table => table::columns(head, &flows.iter().map(row).collect::<Vec<_>>()),
+        Format::Table => table::render_columns(head, &flows.iter().map(row).collect::<Vec<_>>()),
     })?;
     let mut problems = seen.problems.iter();
     Ok(Outcome::good_if(
@@ -100,7 +100,7 @@ async fn collect(
                 if !was_away {
                     context
                         .terminal
-                        .note(format!("overlay: {error}; retrying"))?;
+                        .eprint_line(format!("overlay: {error}; retrying"))?;
                 }
                 is_away = Some(true);
                 sleep_until(asked + PERIOD).await;
@@ -116,7 +116,7 @@ async fn collect(
             if !seen.problems.iter().any(|known| known.is_same(problem)) {
                 let remedy = if problem.remedy.is_empty() { "" } else { ": " };
                 let said = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
-                context.terminal.note(visible::escape_line(&said))?;
+                context.terminal.eprint_line(visible::escape_line(&said))?;
                 seen.problems.push(problem.clone());
             }
         }
@@ -165,7 +165,7 @@ fn follow(
                  encryption={encryption}, packets={packets}, bytes={bytes}, rtt={rtt}, retransmits={retransmits})"
             ),
         };
-        context.terminal.line(visible::escape_line(&line))?;
+        context.terminal.print_line(visible::escape_line(&line))?;
     }
     Ok(())
 }
@@ -237,17 +237,17 @@ fn row(flow: &Flow) -> [String; 11] {
             service.map_or(client.port, |service| service.client_port),
         ),
         party(server, server.port),
-        table::optional(service.map(|it| socket(it.name.as_ref(), it.address, it.port))),
+        table::or_dash(service.map(|it| socket(it.name.as_ref(), it.address, it.port))),
         flow.protocol.clone(),
         flow.network.clone(),
         flow.encryption.name().into(),
         sum(|party| party.packets).to_string(),
         human::bytes(sum(|party| party.bytes)),
-        table::optional(
+        table::or_dash(
             flow.round_trip_microseconds()
                 .map(|time| millis(time.into())),
         ),
-        table::optional(has_retransmits.then(|| sum(|party| party.retransmits.unwrap_or(0)))),
+        table::or_dash(has_retransmits.then(|| sum(|party| party.retransmits.unwrap_or(0)))),
         verdict,
     ]
 }

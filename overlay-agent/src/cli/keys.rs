@@ -64,7 +64,7 @@ pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome
             };
             let policy = context.client.set_key_policy(&request).await?;
             let words = |seconds| humantime::format_duration(Duration::from_secs(seconds));
-            context.terminal.line(format!(
+            context.terminal.print_line(format!(
                 "Keys rotate every {}. A rotation waits up to {} for slow nodes, and keeps the \
                  old keys for at least {}.",
                 words(policy.interval_seconds),
@@ -95,7 +95,7 @@ fn render(keys: &KeysStatus, now: Time) -> String {
     }
     text.push('\n');
     let rows: Vec<[String; 8]> = keys.peers.iter().map(of_peer).collect();
-    text += &table::columns(
+    text += &table::render_columns(
         [
             "PEER", "STATE", "EPOCH", "SLOT", "LANES", "AGE", "BYTES", "SEQUENCE",
         ],
@@ -192,7 +192,7 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
     let begun = context.client.rotate_keys().await?;
     let target = begun.epoch.number;
     if !arguments.wait {
-        context.terminal.line(format!(
+        context.terminal.print_line(format!(
             "Key rotation to epoch {target} has started. Run `overlay keys status` to see its \
              progress."
         ))?;
@@ -217,7 +217,7 @@ async fn follow(context: &mut Context, target: u32) -> Result<Outcome, CliError>
         if let Some(cluster) = context.client.keys().await?.cluster {
             let epoch = cluster.epoch.number;
             if epoch > target || (epoch == target && cluster.phase == Phase::Stable) {
-                context.terminal.line(format!(
+                context.terminal.print_line(format!(
                     "Epoch {target} is active and the old keys have been removed."
                 ))?;
                 return Ok(Outcome::Success);
@@ -225,7 +225,7 @@ async fn follow(context: &mut Context, target: u32) -> Result<Outcome, CliError>
             let phase = cluster.phase;
             if phase != Phase::Stable && told != Some(phase) {
                 told = Some(phase);
-                context.terminal.line(match phase {
+                context.terminal.print_line(match phase {
                     Phase::Retiring => format!(
                         "retiring the previous epoch: {} its SAs for late packets",
                         human::count(cluster.keepers, "node still holds", "nodes still hold")

@@ -87,7 +87,9 @@ impl Listing {
         } else {
             match self.format {
                 Format::Json => json(items)?,
-                Format::Table => table::columns(head, &items.iter().map(row).collect::<Vec<_>>()),
+                Format::Table => {
+                    table::render_columns(head, &items.iter().map(row).collect::<Vec<_>>())
+                }
             }
         };
         context.terminal.print(text)?;

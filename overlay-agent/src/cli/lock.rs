@@ -51,7 +51,7 @@ pub async fn unlock(
     key.parse::<unlock::UnlockKey>().map_err(CliError::input)?;
     let key = key.into();
     context.client.unlock(&UnlockRequest { key }).await?;
-    context.terminal.line("Manager unlocked.")?;
+    context.terminal.print_line("Manager unlocked.")?;
     Ok(Outcome::Success)
 }
 
@@ -73,7 +73,7 @@ pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outc
     if arguments.rotate && !arguments.quiet {
         context
             .terminal
-            .line("Rotated this manager's unlock key.\n")?;
+            .print_line("Rotated this manager's unlock key.\n")?;
     }
     print(context, &key, arguments.quiet)
 }
@@ -88,7 +88,7 @@ pub async fn autolock(
         .set_autolock(&AutolockRequest { enabled: on })
         .await?;
     if !arguments.quiet {
-        context.terminal.line(if on {
+        context.terminal.print_line(if on {
             "Autolock is on for this manager. Each manager has its own setting and its own key, so \
              run `overlay autolock on` on every manager.\n"
         } else {
@@ -101,7 +101,7 @@ pub async fn autolock(
 fn print(context: &mut Context, key: &UnlockKey, quiet: bool) -> Result<Outcome, CliError> {
     match &key.key {
         None => {}
-        Some(key) if quiet => context.terminal.line(key.expose())?,
+        Some(key) if quiet => context.terminal.print_line(key.expose())?,
         Some(key) => context.terminal.print(how_to_unlock(key))?,
     }
     Ok(Outcome::Success)

@@ -123,7 +123,7 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
     }
     let port = vxlan_port.unwrap_or(ClusterSettings::default().port);
     if let Some(others) = port_sharers(port).await {
-        context.terminal.note(format!(
+        context.terminal.eprint_line(format!(
             "UDP port {port} is also used by {others}. Sharing the port works unless two \
              networks have the same VNI. Use `--vxlan-port` to choose a different port for the \
              whole cluster."
@@ -210,7 +210,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
     // The port of the cluster is not known yet.
     let port = ClusterSettings::default().port;
     if let Some(others) = port_sharers(port).await {
-        context.terminal.note(format!(
+        context.terminal.eprint_line(format!(
             "UDP port {port} is also used by {others}. The cluster uses this port unless it was \
              created with `--vxlan-port`. Sharing the port works unless two networks have the \
              same VNI."
@@ -227,7 +227,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
             labels,
         })
         .await?;
-    context.terminal.line(format!(
+    context.terminal.print_line(format!(
         "Node {} ({}) joined cluster {} as a {}.",
         joined.name, joined.node, joined.cluster, joined.role
     ))?;
@@ -242,6 +242,6 @@ pub async fn leave(context: &mut Context, arguments: &LeaveArguments) -> Result<
     )?;
     let force = arguments.force;
     context.client.leave(&LeaveRequest { force }).await?;
-    context.terminal.line("Node left the cluster.")?;
+    context.terminal.print_line("Node left the cluster.")?;
     Ok(Outcome::Success)
 }

@@ -144,7 +144,7 @@ enum Command {
     Node(node::NodeCommand),
     /// Manage join tokens
     #[command(subcommand)]
-    Token(token::Token),
+    Token(token::TokenCommand),
     /// Show the encryption status and any problems
     Status(status::Arguments),
     /// Serve the web UI, which shows a live map of the cluster and searchable lists
@@ -351,7 +351,7 @@ async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
         .unwrap_or_else(|| arguments.run_dir.join(SOCKET_NAME));
     let context = Context {
         client: ApiClient::new(socket.clone()),
-        terminal: Terminal::standard(),
+        terminal: Terminal::from_stdio(),
     };
     let directories = Directories {
         pins: arguments.pin_dir,

@@ -127,7 +127,7 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
         NodeCommand::Update(arguments) => {
             let update = changes(&arguments.change)?;
             let node = context.client.update_node(&arguments.node, &update).await?;
-            context.terminal.line(node.name)?;
+            context.terminal.print_line(node.name)?;
             Ok(Outcome::Success)
         }
     }
@@ -187,7 +187,7 @@ async fn update(
         let node = context.client.update_node(node, update).await?;
         context
             .terminal
-            .line(format!("Node {} {done}.", node.name))?;
+            .print_line(format!("Node {} {done}.", node.name))?;
     }
     Ok(Outcome::Success)
 }
@@ -213,9 +213,9 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
                 },
             )
             .await?;
-        context.terminal.line(removed.name)?;
+        context.terminal.print_line(removed.name)?;
         if let Some(until) = removed.no_joins_until {
-            context.terminal.note(format!(
+            context.terminal.eprint_line(format!(
                 "The evicted manager knew the key of the cluster's root certificate, which is \
                  being rotated. Do not join any hosts before {until}. After that, use a new join \
                  token (`overlay token show`)."
@@ -269,7 +269,7 @@ async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliErro
         if let Some(reason) = &node.reason {
             context
                 .terminal
-                .note(format!("overlay: {} {reason}", node.name))?;
+                .eprint_line(format!("overlay: {} {reason}", node.name))?;
         }
     }
     Ok(Outcome::Success)

@@ -2,7 +2,7 @@ use super::{
     CliError, Context, Outcome, filter_keys, human,
     listing::{Listing, joined},
     ping::millis,
-    table::optional,
+    table::or_dash,
 };
 use crate::api::status::{Peer, PeerPath};
 
@@ -41,10 +41,10 @@ pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Cl
                 peer.name.clone(),
                 peer.status.name().into(),
                 peer.vtep.to_string(),
-                optional(peer.device.as_ref()),
-                optional(peer.path_mtu),
+                or_dash(peer.device.as_ref()),
+                or_dash(peer.path_mtu),
                 encryption,
-                optional(peer.epoch),
+                or_dash(peer.epoch),
                 human::bytes(peer.tx_bytes),
                 human::bytes(peer.rx_bytes),
                 path(peer),
@@ -58,18 +58,18 @@ pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Cl
         if let Some(reason) = &peer.reason {
             context
                 .terminal
-                .note(format!("overlay: {} {reason}", peer.name))?;
+                .eprint_line(format!("overlay: {} {reason}", peer.name))?;
         }
         if let Some(why) = &peer.closed {
             outcome = Outcome::Problem;
-            context.terminal.note(format!(
+            context.terminal.eprint_line(format!(
                 "overlay: {} is closed (encrypted traffic is dropped): {why}",
                 peer.name
             ))?;
         }
         for path in blocked(peer) {
             outcome = Outcome::Problem;
-            context.terminal.note(format!(
+            context.terminal.eprint_line(format!(
                 "overlay: no response from {} on the path for {} networks: run `overlay status` \
                  to see why",
                 peer.name,

@@ -123,7 +123,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         name = answer.node.to_string();
         if text {
             for path in &answer.paths {
-                context.terminal.line(line(&name, path))?;
+                context.terminal.print_line(line(&name, path))?;
             }
         }
         rounds.add(answer.paths);

@@ -29,7 +29,7 @@ pub fn read(
     terminal: &mut Terminal,
 ) -> Result<Zeroizing<String>, CliError> {
     let secret = if path == Path::new("-") {
-        terminal.secret(prompt)?
+        terminal.read_secret(prompt)?
     } else {
         read_file(path)?
     };

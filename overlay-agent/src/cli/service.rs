@@ -168,7 +168,7 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
                 client
                     .update_service(&it.network, &it.name, &update)
                     .await?;
-                context.terminal.line(it.name)?;
+                context.terminal.print_line(it.name)?;
             }
         }
         ServiceCommand::Rm(arguments) => {
@@ -179,7 +179,7 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
             context.terminal.confirm(arguments.yes, &warning)?;
             for it in found {
                 context.client.remove_service(&it.network, &it.name).await?;
-                context.terminal.line(it.name)?;
+                context.terminal.print_line(it.name)?;
             }
         }
     }
@@ -307,5 +307,5 @@ fn pretty(service: &Service) -> String {
         ]
     });
     let titles = ["ENDPOINT", "NODE", "ADDRESSES", "STATE", "OPEN", "TOTAL"];
-    head.concat() + "\n" + &table::columns(titles, &rows.collect::<Vec<_>>())
+    head.concat() + "\n" + &table::render_columns(titles, &rows.collect::<Vec<_>>())
 }

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::{
     CliError, Format, FormatArguments, Outcome,
-    table::{self, optional},
+    table::{self, or_dash},
 };
 use crate::{
     kernel::{
@@ -339,21 +339,21 @@ fn render(view: &View) -> String {
     if !view.loaded {
         text.push_str("The BPF programs are not loaded.\n\n");
     }
-    text += &table::render(
+    text += &table::render_titled(
         "Networks",
         ["VNI", "NAME", "ENCRYPTED", "REPLICATE", "MTU", "STATE"],
         &rows(&view.networks, |n| {
             [
                 n.vni.to_string(),
-                optional(n.name.clone()),
+                or_dash(n.name.clone()),
                 yes(n.encrypted),
                 yes(n.replicate),
-                optional(n.mtu),
+                or_dash(n.mtu),
                 if n.open { "open" } else { "closed" }.into(),
             ]
         }),
     );
-    text += &table::render(
+    text += &table::render_titled(
         "Peers",
         [
             "INDEX", "NAME", "VTEP", "DEVICE", "PATH MTU", "EPOCH", "SLOT", "LANES", "TX", "RX",
@@ -361,10 +361,10 @@ fn render(view: &View) -> String {
         &rows(&view.peers, |p| {
             [
                 p.index.to_string(),
-                optional(p.name.clone()),
+                or_dash(p.name.clone()),
                 p.vtep.clone(),
-                optional(p.device.clone()),
-                optional(p.path_mtu),
+                or_dash(p.device.clone()),
+                or_dash(p.path_mtu),
                 p.epoch.to_string(),
                 p.slot.to_string(),
                 if p.lanes == 0 {
@@ -377,7 +377,7 @@ fn render(view: &View) -> String {
             ]
         }),
     );
-    text += &table::render(
+    text += &table::render_titled(
         "Security associations",
         [
             "SPI",
@@ -399,11 +399,11 @@ fn render(view: &View) -> String {
                 sa.spi.clone(),
                 sa.direction.into(),
                 format!("{} → {}", sa.source, sa.destination),
-                optional(sa.peer),
-                optional(sa.epoch),
+                or_dash(sa.peer),
+                or_dash(sa.epoch),
                 sa.slot.to_string(),
                 sa.lane.to_string(),
-                optional(sa.key_id.clone()),
+                or_dash(sa.key_id.clone()),
                 sa.packets.to_string(),
                 sa.bytes.to_string(),
                 sa.replayed.to_string(),
@@ -412,7 +412,7 @@ fn render(view: &View) -> String {
             ]
         }),
     );
-    text += &table::render(
+    text += &table::render_titled(
         "Endpoints",
         ["VNI", "MAC", "ADDRESSES", "LOCATION", "ALTERED"],
         &rows(&view.endpoints, |e| {
@@ -421,16 +421,16 @@ fn render(view: &View) -> String {
                 e.mac.clone(),
                 e.addresses.join(" "),
                 e.location.clone(),
-                optional(e.altered.clone()),
+                or_dash(e.altered.clone()),
             ]
         }),
     );
-    text += &table::render(
+    text += &table::render_titled(
         "Programs",
         ["PROGRAM", "DEVICE"],
         &rows(&view.attachments, |a| [a.program.clone(), a.device.clone()]),
     );
-    text += &table::render(
+    text += &table::render_titled(
         "Drops",
         ["REASON", "WHERE", "PACKETS", "BYTES", "MEANING"],
         &rows(&view.drops, |d| {
@@ -443,14 +443,14 @@ fn render(view: &View) -> String {
             ]
         }),
     );
-    text += &table::render(
+    text += &table::render_titled(
         "Drops by XFRM and the firewall",
         ["COUNTER", "PACKETS", "BYTES", "MEANING"],
         &rows(&view.kernel_drops, |d| {
             [
                 d.counter.clone(),
-                optional(d.packets),
-                optional(d.bytes),
+                or_dash(d.packets),
+                or_dash(d.bytes),
                 d.text.into(),
             ]
         }),

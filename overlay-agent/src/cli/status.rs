@@ -173,13 +173,13 @@ fn render(status: &Status, now: Time) -> String {
                     drop.reason.clone(),
                     drop.direction.clone(),
                     drop.packets.to_string(),
-                    table::optional(drop.bytes.map(human::bytes)),
+                    table::or_dash(drop.bytes.map(human::bytes)),
                     drop.text.clone(),
                 ]
             })
             .collect();
         text.push('\n');
-        text += &table::columns(["DROPPED", "WHERE", "PACKETS", "BYTES", "MEANING"], &rows);
+        text += &table::render_columns(["DROPPED", "WHERE", "PACKETS", "BYTES", "MEANING"], &rows);
     }
     text + &problems(&status.problems)
 }

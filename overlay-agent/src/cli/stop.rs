@@ -12,9 +12,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Whether the operator wants an end. Becomes true once and stays so.
 #[derive(Debug, Clone)]
-pub struct Stop(Arc<AtomicBool>);
+pub struct StopSignal(Arc<AtomicBool>);
 
-impl Stop {
+impl StopSignal {
     /// Watches on a thread of its own: steps are system calls that give a runtime no chance to look.
     pub fn watch() -> std::io::Result<Self> {
         let stop = Self(Arc::default());
@@ -53,7 +53,7 @@ impl Stop {
         Ok(stop)
     }
 
-    pub fn requested(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }

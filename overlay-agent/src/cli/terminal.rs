@@ -12,7 +12,7 @@ use super::failure::CliError;
 use crate::{output, text_file};
 
 /// Longest secret that is read: of a backup key, with room to spare.
-const SECRET_BYTES: u64 = 4096;
+const MAX_SECRET_BYTES: u64 = 4096;
 
 /// Standard output, error and input of a command.
 pub struct Terminal {
@@ -25,7 +25,7 @@ pub struct Terminal {
 
 impl Terminal {
     /// Those of this process.
-    pub fn standard() -> Self {
+    pub fn from_stdio() -> Self {
         Self {
             out: Box::new(io::stdout()),
             err: Box::new(io::stderr()),
@@ -56,12 +56,12 @@ impl Terminal {
     }
 
     /// Writes a line to standard output.
-    pub fn line(&mut self, text: impl fmt::Display) -> io::Result<()> {
+    pub fn print_line(&mut self, text: impl fmt::Display) -> io::Result<()> {
         output::write_escaped(&mut self.out, format_args!("{text}\n"))
     }
 
     /// Writes a line to standard error.
-    pub fn note(&mut self, text: impl fmt::Display) -> io::Result<()> {
+    pub fn eprint_line(&mut self, text: impl fmt::Display) -> io::Result<()> {
         output::write_escaped(&mut self.err, format_args!("{text}\n"))
     }
 
@@ -89,11 +89,11 @@ impl Terminal {
     }
 
     /// Reads a secret from standard input: one line, which a terminal does not show.
-    pub fn secret(&mut self, prompt: &str) -> Result<Zeroizing<String>, CliError> {
+    pub fn read_secret(&mut self, prompt: &str) -> Result<Zeroizing<String>, CliError> {
         let mut text = if self.interactive && io::stdin().is_terminal() {
             Zeroizing::new(rpassword::prompt_password(format!("{prompt}: "))?)
         } else {
-            text_file::read_first_line(&mut *self.input, SECRET_BYTES)
+            text_file::read_first_line(&mut *self.input, MAX_SECRET_BYTES)
                 .context("cannot read standard input")
                 .map_err(CliError::Input)?
         };

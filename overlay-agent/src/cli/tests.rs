@@ -14,9 +14,9 @@ use crate::{
 };
 
 #[derive(Debug, Clone, Default)]
-struct Buffer(Rc<RefCell<Vec<u8>>>);
+struct SharedBuffer(Rc<RefCell<Vec<u8>>>);
 
-impl Write for Buffer {
+impl Write for SharedBuffer {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.0.borrow_mut().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -27,7 +27,7 @@ impl Write for Buffer {
     }
 }
 
-impl Buffer {
+impl SharedBuffer {
     fn text(&self) -> String {
         String::from_utf8(self.0.borrow().clone()).unwrap()
     }
@@ -35,7 +35,7 @@ impl Buffer {
 
 /// How a command ended.
 #[derive(Debug)]
-struct Ended {
+struct CommandResult {
     /// As the process would exit.
     status: u8,
     out: String,
@@ -43,54 +43,54 @@ struct Ended {
 }
 
 /// What somebody types, if somebody is there.
-enum Typed {
-    Nobody(&'static str),
-    Somebody(&'static str),
+enum TestInput {
+    Piped(&'static str),
+    Interactive(&'static str),
 }
 
-async fn run_at(socket: &Path, line: &str, typed: Typed) -> Ended {
-    let (out, err) = (Buffer::default(), Buffer::default());
+async fn run_at(socket: &Path, line: &str, stdin: TestInput) -> CommandResult {
+    let (out, err) = (SharedBuffer::default(), SharedBuffer::default());
     let words = std::iter::once("overlay").chain(line.split_whitespace());
     let arguments = match Arguments::try_parse_from(words) {
         Ok(arguments) => arguments,
         Err(error) => {
-            return Ended {
+            return CommandResult {
                 status: u8::try_from(error.exit_code()).unwrap(),
                 out: String::new(),
                 err: error.to_string(),
             };
         }
     };
-    let (input, interactive) = match typed {
-        Typed::Nobody(input) => (input, false),
-        Typed::Somebody(input) => (input, true),
+    let (input, interactive) = match stdin {
+        TestInput::Piped(input) => (input, false),
+        TestInput::Interactive(input) => (input, true),
     };
     let context = Context {
         client: ApiClient::new(socket),
         terminal: Terminal::scripted(out.clone(), err.clone(), input, interactive),
     };
-    let (status, why) = match ask(context, arguments.command).await {
+    let (status, message) = match ask(context, arguments.command).await {
         Ok(Outcome::Success) => (0, String::new()),
         Ok(Outcome::Problem) => (1, String::new()),
         Err(CliError::Host(error)) => (1, sentence(&error)),
         Err(CliError::Input(error)) => (2, sentence(&error)),
     };
-    Ended {
+    CommandResult {
         status,
         out: out.text(),
-        err: err.text() + &why,
+        err: err.text() + &message,
     }
 }
 
-async fn run_with(running: &Running, line: &str, typed: Typed) -> Ended {
-    run_at(&running.socket(), line, typed).await
+async fn run_with(running: &Running, line: &str, stdin: TestInput) -> CommandResult {
+    run_at(&running.socket(), line, stdin).await
 }
 
 /// Runs a command that succeeds without a question.
-async fn good(running: &Running, line: &str) -> String {
-    let ended = run_with(running, line, Typed::Nobody("")).await;
-    assert_eq!((ended.status, ended.err.as_str()), (0, ""), "{line}");
-    ended.out
+async fn run_ok(running: &Running, line: &str) -> String {
+    let result = run_with(running, line, TestInput::Piped("")).await;
+    assert_eq!((result.status, result.err.as_str()), (0, ""), "{line}");
+    result.out
 }
 
 #[test]
@@ -99,10 +99,10 @@ fn arguments_are_consistent() {
 }
 
 #[tokio::test]
-async fn listings_look_like_those_of_docker() {
+async fn listings_match_docker_format() {
     let running = Running::start(Fake::default()).await;
     assert_eq!(
-        good(&running, "network ls").await,
+        run_ok(&running, "network ls").await,
         "\
 VNI       NAME      DRIVER    SCOPE     ENCRYPTED   ATTACHABLE   SUBNETS
 4097      my-net    overlay   cluster   true        false        10.0.9.0/24
@@ -110,7 +110,7 @@ VNI       NAME      DRIVER    SCOPE     ENCRYPTED   ATTACHABLE   SUBNETS
 "
     );
     assert_eq!(
-        good(&running, "node ls").await,
+        run_ok(&running, "node ls").await,
         "\
 ID               NAME      STATUS    AVAILABILITY   MANAGER STATUS   ADDRESSES   VERSION
 010101010101 *   n1        ready     active         leader           192.0.2.1   0.1.0
@@ -118,7 +118,7 @@ ID               NAME      STATUS    AVAILABILITY   MANAGER STATUS   ADDRESSES  
 "
     );
     assert_eq!(
-        good(&running, "endpoint ls --all").await,
+        run_ok(&running, "endpoint ls --all").await,
         "\
 NAME      NETWORK   ADDRESSES   MAC                 NODE      NAMESPACE   STATE     PORTS     OWNS
 web-1     my-net    10.0.9.2    02:42:0a:00:09:02   n1        ns-web-1    open
@@ -126,27 +126,27 @@ web-2     my-net    10.0.9.2    02:42:0a:00:09:02   n2        –           open
 "
     );
     assert_eq!(
-        good(&running, "peers").await,
+        run_ok(&running, "peers").await,
         "\
 PEER      STATUS    ADDRESS     DEVICE    MTU       ENCRYPTION   EPOCH     SENT      RECEIVED   PATH      LATENCY    LOSS
 n2        ready     192.0.2.2   eth0      1500      4 SAs        12        12.3kB    67.9MB     open      0.412 ms   0%
 n3        ready     192.0.2.3   eth0      1500      4 SAs        12        12.3kB    67.9MB     open      0.412 ms   0%
 "
     );
-    let pinged = good(&running, "ping -c 1 n2").await;
+    let pinged = run_ok(&running, "ping -c 1 n2").await;
     assert!(
         pinged.starts_with("n2: plain: response in 0.412 ms, packets of 1450 bytes get through\n"),
         "{pinged}"
     );
-    assert_eq!(good(&running, "network ls -q").await, "my-net\nlab\n");
-    assert_eq!(good(&running, "node ls -q -f role=worker").await, "n2\n");
+    assert_eq!(run_ok(&running, "network ls -q").await, "my-net\nlab\n");
+    assert_eq!(run_ok(&running, "node ls -q -f role=worker").await, "n2\n");
     assert_eq!(
-        good(&running, "network ls -q --filter encrypted=true").await,
+        run_ok(&running, "network ls -q --filter encrypted=true").await,
         "my-net\n"
     );
-    assert_eq!(good(&running, "node ls -q -f label=zone=a").await, "n1\n");
+    assert_eq!(run_ok(&running, "node ls -q -f label=zone=a").await, "n1\n");
     assert_eq!(
-        good(&running, "node ls -q -f name=n1 -f name=n2").await,
+        run_ok(&running, "node ls -q -f name=n1 -f name=n2").await,
         "n1\nn2\n"
     );
 }
@@ -168,7 +168,7 @@ fn every_help_shows_the_directory_options_under_their_own_heading() {
         );
         command
             .get_subcommands()
-            .filter(|below| below.get_name() != "help")
+            .filter(|subcommand| subcommand.get_name() != "help")
             .for_each(check);
     }
     let mut root = command();
@@ -187,18 +187,18 @@ async fn listings_accept_host_and_container_as_filters() {
         ("node ls -q -f host=n2", "n2\n"),
         ("peers -q -f host=n3", "n3\n"),
     ] {
-        assert_eq!(good(&running, line).await, expected, "{line}");
+        assert_eq!(run_ok(&running, line).await, expected, "{line}");
     }
-    let ended = run_with(&running, "endpoint ls -f pod=a", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 2);
+    let result = run_with(&running, "endpoint ls -f pod=a", TestInput::Piped("")).await;
+    assert_eq!(result.status, 2);
     assert_eq!(
-        ended.err,
+        result.err,
         "unknown filter `pod`: use one of name (or container), node (or host), network, label"
     );
 }
 
 #[tokio::test]
-async fn every_listing_is_json_if_asked() {
+async fn every_listing_supports_json() {
     let running = Running::start(Fake::default()).await;
     for (line, pointer, expected) in [
         ("network ls --format json", "/0/name", "my-net"),
@@ -230,7 +230,7 @@ async fn every_listing_is_json_if_asked() {
         ("keys status --format json", "/cluster/phase", "stable"),
         ("token show worker --format json", "/token", TOKEN),
     ] {
-        let out = good(&running, line).await;
+        let out = run_ok(&running, line).await;
         let value: serde_json::Value = serde_json::from_str(&out).unwrap();
         let found = value.pointer(pointer).and_then(|value| value.as_str());
         assert_eq!(found, Some(expected), "{line}: {out}");
@@ -238,9 +238,9 @@ async fn every_listing_is_json_if_asked() {
 }
 
 #[tokio::test]
-async fn the_status_says_at_once_whether_all_is_encrypted() {
+async fn status_reports_encryption_and_problems() {
     let running = Running::start(Fake::default()).await;
-    let out = good(&running, "status").await;
+    let out = run_ok(&running, "status").await;
     assert_eq!(
         out,
         format!(
@@ -263,8 +263,8 @@ NoSa      egress    7         9.8kB     the peer has no live outbound SA
     );
     let fake = Fake::troubled();
     let running = Running::start(fake).await;
-    let ended = run_with(&running, "status", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 1);
+    let result = run_with(&running, "status", TestInput::Piped("")).await;
+    assert_eq!(result.status, 1);
     for part in [
         "only 1 of 2 peers are open; encrypted traffic to the other peers is dropped",
         "1 of 3 reachable, no leader; NO QUORUM: traffic continues",
@@ -272,22 +272,22 @@ NoSa      egress    7         9.8kB     the peer has no live outbound SA
         "closed: n3: it has published no key for epoch 12",
         "alarm: node 3 published two keys\n  remedy: stop one of the two\n",
     ] {
-        assert!(ended.out.contains(part), "{part}: {}", ended.out);
+        assert!(result.out.contains(part), "{part}: {}", result.out);
     }
-    let ended = run_with(&running, "peers", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 1);
+    let result = run_with(&running, "peers", TestInput::Piped("")).await;
+    assert_eq!(result.status, 1);
     for part in [
         "n3 is closed",
         "n3 answers on TCP 7790 but not on UDP 7790: open it in both directions",
     ] {
-        assert!(ended.err.contains(part), "{part}: {}", ended.err);
+        assert!(result.err.contains(part), "{part}: {}", result.err);
     }
-    assert!(ended.out.contains("plain blocked"), "{}", ended.out);
-    assert!(ended.err.contains("no response from n3"), "{}", ended.err);
-    let ended = run_with(&running, "ping --count 1 n2", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 1);
+    assert!(result.out.contains("plain blocked"), "{}", result.out);
+    assert!(result.err.contains("no response from n3"), "{}", result.err);
+    let result = run_with(&running, "ping --count 1 n2", TestInput::Piped("")).await;
+    assert_eq!(result.status, 1);
     assert_eq!(
-        ended.out,
+        result.out,
         "\
 n2: plain: no response
 --- n2 ---
@@ -296,15 +296,15 @@ n2 does not hear this node on UDP 4789
   remedy: open it
 "
     );
-    let ended = run_with(&running, "endpoint ls", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 1);
-    assert!(ended.err.contains("no SA with n3 yet"), "{}", ended.err);
+    let result = run_with(&running, "endpoint ls", TestInput::Piped("")).await;
+    assert_eq!(result.status, 1);
+    assert!(result.err.contains("no SA with n3 yet"), "{}", result.err);
 }
 
 #[tokio::test]
-async fn a_new_cluster_tells_how_to_join_it() {
+async fn init_prints_join_instructions() {
     let running = Running::start(Fake::default()).await;
-    let out = good(
+    let out = run_ok(
         &running,
         "init --advertise 192.0.2.1,2001:db8::1 --autolock --label zone=a --key-rotation-interval 6h \
          --default-subnet-pool 10.20.0.0/16,size=26",
@@ -335,19 +335,19 @@ Store this key in a password manager. Without it, you cannot unlock this manager
             "0a".repeat(16)
         )
     );
-    let asked = running.fake.asked().join("\n");
+    let calls = running.fake.asked().join("\n");
     for part in [
         "advertise: [192.0.2.1, 2001:db8::1]",
         "key_rotation_interval_seconds: Some(21600)",
         "prefix: 26",
         "\"zone\": \"a\"",
     ] {
-        assert!(asked.contains(part), "{part}: {asked}");
+        assert!(calls.contains(part), "{part}: {calls}");
     }
 }
 
 /// A token that the parser accepts.
-fn token() -> String {
+fn valid_token() -> String {
     use overlay_core::cluster::identity::{Role, token::JoinToken, trust::RootDigest};
     use rand::SeedableRng as _;
     let mut rng = rand::rngs::StdRng::seed_from_u64(1);
@@ -357,50 +357,50 @@ fn token() -> String {
 }
 
 #[tokio::test]
-async fn a_node_joins_by_a_token_that_is_no_argument() {
+async fn join_reads_token_from_file_or_stdin() {
     let running = Running::start(Fake::default()).await;
     let file = running.path().join("token");
-    fs::write(&file, token()).unwrap();
+    fs::write(&file, valid_token()).unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
     let line = format!(
         "join --token-file {} 192.0.2.1 [2001:db8::1]:80",
         file.display()
     );
     assert_eq!(
-        good(&running, &line).await,
+        run_ok(&running, &line).await,
         format!(
             "Node n1 ({}) joined cluster {} as a worker.\n",
             "0a".repeat(16),
             "c1".repeat(16)
         )
     );
-    let asked = running.fake.asked().join("\n");
+    let calls = running.fake.asked().join("\n");
     assert!(
-        asked.contains("managers: [192.0.2.1:7790, [2001:db8::1]:80]"),
-        "{asked}"
+        calls.contains("managers: [192.0.2.1:7790, [2001:db8::1]:80]"),
+        "{calls}"
     );
-    assert!(asked.contains("SecretText(…)"), "{asked}");
-    let typed = Typed::Nobody("OVL1-W-something-secret\n");
-    let ended = run_with(&running, "join --token-file - 192.0.2.1", typed).await;
-    assert_eq!(ended.status, 2);
-    assert!(ended.err.contains("token"), "{}", ended.err);
-    assert!(!ended.err.contains("secret"), "{}", ended.err);
+    assert!(calls.contains("SecretText(…)"), "{calls}");
+    let stdin = TestInput::Piped("OVL1-W-something-secret\n");
+    let result = run_with(&running, "join --token-file - 192.0.2.1", stdin).await;
+    assert_eq!(result.status, 2);
+    assert!(result.err.contains("token"), "{}", result.err);
+    assert!(!result.err.contains("secret"), "{}", result.err);
     fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
-    let ended = run_with(&running, &line, Typed::Nobody("")).await;
-    assert_eq!(ended.status, 2);
-    assert!(ended.err.contains("chmod 600"), "{}", ended.err);
-    let ended = run_with(&running, "join 192.0.2.1", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 2);
-    assert!(ended.err.contains("--token-file"), "{}", ended.err);
+    let result = run_with(&running, &line, TestInput::Piped("")).await;
+    assert_eq!(result.status, 2);
+    assert!(result.err.contains("chmod 600"), "{}", result.err);
+    let result = run_with(&running, "join 192.0.2.1", TestInput::Piped("")).await;
+    assert_eq!(result.status, 2);
+    assert!(result.err.contains("--token-file"), "{}", result.err);
 }
 
 #[tokio::test]
-async fn what_destroys_asks_and_without_a_terminal_needs_yes() {
+async fn destructive_commands_prompt_or_require_yes() {
     let running = Running::start(Fake::default()).await;
     let backup = running.path().join("backup");
     fs::write(&backup, "sealed").unwrap();
     let restore = format!("restore {} --key-file -", backup.display());
-    for (line, asked, input) in [
+    for (line, expected_call, input) in [
         ("network rm my-net", "remove_network my-net", ""),
         ("network prune", "prune_networks", ""),
         ("node rm n2", "remove_node n2 false", ""),
@@ -408,83 +408,83 @@ async fn what_destroys_asks_and_without_a_terminal_needs_yes() {
         ("leave", "leave", ""),
         (restore.as_str(), "restore", "key\n"),
     ] {
-        let ended = run_with(&running, line, Typed::Nobody(input)).await;
-        assert_eq!(ended.status, 2, "{line}");
+        let result = run_with(&running, line, TestInput::Piped(input)).await;
+        assert_eq!(result.status, 2, "{line}");
         assert!(
-            ended.err.starts_with("confirmation required: "),
+            result.err.starts_with("confirmation required: "),
             "{}",
-            ended.err
+            result.err
         );
-        assert!(ended.err.contains("--yes"), "{}", ended.err);
-        let said_no = if input.is_empty() { "n\n" } else { "key\nn\n" };
-        let ended = run_with(&running, line, Typed::Somebody(said_no)).await;
-        assert_eq!(ended.status, 1, "{line}");
-        assert!(ended.err.contains("[y/N]"), "{}", ended.err);
+        assert!(result.err.contains("--yes"), "{}", result.err);
+        let declined = if input.is_empty() { "n\n" } else { "key\nn\n" };
+        let result = run_with(&running, line, TestInput::Interactive(declined)).await;
+        assert_eq!(result.status, 1, "{line}");
+        assert!(result.err.contains("[y/N]"), "{}", result.err);
         assert_eq!(running.fake.asked(), [""; 0], "{line}");
-        let said_yes = if input.is_empty() { "y\n" } else { "key\ny\n" };
-        let ended = run_with(&running, line, Typed::Somebody(said_yes)).await;
-        assert_eq!(ended.status, 0, "{line}: {}", ended.err);
-        let ended = run_with(&running, &format!("{line} --yes"), Typed::Nobody(input)).await;
-        assert_eq!((ended.status, ended.err.as_str()), (0, ""), "{line}");
+        let confirmed = if input.is_empty() { "y\n" } else { "key\ny\n" };
+        let result = run_with(&running, line, TestInput::Interactive(confirmed)).await;
+        assert_eq!(result.status, 0, "{line}: {}", result.err);
+        let result = run_with(&running, &format!("{line} --yes"), TestInput::Piped(input)).await;
+        assert_eq!((result.status, result.err.as_str()), (0, ""), "{line}");
         let all = running.fake.take_asked();
         assert_eq!(all.len(), 2, "{all:?}");
-        assert!(all[0].starts_with(asked), "{all:?}");
+        assert!(all[0].starts_with(expected_call), "{all:?}");
     }
 }
 
 #[tokio::test]
-async fn connect_and_disconnect_are_docker_s_words_for_endpoints() {
+async fn connect_and_disconnect_map_to_attach_and_detach() {
     let running = Running::start(Fake::default()).await;
-    let out = good(&running, "network connect --ip 10.0.9.2 my-net web-1").await;
+    let out = run_ok(&running, "network connect --ip 10.0.9.2 my-net web-1").await;
     assert_eq!(out, "web-1   10.0.9.2   02:42:0a:00:09:02\n");
-    good(
+    run_ok(
         &running,
         "endpoint attach my-net --netns web-1 --ip 10.0.9.2",
     )
     .await;
-    let asked = running.fake.take_asked();
-    assert_eq!(asked[0], asked[1]);
-    good(&running, "network disconnect my-net web-1").await;
-    good(&running, "network disconnect my-net ns-web-1").await;
-    good(&running, "network disconnect --force my-net other").await;
+    let calls = running.fake.take_asked();
+    assert_eq!(calls[0], calls[1]);
+    run_ok(&running, "network disconnect my-net web-1").await;
+    run_ok(&running, "network disconnect my-net ns-web-1").await;
+    run_ok(&running, "network disconnect --force my-net other").await;
     let detached: Vec<_> = running
         .fake
         .take_asked()
         .into_iter()
-        .filter(|asked| asked.starts_with("detach"))
+        .filter(|calls| calls.starts_with("detach"))
         .collect();
     assert_eq!(detached, ["detach my-net web-1", "detach my-net web-1"]);
-    let ended = run_with(
+    let result = run_with(
         &running,
         "network disconnect my-net other",
-        Typed::Nobody(""),
+        TestInput::Piped(""),
     )
     .await;
-    assert_eq!(ended.status, 1);
-    assert!(ended.err.contains("endpoint ls my-net"), "{}", ended.err);
+    assert_eq!(result.status, 1);
+    assert!(result.err.contains("endpoint ls my-net"), "{}", result.err);
 }
 
 #[tokio::test]
-async fn a_rotation_that_is_waited_for_tells_its_phases() {
+async fn rotate_wait_prints_each_phase() {
     let running = Running::start(Fake::default()).await;
     assert_eq!(
-        good(&running, "keys rotate --wait").await,
+        run_ok(&running, "keys rotate --wait").await,
         "staging epoch 13: 3 of 3 live nodes ready\nactivated epoch 13: 3 of 3 live nodes \
          ready\nretiring the previous epoch: 2 nodes still hold its SAs for late packets\nEpoch \
          13 is active and the old keys have been removed.\n"
     );
-    let out = good(&running, "keys rotate").await;
+    let out = run_ok(&running, "keys rotate").await;
     assert!(
         out.contains("Key rotation to epoch 13 has started"),
         "{out}"
     );
     assert_eq!(
-        good(&running, "keys policy --interval 6h --grace 30s").await,
+        run_ok(&running, "keys policy --interval 6h --grace 30s").await,
         "Keys rotate every 6h. A rotation waits up to 1m for slow nodes, and keeps the old keys \
          for at least 30s.\n"
     );
-    let asked = running.fake.asked();
-    let request = asked.iter().find(|it| it.starts_with("set_key_policy"));
+    let calls = running.fake.asked();
+    let request = calls.iter().find(|it| it.starts_with("set_key_policy"));
     let request = request.expect("it was asked");
     assert!(
         request.contains("interval_seconds: Some(21600)"),
@@ -495,13 +495,13 @@ async fn a_rotation_that_is_waited_for_tells_its_phases() {
 }
 
 #[tokio::test]
-async fn the_status_of_keys_names_who_lags_and_why() {
+async fn keys_status_lists_lagging_nodes_with_reasons() {
     let fake = Fake::troubled();
     let running = Running::start(fake).await;
-    let ended = run_with(&running, "keys status", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 1);
+    let result = run_with(&running, "keys status", TestInput::Piped("")).await;
+    assert_eq!(result.status, 1);
     assert_eq!(
-        ended.out,
+        result.out,
         "\
 Epoch:          12 (incarnation 0, 00112233aabbccdd)
 Phase:          stable
@@ -519,22 +519,22 @@ n3 has published no key for the epoch
 }
 
 #[tokio::test]
-async fn keys_and_tokens_are_printed_where_that_is_asked_for() {
+async fn token_and_lock_commands_print_their_secrets() {
     let running = Running::start(Fake::default()).await;
     assert_eq!(
-        good(&running, "token show worker -q").await,
+        run_ok(&running, "token show worker -q").await,
         format!("{TOKEN}\n")
     );
-    let out = good(&running, "token rotate worker --expires 1h").await;
+    let out = run_ok(&running, "token rotate worker --expires 1h").await;
     assert!(out.starts_with("Rotated the worker token.\n\n"), "{out}");
     assert!(out.contains("The token expires in"), "{out}");
     assert_eq!(
-        good(&running, "unlock-key -q").await,
+        run_ok(&running, "unlock-key -q").await,
         format!("{UNLOCK_KEY}\n")
     );
-    assert!(good(&running, "autolock on").await.contains(UNLOCK_KEY));
+    assert!(run_ok(&running, "autolock on").await.contains(UNLOCK_KEY));
     assert_eq!(
-        good(&running, "autolock off").await,
+        run_ok(&running, "autolock off").await,
         "Autolock is off for this manager.\n"
     );
     assert_eq!(
@@ -550,57 +550,57 @@ async fn keys_and_tokens_are_printed_where_that_is_asked_for() {
 }
 
 #[tokio::test]
-async fn a_backup_and_its_key_are_two_private_files() {
+async fn backup_and_key_are_written_to_private_files() {
     let running = Running::start(Fake::default()).await;
     let (out, key) = (running.path().join("state"), running.path().join("key"));
     let line = format!("backup --out {} --key-out {}", out.display(), key.display());
-    good(&running, &line).await;
+    run_ok(&running, &line).await;
     assert_eq!(fs::read(&out).unwrap(), [0, 1, 2, 255]);
     assert_eq!(fs::read_to_string(&key).unwrap(), format!("{UNLOCK_KEY}\n"));
     for file in [&out, &key] {
         let mode = fs::metadata(file).unwrap().permissions().mode();
         assert_eq!(mode & 0o7777, 0o600);
     }
-    let ended = run_with(&running, &line, Typed::Nobody("")).await;
-    assert_eq!(ended.status, 2);
-    assert!(ended.err.contains("not overwritten"), "{}", ended.err);
+    let result = run_with(&running, &line, TestInput::Piped("")).await;
+    assert_eq!(result.status, 2);
+    assert!(result.err.contains("not overwritten"), "{}", result.err);
     assert_eq!(running.fake.asked(), ["backup"]);
     let fake = Fake::refusing(ApiError::not_manager());
     let running = Running::start(fake).await;
     let (out, key) = (running.path().join("state"), running.path().join("key"));
     let line = format!("backup --out {} --key-out {}", out.display(), key.display());
-    let ended = run_with(&running, &line, Typed::Nobody("")).await;
-    assert_eq!(ended.status, 1);
+    let result = run_with(&running, &line, TestInput::Piped("")).await;
+    assert_eq!(result.status, 1);
     assert!(!out.exists() && !key.exists());
 }
 
 #[tokio::test]
-async fn events_are_lines() {
+async fn events_print_one_per_line() {
     let running = Running::start(Fake::default()).await;
-    let ended = run_with(&running, "events", Typed::Nobody("")).await;
+    let result = run_with(&running, "events", TestInput::Piped("")).await;
     assert_eq!(
-        ended.out,
+        result.out,
         "2023-11-14T22:13:20Z network create my-net (vni=4097)\n\
          2023-11-14T22:13:20Z keys stage 13 (vni=4097)\n"
     );
     assert_eq!(
-        ended.err,
+        result.err,
         "overlay: skipped 1 event that arrived too fast or is no longer stored\n"
     );
-    let ended = run_with(
+    let result = run_with(
         &running,
         "events --filter type=keys --format json",
-        Typed::Nobody(""),
+        TestInput::Piped(""),
     )
     .await;
-    let event: serde_json::Value = serde_json::from_str(&ended.out).unwrap();
+    let event: serde_json::Value = serde_json::from_str(&result.out).unwrap();
     assert_eq!(event["sequence"], 9);
 }
 
 #[tokio::test]
-async fn arguments_that_make_no_sense_end_with_2_and_ask_nobody() {
+async fn invalid_arguments_exit_2_without_calling_the_agent() {
     let running = Running::start(Fake::default()).await;
-    for (line, why) in [
+    for (line, message) in [
         ("", "Usage"),
         ("fly", "fly"),
         ("init", "--advertise"),
@@ -648,15 +648,15 @@ async fn arguments_that_make_no_sense_end_with_2_and_ask_nobody() {
         ("autolock maybe", "maybe"),
         ("unlock --key-file /nonexistent", "/nonexistent"),
     ] {
-        let ended = run_with(&running, line, Typed::Nobody("")).await;
-        assert_eq!(ended.status, 2, "{line}: {ended:?}");
-        assert!(ended.err.contains(why), "{line}: {}", ended.err);
+        let result = run_with(&running, line, TestInput::Piped("")).await;
+        assert_eq!(result.status, 2, "{line}: {result:?}");
+        assert!(result.err.contains(message), "{line}: {}", result.err);
     }
     assert_eq!(running.fake.asked(), [""; 0]);
 }
 
 #[tokio::test]
-async fn refusals_are_said_with_their_remedy() {
+async fn api_errors_are_printed_with_their_remedy() {
     for (code, status) in [
         (Code::Conflict, 1),
         (Code::NoQuorum, 1),
@@ -664,37 +664,37 @@ async fn refusals_are_said_with_their_remedy() {
     ] {
         let fake = Fake::refusing(ApiError::new(code, "it cannot be", "do something else"));
         let running = Running::start(fake).await;
-        let ended = run_with(&running, "network ls", Typed::Nobody("")).await;
-        assert_eq!(ended.status, status);
-        assert_eq!(ended.err, "it cannot be: do something else");
+        let result = run_with(&running, "network ls", TestInput::Piped("")).await;
+        assert_eq!(result.status, status);
+        assert_eq!(result.err, "it cannot be: do something else");
     }
     let fake = Fake::refusing(crate::daemon::api::testing::no_network());
     let running = Running::start(fake).await;
-    let forced = run_with(&running, "network rm -f -y x", Typed::Nobody("")).await;
+    let forced = run_with(&running, "network rm -f -y x", TestInput::Piped("")).await;
     assert_eq!((forced.status, forced.out.as_str()), (0, ""));
-    let ended = run_with(&running, "network rm -y x", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 1);
+    let result = run_with(&running, "network rm -y x", TestInput::Piped("")).await;
+    assert_eq!(result.status, 1);
 }
 
 #[tokio::test]
-async fn without_an_agent_the_command_says_how_to_start_it() {
+async fn missing_agent_error_explains_how_to_start_it() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("agent.sock");
-    let ended = run_at(&socket, "status", Typed::Nobody("")).await;
-    assert_eq!(ended.status, 1);
+    let result = run_at(&socket, "status", TestInput::Piped("")).await;
+    assert_eq!(result.status, 1);
     assert!(
-        ended.err.contains("the agent is not running"),
+        result.err.contains("the agent is not running"),
         "{}",
-        ended.err
+        result.err
     );
     assert!(
-        ended.err.contains("systemctl start overlay-agent"),
+        result.err.contains("systemctl start overlay-agent"),
         "{}",
-        ended.err
+        result.err
     );
     assert!(
-        ended.err.contains(&socket.display().to_string()),
+        result.err.contains(&socket.display().to_string()),
         "{}",
-        ended.err
+        result.err
     );
 }

@@ -9,7 +9,7 @@ use super::{
 use crate::api::cluster::{JoinToken, RotateToken};
 
 #[derive(Debug, Subcommand)]
-pub enum Token {
+pub enum TokenCommand {
     /// Show the join token and the command that adds a node
     Show(Arguments),
     /// Generate a new join token. The old token stops working
@@ -38,46 +38,46 @@ pub struct RotateArguments {
     expires: Option<Duration>,
 }
 
-pub async fn run(context: &mut Context, token: &Token) -> Result<Outcome, CliError> {
+pub async fn run(context: &mut Context, token: &TokenCommand) -> Result<Outcome, CliError> {
     match token {
-        Token::Show(arguments) => {
-            let token = context.client.token(role(arguments)?).await?;
-            print(context, arguments, &token, "")
+        TokenCommand::Show(arguments) => {
+            let token = context.client.token(parse_role(arguments)?).await?;
+            print_token(context, arguments, &token, "")
         }
-        Token::Rotate(rotate) => {
+        TokenCommand::Rotate(rotate) => {
             let request = RotateToken {
                 expires_in_seconds: rotate.expires.map(|expires| expires.as_secs()),
             };
-            let role = role(&rotate.token)?;
+            let role = parse_role(&rotate.token)?;
             let token = context.client.rotate_token(role, &request).await?;
-            let done = format!("Rotated the {role} token.\n\n");
-            print(context, &rotate.token, &token, &done)
+            let prefix = format!("Rotated the {role} token.\n\n");
+            print_token(context, &rotate.token, &token, &prefix)
         }
     }
 }
 
-fn role(arguments: &Arguments) -> Result<Role, CliError> {
+fn parse_role(arguments: &Arguments) -> Result<Role, CliError> {
     arguments.role.parse().map_err(CliError::input)
 }
 
-fn print(
+fn print_token(
     context: &mut Context,
     arguments: &Arguments,
     token: &JoinToken,
-    done: &str,
+    prefix: &str,
 ) -> Result<Outcome, CliError> {
     let text = match arguments.format {
         _ if arguments.quiet => format!("{}\n", token.token.expose()),
         Format::Json => json(token)?,
         Format::Table => {
-            let how = how_to_join(token.role, &token.token, &token.managers);
+            let instructions = how_to_join(token.role, &token.token, &token.managers);
             let expires = token.expires.map_or(String::new(), |expires| {
                 let left = human::about(expires.until(crate::clock::now()));
                 format!("The token expires in {left} ({expires}).\n")
             });
             format!(
-                "{done}{}{expires}",
-                how.trim_end_matches('\n').to_owned() + "\n"
+                "{prefix}{}{expires}",
+                instructions.trim_end_matches('\n').to_owned() + "\n"
             )
         }
     };

@@ -22,9 +22,9 @@ use crate::api::{
     status::Problem,
 };
 
-const PERIOD: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Partners that a row names.
-const NAMED: usize = 2;
+const MAX_LISTED_PARTNERS: usize = 2;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -38,9 +38,9 @@ pub struct Arguments {
 
 /// What `--format json` prints.
 #[derive(Serialize)]
-struct Top<'a> {
+struct TopSnapshot<'a> {
     time: Time,
-    containers: Vec<Container<'a>>,
+    containers: Vec<ContainerEntry<'a>>,
     /// Slower ones, which their hosts have not listed.
     other_containers: usize,
     hosts: Vec<HostLoad<'a>>,
@@ -50,7 +50,7 @@ struct Top<'a> {
 }
 
 #[derive(Serialize)]
-struct Container<'a> {
+struct ContainerEntry<'a> {
     node: &'a str,
     #[serde(flatten)]
     traffic: &'a ContainerTraffic,
@@ -64,7 +64,7 @@ struct HostLoad<'a> {
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     tokio::select! {
-        ended = show(context, arguments) => ended,
+        result = refresh_loop(context, arguments) => result,
         interrupted = tokio::signal::ctrl_c() => {
             interrupted?;
             Ok(Outcome::Success)
@@ -72,7 +72,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     }
 }
 
-async fn show(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
+async fn refresh_loop(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     let client = context.client.within(status::PATIENCE);
     let mut query = OverviewQuery {
         traffic: true,
@@ -80,17 +80,21 @@ async fn show(context: &mut Context, arguments: &Arguments) -> Result<Outcome, C
     };
     let is_screen = !arguments.once && io::stdout().is_terminal();
     loop {
-        let next = Instant::now() + PERIOD;
+        let next = Instant::now() + REFRESH_INTERVAL;
         match (client.overview(&query).await, arguments.format) {
             // The agent may be restarting.
-            (Err(error), _) if query.live => context.terminal.note(format!("overlay: {error}"))?,
+            (Err(error), _) if query.live => {
+                context.terminal.eprint_line(format!("overlay: {error}"))?
+            }
             (Err(error), _) => return Err(error.into()),
             (Ok(overview), Format::Json) if arguments.once => {
-                context.terminal.print(json(&Top::of(&overview))?)?;
+                context
+                    .terminal
+                    .print(json(&TopSnapshot::from_overview(&overview))?)?;
             }
             (Ok(overview), Format::Json) => {
-                let line = serde_json::to_string(&Top::of(&overview))?;
-                context.terminal.line(line)?;
+                let line = serde_json::to_string(&TopSnapshot::from_overview(&overview))?;
+                context.terminal.print_line(line)?;
             }
             (Ok(overview), Format::Table) if is_screen => draw(context, &overview)?,
             (Ok(overview), Format::Table) => {
@@ -122,8 +126,8 @@ fn draw(context: &mut Context, overview: &Overview) -> io::Result<()> {
     context.terminal.out.flush()
 }
 
-impl<'a> Top<'a> {
-    fn of(overview: &'a Overview) -> Self {
+impl<'a> TopSnapshot<'a> {
+    fn from_overview(overview: &'a Overview) -> Self {
         let (mut containers, mut hosts, mut problems) = (Vec::new(), Vec::new(), Vec::new());
         let mut other_containers = 0;
         for host in &overview.hosts {
@@ -140,7 +144,7 @@ impl<'a> Top<'a> {
                 traffic
                     .containers
                     .iter()
-                    .map(|traffic| Container { node, traffic }),
+                    .map(|traffic| ContainerEntry { node, traffic }),
             );
             other_containers = traffic.other_containers.saturating_add(other_containers);
             problems.extend(traffic.links.iter().filter_map(|link| link.blocked.clone()));
@@ -164,10 +168,10 @@ impl<'a> Top<'a> {
 
 /// In so many lines and columns. Problems and hosts get a fifth of them each at most.
 fn render(overview: &Overview, lines: usize, width: usize) -> String {
-    let top = Top::of(overview);
-    let few = (lines / 5).max(1);
+    let top = TopSnapshot::from_overview(overview);
+    let max_section_lines = (lines / 5).max(1);
     let mut text = cluster_status::summary(overview);
-    for problem in top.problems.iter().take(few) {
+    for problem in top.problems.iter().take(max_section_lines) {
         text += &format!("Problem:     {}\n", visible::escape_line(&problem.message));
     }
     let mut hosts: Vec<_> = overview.hosts.iter().collect();
@@ -177,7 +181,7 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
         let rate = device.map(|it| it.sent_bytes_per_second.max(it.received_bytes_per_second));
         Reverse((load.is_some_and(|load| load.limit.is_some()), rate))
     });
-    let hosts = hosts.into_iter().take(few).map(|host| {
+    let hosts = hosts.into_iter().take(max_section_lines).map(|host| {
         let [sent, received, link, soft_interrupts, drops] = cluster_status::load(host);
         [
             host.name.clone(),
@@ -188,18 +192,23 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
             drops,
         ]
     });
-    let head = ["HOST", "SENT", "RECEIVED", "LINK", "SOFTIRQ", "QUEUE DROPS"];
-    text = text + "\n" + &table::columns(head, &hosts.collect::<Vec<_>>()) + "\n";
-    let room = lines.saturating_sub(text.lines().count() + 2);
-    let mut rows: Vec<_> = top.containers.iter().take(room).map(row).collect();
+    let headers = ["HOST", "SENT", "RECEIVED", "LINK", "SOFTIRQ", "QUEUE DROPS"];
+    text = text + "\n" + &table::render_columns(headers, &hosts.collect::<Vec<_>>()) + "\n";
+    let max_rows = lines.saturating_sub(text.lines().count() + 2);
+    let mut rows: Vec<_> = top
+        .containers
+        .iter()
+        .take(max_rows)
+        .map(container_row)
+        .collect();
     // The figures take about 50 columns, and the three names share the rest.
     let name = (width.saturating_sub(50) / 3).max(9);
     for row in &mut rows {
         for column in [0, 1, 6] {
-            row[column] = shortened(&row[column], name);
+            row[column] = ellipsize_middle(&row[column], name);
         }
     }
-    let head = [
+    let headers = [
         "CONTAINER",
         "HOST",
         "SENT",
@@ -209,7 +218,7 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
         "WITH",
         "NETWORK",
     ];
-    text += &table::columns(head, &rows);
+    text += &table::render_columns(headers, &rows);
     match top
         .other_containers
         .saturating_add(top.containers.len() - rows.len())
@@ -220,40 +229,51 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
 }
 
 /// With its end, where names often differ.
-fn shortened(text: &str, most: usize) -> String {
+fn ellipsize_middle(text: &str, max_chars: usize) -> String {
     let letters: Vec<char> = text.chars().collect();
-    if letters.len() <= most {
+    if letters.len() <= max_chars {
         return text.to_owned();
     }
-    let (begin, end) = (
-        &letters[..most / 2],
-        &letters[letters.len() - (most - 1) / 2..],
+    let (start, end) = (
+        &letters[..max_chars / 2],
+        &letters[letters.len() - (max_chars - 1) / 2..],
     );
-    begin.iter().chain(&['…']).chain(end).collect()
+    start.iter().chain(&['…']).chain(end).collect()
 }
 
-fn row(Container { node, traffic }: &Container) -> [String; 8] {
+fn container_row(ContainerEntry { node, traffic }: &ContainerEntry) -> [String; 8] {
     let partner = |partner: &Partner| match &partner.service {
         Some(service) => format!("{service}/{}", partner.name),
         None => partner.name.clone(),
     };
-    let mut with = joined(traffic.partners.iter().take(NAMED).map(partner));
+    let mut partner_list = joined(
+        traffic
+            .partners
+            .iter()
+            .take(MAX_LISTED_PARTNERS)
+            .map(partner),
+    );
     let others = traffic
         .partners
         .len()
-        .saturating_sub(NAMED)
+        .saturating_sub(MAX_LISTED_PARTNERS)
         .saturating_add(traffic.other_partners);
     if others > 0 {
-        with += &format!(" +{others}");
+        partner_list += &format!(" +{others}");
     }
     [
         traffic.name.clone(),
         (*node).to_owned(),
         human::rate(traffic.per_second.sent_bytes),
         human::rate(traffic.per_second.received_bytes),
-        joined(traffic.encryption.iter().map(|way| way.name())),
+        joined(
+            traffic
+                .encryption
+                .iter()
+                .map(|encryption| encryption.name()),
+        ),
         format!("{}/s", traffic.per_second.retransmits),
-        with,
+        partner_list,
         traffic.network.clone(),
     ]
 }

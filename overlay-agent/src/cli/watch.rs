@@ -10,7 +10,7 @@ use overlay_core::dataplane::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{CliError, Outcome, apply, report, stop::Stop};
+use super::{CliError, Outcome, apply, report, stop::StopSignal};
 use crate::{
     kernel::{host::Directories, monitor::Monitor},
     reconciler::checks::{CheckError, DriftEvent, Reconciler, next_look},
@@ -41,7 +41,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     let mut next_scan_at = Instant::now() + next_look(Duration::ZERO);
     let at = tokio::time::Instant::from_std;
     // Between steps it has been seen already.
-    while !watch.stop.requested() {
+    while !watch.stop.is_requested() {
         tokio::select! {
             // The timers before the monitor: a flood of messages does not delay the check.
             biased;
@@ -78,7 +78,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
 struct DataPlaneWatcher {
     directories: Directories,
     file: PathBuf,
-    stop: Stop,
+    stop: StopSignal,
     reconciler: Reconciler,
     /// To be settled once a check has come to its end.
     unsettled: bool,
@@ -88,7 +88,7 @@ impl DataPlaneWatcher {
     fn start(directories: Directories, path: PathBuf) -> Result<Self, CliError> {
         let desired = apply::read(&path)?;
         let (mut host, previous_settings) = apply::open(&directories, &desired)?;
-        let stop = Stop::watch()?;
+        let stop = StopSignal::watch()?;
         host.take_over()?;
         Record::new(&desired, &previous_settings).write(&directories.run)?;
         Ok(Self {
@@ -132,7 +132,7 @@ impl DataPlaneWatcher {
                 scheduler,
                 start,
                 pending(),
-                || stop.requested(),
+                || stop.is_requested(),
                 |_| false,
                 &mut |drift: DriftEvent| drift.log(),
             )

@@ -172,12 +172,12 @@ pub async fn run(
     let Capture {
         written, dropped, ..
     } = capture;
-    context.terminal.note(format!(
+    context.terminal.eprint_line(format!(
         "overlay: captured {} in network {name}, of which the data plane dropped {dropped}",
         human::count_u64(written, "packet", "packets")
     ))?;
     if taps.missed > 0 {
-        context.terminal.note(format!(
+        context.terminal.eprint_line(format!(
             "overlay: the capture is missing {} that arrived too fast: use a smaller --snaplen, \
              or capture fewer endpoints",
             human::count_u64(taps.missed, "packet", "packets")

@@ -258,7 +258,7 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
 pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome, CliError> {
     let request = request(arguments)?;
     let network = context.client.create_network(&request).await?;
-    context.terminal.line(network.name)?;
+    context.terminal.print_line(network.name)?;
     Ok(Outcome::Success)
 }
 

@@ -153,7 +153,7 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
             } = arguments;
             let update = NetworkUpdate { description };
             context.client.update_network(&network, &update).await?;
-            context.terminal.line(&network)?;
+            context.terminal.print_line(&network)?;
             Ok(Outcome::Success)
         }
         NetworkCommand::Rm(arguments) => rm(context, &arguments).await,
@@ -280,7 +280,7 @@ fn pretty(detail: &NetworkDetail, now: Time) -> String {
             ]
         })
         .collect();
-    text += &table::columns(["ENDPOINT", "NODE", "ADDRESSES", "MAC"], &rows);
+    text += &table::render_columns(["ENDPOINT", "NODE", "ADDRESSES", "MAC"], &rows);
     text
 }
 
@@ -291,7 +291,7 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
     )?;
     for network in &arguments.networks {
         match context.client.remove_network(network).await {
-            Ok(_) => context.terminal.line(network)?,
+            Ok(_) => context.terminal.print_line(network)?,
             Err(error) if arguments.force && error.code() == Some(Code::NotFound) => {}
             Err(error) => return Err(error.into()),
         }
@@ -375,9 +375,9 @@ async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outc
     )?;
     let pruned = context.client.prune_networks(&request).await?;
     if !pruned.networks.is_empty() {
-        context.terminal.line("Deleted Networks:")?;
+        context.terminal.print_line("Deleted Networks:")?;
         for network in &pruned.networks {
-            context.terminal.line(network)?;
+            context.terminal.print_line(network)?;
         }
     }
     Ok(Outcome::Success)

@@ -46,8 +46,8 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     let mut interrupts = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     context
         .terminal
-        .line(format_args!("http://{address}/{}/", site.secret()))?;
-    context.terminal.note(format!(
+        .print_line(format_args!("http://{address}/{}/", site.secret()))?;
+    context.terminal.eprint_line(format!(
         "overlay: anyone who has this URL can view the cluster until you press Ctrl-C. To open \
          it from another machine, run `ssh -N -L {port}:{address} THIS-HOST` there and use the \
          same URL"
