@@ -64,10 +64,10 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
             };
             // Its refusals need no agent.
             request.clone().into_request().map_err(CliError::input)?;
-            let kept = context.client.reserve(&request).await?;
+            let reservation = context.client.reserve(&request).await?;
             context.terminal.print(match arguments.format {
-                Format::Json => json(&kept)?,
-                Format::Table => format!("{}\n", kept.address),
+                Format::Json => json(&reservation)?,
+                Format::Table => format!("{}\n", reservation.address),
             })?;
             Ok(Outcome::Success)
         }
@@ -85,14 +85,14 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
 
 async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::ADDRESSES)?;
-    let mut kept = context.client.reservations().await?;
-    kept.retain(|it| {
+    let mut reservations = context.client.reservations().await?;
+    reservations.retain(|it| {
         filters.takes("network", |network| it.network == network)
             && filters.takes("owner", |part| it.owner.contains(part))
     });
     listing.print(
         context,
-        &kept,
+        &reservations,
         |it| it.address.to_string(),
         ["ADDRESS", "NETWORK", "ENDPOINT", "OWNER"],
         |it| {

@@ -18,7 +18,7 @@ use crate::{
     text_file::{self, FileSpec},
 };
 
-const DATA_PLANE: FileSpec = FileSpec {
+const DATA_PLANE_FILE: FileSpec = FileSpec {
     name: "data-plane file",
     max_bytes: 1 << 28,
 };
@@ -37,14 +37,14 @@ pub struct Arguments {
 }
 
 pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
-    let desired = read(&arguments.file)?;
-    let (mut host, before) = open(&directories, &desired)?;
+    let desired = read_desired(&arguments.file)?;
+    let (mut host, previous_settings) = open_host(&directories, &desired)?;
     if arguments.dry_run {
         return dry_run(&mut host, &desired).await;
     }
     let stop = StopSignal::watch()?;
     host.take_over()?;
-    Record::new(&desired, &before).write(&directories.run)?;
+    Record::new(&desired, &previous_settings).write(&directories.run)?;
     let mut known = None;
     let stopped = || stop.is_requested();
     let applied =
@@ -65,19 +65,19 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
 
 /// The host to look at, which also knows the objects of the data plane that was applied last, and the settings by
 /// which it does.
-pub(super) fn open(
+pub(super) fn open_host(
     directories: &Directories,
     desired: &DataPlane,
 ) -> Result<(Host, Vec<DataPlaneSettings>), CliError> {
     let last = LastDesired::read(&directories.run)?;
-    let before = last.as_ref().map(LastDesired::settings).unwrap_or_default();
-    let host = Host::open(directories.clone(), &desired.settings, &before)?;
-    Ok((host, before))
+    let previous_settings = last.as_ref().map(LastDesired::settings).unwrap_or_default();
+    let host = Host::open(directories.clone(), &desired.settings, &previous_settings)?;
+    Ok((host, previous_settings))
 }
 
 /// The valid data plane of the file, with the keys that the file names.
-pub(super) fn read(path: &Path) -> Result<DataPlane, CliError> {
-    let text = text_file::read(path, DATA_PLANE).map_err(CliError::input)?;
+pub(super) fn read_desired(path: &Path) -> Result<DataPlane, CliError> {
+    let text = text_file::read(path, DATA_PLANE_FILE).map_err(CliError::input)?;
     let file = File::parse(&text, Format::detect(path, &text))
         .with_context(|| format!("{}", path.display()))
         .map_err(CliError::Input)?;
@@ -100,10 +100,10 @@ pub(super) fn read(path: &Path) -> Result<DataPlane, CliError> {
 }
 
 async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, CliError> {
-    let facts = host.underlay_state(desired).await?;
+    let host_state = host.underlay_state(desired).await?;
     let observed = host.observe().await?;
     let used = host.used_keys()?;
-    let plan = reconcile::plan(desired, &facts, &observed, &used).map_err(|errors| {
+    let plan = reconcile::plan(desired, &host_state, &observed, &used).map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
         CliError::Input(anyhow!("{}", lines.join("\n")))
     })?;
@@ -115,6 +115,6 @@ async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, CliErr
         human::count(plan.steps.len(), "change", "changes")
     );
     report::problems(&plan.problems);
-    let open = plan.problems.iter().all(|problem| !problem.closes);
-    Ok(Outcome::good_if(open))
+    let all_open = plan.problems.iter().all(|problem| !problem.closes);
+    Ok(Outcome::good_if(all_open))
 }

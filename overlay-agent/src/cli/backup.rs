@@ -19,7 +19,7 @@ use super::{
 use crate::api::{cluster::RestoreRequest, secret::Blob};
 
 /// Bytes of a backup at the most: what the agent takes, without its base64.
-const MAX: u64 = 70 * 1024 * 1024;
+const MAX_BACKUP_BYTES: u64 = 70 * 1024 * 1024;
 
 #[derive(Debug, clap::Args)]
 pub struct BackupArguments {
@@ -65,7 +65,7 @@ pub struct RestoreArguments {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Ca {
+pub enum CaCommand {
     /// Rotate the root certificate of the cluster
     ///
     /// Nodes receive new certificates. They trust both root certificates until the old one expires.
@@ -78,10 +78,10 @@ pub async fn backup(
 ) -> Result<Outcome, CliError> {
     let out = NewFile::create(&arguments.out)?;
     let key_out = NewFile::create(&arguments.key_out)?;
-    let made = context.client.backup().await?;
+    let created = context.client.backup().await?;
     // The key first: a backup without one is worth nothing.
-    key_out.finish(format!("{}\n", made.key.expose()).as_bytes())?;
-    out.finish(&made.backup.0)?;
+    key_out.finish(format!("{}\n", created.key.expose()).as_bytes())?;
+    out.finish(&created.backup.0)?;
     context.terminal.print_line(format!(
         "{}: encrypted backup of the cluster state\n{}: backup key; store it separately from the \
          backup",
@@ -96,9 +96,9 @@ pub async fn restore(
     arguments: RestoreArguments,
 ) -> Result<Outcome, CliError> {
     values::validate_node_addresses(&arguments.advertise, arguments.listen)?;
-    let given = match (&arguments.file, &arguments.key_file) {
+    let from_files = match (&arguments.file, &arguments.key_file) {
         (Some(file), Some(key_file)) => {
-            let backup = read(file)?;
+            let backup = read_backup(file)?;
             let key = secret_file::read(key_file, "Backup key", &mut context.terminal)?;
             Some((Blob(backup), key.into()))
         }
@@ -110,11 +110,11 @@ pub async fn restore(
          that are still running first. Nodes that were evicted after the backup was taken must \
          be evicted again.",
     )?;
-    let (backup, key) = match given {
-        Some(given) => given,
+    let (backup, key) = match from_files {
+        Some(from_files) => from_files,
         None => {
-            let made = context.client.backup().await?;
-            (made.backup, made.key)
+            let created = context.client.backup().await?;
+            (created.backup, created.key)
         }
     };
     let restored = context
@@ -146,13 +146,13 @@ pub async fn restore(
     Ok(Outcome::Success)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, CliError> {
+fn read_backup(path: &Path) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
-        .and_then(|file| file.take(MAX + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(MAX_BACKUP_BYTES + 1).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read the backup {}", path.display()))
         .map_err(CliError::Input)?;
-    if bytes.len() as u64 > MAX {
+    if bytes.len() as u64 > MAX_BACKUP_BYTES {
         return Err(CliError::Input(anyhow!(
             "{} is too large to be a backup: check the file name",
             path.display()
@@ -161,9 +161,9 @@ fn read(path: &Path) -> Result<Vec<u8>, CliError> {
     Ok(bytes)
 }
 
-pub async fn ca(context: &mut Context, ca: &Ca) -> Result<Outcome, CliError> {
+pub async fn ca(context: &mut Context, ca: &CaCommand) -> Result<Outcome, CliError> {
     match ca {
-        Ca::Rotate => {
+        CaCommand::Rotate => {
             let rotation = context.client.rotate_ca().await?;
             let until = rotation.old_until.map_or(String::new(), |until| {
                 format!("\nThe old root certificate is trusted until {until}.")

@@ -13,10 +13,10 @@ pub struct Arguments {
     yes: bool,
 }
 
-pub const YES: Arguments = Arguments { yes: true };
+pub const ASSUME_YES: Arguments = Arguments { yes: true };
 
 pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
-    if !arguments.yes && !confirmed()? {
+    if !arguments.yes && !prompt_confirmation()? {
         return Err(CliError::Input(anyhow!(
             "confirmation required: pass --yes to remove the data plane and stop all overlay \
              traffic on this host"
@@ -27,7 +27,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
     Ok(report::print(&report, true))
 }
 
-fn confirmed() -> std::io::Result<bool> {
+fn prompt_confirmation() -> std::io::Result<bool> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }

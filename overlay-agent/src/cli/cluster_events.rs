@@ -12,8 +12,8 @@ use crate::api::{
 };
 
 /// How long an agent may be away, and between two looks for the next.
-const AWAY: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(200);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -45,10 +45,10 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             follow: arguments.follow,
             after: arguments.after,
         };
-        let mut agent = process(&context.client).await?;
+        let mut pid = agent_pid(&context.client).await?;
         let mut events = context.client.events(query).await?;
         loop {
-            let ended = print(
+            let result = print_events(
                 context,
                 arguments.format,
                 &filters,
@@ -57,20 +57,20 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             )
             .await;
             if !arguments.follow {
-                return ended;
+                return result;
             }
-            match ended {
-                Err(error) if !is_end(&error) => return Err(error),
+            match result {
+                Err(error) if !is_disconnect(&error) => return Err(error),
                 Ok(()) | Err(_) => {}
             }
             context
                 .terminal
                 .eprint_line("overlay: the agent has stopped; waiting for it to restart")?;
-            (agent, events) = next_agent(&context.client, agent, &mut query).await?;
+            (pid, events) = reconnect(&context.client, pid, &mut query).await?;
         }
     };
     tokio::select! {
-        ended = read => ended.map(|()| Outcome::Success),
+        result = read => result.map(|()| Outcome::Success),
         interrupted = tokio::signal::ctrl_c() => {
             interrupted?;
             Ok(Outcome::Success)
@@ -79,43 +79,45 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
 }
 
 /// Whether the connection broke because the agent is gone.
-fn is_end(error: &CliError) -> bool {
-    let CliError::Host(error) = error else {
+fn is_disconnect(error: &CliError) -> bool {
+    let CliError::Runtime(error) = error else {
         return false;
     };
     matches!(error.downcast_ref(), Some(ClientError::Broken(_)))
 }
 
-async fn process(client: &ApiClient) -> Result<u32, ClientError> {
+async fn agent_pid(client: &ApiClient) -> Result<u32, ClientError> {
     Ok(client.version().await?.pid)
 }
 
 /// Waits for an agent that tells events. Another one than `before` counts them anew.
-async fn next_agent(
+async fn reconnect(
     client: &ApiClient,
-    before: u32,
+    previous_pid: u32,
     query: &mut EventQuery,
 ) -> Result<(u32, Events), ClientError> {
     let since = Instant::now();
     loop {
-        sleep(LOOK).await;
+        sleep(RECONNECT_INTERVAL).await;
         let found = async {
-            let agent = process(client).await?;
-            if agent != before {
+            let pid = agent_pid(client).await?;
+            if pid != previous_pid {
                 query.after = None;
             }
-            Ok::<_, ClientError>((agent, client.events(*query).await?))
+            Ok::<_, ClientError>((pid, client.events(*query).await?))
         };
         match found.await {
             // Who has left the cluster does not come back.
-            Err(error) if since.elapsed() < AWAY && error.code() != Some(Code::NotMember) => {}
+            Err(error)
+                if since.elapsed() < RECONNECT_TIMEOUT && error.code() != Some(Code::NotMember) => {
+            }
             found => return found,
         }
     }
 }
 
 /// Prints events until there are no more; `last` is the sequence number of the one before.
-async fn print(
+async fn print_events(
     context: &mut Context,
     format: Format,
     filters: &Filters,
@@ -135,10 +137,10 @@ async fn print(
         }
         first = false;
         *last = Some(event.sequence);
-        if is_wanted(filters, &event) {
+        if matches_filters(filters, &event) {
             let text = match format {
                 Format::Json => serde_json::to_string(&event)?,
-                Format::Table => line(&event),
+                Format::Table => format_event(&event),
             };
             context.terminal.print_line(visible::escape_line(&text))?;
         }
@@ -146,7 +148,7 @@ async fn print(
     Ok(())
 }
 
-fn is_wanted(filters: &Filters, event: &Event) -> bool {
+fn matches_filters(filters: &Filters, event: &Event) -> bool {
     let has = |key: &str, value: &str| event.attributes.get(key).is_some_and(|is| is == value);
     let is_about = |kind: Kind, name: &str| event.kind == kind && event.name == name;
     filter_keys::EVENTS.keys.iter().all(|key| {
@@ -167,7 +169,7 @@ fn is_wanted(filters: &Filters, event: &Event) -> bool {
 }
 
 /// As `docker events` prints it.
-fn line(event: &Event) -> String {
+fn format_event(event: &Event) -> String {
     let mut text = format!(
         "{} {} {} {}",
         event.time,
@@ -176,8 +178,8 @@ fn line(event: &Event) -> String {
         event.name
     );
     for (number, (key, value)) in event.attributes.iter().enumerate() {
-        let before = if number == 0 { " (" } else { ", " };
-        let _ = write!(text, "{before}{key}={value}");
+        let separator = if number == 0 { " (" } else { ", " };
+        let _ = write!(text, "{separator}{key}={value}");
     }
     if !event.attributes.is_empty() {
         text.push(')');
@@ -219,7 +221,7 @@ mod tests {
             let event: Event = serde_json::from_value(event).unwrap();
             let filters = Filters::new(vec![(key.to_owned(), "x".to_owned())]);
             let filters = filters.resolve(filter_keys::EVENTS).unwrap();
-            assert_eq!(is_wanted(&filters, &event), expected, "{key} {kind}");
+            assert_eq!(matches_filters(&filters, &event), expected, "{key} {kind}");
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Hosts that are named before a problem that they all have.
-const NAMED: usize = 3;
+const MAX_LISTED_HOSTS: usize = 3;
 
 pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliError> {
     let client = context.client.within(status::PATIENCE);
@@ -24,7 +24,7 @@ pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliEr
         Format::Json => json(&overview)?,
         Format::Table => render(&overview),
     })?;
-    let is_good = |host: &Host| {
+    let is_healthy = |host: &Host| {
         host.report.as_ref().is_some_and(|report| {
             report.state == State::Member
                 && report.problems.is_empty()
@@ -32,14 +32,14 @@ pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliEr
                 && report.open == report.peers
         })
     };
-    Ok(Outcome::good_if(overview.hosts.iter().all(is_good)))
+    Ok(Outcome::good_if(overview.hosts.iter().all(is_healthy)))
 }
 
 fn render(overview: &Overview) -> String {
     let hosts = &overview.hosts;
-    let mut text = summary(overview) + "\n";
-    let rows: Vec<_> = hosts.iter().map(|host| row(host, overview)).collect();
-    let head = [
+    let mut text = render_summary(overview) + "\n";
+    let rows: Vec<_> = hosts.iter().map(|host| host_row(host, overview)).collect();
+    let headers = [
         "HOST",
         "ROLE",
         "VERSION",
@@ -53,44 +53,44 @@ fn render(overview: &Overview) -> String {
         "SOFTIRQ",
         "QUEUE DROPS",
     ];
-    text += &table::render_columns(head, &rows);
-    text + &status::problems(&problems(hosts))
+    text += &table::render_columns(headers, &rows);
+    text + &status::problems(&group_problems(hosts))
 }
 
 /// The lines that say most.
-pub fn summary(overview: &Overview) -> String {
+pub fn render_summary(overview: &Overview) -> String {
     format!(
         "Hosts:       {}\nEncryption:  {}\nEpoch:       {}\nBottleneck:  {}\n",
-        answering(&overview.hosts),
-        encryption(overview),
+        describe_responding_hosts(&overview.hosts),
+        describe_encryption(overview),
         status::epoch(&overview.epoch, overview.time),
-        bottleneck(overview),
+        describe_bottleneck(overview),
     )
 }
 
-fn answering(hosts: &[Host]) -> String {
-    let (silent, old): (Vec<_>, Vec<_>) = hosts
+fn describe_responding_hosts(hosts: &[Host]) -> String {
+    let (unresponsive, old): (Vec<_>, Vec<_>) = hosts
         .iter()
         .filter(|host| host.report.is_none())
         .partition(|host| host.is_silent());
     let mut text = format!(
         "{} of {} responding",
-        hosts.len() - silent.len() - old.len(),
+        hosts.len() - unresponsive.len() - old.len(),
         hosts.len()
     );
-    for (hosts, said) in [
-        (silent, "NO RESPONSE from"),
+    for (hosts, label) in [
+        (unresponsive, "NO RESPONSE from"),
         (old, "release too old to report status:"),
     ] {
         let names: Vec<_> = hosts.iter().map(|host| host.name.as_str()).collect();
         if !names.is_empty() {
-            text += &format!("; {said} {}", names.join(", "));
+            text += &format!("; {label} {}", names.join(", "));
         }
     }
     text
 }
 
-fn encryption(overview: &Overview) -> String {
+fn describe_encryption(overview: &Overview) -> String {
     let NetworkNames { plain, egress, .. } = &overview.networks;
     let reports = || {
         overview
@@ -116,7 +116,7 @@ fn encryption(overview: &Overview) -> String {
     text
 }
 
-fn bottleneck(overview: &Overview) -> String {
+fn describe_bottleneck(overview: &Overview) -> String {
     let mut hosts = overview.hosts.iter();
     let host = hosts.find(|host| Some(&host.name) == overview.bottleneck.as_ref());
     let limit = host.and_then(|host| Some((host, host.report.as_ref()?.load.limit.as_ref()?)));
@@ -129,7 +129,7 @@ fn bottleneck(overview: &Overview) -> String {
     }
 }
 
-fn row(host: &Host, overview: &Overview) -> [String; 12] {
+fn host_row(host: &Host, overview: &Overview) -> [String; 12] {
     let report = host.report.as_ref();
     let state = match (report.map(|report| report.state), host.last_seen) {
         (Some(State::Member), _) if host.availability == Availability::Drain => "drained".into(),
@@ -139,11 +139,11 @@ fn row(host: &Host, overview: &Overview) -> [String; 12] {
         (None, _) if !host.is_silent() => "old release".into(),
         (None, Some(seen)) => {
             let age = seen.age(overview.time).max(Duration::from_secs(1));
-            format!("no response for {}", human::about(age))
+            format!("no response for {}", human::duration_lowercase(age))
         }
         (None, None) => "no response".into(),
     };
-    let [sent, received, link, soft_interrupts, drops] = load(host);
+    let [sent, received, link, soft_interrupts, drops] = load_cells(host);
     let open = report.filter(|report| report.peers > 0);
     [
         host.name.clone(),
@@ -162,7 +162,7 @@ fn row(host: &Host, overview: &Overview) -> [String; 12] {
 }
 
 /// Sent, received, the share of the link, soft interrupts, drops of queues.
-pub fn load(host: &Host) -> [String; 5] {
+pub fn load_cells(host: &Host) -> [String; 5] {
     let load = host.report.as_ref().map(|report| &report.load);
     let device = load.and_then(|load| load.device.as_ref());
     let link = device.and_then(|device| {
@@ -180,7 +180,7 @@ pub fn load(host: &Host) -> [String; 5] {
 }
 
 /// Each once, with the hosts that have it.
-fn problems(hosts: &[Host]) -> Vec<Problem> {
+fn group_problems(hosts: &[Host]) -> Vec<Problem> {
     let mut found: Vec<(&Problem, Vec<&str>)> = Vec::new();
     for host in hosts {
         let report = host.report.iter();
@@ -191,16 +191,16 @@ fn problems(hosts: &[Host]) -> Vec<Problem> {
             }
         }
     }
-    let told = found.into_iter().map(|(problem, names)| {
-        let who = name_list::abbreviate(&names, NAMED);
+    let grouped = found.into_iter().map(|(problem, names)| {
+        let host_list = name_list::abbreviate(&names, MAX_LISTED_HOSTS);
         Problem {
             severity: problem.severity,
             code: problem.code.clone(),
             subjects: problem.subjects.clone(),
-            message: format!("on {who}: {}", visible::escape_line(&problem.message)),
+            message: format!("on {host_list}: {}", visible::escape_line(&problem.message)),
             remedy: visible::escape_line(&problem.remedy).into_owned(),
         }
     });
-    let silences = hosts.iter().filter_map(|host| host.silence.clone());
-    silences.chain(told).collect()
+    let query_problems = hosts.iter().filter_map(|host| host.silence.clone());
+    query_problems.chain(grouped).collect()
 }

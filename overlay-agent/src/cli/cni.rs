@@ -15,10 +15,10 @@ use super::{CliError, Context, Outcome};
 use crate::{api::SOCKET_NAME, plugin, state::DEFAULT_RUN_DIR};
 
 /// Where runtimes look for plugins: by CNI's convention, as Debian builds them, and netavark.
-const PLUGINS: [&str; 3] = ["opt/cni/bin/ovl", "usr/lib/cni/ovl", "usr/lib/netavark/ovl"];
+const PLUGIN_PATHS: [&str; 3] = ["opt/cni/bin/ovl", "usr/lib/cni/ovl", "usr/lib/netavark/ovl"];
 /// What the package installs for the network `ovl`.
-const LIST: &str = include_str!("../../../docs/cni/99-ovl.conflist");
-const PODMAN_NETWORK: &str = include_str!("../../../docs/cni/ovl.json");
+const CONFLIST_TEMPLATE: &str = include_str!("../../../docs/cni/99-ovl.conflist");
+const PODMAN_NETWORK_TEMPLATE: &str = include_str!("../../../docs/cni/ovl.json");
 
 #[derive(Debug, Subcommand)]
 pub enum CniCommand {
@@ -51,15 +51,15 @@ pub fn run(
     } = arguments;
     let network = NetworkName::new(network).map_err(CliError::input)?;
     let program = plugin::read_binary()?;
-    let mut files: Vec<_> = PLUGINS
+    let mut files: Vec<_> = PLUGIN_PATHS
         .iter()
-        .map(|at| (root.join(at), program.clone(), 0o755))
+        .map(|path| (root.join(path), program.clone(), 0o755))
         .collect();
-    for (at, wanted) in configurations(&network, &std::path::absolute(socket)?)? {
-        let at = root.join(at);
-        let text = match fs::read(&at) {
+    for (path, desired) in build_configs(&network, &std::path::absolute(socket)?)? {
+        let path = root.join(path);
+        let text = match fs::read(&path) {
             Ok(text)
-                if serde_json::from_slice::<Value>(&text).is_ok_and(|found| found == wanted) =>
+                if serde_json::from_slice::<Value>(&text).is_ok_and(|found| found == desired) =>
             {
                 text
             }
@@ -67,31 +67,31 @@ pub fn run(
                 return Err(anyhow!(
                     "{} already exists with different content: keep it, or overwrite it with \
                      `--force`",
-                    at.display()
+                    path.display()
                 )
                 .into());
             }
-            _ => format!("{wanted:#}\n").into_bytes(),
+            _ => format!("{desired:#}\n").into_bytes(),
         };
-        files.push((at, text, 0o644));
+        files.push((path, text, 0o644));
     }
-    for (at, content, mode) in files {
-        plugin::write_atomically(&at, &content, mode).map_err(|error| {
+    for (path, content, mode) in files {
+        plugin::write_atomically(&path, &content, mode).map_err(|error| {
             let remedy = if error.kind() == io::ErrorKind::PermissionDenied {
                 ": run the command as root"
             } else {
                 ""
             };
-            anyhow!("cannot write {}: {error}{remedy}", at.display())
+            anyhow!("cannot write {}: {error}{remedy}", path.display())
         })?;
-        context.terminal.print_line(at.display().to_string())?;
+        context.terminal.print_line(path.display().to_string())?;
     }
     Ok(Outcome::Success)
 }
 
-fn configurations(network: &NetworkName, socket: &Path) -> anyhow::Result<[(String, Value); 2]> {
-    let mut list: Value = serde_json::from_str(LIST)?;
-    let mut podman: Value = serde_json::from_str(PODMAN_NETWORK)?;
+fn build_configs(network: &NetworkName, socket: &Path) -> anyhow::Result<[(String, Value); 2]> {
+    let mut list: Value = serde_json::from_str(CONFLIST_TEMPLATE)?;
+    let mut podman: Value = serde_json::from_str(PODMAN_NETWORK_TEMPLATE)?;
     list["name"] = json!(network);
     podman["name"] = json!(network);
     let id = Sha256::digest(network.as_str())

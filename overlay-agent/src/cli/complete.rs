@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// Nobody waits longer for a completion.
-const PATIENCE: Duration = Duration::from_secs(1);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sees to the arguments of all commands.
-pub fn add(command: Command) -> Command {
+pub fn add_completers(command: Command) -> Command {
     let command = command.mut_args(|argument| {
         if !argument.is_positional() {
             return argument;
@@ -26,38 +26,38 @@ pub fn add(command: Command) -> Command {
         match argument.get_id().as_str() {
             "network" | "networks" => argument
                 .value_parser(name())
-                .add(ArgValueCompleter::new(networks)),
+                .add(ArgValueCompleter::new(complete_networks)),
             "node" | "nodes" => argument
                 .value_parser(name())
-                .add(ArgValueCompleter::new(nodes)),
+                .add(ArgValueCompleter::new(complete_nodes)),
             "service" | "services" => argument
                 .value_parser(name())
-                .add(ArgValueCompleter::new(services)),
+                .add(ArgValueCompleter::new(complete_services)),
             "endpoint" | "endpoints" => argument.value_parser(name()),
             _ => argument,
         }
     });
-    command.mut_subcommands(add)
+    command.mut_subcommands(add_completers)
 }
 
-fn networks(begun: &OsStr) -> Vec<CompletionCandidate> {
+fn complete_networks(prefix: &OsStr) -> Vec<CompletionCandidate> {
     let names = async |client: ApiClient| {
         let networks = client.networks().await?;
         let networks = networks.into_iter();
         Ok(networks.map(|network| network.name.to_string()).collect())
     };
-    ask(begun, names)
+    query_candidates(prefix, names)
 }
 
-fn services(begun: &OsStr) -> Vec<CompletionCandidate> {
+fn complete_services(prefix: &OsStr) -> Vec<CompletionCandidate> {
     let names = async |client: ApiClient| {
         let services = client.services().await?.into_iter();
         Ok(services.map(|service| service.name).collect())
     };
-    ask(begun, names)
+    query_candidates(prefix, names)
 }
 
-fn nodes(begun: &OsStr) -> Vec<CompletionCandidate> {
+fn complete_nodes(prefix: &OsStr) -> Vec<CompletionCandidate> {
     let names = async |client: ApiClient| {
         let nodes = client.nodes().await?;
         Ok(nodes
@@ -65,27 +65,30 @@ fn nodes(begun: &OsStr) -> Vec<CompletionCandidate> {
             .map(|node| node.name.to_string())
             .collect())
     };
-    ask(begun, names)
+    query_candidates(prefix, names)
 }
 
 /// The names that begin so. Without an agent there are none.
-fn ask<F>(begun: &OsStr, names: impl FnOnce(ApiClient) -> F) -> Vec<CompletionCandidate>
+fn query_candidates<F>(
+    prefix: &OsStr,
+    names: impl FnOnce(ApiClient) -> F,
+) -> Vec<CompletionCandidate>
 where
     F: Future<Output = Result<Vec<String>, ClientError>>,
 {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let (Ok(runtime), Some(begun)) = (runtime, begun.to_str()) else {
+    let (Ok(runtime), Some(prefix)) = (runtime, prefix.to_str()) else {
         return Vec::new();
     };
-    let given = |variable| std::env::var_os(variable).map(PathBuf::from);
-    let run = given("OVERLAY_RUN_DIR").unwrap_or_else(|| DEFAULT_RUN_DIR.into());
-    let socket = given("OVERLAY_SOCKET").unwrap_or_else(|| run.join(SOCKET_NAME));
-    let names = runtime.block_on(names(ApiClient::new(socket).within(PATIENCE)));
+    let env_path = |variable| std::env::var_os(variable).map(PathBuf::from);
+    let run = env_path("OVERLAY_RUN_DIR").unwrap_or_else(|| DEFAULT_RUN_DIR.into());
+    let socket = env_path("OVERLAY_SOCKET").unwrap_or_else(|| run.join(SOCKET_NAME));
+    let names = runtime.block_on(names(ApiClient::new(socket).within(COMPLETION_TIMEOUT)));
     let names = names.unwrap_or_default().into_iter();
     names
-        .filter(|name| name.starts_with(begun))
+        .filter(|name| name.starts_with(prefix))
         .map(CompletionCandidate::new)
         .collect()
 }

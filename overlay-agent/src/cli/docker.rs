@@ -21,11 +21,11 @@ use crate::{
 };
 
 /// Where the plugin sees the directory of the agent's socket.
-const AGENT: &str = "/agent";
+const AGENT_MOUNT_DIR: &str = "/agent";
 /// Where the engine looks for the plugin's socket, in the plugin.
-const SOCKETS: &str = "/run/docker/plugins";
+const PLUGIN_SOCKET_DIR: &str = "/run/docker/plugins";
 /// The plugin's program, in the plugin.
-const PROGRAM: &str = "/overlay";
+const PLUGIN_BINARY: &str = "/overlay";
 
 #[derive(Debug, Subcommand)]
 pub enum DockerCommand {
@@ -34,16 +34,16 @@ pub enum DockerCommand {
     /// Creates the managed plugin `ovl` from this binary and enables it. Run this command on every
     /// host of the swarm, then create a network with `docker network create --driver ovl:latest
     /// --scope swarm`.
-    EnableSwarm(EngineArguments),
+    EnableSwarm(DockerSocketArguments),
     /// Remove the plugin that `enable-swarm` created
-    DisableSwarm(EngineArguments),
+    DisableSwarm(DockerSocketArguments),
     /// Forward requests from the Docker daemon to the agent (run by the managed plugin)
     #[command(hide = true)]
     Relay,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct EngineArguments {
+pub struct DockerSocketArguments {
     /// Socket of the Docker daemon
     #[arg(long, value_name = "FILE", default_value_os_t = config::Docker::default().engine.to_path_buf())]
     engine: PathBuf,
@@ -55,46 +55,46 @@ pub async fn run(
     command: DockerCommand,
 ) -> Result<Outcome, CliError> {
     match command {
-        DockerCommand::EnableSwarm(EngineArguments { engine }) => {
+        DockerCommand::EnableSwarm(DockerSocketArguments { engine: docker }) => {
             let socket = directories.run.join(SWARM_SOCKET);
             let sockets = socket.parent().unwrap_or(Path::new("/"));
             if !socket.exists() {
-                return Err(CliError::Host(anyhow!(
+                return Err(CliError::Runtime(anyhow!(
                     "the agent's Docker Swarm socket was not found in {}: make sure that Docker \
                      is running on this host, and start the agent with `docker.enabled` set in \
                      its configuration",
                     sockets.display()
                 )));
             }
-            let engine = Engine::new(engine);
-            let files = plugin(sockets).map_err(CliError::Host)?;
-            match engine.create_plugin(DRIVER, files).await {
+            let docker = Engine::new(docker);
+            let files = build_plugin_archive(sockets).map_err(CliError::Runtime)?;
+            match docker.create_plugin(DRIVER, files).await {
                 Err(error) if error.is_there_already() => {}
-                made => made.map_err(host)?,
+                result => result.map_err(runtime_error)?,
             }
-            if let Err(error) = engine.enable_plugin(DRIVER).await {
+            if let Err(error) = docker.enable_plugin(DRIVER).await {
                 // It would stand in the way of the next attempt.
-                let _removed = engine.remove_plugin(DRIVER).await;
-                return Err(host(error));
+                let _removed = docker.remove_plugin(DRIVER).await;
+                return Err(runtime_error(error));
             }
             context.terminal.print_line(format!("{DRIVER}:latest"))?;
         }
-        DockerCommand::DisableSwarm(EngineArguments { engine }) => {
-            let engine = Engine::new(engine);
-            engine.disable_plugin(DRIVER).await.map_err(host)?;
-            engine.remove_plugin(DRIVER).await.map_err(host)?;
+        DockerCommand::DisableSwarm(DockerSocketArguments { engine: docker }) => {
+            let docker = Engine::new(docker);
+            docker.disable_plugin(DRIVER).await.map_err(runtime_error)?;
+            docker.remove_plugin(DRIVER).await.map_err(runtime_error)?;
         }
-        DockerCommand::Relay => relay().await.map_err(CliError::Host)?,
+        DockerCommand::Relay => relay().await.map_err(CliError::Runtime)?,
     }
     Ok(Outcome::Success)
 }
 
-fn host(error: impl Into<anyhow::Error>) -> CliError {
-    CliError::Host(error.into())
+fn runtime_error(error: impl Into<anyhow::Error>) -> CliError {
+    CliError::Runtime(error.into())
 }
 
 /// The plugin as the engine takes it: a description, and a root folder with this program.
-fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
+fn build_plugin_archive(sockets: &Path) -> anyhow::Result<Vec<u8>> {
     let mut files = tar::Builder::new(Vec::new());
     let mut add = |path: &str, mode: u32, kind: tar::EntryType, content: &[u8]| {
         let mut header = tar::Header::new_gnu();
@@ -106,7 +106,7 @@ fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
     let description = json!({
         "description": "Forwards Docker network requests to overlay-agent",
         "documentation": "",
-        "entrypoint": [PROGRAM, "docker", "relay"],
+        "entrypoint": [PLUGIN_BINARY, "docker", "relay"],
         "workdir": "/",
         "interface": {"types": ["docker.networkdriver/1.0", "docker.ipamdriver/1.0"], "socket": format!("{DRIVER}.sock")},
         "network": {"type": "host"},
@@ -114,7 +114,7 @@ fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
         "env": null,
         "args": {"name": "", "description": "", "settable": null, "value": null},
         "mounts": [{
-            "name": "agent", "description": "", "type": "bind", "source": sockets, "destination": AGENT,
+            "name": "agent", "description": "", "type": "bind", "source": sockets, "destination": AGENT_MOUNT_DIR,
             "options": ["rbind"], "settable": [],
         }],
     });
@@ -125,7 +125,7 @@ fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
         tar::EntryType::Regular,
         description.as_bytes(),
     )?;
-    for folder in [AGENT, SOCKETS] {
+    for folder in [AGENT_MOUNT_DIR, PLUGIN_SOCKET_DIR] {
         add(
             &format!("rootfs{folder}/"),
             0o755,
@@ -133,15 +133,15 @@ fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
             &[],
         )?;
     }
-    let own = fs::read("/proc/self/exe").context("failed to read the `overlay` binary")?;
+    let binary = fs::read("/proc/self/exe").context("failed to read the `overlay` binary")?;
     add(
-        &format!("rootfs{PROGRAM}"),
+        &format!("rootfs{PLUGIN_BINARY}"),
         0o755,
         tar::EntryType::Regular,
-        &own,
+        &binary,
     )?;
     for library in
-        libraries().context("failed to list the shared libraries of the `overlay` binary")?
+        loaded_libraries().context("failed to list the shared libraries of the `overlay` binary")?
     {
         let content =
             fs::read(&library).with_context(|| format!("failed to read {}", library.display()))?;
@@ -171,7 +171,7 @@ fn plugin(sockets: &Path) -> anyhow::Result<Vec<u8>> {
 }
 
 /// The shared libraries that this process has loaded.
-fn libraries() -> io::Result<BTreeSet<PathBuf>> {
+fn loaded_libraries() -> io::Result<BTreeSet<PathBuf>> {
     let maps = fs::read_to_string("/proc/self/maps")?;
     let files = maps.lines().filter_map(|line| line.split_once('/'));
     Ok(files
@@ -184,22 +184,22 @@ fn libraries() -> io::Result<BTreeSet<PathBuf>> {
 }
 
 async fn relay() -> anyhow::Result<()> {
-    let path = Path::new(SOCKETS).join(format!("{DRIVER}.sock"));
+    let path = Path::new(PLUGIN_SOCKET_DIR).join(format!("{DRIVER}.sock"));
     // One of an earlier start.
     let _absent = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)
         .context("failed to listen for connections from the Docker daemon")?;
     let agent = Path::new(SWARM_SOCKET).file_name().unwrap_or_default();
     loop {
-        let (mut engine, _) = listener
+        let (mut docker, _) = listener
             .accept()
             .await
             .context("failed to accept a connection from the Docker daemon")?;
         tokio::spawn(async move {
-            match UnixStream::connect(Path::new(AGENT).join(agent)).await {
+            match UnixStream::connect(Path::new(AGENT_MOUNT_DIR).join(agent)).await {
                 Ok(mut agent) => {
                     // Either side may hang up.
-                    let _ended = tokio::io::copy_bidirectional(&mut engine, &mut agent).await;
+                    let _result = tokio::io::copy_bidirectional(&mut docker, &mut agent).await;
                 }
                 Err(error) => eprintln!("overlay: cannot connect to the agent: {error}"),
             }
@@ -212,8 +212,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_plugin_has_the_program_its_loader_and_one_socket_of_the_agent() {
-        let files = plugin(Path::new("/run/overlay/docker")).unwrap();
+    fn plugin_archive_has_binary_libc_and_one_mount() {
+        let files = build_plugin_archive(Path::new("/run/overlay/docker")).unwrap();
         let mut archive = tar::Archive::new(&files[..]);
         let mut names = BTreeSet::new();
         let mut description = String::new();

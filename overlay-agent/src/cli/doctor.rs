@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// An operator does not wait longer for an agent that hangs.
-const PATIENCE: Duration = Duration::from_secs(5);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(
     context: Context,
@@ -41,11 +41,11 @@ pub async fn run(
     };
     let mut checks = evaluate(&gather(directories, &settings, &vteps, encrypted).await);
     // Without an agent, or without a cluster, there is nobody to reach.
-    if let Ok(peers) = context.client.within(PATIENCE).peers().await {
+    if let Ok(peers) = context.client.within(AGENT_TIMEOUT).peers().await {
         checks.push(data_path(&peers));
     }
-    let engine = docker::gather(&config::Docker::default());
-    checks.extend(engine.as_ref().map(docker::evaluate));
+    let docker_state = docker::gather(&config::Docker::default());
+    checks.extend(docker_state.as_ref().map(docker::evaluate));
     // Without privileges it cannot be read; then the ports are those of the data plane, or the usual.
     let member = MembershipFiles::new(&directories.state).load();
     let ports = match member {
@@ -54,25 +54,25 @@ pub async fn run(
     };
     match arguments.format {
         Format::Json => {
-            let checks = [&checks[..], &needed(&ports)].concat();
+            let checks = [&checks[..], &port_checks(&ports)].concat();
             println!("{}", serde_json::to_string_pretty(&checks)?);
         }
         Format::Table => print!("{}{}", render(&checks), render_ports(&ports)),
     }
-    let good = checks.iter().all(|check| check.verdict != Verdict::Fail);
-    Ok(Outcome::good_if(good))
+    let passed = checks.iter().all(|check| check.verdict != Verdict::Fail);
+    Ok(Outcome::good_if(passed))
 }
 
 /// What to open, as checks: nothing on this host can tell whether it is.
-fn needed(ports: &Ports) -> Vec<Check> {
+fn port_checks(ports: &Ports) -> Vec<Check> {
     ports::needed(ports)
-        .map(|(what, purpose)| ok("open between nodes", format!("{what}: {purpose}")))
+        .map(|(port, purpose)| ok("open between nodes", format!("{port}: {purpose}")))
         .collect()
 }
 
 fn render_ports(ports: &Ports) -> String {
     let rows: Vec<[String; 2]> = ports::needed(ports)
-        .map(|(what, purpose)| [what, purpose.into()])
+        .map(|(port, purpose)| [port, purpose.into()])
         .collect();
     table::render_titled(
         "Firewalls must allow this traffic between all nodes, in both directions",

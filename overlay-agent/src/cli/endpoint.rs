@@ -34,7 +34,7 @@ pub enum EndpointCommand {
 
 #[derive(Debug, clap::Args)]
 #[group(id = "place", required = true, multiple = false)]
-struct Place {
+struct AttachTarget {
     /// Name of a network namespace in /run/netns, as created by `ip netns`
     #[arg(long, value_name = "NAME")]
     netns: Option<String>,
@@ -55,7 +55,7 @@ pub struct AttachArguments {
     /// Network to attach to
     network: String,
     #[command(flatten)]
-    place: Place,
+    place: AttachTarget,
     #[command(flatten)]
     options: AttachOptions,
     /// Attach on behalf of a container orchestrator. Required for networks created with
@@ -86,7 +86,7 @@ pub struct AttachOptions {
     labels: Vec<(String, String)>,
     /// Add a route in the network namespace that sends this subnet through the new interface.
     /// Routes to the network's own subnets are always added
-    #[arg(long = "route", value_name = "NET[,via=ADDR]", value_parser = route)]
+    #[arg(long = "route", value_name = "NET[,via=ADDR]", value_parser = parse_route)]
     routes: Vec<RouteSpec>,
     /// Publish a port of the endpoint on this host. Requires a network created with `--opt gateway`
     #[arg(short, long, value_name = "[ADDR:]HOST:ENDPOINT[/udp]")]
@@ -100,7 +100,7 @@ pub struct AttachOptions {
     format: Format,
 }
 
-fn route(text: &str) -> Result<RouteSpec, String> {
+fn parse_route(text: &str) -> Result<RouteSpec, String> {
     let bad = || {
         "not a valid route: write NET or NET,via=ADDR, such as 10.1.0.0/16,via=10.0.9.1".to_owned()
     };
@@ -163,7 +163,7 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
             print_attached(context, &gateway, arguments.options.format)
         }
         EndpointCommand::Attach(arguments) => {
-            let Place {
+            let AttachTarget {
                 netns, pid, path, ..
             } = arguments.place;
             let netns = match (netns, pid, path) {
@@ -353,9 +353,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn routes_are_nets_with_a_next_hop_or_without() {
+    fn route_parses_with_optional_next_hop() {
         let spec = |text: &str| {
-            let spec = route(text)?;
+            let spec = parse_route(text)?;
             Ok::<_, String>((spec.to.to_string(), spec.via.map(|via| via.to_string())))
         };
         assert_eq!(spec("10.1.0.0/16"), Ok(("10.1.0.0/16".into(), None)));

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Without `--follow`: how long nothing comes until that was all.
-const QUIET: Duration = Duration::from_millis(100);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -27,7 +27,7 @@ pub struct Arguments {
 
 /// A sampled drop, in names.
 #[derive(Debug, Serialize)]
-struct Event<'a> {
+struct NamedDropEvent<'a> {
     /// Since the machine started.
     nanoseconds: u64,
     reason: &'static str,
@@ -48,7 +48,7 @@ struct Event<'a> {
 
 pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
     let pinned = super::loaded(directories)?;
-    let names = Names::of(directories)?;
+    let names = NameTable::load(directories)?;
     let rtnl = rtnl::Handle::open()?;
     let mut events = pinned.events()?;
     if arguments.format == Format::Table {
@@ -64,7 +64,7 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
                 }
             }
         } else {
-            match tokio::time::timeout(QUIET, events.next()).await {
+            match tokio::time::timeout(IDLE_TIMEOUT, events.next()).await {
                 Ok(next) => next,
                 Err(_) => break,
             }
@@ -78,10 +78,10 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
             Err(error) => return Err(error.into()),
         };
         let device = links::name_of(&rtnl, event.ifindex).await?;
-        let event = names.event(&event, device);
+        let event = names.resolve(&event, device);
         let text = match arguments.format {
             Format::Json => serde_json::to_string(&event)?,
-            Format::Table => line(&event),
+            Format::Table => format_event(&event),
         };
         // Without a reader this would go on for ever.
         output::write_escaped(
@@ -94,13 +94,13 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
 
 /// Of the data plane that was applied last.
 #[derive(Debug, Default)]
-struct Names {
+struct NameTable {
     networks: BTreeMap<u32, String>,
     peers: BTreeMap<u32, String>,
 }
 
-impl Names {
-    fn of(directories: &Directories) -> Result<Self, CliError> {
+impl NameTable {
+    fn load(directories: &Directories) -> Result<Self, CliError> {
         let Some(last) = LastDesired::read(&directories.run)? else {
             return Ok(Self::default());
         };
@@ -113,10 +113,10 @@ impl Names {
         })
     }
 
-    fn event(&self, event: &DropEvent, device: Option<String>) -> Event<'_> {
+    fn resolve(&self, event: &DropEvent, device: Option<String>) -> NamedDropEvent<'_> {
         let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1] = event.ethernet;
         let known = |number: u32| (number != 0).then_some(number);
-        Event {
+        NamedDropEvent {
             nanoseconds: event.time,
             reason: event.reason.name(),
             text: event.reason.text(),
@@ -138,7 +138,7 @@ const HEADING: &str = "SECONDS         REASON                     WHERE         
                        LENGTH  NETWORK          PEER             SOURCE → DESTINATION, TYPE";
 
 /// Events come one by one: columns have fixed widths.
-fn line(event: &Event<'_>) -> String {
+fn format_event(event: &NamedDropEvent<'_>) -> String {
     let named = |name: Option<&str>, number: Option<u32>| match (name, number) {
         (Some(name), Some(number)) => format!("{name} ({number})"),
         (None, Some(number)) => number.to_string(),
@@ -181,13 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_told_in_names_where_there_are_any() {
-        let names = Names {
+    fn drop_event_uses_names_where_known() {
+        let names = NameTable {
             networks: [(4097, "green".to_owned())].into(),
             peers: BTreeMap::new(),
         };
-        let event = names.event(&example(), None);
-        let text = line(&event);
+        let event = names.resolve(&example(), None);
+        let text = format_event(&event);
         for part in [
             "1.500000",
             "green (4097)",

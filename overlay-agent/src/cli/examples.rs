@@ -74,22 +74,22 @@ const EXAMPLES: [&str; 67] = [
 ];
 
 /// Gives each command its example.
-pub fn add(command: Command) -> Command {
-    add_below(command, "")
+pub fn add_examples(command: Command) -> Command {
+    add_to_subcommands(command, "")
 }
 
 /// `words` are those that lead to the command.
-fn add_below(command: Command, words: &str) -> Command {
-    command.mut_subcommands(|below| {
-        let words = format!("{words}{} ", below.get_name());
+fn add_to_subcommands(command: Command, words: &str) -> Command {
+    command.mut_subcommands(|subcommand| {
+        let words = format!("{words}{} ", subcommand.get_name());
         let example = EXAMPLES
             .iter()
             .find(|example| format!("{example} ").starts_with(&words));
         match example {
-            Some(example) if !below.has_subcommands() => {
-                below.after_help(format!("Example:\n  overlay {example}"))
+            Some(example) if !subcommand.has_subcommands() => {
+                subcommand.after_help(format!("Example:\n  overlay {example}"))
             }
-            _ => add_below(below, &words),
+            _ => add_to_subcommands(subcommand, &words),
         }
     })
 }
@@ -98,11 +98,11 @@ fn add_below(command: Command, words: &str) -> Command {
 mod tests {
     use super::*;
 
-    fn lacking(command: &Command, above: &str, into: &mut Vec<String>) {
-        let name = format!("{above} {}", command.get_name());
-        let shown = |below: &&Command| !below.is_hide_set();
-        for below in command.get_subcommands().filter(shown) {
-            lacking(below, &name, into);
+    fn collect_missing_examples(command: &Command, parent: &str, into: &mut Vec<String>) {
+        let name = format!("{parent} {}", command.get_name());
+        let shown = |subcommand: &&Command| !subcommand.is_hide_set();
+        for subcommand in command.get_subcommands().filter(shown) {
+            collect_missing_examples(subcommand, &name, into);
         }
         if !command.has_subcommands() && command.get_after_help().is_none() {
             into.push(name);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn each_command_has_an_example_that_it_takes() {
+    fn every_command_has_an_example_that_parses() {
         let command = super::super::command();
         for example in EXAMPLES {
             let words = ["overlay"].into_iter().chain(example.split(' '));
@@ -118,7 +118,7 @@ mod tests {
             assert!(parsed.is_ok(), "{example}: {}", parsed.unwrap_err());
         }
         let mut without = Vec::new();
-        lacking(&command, "", &mut without);
+        collect_missing_examples(&command, "", &mut without);
         assert_eq!(without, [""; 0]);
     }
 }

@@ -8,15 +8,15 @@ pub(super) enum CliError {
     /// 2: what was asked for makes no sense.
     Input(anyhow::Error),
     /// 1: it makes sense, and this host could not.
-    Host(anyhow::Error),
+    Runtime(anyhow::Error),
 }
 
 impl<E: Into<anyhow::Error>> From<E> for CliError {
     fn from(error: E) -> Self {
         let error = error.into();
         match error.downcast_ref::<ClientError>() {
-            Some(refused) if refused.is_input() => Self::Input(error),
-            _ => Self::Host(error),
+            Some(client_error) if client_error.is_input() => Self::Input(error),
+            _ => Self::Runtime(error),
         }
     }
 }

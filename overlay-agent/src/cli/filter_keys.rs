@@ -137,16 +137,16 @@ impl fmt::Display for FilterKeys {
 }
 
 /// Adds the keys to the help and the shell completion of every `--filter` option.
-pub fn add(command: Command) -> Command {
+pub fn add_filter_keys(command: Command) -> Command {
     let path = command.get_name().to_owned();
-    add_at(command, &path)
+    add_filter_keys_at(command, &path)
 }
 
-fn add_at(command: Command, path: &str) -> Command {
+fn add_filter_keys_at(command: Command, path: &str) -> Command {
     let Some((_, keys)) = COMMANDS.into_iter().find(|(name, _)| *name == path) else {
         return command.mut_subcommands(|subcommand| {
             let path = format!("{path} {}", subcommand.get_name());
-            add_at(subcommand, &path)
+            add_filter_keys_at(subcommand, &path)
         });
     };
     command.mut_args(|argument| {

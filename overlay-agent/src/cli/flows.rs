@@ -20,7 +20,7 @@ use crate::api::{
     status::{Problem, Severity},
 };
 
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -40,24 +40,24 @@ pub struct Arguments {
 
 /// What the hosts have told so far.
 #[derive(Default)]
-struct Seen {
+struct CollectedFlows {
     flows: BTreeMap<FlowId, Flow>,
     problems: Vec<Problem>,
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
-    let filters = filters(&arguments.filters)?;
-    let mut seen = Seen::default();
+    let filters = build_filters(&arguments.filters)?;
+    let mut collected = CollectedFlows::default();
     tokio::select! {
-        ended = collect(context, arguments, &filters, &mut seen) => ended?,
+        result = poll_flows(context, arguments, &filters, &mut collected) => result?,
         interrupted = tokio::signal::ctrl_c() => interrupted?,
     }
     if arguments.follow {
         return Ok(Outcome::Success);
     }
-    let mut flows: Vec<Flow> = seen.flows.into_values().collect();
+    let mut flows: Vec<Flow> = collected.flows.into_values().collect();
     flows.sort_by_cached_key(sort_key);
-    let head = [
+    let headers = [
         "CLIENT",
         "SERVER",
         "SERVICE",
@@ -72,68 +72,80 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     ];
     context.terminal.print(match arguments.format {
         Format::Json => json(&flows)?,
-        Format::Table => table::render_columns(head, &flows.iter().map(row).collect::<Vec<_>>()),
+        Format::Table => {
+            table::render_columns(headers, &flows.iter().map(flow_row).collect::<Vec<_>>())
+        }
     })?;
-    let mut problems = seen.problems.iter();
+    let mut problems = collected.problems.iter();
     Ok(Outcome::good_if(
         problems.all(|it| it.severity == Severity::Warning),
     ))
 }
 
-async fn collect(
+async fn poll_flows(
     context: &mut Context,
     arguments: &Arguments,
     filters: &FlowFilters,
-    seen: &mut Seen,
+    collected: &mut CollectedFlows,
 ) -> Result<(), CliError> {
     let client = context.client.within(status::PATIENCE);
-    let begun = Instant::now();
+    let started = Instant::now();
     // `None` before the first answer.
-    let mut is_away: Option<bool> = None;
+    let mut is_agent_down: Option<bool> = None;
     loop {
-        let asked = Instant::now();
-        let answer = match (client.flows(filters).await, is_away) {
-            (Ok(answer), _) => answer,
-            (Err(error), Some(was_away))
+        let requested_at = Instant::now();
+        let response = match (client.flows(filters).await, is_agent_down) {
+            (Ok(response), _) => response,
+            (Err(error), Some(was_down))
                 if arguments.follow && error.code() != Some(Code::NotMember) =>
             {
-                if !was_away {
+                if !was_down {
                     context
                         .terminal
                         .eprint_line(format!("overlay: {error}; retrying"))?;
                 }
-                is_away = Some(true);
-                sleep_until(asked + PERIOD).await;
+                is_agent_down = Some(true);
+                sleep_until(requested_at + POLL_INTERVAL).await;
                 continue;
             }
             (Err(error), _) => return Err(error.into()),
         };
-        is_away = Some(false);
+        is_agent_down = Some(false);
         // An answer may be a period old.
-        let is_last =
-            !arguments.follow && (asked - begun).saturating_sub(PERIOD) >= arguments.duration;
-        for problem in &answer.problems {
-            if !seen.problems.iter().any(|known| known.is_same(problem)) {
+        let is_last = !arguments.follow
+            && (requested_at - started).saturating_sub(POLL_INTERVAL) >= arguments.duration;
+        for problem in &response.problems {
+            if !collected
+                .problems
+                .iter()
+                .any(|known| known.is_same(problem))
+            {
                 let remedy = if problem.remedy.is_empty() { "" } else { ": " };
-                let said = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
-                context.terminal.eprint_line(visible::escape_line(&said))?;
-                seen.problems.push(problem.clone());
+                let message = format!("overlay: {}{remedy}{}", problem.message, problem.remedy);
+                context
+                    .terminal
+                    .eprint_line(visible::escape_line(&message))?;
+                collected.problems.push(problem.clone());
             }
         }
         if arguments.follow {
-            follow(context, arguments.format, &seen.flows, &answer.flows)?;
-            seen.flows.clear();
+            print_changes(context, arguments.format, &collected.flows, &response.flows)?;
+            collected.flows.clear();
         }
-        seen.flows
-            .extend(answer.flows.into_iter().map(|flow| (flow_id(&flow), flow)));
+        collected.flows.extend(
+            response
+                .flows
+                .into_iter()
+                .map(|flow| (flow_id(&flow), flow)),
+        );
         if is_last {
             return Ok(());
         }
-        sleep_until(asked + PERIOD).await;
+        sleep_until(requested_at + POLL_INTERVAL).await;
     }
 }
 
-fn follow(
+fn print_changes(
     context: &mut Context,
     format: Format,
     before: &BTreeMap<FlowId, Flow>,
@@ -157,7 +169,7 @@ fn follow(
             rtt,
             retransmits,
             verdict,
-        ] = row(flow);
+        ] = flow_row(flow);
         let line = match format {
             Format::Json => serde_json::to_string(flow)?,
             Format::Table => format!(
@@ -170,16 +182,16 @@ fn follow(
     Ok(())
 }
 
-fn filters(given: &Filters) -> Result<FlowFilters, CliError> {
+fn build_filters(given: &Filters) -> Result<FlowFilters, CliError> {
     let given = &given.resolve(filter_keys::FLOWS)?;
     let texts = |key| given.values(key).map(str::to_owned).collect::<Vec<_>>();
     let port = |port: &str| {
-        let wrong = |_| {
+        let invalid = |_| {
             CliError::Input(anyhow!(
                 "`{port}` is not a valid port: specify a number from 0 to 65535"
             ))
         };
-        port.parse().map_err(wrong)
+        port.parse().map_err(invalid)
     };
     Ok(FlowFilters {
         name: texts("name"),
@@ -190,24 +202,28 @@ fn filters(given: &Filters) -> Result<FlowFilters, CliError> {
         network: texts("network"),
         protocol: texts("protocol"),
         port: given.values("port").map(port).collect::<Result<_, _>>()?,
-        verdict: choices(given, "verdict", "forwarded, partial, dropped")?,
-        encryption: choices(given, "encryption", "encrypted, plain, local, outside")?,
+        verdict: parse_enum_filter(given, "verdict", "forwarded, partial, dropped")?,
+        encryption: parse_enum_filter(given, "encryption", "encrypted, plain, local, outside")?,
     })
 }
 
-fn choices<T: DeserializeOwned>(given: &Filters, key: &str, all: &str) -> Result<Vec<T>, CliError> {
+fn parse_enum_filter<T: DeserializeOwned>(
+    given: &Filters,
+    key: &str,
+    all: &str,
+) -> Result<Vec<T>, CliError> {
     let choice = |value: &str| {
-        let wrong = |_| {
+        let invalid = |_| {
             CliError::Input(anyhow!(
                 "`{value}` is not a valid value for the filter `{key}`: use one of {all}"
             ))
         };
-        serde_json::from_value(value.to_ascii_lowercase().into()).map_err(wrong)
+        serde_json::from_value(value.to_ascii_lowercase().into()).map_err(invalid)
     };
     given.values(key).map(choice).collect()
 }
 
-fn row(flow: &Flow) -> [String; 11] {
+fn flow_row(flow: &Flow) -> [String; 11] {
     let (client, server, service) = (&flow.client, &flow.server, flow.service.as_ref());
     let has_ports = ["tcp", "udp"].contains(&flow.protocol.as_str());
     let socket = |name: Option<&String>, address, port| match (name, port) {
@@ -265,7 +281,7 @@ mod tests {
             ("container", "web"),
         ];
         let given = given.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let request = filters(&Filters::new(given.to_vec())).unwrap();
+        let request = build_filters(&Filters::new(given.to_vec())).unwrap();
         assert_eq!(request.node, ["n1", "n2", "n3"]);
         assert_eq!(request.name, ["web"]);
     }

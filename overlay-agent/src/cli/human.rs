@@ -22,7 +22,7 @@ pub fn duration(duration: Duration) -> String {
 }
 
 /// The same in the midst of a sentence.
-pub fn about(time: Duration) -> String {
+pub fn duration_lowercase(time: Duration) -> String {
     let mut text = duration(time);
     if let Some(first) = text.get_mut(..1) {
         first.make_ascii_lowercase();
@@ -118,7 +118,10 @@ mod tests {
         ] {
             assert_eq!(duration(Duration::from_secs(seconds)), text, "{seconds}");
         }
-        assert_eq!(about(Duration::from_secs(60)), "about a minute");
+        assert_eq!(
+            duration_lowercase(Duration::from_secs(60)),
+            "about a minute"
+        );
     }
 
     #[test]

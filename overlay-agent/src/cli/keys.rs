@@ -119,12 +119,12 @@ fn of_cluster(cluster: &ClusterKeys, now: Time) -> String {
             "{} epoch {} for {}",
             cluster.phase.name(),
             next.number,
-            human::about(since.age(now))
+            human::duration_lowercase(since.age(now))
         ),
         (None, Some(since)) => format!(
             "{} for {}",
             cluster.phase.name(),
-            human::about(since.age(now))
+            human::duration_lowercase(since.age(now))
         ),
         (_, None) if cluster.keepers > 0 => format!(
             "{}: {} SAs of the previous epoch for late packets",
@@ -135,10 +135,10 @@ fn of_cluster(cluster: &ClusterKeys, now: Time) -> String {
     };
     text += &format!("Phase:          {phase}\n");
     let age = Duration::from_secs(cluster.age_seconds);
-    text += &format!("Age:            {}\n", human::about(age));
+    text += &format!("Age:            {}\n", human::duration_lowercase(age));
     text += &format!(
         "Next rotation:  in {} ({}), every {}\n",
-        human::about(cluster.next_rotation.until(now)),
+        human::duration_lowercase(cluster.next_rotation.until(now)),
         cluster.next_rotation,
         humantime::format_duration(Duration::from_secs(cluster.interval_seconds))
     );
@@ -181,7 +181,7 @@ fn of_peer(peer: &PeerKeys) -> [String; 8] {
             sends.epoch.to_string(),
             sends.slot.to_string(),
             sends.lanes.to_string(),
-            human::about(Duration::from_secs(sends.age_seconds)),
+            human::duration_lowercase(Duration::from_secs(sends.age_seconds)),
             human::bytes(sends.bytes),
             human::share(sends.sequence_share),
         ],
@@ -201,7 +201,7 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
     let waiting = follow(context, target);
     match tokio::time::timeout(arguments.timeout, waiting).await {
         Ok(done) => done,
-        Err(_) => Err(CliError::Host(anyhow!(
+        Err(_) => Err(CliError::Runtime(anyhow!(
             "the key rotation to epoch {target} did not finish within {} and is still in \
              progress: run `overlay keys status` to see which nodes delay it",
             humantime::format_duration(arguments.timeout)

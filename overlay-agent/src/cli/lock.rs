@@ -62,7 +62,7 @@ pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outc
         context.client.unlock_key().await?
     };
     if key.key.is_none() {
-        return Err(CliError::Host(anyhow!(if key.autolock {
+        return Err(CliError::Runtime(anyhow!(if key.autolock {
             "autolock is on, but this manager does not store its unlock key: use your saved \
              copy, or run `overlay unlock-key --rotate` to generate a new key"
         } else {

@@ -175,7 +175,7 @@ enum Command {
     Keys(keys::KeysCommand),
     /// Manage the certificate authority that issues node certificates
     #[command(subcommand)]
-    Ca(backup::Ca),
+    Ca(backup::CaCommand),
     /// Supply the unlock key to a manager that has autolock enabled, so that it can resume after a
     /// restart
     Unlock(lock::UnlockArguments),
@@ -302,7 +302,9 @@ struct Context {
 /// The definition of the command line, for completions and manual pages.
 pub fn command() -> clap::Command {
     let command = <Arguments as clap::CommandFactory>::command();
-    complete::add(filter_keys::add(examples::add(command)))
+    complete::add_completers(filter_keys::add_filter_keys(examples::add_examples(
+        command,
+    )))
 }
 
 /// Parses the arguments, runs the command, and returns the exit status.
@@ -326,8 +328,8 @@ pub fn main() -> ExitCode {
         Ok(Outcome::Success) => ExitCode::SUCCESS,
         Ok(Outcome::Problem) => ExitCode::from(1),
         // Who reads the output has read enough.
-        Err(CliError::Host(error)) if is_broken_pipe(&error) => ExitCode::SUCCESS,
-        Err(CliError::Host(error)) => fail(&error, 1),
+        Err(CliError::Runtime(error)) if is_broken_pipe(&error) => ExitCode::SUCCESS,
+        Err(CliError::Runtime(error)) => fail(&error, 1),
         Err(CliError::Input(error)) => fail(&error, 2),
     }
 }
@@ -413,7 +415,7 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, CliError
         | Command::Cni(_)
         | Command::Capture(_)
         | Command::Completions { .. }
-        | Command::Man { .. } => Err(CliError::Host(anyhow!(
+        | Command::Man { .. } => Err(CliError::Runtime(anyhow!(
             "internal error: this command is not handled by the agent"
         ))),
     }
@@ -427,7 +429,7 @@ async fn dataplane(directories: Directories, command: Dataplane) -> Result<Outco
         Dataplane::Log => log::run(&directories).await,
         Dataplane::Show(arguments) => show::run(directories, &arguments).await,
         Dataplane::Clear(arguments) => clear::run(directories, &arguments).await,
-        Dataplane::Unload => clear::run(directories, &clear::YES).await,
+        Dataplane::Unload => clear::run(directories, &clear::ASSUME_YES).await,
         Dataplane::Keygen(arguments) => keygen::run(&arguments),
         Dataplane::Load(arguments) => load::run(&directories, &arguments).await,
         Dataplane::Verify(arguments) => verify::run(&arguments),
@@ -437,7 +439,7 @@ async fn dataplane(directories: Directories, command: Dataplane) -> Result<Outco
 /// The loaded data plane, to look at.
 fn loaded(directories: &Directories) -> Result<Pinned, CliError> {
     Pinned::open(&directories.pins)?.ok_or_else(|| {
-        CliError::Host(anyhow!(
+        CliError::Runtime(anyhow!(
             "no BPF programs are pinned under {}: run `overlay dataplane apply` to load them",
             directories.pins.display()
         ))

@@ -129,7 +129,7 @@ mod tests {
 
     fn why(result: Result<Zeroizing<String>, CliError>) -> String {
         match result.map(|_| ()).unwrap_err() {
-            CliError::Input(error) | CliError::Host(error) => format!("{error:#}"),
+            CliError::Input(error) | CliError::Runtime(error) => format!("{error:#}"),
         }
     }
 

@@ -226,7 +226,7 @@ async fn find(
                 let error = anyhow!(
                     "service {name} does not exist: run `overlay service ls` to list the services"
                 );
-                return Err(CliError::Host(error));
+                return Err(CliError::Runtime(error));
             }
             (None, several) => {
                 let networks = joined(several.iter().map(|it| &it.network));

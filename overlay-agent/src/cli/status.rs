@@ -189,8 +189,8 @@ pub fn epoch(epoch: &EpochStatus, now: Time) -> String {
         "{}, {}, {} old; next rotation in {}",
         epoch.number,
         epoch.phase.name(),
-        human::about(Duration::from_secs(epoch.age_seconds)),
-        human::about(epoch.next_rotation.until(now))
+        human::duration_lowercase(Duration::from_secs(epoch.age_seconds)),
+        human::duration_lowercase(epoch.next_rotation.until(now))
     )
 }
 

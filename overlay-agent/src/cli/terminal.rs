@@ -84,7 +84,7 @@ impl Terminal {
         if matches!(answer.trim(), "y" | "Y" | "yes") {
             Ok(())
         } else {
-            Err(CliError::Host(anyhow!("cancelled; nothing was changed")))
+            Err(CliError::Runtime(anyhow!("cancelled; nothing was changed")))
         }
     }
 

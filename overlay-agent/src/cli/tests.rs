@@ -72,7 +72,7 @@ async fn run_at(socket: &Path, line: &str, stdin: TestInput) -> CommandResult {
     let (status, message) = match ask(context, arguments.command).await {
         Ok(Outcome::Success) => (0, String::new()),
         Ok(Outcome::Problem) => (1, String::new()),
-        Err(CliError::Host(error)) => (1, sentence(&error)),
+        Err(CliError::Runtime(error)) => (1, sentence(&error)),
         Err(CliError::Input(error)) => (2, sentence(&error)),
     };
     CommandResult {

@@ -72,7 +72,7 @@ fn print_token(
         Format::Table => {
             let instructions = how_to_join(token.role, &token.token, &token.managers);
             let expires = token.expires.map_or(String::new(), |expires| {
-                let left = human::about(expires.until(crate::clock::now()));
+                let left = human::duration_lowercase(expires.until(crate::clock::now()));
                 format!("The token expires in {left} ({expires}).\n")
             });
             format!(

@@ -170,7 +170,7 @@ impl<'a> TopSnapshot<'a> {
 fn render(overview: &Overview, lines: usize, width: usize) -> String {
     let top = TopSnapshot::from_overview(overview);
     let max_section_lines = (lines / 5).max(1);
-    let mut text = cluster_status::summary(overview);
+    let mut text = cluster_status::render_summary(overview);
     for problem in top.problems.iter().take(max_section_lines) {
         text += &format!("Problem:     {}\n", visible::escape_line(&problem.message));
     }
@@ -182,7 +182,7 @@ fn render(overview: &Overview, lines: usize, width: usize) -> String {
         Reverse((load.is_some_and(|load| load.limit.is_some()), rate))
     });
     let hosts = hosts.into_iter().take(max_section_lines).map(|host| {
-        let [sent, received, link, soft_interrupts, drops] = cluster_status::load(host);
+        let [sent, received, link, soft_interrupts, drops] = cluster_status::load_cells(host);
         [
             host.name.clone(),
             sent,

@@ -316,7 +316,7 @@ mod tests {
             let addresses: Vec<_> = addresses.iter().map(|a| a.parse().unwrap()).collect();
             match validate_node_addresses(&addresses, None) {
                 Ok(()) => String::new(),
-                Err(CliError::Input(error) | CliError::Host(error)) => error.to_string(),
+                Err(CliError::Input(error) | CliError::Runtime(error)) => error.to_string(),
             }
         };
         assert_eq!(message(&["192.0.2.1", "2001:db8::1"]), "");

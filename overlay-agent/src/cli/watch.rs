@@ -52,7 +52,7 @@ pub async fn run(directories: Directories, arguments: &Arguments) -> Result<Outc
                 scheduler.on_drift_found(start.elapsed());
             }
             () = tokio::time::sleep_until(at(start + scheduler.next_check_at())) => {
-                if let Err(CliError::Input(error) | CliError::Host(error)) =
+                if let Err(CliError::Input(error) | CliError::Runtime(error)) =
                     watch.check(&mut scheduler, start).await
                 {
                     tracing::error!("failed to check the data plane; retrying: {error:#}");
@@ -86,8 +86,8 @@ struct DataPlaneWatcher {
 
 impl DataPlaneWatcher {
     fn start(directories: Directories, path: PathBuf) -> Result<Self, CliError> {
-        let desired = apply::read(&path)?;
-        let (mut host, previous_settings) = apply::open(&directories, &desired)?;
+        let desired = apply::read_desired(&path)?;
+        let (mut host, previous_settings) = apply::open_host(&directories, &desired)?;
         let stop = StopSignal::watch()?;
         host.take_over()?;
         Record::new(&desired, &previous_settings).write(&directories.run)?;
@@ -102,16 +102,16 @@ impl DataPlaneWatcher {
 
     /// Reads the file again. One that makes no sense changes nothing.
     fn reload(&mut self) -> Result<(), CliError> {
-        let desired = match apply::read(&self.file) {
+        let desired = match apply::read_desired(&self.file) {
             Ok(read) => read,
-            Err(CliError::Input(error) | CliError::Host(error)) => {
+            Err(CliError::Input(error) | CliError::Runtime(error)) => {
                 tracing::error!(
                     "failed to reload the data-plane file; the data plane is unchanged: {error:#}"
                 );
                 return Ok(());
             }
         };
-        let (host, previous_settings) = apply::open(&self.directories, &desired)?;
+        let (host, previous_settings) = apply::open_host(&self.directories, &desired)?;
         self.reconciler.reopen(host, desired)?;
         Record::new(self.reconciler.desired(), &previous_settings).write(&self.directories.run)?;
         tracing::warn!("reloaded {}", self.file.display());

@@ -76,7 +76,7 @@ pub async fn run(
     arguments: &Arguments,
 ) -> Result<Outcome, CliError> {
     if !rustix::process::geteuid().is_root() {
-        return Err(CliError::Host(anyhow!(
+        return Err(CliError::Runtime(anyhow!(
             "capturing container traffic requires root privileges: run the command as root"
         )));
     }
@@ -317,7 +317,7 @@ fn only(run: &Path) -> Result<File, CliError> {
     let file = file.with_context(|| format!("cannot open {}", path.display()))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(_) => Err(CliError::Host(anyhow!(
+        Err(_) => Err(CliError::Runtime(anyhow!(
             "another `overlay capture` is running on this host: stop it first"
         ))),
     }

@@ -279,7 +279,7 @@ mod tests {
         let line = std::iter::once("create").chain(line.split_whitespace());
         let create = Create::try_parse_from(line).map_err(|error| error.to_string())?;
         request(create.arguments).map_err(|failure| match failure {
-            CliError::Input(error) | CliError::Host(error) => error.to_string(),
+            CliError::Input(error) | CliError::Runtime(error) => error.to_string(),
         })
     }
 

@@ -265,7 +265,10 @@ fn pretty(detail: &NetworkDetail, now: Time) -> String {
     row("Labels", labels(&network.labels));
     row(
         "Created",
-        format!("{} ago", human::about(network.created.age(now))),
+        format!(
+            "{} ago",
+            human::duration_lowercase(network.created.age(now))
+        ),
     );
     text.push('\n');
     let rows: Vec<[String; 4]> = detail
@@ -326,7 +329,7 @@ async fn disconnect(
         None => endpoints.iter().filter(in_it).collect(),
     };
     if found.is_empty() && !arguments.force {
-        return Err(CliError::Host(anyhow!(
+        return Err(CliError::Runtime(anyhow!(
             "{} is not connected to network {} on this node: run `overlay endpoint ls {}` to \
              list the connected endpoints",
             arguments.container,

@@ -121,7 +121,7 @@ impl ViewSync {
         self.upstream.try_also(moved);
     }
 
-    /// Whether a view that `is_wanted` comes soon.
+    /// Whether a view that `matches_filters` comes soon.
     pub async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
         // The manager that answers may lag behind the one that decided.
         for wait in [0, 50, 200, 1000, 2000] {
