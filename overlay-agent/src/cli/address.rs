@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys,
-    listing::{Listing, json},
+    listing::{ListOptions, to_json},
     table::or_dash,
     values,
 };
@@ -20,7 +20,7 @@ pub enum AddressCommand {
     Reserve(ReserveArguments),
     /// List the addresses reserved on this node
     #[command(visible_alias = "list")]
-    Ls(Listing),
+    Ls(ListOptions),
     /// Release reserved addresses. An endpoint that is using one keeps it
     #[command(visible_alias = "rm")]
     Release(ReleaseArguments),
@@ -66,7 +66,7 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
             request.clone().into_request().map_err(CliError::input)?;
             let reservation = context.client.reserve(&request).await?;
             context.terminal.print(match arguments.format {
-                Format::Json => json(&reservation)?,
+                Format::Json => to_json(&reservation)?,
                 Format::Table => format!("{}\n", reservation.address),
             })?;
             Ok(Outcome::Success)
@@ -83,12 +83,12 @@ pub async fn run(context: &mut Context, command: AddressCommand) -> Result<Outco
     }
 }
 
-async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
+async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::ADDRESSES)?;
     let mut reservations = context.client.reservations().await?;
     reservations.retain(|it| {
-        filters.takes("network", |network| it.network == network)
-            && filters.takes("owner", |part| it.owner.contains(part))
+        filters.matches("network", |network| it.network == network)
+            && filters.matches("owner", |part| it.owner.contains(part))
     });
     listing.print(
         context,

@@ -112,9 +112,9 @@ async fn dry_run(host: &mut Host, desired: &DataPlane) -> Result<Outcome, CliErr
     }
     println!(
         "{} to apply",
-        human::count(plan.steps.len(), "change", "changes")
+        human::pluralize(plan.steps.len(), "change", "changes")
     );
-    report::problems(&plan.problems);
+    report::print_problems(&plan.problems);
     let all_open = plan.problems.iter().all(|problem| !problem.closes);
-    Ok(Outcome::good_if(all_open))
+    Ok(Outcome::success_if(all_open))
 }

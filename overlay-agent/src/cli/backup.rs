@@ -12,8 +12,8 @@ use overlay_core::cluster::{identity::Role, names::NodeName};
 
 use super::{
     CliError, Context, Outcome,
-    membership::at,
-    secret_file::{self, NewFile},
+    membership::manager_arguments,
+    secret_file::{self, PendingFile},
     values,
 };
 use crate::api::{cluster::RestoreRequest, secret::Blob};
@@ -76,8 +76,8 @@ pub async fn backup(
     context: &mut Context,
     arguments: &BackupArguments,
 ) -> Result<Outcome, CliError> {
-    let out = NewFile::create(&arguments.out)?;
-    let key_out = NewFile::create(&arguments.key_out)?;
+    let out = PendingFile::create(&arguments.out)?;
+    let key_out = PendingFile::create(&arguments.key_out)?;
     let created = context.client.backup().await?;
     // The key first: a backup without one is worth nothing.
     key_out.finish(format!("{}\n", created.key.expose()).as_bytes())?;
@@ -139,7 +139,7 @@ pub async fn restore(
             "\nThe running nodes do not know this manager. To move them to this manager, run the \
              following command on each\nnode and provide the token on standard input. The nodes \
              keep their endpoints.\n\n    overlay join --token-file -{}\n\n    {}\n",
-            at(&worker.managers),
+            manager_arguments(&worker.managers),
             worker.token.expose()
         ))?;
     }

@@ -131,7 +131,7 @@ async fn print_events(
         if missed > 0 && !first {
             context.terminal.eprint_line(format!(
                 "overlay: skipped {} that arrived too fast or {} no longer stored",
-                human::count_u64(missed, "event", "events"),
+                human::pluralize_u64(missed, "event", "events"),
                 if missed == 1 { "is" } else { "are" }
             ))?;
         }
@@ -152,7 +152,7 @@ fn matches_filters(filters: &Filters, event: &Event) -> bool {
     let has = |key: &str, value: &str| event.attributes.get(key).is_some_and(|is| is == value);
     let is_about = |kind: Kind, name: &str| event.kind == kind && event.name == name;
     filter_keys::EVENTS.keys.iter().all(|key| {
-        filters.takes(key, |value| match *key {
+        filters.matches(key, |value| match *key {
             "type" => event.kind.name() == value,
             "event" => event.action == value,
             "name" => event.name == value,

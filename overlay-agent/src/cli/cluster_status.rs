@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use overlay_core::text::visible;
 
-use super::{CliError, Context, Format, Outcome, human, listing::json, status, table};
+use super::{CliError, Context, Format, Outcome, human, listing::to_json, status, table};
 use crate::{
     api::{
         node::Availability,
@@ -18,10 +18,10 @@ use crate::{
 const MAX_LISTED_HOSTS: usize = 3;
 
 pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliError> {
-    let client = context.client.within(status::PATIENCE);
+    let client = context.client.within(status::STATUS_TIMEOUT);
     let overview = client.overview(&OverviewQuery::default()).await?;
     context.terminal.print(match format {
-        Format::Json => json(&overview)?,
+        Format::Json => to_json(&overview)?,
         Format::Table => render(&overview),
     })?;
     let is_healthy = |host: &Host| {
@@ -32,7 +32,7 @@ pub async fn run(context: &mut Context, format: Format) -> Result<Outcome, CliEr
                 && report.open == report.peers
         })
     };
-    Ok(Outcome::good_if(overview.hosts.iter().all(is_healthy)))
+    Ok(Outcome::success_if(overview.hosts.iter().all(is_healthy)))
 }
 
 fn render(overview: &Overview) -> String {
@@ -54,7 +54,7 @@ fn render(overview: &Overview) -> String {
         "QUEUE DROPS",
     ];
     text += &table::render_columns(headers, &rows);
-    text + &status::problems(&group_problems(hosts))
+    text + &status::render_problems(&group_problems(hosts))
 }
 
 /// The lines that say most.
@@ -63,7 +63,7 @@ pub fn render_summary(overview: &Overview) -> String {
         "Hosts:       {}\nEncryption:  {}\nEpoch:       {}\nBottleneck:  {}\n",
         describe_responding_hosts(&overview.hosts),
         describe_encryption(overview),
-        status::epoch(&overview.epoch, overview.time),
+        status::describe_epoch(&overview.epoch, overview.time),
         describe_bottleneck(overview),
     )
 }
@@ -110,7 +110,7 @@ fn describe_encryption(overview: &Overview) -> String {
     if closed > 0 {
         text += &format!(
             "; {} missing keys for some peers",
-            human::count(closed, "host is", "hosts are")
+            human::pluralize(closed, "host is", "hosts are")
         );
     }
     text

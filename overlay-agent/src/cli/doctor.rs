@@ -60,7 +60,7 @@ pub async fn run(
         Format::Table => print!("{}{}", render(&checks), render_ports(&ports)),
     }
     let passed = checks.iter().all(|check| check.verdict != Verdict::Fail);
-    Ok(Outcome::good_if(passed))
+    Ok(Outcome::success_if(passed))
 }
 
 /// What to open, as checks: nothing on this host can tell whether it is.

@@ -11,7 +11,7 @@ use overlay_ebpf::abi::MacAddr;
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys, human,
-    listing::{Listing, joined, json, labels},
+    listing::{ListOptions, format_labels, join_with_commas, to_json},
     table, values,
 };
 use crate::api::endpoint::{
@@ -144,7 +144,7 @@ pub struct LsArguments {
     #[arg(short, long)]
     all: bool,
     #[command(flatten)]
-    listing: Listing,
+    listing: ListOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -198,7 +198,7 @@ pub async fn run(context: &mut Context, command: EndpointCommand) -> Result<Outc
             for name in &arguments.endpoints {
                 found.push(context.client.endpoint(&arguments.network, name).await?);
             }
-            context.terminal.print(json(&found)?)?;
+            context.terminal.print(to_json(&found)?)?;
             Ok(Outcome::Success)
         }
     }
@@ -248,11 +248,11 @@ fn print_attached(
     format: Format,
 ) -> Result<Outcome, CliError> {
     let text = match format {
-        Format::Json => json(endpoint)?,
+        Format::Json => to_json(endpoint)?,
         Format::Table => format!(
             "{}   {}   {}\n",
             endpoint.name,
-            joined(&endpoint.addresses),
+            join_with_commas(&endpoint.addresses),
             endpoint.mac
         ),
     };
@@ -276,10 +276,10 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
     };
     let mut endpoints = context.client.endpoints(&query).await?;
     endpoints.retain(|endpoint| {
-        filters.takes("name", |part| endpoint.name.contains(part))
-            && filters.takes("node", |node| endpoint.node == node)
-            && filters.takes("network", |network| endpoint.network == network)
-            && filters.take_labels(&endpoint.labels)
+        filters.matches("name", |part| endpoint.name.contains(part))
+            && filters.matches("node", |node| endpoint.node == node)
+            && filters.matches("network", |network| endpoint.network == network)
+            && filters.matches_labels(&endpoint.labels)
     });
     let outcome = arguments.listing.print(
         context,
@@ -310,7 +310,7 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
             [
                 name.clone(),
                 network.clone(),
-                joined(addresses),
+                join_with_commas(addresses),
                 mac.to_string(),
                 node.clone(),
                 match endpoint.gateway {
@@ -318,8 +318,8 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
                     false => table::or_dash(netns.as_ref()),
                 },
                 if problem.is_some() { "closed" } else { "open" }.into(),
-                joined(&endpoint.published),
-                joined(&endpoint.owns),
+                join_with_commas(&endpoint.published),
+                join_with_commas(&endpoint.owns),
             ]
         },
     )?;
@@ -330,12 +330,12 @@ async fn ls(context: &mut Context, arguments: LsArguments) -> Result<Outcome, Cl
     if closed.is_empty() {
         return Ok(outcome);
     }
-    let number = human::count(closed.len(), "endpoint is", "endpoints are");
+    let number = human::pluralize(closed.len(), "endpoint is", "endpoints are");
     context
         .terminal
         .eprint_line(format!("overlay: {number} closed (traffic is dropped):"))?;
     for (endpoint, problem) in closed {
-        let labels = labels(&endpoint.labels);
+        let labels = format_labels(&endpoint.labels);
         let labels = if labels.is_empty() {
             labels
         } else {

@@ -47,7 +47,7 @@ struct NamedDropEvent<'a> {
 }
 
 pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Outcome, CliError> {
-    let pinned = super::loaded(directories)?;
+    let pinned = super::open_pinned(directories)?;
     let names = NameTable::load(directories)?;
     let rtnl = rtnl::Handle::open()?;
     let mut events = pinned.events()?;

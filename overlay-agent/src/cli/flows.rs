@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys, human,
-    listing::{Filters, json},
-    ping::millis,
+    listing::{Filters, to_json},
+    ping::format_millis,
     status, table, values,
 };
 use crate::api::{
@@ -71,13 +71,13 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
         "VERDICT",
     ];
     context.terminal.print(match arguments.format {
-        Format::Json => json(&flows)?,
+        Format::Json => to_json(&flows)?,
         Format::Table => {
             table::render_columns(headers, &flows.iter().map(flow_row).collect::<Vec<_>>())
         }
     })?;
     let mut problems = collected.problems.iter();
-    Ok(Outcome::good_if(
+    Ok(Outcome::success_if(
         problems.all(|it| it.severity == Severity::Warning),
     ))
 }
@@ -88,7 +88,7 @@ async fn poll_flows(
     filters: &FlowFilters,
     collected: &mut CollectedFlows,
 ) -> Result<(), CliError> {
-    let client = context.client.within(status::PATIENCE);
+    let client = context.client.within(status::STATUS_TIMEOUT);
     let started = Instant::now();
     // `None` before the first answer.
     let mut is_agent_down: Option<bool> = None;
@@ -261,7 +261,7 @@ fn flow_row(flow: &Flow) -> [String; 11] {
         human::bytes(sum(|party| party.bytes)),
         table::or_dash(
             flow.round_trip_microseconds()
-                .map(|time| millis(time.into())),
+                .map(|time| format_millis(time.into())),
         ),
         table::or_dash(has_retransmits.then(|| sum(|party| party.retransmits.unwrap_or(0)))),
         verdict,

@@ -61,7 +61,7 @@ pub fn rate(bytes_per_second: u64) -> String {
 }
 
 /// A part of a whole, with as many digits as say something.
-pub fn share(share: f64) -> String {
+pub fn percent(share: f64) -> String {
     let percent = share * 100.0;
     if percent == 0.0 {
         "0%".into()
@@ -75,12 +75,12 @@ pub fn share(share: f64) -> String {
 }
 
 /// A number with its noun.
-pub fn count(number: usize, one: &str, many: &str) -> String {
-    count_u64(number as u64, one, many)
+pub fn pluralize(number: usize, one: &str, many: &str) -> String {
+    pluralize_u64(number as u64, one, many)
 }
 
-/// Like [`count`], for a `u64` counter.
-pub fn count_u64(number: u64, one: &str, many: &str) -> String {
+/// Like [`pluralize`], for a `u64` counter.
+pub fn pluralize_u64(number: u64, one: &str, many: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { many })
 }
 
@@ -90,13 +90,13 @@ mod tests {
 
     #[test]
     fn only_a_count_of_one_is_singular() {
-        assert_eq!(count(0, "change", "changes"), "0 changes");
-        assert_eq!(count(1, "change", "changes"), "1 change");
-        assert_eq!(count_u64(2, "event", "events"), "2 events");
+        assert_eq!(pluralize(0, "change", "changes"), "0 changes");
+        assert_eq!(pluralize(1, "change", "changes"), "1 change");
+        assert_eq!(pluralize_u64(2, "event", "events"), "2 events");
     }
 
     #[test]
-    fn durations_read_as_those_of_docker() {
+    fn durations_match_docker_format() {
         for (seconds, text) in [
             (0, "Less than a second"),
             (1, "1 second"),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_read_as_those_of_docker_stats() {
+    fn bytes_match_docker_stats_format() {
         for (number, text) in [
             (0, "0B"),
             (999, "999B"),
@@ -142,14 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn shares_keep_what_matters() {
+    fn percent_keeps_significant_digits() {
         for (part, text) in [
             (0.0, "0%"),
             (1e-9, "<0.001%"),
             (0.0005, "0.050%"),
             (0.5, "50.0%"),
         ] {
-            assert_eq!(share(part), text);
+            assert_eq!(percent(part), text);
         }
     }
 }

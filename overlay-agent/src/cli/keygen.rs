@@ -7,12 +7,12 @@ use super::{CliError, Outcome, human};
 use crate::state::key_file;
 
 /// In the name of `--out`: one file per node, with that node's keys alone.
-const NODE: &str = "{node}";
+const NODE_PLACEHOLDER: &str = "{node}";
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
     /// Numbers that identify the nodes (`index` in their data-plane files), for example 1,2,3
-    #[arg(long, value_delimiter = ',', required = true, value_parser = node)]
+    #[arg(long, value_delimiter = ',', required = true, value_parser = parse_node_index)]
     nodes: Vec<PeerIndex>,
     /// Number of IPsec keys that each node uses in parallel to send to another node. More keys let
     /// more CPUs share the traffic between two nodes, which can raise throughput [default: the
@@ -36,7 +36,7 @@ pub struct Arguments {
     append: bool,
 }
 
-fn node(text: &str) -> Result<PeerIndex, String> {
+fn parse_node_index(text: &str) -> Result<PeerIndex, String> {
     let index: u32 = text
         .trim()
         .parse()
@@ -71,9 +71,9 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
         }
     };
     let name = arguments.out.to_string_lossy();
-    if name.contains(NODE) {
+    if name.contains(NODE_PLACEHOLDER) {
         for node in nodes {
-            let path = PathBuf::from(name.replace(NODE, &node.to_string()));
+            let path = PathBuf::from(name.replace(NODE_PLACEHOLDER, &node.to_string()));
             let own: Vec<_> = keys
                 .iter()
                 .filter(|key| key.sender == node || key.receiver == node)
@@ -88,7 +88,7 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
             "{}: {} keys, {} per node pair and direction, epoch {}, slot {}",
             arguments.out.display(),
             keys.len(),
-            human::count(usize::from(lanes), "lane", "lanes"),
+            human::pluralize(usize::from(lanes), "lane", "lanes"),
             arguments.epoch,
             arguments.slot
         );

@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use clap::Subcommand;
 
 use super::{
-    CliError, Context, Format, FormatArguments, Outcome, human, listing::json, table, values,
+    CliError, Context, Format, FormatArguments, Outcome, human, listing::to_json, table, values,
 };
 use crate::api::{
     Time,
@@ -12,7 +12,7 @@ use crate::api::{
 };
 
 /// How often a rotation that is waited for is looked at.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
@@ -56,20 +56,20 @@ pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome
         KeysCommand::Status(arguments) => status(context, arguments).await,
         KeysCommand::Rotate(arguments) => rotate(context, arguments).await,
         KeysCommand::Policy(arguments) => {
-            let seconds = |of: Option<Duration>| of.map(|of| of.as_secs());
+            let seconds = |duration: Option<Duration>| duration.map(|duration| duration.as_secs());
             let request = PolicyRequest {
                 interval_seconds: seconds(arguments.interval),
                 deadline_seconds: seconds(arguments.deadline),
                 grace_seconds: seconds(arguments.grace),
             };
             let policy = context.client.set_key_policy(&request).await?;
-            let words = |seconds| humantime::format_duration(Duration::from_secs(seconds));
+            let format_seconds = |seconds| humantime::format_duration(Duration::from_secs(seconds));
             context.terminal.print_line(format!(
                 "Keys rotate every {}. A rotation waits up to {} for slow nodes, and keeps the \
                  old keys for at least {}.",
-                words(policy.interval_seconds),
-                words(policy.deadline_seconds),
-                words(policy.grace_seconds)
+                format_seconds(policy.interval_seconds),
+                format_seconds(policy.deadline_seconds),
+                format_seconds(policy.grace_seconds)
             ))?;
             Ok(Outcome::Success)
         }
@@ -79,22 +79,22 @@ pub async fn run(context: &mut Context, command: &KeysCommand) -> Result<Outcome
 async fn status(context: &mut Context, arguments: &FormatArguments) -> Result<Outcome, CliError> {
     let keys = context.client.keys().await?;
     let text = match arguments.format {
-        Format::Json => json(&keys)?,
+        Format::Json => to_json(&keys)?,
         Format::Table => render(&keys, crate::clock::now()),
     };
     context.terminal.print(text)?;
     let open = keys.peers.iter().all(|peer| peer.sends.is_some());
-    Ok(Outcome::good_if(open && keys.cluster.is_some()))
+    Ok(Outcome::success_if(open && keys.cluster.is_some()))
 }
 
 fn render(keys: &KeysStatus, now: Time) -> String {
     let mut text = String::new();
     match &keys.cluster {
-        Some(cluster) => text += &of_cluster(cluster, now),
+        Some(cluster) => text += &render_cluster(cluster, now),
         None => text += "No manager is reachable. Traffic continues with the current keys.\n",
     }
     text.push('\n');
-    let rows: Vec<[String; 8]> = keys.peers.iter().map(of_peer).collect();
+    let rows: Vec<[String; 8]> = keys.peers.iter().map(peer_row).collect();
     text += &table::render_columns(
         [
             "PEER", "STATE", "EPOCH", "SLOT", "LANES", "AGE", "BYTES", "SEQUENCE",
@@ -109,7 +109,7 @@ fn render(keys: &KeysStatus, now: Time) -> String {
     text
 }
 
-fn of_cluster(cluster: &ClusterKeys, now: Time) -> String {
+fn render_cluster(cluster: &ClusterKeys, now: Time) -> String {
     let mut text = format!(
         "Epoch:          {} (incarnation {}, {})\n",
         cluster.epoch.number, cluster.epoch.incarnation, cluster.epoch.hash
@@ -129,7 +129,7 @@ fn of_cluster(cluster: &ClusterKeys, now: Time) -> String {
         (_, None) if cluster.keepers > 0 => format!(
             "{}: {} SAs of the previous epoch for late packets",
             cluster.phase.name(),
-            human::count(cluster.keepers, "node still holds", "nodes still hold")
+            human::pluralize(cluster.keepers, "node still holds", "nodes still hold")
         ),
         (_, None) => cluster.phase.name().into(),
     };
@@ -151,7 +151,7 @@ fn of_cluster(cluster: &ClusterKeys, now: Time) -> String {
             0 => String::new(),
             by => format!(
                 " ({} for this node)",
-                human::count(by as usize, "node is waiting", "nodes are waiting")
+                human::pluralize(by as usize, "node is waiting", "nodes are waiting")
             ),
         };
         text += &format!("  {}: {}{blamed}\n", laggard.name, laggard.reason);
@@ -159,7 +159,7 @@ fn of_cluster(cluster: &ClusterKeys, now: Time) -> String {
     text
 }
 
-fn of_peer(peer: &PeerKeys) -> [String; 8] {
+fn peer_row(peer: &PeerKeys) -> [String; 8] {
     let name = peer.name.clone();
     match &peer.sends {
         None => {
@@ -183,14 +183,14 @@ fn of_peer(peer: &PeerKeys) -> [String; 8] {
             sends.lanes.to_string(),
             human::duration_lowercase(Duration::from_secs(sends.age_seconds)),
             human::bytes(sends.bytes),
-            human::share(sends.sequence_share),
+            human::percent(sends.sequence_share),
         ],
     }
 }
 
 async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Outcome, CliError> {
-    let begun = context.client.rotate_keys().await?;
-    let target = begun.epoch.number;
+    let started = context.client.rotate_keys().await?;
+    let target = started.epoch.number;
     if !arguments.wait {
         context.terminal.print_line(format!(
             "Key rotation to epoch {target} has started. Run `overlay keys status` to see its \
@@ -198,7 +198,7 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
         ))?;
         return Ok(Outcome::Success);
     }
-    let waiting = follow(context, target);
+    let waiting = wait_for_rotation(context, target);
     match tokio::time::timeout(arguments.timeout, waiting).await {
         Ok(done) => done,
         Err(_) => Err(CliError::Runtime(anyhow!(
@@ -210,8 +210,8 @@ async fn rotate(context: &mut Context, arguments: &RotateArguments) -> Result<Ou
 }
 
 /// Tells each phase until the rotation is over.
-async fn follow(context: &mut Context, target: u32) -> Result<Outcome, CliError> {
-    let mut told = None;
+async fn wait_for_rotation(context: &mut Context, target: u32) -> Result<Outcome, CliError> {
+    let mut reported_phase = None;
     loop {
         // A manager that hands over the lead is no reason to stop looking.
         if let Some(cluster) = context.client.keys().await?.cluster {
@@ -223,12 +223,12 @@ async fn follow(context: &mut Context, target: u32) -> Result<Outcome, CliError>
                 return Ok(Outcome::Success);
             }
             let phase = cluster.phase;
-            if phase != Phase::Stable && told != Some(phase) {
-                told = Some(phase);
+            if phase != Phase::Stable && reported_phase != Some(phase) {
+                reported_phase = Some(phase);
                 context.terminal.print_line(match phase {
                     Phase::Retiring => format!(
                         "retiring the previous epoch: {} its SAs for late packets",
-                        human::count(cluster.keepers, "node still holds", "nodes still hold")
+                        human::pluralize(cluster.keepers, "node still holds", "nodes still hold")
                     ),
                     _ => format!(
                         "{} epoch {target}: {} of {} live nodes ready",
@@ -239,6 +239,6 @@ async fn follow(context: &mut Context, target: u32) -> Result<Outcome, CliError>
                 })?;
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -6,7 +6,7 @@ use super::{CliError, Context, Format, Outcome, filter_keys::FilterKeys, table};
 use anyhow::anyhow;
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct Listing {
+pub struct ListOptions {
     #[command(flatten)]
     pub filters: Filters,
     /// Output format
@@ -21,11 +21,11 @@ pub struct Listing {
 pub struct Filters {
     /// Filter the output (can be repeated). Different keys must all match; for a repeated key, one
     /// value must match
-    #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
+    #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = parse_filter)]
     filters: Vec<(String, String)>,
 }
 
-pub fn filter(text: &str) -> Result<(String, String), String> {
+pub fn parse_filter(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_ascii_lowercase(), value.to_owned())),
         _ => Err("not a valid filter: write KEY=VALUE, such as name=web".into()),
@@ -57,38 +57,38 @@ impl Filters {
     }
 
     /// Whether a filter of the key, if there is one, takes it.
-    pub fn takes(&self, key: &str, holds: impl Fn(&str) -> bool) -> bool {
+    pub fn matches(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
         let mut values = self.values(key).peekable();
-        values.peek().is_none() || values.any(holds)
+        values.peek().is_none() || values.any(predicate)
     }
 
     /// Whether all filters by label hold: `label=KEY` or `label=KEY=VALUE`.
-    pub fn take_labels(&self, labels: &overlay_core::cluster::names::Labels) -> bool {
+    pub fn matches_labels(&self, labels: &overlay_core::cluster::names::Labels) -> bool {
         self.values("label")
-            .all(|wanted| match wanted.split_once('=') {
+            .all(|selector| match selector.split_once('=') {
                 Some((key, value)) => labels.get(key) == Some(value),
-                None => labels.get(wanted).is_some(),
+                None => labels.get(selector).is_some(),
             })
     }
 }
 
-impl Listing {
+impl ListOptions {
     /// Prints items: their names, JSON, or a table with a head.
     pub fn print<T: Serialize, const N: usize>(
         &self,
         context: &mut Context,
         items: &[T],
         name: impl Fn(&T) -> String,
-        head: [&str; N],
+        headers: [&str; N],
         row: impl Fn(&T) -> [String; N],
     ) -> Result<Outcome, CliError> {
         let text = if self.quiet {
             items.iter().map(|item| name(item) + "\n").collect()
         } else {
             match self.format {
-                Format::Json => json(items)?,
+                Format::Json => to_json(items)?,
                 Format::Table => {
-                    table::render_columns(head, &items.iter().map(row).collect::<Vec<_>>())
+                    table::render_columns(headers, &items.iter().map(row).collect::<Vec<_>>())
                 }
             }
         };
@@ -98,12 +98,12 @@ impl Listing {
 }
 
 /// JSON for people and programs.
-pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
+pub fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
     Ok(serde_json::to_string_pretty(value)? + "\n")
 }
 
 /// Labels as `docker network ls` shows them.
-pub fn labels(labels: &overlay_core::cluster::names::Labels) -> String {
+pub fn format_labels(labels: &overlay_core::cluster::names::Labels) -> String {
     let labels: Vec<String> = labels
         .iter()
         .map(|(key, value)| format!("{key}={value}"))
@@ -112,7 +112,7 @@ pub fn labels(labels: &overlay_core::cluster::names::Labels) -> String {
 }
 
 /// Names or numbers in one cell.
-pub fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+pub fn join_with_commas<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     items.join(",")
 }

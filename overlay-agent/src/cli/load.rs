@@ -18,12 +18,12 @@ pub struct Arguments {
     iface: String,
     /// How to attach XDP, the kernel's fast path for received packets: in the network driver
     /// (native), in the kernel's slower driver-independent code (generic), or not at all (off)
-    #[arg(long, value_enum, default_value_t = Mode::Native)]
-    mode: Mode,
+    #[arg(long, value_enum, default_value_t = XdpModeArgument::Native)]
+    mode: XdpModeArgument,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Mode {
+enum XdpModeArgument {
     Native,
     Generic,
     Off,
@@ -39,9 +39,9 @@ pub async fn run(directories: &Directories, arguments: &Arguments) -> Result<Out
             Some(Program::UnderlayAudit),
             Some(Program::UnderlayRx),
             match arguments.mode {
-                Mode::Native => Some(Program::UnderlayRxXdpNative),
-                Mode::Generic => Some(Program::UnderlayRxXdpGeneric),
-                Mode::Off => None,
+                XdpModeArgument::Native => Some(Program::UnderlayRxXdpNative),
+                XdpModeArgument::Generic => Some(Program::UnderlayRxXdpGeneric),
+                XdpModeArgument::Off => None,
             },
         ],
         // Encrypted networks alone can use it: nothing comes in but by IPsec.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::anyhow;
 use overlay_core::cluster::identity::unlock;
 
-use super::{CliError, Context, Outcome, membership::how_to_unlock, secret_file};
+use super::{CliError, Context, Outcome, membership::unlock_instructions, secret_file};
 use crate::api::cluster::{AutolockRequest, UnlockKey, UnlockRequest};
 
 #[derive(Debug, clap::Args)]
@@ -16,7 +16,7 @@ pub struct UnlockArguments {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct KeyArguments {
+pub struct UnlockKeyArguments {
     /// Generate a new unlock key for this manager. The old key stops working immediately
     #[arg(long)]
     rotate: bool,
@@ -55,7 +55,10 @@ pub async fn unlock(
     Ok(Outcome::Success)
 }
 
-pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outcome, CliError> {
+pub async fn unlock_key(
+    context: &mut Context,
+    arguments: &UnlockKeyArguments,
+) -> Result<Outcome, CliError> {
     let key = if arguments.rotate {
         context.client.rotate_unlock_key().await?
     } else {
@@ -75,7 +78,7 @@ pub async fn key(context: &mut Context, arguments: &KeyArguments) -> Result<Outc
             .terminal
             .print_line("Rotated this manager's unlock key.\n")?;
     }
-    print(context, &key, arguments.quiet)
+    print_key(context, &key, arguments.quiet)
 }
 
 pub async fn autolock(
@@ -95,14 +98,14 @@ pub async fn autolock(
             "Autolock is off for this manager."
         })?;
     }
-    print(context, &key, arguments.quiet)
+    print_key(context, &key, arguments.quiet)
 }
 
-fn print(context: &mut Context, key: &UnlockKey, quiet: bool) -> Result<Outcome, CliError> {
+fn print_key(context: &mut Context, key: &UnlockKey, quiet: bool) -> Result<Outcome, CliError> {
     match &key.key {
         None => {}
         Some(key) if quiet => context.terminal.print_line(key.expose())?,
-        Some(key) => context.terminal.print(how_to_unlock(key))?,
+        Some(key) => context.terminal.print(unlock_instructions(key))?,
     }
     Ok(Outcome::Success)
 }

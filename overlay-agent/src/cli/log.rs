@@ -9,28 +9,28 @@ use std::{
 
 use log::{Log, Metadata, Record};
 
-use super::{CliError, Outcome, loaded};
+use super::{CliError, Outcome, open_pinned};
 use crate::{
     kernel::{bpf::Logs, host::Directories},
     output,
 };
 
 /// Between two looks at whether the programs were replaced.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints every line, and tells when nobody reads them any more.
 #[derive(Clone, Default)]
-struct Print {
+struct StdoutLogger {
     closed: Arc<AtomicBool>,
 }
 
-impl Log for Print {
+impl Log for StdoutLogger {
     fn enabled(&self, _: &Metadata<'_>) -> bool {
         true
     }
 
     fn log(&self, record: &Record<'_>) {
-        let text = line(record);
+        let text = format_record(record);
         if output::write_escaped(&mut io::stdout(), format_args!("{text}\n")).is_err() {
             self.closed.store(true, Ordering::Relaxed);
         }
@@ -39,30 +39,30 @@ impl Log for Print {
     fn flush(&self) {}
 }
 
-fn line(record: &Record<'_>) -> String {
-    let place = match (record.file(), record.line()) {
+fn format_record(record: &Record<'_>) -> String {
+    let location = match (record.file(), record.line()) {
         (Some(file), Some(line)) => format!("{file}:{line}"),
         _ => record.target().to_owned(),
     };
-    format!("{:<5} {place}: {}", record.level(), record.args())
+    format!("{:<5} {location}: {}", record.level(), record.args())
 }
 
 pub async fn run(directories: &Directories) -> Result<Outcome, CliError> {
-    let print = Print::default();
-    let mut logs = Logs::open(&loaded(directories)?, print.clone())?;
-    let mut look = tokio::time::interval(LOOK);
-    while !print.closed.load(Ordering::Relaxed) {
+    let logger = StdoutLogger::default();
+    let mut logs = Logs::open(&open_pinned(directories)?, logger.clone())?;
+    let mut poll_timer = tokio::time::interval(POLL_INTERVAL);
+    while !logger.closed.load(Ordering::Relaxed) {
         tokio::select! {
             more = logs.more() => more?,
             interrupted = tokio::signal::ctrl_c() => {
                 interrupted?;
                 return Ok(Outcome::Success);
             }
-            _ = look.tick() => {
-                let pinned = loaded(directories)?;
+            _ = poll_timer.tick() => {
+                let pinned = open_pinned(directories)?;
                 if !logs.is_of(&pinned) {
                     tracing::warn!("the BPF programs were replaced; reopening their log");
-                    logs = Logs::open(&pinned, print.clone())?;
+                    logs = Logs::open(&pinned, logger.clone())?;
                 }
             }
         }
@@ -77,12 +77,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_names_the_place_in_the_programs() {
+    fn log_line_includes_bpf_source_location() {
         let mut record = Record::builder();
         record.level(Level::Info).target("overlay_ebpf");
         record.args(format_args!("drop reason=12"));
-        assert_eq!(line(&record.build()), "INFO  overlay_ebpf: drop reason=12");
+        assert_eq!(
+            format_record(&record.build()),
+            "INFO  overlay_ebpf: drop reason=12"
+        );
         record.file(Some("report.rs")).line(Some(71));
-        assert_eq!(line(&record.build()), "INFO  report.rs:71: drop reason=12");
+        assert_eq!(
+            format_record(&record.build()),
+            "INFO  report.rs:71: drop reason=12"
+        );
     }
 }

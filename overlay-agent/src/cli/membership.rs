@@ -23,7 +23,7 @@ use crate::{
 
 /// Where a node is, and what it is called.
 #[derive(Debug, clap::Args)]
-struct Place {
+struct NodeOptions {
     /// Address on which the agent listens for connections from other nodes [default: the first
     /// advertised address, port 7790]
     #[arg(long, visible_alias = "listen-addr", value_name = "ADDR[:PORT]", value_parser = values::parse_listen_address)]
@@ -50,7 +50,7 @@ pub struct InitArguments {
     )]
     advertise: Vec<IpAddr>,
     #[command(flatten)]
-    place: Place,
+    place: NodeOptions,
     /// Encrypt this manager's stored secrets with an unlock key, which you must supply with
     /// `overlay unlock` after each restart
     #[arg(long)]
@@ -91,7 +91,7 @@ pub struct JoinArguments {
     )]
     advertise: Vec<IpAddr>,
     #[command(flatten)]
-    place: Place,
+    place: NodeOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -122,14 +122,14 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
         settings.check().map_err(CliError::input)?;
     }
     let port = vxlan_port.unwrap_or(ClusterSettings::default().port);
-    if let Some(others) = port_sharers(port).await {
+    if let Some(others) = other_port_users(port).await {
         context.terminal.eprint_line(format!(
             "UDP port {port} is also used by {others}. Sharing the port works unless two \
              networks have the same VNI. Use `--vxlan-port` to choose a different port for the \
              whole cluster."
         ))?;
     }
-    let made = context
+    let response = context
         .client
         .init(&InitRequest {
             advertise,
@@ -142,48 +142,48 @@ pub async fn init(context: &mut Context, arguments: InitArguments) -> Result<Out
             vxlan_port,
         })
         .await?;
-    context.terminal.print(initialised(&made))?;
+    context.terminal.print(render_init_result(&response))?;
     Ok(Outcome::Success)
 }
 
 /// Who else has the port on this host; `None` if nobody has, or nobody can tell.
-async fn port_sharers(port: u16) -> Option<String> {
+async fn other_port_users(port: u16) -> Option<String> {
     let others = shared_port::others(port).await.unwrap_or_default();
     (!others.is_empty()).then(|| others.join(", "))
 }
 
-fn initialised(made: &Initialised) -> String {
-    let node = &made.membership;
+fn render_init_result(response: &Initialised) -> String {
+    let node = &response.membership;
     let mut text = format!(
         "Cluster {} initialised: current node {} ({}) is now a manager.\n\n",
         node.cluster, node.name, node.node
     );
-    text += &how_to_join(Role::Worker, &made.worker_token, &made.managers);
+    text += &join_instructions(Role::Worker, &response.worker_token, &response.managers);
     text += "To add a manager, run `overlay token show manager` and follow the instructions.\n";
-    if let Some(key) = &made.unlock_key {
+    if let Some(key) = &response.unlock_key {
         text += "\n";
-        text += &how_to_unlock(key);
+        text += &unlock_instructions(key);
     }
     text
 }
 
 /// Managers as the last arguments of `overlay join`.
-pub fn at(managers: &[SocketAddr]) -> String {
+pub fn manager_arguments(managers: &[SocketAddr]) -> String {
     let managers = managers.iter().take(3);
     managers.map(|manager| format!(" {manager}")).collect()
 }
 
 /// The command that adds a node. The token is no argument: everybody on a host reads those.
-pub fn how_to_join(role: Role, token: &SecretText, managers: &[SocketAddr]) -> String {
-    let at = at(managers);
+pub fn join_instructions(role: Role, token: &SecretText, managers: &[SocketAddr]) -> String {
+    let addresses = manager_arguments(managers);
     format!(
         "To add a {role} to this cluster, run the following command on the new node and provide \
-         the token\non standard input:\n\n    overlay join --token-file -{at}\n\n    {}\n\n",
+         the token\non standard input:\n\n    overlay join --token-file -{addresses}\n\n    {}\n\n",
         token.expose()
     )
 }
 
-pub fn how_to_unlock(key: &SecretText) -> String {
+pub fn unlock_instructions(key: &SecretText) -> String {
     format!(
         "To unlock this manager after it restarts, run `overlay unlock` and provide the following \
          key:\n\n    {}\n\nStore this key in a password manager. Without it, you cannot unlock \
@@ -209,7 +209,7 @@ pub async fn join(context: &mut Context, arguments: JoinArguments) -> Result<Out
     }
     // The port of the cluster is not known yet.
     let port = ClusterSettings::default().port;
-    if let Some(others) = port_sharers(port).await {
+    if let Some(others) = other_port_users(port).await {
         context.terminal.eprint_line(format!(
             "UDP port {port} is also used by {others}. The cluster uses this port unless it was \
              created with `--vxlan-port`. Sharing the port works unless two networks have the \

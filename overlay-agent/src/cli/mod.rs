@@ -158,7 +158,7 @@ enum Command {
     /// name
     Flows(flows::Arguments),
     /// List the nodes to which this node has tunnels
-    Peers(listing::Listing),
+    Peers(listing::ListOptions),
     /// Test whether container traffic can reach another node through the tunnel
     ///
     /// If the node does not respond, the command prints the likely cause and exits with status 1.
@@ -180,7 +180,7 @@ enum Command {
     /// restart
     Unlock(lock::UnlockArguments),
     /// Rotate this manager's unlock key with `--rotate`. The current key is not stored and cannot be shown
-    UnlockKey(lock::KeyArguments),
+    UnlockKey(lock::UnlockKeyArguments),
     /// Set whether this manager must be unlocked after a restart
     Autolock(lock::AutolockArguments),
     /// Confirm that this host's clock is correct. After the cluster was shut down for more than a
@@ -199,7 +199,7 @@ enum Command {
     /// Manage this host's packet forwarding and encryption (the data plane) directly, without a
     /// cluster
     #[command(subcommand)]
-    Dataplane(Dataplane),
+    Dataplane(DataplaneCommand),
     /// Check whether this host meets the requirements, and suggest a fix for each problem
     Doctor(FormatArguments),
     /// Print a shell completion script
@@ -217,7 +217,7 @@ enum Command {
 }
 
 #[derive(Debug, Subcommand)]
-enum Dataplane {
+enum DataplaneCommand {
     /// Set up the networks, peers and endpoints that a configuration file (the data-plane file)
     /// describes
     Apply(apply::Arguments),
@@ -273,13 +273,17 @@ enum Outcome {
 }
 
 impl Outcome {
-    const fn good_if(good: bool) -> Self {
-        if good { Self::Success } else { Self::Problem }
+    const fn success_if(success: bool) -> Self {
+        if success {
+            Self::Success
+        } else {
+            Self::Problem
+        }
     }
 }
 
 /// The error and its causes, each said once: many errors carry their cause in their own text.
-fn sentence(error: &anyhow::Error) -> String {
+fn format_error_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
         if text.contains(cause.trim()) {
@@ -312,7 +316,7 @@ pub fn main() -> ExitCode {
     // A shell asks for completions; then the process ends here.
     CompleteEnv::with_factory(command).complete();
     let arguments: Arguments = arguments::parse(command());
-    log(arguments.verbose);
+    init_logging(arguments.verbose);
     // One thread: network namespaces belong to threads.
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -329,13 +333,13 @@ pub fn main() -> ExitCode {
         Ok(Outcome::Problem) => ExitCode::from(1),
         // Who reads the output has read enough.
         Err(CliError::Runtime(error)) if is_broken_pipe(&error) => ExitCode::SUCCESS,
-        Err(CliError::Runtime(error)) => fail(&error, 1),
-        Err(CliError::Input(error)) => fail(&error, 2),
+        Err(CliError::Runtime(error)) => report_error(&error, 1),
+        Err(CliError::Input(error)) => report_error(&error, 2),
     }
 }
 
-fn fail(error: &anyhow::Error, status: u8) -> ExitCode {
-    let error = sentence(error);
+fn report_error(error: &anyhow::Error, status: u8) -> ExitCode {
+    let error = format_error_chain(error);
     eprintln!("overlay: {error}");
     arguments::print_typo_hint(&error);
     ExitCode::from(status)
@@ -361,7 +365,7 @@ async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
         run: arguments.run_dir,
     };
     match arguments.command {
-        Command::Dataplane(command) => dataplane(directories, command).await,
+        Command::Dataplane(command) => run_dataplane_command(directories, command).await,
         Command::Doctor(arguments) => doctor::run(context, &directories, &arguments).await,
         Command::Docker(command) => docker::run(context, &directories, command).await,
         Command::Cni(command) => cni::run(context, &socket, command),
@@ -374,12 +378,12 @@ async fn run(arguments: Arguments) -> Result<Outcome, CliError> {
             pages::write_man_pages([self::command(), daemon::command::definition()], &out)?;
             Ok(Outcome::Success)
         }
-        command => ask(context, command).await,
+        command => run_agent_command(context, command).await,
     }
 }
 
 /// The commands that the agent answers.
-async fn ask(mut context: Context, command: Command) -> Result<Outcome, CliError> {
+async fn run_agent_command(mut context: Context, command: Command) -> Result<Outcome, CliError> {
     let context = &mut context;
     match command {
         Command::Init(arguments) => membership::init(context, arguments).await,
@@ -404,7 +408,7 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, CliError
         Command::Keys(command) => keys::run(context, &command).await,
         Command::Ca(command) => backup::ca(context, &command).await,
         Command::Unlock(arguments) => lock::unlock(context, &arguments).await,
-        Command::UnlockKey(arguments) => lock::key(context, &arguments).await,
+        Command::UnlockKey(arguments) => lock::unlock_key(context, &arguments).await,
         Command::Autolock(arguments) => lock::autolock(context, &arguments).await,
         Command::ConfirmTime(arguments) => confirm_time::run(context, &arguments).await,
         Command::Backup(arguments) => backup::backup(context, &arguments).await,
@@ -421,23 +425,26 @@ async fn ask(mut context: Context, command: Command) -> Result<Outcome, CliError
     }
 }
 
-async fn dataplane(directories: Directories, command: Dataplane) -> Result<Outcome, CliError> {
+async fn run_dataplane_command(
+    directories: Directories,
+    command: DataplaneCommand,
+) -> Result<Outcome, CliError> {
     match command {
-        Dataplane::Apply(arguments) => apply::run(directories, &arguments).await,
-        Dataplane::Watch(arguments) => watch::run(directories, &arguments).await,
-        Dataplane::Events(arguments) => events::run(&directories, &arguments).await,
-        Dataplane::Log => log::run(&directories).await,
-        Dataplane::Show(arguments) => show::run(directories, &arguments).await,
-        Dataplane::Clear(arguments) => clear::run(directories, &arguments).await,
-        Dataplane::Unload => clear::run(directories, &clear::ASSUME_YES).await,
-        Dataplane::Keygen(arguments) => keygen::run(&arguments),
-        Dataplane::Load(arguments) => load::run(&directories, &arguments).await,
-        Dataplane::Verify(arguments) => verify::run(&arguments),
+        DataplaneCommand::Apply(arguments) => apply::run(directories, &arguments).await,
+        DataplaneCommand::Watch(arguments) => watch::run(directories, &arguments).await,
+        DataplaneCommand::Events(arguments) => events::run(&directories, &arguments).await,
+        DataplaneCommand::Log => log::run(&directories).await,
+        DataplaneCommand::Show(arguments) => show::run(directories, &arguments).await,
+        DataplaneCommand::Clear(arguments) => clear::run(directories, &arguments).await,
+        DataplaneCommand::Unload => clear::run(directories, &clear::ASSUME_YES).await,
+        DataplaneCommand::Keygen(arguments) => keygen::run(&arguments),
+        DataplaneCommand::Load(arguments) => load::run(&directories, &arguments).await,
+        DataplaneCommand::Verify(arguments) => verify::run(&arguments),
     }
 }
 
 /// The loaded data plane, to look at.
-fn loaded(directories: &Directories) -> Result<Pinned, CliError> {
+fn open_pinned(directories: &Directories) -> Result<Pinned, CliError> {
     Pinned::open(&directories.pins)?.ok_or_else(|| {
         CliError::Runtime(anyhow!(
             "no BPF programs are pinned under {}: run `overlay dataplane apply` to load them",
@@ -446,7 +453,7 @@ fn loaded(directories: &Directories) -> Result<Pinned, CliError> {
     })
 }
 
-fn log(verbose: u8) {
+fn init_logging(verbose: u8) {
     let level = match verbose {
         0 => "warn",
         1 => "overlay_agent=info,warn",

@@ -5,7 +5,7 @@ use overlay_core::cluster::{identity::Role, names::NodeName};
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys,
-    listing::{Listing, joined, json, labels},
+    listing::{ListOptions, format_labels, join_with_commas, to_json},
     values,
 };
 use crate::api::node::{Availability, ManagerStatus, Node, NodeUpdate, RemoveQuery};
@@ -14,17 +14,17 @@ use crate::api::node::{Availability, ManagerStatus, Node, NodeUpdate, RemoveQuer
 pub enum NodeCommand {
     /// List nodes
     #[command(visible_alias = "list")]
-    Ls(Listing),
+    Ls(ListOptions),
     /// Show detailed information about nodes
     Inspect(InspectArguments),
     /// Promote workers to managers
-    Promote(Nodes),
+    Promote(NodesArguments),
     /// Demote managers to workers
-    Demote(Nodes),
+    Demote(NodesArguments),
     /// Stop nodes from accepting new endpoints. Existing endpoints are not affected
-    Drain(Nodes),
+    Drain(NodesArguments),
     /// Allow drained nodes to accept new endpoints again
-    Activate(Nodes),
+    Activate(NodesArguments),
     /// Remove nodes that have left or are down. With --force, evict nodes in any state
     #[command(visible_alias = "remove")]
     Rm(RmArguments),
@@ -33,7 +33,7 @@ pub enum NodeCommand {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Nodes {
+pub struct NodesArguments {
     /// Node names or IDs, or `self` for this node
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
@@ -55,7 +55,7 @@ pub struct InspectArguments {
 #[derive(Debug, clap::Args)]
 pub struct RmArguments {
     #[command(flatten)]
-    nodes: Nodes,
+    nodes: NodesArguments,
     /// Evict the nodes, for example if they are compromised: permanently revoke their access and
     /// immediately rotate all encryption keys of the cluster
     #[arg(short, long)]
@@ -67,7 +67,7 @@ pub struct RmArguments {
 
 #[derive(Debug, clap::Args)]
 #[group(id = "change", required = true, multiple = true)]
-pub struct Change {
+pub struct NodeChangeArguments {
     /// New name of the node
     #[arg(long)]
     name: Option<NodeName>,
@@ -98,7 +98,7 @@ pub struct Change {
 #[derive(Debug, clap::Args)]
 pub struct UpdateArguments {
     #[command(flatten)]
-    change: Change,
+    change: NodeChangeArguments,
     /// Node name or ID, or `self` for this node
     node: String,
 }
@@ -108,24 +108,36 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
         NodeCommand::Ls(listing) => ls(context, &listing).await,
         NodeCommand::Inspect(arguments) => inspect(context, &arguments).await,
         NodeCommand::Promote(nodes) => {
-            let done = "is now a manager of the cluster";
-            update(context, &nodes, &role(Role::Manager), done).await
+            let message = "is now a manager of the cluster";
+            update_nodes(context, &nodes, &role_update(Role::Manager), message).await
         }
         NodeCommand::Demote(nodes) => {
-            let done = "is now a worker of the cluster";
-            update(context, &nodes, &role(Role::Worker), done).await
+            let message = "is now a worker of the cluster";
+            update_nodes(context, &nodes, &role_update(Role::Worker), message).await
         }
         NodeCommand::Drain(nodes) => {
-            let done = "is drained and accepts no new endpoints";
-            update(context, &nodes, &availability(Availability::Drain), done).await
+            let message = "is drained and accepts no new endpoints";
+            update_nodes(
+                context,
+                &nodes,
+                &availability_update(Availability::Drain),
+                message,
+            )
+            .await
         }
         NodeCommand::Activate(nodes) => {
-            let done = "is active";
-            update(context, &nodes, &availability(Availability::Active), done).await
+            let message = "is active";
+            update_nodes(
+                context,
+                &nodes,
+                &availability_update(Availability::Active),
+                message,
+            )
+            .await
         }
         NodeCommand::Rm(arguments) => rm(context, &arguments).await,
         NodeCommand::Update(arguments) => {
-            let update = changes(&arguments.change)?;
+            let update = build_update(&arguments.change)?;
             let node = context.client.update_node(&arguments.node, &update).await?;
             context.terminal.print_line(node.name)?;
             Ok(Outcome::Success)
@@ -133,21 +145,21 @@ pub async fn run(context: &mut Context, command: NodeCommand) -> Result<Outcome,
     }
 }
 
-fn role(role: Role) -> NodeUpdate {
+fn role_update(role: Role) -> NodeUpdate {
     NodeUpdate {
         role: Some(role),
         ..NodeUpdate::default()
     }
 }
 
-fn availability(availability: Availability) -> NodeUpdate {
+fn availability_update(availability: Availability) -> NodeUpdate {
     NodeUpdate {
         availability: Some(availability),
         ..NodeUpdate::default()
     }
 }
 
-fn changes(change: &Change) -> Result<NodeUpdate, CliError> {
+fn build_update(change: &NodeChangeArguments) -> Result<NodeUpdate, CliError> {
     let availability = match change.availability.as_deref() {
         None => None,
         Some("active") => Some(Availability::Active),
@@ -177,17 +189,17 @@ fn changes(change: &Change) -> Result<NodeUpdate, CliError> {
     })
 }
 
-async fn update(
+async fn update_nodes(
     context: &mut Context,
-    nodes: &Nodes,
+    nodes: &NodesArguments,
     update: &NodeUpdate,
-    done: &str,
+    message: &str,
 ) -> Result<Outcome, CliError> {
     for node in &nodes.nodes {
         let node = context.client.update_node(node, update).await?;
         context
             .terminal
-            .print_line(format!("Node {} {done}.", node.name))?;
+            .print_line(format!("Node {} {message}.", node.name))?;
     }
     Ok(Outcome::Success)
 }
@@ -225,14 +237,14 @@ async fn rm(context: &mut Context, arguments: &RmArguments) -> Result<Outcome, C
     Ok(Outcome::Success)
 }
 
-async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
+async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::NODES)?;
     let mut nodes = context.client.nodes().await?;
     nodes.retain(|node| {
-        filters.takes("id", |id| node.id.to_string().starts_with(id))
-            && filters.takes("name", |part| node.name.as_str().contains(part))
-            && filters.takes("role", |role| node.role.name() == role)
-            && filters.take_labels(&node.labels)
+        filters.matches("id", |id| node.id.to_string().starts_with(id))
+            && filters.matches("name", |part| node.name.as_str().contains(part))
+            && filters.matches("role", |role| node.role.name() == role)
+            && filters.matches_labels(&node.labels)
     });
     listing.print(
         context,
@@ -260,7 +272,7 @@ async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliErro
                 node.availability.name().into(),
                 node.manager_status
                     .map_or(String::new(), |status| status.name().into()),
-                joined(&node.vteps),
+                join_with_commas(&node.vteps),
                 node.software.clone(),
             ]
         },
@@ -281,15 +293,15 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
         nodes.push(context.client.node(node).await?);
     }
     let text = if arguments.pretty || arguments.format == Format::Table {
-        nodes.iter().map(pretty).collect::<Vec<_>>().join("\n")
+        nodes.iter().map(render_node).collect::<Vec<_>>().join("\n")
     } else {
-        json(&nodes)?
+        to_json(&nodes)?
     };
     context.terminal.print(text)?;
     Ok(Outcome::Success)
 }
 
-fn pretty(node: &Node) -> String {
+fn render_node(node: &Node) -> String {
     let mut rows = vec![
         ("ID", node.id.to_string()),
         ("Name", node.name.to_string()),
@@ -309,9 +321,9 @@ fn pretty(node: &Node) -> String {
         rows.push(("Manager status", status.name().to_owned()));
     }
     rows.extend([
-        ("Tunnel addresses", joined(&node.vteps)),
+        ("Tunnel addresses", join_with_commas(&node.vteps)),
         ("Control address", node.control.to_string()),
-        ("Labels", labels(&node.labels)),
+        ("Labels", format_labels(&node.labels)),
         ("Joined", node.joined.to_string()),
         ("Version", node.software.clone()),
     ]);

@@ -1,17 +1,17 @@
 use super::{
     CliError, Context, Outcome, filter_keys, human,
-    listing::{Listing, joined},
-    ping::millis,
+    listing::{ListOptions, join_with_commas},
+    ping::format_millis,
     table::or_dash,
 };
 use crate::api::status::{Peer, PeerPath};
 
-pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
+pub async fn run(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::PEERS)?;
     let mut peers = context.client.peers().await?;
     peers.retain(|peer| {
-        filters.takes("name", |part| peer.name.contains(part))
-            && filters.takes("status", |status| peer.status.name() == status)
+        filters.matches("name", |part| peer.name.contains(part))
+            && filters.matches("status", |status| peer.status.name() == status)
     });
     listing.print(
         context,
@@ -34,7 +34,7 @@ pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Cl
         |peer| {
             let encryption = match (&peer.closed, peer.epoch) {
                 (Some(_), _) => "closed".to_owned(),
-                (None, Some(_)) => human::count(peer.lanes.into(), "SA", "SAs"),
+                (None, Some(_)) => human::pluralize(peer.lanes.into(), "SA", "SAs"),
                 (None, None) => "–".to_owned(),
             };
             [
@@ -47,9 +47,9 @@ pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Cl
                 or_dash(peer.epoch),
                 human::bytes(peer.tx_bytes),
                 human::bytes(peer.rx_bytes),
-                path(peer),
-                worst(peer, |path| path.latency_microseconds, millis),
-                worst(peer, |path| path.loss_percent, |loss| format!("{loss}%")),
+                describe_path(peer),
+                worst_of_paths(peer, |path| path.latency_microseconds, format_millis),
+                worst_of_paths(peer, |path| path.loss_percent, |loss| format!("{loss}%")),
             ]
         },
     )?;
@@ -67,7 +67,7 @@ pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Cl
                 peer.name
             ))?;
         }
-        for path in blocked(peer) {
+        for path in blocked_paths(peer) {
             outcome = Outcome::Problem;
             context.terminal.eprint_line(format!(
                 "overlay: no response from {} on the path for {} networks: run `overlay status` \
@@ -80,14 +80,14 @@ pub async fn run(context: &mut Context, listing: &Listing) -> Result<Outcome, Cl
     Ok(outcome)
 }
 
-fn blocked(peer: &Peer) -> impl Iterator<Item = &PeerPath> {
+fn blocked_paths(peer: &Peer) -> impl Iterator<Item = &PeerPath> {
     let paths = peer.paths.iter();
     paths.filter(|path| path.answers == Some(false))
 }
 
 /// Whether the data path is open, as probes show it.
-fn path(peer: &Peer) -> String {
-    let blocked = joined(blocked(peer).map(|path| path.network.name()));
+fn describe_path(peer: &Peer) -> String {
+    let blocked = join_with_commas(blocked_paths(peer).map(|path| path.network.name()));
     if !blocked.is_empty() {
         format!("{blocked} blocked")
     } else if !peer.paths.is_empty() && peer.paths.iter().all(|path| path.answers == Some(true)) {
@@ -98,11 +98,11 @@ fn path(peer: &Peer) -> String {
 }
 
 /// The largest value of all paths.
-fn worst<T: Ord>(
+fn worst_of_paths<T: Ord>(
     peer: &Peer,
     value: impl Fn(&PeerPath) -> Option<T>,
     text: impl Fn(T) -> String,
 ) -> String {
-    let most = peer.paths.iter().filter_map(value).max();
-    most.map_or_else(|| "–".to_owned(), text)
+    let max = peer.paths.iter().filter_map(value).max();
+    max.map_or_else(|| "–".to_owned(), text)
 }

@@ -5,13 +5,13 @@ use std::{num::NonZeroU32, time::Duration};
 use serde::Serialize;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{CliError, Context, Format, Outcome, listing::json};
+use super::{CliError, Context, Format, Outcome, listing::to_json};
 use crate::api::{
     node::PingedPath,
     status::{NetworkKind, Problem},
 };
 
-const EVERY: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -27,13 +27,13 @@ pub struct Arguments {
 
 /// What the probes of one kind of networks have shown.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Summary {
+struct PathSummary {
     network: NetworkKind,
     sent: u32,
     answered: u32,
     loss_percent: u32,
     /// `None` without an answer.
-    latency_microseconds: Option<Latency>,
+    latency_microseconds: Option<LatencyStats>,
     /// Largest packet of a container that came back, bytes.
     mtu: Option<u32>,
     /// Of the last probe.
@@ -41,40 +41,42 @@ struct Summary {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-struct Latency {
-    least: u64,
+struct LatencyStats {
+    #[serde(rename = "least")]
+    min: u64,
     average: u64,
-    most: u64,
+    #[serde(rename = "most")]
+    max: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct Report {
+struct PingReport {
     node: String,
-    paths: Vec<Summary>,
+    paths: Vec<PathSummary>,
 }
 
 /// The answers so far, by the kind of networks.
 #[derive(Debug, Default)]
-struct Rounds(Vec<Vec<PingedPath>>);
+struct ProbeRounds(Vec<Vec<PingedPath>>);
 
-impl Rounds {
-    fn add(&mut self, paths: Vec<PingedPath>) {
+impl ProbeRounds {
+    fn push(&mut self, paths: Vec<PingedPath>) {
         self.0.push(paths);
     }
 
-    fn summaries(&self) -> Vec<Summary> {
+    fn summaries(&self) -> Vec<PathSummary> {
         let all = || self.0.iter().flatten();
         [NetworkKind::Plain, NetworkKind::Encrypted]
             .into_iter()
             .filter_map(|kind| {
                 let paths: Vec<_> = all().filter(|path| path.network == kind).collect();
-                (!paths.is_empty()).then(|| summary(kind, &paths))
+                (!paths.is_empty()).then(|| summarize_path(kind, &paths))
             })
             .collect()
     }
 }
 
-fn summary(network: NetworkKind, paths: &[&PingedPath]) -> Summary {
+fn summarize_path(network: NetworkKind, paths: &[&PingedPath]) -> PathSummary {
     let latencies: Vec<u64> = paths
         .iter()
         .filter_map(|path| path.latency_microseconds)
@@ -82,14 +84,14 @@ fn summary(network: NetworkKind, paths: &[&PingedPath]) -> Summary {
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let (sent, answered) = (count(paths.len()), count(latencies.len()));
     let latency = match (latencies.iter().min(), latencies.iter().max()) {
-        (Some(least), Some(most)) => Some(Latency {
-            least: *least,
+        (Some(min), Some(max)) => Some(LatencyStats {
+            min: *min,
             average: latencies.iter().sum::<u64>() / u64::from(answered.max(1)),
-            most: *most,
+            max: *max,
         }),
         _ => None,
     };
-    Summary {
+    PathSummary {
         network,
         sent,
         answered,
@@ -101,71 +103,71 @@ fn summary(network: NetworkKind, paths: &[&PingedPath]) -> Summary {
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
-    let text = arguments.format == Format::Table;
-    let mut rounds = Rounds::default();
+    let is_text = arguments.format == Format::Table;
+    let mut rounds = ProbeRounds::default();
     let mut name = arguments.node.clone();
-    let mut ticks = interval(EVERY);
+    let mut ticks = interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
-    let most = arguments.count.map_or(u32::MAX, NonZeroU32::get);
-    for _ in 0..most {
+    let max_probes = arguments.count.map_or(u32::MAX, NonZeroU32::get);
+    for _ in 0..max_probes {
         let round = async {
             ticks.tick().await;
             context.client.ping(&arguments.node).await
         };
-        let answer = tokio::select! {
-            answer = round => answer?,
+        let response = tokio::select! {
+            response = round => response?,
             interrupted = &mut interrupted => {
                 interrupted?;
                 break;
             }
         };
-        name = answer.node.to_string();
-        if text {
-            for path in &answer.paths {
-                context.terminal.print_line(line(&name, path))?;
+        name = response.node.to_string();
+        if is_text {
+            for path in &response.paths {
+                context.terminal.print_line(format_probe(&name, path))?;
             }
         }
-        rounds.add(answer.paths);
+        rounds.push(response.paths);
     }
     let paths = rounds.summaries();
-    let silent = paths.iter().any(|path| path.answered == 0);
-    if text {
+    let unresponsive = paths.iter().any(|path| path.answered == 0);
+    if is_text {
         context.terminal.print(render(&name, &paths))?;
     } else {
         context
             .terminal
-            .print(json(&Report { node: name, paths })?)?;
+            .print(to_json(&PingReport { node: name, paths })?)?;
     }
-    Ok(Outcome::good_if(!silent))
+    Ok(Outcome::success_if(!unresponsive))
 }
 
-pub(super) fn millis(microseconds: u64) -> String {
+pub(super) fn format_millis(microseconds: u64) -> String {
     format!("{}.{:03} ms", microseconds / 1000, microseconds % 1000)
 }
 
 /// One probe.
-fn line(node: &str, path: &PingedPath) -> String {
+fn format_probe(node: &str, path: &PingedPath) -> String {
     let network = path.network.name();
-    let answer = match (path.latency_microseconds, path.mtu) {
+    let response = match (path.latency_microseconds, path.mtu) {
         (None, _) => "no response".to_owned(),
         (Some(latency), Some(mtu)) => {
             format!(
                 "response in {}, packets of {mtu} bytes get through",
-                millis(latency)
+                format_millis(latency)
             )
         }
         (Some(latency), None) => {
             format!(
                 "response in {}, but full-size packets do not get through",
-                millis(latency)
+                format_millis(latency)
             )
         }
     };
-    format!("{node}: {network}: {answer}")
+    format!("{node}: {network}: {response}")
 }
 
-fn render(node: &str, paths: &[Summary]) -> String {
+fn render(node: &str, paths: &[PathSummary]) -> String {
     let mut text = format!("--- {node} ---\n");
     for path in paths {
         text += &format!(
@@ -175,19 +177,14 @@ fn render(node: &str, paths: &[Summary]) -> String {
             path.answered,
             path.loss_percent
         );
-        if let Some(Latency {
-            least,
-            average,
-            most,
-        }) = path.latency_microseconds
-        {
-            let [least, average, most] = [least, average, most].map(millis);
-            text += &format!("; round-trip min {least}, avg {average}, max {most}");
+        if let Some(LatencyStats { min, average, max }) = path.latency_microseconds {
+            let [min, average, max] = [min, average, max].map(format_millis);
+            text += &format!("; round-trip min {min}, avg {average}, max {max}");
         }
         text.push('\n');
     }
-    let silent = paths.iter().filter(|path| path.answered == 0);
-    for problem in silent.filter_map(|path| path.problem.as_ref()) {
+    let unresponsive = paths.iter().filter(|path| path.answered == 0);
+    for problem in unresponsive.filter_map(|path| path.problem.as_ref()) {
         text += &format!("{}\n  remedy: {}\n", problem.message, problem.remedy);
     }
     text
@@ -214,11 +211,11 @@ mod tests {
     }
 
     #[test]
-    fn rounds_are_summed_up_by_kind() {
-        let mut rounds = Rounds::default();
+    fn rounds_are_summarized_per_network_kind() {
+        let mut rounds = ProbeRounds::default();
         assert_eq!(rounds.summaries(), []);
         for latency in [Some(1000), None, Some(4000)] {
-            rounds.add(vec![
+            rounds.push(vec![
                 path(NetworkKind::Plain, latency),
                 path(NetworkKind::Encrypted, None),
             ]);
@@ -230,7 +227,7 @@ mod tests {
         assert_eq!((plain.sent, plain.answered, plain.loss_percent), (3, 2, 33));
         let latency = plain.latency_microseconds.unwrap();
         assert_eq!(
-            (latency.least, latency.average, latency.most),
+            (latency.min, latency.average, latency.max),
             (1000, 2500, 4000)
         );
         assert_eq!((encrypted.answered, encrypted.loss_percent), (0, 100));

@@ -16,8 +16,8 @@ pub fn print(report: &ReconcileReport, each_step: bool) -> Outcome {
     }
     for failure in &report.failed {
         match &failure.cause {
-            FailureCause::Rejected(why) => eprintln!("failed: {}: {why}", failure.step),
-            FailureCause::Blocked(why) => eprintln!("skipped: {}: {why}", failure.step),
+            FailureCause::Rejected(reason) => eprintln!("failed: {}: {reason}", failure.step),
+            FailureCause::Blocked(reason) => eprintln!("skipped: {}: {reason}", failure.step),
         }
     }
     for step in &report.unsettled {
@@ -26,16 +26,16 @@ pub fn print(report: &ReconcileReport, each_step: bool) -> Outcome {
              is reverting it; remedy: find out what else manages this object, then apply again"
         );
     }
-    problems(&report.problems);
+    print_problems(&report.problems);
     let changes = report.done.len();
-    println!("{}", human::count(changes, "change", "changes"));
+    println!("{}", human::pluralize(changes, "change", "changes"));
     if report.interrupted {
         eprintln!("interrupted: stopped before all steps were applied; apply again to finish");
     }
-    Outcome::good_if(report.is_complete())
+    Outcome::success_if(report.is_complete())
 }
 
-pub fn problems(problems: &[Problem]) {
+pub fn print_problems(problems: &[Problem]) {
     for problem in problems {
         eprintln!("{problem}");
     }

@@ -17,7 +17,7 @@ use crate::{
     text_file::{self, FileSpec},
 };
 
-const SECRET: FileSpec = FileSpec {
+const SECRET_FILE: FileSpec = FileSpec {
     name: "secret",
     max_bytes: 4096,
 };
@@ -46,18 +46,18 @@ fn read_file(path: &Path) -> Result<Zeroizing<String>, CliError> {
     let file = File::open(path)
         .with_context(|| format!("cannot open {}", path.display()))
         .map_err(CliError::Input)?;
-    let found = file
+    let metadata = file
         .metadata()
         .with_context(|| format!("cannot read the metadata of {}", path.display()))?;
-    if found.is_file() && found.mode() & 0o077 != 0 {
+    if metadata.is_file() && metadata.mode() & 0o077 != 0 {
         return Err(CliError::Input(anyhow!(
             "{} contains a secret but is accessible to other users (mode {:04o}): run `chmod \
              600` on the file, and treat the secret as compromised",
             path.display(),
-            found.mode() & 0o7777
+            metadata.mode() & 0o7777
         )));
     }
-    let text = text_file::read_open(&file, path, SECRET).map_err(CliError::input)?;
+    let text = text_file::read_open(&file, path, SECRET_FILE).map_err(CliError::input)?;
     let trimmed = Zeroizing::new(text.trim().to_owned());
     if trimmed.is_empty() {
         return Err(CliError::Input(anyhow!(
@@ -81,13 +81,13 @@ pub fn create(path: &Path) -> Result<File, CliError> {
 }
 
 /// A new file, mode 0600. It is removed when dropped, unless it was finished.
-pub struct NewFile {
+pub struct PendingFile {
     path: PathBuf,
     file: File,
     finished: bool,
 }
 
-impl NewFile {
+impl PendingFile {
     pub fn create(path: &Path) -> Result<Self, CliError> {
         let file = create(path)?;
         Ok(Self {
@@ -107,7 +107,7 @@ impl NewFile {
     }
 }
 
-impl Drop for NewFile {
+impl Drop for PendingFile {
     fn drop(&mut self) {
         if !self.finished {
             // Empty or in part: of no use to anyone.
@@ -122,40 +122,40 @@ mod tests {
 
     use super::*;
 
-    fn reading(path: &Path, input: &'static str) -> Result<Zeroizing<String>, CliError> {
+    fn read_with_stdin(path: &Path, input: &'static str) -> Result<Zeroizing<String>, CliError> {
         let mut terminal = Terminal::scripted(std::io::sink(), std::io::sink(), input, false);
         read(path, "Token", &mut terminal)
     }
 
-    fn why(result: Result<Zeroizing<String>, CliError>) -> String {
+    fn error_text(result: Result<Zeroizing<String>, CliError>) -> String {
         match result.map(|_| ()).unwrap_err() {
             CliError::Input(error) | CliError::Runtime(error) => format!("{error:#}"),
         }
     }
 
     #[test]
-    fn a_secret_comes_from_a_private_file_or_from_standard_input() {
+    fn secret_is_read_from_private_file_or_stdin() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
         fs::write(&path, "  secret\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        let error = why(reading(&path, ""));
+        let error = error_text(read_with_stdin(&path, ""));
         assert!(error.contains("chmod 600"), "{error}");
         assert!(!error.contains("secret\n"), "{error}");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        assert_eq!(*reading(&path, "").ok().unwrap(), "secret");
-        let typed = reading(Path::new("-"), "typed\nnext line\n");
+        assert_eq!(*read_with_stdin(&path, "").ok().unwrap(), "secret");
+        let typed = read_with_stdin(Path::new("-"), "typed\nnext line\n");
         assert_eq!(*typed.ok().unwrap(), "typed");
-        assert!(why(reading(Path::new("-"), "\n")).contains("standard input"));
+        assert!(error_text(read_with_stdin(Path::new("-"), "\n")).contains("standard input"));
         fs::write(&path, "x".repeat(5000)).unwrap();
-        assert!(why(reading(&path, "")).contains("too large"));
+        assert!(error_text(read_with_stdin(&path, "")).contains("too large"));
         fs::write(&path, "\n").unwrap();
-        assert!(why(reading(&path, "")).contains("empty"));
-        assert!(why(reading(&directory.path().join("none"), "")).contains("none"));
+        assert!(error_text(read_with_stdin(&path, "")).contains("empty"));
+        assert!(error_text(read_with_stdin(&directory.path().join("none"), "")).contains("none"));
     }
 
     #[test]
-    fn a_secret_is_read_however_windows_saved_it() {
+    fn secret_is_read_in_windows_encodings() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("token");
         let utf16 = "\u{feff}OVL1-W\r\n".encode_utf16();
@@ -166,13 +166,13 @@ mod tests {
         ] {
             fs::write(&path, bytes).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-            assert_eq!(*reading(&path, "").ok().unwrap(), "OVL1-W");
+            assert_eq!(*read_with_stdin(&path, "").ok().unwrap(), "OVL1-W");
         }
-        let typed = reading(Path::new("-"), "\u{feff}OVL1-W\r\n");
+        let typed = read_with_stdin(Path::new("-"), "\u{feff}OVL1-W\r\n");
         assert_eq!(*typed.ok().unwrap(), "OVL1-W");
         fs::write(&path, b"OVL1-W\xe9").unwrap();
-        assert!(why(reading(&path, "")).contains("save it as UTF-8"));
-        let error = why(reading(Path::new("-"), "OVL1–W\n"));
+        assert!(error_text(read_with_stdin(&path, "")).contains("save it as UTF-8"));
+        let error = error_text(read_with_stdin(Path::new("-"), "OVL1–W\n"));
         assert!(
             error.contains("U+2013") && !error.contains("OVL1"),
             "{error}"
@@ -180,14 +180,14 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_is_private_whole_or_not_there() {
+    fn pending_file_is_private_and_removed_unless_finished() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
-        let file = NewFile::create(&path).ok().unwrap();
-        assert!(NewFile::create(&path).is_err());
+        let file = PendingFile::create(&path).ok().unwrap();
+        assert!(PendingFile::create(&path).is_err());
         drop(file);
         assert!(!path.exists());
-        let file = NewFile::create(&path).ok().unwrap();
+        let file = PendingFile::create(&path).ok().unwrap();
         assert!(file.finish(b"content").is_ok());
         assert_eq!(fs::read(&path).unwrap(), b"content");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, 0o600);

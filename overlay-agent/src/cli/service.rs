@@ -15,7 +15,7 @@ use overlay_core::{
 
 use super::{
     CliError, Context, Format, Outcome, filter_keys,
-    listing::{Listing, joined, json, labels},
+    listing::{ListOptions, format_labels, join_with_commas, to_json},
     table, values,
 };
 use crate::api::service::{Service, ServiceCreate, ServiceUpdate};
@@ -27,7 +27,7 @@ pub enum ServiceCommand {
     Create(CreateArguments),
     /// List services
     #[command(visible_alias = "list")]
-    Ls(Listing),
+    Ls(ListOptions),
     /// Show services, their backends, and the number of connections from this node to each backend
     Inspect(InspectArguments),
     /// Update a service. Established TCP connections are not affected
@@ -46,7 +46,7 @@ enum AffinityArgument {
 }
 
 #[derive(Debug, clap::Args)]
-struct Choices {
+struct ServiceOptions {
     /// Service port, and the backend port to which it is forwarded [default: forward every port to
     /// the same port on the backends]
     #[arg(short, long = "port", value_name = "PORT[:TARGET][/udp]")]
@@ -73,14 +73,14 @@ pub struct CreateArguments {
     #[arg(long = "ip", visible_alias = "ip6", value_name = "ADDR", value_parser = values::parse_address)]
     addresses: Vec<IpAddr>,
     #[command(flatten)]
-    choices: Choices,
+    choices: ServiceOptions,
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Table)]
     format: Format,
 }
 
 #[derive(Debug, clap::Args)]
-struct Place {
+struct NetworkSelector {
     /// Network name or VXLAN ID (VNI). Required if several networks have a service with this name
     #[arg(long)]
     network: Option<String>,
@@ -92,7 +92,7 @@ pub struct InspectArguments {
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
-    place: Place,
+    place: NetworkSelector,
     /// Output format
     #[arg(long, value_enum, default_value_t = Format::Json)]
     format: Format,
@@ -105,9 +105,9 @@ pub struct UpdateArguments {
     /// Name of the service. Each option that you pass replaces all current values of that option
     service: String,
     #[command(flatten)]
-    place: Place,
+    place: NetworkSelector,
     #[command(flatten)]
-    choices: Choices,
+    choices: ServiceOptions,
     /// Forward every port to the same port on the backends
     #[arg(long, conflicts_with = "ports")]
     all_ports: bool,
@@ -122,20 +122,20 @@ pub struct RmArguments {
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
-    place: Place,
+    place: NetworkSelector,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
 
-impl Choices {
+impl ServiceOptions {
     /// What is given. Its refusals need no agent.
-    fn update(&self) -> Result<ServiceUpdate, CliError> {
-        let facts = ServiceAttributes {
+    fn to_update(&self) -> Result<ServiceUpdate, CliError> {
+        let spec = ServiceAttributes {
             ports: self.ports.iter().copied().collect(),
             ..ServiceAttributes::default()
         };
-        facts.check_ports().map_err(CliError::input)?;
+        spec.check_ports().map_err(CliError::input)?;
         Ok(ServiceUpdate {
             ports: Some(self.ports.clone()).filter(|ports| !ports.is_empty()),
             selector: Some(values::collect_labels(&self.selector)?)
@@ -153,17 +153,21 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
         ServiceCommand::Create(arguments) => create(context, arguments).await?,
         ServiceCommand::Ls(listing) => return ls(context, &listing).await,
         ServiceCommand::Inspect(arguments) => {
-            let found = find(context, &arguments.services, &arguments.place).await?;
+            let found = find_services(context, &arguments.services, &arguments.place).await?;
             context.terminal.print(match arguments.format {
-                Format::Json => json(&found)?,
-                Format::Table => found.iter().map(pretty).collect::<Vec<_>>().join("\n"),
+                Format::Json => to_json(&found)?,
+                Format::Table => found
+                    .iter()
+                    .map(render_service)
+                    .collect::<Vec<_>>()
+                    .join("\n"),
             })?;
         }
         ServiceCommand::Update(arguments) => {
-            let mut update = arguments.choices.update()?;
+            let mut update = arguments.choices.to_update()?;
             update.ports = update.ports.or(arguments.all_ports.then(Vec::new));
             update.selector = update.selector.or(arguments.by_name.then(Default::default));
-            for it in find(context, &[arguments.service], &arguments.place).await? {
+            for it in find_services(context, &[arguments.service], &arguments.place).await? {
                 let client = &context.client;
                 client
                     .update_service(&it.network, &it.name, &update)
@@ -172,7 +176,7 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
             }
         }
         ServiceCommand::Rm(arguments) => {
-            let found = find(context, &arguments.services, &arguments.place).await?;
+            let found = find_services(context, &arguments.services, &arguments.place).await?;
             let names = arguments.services.join(", ");
             let warning =
                 format!("This will remove {names} and terminate the existing connections.");
@@ -187,29 +191,33 @@ pub async fn run(context: &mut Context, command: ServiceCommand) -> Result<Outco
 }
 
 async fn create(context: &mut Context, arguments: CreateArguments) -> Result<(), CliError> {
-    let given = arguments.choices.update()?;
+    let options = arguments.choices.to_update()?;
     let request = ServiceCreate {
         name: arguments.name,
         network: arguments.network,
         addresses: arguments.addresses,
-        ports: given.ports.unwrap_or_default(),
-        selector: given.selector.unwrap_or_default(),
-        affinity: given.affinity.unwrap_or_default(),
+        ports: options.ports.unwrap_or_default(),
+        selector: options.selector.unwrap_or_default(),
+        affinity: options.affinity.unwrap_or_default(),
     };
-    let made = context.client.create_service(&request).await?;
+    let created = context.client.create_service(&request).await?;
     Ok(context.terminal.print(match arguments.format {
-        Format::Json => json(&made)?,
-        Format::Table => made.addresses.iter().map(|it| format!("{it}\n")).collect(),
+        Format::Json => to_json(&created)?,
+        Format::Table => created
+            .addresses
+            .iter()
+            .map(|it| format!("{it}\n"))
+            .collect(),
     })?)
 }
 
 /// The services of these names, each once.
-async fn find(
+async fn find_services(
     context: &Context,
     names: &[String],
-    place: &Place,
+    selector: &NetworkSelector,
 ) -> Result<Vec<Service>, CliError> {
-    let all = match place.network {
+    let all = match selector.network {
         Some(_) => Vec::new(),
         None => context.client.services().await?,
     };
@@ -219,7 +227,7 @@ async fn find(
             .iter()
             .filter(|it| it.name.eq_ignore_ascii_case(name))
             .collect();
-        let service = match (&place.network, &named[..]) {
+        let service = match (&selector.network, &named[..]) {
             (Some(network), _) => context.client.service(network, name).await?,
             (None, [service]) => (*service).clone(),
             (None, []) => {
@@ -229,7 +237,7 @@ async fn find(
                 return Err(CliError::Runtime(error));
             }
             (None, several) => {
-                let networks = joined(several.iter().map(|it| &it.network));
+                let networks = join_with_commas(several.iter().map(|it| &it.network));
                 return Err(CliError::Input(anyhow!(
                     "service {name} exists in several networks ({networks}): select one with \
                      --network"
@@ -243,12 +251,12 @@ async fn find(
     Ok(found)
 }
 
-async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
+async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::SERVICES)?;
     let mut services = context.client.services().await?;
     services.retain(|it| {
-        filters.takes("name", |part| it.name.contains(part))
-            && filters.takes("network", |network| it.network == network)
+        filters.matches("name", |part| it.name.contains(part))
+            && filters.matches("network", |network| it.network == network)
     });
     listing.print(
         context,
@@ -263,25 +271,25 @@ async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliErro
             [
                 it.name.clone(),
                 it.network.clone(),
-                joined(&it.addresses),
-                ports(it),
+                join_with_commas(&it.addresses),
+                format_ports(it),
                 format!("{}/{}", ready.count(), it.backends.len()),
             ]
         },
     )
 }
 
-fn ports(service: &Service) -> String {
+fn format_ports(service: &Service) -> String {
     match service.ports.is_empty() {
         true => "all".into(),
-        false => joined(&service.ports),
+        false => join_with_commas(&service.ports),
     }
 }
 
-fn pretty(service: &Service) -> String {
+fn render_service(service: &Service) -> String {
     let backends = match service.selector.is_empty() {
         true => format!("endpoints named {}", service.name),
-        false => format!("endpoints with labels {}", labels(&service.selector)),
+        false => format!("endpoints with labels {}", format_labels(&service.selector)),
     };
     let affinity = match service.affinity {
         Affinity::None => "none",
@@ -290,8 +298,8 @@ fn pretty(service: &Service) -> String {
     let head = [
         ("Name:", service.name.clone()),
         ("Network:", service.network.clone()),
-        ("Addresses:", joined(&service.addresses)),
-        ("Ports:", ports(service)),
+        ("Addresses:", join_with_commas(&service.addresses)),
+        ("Ports:", format_ports(service)),
         ("Backends:", backends),
         ("Affinity:", affinity.into()),
     ];
@@ -300,7 +308,7 @@ fn pretty(service: &Service) -> String {
         [
             it.endpoint.clone(),
             it.node.clone(),
-            joined(&it.addresses),
+            join_with_commas(&it.addresses),
             it.state.name().into(),
             it.connections.open.to_string(),
             it.connections.total.to_string(),

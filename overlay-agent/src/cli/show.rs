@@ -26,15 +26,15 @@ use crate::{
 
 /// Everything there is to see. No secret is in it: the kernel tells keys to nobody here.
 #[derive(Debug, Serialize)]
-struct View {
+struct DataPlaneReport {
     loaded: bool,
-    networks: Vec<Network>,
-    peers: Vec<Peer>,
-    security_associations: Vec<Sa>,
-    endpoints: Vec<Endpoint>,
-    attachments: Vec<Attachment>,
+    networks: Vec<NetworkInfo>,
+    peers: Vec<PeerInfo>,
+    security_associations: Vec<SaInfo>,
+    endpoints: Vec<EndpointInfo>,
+    attachments: Vec<AttachmentInfo>,
     /// By the programs.
-    drops: Vec<Drop>,
+    drops: Vec<DropInfo>,
     /// By XFRM and the firewall.
     kernel_drops: Vec<KernelDrop>,
     /// Steps that would make the kernel equal to what was applied last; `None` without a last apply.
@@ -43,7 +43,7 @@ struct View {
 }
 
 #[derive(Debug, Serialize)]
-struct Network {
+struct NetworkInfo {
     vni: u32,
     name: Option<String>,
     encrypted: bool,
@@ -54,7 +54,7 @@ struct Network {
 }
 
 #[derive(Debug, Serialize)]
-struct Peer {
+struct PeerInfo {
     index: u32,
     name: Option<String>,
     vtep: String,
@@ -71,7 +71,7 @@ struct Peer {
 }
 
 #[derive(Debug, Serialize)]
-struct Sa {
+struct SaInfo {
     spi: String,
     direction: &'static str,
     source: String,
@@ -90,7 +90,7 @@ struct Sa {
 }
 
 #[derive(Debug, Serialize)]
-struct Endpoint {
+struct EndpointInfo {
     vni: u32,
     mac: String,
     addresses: Vec<String>,
@@ -100,13 +100,13 @@ struct Endpoint {
 }
 
 #[derive(Debug, Serialize)]
-struct Attachment {
+struct AttachmentInfo {
     program: String,
     device: String,
 }
 
 #[derive(Debug, Serialize)]
-struct Drop {
+struct DropInfo {
     reason: &'static str,
     direction: &'static str,
     text: &'static str,
@@ -125,16 +125,19 @@ pub async fn run(
         None => vec![DataPlaneSettings::default()],
     };
     let mut host = Host::open(directories, &settings[0], &settings)?;
-    let view = view(&mut host, desired).await?;
+    let report = build_report(&mut host, desired).await?;
     match arguments.format {
-        Format::Json => println!("{}", serde_json::to_string_pretty(&view)?),
-        Format::Table => print!("{}", render(&view)),
+        Format::Json => println!("{}", serde_json::to_string_pretty(&report)?),
+        Format::Table => print!("{}", render(&report)),
     }
-    let equal = view.differences.as_ref().is_none_or(Vec::is_empty);
-    Ok(Outcome::good_if(equal && view.problems.is_empty()))
+    let in_sync = report.differences.as_ref().is_none_or(Vec::is_empty);
+    Ok(Outcome::success_if(in_sync && report.problems.is_empty()))
 }
 
-async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, CliError> {
+async fn build_report(
+    host: &mut Host,
+    mut desired: Option<DataPlane>,
+) -> Result<DataPlaneReport, CliError> {
     let mut observed = host.observe().await?;
     if let Some(desired) = &mut desired {
         probes::remove_probe_objects(&mut observed, desired.node.index);
@@ -145,9 +148,9 @@ async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, C
     let usage = host.xfrm().state_usage().await?;
     let (mut differences, mut problems) = (None, Vec::new());
     if let Some(desired) = desired {
-        let facts = host.underlay_state(desired).await?;
+        let host_state = host.underlay_state(desired).await?;
         let used = host.used_keys()?;
-        match reconcile::plan(desired, &facts, &observed, &used) {
+        match reconcile::plan(desired, &host_state, &observed, &used) {
             Ok(plan) => {
                 differences = Some(plan.steps.iter().map(ToString::to_string).collect());
                 problems = plan.problems.iter().map(ToString::to_string).collect();
@@ -165,7 +168,7 @@ async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, C
         .iter()
         .map(|(key, entry)| {
             let stats = stats.get(key).copied().unwrap_or_default();
-            Peer {
+            PeerInfo {
                 index: key.peer,
                 name: desired
                     .and_then(|desired| desired.peers.values().find(|p| p.index.get() == key.peer))
@@ -183,16 +186,16 @@ async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, C
             }
         })
         .collect();
-    Ok(View {
+    Ok(DataPlaneReport {
         loaded: observed.programs.is_some(),
-        networks: networks(&observed, desired),
+        networks: collect_networks(&observed, desired),
         peers,
-        security_associations: security_associations(&observed, &usage),
-        endpoints: endpoints(&observed),
+        security_associations: collect_sas(&observed, &usage),
+        endpoints: collect_endpoints(&observed),
         attachments: observed
             .attachments
             .iter()
-            .map(|attachment| Attachment {
+            .map(|attachment| AttachmentInfo {
                 program: attachment.program.to_string(),
                 device: attachment.device.clone(),
             })
@@ -200,7 +203,7 @@ async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, C
         drops: drops
             .into_iter()
             .filter(|(_, count)| count.packets > 0)
-            .map(|((reason, direction), count)| Drop {
+            .map(|((reason, direction), count)| DropInfo {
                 reason: reason.name(),
                 direction: direction.name(),
                 text: reason.text(),
@@ -214,13 +217,13 @@ async fn view(host: &mut Host, mut desired: Option<DataPlane>) -> Result<View, C
     })
 }
 
-fn networks(observed: &Objects, desired: Option<&DataPlane>) -> Vec<Network> {
-    let mut networks: BTreeMap<u32, Network> = observed
+fn collect_networks(observed: &Objects, desired: Option<&DataPlane>) -> Vec<NetworkInfo> {
+    let mut networks: BTreeMap<u32, NetworkInfo> = observed
         .maps
         .networks
         .iter()
         .map(|(key, value)| {
-            let network = Network {
+            let network = NetworkInfo {
                 vni: key.vni,
                 name: None,
                 encrypted: value.flags & NetworkFlags::ENCRYPTED != 0,
@@ -231,26 +234,26 @@ fn networks(observed: &Objects, desired: Option<&DataPlane>) -> Vec<Network> {
             (key.vni, network)
         })
         .collect();
-    for wanted in desired.into_iter().flat_map(|d| d.networks.values()) {
+    for desired_network in desired.into_iter().flat_map(|d| d.networks.values()) {
         networks
-            .entry(wanted.vni.get())
-            .or_insert_with(|| Network {
-                vni: wanted.vni.get(),
+            .entry(desired_network.vni.get())
+            .or_insert_with(|| NetworkInfo {
+                vni: desired_network.vni.get(),
                 name: None,
-                encrypted: wanted.encrypted,
-                replicate: wanted.replicate,
+                encrypted: desired_network.encrypted,
+                replicate: desired_network.replicate,
                 mtu: None,
                 open: false,
             })
-            .name = Some(wanted.name.clone());
+            .name = Some(desired_network.name.clone());
     }
     networks.into_values().collect()
 }
 
-fn security_associations(
+fn collect_sas(
     observed: &Objects,
     usage: &BTreeMap<overlay_core::dataplane::objects::StateKey, Usage>,
-) -> Vec<Sa> {
+) -> Vec<SaInfo> {
     observed
         .states
         .iter()
@@ -278,7 +281,7 @@ fn security_associations(
             });
             let value = entry.map(|(_, value)| value);
             let used = usage.get(key);
-            Sa {
+            SaInfo {
                 spi: key.spi.to_string(),
                 direction: match direction {
                     SaDirection::Out => "out",
@@ -301,12 +304,12 @@ fn security_associations(
         .collect()
 }
 
-fn endpoints(observed: &Objects) -> Vec<Endpoint> {
+fn collect_endpoints(observed: &Objects) -> Vec<EndpointInfo> {
     observed
         .maps
         .endpoints
         .iter()
-        .map(|(key, entry)| Endpoint {
+        .map(|(key, entry)| EndpointInfo {
             vni: key.vni,
             mac: MacAddr(key.mac).to_string(),
             addresses: observed
@@ -334,20 +337,20 @@ fn endpoints(observed: &Objects) -> Vec<Endpoint> {
         .collect()
 }
 
-fn render(view: &View) -> String {
+fn render(report: &DataPlaneReport) -> String {
     let mut text = String::new();
-    if !view.loaded {
+    if !report.loaded {
         text.push_str("The BPF programs are not loaded.\n\n");
     }
     text += &table::render_titled(
         "Networks",
         ["VNI", "NAME", "ENCRYPTED", "REPLICATE", "MTU", "STATE"],
-        &rows(&view.networks, |n| {
+        &rows(&report.networks, |n| {
             [
                 n.vni.to_string(),
                 or_dash(n.name.clone()),
-                yes(n.encrypted),
-                yes(n.replicate),
+                yes_no(n.encrypted),
+                yes_no(n.replicate),
                 or_dash(n.mtu),
                 if n.open { "open" } else { "closed" }.into(),
             ]
@@ -358,7 +361,7 @@ fn render(view: &View) -> String {
         [
             "INDEX", "NAME", "VTEP", "DEVICE", "PATH MTU", "EPOCH", "SLOT", "LANES", "TX", "RX",
         ],
-        &rows(&view.peers, |p| {
+        &rows(&report.peers, |p| {
             [
                 p.index.to_string(),
                 or_dash(p.name.clone()),
@@ -394,7 +397,7 @@ fn render(view: &View) -> String {
             "WINDOW",
             "INTEGRITY",
         ],
-        &rows(&view.security_associations, |sa| {
+        &rows(&report.security_associations, |sa| {
             [
                 sa.spi.clone(),
                 sa.direction.into(),
@@ -415,7 +418,7 @@ fn render(view: &View) -> String {
     text += &table::render_titled(
         "Endpoints",
         ["VNI", "MAC", "ADDRESSES", "LOCATION", "ALTERED"],
-        &rows(&view.endpoints, |e| {
+        &rows(&report.endpoints, |e| {
             [
                 e.vni.to_string(),
                 e.mac.clone(),
@@ -428,12 +431,14 @@ fn render(view: &View) -> String {
     text += &table::render_titled(
         "Programs",
         ["PROGRAM", "DEVICE"],
-        &rows(&view.attachments, |a| [a.program.clone(), a.device.clone()]),
+        &rows(&report.attachments, |a| {
+            [a.program.clone(), a.device.clone()]
+        }),
     );
     text += &table::render_titled(
         "Drops",
         ["REASON", "WHERE", "PACKETS", "BYTES", "MEANING"],
-        &rows(&view.drops, |d| {
+        &rows(&report.drops, |d| {
             [
                 d.reason.into(),
                 d.direction.into(),
@@ -446,7 +451,7 @@ fn render(view: &View) -> String {
     text += &table::render_titled(
         "Drops by XFRM and the firewall",
         ["COUNTER", "PACKETS", "BYTES", "MEANING"],
-        &rows(&view.kernel_drops, |d| {
+        &rows(&report.kernel_drops, |d| {
             [
                 d.counter.clone(),
                 or_dash(d.packets),
@@ -455,7 +460,7 @@ fn render(view: &View) -> String {
             ]
         }),
     );
-    match &view.differences {
+    match &report.differences {
         None => text.push_str("No data-plane file has been applied.\n"),
         Some(steps) if steps.is_empty() => {
             text.push_str("The kernel matches the applied state.\n");
@@ -469,13 +474,13 @@ fn render(view: &View) -> String {
             }
         }
     }
-    for problem in &view.problems {
+    for problem in &report.problems {
         text += &format!("{problem}\n");
     }
     text
 }
 
-fn yes(yes: bool) -> String {
+fn yes_no(yes: bool) -> String {
     if yes { "yes" } else { "no" }.into()
 }
 

@@ -6,7 +6,7 @@ use overlay_core::cluster::identity::Role;
 
 use super::{
     CliError, Context, Format, Outcome, human,
-    listing::{joined, json},
+    listing::{join_with_commas, to_json},
     table,
 };
 use crate::api::{
@@ -15,7 +15,7 @@ use crate::api::{
 };
 
 /// An operator does not wait longer to hear that something hangs.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -28,16 +28,16 @@ pub struct Arguments {
 }
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
-    let status = context.client.within(PATIENCE).status().await?;
+    let status = context.client.within(STATUS_TIMEOUT).status().await?;
     let text = match arguments.format {
-        Format::Json => json(&status)?,
+        Format::Json => to_json(&status)?,
         Format::Table => render(&status, crate::clock::now()),
     };
     context.terminal.print(text)?;
-    let good = status.problems.is_empty()
+    let healthy = status.problems.is_empty()
         && status.encryption.closed.is_empty()
         && status.state == State::Member;
-    Ok(Outcome::good_if(good))
+    Ok(Outcome::success_if(healthy))
 }
 
 fn render(status: &Status, now: Time) -> String {
@@ -80,10 +80,10 @@ fn render(status: &Status, now: Time) -> String {
         );
     }
     if status.state == State::Member {
-        row("Encryption", &encryption(&status.encryption));
+        row("Encryption", &describe_encryption(&status.encryption));
     }
     if let Some(current) = &status.epoch {
-        row("Epoch", &epoch(current, now));
+        row("Epoch", &describe_epoch(current, now));
     }
     if let Some(managers) = &status.managers {
         let quorum = if managers.quorum {
@@ -139,7 +139,7 @@ fn render(status: &Status, now: Time) -> String {
         );
     }
     for endpoint in &status.published {
-        let ports = joined(&endpoint.published);
+        let ports = join_with_commas(&endpoint.published);
         row(
             "Published",
             &format!("{ports} of {} in {}", endpoint.name, endpoint.network),
@@ -181,10 +181,10 @@ fn render(status: &Status, now: Time) -> String {
         text.push('\n');
         text += &table::render_columns(["DROPPED", "WHERE", "PACKETS", "BYTES", "MEANING"], &rows);
     }
-    text + &problems(&status.problems)
+    text + &render_problems(&status.problems)
 }
 
-pub fn epoch(epoch: &EpochStatus, now: Time) -> String {
+pub fn describe_epoch(epoch: &EpochStatus, now: Time) -> String {
     format!(
         "{}, {}, {} old; next rotation in {}",
         epoch.number,
@@ -195,7 +195,7 @@ pub fn epoch(epoch: &EpochStatus, now: Time) -> String {
 }
 
 /// With a title, if there are any.
-pub fn problems(problems: &[Problem]) -> String {
+pub fn render_problems(problems: &[Problem]) -> String {
     let mut text = String::new();
     if !problems.is_empty() {
         text += "\nProblems:\n";
@@ -209,7 +209,7 @@ pub fn problems(problems: &[Problem]) -> String {
     text
 }
 
-fn encryption(encryption: &Encryption) -> String {
+fn describe_encryption(encryption: &Encryption) -> String {
     let Encryption {
         encrypted_networks,
         plain_networks,
@@ -219,7 +219,7 @@ fn encryption(encryption: &Encryption) -> String {
         cleartext_stopped,
         ..
     } = encryption;
-    let networks = human::count(
+    let networks = human::pluralize(
         *encrypted_networks,
         "encrypted network",
         "encrypted networks",
@@ -247,7 +247,7 @@ fn encryption(encryption: &Encryption) -> String {
     if *cleartext_stopped > 0 {
         text += &format!(
             "; {} blocked",
-            human::count(
+            human::pluralize(
                 usize::try_from(*cleartext_stopped).unwrap_or(usize::MAX),
                 "cleartext packet",
                 "cleartext packets"

@@ -18,7 +18,7 @@ impl StopSignal {
     /// Watches on a thread of its own: steps are system calls that give a runtime no chance to look.
     pub fn watch() -> std::io::Result<Self> {
         let stop = Self(Arc::default());
-        let seen = stop.clone();
+        let flag = stop.clone();
         let (ready, wait) = std::sync::mpsc::channel();
         thread::Builder::new()
             .name("signals".into())
@@ -42,7 +42,7 @@ impl StopSignal {
                                 _ = terminate.recv() => {}
                             }
                         });
-                        seen.0.store(true, Ordering::Relaxed);
+                        flag.0.store(true, Ordering::Relaxed);
                     }
                     Err(error) => {
                         let _ = ready.send(Err(error));

@@ -7,7 +7,9 @@ use std::{cell::RefCell, fs, io::Write, os::unix::fs::PermissionsExt as _, path:
 
 use clap::Parser as _;
 
-use super::{Arguments, CliError, Context, Outcome, Terminal, ask, command, sentence};
+use super::{
+    Arguments, CliError, Context, Outcome, Terminal, command, format_error_chain, run_agent_command,
+};
 use crate::{
     api::{ApiError, Code, client::ApiClient},
     daemon::api::testing::{Fake, Running, TOKEN, UNLOCK_KEY},
@@ -69,11 +71,11 @@ async fn run_at(socket: &Path, line: &str, stdin: TestInput) -> CommandResult {
         client: ApiClient::new(socket),
         terminal: Terminal::scripted(out.clone(), err.clone(), input, interactive),
     };
-    let (status, message) = match ask(context, arguments.command).await {
+    let (status, message) = match run_agent_command(context, arguments.command).await {
         Ok(Outcome::Success) => (0, String::new()),
         Ok(Outcome::Problem) => (1, String::new()),
-        Err(CliError::Runtime(error)) => (1, sentence(&error)),
-        Err(CliError::Input(error)) => (2, sentence(&error)),
+        Err(CliError::Runtime(error)) => (1, format_error_chain(&error)),
+        Err(CliError::Input(error)) => (2, format_error_chain(&error)),
     };
     CommandResult {
         status,

@@ -4,7 +4,8 @@ use clap::Subcommand;
 use overlay_core::cluster::identity::Role;
 
 use super::{
-    CliError, Context, Format, Outcome, human, listing::json, membership::how_to_join, values,
+    CliError, Context, Format, Outcome, human, listing::to_json, membership::join_instructions,
+    values,
 };
 use crate::api::cluster::{JoinToken, RotateToken};
 
@@ -68,9 +69,9 @@ fn print_token(
 ) -> Result<Outcome, CliError> {
     let text = match arguments.format {
         _ if arguments.quiet => format!("{}\n", token.token.expose()),
-        Format::Json => json(token)?,
+        Format::Json => to_json(token)?,
         Format::Table => {
-            let instructions = how_to_join(token.role, &token.token, &token.managers);
+            let instructions = join_instructions(token.role, &token.token, &token.managers);
             let expires = token.expires.map_or(String::new(), |expires| {
                 let left = human::duration_lowercase(expires.until(crate::clock::now()));
                 format!("The token expires in {left} ({expires}).\n")

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     CliError, Context, Format, Outcome, cluster_status, human,
-    listing::{joined, json},
+    listing::{join_with_commas, to_json},
     status, table,
 };
 use crate::api::{
@@ -73,7 +73,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
 }
 
 async fn refresh_loop(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
-    let client = context.client.within(status::PATIENCE);
+    let client = context.client.within(status::STATUS_TIMEOUT);
     let mut query = OverviewQuery {
         traffic: true,
         ..OverviewQuery::default()
@@ -90,7 +90,7 @@ async fn refresh_loop(context: &mut Context, arguments: &Arguments) -> Result<Ou
             (Ok(overview), Format::Json) if arguments.once => {
                 context
                     .terminal
-                    .print(json(&TopSnapshot::from_overview(&overview))?)?;
+                    .print(to_json(&TopSnapshot::from_overview(&overview))?)?;
             }
             (Ok(overview), Format::Json) => {
                 let line = serde_json::to_string(&TopSnapshot::from_overview(&overview))?;
@@ -246,7 +246,7 @@ fn container_row(ContainerEntry { node, traffic }: &ContainerEntry) -> [String; 
         Some(service) => format!("{service}/{}", partner.name),
         None => partner.name.clone(),
     };
-    let mut partner_list = joined(
+    let mut partner_list = join_with_commas(
         traffic
             .partners
             .iter()
@@ -266,7 +266,7 @@ fn container_row(ContainerEntry { node, traffic }: &ContainerEntry) -> [String; 
         (*node).to_owned(),
         human::rate(traffic.per_second.sent_bytes),
         human::rate(traffic.per_second.received_bytes),
-        joined(
+        join_with_commas(
             traffic
                 .encryption
                 .iter()

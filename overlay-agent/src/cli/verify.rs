@@ -56,5 +56,5 @@ pub fn run(arguments: &Arguments) -> Result<Outcome, CliError> {
     }
     // With --json each line says its own verdict.
     let any_rejected = lines.iter().any(|line| line.error.is_some());
-    Ok(Outcome::good_if(!any_rejected || arguments.json))
+    Ok(Outcome::success_if(!any_rejected || arguments.json))
 }

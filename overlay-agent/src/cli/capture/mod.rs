@@ -23,7 +23,7 @@ use self::{
     order::{Order, Packet, Way},
     tap::Tap,
 };
-use super::{CliError, Context, Outcome, human, loaded, secret_file, values};
+use super::{CliError, Context, Outcome, human, open_pinned, secret_file, values};
 use crate::{
     api::endpoint::{Endpoint, EndpointQuery},
     kernel::{
@@ -81,7 +81,7 @@ pub async fn run(
         )));
     }
     let network = context.client.network(&arguments.network).await?.network;
-    let port = loaded(directories)?.maps().config.get()?;
+    let port = open_pinned(directories)?.maps().config.get()?;
     let port = port
         .context("the data plane is not set up yet: run `overlay status` to see why")?
         .port;
@@ -174,13 +174,13 @@ pub async fn run(
     } = capture;
     context.terminal.eprint_line(format!(
         "overlay: captured {} in network {name}, of which the data plane dropped {dropped}",
-        human::count_u64(written, "packet", "packets")
+        human::pluralize_u64(written, "packet", "packets")
     ))?;
     if taps.missed > 0 {
         context.terminal.eprint_line(format!(
             "overlay: the capture is missing {} that arrived too fast: use a smaller --snaplen, \
              or capture fewer endpoints",
-            human::count_u64(taps.missed, "packet", "packets")
+            human::pluralize_u64(taps.missed, "packet", "packets")
         ))?;
     }
     Ok(Outcome::Success)

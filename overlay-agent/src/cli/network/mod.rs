@@ -11,7 +11,7 @@ use super::{
     CliError, Context, Format, Outcome,
     endpoint::{self, AttachOptions},
     filter_keys, human,
-    listing::{self, Filters, Listing, joined, json, labels},
+    listing::{self, Filters, ListOptions, format_labels, join_with_commas, to_json},
     table, values,
 };
 use crate::api::{
@@ -27,7 +27,7 @@ pub enum NetworkCommand {
     Create(Box<create::Arguments>),
     /// List networks
     #[command(visible_alias = "list")]
-    Ls(Listing),
+    Ls(ListOptions),
     /// Show detailed information about networks
     Inspect(InspectArguments),
     /// Update a network
@@ -115,7 +115,7 @@ pub struct DisconnectArguments {
 pub struct PruneArguments {
     /// Remove only networks that match: `until=24h` (created at least that long ago) or
     /// `label=KEY=VALUE`
-    #[arg(long = "filter", value_name = "KEY=VALUE", value_parser = listing::filter)]
+    #[arg(long = "filter", value_name = "KEY=VALUE", value_parser = listing::parse_filter)]
     filters: Vec<(String, String)>,
     /// Do not prompt for confirmation
     #[arg(short, long, visible_alias = "force", visible_short_alias = 'f')]
@@ -171,18 +171,18 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
     }
 }
 
-async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliError> {
+async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::NETWORKS)?;
     let mut networks = context.client.networks().await?;
     let is = |wanted: &str, holds: bool| wanted == if holds { "true" } else { "false" };
     networks.retain(|network| {
-        filters.takes("name", |part| network.name.as_str().contains(part))
-            && filters.takes("id", |id| network.vni.to_string() == id)
-            && filters.takes("driver", |driver| driver == DRIVER)
-            && filters.takes("scope", |scope| scope == SCOPE)
-            && filters.takes("encrypted", |wanted| is(wanted, network.encrypted))
-            && filters.takes("attachable", |wanted| is(wanted, network.attachable))
-            && filters.take_labels(&network.labels)
+        filters.matches("name", |part| network.name.as_str().contains(part))
+            && filters.matches("id", |id| network.vni.to_string() == id)
+            && filters.matches("driver", |driver| driver == DRIVER)
+            && filters.matches("scope", |scope| scope == SCOPE)
+            && filters.matches("encrypted", |wanted| is(wanted, network.encrypted))
+            && filters.matches("attachable", |wanted| is(wanted, network.attachable))
+            && filters.matches_labels(&network.labels)
     });
     listing.print(
         context,
@@ -205,7 +205,7 @@ async fn ls(context: &mut Context, listing: &Listing) -> Result<Outcome, CliErro
                 SCOPE.into(),
                 network.encrypted.to_string(),
                 network.attachable.to_string(),
-                joined(network.subnets.iter().map(|subnet| subnet.subnet)),
+                join_with_commas(network.subnets.iter().map(|subnet| subnet.subnet)),
             ]
         },
     )
@@ -221,7 +221,7 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
         networks.push(context.client.network(network).await?);
     }
     let text = match arguments.format {
-        Format::Json => json(&networks)?,
+        Format::Json => to_json(&networks)?,
         Format::Table => {
             let now = crate::clock::now();
             let texts: Vec<String> = networks.iter().map(|detail| pretty(detail, now)).collect();
@@ -261,8 +261,8 @@ fn pretty(detail: &NetworkDetail, now: Time) -> String {
             .mtu
             .map_or("derived from the underlay".into(), |mtu| mtu.to_string()),
     );
-    row("Constraints", joined(&network.rules));
-    row("Labels", labels(&network.labels));
+    row("Constraints", join_with_commas(&network.rules));
+    row("Labels", format_labels(&network.labels));
     row(
         "Created",
         format!(
@@ -278,7 +278,7 @@ fn pretty(detail: &NetworkDetail, now: Time) -> String {
             [
                 endpoint.name.clone(),
                 endpoint.node.clone(),
-                joined(&endpoint.addresses),
+                join_with_commas(&endpoint.addresses),
                 endpoint.mac.to_string(),
             ]
         })

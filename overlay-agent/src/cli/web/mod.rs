@@ -20,7 +20,11 @@ pub struct Arguments {
 
 pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome, CliError> {
     // Who may not use the agent, or has no cluster, hears so here and not in the browser.
-    context.client.within(status::PATIENCE).node("self").await?;
+    context
+        .client
+        .within(status::STATUS_TIMEOUT)
+        .node("self")
+        .await?;
     let port = arguments.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| {
