@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use self::{
-    file::CaptureFile,
-    order::{Order, Packet, Way},
+    pcapng::CaptureFile,
+    reorder::{CapturedPacket, PacketDirection, ReorderBuffer},
     tap::Tap,
 };
 use super::{CliError, Context, Outcome, human, open_pinned, secret_file, values};
@@ -32,21 +32,21 @@ use crate::{
     },
 };
 
-mod file;
-mod order;
+mod pcapng;
+mod reorder;
 mod tap;
 
 /// Between two writes: a file that is read along shows what is new.
-const WRITE: Duration = Duration::from_millis(200);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a packet waits for those before it, which other readers may bring later.
-const WAIT: Duration = Duration::from_millis(400);
+const REORDER_DELAY: Duration = Duration::from_millis(400);
 /// Between two looks for containers that came or went; the programs show their drops a little longer.
-const LOOK: Duration = Duration::from_secs(1);
-const WATCH: Duration = Duration::from_secs(5);
+const ENDPOINT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const DROP_CAPTURE_LEASE: Duration = Duration::from_secs(5);
 /// Packets on their way to the file.
-const QUEUE: usize = 4096;
+const PACKET_QUEUE_CAPACITY: usize = 4096;
 /// Longer than any packet, also one that is cut into pieces later.
-const WHOLE: u32 = 262_144;
+const MAX_SNAPLEN: u32 = 262_144;
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
@@ -66,7 +66,7 @@ pub struct Arguments {
     #[arg(short, long, value_parser = values::parse_duration)]
     duration: Option<Duration>,
     /// Maximum number of bytes to save from each packet
-    #[arg(short, long, value_name = "BYTES", default_value_t = WHOLE, value_parser = clap::value_parser!(u32).range(14..=i64::from(WHOLE)))]
+    #[arg(short, long, value_name = "BYTES", default_value_t = MAX_SNAPLEN, value_parser = clap::value_parser!(u32).range(14..=i64::from(MAX_SNAPLEN)))]
     snaplen: u32,
 }
 
@@ -81,8 +81,8 @@ pub async fn run(
         )));
     }
     let network = context.client.network(&arguments.network).await?.network;
-    let port = open_pinned(directories)?.maps().config.get()?;
-    let port = port
+    let vxlan_port = open_pinned(directories)?.maps().config.get()?;
+    let vxlan_port = vxlan_port
         .context("the data plane is not set up yet: run `overlay status` to see why")?
         .port;
     let name = network.name.to_string();
@@ -90,44 +90,47 @@ pub async fn run(
         network: Some(name.clone()),
         all: false,
     };
-    let there = context.client.endpoints(&query).await?;
-    let mut wanted = arguments.endpoints.iter();
-    if let Some(missing) = wanted.find(|wanted| there.iter().all(|it| it.name != **wanted)) {
+    let local_endpoints = context.client.endpoints(&query).await?;
+    let mut requested = arguments.endpoints.iter();
+    if let Some(missing) =
+        requested.find(|requested| local_endpoints.iter().all(|it| it.name != **requested))
+    {
         return Err(CliError::Input(anyhow!(
             "this node has no endpoint `{missing}` in network {name}: run `overlay endpoint ls` \
              to list the endpoints"
         )));
     }
-    let _only = only(&directories.run)?;
+    let _lock = acquire_capture_lock(&directories.run)?;
     let mut capture = Capture {
-        file: CaptureFile::new(BufWriter::new(open(&arguments.out)?))?,
-        order: Order::default(),
+        file: CaptureFile::new(BufWriter::new(open_output(&arguments.out)?))?,
+        reorder: ReorderBuffer::default(),
         arguments,
-        port,
+        vxlan_port,
         written: 0,
         dropped: 0,
     };
     // Interface 0: packets that were dropped before they reached a container.
-    capture.file.interface(
+    capture.file.add_interface(
         &name,
         "packets dropped before they reached a container",
         arguments.snaplen,
     )?;
 
-    bpf::watch(&directories.pins, network.vni, WATCH)?;
+    bpf::watch(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
     let mut drops = Records::captured(&directories.pins)?;
     // Of an earlier capture.
     while drops.take().is_some() {}
-    let (sender, mut seen) = mpsc::channel(QUEUE);
+    let (sender, mut receiver) = mpsc::channel(PACKET_QUEUE_CAPACITY);
     let mut taps = Taps {
         sender,
         open: BTreeMap::new(),
         missed: 0,
     };
-    let end = arguments.duration.map(|duration| Instant::now() + duration);
-    let (mut write, mut look) = (interval(WRITE), interval(LOOK));
-    write.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let deadline = arguments.duration.map(|duration| Instant::now() + duration);
+    let (mut flush_timer, mut poll_timer) =
+        (interval(FLUSH_INTERVAL), interval(ENDPOINT_POLL_INTERVAL));
+    flush_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
@@ -138,37 +141,37 @@ pub async fn run(
                 break;
             }
             () = async {
-                match end {
-                    Some(end) => sleep_until(end).await,
+                match deadline {
+                    Some(deadline) => sleep_until(deadline).await,
                     None => std::future::pending().await,
                 }
             } => break,
-            _ = look.tick() => {
-                bpf::watch(&directories.pins, network.vni, WATCH)?;
+            _ = poll_timer.tick() => {
+                bpf::watch(&directories.pins, network.vni, DROP_CAPTURE_LEASE)?;
                 // An agent that is away for a moment changes no container.
                 if let Ok(endpoints) = context.client.endpoints(&query).await {
-                    taps.follow(endpoints, &mut capture).await?;
+                    taps.sync(endpoints, &mut capture).await?;
                 }
             }
-            _ = write.tick() => {
-                if capture.write(now().saturating_sub(WAIT))? {
+            _ = flush_timer.tick() => {
+                if capture.write_until(now().saturating_sub(REORDER_DELAY))? {
                     break;
                 }
             }
-            Some(packet) = seen.recv() => capture.order.seen(packet),
+            Some(packet) = receiver.recv() => capture.reorder.push_seen(packet),
             dropped = drops.next() => {
                 if let Ok(packet) = dropped {
-                    capture.dropped(&packet, network.vni);
+                    capture.record_drop(&packet, network.vni);
                 }
             }
         }
     }
     bpf::watch(&directories.pins, network.vni, Duration::ZERO)?;
     taps.close();
-    while let Ok(packet) = seen.try_recv() {
-        capture.order.seen(packet);
+    while let Ok(packet) = receiver.try_recv() {
+        capture.reorder.push_seen(packet);
     }
-    capture.write(Duration::MAX)?;
+    capture.write_until(Duration::MAX)?;
     let Capture {
         written, dropped, ..
     } = capture;
@@ -188,35 +191,35 @@ pub async fn run(
 
 struct Capture<'a> {
     file: CaptureFile<BufWriter<Box<dyn Write>>>,
-    order: Order,
+    reorder: ReorderBuffer,
     arguments: &'a Arguments,
     /// Of VXLAN.
-    port: u16,
+    vxlan_port: u16,
     written: u64,
     dropped: u64,
 }
 
 impl Capture<'_> {
-    fn dropped(&mut self, packet: &DroppedPacket, vni: Vni) {
+    fn record_drop(&mut self, packet: &DroppedPacket, vni: Vni) {
         let Some(frame) =
-            dropped::inner_frame(packet, self.port).filter(|_| packet.vni == vni.get())
+            dropped::inner_frame(packet, self.vxlan_port).filter(|_| packet.vni == vni.get())
         else {
             return;
         };
-        let way = match packet.direction {
-            Direction::FromEndpoint => Way::Sent,
-            _ => Way::Received,
+        let direction = match packet.direction {
+            Direction::FromEndpoint => PacketDirection::Sent,
+            _ => PacketDirection::Received,
         };
-        let outside = packet.shown as usize - frame.len();
-        let ago = bpf::since_boot().saturating_sub(Duration::from_nanos(packet.time));
+        let outer_len = packet.shown as usize - frame.len();
+        let age = bpf::since_boot().saturating_sub(Duration::from_nanos(packet.time));
         let limit = frame.len().min(self.arguments.snaplen as usize);
-        self.order.dropped(Packet {
-            time: now().saturating_sub(ago),
+        self.reorder.push_dropped(CapturedPacket {
+            time: now().saturating_sub(age),
             interface: 0,
-            way,
-            length: packet.length.saturating_sub(outside as u32),
+            direction,
+            length: packet.length.saturating_sub(outer_len as u32),
             bytes: frame[..limit].to_vec(),
-            dropped: Some(format!(
+            drop_reason: Some(format!(
                 "{} ({})",
                 packet.reason.text(),
                 packet.reason.name()
@@ -225,12 +228,12 @@ impl Capture<'_> {
     }
 
     /// Writes what is older; whether that is all that was asked for.
-    fn write(&mut self, until: Duration) -> Result<bool, CliError> {
+    fn write_until(&mut self, until: Duration) -> Result<bool, CliError> {
         let limit = self.arguments.count.map_or(u64::MAX, NonZeroU64::get);
-        let only = !self.arguments.endpoints.is_empty();
-        for packet in self.order.until(until) {
+        let is_filtered = !self.arguments.endpoints.is_empty();
+        for packet in self.reorder.drain_until(until) {
             // Another container's, or nobody's.
-            if only && packet.interface == 0 {
+            if is_filtered && packet.interface == 0 {
                 continue;
             }
             if self.written == limit {
@@ -238,7 +241,7 @@ impl Capture<'_> {
             }
             self.file.write(&packet)?;
             self.written += 1;
-            self.dropped += u64::from(packet.dropped.is_some());
+            self.dropped += u64::from(packet.drop_reason.is_some());
         }
         self.file.flush()?;
         Ok(self.written == limit)
@@ -247,40 +250,43 @@ impl Capture<'_> {
 
 /// The interfaces of containers that are read.
 struct Taps {
-    sender: mpsc::Sender<Packet>,
+    sender: mpsc::Sender<CapturedPacket>,
     open: BTreeMap<String, Tap>,
     missed: u64,
 }
 
 impl Taps {
     /// Reads the containers that are there now, and lets the others go.
-    async fn follow(
+    async fn sync(
         &mut self,
         endpoints: Vec<Endpoint>,
         capture: &mut Capture<'_>,
     ) -> Result<(), CliError> {
-        let wanted = &capture.arguments.endpoints;
+        let requested = &capture.arguments.endpoints;
         let endpoints = endpoints
             .into_iter()
-            .filter(|endpoint| wanted.is_empty() || wanted.contains(&endpoint.name));
+            .filter(|endpoint| requested.is_empty() || requested.contains(&endpoint.name));
         let mut open = BTreeMap::new();
         for endpoint in endpoints {
             let (Some(netns), Some(interface)) = (endpoint.netns, endpoint.interface) else {
                 continue;
             };
             if let Some(tap) = self.open.remove(&endpoint.name) {
-                if tap.stands(&netns, &interface) {
+                if tap.is_attached_to(&netns, &interface) {
                     open.insert(endpoint.name, tap);
                     continue;
                 }
                 self.missed += tap.close();
             }
             let limit = capture.arguments.snaplen;
-            match tap::Source::open(&netns, &interface).await {
+            match tap::TapSocket::open(&netns, &interface).await {
                 Ok(source) => {
-                    let about = format!("{interface} in {netns}");
-                    let number = capture.file.interface(&endpoint.name, &about, limit)?;
-                    let tap = source.read(number, limit, self.sender.clone())?;
+                    let description = format!("{interface} in {netns}");
+                    let interface_id =
+                        capture
+                            .file
+                            .add_interface(&endpoint.name, &description, limit)?;
+                    let tap = source.spawn_reader(interface_id, limit, self.sender.clone())?;
                     open.insert(endpoint.name, tap);
                 }
                 Err(error) => {
@@ -288,8 +294,8 @@ impl Taps {
                 }
             }
         }
-        let gone = std::mem::replace(&mut self.open, open);
-        self.missed += gone.into_values().map(Tap::close).sum::<u64>();
+        let removed = std::mem::replace(&mut self.open, open);
+        self.missed += removed.into_values().map(Tap::close).sum::<u64>();
         Ok(())
     }
 
@@ -305,7 +311,7 @@ fn now() -> Duration {
 }
 
 /// Each drop is told to one reader.
-fn only(run: &Path) -> Result<File, CliError> {
+fn acquire_capture_lock(run: &Path) -> Result<File, CliError> {
     let path = run.join("capture.lock");
     let mut options = OpenOptions::new();
     let file = options
@@ -323,7 +329,7 @@ fn only(run: &Path) -> Result<File, CliError> {
     }
 }
 
-fn open(path: &Path) -> Result<Box<dyn Write>, CliError> {
+fn open_output(path: &Path) -> Result<Box<dyn Write>, CliError> {
     if path == Path::new("-") {
         let out = io::stdout();
         if out.is_terminal() {

@@ -15,7 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::order::{Packet, Way};
+use super::reorder::{CapturedPacket, PacketDirection};
 use crate::{
     api::endpoint::Netns as Named,
     kernel::{
@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Bytes that may wait to be read, for containers that send in bursts.
-const ROOM: i32 = 32 << 20;
+const RECEIVE_BUFFER_BYTES: i32 = 32 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
@@ -36,7 +36,7 @@ pub enum TapError {
 }
 
 /// An interface that can be read.
-pub struct Source {
+pub struct TapSocket {
     socket: OwnedFd,
     netns: NetnsId,
     interface: String,
@@ -50,14 +50,14 @@ pub struct Tap {
     reader: JoinHandle<()>,
 }
 
-impl Source {
+impl TapSocket {
     pub async fn open(netns: &Named, interface: &str) -> Result<Self, TapError> {
         let netns = Netns::open(&NetnsRef::from(netns.clone()))?;
         let name = interface.to_owned();
         let opened = netns.run(move || async move {
             let index = if_nametoindex(name.as_str()).map_err(io::Error::from)?;
             let socket = packet_socket::open()?;
-            packet_socket::make_room(&socket, ROOM)?;
+            packet_socket::make_room(&socket, RECEIVE_BUFFER_BYTES)?;
             packet_socket::bind(&socket, index, libc::ETH_P_ALL as u16)?;
             Ok::<_, io::Error>(socket)
         });
@@ -70,13 +70,18 @@ impl Source {
     }
 
     /// Sends its packets as those of an interface of the file, each cut after `limit` bytes.
-    pub fn read(self, number: u32, limit: u32, to: mpsc::Sender<Packet>) -> io::Result<Tap> {
+    pub fn spawn_reader(
+        self,
+        interface_id: u32,
+        snaplen: u32,
+        sender: mpsc::Sender<CapturedPacket>,
+    ) -> io::Result<Tap> {
         // SAFETY: the descriptor is owned, never changes, and is closed when it is dropped, which `AsyncFd` does after it
         // has deregistered it.
         let socket = unsafe { AsyncFd::register_with_interest(self.socket, Interest::READABLE) }
             .map_err(|error| error.into_parts().1)?;
         let socket = Arc::new(socket);
-        let reader = tokio::spawn(read(socket.clone(), number, limit, to));
+        let reader = tokio::spawn(read(socket.clone(), interface_id, snaplen, sender));
         Ok(Tap {
             socket,
             netns: self.netns,
@@ -86,8 +91,13 @@ impl Source {
     }
 }
 
-async fn read(socket: Arc<AsyncFd<OwnedFd>>, number: u32, limit: u32, to: mpsc::Sender<Packet>) {
-    let mut buffer = vec![0; limit as usize];
+async fn read(
+    socket: Arc<AsyncFd<OwnedFd>>,
+    interface_id: u32,
+    snaplen: u32,
+    sender: mpsc::Sender<CapturedPacket>,
+) {
+    let mut buffer = vec![0; snaplen as usize];
     loop {
         let Ok(mut ready) = socket.readable().await else {
             return;
@@ -103,19 +113,19 @@ async fn read(socket: Arc<AsyncFd<OwnedFd>>, number: u32, limit: u32, to: mpsc::
             Ok(Err(_)) => return,
             Err(_not_ready) => continue,
         };
-        let way = match received.kind {
-            libc::PACKET_OUTGOING => Way::Sent,
-            _ => Way::Received,
+        let direction = match received.kind {
+            libc::PACKET_OUTGOING => PacketDirection::Sent,
+            _ => PacketDirection::Received,
         };
-        let packet = Packet {
+        let packet = CapturedPacket {
             time,
-            interface: number,
-            way,
+            interface: interface_id,
+            direction,
             length: received.length as u32,
             bytes: buffer[..received.length.min(buffer.len())].to_vec(),
-            dropped: None,
+            drop_reason: None,
         };
-        if to.send(packet).await.is_err() {
+        if sender.send(packet).await.is_err() {
             return;
         }
     }
@@ -123,7 +133,7 @@ async fn read(socket: Arc<AsyncFd<OwnedFd>>, number: u32, limit: u32, to: mpsc::
 
 impl Tap {
     /// Whether this is still the interface of that name.
-    pub fn stands(&self, netns: &Named, interface: &str) -> bool {
+    pub fn is_attached_to(&self, netns: &Named, interface: &str) -> bool {
         self.interface == interface
             && !self.reader.is_finished()
             && netns::is(&NetnsRef::from(netns.clone()), self.netns)

@@ -17,7 +17,7 @@ use pcap_file::{
     },
 };
 
-use super::order::{Packet, Way};
+use super::reorder::{CapturedPacket, PacketDirection};
 
 /// Bits 0 and 1 of a packet's flags.
 const INBOUND: u32 = 1;
@@ -29,28 +29,28 @@ pub struct CaptureFile<W: Write> {
 }
 
 impl<W: Write> CaptureFile<W> {
-    pub fn new(to: W) -> Result<Self, PcapNgWriteError> {
+    pub fn new(output: W) -> Result<Self, PcapNgWriteError> {
         let application = concat!("overlay ", env!("CARGO_PKG_VERSION"));
         let section = SectionHeaderBlock {
             options: vec![SectionHeaderOption::UserApplication(application.into())],
             ..SectionHeaderBlock::default()
         };
         Ok(Self {
-            writer: PcapNgWriter::with_section_header(to, section)?,
+            writer: PcapNgWriter::with_section_header(output, section)?,
             interfaces: 0,
         })
     }
 
     /// Adds an interface, and returns its number.
-    pub fn interface(
+    pub fn add_interface(
         &mut self,
         name: &str,
         description: &str,
-        limit: u32,
+        snaplen: u32,
     ) -> Result<u32, PcapNgWriteError> {
         let block = InterfaceDescriptionBlock {
             linktype: DataLink::ETHERNET,
-            snaplen: limit,
+            snaplen,
             options: vec![
                 InterfaceDescriptionOption::IfName(name.into()),
                 InterfaceDescriptionOption::IfDescription(description.into()),
@@ -62,14 +62,14 @@ impl<W: Write> CaptureFile<W> {
         Ok(self.interfaces - 1)
     }
 
-    pub fn write(&mut self, packet: &Packet) -> Result<(), PcapNgWriteError> {
-        let way = match packet.way {
-            Way::Sent => OUTBOUND,
-            Way::Received => INBOUND,
+    pub fn write(&mut self, packet: &CapturedPacket) -> Result<(), PcapNgWriteError> {
+        let direction_flags = match packet.direction {
+            PacketDirection::Sent => OUTBOUND,
+            PacketDirection::Received => INBOUND,
         };
-        let mut options = vec![EnhancedPacketOption::Flags(way)];
-        if let Some(why) = &packet.dropped {
-            let comment = CommonOption::Comment(format!("dropped: {why}").into());
+        let mut options = vec![EnhancedPacketOption::Flags(direction_flags)];
+        if let Some(reason) = &packet.drop_reason {
+            let comment = CommonOption::Comment(format!("dropped: {reason}").into());
             options.push(EnhancedPacketOption::Common(comment));
         }
         let block = EnhancedPacketBlock {
@@ -97,18 +97,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_can_be_read_with_time_way_and_reason() {
+    fn pcapng_round_trips_timestamp_direction_and_drop_reason() {
         let mut bytes = Vec::new();
         let mut file = CaptureFile::new(&mut bytes).unwrap();
-        assert_eq!(file.interface("blue", "", 128).unwrap(), 0);
-        assert_eq!(file.interface("web", "a \"name\"", 128).unwrap(), 1);
-        let packet = Packet {
+        assert_eq!(file.add_interface("blue", "", 128).unwrap(), 0);
+        assert_eq!(file.add_interface("web", "a \"name\"", 128).unwrap(), 1);
+        let packet = CapturedPacket {
             time: Duration::new(1_700_000_000, 123_456_789),
             interface: 1,
-            way: Way::Sent,
+            direction: PacketDirection::Sent,
             length: 60,
             bytes: vec![7; 33],
-            dropped: Some("source MAC is not the endpoint's".into()),
+            drop_reason: Some("source MAC is not the endpoint's".into()),
         };
         file.write(&packet).unwrap();
         file.flush().unwrap();
