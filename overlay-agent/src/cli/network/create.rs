@@ -19,7 +19,7 @@ pub struct Arguments {
     /// Name of the network
     name: NetworkName,
     /// Network driver. Only `overlay` is supported
-    #[arg(short, long, default_value = "overlay", value_parser = driver)]
+    #[arg(short, long, default_value = "overlay", value_parser = parse_driver)]
     driver: String,
     /// Encrypt the traffic between hosts (same as `--opt encrypted`)
     #[arg(long)]
@@ -82,7 +82,7 @@ pub struct Arguments {
     aux_address: Vec<String>,
 }
 
-fn driver(text: &str) -> Result<String, String> {
+fn parse_driver(text: &str) -> Result<String, String> {
     match text {
         "overlay" => Ok(text.to_owned()),
         "bridge" | "host" | "ipvlan" | "macvlan" | "none" => Err(
@@ -95,22 +95,22 @@ fn driver(text: &str) -> Result<String, String> {
 }
 
 /// Why a flag of docker is refused, if one is.
-fn unsupported(arguments: &Arguments) -> Option<String> {
-    let refused = |flag: &str, why: &str| Some(format!("--{flag} is not supported: {why}"));
+fn unsupported_flag_error(arguments: &Arguments) -> Option<String> {
+    let reject = |flag: &str, reason: &str| Some(format!("--{flag} is not supported: {reason}"));
     if arguments.internal {
-        return refused(
+        return reject(
             "internal",
             "to create a network without outbound access, use `--opt egress=false`",
         );
     }
     if arguments.ingress {
-        return refused("ingress", "there is no routing mesh, so omit this flag");
+        return reject("ingress", "there is no routing mesh, so omit this flag");
     }
     if arguments.ipv6 && !arguments.subnets.iter().any(|net| net.addr().is_ipv6()) {
         return Some("--ipv6 requires an IPv6 subnet: add one with --subnet".into());
     }
     if arguments.config_only || arguments.config_from.is_some() {
-        return refused(
+        return reject(
             "config-only and --config-from",
             "a network has the same configuration on all nodes, so pass its options to this \
              command",
@@ -119,7 +119,7 @@ fn unsupported(arguments: &Arguments) -> Option<String> {
     match arguments.scope.as_deref() {
         None | Some("swarm" | "cluster" | "global") => {}
         Some(_) => {
-            return refused(
+            return reject(
                 "scope",
                 "a network always spans the whole cluster, so omit this flag",
             );
@@ -131,13 +131,13 @@ fn unsupported(arguments: &Arguments) -> Option<String> {
         .is_some_and(|driver| driver != "default")
         || !arguments.ipam_opt.is_empty()
     {
-        return refused(
+        return reject(
             "ipam-driver and --ipam-opt",
             "nodes lease addresses from the managers, so omit these flags",
         );
     }
     if !arguments.aux_address.is_empty() {
-        return refused(
+        return reject(
             "aux-address",
             "to keep addresses unallocated, use an --ip-range that excludes them",
         );
@@ -146,7 +146,7 @@ fn unsupported(arguments: &Arguments) -> Option<String> {
 }
 
 /// What `--opt` says.
-fn options(given: &[String]) -> Result<NetworkOptions, String> {
+fn parse_options(given: &[String]) -> Result<NetworkOptions, String> {
     NetworkOptions::parse(given.iter().map(|text| match text.split_once('=') {
         Some((name, value)) => (name, Some(value)),
         None => (text.as_str(), None),
@@ -154,7 +154,7 @@ fn options(given: &[String]) -> Result<NetworkOptions, String> {
 }
 
 /// Gives each subnet its gateway and range: those within it.
-fn subnets(
+fn build_subnet_specs(
     nets: &[IpNet],
     gateways: &[IpAddr],
     ranges: &[IpNet],
@@ -196,7 +196,7 @@ fn subnets(
 }
 
 /// What the managers would refuse whatever their state is.
-fn check(request: &NetworkCreate) -> Result<(), CliError> {
+fn validate_request(request: &NetworkCreate) -> Result<(), CliError> {
     let mut families = Vec::new();
     for spec in &request.subnets {
         let subnet = Subnet::new(&SubnetRequest::from(spec.clone())).map_err(CliError::input)?;
@@ -222,11 +222,12 @@ fn check(request: &NetworkCreate) -> Result<(), CliError> {
     Ok(())
 }
 
-fn request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
-    if let Some(why) = unsupported(&arguments) {
-        return Err(CliError::Input(anyhow!(why)));
+fn build_request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
+    if let Some(reason) = unsupported_flag_error(&arguments) {
+        return Err(CliError::Input(anyhow!(reason)));
     }
-    let options = options(&arguments.options).map_err(|why| CliError::Input(anyhow!(why)))?;
+    let options =
+        parse_options(&arguments.options).map_err(|reason| CliError::Input(anyhow!(reason)))?;
     let has_value = |option: &&String| option.starts_with("encrypted=");
     if arguments.encrypted
         && !options.encrypted
@@ -243,7 +244,7 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
         attachable: arguments.attachable,
         replicate: options.replicate,
         mtu: options.mtu,
-        subnets: subnets(&arguments.subnets, &arguments.gateways, &arguments.ranges)?,
+        subnets: build_subnet_specs(&arguments.subnets, &arguments.gateways, &arguments.ranges)?,
         rules: arguments.rules,
         labels: options
             .ways(false)
@@ -251,12 +252,12 @@ fn request(arguments: Arguments) -> Result<NetworkCreate, CliError> {
             .and_then(|labels| options.label_services(labels))
             .map_err(CliError::input)?,
     };
-    check(&request)?;
+    validate_request(&request)?;
     Ok(request)
 }
 
 pub async fn run(context: &mut Context, arguments: Arguments) -> Result<Outcome, CliError> {
-    let request = request(arguments)?;
+    let request = build_request(arguments)?;
     let network = context.client.create_network(&request).await?;
     context.terminal.print_line(network.name)?;
     Ok(Outcome::Success)
@@ -278,20 +279,20 @@ mod tests {
     fn create(line: &str) -> Result<NetworkCreate, String> {
         let line = std::iter::once("create").chain(line.split_whitespace());
         let create = Create::try_parse_from(line).map_err(|error| error.to_string())?;
-        request(create.arguments).map_err(|failure| match failure {
+        build_request(create.arguments).map_err(|failure| match failure {
             CliError::Input(error) | CliError::Runtime(error) => error.to_string(),
         })
     }
 
     #[test]
-    fn the_command_of_the_reference_is_understood() {
-        let made =
+    fn docker_reference_command_parses() {
+        let parsed =
             create("--opt encrypted --driver overlay --subnet 10.0.9.0/24 my-multi-host-network")
                 .unwrap();
-        assert_eq!(made.name.as_str(), "my-multi-host-network");
-        assert!(made.encrypted && made.attachable && !made.replicate);
-        assert_eq!(made.subnets[0].subnet.to_string(), "10.0.9.0/24");
-        assert_eq!((made.mtu, made.vni), (None, None));
+        assert_eq!(parsed.name.as_str(), "my-multi-host-network");
+        assert!(parsed.encrypted && parsed.attachable && !parsed.replicate);
+        assert_eq!(parsed.subnets[0].subnet.to_string(), "10.0.9.0/24");
+        assert_eq!((parsed.mtu, parsed.vni), (None, None));
     }
 
     #[test]
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn options_have_docker_s_names_and_ours() {
+    fn options_accept_docker_and_short_names() {
         for (line, expected) in [
             ("-o encrypted=true n", (true, None, None)),
             ("-o encrypted= n", (true, None, None)),
@@ -328,15 +329,15 @@ mod tests {
                 (false, None, Some(5000)),
             ),
         ] {
-            let made = create(line).unwrap();
-            let vni = made.vni.map(Vni::get);
-            assert_eq!((made.encrypted, made.mtu, vni), expected, "{line}");
+            let parsed = create(line).unwrap();
+            let vni = parsed.vni.map(Vni::get);
+            assert_eq!((parsed.encrypted, parsed.mtu, vni), expected, "{line}");
         }
     }
 
     #[test]
-    fn what_cannot_be_is_refused_with_the_reason() {
-        for (line, why) in [
+    fn invalid_arguments_are_rejected_with_a_reason() {
+        for (line, reason) in [
             ("-o encrypted=maybe n", "neither true nor false"),
             ("-o mtu n", "mtu=1400"),
             ("-o mtu=x n", "mtu=1400"),
@@ -376,13 +377,13 @@ mod tests {
             ("_n", "not a valid network name"),
         ] {
             let error = create(line).expect_err(line);
-            assert!(error.contains(why), "{line}: {error}");
+            assert!(error.contains(reason), "{line}: {error}");
         }
     }
 
     #[test]
-    fn gateways_and_ranges_go_to_the_subnet_that_holds_them() {
-        let made = create(
+    fn gateways_and_ranges_are_assigned_to_their_subnet() {
+        let parsed = create(
             "--subnet 10.0.9.0/24 --subnet fd00:9::/64 --gateway fd00:9::5 --gateway 10.0.9.9 --ip-range 10.0.9.128/25 n",
         )
         .unwrap();
@@ -391,9 +392,9 @@ mod tests {
             (gateway, spec.ip_range.map(|range| range.to_string()))
         };
         assert_eq!(
-            text(&made.subnets[0]),
+            text(&parsed.subnets[0]),
             (Some("10.0.9.9".into()), Some("10.0.9.128/25".into()))
         );
-        assert_eq!(text(&made.subnets[1]), (Some("fd00:9::5".into()), None));
+        assert_eq!(text(&parsed.subnets[1]), (Some("fd00:9::5".into()), None));
     }
 }

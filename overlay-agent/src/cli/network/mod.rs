@@ -82,7 +82,7 @@ pub struct ConnectArguments {
     /// Network to connect to
     network: String,
     /// Network namespace: a name in /run/netns, `pid:PID`, or a path
-    #[arg(value_name = "CONTAINER", value_parser = netns)]
+    #[arg(value_name = "CONTAINER", value_parser = parse_netns)]
     container: Netns,
     /// Additional name for the endpoint (not supported)
     #[arg(long, hide = true, value_parser = unsupported_alias)]
@@ -123,7 +123,7 @@ pub struct PruneArguments {
 }
 
 /// A container as docker names one: here, its network namespace.
-fn netns(text: &str) -> Result<Netns, String> {
+fn parse_netns(text: &str) -> Result<Netns, String> {
     if text.starts_with('/') || text.starts_with("./") {
         return Ok(Netns::Path(text.into()));
     }
@@ -174,14 +174,16 @@ pub async fn run(context: &mut Context, command: NetworkCommand) -> Result<Outco
 async fn ls(context: &mut Context, listing: &ListOptions) -> Result<Outcome, CliError> {
     let filters = listing.filters.resolve(filter_keys::NETWORKS)?;
     let mut networks = context.client.networks().await?;
-    let is = |wanted: &str, holds: bool| wanted == if holds { "true" } else { "false" };
+    let matches_bool = |value: &str, actual: bool| value == if actual { "true" } else { "false" };
     networks.retain(|network| {
         filters.matches("name", |part| network.name.as_str().contains(part))
             && filters.matches("id", |id| network.vni.to_string() == id)
             && filters.matches("driver", |driver| driver == DRIVER)
             && filters.matches("scope", |scope| scope == SCOPE)
-            && filters.matches("encrypted", |wanted| is(wanted, network.encrypted))
-            && filters.matches("attachable", |wanted| is(wanted, network.attachable))
+            && filters.matches("encrypted", |value| matches_bool(value, network.encrypted))
+            && filters.matches("attachable", |value| {
+                matches_bool(value, network.attachable)
+            })
             && filters.matches_labels(&network.labels)
     });
     listing.print(
@@ -224,7 +226,10 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
         Format::Json => to_json(&networks)?,
         Format::Table => {
             let now = crate::clock::now();
-            let texts: Vec<String> = networks.iter().map(|detail| pretty(detail, now)).collect();
+            let texts: Vec<String> = networks
+                .iter()
+                .map(|detail| render_network(detail, now))
+                .collect();
             texts.join("\n")
         }
     };
@@ -232,7 +237,7 @@ async fn inspect(context: &mut Context, arguments: &InspectArguments) -> Result<
     Ok(Outcome::Success)
 }
 
-fn pretty(detail: &NetworkDetail, now: Time) -> String {
+fn render_network(detail: &NetworkDetail, now: Time) -> String {
     let network = &detail.network;
     let mut text = String::new();
     let mut row = |name: &str, value: String| {
@@ -317,16 +322,16 @@ async fn disconnect(
         }
         Err(error) => return Err(error.into()),
     };
-    let wanted = netns(&arguments.container).ok();
-    let in_it = |endpoint: &&Endpoint| {
-        endpoint.local && endpoint.netns.is_some() && endpoint.netns == wanted
+    let target_netns = parse_netns(&arguments.container).ok();
+    let is_in_netns = |endpoint: &&Endpoint| {
+        endpoint.local && endpoint.netns.is_some() && endpoint.netns == target_netns
     };
     let named = endpoints
         .iter()
         .find(|endpoint| endpoint.local && endpoint.name == arguments.container);
     let found: Vec<&Endpoint> = match named {
         Some(endpoint) => vec![endpoint],
-        None => endpoints.iter().filter(in_it).collect(),
+        None => endpoints.iter().filter(is_in_netns).collect(),
     };
     if found.is_empty() && !arguments.force {
         return Err(CliError::Runtime(anyhow!(
@@ -353,13 +358,13 @@ async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outc
         .next()
         .map(values::parse_duration)
         .transpose()
-        .map_err(|why| CliError::Input(anyhow!("invalid filter `until`: {why}")))?;
+        .map_err(|reason| CliError::Input(anyhow!("invalid filter `until`: {reason}")))?;
     if until.next().is_some() {
         return Err(CliError::Input(anyhow!(
             "filter `until` is specified more than once: specify it only once"
         )));
     }
-    let wanted: Vec<(String, String)> = filters
+    let label_filters: Vec<(String, String)> = filters
         .values("label")
         .map(|label| match label.split_once('=') {
             Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
@@ -370,7 +375,7 @@ async fn prune(context: &mut Context, arguments: &PruneArguments) -> Result<Outc
         .collect::<Result<_, _>>()?;
     let request = PruneRequest {
         older_than_seconds: older.map(|older| older.as_secs()),
-        labels: values::collect_labels(&wanted)?,
+        labels: values::collect_labels(&label_filters)?,
     };
     context.terminal.confirm(
         arguments.yes,
@@ -391,15 +396,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_is_a_name_a_process_or_a_path() {
-        assert_eq!(netns("web-1"), Ok(Netns::Name("web-1".into())));
-        assert_eq!(netns("pid:7"), Ok(Netns::Pid(7)));
+    fn container_parses_as_name_pid_or_path() {
+        assert_eq!(parse_netns("web-1"), Ok(Netns::Name("web-1".into())));
+        assert_eq!(parse_netns("pid:7"), Ok(Netns::Pid(7)));
         assert_eq!(
-            netns("/proc/7/ns/net"),
+            parse_netns("/proc/7/ns/net"),
             Ok(Netns::Path("/proc/7/ns/net".into()))
         );
         for bad in ["", "pid:", "pid:0", "pid:x", "a/b"] {
-            assert!(netns(bad).is_err(), "{bad}");
+            assert!(parse_netns(bad).is_err(), "{bad}");
         }
     }
 }
