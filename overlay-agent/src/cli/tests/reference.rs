@@ -6,11 +6,11 @@ use super::super::command;
 
 const HEADING: &str = "## Reference\n";
 
-fn document() -> PathBuf {
+fn document_path() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/commands.md")
 }
 
-fn reference() -> String {
+fn generate_reference() -> String {
     let mut text = format!(
         "{HEADING}\nThis section is generated from the command-line definition. `overlay help \
          COMMAND` shows the same text.\n"
@@ -22,18 +22,18 @@ fn reference() -> String {
         describe_argument(argument, &mut text);
     }
     for command in root.get_subcommands() {
-        describe(command, &mut text);
+        describe_command(command, &mut text);
     }
     text
 }
 
-fn describe(command: &clap::Command, text: &mut String) {
+fn describe_command(command: &clap::Command, text: &mut String) {
     if command.get_name() == "help" {
         return;
     }
     if command.has_subcommands() {
         for command in command.get_subcommands() {
-            describe(command, text);
+            describe_command(command, text);
         }
         return;
     }
@@ -82,18 +82,18 @@ fn describe_argument(argument: &clap::Arg, text: &mut String) {
 
 #[test]
 fn the_reference_lists_the_directory_options() {
-    let text = reference();
+    let text = generate_reference();
     for option in ["--pin-dir", "--state-dir", "--run-dir", "--socket"] {
         assert!(text.contains(&format!("- `{option} ")), "{option}");
     }
 }
 
 #[test]
-fn the_reference_in_the_documentation_is_of_this_command_line() {
-    let document = fs::read_to_string(document()).unwrap();
+fn command_reference_is_up_to_date() {
+    let document = fs::read_to_string(document_path()).unwrap();
     let at = document.find(HEADING).expect("a reference");
     assert!(
-        document[at..] == reference(),
+        document[at..] == generate_reference(),
         "docs/reference/commands.md is out of date: regenerate it with `cargo test -p \
          overlay-agent --lib -- --ignored write_reference`"
     );
@@ -102,8 +102,8 @@ fn the_reference_in_the_documentation_is_of_this_command_line() {
 #[test]
 #[ignore = "writes docs/reference/commands.md, after a change of the command line"]
 fn write_reference() {
-    let mut document_text = fs::read_to_string(document()).unwrap();
+    let mut document_text = fs::read_to_string(document_path()).unwrap();
     let end = document_text.find(HEADING).unwrap_or(document_text.len());
     document_text.truncate(end);
-    fs::write(document(), document_text + &reference()).unwrap();
+    fs::write(document_path(), document_text + &generate_reference()).unwrap();
 }
