@@ -7,7 +7,7 @@ use std::{io, net::Ipv4Addr, sync::Arc};
 use anyhow::anyhow;
 use tokio::net::TcpListener;
 
-use self::site::Site;
+use self::site::WebUi;
 use super::{CliError, Context, Outcome, status};
 use crate::http_server;
 
@@ -28,7 +28,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
     let port = arguments.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.map_err(|error| {
-        let why = match error.kind() {
+        let reason = match error.kind() {
             io::ErrorKind::AddrInUse => "the port is already in use".to_owned(),
             io::ErrorKind::PermissionDenied => {
                 "ports below 1024 require root privileges".to_owned()
@@ -36,13 +36,13 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
             _ => error.to_string(),
         };
         anyhow!(
-            "cannot listen on 127.0.0.1:{port}: {why}; choose a different `--port`, or omit the \
+            "cannot listen on 127.0.0.1:{port}: {reason}; choose a different `--port`, or omit the \
              option"
         )
     })?;
     let address = listener.local_addr()?;
     let port = address.port();
-    let site = Site::new(context.client.clone());
+    let site = WebUi::new(context.client.clone());
     let site = Arc::new(
         site.map_err(|error| anyhow!("failed to get random bytes from the kernel: {error}"))?,
     );
@@ -56,7 +56,7 @@ pub async fn run(context: &mut Context, arguments: &Arguments) -> Result<Outcome
          it from another machine, run `ssh -N -L {port}:{address} THIS-HOST` there and use the \
          same URL"
     ))?;
-    let answer = move |request| site.clone().answer(request);
-    http_server::serve(listener, interrupts.recv(), answer).await;
+    let handler = move |request| site.clone().handle(request);
+    http_server::serve(listener, interrupts.recv(), handler).await;
     Ok(Outcome::Success)
 }

@@ -15,7 +15,7 @@ use crate::{
     http_server::{HttpResponse, error_response, method_not_allowed, response},
 };
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const JAVASCRIPT_MEDIA_TYPE: &str = "text/javascript; charset=utf-8";
 
 macro_rules! files {
     ($($name:literal: $media_type:expr,)*) => {
@@ -28,19 +28,19 @@ const FILES: &[(&str, &str, &str)] = files! {
     "index.html": "text/html; charset=utf-8",
     "style.css": "text/css; charset=utf-8",
     "icon.svg": "image/svg+xml",
-    "main.js": SCRIPT,
-    "cluster.js": SCRIPT,
-    "details.js": SCRIPT,
-    "dom.js": SCRIPT,
-    "layout.js": SCRIPT,
-    "lists.js": SCRIPT,
-    "map.js": SCRIPT,
-    "news.js": SCRIPT,
-    "words.js": SCRIPT,
+    "main.js": JAVASCRIPT_MEDIA_TYPE,
+    "cluster.js": JAVASCRIPT_MEDIA_TYPE,
+    "details.js": JAVASCRIPT_MEDIA_TYPE,
+    "dom.js": JAVASCRIPT_MEDIA_TYPE,
+    "layout.js": JAVASCRIPT_MEDIA_TYPE,
+    "lists.js": JAVASCRIPT_MEDIA_TYPE,
+    "map.js": JAVASCRIPT_MEDIA_TYPE,
+    "news.js": JAVASCRIPT_MEDIA_TYPE,
+    "words.js": JAVASCRIPT_MEDIA_TYPE,
 };
 
 /// The page loads nothing from elsewhere, runs no text as code, stands in no frame, and tells nobody its address.
-const HEADERS: [(header::HeaderName, &str); 4] = [
+const SECURITY_HEADERS: [(header::HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
         "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
@@ -52,20 +52,20 @@ const HEADERS: [(header::HeaderName, &str); 4] = [
 ];
 
 /// For the agent's answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub struct Site {
+pub struct WebUi {
     secret: Zeroizing<String>,
     client: ApiClient,
 }
 
-impl Site {
+impl WebUi {
     pub fn new(client: ApiClient) -> Result<Self, getrandom::Error> {
         let mut random = Zeroizing::new([0; 16]);
         getrandom::fill(&mut *random)?;
         Ok(Self {
             secret: Zeroizing::new(format!("{:032x}", u128::from_ne_bytes(*random))),
-            client: client.within(PATIENCE),
+            client: client.within(AGENT_TIMEOUT),
         })
     }
 
@@ -73,18 +73,18 @@ impl Site {
         &self.secret
     }
 
-    pub async fn answer<B>(self: Arc<Self>, request: Request<B>) -> HttpResponse {
+    pub async fn handle<B>(self: Arc<Self>, request: Request<B>) -> HttpResponse {
         let (request, _) = request.into_parts();
-        let mut answer = self.find(&request.method, &request.uri).await;
-        for (name, value) in HEADERS {
-            answer
+        let mut response = self.route(&request.method, &request.uri).await;
+        for (name, value) in SECURITY_HEADERS {
+            response
                 .headers_mut()
                 .insert(name, header::HeaderValue::from_static(value));
         }
-        answer
+        response
     }
 
-    async fn find(&self, method: &Method, uri: &hyper::Uri) -> HttpResponse {
+    async fn route(&self, method: &Method, uri: &hyper::Uri) -> HttpResponse {
         let path = uri
             .path()
             .strip_prefix('/')
@@ -92,9 +92,9 @@ impl Site {
         let is_secret =
             |(first, _): &(&str, &str)| first.as_bytes().ct_eq(self.secret.as_bytes()).into();
         let Some((_, name)) = path.filter(is_secret) else {
-            let said =
+            let message =
                 "open the complete URL that `overlay web` printed, including the trailing slash\n";
-            return error_response(StatusCode::FORBIDDEN, said);
+            return error_response(StatusCode::FORBIDDEN, message);
         };
         if method != Method::GET {
             return method_not_allowed();
@@ -102,11 +102,11 @@ impl Site {
         let name = match name {
             "overview" => {
                 return match serde_urlencoded::from_str(uri.query().unwrap_or_default()) {
-                    Ok(query) => json(self.client.overview(&query).await),
+                    Ok(query) => json_response(self.client.overview(&query).await),
                     Err(error) => error_response(StatusCode::BAD_REQUEST, error.to_string()),
                 };
             }
-            "inventory" => return json(self.inventory().await),
+            "inventory" => return json_response(self.inventory().await),
             "" => "index.html",
             name => name,
         };
@@ -136,9 +136,9 @@ impl Site {
     }
 }
 
-fn json(answer: Result<impl Serialize, ClientError>) -> HttpResponse {
-    let answer = answer.map_err(|error| error.to_string());
-    match answer.and_then(|it| serde_json::to_vec(&it).map_err(|error| error.to_string())) {
+fn json_response(result: Result<impl Serialize, ClientError>) -> HttpResponse {
+    let result = result.map_err(|error| error.to_string());
+    match result.and_then(|it| serde_json::to_vec(&it).map_err(|error| error.to_string())) {
         Ok(json) => response(StatusCode::OK, "application/json", json),
         Err(error) => error_response(StatusCode::BAD_GATEWAY, error),
     }
@@ -149,8 +149,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nothing_is_served_without_the_secret_and_nothing_can_be_changed_with_it() {
-        let site = || Arc::new(Site::new(ApiClient::new("/nonexistent/agent.sock")).unwrap());
+    async fn web_ui_requires_the_secret_and_is_read_only() {
+        let site = || Arc::new(WebUi::new(ApiClient::new("/nonexistent/agent.sock")).unwrap());
         let (site, other) = (site(), site());
         let status = async |method: Method, path: String| {
             let request = Request::builder()
@@ -158,13 +158,13 @@ mod tests {
                 .uri(path)
                 .body(())
                 .unwrap();
-            let answer = site.clone().answer(request).await;
+            let response = site.clone().handle(request).await;
             assert!(
-                answer
+                response
                     .headers()
                     .contains_key(header::CONTENT_SECURITY_POLICY)
             );
-            answer.status().as_u16()
+            response.status().as_u16()
         };
         let secret = site.secret();
         for name in ["", "main.js", "overview", "inventory"] {
