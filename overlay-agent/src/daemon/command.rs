@@ -28,9 +28,9 @@ enum Command {
     ///
     /// SIGHUP reloads the configuration. Under systemd, the agent reports readiness (Type=notify)
     /// and sends watchdog keep-alives (WatchdogSec=).
-    Run(File),
+    Run(ConfigFileArgs),
     /// Validate a configuration file and print the effective configuration
-    CheckConfig(File),
+    CheckConfig(ConfigFileArgs),
     /// Load the kernel modules that speed up encrypted networks
     ///
     /// The modules are loaded only if ESP support is already in the kernel and the host does not
@@ -40,7 +40,7 @@ enum Command {
     /// Restore the routes that keep overlay traffic off the default route
     ///
     /// Run this at boot, before the network comes up. It needs no running agent and no unlock key.
-    RestoreRoutes(File),
+    RestoreRoutes(ConfigFileArgs),
     /// Run one of the helper pods that overlay.yaml starts in Kubernetes
     #[command(subcommand)]
     Kubernetes(HelperPod),
@@ -52,13 +52,13 @@ enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-struct File {
+struct ConfigFileArgs {
     /// Configuration file in TOML [default: /etc/overlay/overlay-agent.toml, if it exists]
     #[arg(long, value_name = "FILE", env = "OVERLAY_AGENT_CONFIG")]
     config: Option<PathBuf>,
 }
 
-impl File {
+impl ConfigFileArgs {
     fn load(&self) -> Result<Config, ExitCode> {
         let config = config::load(self.config.as_deref()).and_then(|config| {
             config::node_name(&config)?;
@@ -66,15 +66,15 @@ impl File {
         });
         config.map_err(|error| {
             eprintln!("overlay-agent: {error}");
-            ExitCode::from(INPUT)
+            ExitCode::from(EXIT_INVALID_INPUT)
         })
     }
 }
 
 /// Exit status where what was asked for makes no sense.
-const INPUT: u8 = 2;
+const EXIT_INVALID_INPUT: u8 = 2;
 /// Exit status where this host could not.
-const HOST: u8 = 1;
+const EXIT_HOST_FAILURE: u8 = 1;
 
 /// Parses the arguments, runs the command, and returns the exit status: 0, 1 if the host could not, 2
 /// if the input makes no sense.
@@ -98,7 +98,7 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
             "overlay-agent: {}",
             integration::exec_kubernetes_binary(piped)
         );
-        ExitCode::from(HOST)
+        ExitCode::from(EXIT_HOST_FAILURE)
     };
     match arguments::parse::<Arguments>(definition()).command {
         Command::Run(file) => match file.load() {
@@ -119,14 +119,18 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
             for error in &errors {
                 eprintln!("overlay-agent: {error}");
             }
-            ExitCode::from(if errors.is_empty() { 0 } else { HOST })
+            ExitCode::from(if errors.is_empty() {
+                0
+            } else {
+                EXIT_HOST_FAILURE
+            })
         }
         Command::Kubernetes(pod) => match kubernetes.map(|it| (it.run_helper_pod)(pod)) {
             None => exec_kubernetes_binary(None),
             Some(Ok(())) => ExitCode::SUCCESS,
             Some(Err(error)) => {
                 eprintln!("overlay-agent: {error:#}");
-                ExitCode::from(HOST)
+                ExitCode::from(EXIT_HOST_FAILURE)
             }
         },
         Command::Completions { shell } => {
@@ -134,7 +138,7 @@ fn dispatch(kubernetes: Option<Integration>) -> ExitCode {
             ExitCode::SUCCESS
         }
         Command::CheckConfig(file) => match file.load() {
-            Ok(config) => check(&config),
+            Ok(config) => check_config(&config),
             Err(status) => status,
         },
     }
@@ -145,13 +149,13 @@ pub fn definition() -> clap::Command {
     Arguments::command()
 }
 
-fn check(config: &Config) -> ExitCode {
-    let faults = config::faults(config);
+fn check_config(config: &Config) -> ExitCode {
+    let faults = config::validate_for_host(config);
     if !faults.is_empty() {
         for fault in faults {
             eprintln!("overlay-agent: {fault}");
         }
-        return ExitCode::from(INPUT);
+        return ExitCode::from(EXIT_INVALID_INPUT);
     }
     for (setting, when) in config.join_only_settings() {
         eprintln!("overlay-agent: `{setting}`: {when}");
@@ -163,53 +167,53 @@ fn check(config: &Config) -> ExitCode {
         }
         Err(error) => {
             eprintln!("overlay-agent: cannot print the configuration: {error}");
-            ExitCode::from(HOST)
+            ExitCode::from(EXIT_HOST_FAILURE)
         }
     }
 }
 
 fn run(path: Option<PathBuf>, config: Config, kubernetes: Option<Integration>) -> ExitCode {
-    let fails = |error: &dyn std::fmt::Display| {
+    let fail = |error: &dyn std::fmt::Display| {
         eprintln!("overlay-agent: {error}");
-        ExitCode::from(HOST)
+        ExitCode::from(EXIT_HOST_FAILURE)
     };
     memory::configure_allocator();
     let logging = match Logging::start(&config.log) {
         Ok(logging) => logging,
-        Err(error) => return fails(&error),
+        Err(error) => return fail(&error),
     };
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
     {
         Ok(runtime) => runtime,
-        Err(error) => return fails(&format_args!("failed to start the async runtime: {error}")),
+        Err(error) => return fail(&format_args!("failed to start the async runtime: {error}")),
     };
-    let configured = Configured {
+    let context = DaemonContext {
         path,
         config,
         logging,
         kubernetes,
     };
-    match runtime.block_on(super::run(configured)) {
+    match runtime.block_on(super::run(context)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
-            fails(&format_args!("{error:#}"))
+            fail(&format_args!("{error:#}"))
         }
     }
 }
 
 /// What the daemon starts with, and reads again at SIGHUP.
 #[derive(Debug)]
-pub struct Configured {
+pub struct DaemonContext {
     path: Option<PathBuf>,
     config: Config,
     logging: Logging,
     pub(super) kubernetes: Option<Integration>,
 }
 
-impl Configured {
+impl DaemonContext {
     /// What is in force.
     pub fn config(&self) -> &Config {
         &self.config
@@ -260,36 +264,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reload_takes_over_what_the_file_says_now_and_keeps_all_if_it_makes_no_sense() {
+    fn reload_applies_changes_and_ignores_invalid_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("agent.toml");
         let write = |text: &str| fs::write(&path, text).unwrap();
         write("");
         let (logging, _layer) = Logging::unattached();
-        let mut configured = Configured {
+        let mut context = DaemonContext {
             path: Some(path.clone()),
             config: config::load(Some(&path)).unwrap(),
             logging,
             kubernetes: None,
         };
-        assert!(!configured.reload());
+        assert!(!context.reload());
         write("[log]\nlevel = \"debug\"\n[control]\nport = 9\n");
-        assert!(configured.reload());
-        assert_eq!(configured.config().log.level.to_string(), "debug");
-        assert_eq!(configured.config().control, Config::default().control);
-        let before = configured.config().clone();
+        assert!(context.reload());
+        assert_eq!(context.config().log.level.to_string(), "debug");
+        assert_eq!(context.config().control, Config::default().control);
+        let before = context.config().clone();
         for broken in ["[log", "unknown = 1\n"] {
             write(broken);
-            assert!(!configured.reload());
-            assert_eq!(*configured.config(), before);
+            assert!(!context.reload());
+            assert_eq!(*context.config(), before);
         }
         fs::remove_file(&path).unwrap();
-        assert!(!configured.reload());
-        assert_eq!(*configured.config(), before);
+        assert!(!context.reload());
+        assert_eq!(*context.config(), before);
     }
 
     #[test]
-    fn arguments_are_consistent_and_name_the_default() {
+    fn cli_is_valid_and_help_shows_default_config_path() {
         definition().debug_assert();
         let mut definition = definition();
         let run = definition.find_subcommand_mut("run").unwrap();

@@ -12,7 +12,7 @@ use crate::{
 
 /// Read if no other file is named; it need not exist.
 pub const DEFAULT_PATH: &str = "/etc/overlay/overlay-agent.toml";
-const CONFIGURATION: FileSpec = FileSpec {
+const CONFIG_FILE: FileSpec = FileSpec {
     name: "agent configuration file",
     max_bytes: MAX_CONFIG_BYTES as u64,
 };
@@ -20,13 +20,13 @@ const CONFIGURATION: FileSpec = FileSpec {
 /// Why there is no configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    #[error("{}{}", .0, hint(.0))]
+    #[error("{}{}", .0, missing_file_hint(.0))]
     File(#[from] TextFileError),
     #[error(transparent)]
     Config(#[from] ConfigError),
 }
 
-fn hint(error: &TextFileError) -> &'static str {
+fn missing_file_hint(error: &TextFileError) -> &'static str {
     match error.is_missing() {
         true => ": specify another file with --config, or create one from docs/overlay-agent.toml",
         false => "",
@@ -34,11 +34,11 @@ fn hint(error: &TextFileError) -> &'static str {
 }
 
 /// Reads the file that was named; [`DEFAULT_PATH`] if none was, where a missing file is an empty one.
-pub fn load(named: Option<&Path>) -> Result<Config, LoadError> {
-    let path = named.unwrap_or(Path::new(DEFAULT_PATH));
-    match text_file::read(path, CONFIGURATION) {
+pub fn load(explicit_path: Option<&Path>) -> Result<Config, LoadError> {
+    let path = explicit_path.unwrap_or(Path::new(DEFAULT_PATH));
+    match text_file::read(path, CONFIG_FILE) {
         Ok(text) => Ok(Config::parse(path, &text)?),
-        Err(error) if named.is_none() && error.is_missing() => Ok(Config::default()),
+        Err(error) if explicit_path.is_none() && error.is_missing() => Ok(Config::default()),
         Err(error) => Err(error.into()),
     }
 }
@@ -59,10 +59,10 @@ pub fn directories(config: &Config) -> Directories {
 
 /// Settings that make sense and cannot work on this host. An agent starts with them, because a node
 /// may be running that does not need them.
-pub fn faults(config: &Config) -> Vec<String> {
+pub fn validate_for_host(config: &Config) -> Vec<String> {
     let mut faults = config.unusable_settings();
     let group = config.api.group.as_str();
-    if config.api.group != GroupName::default() && !is_group(group) {
+    if config.api.group != GroupName::default() && !group_exists(group) {
         faults.push(format!(
             "`api.group` is {group}, but this host has no such group: create it with `groupadd \
              {group}`, or specify another group"
@@ -72,7 +72,7 @@ pub fn faults(config: &Config) -> Vec<String> {
 }
 
 /// Whether the host has the group. A host that cannot say is believed to.
-fn is_group(name: &str) -> bool {
+fn group_exists(name: &str) -> bool {
     nix::unistd::Group::from_name(name).map_or(true, |group| group.is_some())
 }
 
@@ -81,18 +81,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_file_is_an_error_only_if_it_was_named() {
-        let said = load(Some(Path::new("/no/such/file")))
+    fn explicit_missing_file_is_an_error() {
+        let message = load(Some(Path::new("/no/such/file")))
             .unwrap_err()
             .to_string();
         assert!(
-            said.contains("/no/such/file") && said.contains("--config"),
-            "{said}"
+            message.contains("/no/such/file") && message.contains("--config"),
+            "{message}"
         );
     }
 
     #[test]
-    fn huge_file_and_directory_are_refused() {
+    fn oversized_file_and_directory_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("agent.toml");
         std::fs::write(&path, "#".repeat(MAX_CONFIG_BYTES + 1)).unwrap();
@@ -109,14 +109,14 @@ mod tests {
     }
 
     #[test]
-    fn group_that_the_host_lacks_is_named() {
-        assert_eq!(faults(&Config::default()), [""; 0]);
+    fn unknown_api_group_is_reported() {
+        assert_eq!(validate_for_host(&Config::default()), [""; 0]);
         let text = "[api]\ngroup = \"nobody-has-this\"";
         let config = Config::parse(Path::new("agent.toml"), text).expect("it makes sense");
-        let said = faults(&config);
+        let messages = validate_for_host(&config);
         assert!(
-            said.len() == 1 && said[0].contains("groupadd nobody-has-this"),
-            "{said:?}"
+            messages.len() == 1 && messages[0].contains("groupadd nobody-has-this"),
+            "{messages:?}"
         );
     }
 }

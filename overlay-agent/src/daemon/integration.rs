@@ -27,19 +27,19 @@ const KUBERNETES_BINARY: &str = "overlay-agent-kubernetes";
 #[derive(Debug, Clone, Copy)]
 pub struct Integration {
     /// Returns `None` unless `kubernetes.enabled` is set.
-    pub controller: fn(&Config) -> Option<Controller>,
+    pub controller: fn(&Config) -> Option<PendingController>,
     /// Runs until SIGTERM or SIGINT.
     pub run_helper_pod: fn(HelperPod) -> anyhow::Result<()>,
 }
 
 /// A Kubernetes controller that has not started yet. The agent needs the join policy before the controller can start.
-pub struct Controller {
+pub struct PendingController {
     pub join_policy: Arc<dyn JoinPolicy>,
-    pub start: Start,
+    pub start: StartFn,
 }
 
 /// Spawns the controller, which runs until its task is aborted.
-type Start = Box<dyn FnOnce(&Arc<Agent>, &Config) -> JoinHandle<()> + Send>;
+type StartFn = Box<dyn FnOnce(&Arc<Agent>, &Config) -> JoinHandle<()> + Send>;
 
 #[derive(Debug, Clone, Copy, clap::Subcommand)]
 pub enum HelperPod {

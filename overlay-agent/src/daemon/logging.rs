@@ -29,7 +29,7 @@ pub enum LogError {
     )]
     Journal(#[source] io::Error),
     #[error("logging is already initialized")]
-    Twice,
+    AlreadyInitialized,
 }
 
 /// The log of this process; its level can change.
@@ -42,8 +42,8 @@ impl Logging {
     /// Once per process.
     pub fn start(log: &Log) -> Result<Self, LogError> {
         let (level, handle) = reload::Layer::new(targets(&log.level));
-        let format = resolve(log.format, &Surroundings::look());
-        let output = output(format)?;
+        let format = resolve_format(log.format, &StderrInfo::detect());
+        let output = output_layer(format)?;
         let output = match format {
             // `journalctl` shows no fields.
             LogFormat::Journal => EscapingLayer::with_fields_in_message(output),
@@ -53,7 +53,7 @@ impl Logging {
             .with(level)
             .with(output)
             .try_init()
-            .map_err(|_| LogError::Twice)?;
+            .map_err(|_| LogError::AlreadyInitialized)?;
         Ok(Self { level: handle })
     }
 
@@ -83,7 +83,7 @@ fn targets(level: &LogLevel) -> Targets {
 
 /// What [`LogFormat::Auto`] goes by.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Surroundings {
+struct StderrInfo {
     /// `JOURNAL_STREAM`: device and inode of the stream that systemd connected to the journal.
     journal_stream: Option<String>,
     /// Device and inode of standard error.
@@ -91,8 +91,8 @@ struct Surroundings {
     terminal: bool,
 }
 
-impl Surroundings {
-    fn look() -> Self {
+impl StderrInfo {
+    fn detect() -> Self {
         let stderr = io::stderr();
         Self {
             journal_stream: env::var("JOURNAL_STREAM").ok(),
@@ -113,16 +113,16 @@ impl Surroundings {
     }
 }
 
-fn resolve(format: LogFormat, surroundings: &Surroundings) -> LogFormat {
+fn resolve_format(format: LogFormat, stderr_info: &StderrInfo) -> LogFormat {
     match format {
-        LogFormat::Auto if surroundings.is_journal() => LogFormat::Journal,
-        LogFormat::Auto if surroundings.terminal => LogFormat::Text,
+        LogFormat::Auto if stderr_info.is_journal() => LogFormat::Journal,
+        LogFormat::Auto if stderr_info.terminal => LogFormat::Text,
         LogFormat::Auto => LogFormat::Json,
         format => format,
     }
 }
 
-fn output<S>(format: LogFormat) -> Result<Box<dyn Layer<S> + Send + Sync>, LogError>
+fn output_layer<S>(format: LogFormat) -> Result<Box<dyn Layer<S> + Send + Sync>, LogError>
 where
     S: Subscriber + for<'span> LookupSpan<'span>,
 {
@@ -157,35 +157,35 @@ mod tests {
 
     use super::*;
 
-    fn of(journal_stream: Option<&str>, terminal: bool) -> LogFormat {
-        let surroundings = Surroundings {
+    fn auto_format(journal_stream: Option<&str>, terminal: bool) -> LogFormat {
+        let stderr_info = StderrInfo {
             journal_stream: journal_stream.map(str::to_owned),
             stderr: Some((9, 1234)),
             terminal,
         };
-        resolve(LogFormat::Auto, &surroundings)
+        resolve_format(LogFormat::Auto, &stderr_info)
     }
 
     #[test]
-    fn auto_is_the_journal_only_where_systemd_connected_standard_error_to_it() {
-        assert_eq!(of(Some("9:1234"), false), LogFormat::Journal);
+    fn auto_format_uses_journal_only_if_stderr_is_the_journal_stream() {
+        assert_eq!(auto_format(Some("9:1234"), false), LogFormat::Journal);
         // The variable is inherited by processes whose standard error is another.
-        assert_eq!(of(Some("9:1235"), false), LogFormat::Json);
-        assert_eq!(of(Some("9:1235"), true), LogFormat::Text);
-        assert_eq!(of(Some("no numbers"), true), LogFormat::Text);
-        assert_eq!(of(None, false), LogFormat::Json);
+        assert_eq!(auto_format(Some("9:1235"), false), LogFormat::Json);
+        assert_eq!(auto_format(Some("9:1235"), true), LogFormat::Text);
+        assert_eq!(auto_format(Some("no numbers"), true), LogFormat::Text);
+        assert_eq!(auto_format(None, false), LogFormat::Json);
     }
 
     #[test]
-    fn named_format_is_taken_as_it_is() {
-        let anywhere = Surroundings::default();
+    fn explicit_format_is_used_unchanged() {
+        let anywhere = StderrInfo::default();
         for format in [LogFormat::Journal, LogFormat::Json, LogFormat::Text] {
-            assert_eq!(resolve(format, &anywhere), format);
+            assert_eq!(resolve_format(format, &anywhere), format);
         }
     }
 
     #[test]
-    fn the_steps_of_the_reconciler_are_found_by_the_name_of_earlier_releases() {
+    fn reconciler_keeps_log_target_of_earlier_releases() {
         let log = Arc::new(tempfile::tempfile().expect("a file"));
         let level: Targets = "overlay_agent::dataplane=debug".parse().expect("a level");
         let subscriber = tracing_subscriber::registry()

@@ -1,4 +1,4 @@
-//! The members that this node trusts: [`Members`] by the newest view, or on a manager by the log.
+//! The members that this node trusts: [`TrustSource`] by the newest view, or on a manager by the log.
 //!
 //! A view contains the present members; the log also contains those that left or were evicted. A
 //! node that is in neither is refused as well.
@@ -19,23 +19,23 @@ use overlay_core::{
     },
 };
 
-use super::tls::Members;
+use super::tls::TrustSource;
 
 /// The members at one version of the log.
 #[derive(Debug)]
-struct Known {
+struct MemberSnapshot {
     version: ViewVersion,
     /// Whether this comes from the log, which says more than the view of the same version.
-    of_log: bool,
+    from_log: bool,
     trust: Arc<TrustBundle>,
-    standings: HashMap<NodeId, MemberStatus>,
+    statuses: HashMap<NodeId, MemberStatus>,
 }
 
 /// The members of the cluster, as far as this node knows them at the moment.
 #[derive(Debug)]
 pub struct LiveMembers {
     cluster: ClusterId,
-    known: RwLock<Known>,
+    snapshot: RwLock<MemberSnapshot>,
 }
 
 impl LiveMembers {
@@ -43,24 +43,25 @@ impl LiveMembers {
     pub fn new(view: &ClusterView) -> Self {
         Self {
             cluster: view.cluster,
-            known: RwLock::new(of_view(view)),
+            snapshot: RwLock::new(snapshot_from_view(view)),
         }
     }
 
     /// Replaces the members by those of `view`, unless it is older or belongs to another cluster.
     /// Returns whether it did.
-    pub fn take_view(&self, view: &ClusterView) -> bool {
-        view.cluster == self.cluster && self.take(view.version, || of_view(view))
+    pub fn update_from_view(&self, view: &ClusterView) -> bool {
+        view.cluster == self.cluster
+            && self.replace_if_newer(view.version, || snapshot_from_view(view))
     }
 
     /// Replaces the members by those of the managers' log, under the same conditions.
-    pub fn take_log(&self, log: &ClusterState) -> bool {
-        log.id() == self.cluster && self.take(log.version(), || of_log(log))
+    pub fn update_from_log(&self, log: &ClusterState) -> bool {
+        log.id() == self.cluster && self.replace_if_newer(log.version(), || snapshot_from_log(log))
     }
 
     /// The role of a node; `None` if it is not a member.
     pub fn role(&self, node: &NodeId) -> Option<Role> {
-        match self.standing(*node) {
+        match self.member_status(*node) {
             MemberStatus::Member { role, .. } => Some(role),
             MemberStatus::Left | MemberStatus::Evicted | MemberStatus::Unknown => None,
         }
@@ -68,62 +69,69 @@ impl LiveMembers {
 
     /// The version of the log to which the members belong.
     pub fn version(&self) -> ViewVersion {
-        self.read(|known| known.version)
+        self.read(|snapshot| snapshot.version)
     }
 
-    fn take(&self, version: ViewVersion, make: impl FnOnce() -> Known) -> bool {
+    fn replace_if_newer(
+        &self,
+        version: ViewVersion,
+        build: impl FnOnce() -> MemberSnapshot,
+    ) -> bool {
         if version < self.version() {
             return false;
         }
         // This happens before the lock is taken, so that handshakes do not wait for it.
-        let next = make();
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        let newer = (next.version, next.of_log) >= (known.version, known.of_log);
+        let next = build();
+        let mut snapshot = self
+            .snapshot
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        let newer = (next.version, next.from_log) >= (snapshot.version, snapshot.from_log);
         if newer {
-            *known = next;
+            *snapshot = next;
         }
         newer
     }
 
-    fn read<T>(&self, read: impl FnOnce(&Known) -> T) -> T {
-        read(&self.known.read().unwrap_or_else(PoisonError::into_inner))
+    fn read<T>(&self, read: impl FnOnce(&MemberSnapshot) -> T) -> T {
+        read(&self.snapshot.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Members for LiveMembers {
+impl TrustSource for LiveMembers {
     fn trust(&self) -> Arc<TrustBundle> {
-        self.read(|known| known.trust.clone())
+        self.read(|snapshot| snapshot.trust.clone())
     }
 
-    fn standing(&self, node: NodeId) -> MemberStatus {
-        self.read(|known| known.standings.get(&node).copied())
+    fn member_status(&self, node: NodeId) -> MemberStatus {
+        self.read(|snapshot| snapshot.statuses.get(&node).copied())
             .unwrap_or(MemberStatus::Unknown)
     }
 }
 
-fn of_view(view: &ClusterView) -> Known {
-    let standing = |(node, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| {
+fn snapshot_from_view(view: &ClusterView) -> MemberSnapshot {
+    let status = |(node, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| {
         let (role, joined) = (peer.role, peer.joined);
         (*node, MemberStatus::Member { role, joined })
     };
-    Known {
+    MemberSnapshot {
         version: view.version,
-        of_log: false,
+        from_log: false,
         trust: Arc::new(view.trust.clone()),
-        standings: view.peers.iter().map(standing).collect(),
+        statuses: view.peers.iter().map(status).collect(),
     }
 }
 
-fn of_log(log: &ClusterState) -> Known {
-    let roster = log.member_list();
-    let members = roster.iter().map(|(node, _)| node);
-    Known {
+fn snapshot_from_log(log: &ClusterState) -> MemberSnapshot {
+    let member_list = log.member_list();
+    let members = member_list.iter().map(|(node, _)| node);
+    MemberSnapshot {
         version: log.version(),
-        of_log: true,
+        from_log: true,
         trust: Arc::new(log.trust().clone()),
-        standings: members
-            .chain(roster.evicted().keys())
-            .map(|node| (*node, roster.membership_state(node)))
+        statuses: members
+            .chain(member_list.evicted().keys())
+            .map(|node| (*node, member_list.membership_state(node)))
             .collect(),
     }
 }
@@ -133,34 +141,34 @@ mod tests {
     use overlay_core::{node::plan::testing, replicated::command::Command};
 
     use super::*;
-    use crate::daemon::testing::{apply, founded, join, node, tokens, view};
+    use crate::daemon::testing::{apply, initial_state, join, node, tokens, view};
 
     #[test]
-    fn a_worker_goes_by_its_newest_view() {
+    fn worker_uses_its_newest_view() {
         let mut view = testing::view();
         let members = LiveMembers::new(&view);
         let (role, joined) = (Role::Worker, testing::TIME);
-        let standing = |n| members.standing(testing::id(n));
-        assert_eq!(standing(2), MemberStatus::Member { role, joined });
-        assert_eq!(standing(9), MemberStatus::Unknown);
+        let status = |n| members.member_status(testing::id(n));
+        assert_eq!(status(2), MemberStatus::Member { role, joined });
+        assert_eq!(status(9), MemberStatus::Unknown);
         assert_eq!(*members.trust(), view.trust);
 
         view.version.revision += 1;
         view.peers.remove(&testing::id(2));
-        assert!(members.take_view(&view));
-        assert_eq!(standing(2), MemberStatus::Unknown);
+        assert!(members.update_from_view(&view));
+        assert_eq!(status(2), MemberStatus::Unknown);
         // These views are older, or belong to another cluster.
         let mut older = testing::view();
-        assert!(!members.take_view(&older));
+        assert!(!members.update_from_view(&older));
         older.version.incarnation += 1;
         older.cluster = ClusterId::from_bytes([9; 16]);
-        assert!(!members.take_view(&older));
-        assert_eq!(standing(2), MemberStatus::Unknown);
+        assert!(!members.update_from_view(&older));
+        assert_eq!(status(2), MemberStatus::Unknown);
     }
 
     #[test]
-    fn a_manager_knows_who_left_and_who_was_evicted() {
-        let mut state = founded();
+    fn manager_distinguishes_left_and_evicted_nodes() {
+        let mut state = initial_state();
         join(&mut state, 2);
         join(&mut state, 3);
         let members = LiveMembers::new(&view(&state, 2));
@@ -171,13 +179,13 @@ mod tests {
             tokens,
         };
         apply(&mut state, evict);
-        assert!(members.take_log(state.cluster().unwrap()));
+        assert!(members.update_from_log(state.cluster().unwrap()));
         // The node's view of the same version says less and changes nothing.
-        assert!(!members.take_view(&view(&state, 1)));
-        assert_eq!(members.standing(node(2)), MemberStatus::Evicted);
-        assert_eq!(members.standing(node(3)), MemberStatus::Left);
+        assert!(!members.update_from_view(&view(&state, 1)));
+        assert_eq!(members.member_status(node(2)), MemberStatus::Evicted);
+        assert_eq!(members.member_status(node(3)), MemberStatus::Left);
         assert!(matches!(
-            members.standing(node(1)),
+            members.member_status(node(1)),
             MemberStatus::Member {
                 role: Role::Manager,
                 ..

@@ -14,7 +14,7 @@ pub mod docker;
 mod integration;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
-pub mod listening;
+pub mod listeners;
 pub mod logging;
 pub mod managers;
 pub mod members;
@@ -38,28 +38,28 @@ use overlay_core::key::rotation;
 use self::{
     agent::{Agent, AgentBackend, Options},
     api::{Access, Socket},
-    command::Configured,
+    command::DaemonContext,
     config::Config,
     control::request_handler::JoinPolicy,
     dns::Dns,
     docker::Docker,
     metrics::MetricsCollector,
-    service::{Service, ServiceSignal},
+    service::{ServiceLifecycle, ServiceSignal},
 };
 
 /// Runs the daemon until it is told to stop.
-pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
-    let mut service = Service::start().context("failed to install signal handlers")?;
-    let config = configured.config();
+pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
+    let mut service = ServiceLifecycle::start().context("failed to install signal handlers")?;
+    let config = context.config();
     let access =
         Access::with_group(config.api.group.as_str()).context("failed to look up the API group")?;
     let socket = Socket::bind(&config.api.socket, &access)
         .await
         .context("failed to open the local API socket")?;
     let dns = config.dns.enabled.then(|| Dns::start(&config.dns));
-    let controller = configured.kubernetes.and_then(|it| (it.controller)(config));
+    let controller = context.kubernetes.and_then(|it| (it.controller)(config));
     let join_policy = controller.as_ref().map(|it| it.join_policy.clone());
-    let agent = Agent::start(options(config, join_policy)?, dns).await;
+    let agent = Agent::start(agent_options(config, join_policy)?, dns).await;
     let docker = Docker::start(&Arc::new(agent.docker_handle()), &config.docker);
     let kubernetes = controller.map(|controller| (controller.start)(&agent, config));
     let server = api::ApiServer::new(
@@ -67,29 +67,29 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
         access,
         api::ApiLimits::default(),
     );
-    let server = tokio::spawn(server.serve(socket, service.stop()));
+    let server = tokio::spawn(server.serve(socket, service.stop_receiver()));
     let metrics = config.metrics.listen.map(|listen| {
         let pins = config.directories.pins.to_path_buf();
         let collector = MetricsCollector::new(agent.current.clone(), agent.status.clone(), pins);
         let problems = agent.problems.clone();
-        let metrics = metrics::serve(collector, problems, listen.get(), service.stop());
+        let metrics = metrics::serve(collector, problems, listen.get(), service.stop_receiver());
         tokio::spawn(metrics)
     });
-    service.ready("running");
+    service.notify_ready("running");
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "agent started");
     loop {
-        match service.asked().await {
+        match service.next_signal().await {
             ServiceSignal::Stop => break,
             ServiceSignal::Reload => {
-                service.reloading();
-                if configured.reload() {
-                    agent.reload(configured.config());
+                service.notify_reloading();
+                if context.reload() {
+                    agent.reload(context.config());
                 }
-                service.ready("running");
+                service.notify_ready("running");
             }
         }
     }
-    service.stopping();
+    service.notify_stopping();
     tracing::info!("agent is shutting down; the data plane keeps running");
     if let Err(error) = server.await {
         tracing::warn!(%error, "the local API server did not shut down cleanly");
@@ -108,7 +108,10 @@ pub async fn run(mut configured: Configured) -> anyhow::Result<()> {
 }
 
 /// What the configuration says to the agent.
-fn options(config: &Config, join_policy: Option<Arc<dyn JoinPolicy>>) -> anyhow::Result<Options> {
+fn agent_options(
+    config: &Config,
+    join_policy: Option<Arc<dyn JoinPolicy>>,
+) -> anyhow::Result<Options> {
     Ok(Options {
         directories: config::directories(config),
         host: config.host_settings(),

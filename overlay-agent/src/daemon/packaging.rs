@@ -21,13 +21,13 @@ const NODE_UNIT: &str = include_str!("../../../docs/examples/overlay-routes.serv
 const SYSUSERS: &str = include_str!("../../../docs/systemd/overlay.sysusers.conf");
 const SYSCTLS: &str = include_str!("../../../docs/systemd/overlay.sysctl.conf");
 const NETWORK: &str = include_str!("../../../docs/systemd/overlay.network");
-const MANUAL: &str = include_str!("../../../docs/install.md");
-const REMOVAL: &str = include_str!("../../../docs/operation.md");
+const INSTALL_DOC: &str = include_str!("../../../docs/install.md");
+const OPERATION_DOC: &str = include_str!("../../../docs/operation.md");
 const PROGRAM: &str = "/usr/bin/overlay-agent";
 /// Of 100. With all that the agent needs the unit has 39.
-const EXPOSURE: &str = "--threshold=42";
+const MAX_EXPOSURE_ARG: &str = "--threshold=42";
 
-fn setting(key: &str) -> &'static str {
+fn unit_setting(key: &str) -> &'static str {
     let mut values = UNIT
         .lines()
         .filter_map(|line| line.strip_prefix(key)?.strip_prefix('='));
@@ -37,67 +37,67 @@ fn setting(key: &str) -> &'static str {
 }
 
 #[test]
-fn unit_starts_the_program_as_it_can_be_started() {
-    let start: Vec<_> = setting("ExecStart").split(' ').collect();
+fn unit_exec_start_is_a_valid_command_line() {
+    let start: Vec<_> = unit_setting("ExecStart").split(' ').collect();
     assert_eq!(start[0], PROGRAM);
     assert!(start.ends_with(&["--config", DEFAULT_PATH]));
     command::definition().try_get_matches_from(start).unwrap();
-    assert_eq!(setting("Type"), "notify");
+    assert_eq!(unit_setting("Type"), "notify");
     assert!(UNIT.contains("kill -HUP"));
 }
 
 #[test]
-fn directories_and_group_of_the_unit_are_those_of_the_configuration() {
+fn unit_directories_and_group_match_default_config() {
     let config = Config::default();
     let directories = config::directories(&config);
     assert_eq!(
         directories.state,
-        Path::new("/var/lib").join(setting("StateDirectory"))
+        Path::new("/var/lib").join(unit_setting("StateDirectory"))
     );
     assert_eq!(
         directories.run,
-        Path::new("/run").join(setting("RuntimeDirectory"))
+        Path::new("/run").join(unit_setting("RuntimeDirectory"))
     );
     assert!(config.api.socket.starts_with(&directories.run));
-    let configuration = Path::new("/etc").join(setting("ConfigurationDirectory"));
+    let configuration = Path::new("/etc").join(unit_setting("ConfigurationDirectory"));
     assert_eq!(Path::new(DEFAULT_PATH).parent().unwrap(), configuration);
     let group = format!("g {} - -", config.api.group);
     assert!(SYSUSERS.lines().any(|line| line == group), "{SYSUSERS}");
 }
 
 /// Lines that say something.
-fn lines(file: &'static str) -> impl Iterator<Item = &'static str> {
+fn config_lines(file: &'static str) -> impl Iterator<Item = &'static str> {
     file.lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
 #[test]
 fn modules_are_loaded_outside_of_the_sandbox() {
-    let before: Vec<_> = setting("ExecStartPre").split(' ').collect();
+    let before: Vec<_> = unit_setting("ExecStartPre").split(' ').collect();
     // Not of weight, and with all privileges.
     assert_eq!(before[0], format!("-+{PROGRAM}"));
     command::definition().try_get_matches_from(before).unwrap();
 }
 
 #[test]
-fn the_host_s_settings_for_all_devices_are_none_for_ours() {
-    let of = |family: &str, settings: &[(&str, &str)]| -> Vec<String> {
+fn sysctl_file_matches_reentry_device_settings() {
+    let sysctl_lines = |family: &str, settings: &[(&str, &str)]| -> Vec<String> {
         let lines = settings.iter();
         lines
             .map(|(name, value)| format!("-net.{family}.conf.{REENTRY_DEVICE}.{name} = {value}"))
             .collect()
     };
     let all = [
-        of("ipv4", &REENTRY_IPV4_SYSCTLS),
-        of("ipv6", &REENTRY_IPV6_SYSCTLS),
+        sysctl_lines("ipv4", &REENTRY_IPV4_SYSCTLS),
+        sysctl_lines("ipv6", &REENTRY_IPV6_SYSCTLS),
     ]
     .concat();
-    assert!(lines(SYSCTLS).eq(all));
+    assert!(config_lines(SYSCTLS).eq(all));
 }
 
 #[test]
-fn networkd_leaves_every_device_of_ours_alone() {
-    let (matches, link) = (lines(NETWORK).nth(1), lines(NETWORK).skip(2));
+fn networkd_ignores_all_overlay_devices() {
+    let (matches, link) = (config_lines(NETWORK).nth(1), config_lines(NETWORK).skip(2));
     assert!(link.eq(["[Link]", "Unmanaged=yes"]));
     let patterns = matches.and_then(|line| line.strip_prefix("Name="));
     let prefixes: Vec<_> = patterns
@@ -122,13 +122,13 @@ fn routes_are_restored_before_the_network_comes_up() {
             "Type=oneshot",
         ] {
             assert!(
-                lines(unit).any(|line| line.starts_with(expected)),
+                config_lines(unit).any(|line| line.starts_with(expected)),
                 "{expected}"
             );
         }
-        analyze("overlay-routes.service", unit, &["verify", "--man=no"]);
+        systemd_analyze("overlay-routes.service", unit, &["verify", "--man=no"]);
     }
-    assert_eq!(setting("Wants"), "overlay-routes.service");
+    assert_eq!(unit_setting("Wants"), "overlay-routes.service");
 }
 
 #[test]
@@ -137,34 +137,34 @@ fn the_manual_installs_and_removes_every_file() {
     for file in files {
         let file = file.unwrap().file_name();
         let source = format!("docs/systemd/{} ", file.display());
-        let line = MANUAL.lines().find(|line| line.contains(&source));
+        let line = INSTALL_DOC.lines().find(|line| line.contains(&source));
         let installed = line.and_then(|line| line.split_whitespace().next_back());
         let installed = installed.unwrap_or_else(|| panic!("install.md does not install {source}"));
         assert!(
-            REMOVAL.contains(installed),
+            OPERATION_DOC.contains(installed),
             "operation.md leaves {installed}"
         );
     }
 }
 
 #[test]
-fn systemd_takes_the_unit_and_finds_it_hardened() {
+fn unit_passes_systemd_verify_and_security_checks() {
     let name = "overlay-agent.service";
-    analyze(name, UNIT, &["verify", "--man=no"]);
-    analyze(
+    systemd_analyze(name, UNIT, &["verify", "--man=no"]);
+    systemd_analyze(
         name,
         UNIT,
-        &["security", "--no-pager", "--offline=true", EXPOSURE],
+        &["security", "--no-pager", "--offline=true", MAX_EXPOSURE_ARG],
     );
 }
 
 /// Runs `systemd-analyze` on a unit, and expects no warning about it.
-fn analyze(name: &str, unit: &str, arguments: &[&str]) {
+fn systemd_analyze(name: &str, unit: &str, arguments: &[&str]) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join(name);
     // The program is not installed here.
-    let here = std::env::current_exe().unwrap();
-    fs::write(&path, unit.replace(PROGRAM, here.to_str().unwrap())).unwrap();
+    let test_binary = std::env::current_exe().unwrap();
+    fs::write(&path, unit.replace(PROGRAM, test_binary.to_str().unwrap())).unwrap();
     let output = Command::new("systemd-analyze")
         .args(arguments)
         .arg(&path)
@@ -176,14 +176,14 @@ fn analyze(name: &str, unit: &str, arguments: &[&str]) {
         }
         output => {
             let output = output.unwrap();
-            let said = [output.stdout, output.stderr].concat();
-            let said = String::from_utf8_lossy(&said).into_owned();
-            assert!(output.status.success(), "{arguments:?}: {said}");
+            let text = [output.stdout, output.stderr].concat();
+            let text = String::from_utf8_lossy(&text).into_owned();
+            assert!(output.status.success(), "{arguments:?}: {text}");
             // An unknown setting is a warning only.
-            let about = said
+            let relevant = text
                 .lines()
                 .filter(|line| line.contains(&format!("{name}:")));
-            let warnings: Vec<_> = about.filter(|line| !line.contains('→')).collect();
+            let warnings: Vec<_> = relevant.filter(|line| !line.contains('→')).collect();
             assert!(warnings.is_empty(), "{arguments:?}: {warnings:?}");
         }
     }

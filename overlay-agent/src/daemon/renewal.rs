@@ -35,14 +35,14 @@ use super::{
 use crate::state::{StateError, membership::MembershipFiles};
 
 /// The longest sleep, because the clock of the host may be set meanwhile.
-const NAP: Duration = Duration::from_secs(600);
+const MAX_SLEEP: Duration = Duration::from_secs(600);
 
 /// The shortest time between two renewals. A manager that lags may issue a certificate that is
 /// already due for renewal.
-const PAUSE: Duration = Duration::from_secs(10);
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What [`CertificateRenewer`] needs to know of the cluster.
-pub trait Roster: Send + Sync + 'static {
+pub trait RenewalContext: Send + Sync + 'static {
     /// The role of this node; `None` if it is not a member.
     fn role(&self) -> Option<Role>;
     /// The managers that can be asked, without this node.
@@ -62,7 +62,7 @@ pub enum RenewalError {
         "this node is missing from its own copy of the member list{REMEDY}wait for the next \
          cluster state update, or join the cluster again"
     )]
-    NoMember,
+    NotMember,
     /// The managers would not accept the present certificate.
     #[error("{0}; until this is fixed, this node cannot renew its certificate automatically")]
     Certificate(#[from] CertificateError),
@@ -79,7 +79,7 @@ pub enum RenewalError {
     Client(#[from] ClientError),
     /// The new certificate does not belong to this node.
     #[error(transparent)]
-    Own(#[from] OwnError),
+    Identity(#[from] OwnError),
     #[error(transparent)]
     State(#[from] StateError),
     /// The thread that writes the certificate ended early.
@@ -98,29 +98,29 @@ pub enum RenewalStep {
 /// Renews the certificate of this node whenever it is due.
 pub struct CertificateRenewer<R> {
     key: NodeKey,
-    own: Arc<Own>,
+    identity: Arc<Own>,
     client: ControlClient,
-    roster: Arc<R>,
+    context: Arc<R>,
     files: Arc<MembershipFiles>,
     rng: StdRng,
 }
 
-impl<R: Roster> CertificateRenewer<R> {
+impl<R: RenewalContext> CertificateRenewer<R> {
     /// `own` is the certificate that `client` and the servers of this node use. `rng` must be
     /// seeded by the operating system.
     pub fn new(
         key: NodeKey,
-        own: Arc<Own>,
+        identity: Arc<Own>,
         client: ControlClient,
-        roster: Arc<R>,
+        context: Arc<R>,
         files: Arc<MembershipFiles>,
         rng: StdRng,
     ) -> Self {
         Self {
             key,
-            own,
+            identity,
             client,
-            roster,
+            context,
             files,
             rng,
         }
@@ -138,9 +138,9 @@ impl<R: Roster> CertificateRenewer<R> {
                 // The next pass finds out whether the time is over, something changed, or the
                 // sender is gone.
                 Ok(RenewalStep::Idle(time)) => drop(timeout(time, changed.changed()).await),
-                Ok(RenewalStep::Renewed) => sleep(PAUSE).await,
+                Ok(RenewalStep::Renewed) => sleep(MIN_RENEWAL_INTERVAL).await,
                 Err(error) => {
-                    report(&error, failures);
+                    log_failure(&error, failures);
                     sleep(retry_after(failures, self.rng.next_u32())).await;
                 }
             }
@@ -150,53 +150,58 @@ impl<R: Roster> CertificateRenewer<R> {
     /// Renews the certificate if that is due.
     pub async fn step(&mut self) -> Result<RenewalStep, RenewalError> {
         let now = self.client.tls().now().ok_or(RenewalError::NoClock)?;
-        let role = self.roster.role().ok_or(RenewalError::NoMember)?;
+        let role = self.context.role().ok_or(RenewalError::NotMember)?;
         let trust = self.client.tls().members().trust();
-        let expired = match decide(&self.own.certificate(), role, &trust, now) {
-            RenewalDecision::At(time) => return Ok(RenewalStep::Idle(time.since(now).min(NAP))),
+        let expired = match decide(&self.identity.certificate(), role, &trust, now) {
+            RenewalDecision::At(time) => {
+                return Ok(RenewalStep::Idle(time.since(now).min(MAX_SLEEP)));
+            }
             RenewalDecision::Due => false,
             RenewalDecision::Expired => true,
             RenewalDecision::Invalid(error) => {
                 // A manager can issue its own certificate even if others would not accept the
                 // present one.
-                let issued = self.roster.issue(&self.key, role);
+                let issued = self.context.issue(&self.key, role);
                 let renewed = issued.ok_or(error)?.map_err(RenewalError::Issue)?;
-                return self.keep(renewed).await;
+                return self.install(renewed).await;
             }
         };
-        let renewed = match self.roster.issue(&self.key, role) {
+        let renewed = match self.context.issue(&self.key, role) {
             Some(Ok(issued)) => issued,
             // This manager's log may lag, and that of another may not.
             Some(Err(error)) => self
-                .ask(expired)
+                .renew_via_managers(expired)
                 .await
                 .map_err(|_| RenewalError::Issue(error))?,
-            None => self.ask(expired).await?,
+            None => self.renew_via_managers(expired).await?,
         };
-        self.keep(renewed).await
+        self.install(renewed).await
     }
 
     /// Asks the managers in random order, until one renews the certificate.
-    async fn ask(&mut self, expired: bool) -> Result<RenewedCertificate, RenewalError> {
+    async fn renew_via_managers(
+        &mut self,
+        expired: bool,
+    ) -> Result<RenewedCertificate, RenewalError> {
         let request = CertificateRequest::sign(&self.key)?;
-        let mut managers = self.roster.managers();
-        let mut failed = RenewalError::NoManager;
+        let mut managers = self.context.managers();
+        let mut last_error = RenewalError::NoManager;
         while !managers.is_empty() {
             let at = self.rng.next_u32() as usize % managers.len();
             let (node, address) = managers.swap_remove(at);
-            match ask(&self.client, node, address, request.clone(), expired).await {
+            match renew_via_manager(&self.client, node, address, request.clone(), expired).await {
                 Ok(renewed) => return Ok(renewed),
                 Err(error) => {
                     tracing::debug!(%node, %address, %error, "failed to renew the node certificate through this manager");
-                    failed = error.into();
+                    last_error = error.into();
                 }
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     /// Writes the roots and then the certificate to disk, and makes connections use it.
-    async fn keep(&self, renewed: RenewedCertificate) -> Result<RenewalStep, RenewalError> {
+    async fn install(&self, renewed: RenewedCertificate) -> Result<RenewalStep, RenewalError> {
         let role = renewed.role;
         let certificate = renewed.certificate.clone();
         let files = Arc::clone(&self.files);
@@ -206,14 +211,14 @@ impl<R: Roster> CertificateRenewer<R> {
         });
         let written = written.await;
         // The certificate is used even if the disk is full, because the old one would expire.
-        self.own.renew(&certificate)?;
+        self.identity.renew(&certificate)?;
         written??;
         tracing::info!(%role, "renewed the node certificate");
         Ok(RenewalStep::Renewed)
     }
 }
 
-async fn ask(
+async fn renew_via_manager(
     client: &ControlClient,
     node: NodeId,
     address: SocketAddr,
@@ -230,7 +235,7 @@ async fn ask(
 }
 
 /// Logs an error. The first ones are only debug events, because a manager may be restarting.
-fn report(error: &RenewalError, failures: u32) {
+fn log_failure(error: &RenewalError, failures: u32) {
     if failures < 3 {
         tracing::debug!(%error, failures, "failed to renew the node certificate; retrying");
     } else {
@@ -259,7 +264,7 @@ mod tests {
     use crate::daemon::{
         control::limits::ClientLimits,
         members::LiveMembers,
-        testing::{HOUR, NOW, apply, apply_at, founded, join, key, node, rng, tokens, view},
+        testing::{HOUR, NOW, apply, apply_at, initial_state, join, key, node, rng, tokens, view},
         tls::Tls,
     };
 
@@ -280,26 +285,30 @@ mod tests {
     }
 
     /// Node `n`, with the log in its memory. A manager issues certificates from it.
-    struct World {
+    struct FakeRenewalContext {
         n: u8,
         state: RwLock<LogState>,
         clock: Arc<Clock>,
     }
 
-    impl World {
+    impl FakeRenewalContext {
         fn now(&self) -> Timestamp {
             Timestamp::from_secs(self.clock.0.load(Ordering::Relaxed))
         }
 
-        fn change(&self, command: Command) {
+        fn apply(&self, command: Command) {
             apply(&mut self.state.write().unwrap(), command);
         }
 
-        fn shown_to(&self, members: &LiveMembers) {
-            members.take_log(self.state.read().unwrap().cluster().unwrap());
+        fn update_members(&self, members: &LiveMembers) {
+            members.update_from_log(self.state.read().unwrap().cluster().unwrap());
         }
 
-        fn issued(&self, key: &NodeKey, role: Role) -> Result<RenewedCertificate, String> {
+        fn issue_certificate(
+            &self,
+            key: &NodeKey,
+            role: Role,
+        ) -> Result<RenewedCertificate, String> {
             let state = self.state.read().unwrap();
             let log = state.cluster().unwrap();
             let (validity, now) = (Validity::default(), self.now());
@@ -314,7 +323,7 @@ mod tests {
         }
     }
 
-    impl Roster for World {
+    impl RenewalContext for FakeRenewalContext {
         fn role(&self) -> Option<Role> {
             let state = self.state.read().unwrap();
             let member = state.cluster()?.member_list().present_member(&node(self.n));
@@ -326,37 +335,37 @@ mod tests {
         }
 
         fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>> {
-            (self.role()? == Role::Manager).then(|| self.issued(key, role))
+            (self.role()? == Role::Manager).then(|| self.issue_certificate(key, role))
         }
     }
 
-    struct Agent {
-        world: Arc<World>,
+    struct RenewalFixture {
+        context: Arc<FakeRenewalContext>,
         members: Arc<LiveMembers>,
-        own: Arc<Own>,
-        renewer: CertificateRenewer<World>,
+        identity: Arc<Own>,
+        renewer: CertificateRenewer<FakeRenewalContext>,
         files: Arc<MembershipFiles>,
         _directory: tempfile::TempDir,
     }
 
-    impl Agent {
+    impl RenewalFixture {
         fn new(n: u8) -> Self {
-            let mut state = founded();
+            let mut state = initial_state();
             join(&mut state, 2);
             let directory = tempfile::tempdir().unwrap();
             let members = Arc::new(LiveMembers::new(&view(&state, n)));
             let clock = Arc::new(Clock(AtomicU64::new(NOW.as_secs())));
-            let world = Arc::new(World {
+            let context = Arc::new(FakeRenewalContext {
                 n,
                 state: RwLock::new(state),
                 clock: clock.clone(),
             });
-            let role = world.role().unwrap();
-            let first = world.issued(&key(n), role).unwrap();
-            let own = Arc::new(Own::new(key(n), &first.certificate).unwrap());
+            let role = context.role().unwrap();
+            let first = context.issue_certificate(&key(n), role).unwrap();
+            let identity = Arc::new(Own::new(key(n), &first.certificate).unwrap());
             let files = Arc::new(MembershipFiles::new(directory.path()));
             files.keep_key(&key(n)).unwrap();
-            let trust = world
+            let trust = context
                 .state
                 .read()
                 .unwrap()
@@ -366,146 +375,148 @@ mod tests {
                 .clone();
             files.keep_trust(&trust).unwrap();
             files
-                .keep_view(&view(&world.state.read().unwrap(), n))
+                .keep_view(&view(&context.state.read().unwrap(), n))
                 .unwrap();
-            let tls = Tls::new(own.clone(), members.clone(), clock);
+            let tls = Tls::new(identity.clone(), members.clone(), clock);
             let client = ControlClient::new(tls, ClientLimits::default()).unwrap();
             let renewer = CertificateRenewer::new(
                 key(n),
-                own.clone(),
+                identity.clone(),
                 client,
-                world.clone(),
+                context.clone(),
                 files.clone(),
                 rng(8),
             );
             Self {
-                world,
+                context,
                 members,
-                own,
+                identity,
                 renewer,
                 files,
                 _directory: directory,
             }
         }
 
-        fn decided(&self, command: Command) {
-            let mut state = self.world.state.write().unwrap();
-            apply_at(&mut state, self.world.now(), command);
-            assert!(self.members.take_log(state.cluster().unwrap()));
+        fn commit(&self, command: Command) {
+            let mut state = self.context.state.write().unwrap();
+            apply_at(&mut state, self.context.now(), command);
+            assert!(self.members.update_from_log(state.cluster().unwrap()));
         }
 
-        fn shown(&self) -> CertificateIdentity {
-            let state = self.world.state.read().unwrap();
+        fn current_identity(&self) -> CertificateIdentity {
+            let state = self.context.state.read().unwrap();
             let trust = state.cluster().unwrap().trust();
-            verify(&self.own.certificate(), trust, self.world.now()).unwrap()
+            verify(&self.identity.certificate(), trust, self.context.now()).unwrap()
         }
 
-        fn pass(&self, time: Duration) {
-            self.world.clock.set(self.world.now().saturating_add(time));
+        fn advance_clock(&self, time: Duration) {
+            self.context
+                .clock
+                .set(self.context.now().saturating_add(time));
         }
 
-        async fn renews(&mut self) {
-            let before = self.own.certificate();
+        async fn assert_renews(&mut self) {
+            let before = self.identity.certificate();
             assert_eq!(self.renewer.step().await.unwrap(), RenewalStep::Renewed);
-            let now = self.own.certificate();
+            let now = self.identity.certificate();
             assert_ne!(now, before);
             let stored = self.files.load().unwrap().unwrap();
             assert_eq!(stored.certificate, now, "the next start shows it too");
-            self.idles().await;
+            self.assert_idle().await;
         }
 
-        async fn idles(&mut self) {
+        async fn assert_idle(&mut self) {
             let step = self.renewer.step().await.unwrap();
             assert!(matches!(step, RenewalStep::Idle(time) if !time.is_zero()));
         }
     }
 
     #[tokio::test]
-    async fn a_manager_renews_its_own_certificate_before_and_after_it_ends() {
-        let mut agent = Agent::new(1);
-        agent.idles().await;
-        agent.pass(70 * 24 * HOUR);
-        agent.renews().await;
-        agent.pass(100 * 24 * HOUR);
-        agent.renews().await;
-        assert!(agent.shown().not_after > agent.world.now());
+    async fn manager_renews_own_certificate_before_and_after_expiry() {
+        let mut fixture = RenewalFixture::new(1);
+        fixture.assert_idle().await;
+        fixture.advance_clock(70 * 24 * HOUR);
+        fixture.assert_renews().await;
+        fixture.advance_clock(100 * 24 * HOUR);
+        fixture.assert_renews().await;
+        assert!(fixture.current_identity().not_after > fixture.context.now());
     }
 
     #[tokio::test]
-    async fn a_manager_shows_a_new_root_at_once_and_a_new_role() {
-        let mut agent = Agent::new(1);
-        let issuer = agent.shown().issuer;
-        let cluster = agent.shown().cluster;
+    async fn manager_renews_immediately_after_root_promotion() {
+        let mut fixture = RenewalFixture::new(1);
+        let issuer = fixture.current_identity().issuer;
+        let cluster = fixture.current_identity().cluster;
         let validity = Validity::default();
         let next = Authority::generate(cluster, &validity, NOW, &mut rng(9)).unwrap();
         let root = next.root().digest();
-        agent.decided(Command::IntroduceRoot {
+        fixture.commit(Command::IntroduceRoot {
             expected: issuer,
             authority: Box::new(next),
         });
-        agent.idles().await;
-        agent.decided(Command::PromoteRoot {
+        fixture.assert_idle().await;
+        fixture.commit(Command::PromoteRoot {
             expected: issuer,
             root,
             tokens: tokens(50),
             force: true,
         });
-        agent.renews().await;
-        assert_eq!(agent.shown().issuer, root);
+        fixture.assert_renews().await;
+        assert_eq!(fixture.current_identity().issuer, root);
     }
 
     #[tokio::test]
-    async fn a_promoted_node_becomes_a_manager_with_the_next_step() {
-        let mut agent = Agent::new(2);
-        agent.idles().await;
-        agent.decided(Command::SetRole {
+    async fn promoted_node_gets_manager_certificate() {
+        let mut fixture = RenewalFixture::new(2);
+        fixture.assert_idle().await;
+        fixture.commit(Command::SetRole {
             node: node(2),
             role: Role::Manager,
         });
-        agent.renews().await;
-        assert_eq!(agent.shown().role, Role::Manager);
+        fixture.assert_renews().await;
+        assert_eq!(fixture.current_identity().role, Role::Manager);
     }
 
     #[tokio::test]
-    async fn a_worker_without_managers_keeps_what_it_has_and_says_so() {
-        let mut agent = Agent::new(2);
-        agent.pass(70 * 24 * HOUR);
-        let before = agent.own.certificate();
-        let error = agent.renewer.step().await.unwrap_err();
+    async fn worker_without_managers_keeps_certificate_and_returns_error() {
+        let mut fixture = RenewalFixture::new(2);
+        fixture.advance_clock(70 * 24 * HOUR);
+        let before = fixture.identity.certificate();
+        let error = fixture.renewer.step().await.unwrap_err();
         assert!(matches!(error, RenewalError::NoManager), "{error}");
-        assert_eq!(agent.own.certificate(), before);
+        assert_eq!(fixture.identity.certificate(), before);
         // A node that has left the cluster does not ask.
-        agent.world.change(Command::Leave { node: node(2) });
-        let error = agent.renewer.step().await.unwrap_err();
-        assert!(matches!(error, RenewalError::NoMember), "{error}");
+        fixture.context.apply(Command::Leave { node: node(2) });
+        let error = fixture.renewer.step().await.unwrap_err();
+        assert!(matches!(error, RenewalError::NotMember), "{error}");
     }
 
     #[tokio::test]
-    async fn the_task_looks_again_when_the_log_changes() {
-        let agent = Agent::new(2);
+    async fn renewal_task_wakes_on_log_change() {
+        let fixture = RenewalFixture::new(2);
         let (log, changed) = watch::channel(0);
-        let before = agent.own.certificate();
-        let Agent {
-            world,
+        let before = fixture.identity.certificate();
+        let RenewalFixture {
+            context,
             members,
-            own,
+            identity,
             renewer,
             _directory,
             ..
-        } = agent;
+        } = fixture;
         let task = tokio::spawn(renewer.run(changed));
         sleep(Duration::from_millis(100)).await;
-        assert_eq!(own.certificate(), before);
+        assert_eq!(identity.certificate(), before);
         let role = Role::Manager;
         let promote = Command::SetRole {
             node: node(2),
             role,
         };
-        world.change(promote);
-        world.shown_to(&members);
+        context.apply(promote);
+        context.update_members(&members);
         log.send_replace(1);
         let renewed = async {
-            while own.certificate() == before {
+            while identity.certificate() == before {
                 sleep(Duration::from_millis(10)).await;
             }
         };

@@ -23,7 +23,7 @@ pub enum ServiceSignal {
 /// The signals and the reports of this process. It is created before anything else, so that no
 /// signal is lost.
 #[derive(Debug)]
-pub struct Service {
+pub struct ServiceLifecycle {
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
@@ -31,18 +31,20 @@ pub struct Service {
     stop: watch::Sender<bool>,
 }
 
-impl Service {
+impl ServiceLifecycle {
     /// Starts to receive signals. This needs a tokio runtime.
     pub fn start() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hangup: signal(SignalKind::hangup())?,
-            watchdog: sd_notify::watchdog_enabled().and_then(pace).map(|pace| {
-                let mut watchdog = interval(pace);
-                watchdog.set_missed_tick_behavior(MissedTickBehavior::Delay);
-                watchdog
-            }),
+            watchdog: sd_notify::watchdog_enabled()
+                .and_then(watchdog_interval)
+                .map(|period| {
+                    let mut watchdog = interval(period);
+                    watchdog.set_missed_tick_behavior(MissedTickBehavior::Delay);
+                    watchdog
+                }),
             stop: watch::Sender::new(false),
         })
     }
@@ -52,54 +54,57 @@ impl Service {
     /// main loop hangs.
     ///
     /// Nothing is lost if the future is dropped.
-    pub async fn asked(&mut self) -> ServiceSignal {
+    pub async fn next_signal(&mut self) -> ServiceSignal {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return ServiceSignal::Stop,
                 _ = self.interrupt.recv() => return ServiceSignal::Stop,
                 _ = self.hangup.recv() => return ServiceSignal::Reload,
-                () = due(&mut self.watchdog) => tell(&[NotifyState::Watchdog]),
+                () = watchdog_tick(&mut self.watchdog) => notify(&[NotifyState::Watchdog]),
             }
         }
     }
 
-    /// Its value becomes true when [`Self::stopping`] is called.
-    pub fn stop(&self) -> watch::Receiver<bool> {
+    /// Its value becomes true when [`Self::notify_stopping`] is called.
+    pub fn stop_receiver(&self) -> watch::Receiver<bool> {
         self.stop.subscribe()
     }
 
-    /// Reports that the daemon serves, at the start and at the end of [`Self::reloading`]. `status`
+    /// Reports that the daemon serves, at the start and at the end of [`Self::notify_reloading`]. `status`
     /// is one line for the operator.
-    pub fn ready(&self, status: &str) {
-        tell(&[NotifyState::Ready, NotifyState::Status(&line(status))]);
+    pub fn notify_ready(&self, status: &str) {
+        notify(&[
+            NotifyState::Ready,
+            NotifyState::Status(&single_line(status)),
+        ]);
     }
 
     /// Sets the line that `systemctl status` shows.
-    pub fn status(&self, status: &str) {
-        tell(&[NotifyState::Status(&line(status))]);
+    pub fn notify_status(&self, status: &str) {
+        notify(&[NotifyState::Status(&single_line(status))]);
     }
 
-    /// Reports that the configuration is being read again. [`Self::ready`] ends this.
-    pub fn reloading(&self) {
+    /// Reports that the configuration is being read again. [`Self::notify_ready`] ends this.
+    pub fn notify_reloading(&self) {
         match NotifyState::monotonic_usec_now() {
-            Ok(now) => tell(&[NotifyState::Reloading, now]),
-            Err(_) => tell(&[NotifyState::Reloading]),
+            Ok(now) => notify(&[NotifyState::Reloading, now]),
+            Err(_) => notify(&[NotifyState::Reloading]),
         }
     }
 
     /// Reports that the daemon is stopping, and ends every task that watches [`Self::stop`].
-    pub fn stopping(&self) {
-        tell(&[NotifyState::Stopping]);
+    pub fn notify_stopping(&self) {
+        notify(&[NotifyState::Stopping]);
         self.stop.send_replace(true);
     }
 }
 
 /// The time between two signs of life: a third of what the service manager waits for.
-fn pace(timeout: Duration) -> Option<Duration> {
-    Some(timeout / 3).filter(|pace| !pace.is_zero())
+fn watchdog_interval(timeout: Duration) -> Option<Duration> {
+    Some(timeout / 3).filter(|period| !period.is_zero())
 }
 
-async fn due(watchdog: &mut Option<Interval>) {
+async fn watchdog_tick(watchdog: &mut Option<Interval>) {
     match watchdog {
         Some(watchdog) => {
             watchdog.tick().await;
@@ -109,11 +114,11 @@ async fn due(watchdog: &mut Option<Interval>) {
 }
 
 /// Replaces control characters, because each line of a notification is an assignment of its own.
-fn line(status: &str) -> String {
+fn single_line(status: &str) -> String {
     status.replace(visible::is_control, " ")
 }
 
-fn tell(state: &[NotifyState<'_>]) {
+fn notify(state: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(state) {
         tracing::warn!("failed to notify the service manager of {state:?}: {error}");
     }
@@ -124,13 +129,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_cannot_hold_another_assignment() {
-        assert_eq!(line("2 nodes\nMAINPID=1\0"), "2 nodes MAINPID=1 ");
+    fn status_cannot_inject_another_assignment() {
+        assert_eq!(single_line("2 nodes\nMAINPID=1\0"), "2 nodes MAINPID=1 ");
     }
 
     #[test]
-    fn watchdog_is_told_three_times_in_its_timeout() {
-        assert_eq!(pace(Duration::from_secs(30)), Some(Duration::from_secs(10)));
-        assert_eq!(pace(Duration::ZERO), None);
+    fn watchdog_interval_is_a_third_of_the_timeout() {
+        assert_eq!(
+            watchdog_interval(Duration::from_secs(30)),
+            Some(Duration::from_secs(10))
+        );
+        assert_eq!(watchdog_interval(Duration::ZERO), None);
     }
 }

@@ -63,7 +63,7 @@ pub fn tokens(n: u8) -> Tokens {
     }
 }
 
-pub fn founded() -> LogState {
+pub fn initial_state() -> LogState {
     let first_manager = FirstManager {
         key: &key(1),
         name: name(1),
@@ -91,7 +91,7 @@ pub fn apply(state: &mut LogState, command: Command) -> CommandOutcome {
 pub fn apply_at(state: &mut LogState, at: Timestamp, command: Command) -> CommandOutcome {
     let outcome = state.apply(at, command);
     assert_eq!(state.find_inconsistency(), None);
-    outcome.unwrap_or_else(|refusal| panic!("{refusal}"))
+    outcome.unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// What node `n` is told.

@@ -2,7 +2,7 @@
 //! on both sides, X25519, no resumption and no early data. Whom to let in is decided by
 //! [`overlay_core::cluster::identity`]; here it is put in the terms of rustls.
 //!
-//! A node serves four [`Service`]s at one address, told apart by their ALPN protocol, which comes
+//! A node serves four [`AlpnService`]s at one address, told apart by their ALPN protocol, which comes
 //! in the clear before anybody is known: each has its own [`ServerConfig`], because each asks
 //! something else of its client. A client names the node that it calls ([`server_name`]), and no
 //! other may answer; the name is not sent.
@@ -40,16 +40,16 @@ pub use self::{
 };
 
 /// What this node knows of its cluster now. It is asked anew in every handshake.
-pub trait Members: fmt::Debug + Send + Sync {
+pub trait TrustSource: fmt::Debug + Send + Sync {
     /// The roots that are trusted.
     fn trust(&self) -> Arc<TrustBundle>;
     /// What the roster says of a node.
-    fn standing(&self, node: NodeId) -> MemberStatus;
+    fn member_status(&self, node: NodeId) -> MemberStatus;
 }
 
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Service {
+pub enum AlpnService {
     /// Everything between members: both sides show valid certificates.
     Member,
     /// A node that joins: it has no certificate, and a token that names the root.
@@ -60,7 +60,7 @@ pub enum Service {
     Raft,
 }
 
-impl Service {
+impl AlpnService {
     pub const ALL: [Self; 4] = [Self::Member, Self::Join, Self::Renew, Self::Raft];
 
     /// Name of its ALPN protocol.
@@ -75,75 +75,79 @@ impl Service {
 
     /// The service that a client asks for. A newer release offers it in the protocols of its own, too, which
     /// are passed over: one release back interoperates.
-    pub fn asked_for(hello: &ClientHello<'_>) -> Result<Self, NotServed> {
+    pub fn from_client_hello(hello: &ClientHello<'_>) -> Result<Self, AlpnError> {
         let offers: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
         let mut served = Self::ALL
             .into_iter()
             .filter(|service| offers.contains(&service.alpn()));
         match (served.next(), served.next()) {
             (Some(service), None) => Ok(service),
-            (Some(_), Some(_)) => Err(NotServed::Several),
-            (None, _) => Err(NotServed::of(&offers)),
+            (Some(_), Some(_)) => Err(AlpnError::MultipleProtocols),
+            (None, _) => Err(AlpnError::from_offers(&offers)),
         }
     }
 }
 
-/// Why a client is given no [`Service`].
+/// Why a client is given no [`AlpnService`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotServed {
+pub enum AlpnError {
     /// It speaks TLS, and is no agent.
     #[error("the peer did not request an overlay protocol, so it is not an overlay agent")]
-    Stranger,
+    UnknownProtocol,
     /// No agent does.
     #[error(
         "the peer requested several overlay protocols in one connection, so it is not an overlay \
          agent"
     )]
-    Several,
+    MultipleProtocols,
     /// An agent, and too far from this release.
     #[error(
         "the peer uses protocol {offered} and this node uses {own}: the nodes are more than one \
          release apart, so upgrade the older one",
-        own = text(Service::Member.alpn())
+        own = escape(AlpnService::Member.alpn())
     )]
-    OtherRelease {
+    IncompatibleRelease {
         /// As it names what it speaks, shortened and escaped.
         offered: String,
     },
 }
 
-impl NotServed {
+impl AlpnError {
     /// Bytes of an offer that are quoted.
-    const QUOTED: usize = 40;
+    const MAX_QUOTED_BYTES: usize = 40;
 
-    fn of(offers: &[&[u8]]) -> Self {
+    fn from_offers(offers: &[&[u8]]) -> Self {
         let prefix = b"overlay-";
         match offers.iter().find(|offer| offer.starts_with(prefix)) {
-            Some(offer) => Self::OtherRelease {
-                offered: text(&offer[..offer.len().min(Self::QUOTED)]),
+            Some(offer) => Self::IncompatibleRelease {
+                offered: escape(&offer[..offer.len().min(Self::MAX_QUOTED_BYTES)]),
             },
-            None => Self::Stranger,
+            None => Self::UnknownProtocol,
         }
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn escape(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }
 
 /// What all connections of a node have in common.
 #[derive(Debug, Clone)]
 pub struct Tls {
-    own: Arc<Own>,
-    members: Arc<dyn Members>,
+    identity: Arc<Own>,
+    members: Arc<dyn TrustSource>,
     clock: Arc<dyn TimeProvider>,
     provider: Arc<CryptoProvider>,
 }
 
 impl Tls {
-    pub fn new(own: Arc<Own>, members: Arc<dyn Members>, clock: Arc<dyn TimeProvider>) -> Self {
+    pub fn new(
+        identity: Arc<Own>,
+        members: Arc<dyn TrustSource>,
+        clock: Arc<dyn TimeProvider>,
+    ) -> Self {
         Self {
-            own,
+            identity,
             members,
             clock,
             provider: provider(),
@@ -151,7 +155,7 @@ impl Tls {
     }
 
     /// Whom this node believes.
-    pub fn members(&self) -> &Arc<dyn Members> {
+    pub fn members(&self) -> &Arc<dyn TrustSource> {
         &self.members
     }
 
@@ -161,18 +165,23 @@ impl Tls {
     }
 
     /// The server's side of a service.
-    pub fn server(&self, service: Service) -> Result<ServerConfig, rustls::Error> {
+    pub fn server_config(&self, service: AlpnService) -> Result<ServerConfig, rustls::Error> {
         let builder = ServerConfig::builder_with_details(self.provider.clone(), self.clock.clone())
             .with_protocol_versions(&[&TLS13])?;
         let members = self.members.clone();
-        let own = self.own.clone();
+        let identity = self.identity.clone();
         let mut config = match service {
-            Service::Member | Service::Renew | Service::Raft => builder
+            AlpnService::Member | AlpnService::Renew | AlpnService::Raft => builder
                 .with_client_cert_verifier(Arc::new(peer::Client { service, members }))
-                .with_cert_resolver(own),
-            Service::Join => builder
-                .with_no_client_auth()
-                .with_cert_resolver(Arc::new(own::WithRoots { own, members })),
+                .with_cert_resolver(identity),
+            AlpnService::Join => {
+                builder
+                    .with_no_client_auth()
+                    .with_cert_resolver(Arc::new(own::WithRoots {
+                        own: identity,
+                        members,
+                    }))
+            }
         };
         config.alpn_protocols = vec![service.alpn().to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -181,17 +190,17 @@ impl Tls {
         Ok(config)
     }
 
-    /// The client's side of a service for members: any but [`Service::Join`]. The server is a member
+    /// The client's side of a service for members: any but [`AlpnService::Join`]. The server is a member
     /// with a valid certificate, and the one that [`server_name`] names.
-    pub fn client(&self, service: Service) -> Result<ClientConfig, rustls::Error> {
+    pub fn client_config(&self, service: AlpnService) -> Result<ClientConfig, rustls::Error> {
         let config = ClientConfig::builder_with_details(self.provider.clone(), self.clock.clone())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(peer::Server {
                 members: self.members.clone(),
             }))
-            .with_client_cert_resolver(self.own.clone());
-        Ok(finish(config, service))
+            .with_client_cert_resolver(self.identity.clone());
+        Ok(finish_client_config(config, service))
     }
 }
 
@@ -202,8 +211,8 @@ pub fn now(clock: &dyn TimeProvider) -> Option<Timestamp> {
 
 /// The client's side of a join: the server must be a manager whose certificate was issued by the
 /// root that the token names. Who it was, [`manager`] says. Its name is that of no node: use
-/// [`join_name`].
-pub fn join_client(
+/// [`join_server_name`].
+pub fn join_client_config(
     root: RootDigest,
     clock: Arc<dyn TimeProvider>,
 ) -> Result<ClientConfig, rustls::Error> {
@@ -212,10 +221,10 @@ pub fn join_client(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(peer::Pinned { root }))
         .with_no_client_auth();
-    Ok(finish(config, Service::Join))
+    Ok(finish_client_config(config, AlpnService::Join))
 }
 
-fn finish(mut config: ClientConfig, service: Service) -> ClientConfig {
+fn finish_client_config(mut config: ClientConfig, service: AlpnService) -> ClientConfig {
     config.alpn_protocols = vec![service.alpn().to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
@@ -233,26 +242,26 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Domain of the names under which nodes are called. No resolver is ever asked for one.
-const DOMAIN: &str = ".node.overlay.internal";
+const NODE_DOMAIN: &str = ".node.overlay.internal";
 
 /// The name under which a client calls a node.
 pub fn server_name(node: NodeId) -> ServerName<'static> {
-    name(format!("{node}{DOMAIN}"))
+    dns_name(format!("{node}{NODE_DOMAIN}"))
 }
 
 /// The name under which a joining node calls a manager that it does not know yet.
-pub fn join_name() -> ServerName<'static> {
-    name("manager.overlay.internal".to_owned())
+pub fn join_server_name() -> ServerName<'static> {
+    dns_name("manager.overlay.internal".to_owned())
 }
 
-fn name(text: String) -> ServerName<'static> {
+fn dns_name(text: String) -> ServerName<'static> {
     ServerName::DnsName(DnsName::try_from(text).expect("letters, digits and dots"))
 }
 
 /// The node that [`server_name`] stands for.
-fn called(name: &ServerName<'_>) -> Option<NodeId> {
+fn parse_server_name(name: &ServerName<'_>) -> Option<NodeId> {
     match name {
-        ServerName::DnsName(name) => name.as_ref().strip_suffix(DOMAIN)?.parse().ok(),
+        ServerName::DnsName(name) => name.as_ref().strip_suffix(NODE_DOMAIN)?.parse().ok(),
         _ => None,
     }
 }

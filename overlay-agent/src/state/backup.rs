@@ -120,7 +120,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        daemon::testing::{NOW, founded, rng},
+        daemon::testing::{NOW, initial_state, rng},
         state::atomic_file::testing::Directory,
     };
 
@@ -128,7 +128,7 @@ mod tests {
     fn a_backup_is_for_its_owner_and_comes_back_whole() {
         let directory = Directory::new();
         let path = directory.path().join("cluster.backup");
-        let state = founded();
+        let state = initial_state();
         let key = write(&path, &state, NOW, &mut rng(1)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, 0o600);
         let restored = read(&path, &key, None).unwrap();
@@ -142,7 +142,7 @@ mod tests {
         let directory = Directory::new();
         let path = directory.path().join("cluster.backup");
         fs::write(&path, "another").unwrap();
-        let error = write(&path, &founded(), NOW, &mut rng(1)).unwrap_err();
+        let error = write(&path, &initial_state(), NOW, &mut rng(1)).unwrap_err();
         assert!(matches!(error, BackupFileError::Exists { .. }), "{error}");
         assert_eq!(fs::read_to_string(&path).unwrap(), "another");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
@@ -152,7 +152,7 @@ mod tests {
     fn what_is_wrong_with_a_backup_is_said_with_its_name() {
         let directory = Directory::new();
         let path = directory.path().join("cluster.backup");
-        let key = write(&path, &founded(), NOW, &mut rng(1)).unwrap();
+        let key = write(&path, &initial_state(), NOW, &mut rng(1)).unwrap();
         let error = |key: &BackupKey, wanted| {
             let error = read(&path, key, wanted).unwrap_err().to_string();
             assert!(error.contains("cluster.backup"), "{error}");

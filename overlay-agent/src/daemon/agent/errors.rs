@@ -9,7 +9,7 @@ use overlay_core::{
 use crate::{
     api::{ApiError, Code},
     daemon::{
-        listening::ListenError,
+        listeners::ListenError,
         node::{AttachError, StartError, UpstreamError},
     },
 };

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     api::{ApiError, Code},
     daemon::{
-        listening::Listening,
+        listeners::NodeSockets,
         node::{ManagerStart, Node, NodeSetup},
     },
     state::{
@@ -114,7 +114,7 @@ impl NodeLifecycle {
 
     /// The sockets of a member. A host that has moved listens at its present address, until the
     /// managers have it.
-    async fn open_sockets(&self, view: &ClusterView) -> Result<Listening, ApiError> {
+    async fn open_sockets(&self, view: &ClusterView) -> Result<NodeSockets, ApiError> {
         let own = view.peers.get(&view.node);
         let control = own.map(|own| own.contact.control).ok_or_else(|| {
             ApiError::new(
@@ -128,15 +128,15 @@ impl NodeLifecycle {
             .listen()
             .map_err(|error| errors::host(&error))?;
         let address = kept.unwrap_or_else(|| self.listen(control));
-        let error = match Listening::at(address).await {
-            Err(error) if error.is_elsewhere() => error,
+        let error = match NodeSockets::bind(address).await {
+            Err(error) if error.is_address_unavailable() => error,
             opened => return opened.map_err(|error| errors::listen(&error)),
         };
         let host = host_addresses::look(view).await;
         let host = host.map_err(|error| errors::host(&error))?;
         let present = host.source_addresses.same_family_as(address.ip());
         match present.or_else(|| host.source_addresses.iter().next()) {
-            Some(present) => Listening::at(SocketAddr::new(present, address.port()))
+            Some(present) => NodeSockets::bind(SocketAddr::new(present, address.port()))
                 .await
                 .map_err(|error| errors::listen(&error)),
             None => Err(errors::listen(&error)),
@@ -145,11 +145,11 @@ impl NodeLifecycle {
 
     pub(super) async fn run_at(
         &self,
-        listening: Listening,
+        listening: NodeSockets,
         stored: StoredMembership,
         beginning: ManagerStart,
     ) -> Result<Arc<Node>, ApiError> {
-        let Listening { control, gossip } = listening;
+        let NodeSockets { control, gossip } = listening;
         let kept = self
             .files()
             .listen()

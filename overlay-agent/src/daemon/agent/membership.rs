@@ -48,7 +48,7 @@ use crate::{
             client::{self, ClientError},
             limits::ClientLimits,
         },
-        listening::Listening,
+        listeners::NodeSockets,
         node::{ManagerStart, ManagerState, Node},
     },
     kernel::removal,
@@ -128,7 +128,7 @@ impl NodeLifecycle {
         check_here(&request.advertise, request.listen).await?;
         if let Some(listen) = request.listen {
             // A node that runs would listen at another address of its host, as after a move.
-            let opened = Listening::at(listen).await;
+            let opened = NodeSockets::bind(listen).await;
             drop(opened.map_err(|error| errors::listen(&error))?);
         }
 
@@ -255,7 +255,7 @@ impl NodeLifecycle {
         &self,
         request: &JoinRequest,
         key: &NodeKey,
-    ) -> Result<(Listening, JoinGrant), ApiError> {
+    ) -> Result<(NodeSockets, JoinGrant), ApiError> {
         let mut last = None;
         for &manager in &request.managers {
             let advertise = if request.advertise.is_empty() {
@@ -269,7 +269,7 @@ impl NodeLifecycle {
                 .map_err(|error| ApiError::bad_request(&error))?;
             check_here(&advertise, request.listen).await?;
             let listen = request.listen.unwrap_or(self.listen(contact.control));
-            let listening = Listening::at(listen).await;
+            let listening = NodeSockets::bind(listen).await;
             let listening = listening.map_err(|error| errors::listen(&error))?;
             // A manager with a join policy checks the source address.
             let source = self.options.join_policy.as_ref().and_then(|_| {

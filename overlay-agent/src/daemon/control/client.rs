@@ -51,7 +51,7 @@ use super::{
     limits::ClientLimits,
     silence,
 };
-use crate::daemon::tls::{self, PeerError, Service, Tls, join_name, server_name};
+use crate::daemon::tls::{self, AlpnService, PeerError, Tls, join_server_name, server_name};
 
 /// Why a call to a node failed.
 #[derive(Debug, thiserror::Error)]
@@ -181,13 +181,13 @@ pub type Detours = Arc<std::sync::RwLock<std::collections::BTreeMap<SocketAddr, 
 impl ControlClient {
     pub fn new(tls: Tls, limits: ClientLimits) -> Result<Self, rustls::Error> {
         let connector = |service| {
-            tls.client(service)
+            tls.client_config(service)
                 .map(|config| TlsConnector::from(Arc::new(config)))
         };
         Ok(Self {
-            member: connector(Service::Member)?,
-            renew: connector(Service::Renew)?,
-            raft: connector(Service::Raft)?,
+            member: connector(AlpnService::Member)?,
+            renew: connector(AlpnService::Renew)?,
+            raft: connector(AlpnService::Raft)?,
             tls,
             limits,
             #[cfg(test)]
@@ -243,7 +243,12 @@ impl ControlClient {
         let mut stream = open(&self.renew, address, server_name(node), self.limits).await?;
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let shown = certificates(&stream);
-        let peer = tls::peer(Some(&shown), Service::Member, &**self.tls.members(), now)?;
+        let peer = tls::peer(
+            Some(&shown),
+            AlpnService::Member,
+            &**self.tls.members(),
+            now,
+        )?;
         if peer.admission.role != Role::Manager {
             return Err(ClientError::NotManager { node });
         }
@@ -264,11 +269,11 @@ pub async fn answers(
     clock: Arc<dyn TimeProvider>,
     limits: ClientLimits,
 ) -> bool {
-    let Ok(config) = tls::join_client(root, clock) else {
+    let Ok(config) = tls::join_client_config(root, clock) else {
         return false;
     };
     let connector = TlsConnector::from(Arc::new(config));
-    match open(&connector, address, join_name(), limits).await {
+    match open(&connector, address, join_server_name(), limits).await {
         Ok(mut stream) => {
             goodbye(&mut stream).await;
             true
@@ -304,9 +309,9 @@ pub async fn join_from(
 ) -> Result<(CertificateIdentity, JoinGrant), ClientError> {
     let own = CertificateRequest::parse(&join.request)?.node_id();
     let root = join.token.root;
-    let config: ClientConfig = tls::join_client(root, clock.clone())?;
+    let config: ClientConfig = tls::join_client_config(root, clock.clone())?;
     let connector = TlsConnector::from(Arc::new(config));
-    let mut stream = open_from(source, &connector, address, join_name(), limits).await?;
+    let mut stream = open_from(source, &connector, address, join_server_name(), limits).await?;
     let now = tls::now(&*clock).ok_or(ClientError::NoClock)?;
     let shown = certificates(&stream);
     let (pinned, manager) = tls::manager(Some(&shown), root, now)?;
@@ -535,7 +540,7 @@ impl Connection {
     fn role(&self) -> Result<Role, ClientError> {
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let members = &**self.tls.members();
-        let peer = tls::peer(Some(&self.certificates), Service::Member, members, now)?;
+        let peer = tls::peer(Some(&self.certificates), AlpnService::Member, members, now)?;
         Ok(peer.admission.role)
     }
 

@@ -14,7 +14,7 @@ use super::{
     client::{ClientError, ControlClient, certificates, exchange, goodbye, open},
     limits::ClientLimits,
 };
-use crate::daemon::tls::{self, Service, Tls, server_name};
+use crate::daemon::tls::{self, AlpnService, Tls, server_name};
 
 /// How long a manager may take to answer: it does so at once, or after one write to its disk.
 const ANSWER: Duration = Duration::from_secs(10);
@@ -83,7 +83,7 @@ impl RaftConnection {
     fn check(&self) -> Result<(), ClientError> {
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let members = &**self.tls.members();
-        tls::peer(Some(&self.certificates), Service::Raft, members, now)?;
+        tls::peer(Some(&self.certificates), AlpnService::Raft, members, now)?;
         Ok(())
     }
 }

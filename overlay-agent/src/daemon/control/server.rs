@@ -40,7 +40,7 @@ use super::{
     limits::ServerLimits,
     silence,
 };
-use crate::daemon::tls::{self, NotServed, PeerError, Service, Tls};
+use crate::daemon::tls::{self, AlpnError, AlpnService, PeerError, Tls};
 
 /// Answers the requests. A request that is not answered within [`ServerLimits::answer`] is dropped
 /// where it waits.
@@ -62,7 +62,7 @@ pub enum Ended {
     #[error("the TLS handshake did not complete within {0:?}")]
     Stalled(Duration),
     #[error(transparent)]
-    NotServed(#[from] NotServed),
+    NotServed(#[from] AlpnError),
     #[error(transparent)]
     NoPermit(#[from] NoConnectionPermit),
     /// The peer is not admitted any more.
@@ -104,12 +104,12 @@ impl ControlServer {
         host: Arc<dyn ControlService>,
         limits: ServerLimits,
     ) -> Result<Arc<Self>, rustls::Error> {
-        let config = |service| tls.server(service).map(Arc::new);
+        let config = |service| tls.server_config(service).map(Arc::new);
         Ok(Arc::new(Self {
-            member: config(Service::Member)?,
-            join: config(Service::Join)?,
-            renew: config(Service::Renew)?,
-            raft: config(Service::Raft)?,
+            member: config(AlpnService::Member)?,
+            join: config(AlpnService::Join)?,
+            renew: config(AlpnService::Renew)?,
+            raft: config(AlpnService::Raft)?,
             strangers: ConnectionPermits::new(limits.strangers, limits.strangers_per_source),
             members: ConnectionPermits::new(limits.members, limits.per_member),
             managers: ConnectionPermits::new(limits.managers, limits.per_manager),
@@ -164,7 +164,7 @@ impl ControlServer {
                 connections.spawn(async move {
                     match self.talk(stream, from, permit, stop).await {
                         Ok(()) => {}
-                        Err(ended @ Ended::NotServed(NotServed::OtherRelease { .. }))
+                        Err(ended @ Ended::NotServed(AlpnError::IncompatibleRelease { .. }))
                             if self.may_warn() =>
                         {
                             tracing::warn!(%from, error = %ended, "an agent with an incompatible release tried to connect");
@@ -205,12 +205,12 @@ impl ControlServer {
                 .collect::<Vec<_>>()
         });
         match service {
-            Service::Join => self.answer_join(&mut stream, from).await?,
-            Service::Renew => {
+            AlpnService::Join => self.answer_join(&mut stream, from).await?,
+            AlpnService::Renew => {
                 let caller = self.caller(certificates.as_deref(), service)?;
                 self.answer_renewal(&mut stream, caller).await?;
             }
-            Service::Member => {
+            AlpnService::Member => {
                 let caller = self.caller(certificates.as_deref(), service)?;
                 let _permit = self.members.take(caller.node)?;
                 drop(stranger);
@@ -220,7 +220,7 @@ impl ControlServer {
                 self.answer_all(&mut stream, shown, service, answer, waits, stop)
                     .await?;
             }
-            Service::Raft => {
+            AlpnService::Raft => {
                 let caller = self.caller(certificates.as_deref(), service)?;
                 let _permit = self.managers.take(caller.node)?;
                 drop(stranger);
@@ -247,11 +247,11 @@ impl ControlServer {
     async fn shake_hands(
         &self,
         stream: TcpStream,
-    ) -> Result<(Service, TlsStream<TcpStream>), Ended> {
+    ) -> Result<(AlpnService, TlsStream<TcpStream>), Ended> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream)
             .await
             .map_err(Ended::Handshake)?;
-        let service = match Service::asked_for(&start.client_hello()) {
+        let service = match AlpnService::from_client_hello(&start.client_hello()) {
             Ok(service) => service,
             Err(not_served) => {
                 // Any service refuses an unknown protocol with an alert that tells the client.
@@ -260,10 +260,10 @@ impl ControlServer {
             }
         };
         let config = match service {
-            Service::Member => &self.member,
-            Service::Join => &self.join,
-            Service::Renew => &self.renew,
-            Service::Raft => &self.raft,
+            AlpnService::Member => &self.member,
+            AlpnService::Join => &self.join,
+            AlpnService::Renew => &self.renew,
+            AlpnService::Raft => &self.raft,
         };
         let stream = start
             .into_stream(config.clone())
@@ -276,7 +276,7 @@ impl ControlServer {
     fn caller(
         &self,
         certificates: Option<&[CertificateDer<'_>]>,
-        service: Service,
+        service: AlpnService,
     ) -> Result<Caller, Ended> {
         let now = self.tls.now().ok_or(Ended::NoClock)?;
         let peer = tls::peer(certificates, service, &**self.tls.members(), now)?;
@@ -315,7 +315,7 @@ impl ControlServer {
         &'a self,
         stream: &mut TlsStream<TcpStream>,
         certificates: Option<&[CertificateDer<'_>]>,
-        service: Service,
+        service: AlpnService,
         answer: impl Fn(Caller, Q) -> BoxFuture<'a, A>,
         waits: impl Fn(&Q) -> bool,
         stop: watch::Receiver<bool>,

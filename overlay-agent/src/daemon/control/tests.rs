@@ -63,7 +63,7 @@ use super::{
     request_handler::{ControlBackend, RequestHandler},
     server::ControlServer,
 };
-use crate::daemon::tls::{Members, Own, Service, Tls, server_name};
+use crate::daemon::tls::{AlpnService, Own, Tls, TrustSource, server_name};
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 const SHORT: Duration = Duration::from_millis(300);
@@ -92,12 +92,12 @@ struct Known {
     roster: RwLock<BTreeMap<NodeId, MemberStatus>>,
 }
 
-impl Members for Known {
+impl TrustSource for Known {
     fn trust(&self) -> Arc<TrustBundle> {
         self.trust.clone()
     }
 
-    fn standing(&self, node: NodeId) -> MemberStatus {
+    fn member_status(&self, node: NodeId) -> MemberStatus {
         let roster = self.roster.read().unwrap();
         roster.get(&node).copied().unwrap_or(MemberStatus::Unknown)
     }
@@ -511,7 +511,10 @@ async fn an_evicted_node_learns_why_also_when_the_server_has_closed_before_it_as
 async fn the_connection_of_an_evicted_node_is_closed() {
     let world = World::new(1).await;
     let client = world.join(2).await;
-    let tls = client.tls().client(Service::Member).expect("a config");
+    let tls = client
+        .tls()
+        .client_config(AlpnService::Member)
+        .expect("a config");
     let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
     let stream = TcpStream::connect(world.address).await.expect("connects");
     let mut stream = connector
@@ -535,7 +538,10 @@ async fn garbage_ends_a_connection_before_and_after_the_handshake() {
     assert!(is_ended(&mut stream).await);
 
     let client = world.join(2).await;
-    let tls = client.tls().client(Service::Member).expect("a config");
+    let tls = client
+        .tls()
+        .client_config(AlpnService::Member)
+        .expect("a config");
     let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
     // An unknown kind, another version, and a view that has 64 MiB.
     for garbage in [[0, 0, 0, 9, 1, 99], [0, 0, 0, 9, 7, 0], [4, 0, 0, 0, 1, 0]] {

@@ -43,7 +43,7 @@ use self::{admission::Admission, manager_client::ManagerToken, mirror::Mirror, o
 use super::{
     agent::{Agent, AgentBackend, KubernetesHandle},
     config::Config,
-    integration::{Controller, HelperPod, Integration},
+    integration::{HelperPod, Integration, PendingController},
 };
 use crate::api::{
     network::Network,
@@ -79,9 +79,9 @@ pub const INTEGRATION: Integration = Integration {
     run_helper_pod: HelperPod::run,
 };
 
-fn controller(config: &Config) -> Option<Controller> {
+fn controller(config: &Config) -> Option<PendingController> {
     let admission = Admission::new(&config.kubernetes)?;
-    Some(Controller {
+    Some(PendingController {
         join_policy: admission.clone(),
         start: Box::new(|agent, config| start(agent, config, admission)),
     })

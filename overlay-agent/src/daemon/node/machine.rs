@@ -315,7 +315,7 @@ impl SharedMachine {
     fn follow(&self, view: &ClusterView) {
         let before = self.view();
         let view = Arc::new(view.clone());
-        self.members.take_view(&view);
+        self.members.update_from_view(&view);
         self.upstream.follow(&view);
         for what in events::changes(&before, &view) {
             self.reporter.tell(what);

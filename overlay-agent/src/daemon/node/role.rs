@@ -24,7 +24,7 @@ use crate::{
         control::request_handler::ControlBackend as _,
         managers::{Clock as _, HostClock, HostRandom, Managers, Random as _},
         members::LiveMembers,
-        renewal::Roster,
+        renewal::RenewalContext,
     },
     state::log_mark::Mark,
 };
@@ -134,7 +134,7 @@ impl RoleController {
                 continue;
             };
             let mut log = managers.changes();
-            managers.with_log(|log| log.map(|log| self.members.take_log(log)));
+            managers.with_log(|log| log.map(|log| self.members.update_from_log(log)));
             // The store is open as long as anything has the managers' part.
             drop(managers);
             tokio::select! {
@@ -214,7 +214,7 @@ impl RoleController {
 }
 
 /// What the renewal of this node's certificate needs to know of the cluster.
-impl Roster for RoleController {
+impl RenewalContext for RoleController {
     fn role(&self) -> Option<Role> {
         let view = self.machine.view();
         view.peers.get(&view.node).map(|own| own.role)

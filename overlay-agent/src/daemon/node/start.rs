@@ -201,7 +201,7 @@ impl Node {
             socket,
             listens,
         } = setup;
-        members.take_view(&stored.view);
+        members.update_from_view(&stored.view);
         let own = stored.view.peers.get(&stored.view.node);
         let own = own.ok_or(NodeMachineError::NotAMember(stored.view.node))?;
         let contact = own.contact.clone();

@@ -68,7 +68,7 @@ use crate::{
             request_handler::{ControlBackend, RequestHandler},
             server::ControlServer,
         },
-        listening::Listening,
+        listeners::NodeSockets,
         members::LiveMembers,
         tls::{Own, Tls},
     },
@@ -500,10 +500,10 @@ impl World {
         let manager = ManagerFiles::new(&path("state"), stored.view.cluster);
         let manager = ManagerPart::new(manager, client);
         let server = ControlServer::new(tls, handler, ServerLimits::default()).unwrap();
-        let Listening {
+        let NodeSockets {
             control: listener,
             gossip: socket,
-        } = Listening::at(at).await.unwrap();
+        } = NodeSockets::bind(at).await.unwrap();
         let (stop, stopped) = watch::channel(false);
         let serving = tokio::spawn(server.serve(listener, stopped));
         let setup = NodeSetup {

@@ -20,7 +20,7 @@ use rustls::{
     sign::{CertifiedKey, Signer, SigningKey},
 };
 
-use super::Members;
+use super::TrustSource;
 
 /// Why a certificate cannot be this node's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,7 +99,7 @@ impl ResolvesClientCert for Own {
 #[derive(Debug)]
 pub(super) struct WithRoots {
     pub(super) own: Arc<Own>,
-    pub(super) members: Arc<dyn Members>,
+    pub(super) members: Arc<dyn TrustSource>,
 }
 
 impl ResolvesServerCert for WithRoots {

@@ -23,7 +23,7 @@ use rustls::{
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 
-use super::{Members, Service, called};
+use super::{AlpnService, TrustSource, parse_server_name};
 
 /// Who is at the other end.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,8 +65,8 @@ pub enum PeerError {
 /// and then, because certificates expire and nodes are evicted.
 pub fn peer(
     certificates: Option<&[CertificateDer<'_>]>,
-    service: Service,
-    members: &dyn Members,
+    service: AlpnService,
+    members: &dyn TrustSource,
     now: Timestamp,
 ) -> Result<TlsPeer, PeerError> {
     let certificate = certificates
@@ -94,18 +94,18 @@ pub fn manager(
 
 fn check(
     certificate: &[u8],
-    service: Service,
-    members: &dyn Members,
+    service: AlpnService,
+    members: &dyn TrustSource,
     now: Timestamp,
 ) -> Result<TlsPeer, PeerError> {
     let trust = members.trust();
     let identity = match service {
-        Service::Member | Service::Raft => certificate::verify(certificate, &trust, now)?,
-        Service::Renew => certificate::verify_for_renewal(certificate, &trust, now)?,
-        Service::Join => return Err(PeerError::Nobody),
+        AlpnService::Member | AlpnService::Raft => certificate::verify(certificate, &trust, now)?,
+        AlpnService::Renew => certificate::verify_for_renewal(certificate, &trust, now)?,
+        AlpnService::Join => return Err(PeerError::Nobody),
     };
-    let admission = revocation::admit(&identity, &|node| members.standing(node))?;
-    if service == Service::Raft && admission.role != Role::Manager {
+    let admission = revocation::admit(&identity, &|node| members.member_status(node))?;
+    if service == AlpnService::Raft && admission.role != Role::Manager {
         return Err(PeerError::NotManager {
             node: identity.node,
         });
@@ -123,15 +123,15 @@ pub(super) fn timestamp(now: UnixTime) -> Timestamp {
 /// The client of a service for members.
 #[derive(Debug)]
 pub(super) struct Client {
-    pub(super) service: Service,
-    pub(super) members: Arc<dyn Members>,
+    pub(super) service: AlpnService,
+    pub(super) members: Arc<dyn TrustSource>,
 }
 
 /// The server of a service for members: whoever the service lets in, it has a valid certificate
 /// itself.
 #[derive(Debug)]
 pub(super) struct Server {
-    pub(super) members: Arc<dyn Members>,
+    pub(super) members: Arc<dyn TrustSource>,
 }
 
 /// The server of a join.
@@ -147,10 +147,10 @@ impl Server {
         name: &ServerName<'_>,
         now: Timestamp,
     ) -> Result<(), PeerError> {
-        let expected = called(name).ok_or_else(|| PeerError::Name {
+        let expected = parse_server_name(name).ok_or_else(|| PeerError::Name {
             name: name.to_str().into_owned(),
         })?;
-        let peer = check(certificate, Service::Member, &*self.members, now)?;
+        let peer = check(certificate, AlpnService::Member, &*self.members, now)?;
         peer.identity.expect_node(expected)?;
         Ok(())
     }

@@ -56,13 +56,13 @@ struct Cluster {
     roster: Mutex<BTreeMap<NodeId, MemberStatus>>,
 }
 
-impl Members for Cluster {
+impl TrustSource for Cluster {
     fn trust(&self) -> Arc<TrustBundle> {
         let trust = self.trust.lock().unwrap_or_else(PoisonError::into_inner);
         trust.clone()
     }
 
-    fn standing(&self, node: NodeId) -> MemberStatus {
+    fn member_status(&self, node: NodeId) -> MemberStatus {
         let roster = self.roster.lock().unwrap_or_else(PoisonError::into_inner);
         roster.get(&node).copied().unwrap_or(MemberStatus::Unknown)
     }
@@ -135,13 +135,13 @@ impl Node {
         Tls::new(self.own.clone(), self.cluster.clone(), Arc::new(At(now)))
     }
 
-    fn server(&self, service: Service, now: Timestamp) -> ServerConnection {
-        let config = self.tls(now).server(service).expect("a config");
+    fn server(&self, service: AlpnService, now: Timestamp) -> ServerConnection {
+        let config = self.tls(now).server_config(service).expect("a config");
         ServerConnection::new(Arc::new(config)).expect("a connection")
     }
 
-    fn client(&self, service: Service, to: &Self, now: Timestamp) -> ClientConnection {
-        let config = self.tls(now).client(service).expect("a config");
+    fn client(&self, service: AlpnService, to: &Self, now: Timestamp) -> ClientConnection {
+        let config = self.tls(now).client_config(service).expect("a config");
         call(config, server_name(to.id))
     }
 }
@@ -202,19 +202,29 @@ fn members_meet_and_each_knows_the_other() {
         cluster.join(1, Role::Worker),
         cluster.join(2, Role::Manager),
     );
-    let mut client = a.client(Service::Member, &b, NOW);
-    let mut server = b.server(Service::Member, NOW);
+    let mut client = a.client(AlpnService::Member, &b, NOW);
+    let mut server = b.server(AlpnService::Member, NOW);
     assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
     assert_eq!(client.protocol_version(), Some(ProtocolVersion::TLSv1_3));
-    assert_eq!(client.alpn_protocol(), Some(Service::Member.alpn()));
+    assert_eq!(client.alpn_protocol(), Some(AlpnService::Member.alpn()));
     // Nobody on the way learns who was called.
     assert_eq!(server.server_name(), None);
 
-    let at_client = peer(client.peer_certificates(), Service::Member, &*cluster, NOW);
+    let at_client = peer(
+        client.peer_certificates(),
+        AlpnService::Member,
+        &*cluster,
+        NOW,
+    );
     let at_client = at_client.expect("a member");
     assert_eq!(at_client.identity.node, b.id);
     assert_eq!(at_client.admission.role, Role::Manager);
-    let at_server = peer(server.peer_certificates(), Service::Member, &*cluster, NOW);
+    let at_server = peer(
+        server.peer_certificates(),
+        AlpnService::Member,
+        &*cluster,
+        NOW,
+    );
     let at_server = at_server.expect("a member");
     assert_eq!(at_server.identity.node, a.id);
     assert_eq!(at_server.admission.role, Role::Worker);
@@ -230,8 +240,8 @@ fn members_meet_and_each_knows_the_other() {
 fn another_node_than_the_one_called_is_refused() {
     let cluster = Cluster::new(CLUSTER, 1);
     let [a, b, c] = [1, 2, 3].map(|seed| cluster.join(seed, Role::Worker));
-    let mut client = a.client(Service::Member, &b, NOW);
-    let mut server = c.server(Service::Member, NOW);
+    let mut client = a.client(AlpnService::Member, &b, NOW);
+    let mut server = c.server(AlpnService::Member, NOW);
     let (at_client, at_server) = shake_hands(&mut client, &mut server);
     let text = refusal(at_client);
     assert!(
@@ -249,17 +259,20 @@ fn a_node_is_called_by_no_other_name() {
     let cluster = Cluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
     for name in [
-        join_name(),
+        join_server_name(),
         ServerName::try_from("192.0.2.1").expect("an address"),
         ServerName::try_from(b.id.to_string()).expect("a name"),
     ] {
-        let config = a.tls(NOW).client(Service::Member).expect("a config");
+        let config = a
+            .tls(NOW)
+            .client_config(AlpnService::Member)
+            .expect("a config");
         let mut client = call(config, name);
-        let mut server = b.server(Service::Member, NOW);
+        let mut server = b.server(AlpnService::Member, NOW);
         let (at_client, _) = shake_hands(&mut client, &mut server);
         assert!(refusal(at_client).contains("is not a valid node ID"));
     }
-    assert_eq!(called(&server_name(b.id)), Some(b.id));
+    assert_eq!(parse_server_name(&server_name(b.id)), Some(b.id));
 }
 
 #[test]
@@ -270,14 +283,17 @@ fn nodes_of_another_cluster_are_refused_by_both_sides() {
     );
     let (a, b) = (ours.join(1, Role::Worker), theirs.join(2, Role::Worker));
     let (at_client, at_server) = shake_hands(
-        &mut a.client(Service::Member, &b, NOW),
-        &mut b.server(Service::Member, NOW),
+        &mut a.client(AlpnService::Member, &b, NOW),
+        &mut b.server(AlpnService::Member, NOW),
     );
     assert!(refusal(at_client).contains("certificate belongs to cluster"));
     assert_eq!(alert(at_server), AlertDescription::CertificateUnknown);
 
     // A client that trusts anybody is refused by the server.
-    let config = a.tls(NOW).client(Service::Member).expect("a config");
+    let config = a
+        .tls(NOW)
+        .client_config(AlpnService::Member)
+        .expect("a config");
     let mut anybody = config.clone();
     anybody
         .dangerous()
@@ -285,7 +301,7 @@ fn nodes_of_another_cluster_are_refused_by_both_sides() {
             members: theirs.clone(),
         }));
     let mut client = call(anybody, server_name(b.id));
-    let mut server = b.server(Service::Member, NOW);
+    let mut server = b.server(AlpnService::Member, NOW);
     let (at_client, at_server) = shake_hands(&mut client, &mut server);
     assert!(refusal(at_server).contains("certificate belongs to cluster"));
     assert_eq!(alert(at_client), AlertDescription::CertificateUnknown);
@@ -309,22 +325,22 @@ fn an_expired_certificate_is_good_for_its_renewal_alone() {
         let peer = peer(certificates, service, &*cluster, late);
         (at_client, at_server, peer)
     };
-    let (at_client, at_server, _) = meet(Service::Member);
+    let (at_client, at_server, _) = meet(AlpnService::Member);
     assert_eq!(alert(at_client), AlertDescription::CertificateExpired);
     assert_eq!(
         at_server,
         Err(Error::InvalidCertificate(CertificateError::Expired))
     );
 
-    let (at_client, at_server, peer) = meet(Service::Renew);
+    let (at_client, at_server, peer) = meet(AlpnService::Renew);
     assert_eq!((at_client, at_server), (Ok(()), Ok(())));
     assert_eq!(peer.expect("a member").identity.node, worker.id);
 
     let renewed = issue(&cluster.authority, &worker.key, Role::Worker, late);
     worker.own.renew(&renewed).expect("its own");
-    let (_, at_server, _) = meet(Service::Renew);
+    let (_, at_server, _) = meet(AlpnService::Renew);
     assert!(refusal(at_server).contains("is valid until"));
-    let (at_client, at_server, _) = meet(Service::Member);
+    let (at_client, at_server, _) = meet(AlpnService::Member);
     assert_eq!((at_client, at_server), (Ok(()), Ok(())));
 }
 
@@ -334,8 +350,8 @@ fn an_evicted_or_unknown_node_is_refused_by_both_sides() {
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
     let meet = |client: &Node, server: &Node| {
         shake_hands(
-            &mut client.client(Service::Member, server, NOW),
-            &mut server.server(Service::Member, NOW),
+            &mut client.client(AlpnService::Member, server, NOW),
+            &mut server.server(AlpnService::Member, NOW),
         )
     };
     cluster.set_standing(a.id, MemberStatus::Evicted);
@@ -356,10 +372,17 @@ fn an_evicted_or_unknown_node_is_refused_by_both_sides() {
 
     // An eviction is noticed on a connection that is already there.
     cluster.set_standing(a.id, member(Role::Worker));
-    let mut client = a.client(Service::Member, &b, NOW);
-    let mut server = b.server(Service::Member, NOW);
+    let mut client = a.client(AlpnService::Member, &b, NOW);
+    let mut server = b.server(AlpnService::Member, NOW);
     assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
-    let again = || peer(server.peer_certificates(), Service::Member, &*cluster, NOW);
+    let again = || {
+        peer(
+            server.peer_certificates(),
+            AlpnService::Member,
+            &*cluster,
+            NOW,
+        )
+    };
     assert!(again().is_ok());
     cluster.set_standing(a.id, MemberStatus::Evicted);
     assert!(matches!(again(), Err(PeerError::Refused(_))));
@@ -371,8 +394,8 @@ fn a_node_that_left_and_one_with_a_certificate_of_before_are_refused_by_both_sid
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
     let meet = |client: &Node, server: &Node| {
         shake_hands(
-            &mut client.client(Service::Member, server, NOW),
-            &mut server.server(Service::Member, NOW),
+            &mut client.client(AlpnService::Member, server, NOW),
+            &mut server.server(AlpnService::Member, NOW),
         )
     };
     let role = Role::Worker;
@@ -404,8 +427,8 @@ fn a_client_without_a_certificate_is_refused() {
     let cluster = Cluster::new(CLUSTER, 1);
     let manager = cluster.join(1, Role::Manager);
     let root = cluster.authority.root().digest();
-    for service in [Service::Member, Service::Renew] {
-        let mut config = join_client(root, Arc::new(At(NOW))).expect("a config");
+    for service in [AlpnService::Member, AlpnService::Renew] {
+        let mut config = join_client_config(root, Arc::new(At(NOW))).expect("a config");
         config.alpn_protocols = vec![service.alpn().to_vec()];
         // It takes the server for who it is, which shows no root to members.
         let verifier = peer::Server {
@@ -434,16 +457,22 @@ fn a_certificate_without_its_key_is_refused() {
             key.clone(),
         )))
     };
-    let mut config = thief.tls(NOW).server(Service::Member).expect("a config");
+    let mut config = thief
+        .tls(NOW)
+        .server_config(AlpnService::Member)
+        .expect("a config");
     config.cert_resolver = stolen(&b.certificate);
     let mut server = ServerConnection::new(Arc::new(config)).expect("a connection");
-    let (at_client, _) = shake_hands(&mut a.client(Service::Member, &b, NOW), &mut server);
+    let (at_client, _) = shake_hands(&mut a.client(AlpnService::Member, &b, NOW), &mut server);
     assert!(refusal(at_client).contains("does not have the private key"));
 
-    let mut config = thief.tls(NOW).client(Service::Member).expect("a config");
+    let mut config = thief
+        .tls(NOW)
+        .client_config(AlpnService::Member)
+        .expect("a config");
     config.client_auth_cert_resolver = stolen(&a.certificate);
     let mut client = call(config, server_name(b.id));
-    let (_, at_server) = shake_hands(&mut client, &mut b.server(Service::Member, NOW));
+    let (_, at_server) = shake_hands(&mut client, &mut b.server(AlpnService::Member, NOW));
     assert!(refusal(at_server).contains("does not have the private key"));
 }
 
@@ -456,9 +485,9 @@ fn a_joining_node_finds_the_manager_by_the_root_of_its_token() {
     );
     let root = cluster.authority.root().digest();
     let join = |root, server: &Node, now| {
-        let config = join_client(root, Arc::new(At(now))).expect("a config");
-        let mut client = call(config, join_name());
-        let mut server = server.server(Service::Join, NOW);
+        let config = join_client_config(root, Arc::new(At(now))).expect("a config");
+        let mut client = call(config, join_server_name());
+        let mut server = server.server(AlpnService::Join, NOW);
         let said = shake_hands(&mut client, &mut server);
         (said, client, server)
     };
@@ -469,7 +498,12 @@ fn a_joining_node_finds_the_manager_by_the_root_of_its_token() {
     assert_eq!(trust.issuer().digest(), root);
     assert_eq!(server.peer_certificates(), None);
     assert_eq!(
-        peer(server.peer_certificates(), Service::Join, &*cluster, NOW),
+        peer(
+            server.peer_certificates(),
+            AlpnService::Join,
+            &*cluster,
+            NOW
+        ),
         Err(PeerError::Nobody)
     );
 
@@ -491,8 +525,8 @@ fn members_meet_while_the_root_changes() {
     let new = cluster.join_under(&next, 2, Role::Manager);
     let meet = |client: &Node, server: &Node| {
         shake_hands(
-            &mut client.client(Service::Member, server, NOW),
-            &mut server.server(Service::Member, NOW),
+            &mut client.client(AlpnService::Member, server, NOW),
+            &mut server.server(AlpnService::Member, NOW),
         )
     };
     assert!(meet(&old, &new).0.is_err());
@@ -502,9 +536,9 @@ fn members_meet_while_the_root_changes() {
 
     // Both roots are shown; a token is good at the managers whose certificate its root issued.
     let join = |root, server: &Node| {
-        let config = join_client(root, Arc::new(At(NOW))).expect("a config");
-        let mut server = server.server(Service::Join, NOW);
-        shake_hands(&mut call(config, join_name()), &mut server).0
+        let config = join_client_config(root, Arc::new(At(NOW))).expect("a config");
+        let mut server = server.server(AlpnService::Join, NOW);
+        shake_hands(&mut call(config, join_server_name()), &mut server).0
     };
     assert_eq!(join(old_root, &old), Ok(()));
     assert_eq!(join(new_root, &new), Ok(()));
@@ -535,8 +569,8 @@ fn a_node_shows_no_certificate_but_its_own() {
         Err(OwnError::Certificate(_))
     ));
     // The one that it had is still shown.
-    let mut client = a.client(Service::Member, &b, NOW);
-    let mut server = b.server(Service::Member, NOW);
+    let mut client = a.client(AlpnService::Member, &b, NOW);
+    let mut server = b.server(AlpnService::Member, NOW);
     assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
     let printed = format!("{:?}", a.own);
     assert!(
@@ -549,8 +583,16 @@ fn a_node_shows_no_certificate_but_its_own() {
 fn nothing_is_resumed() {
     let cluster = Cluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
-    let client_config = Arc::new(a.tls(NOW).client(Service::Member).expect("a config"));
-    let server_config = Arc::new(b.tls(NOW).server(Service::Member).expect("a config"));
+    let client_config = Arc::new(
+        a.tls(NOW)
+            .client_config(AlpnService::Member)
+            .expect("a config"),
+    );
+    let server_config = Arc::new(
+        b.tls(NOW)
+            .server_config(AlpnService::Member)
+            .expect("a config"),
+    );
     for _ in 0..2 {
         let mut client =
             ClientConnection::new(client_config.clone(), server_name(b.id)).expect("a client");
@@ -567,7 +609,10 @@ fn the_service_is_known_from_the_first_message() {
     let cluster = Cluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
     let asked = |protocols: &[&[u8]]| {
-        let mut config = a.tls(NOW).client(Service::Member).expect("a config");
+        let mut config = a
+            .tls(NOW)
+            .client_config(AlpnService::Member)
+            .expect("a config");
         config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
         let mut hello = Vec::new();
         let mut client = call(config, server_name(b.id));
@@ -575,21 +620,24 @@ fn the_service_is_known_from_the_first_message() {
         let mut acceptor = Acceptor::default();
         acceptor.read_tls(&mut hello.as_slice()).expect("memory");
         let accepted = acceptor.accept().expect("a hello").expect("whole");
-        Service::asked_for(&accepted.client_hello())
+        AlpnService::from_client_hello(&accepted.client_hello())
     };
-    for service in Service::ALL {
+    for service in AlpnService::ALL {
         assert_eq!(asked(&[service.alpn()]), Ok(service));
     }
-    assert_eq!(asked(&[]), Err(NotServed::Stranger));
-    assert_eq!(asked(&[b"h2"]), Err(NotServed::Stranger));
-    let [member, join, ..] = Service::ALL.map(Service::alpn);
-    assert_eq!(asked(&[join, member]), Err(NotServed::Several));
+    assert_eq!(asked(&[]), Err(AlpnError::UnknownProtocol));
+    assert_eq!(asked(&[b"h2"]), Err(AlpnError::UnknownProtocol));
+    let [member, join, ..] = AlpnService::ALL.map(AlpnService::alpn);
+    assert_eq!(asked(&[join, member]), Err(AlpnError::MultipleProtocols));
 
     // The next release offers its own protocol first, and the one after it no longer this one.
-    assert_eq!(asked(&[b"overlay-member/2", member]), Ok(Service::Member));
+    assert_eq!(
+        asked(&[b"overlay-member/2", member]),
+        Ok(AlpnService::Member)
+    );
     assert_eq!(
         asked(&[b"overlay-new/2", b"overlay-join/2", join]),
-        Ok(Service::Join)
+        Ok(AlpnService::Join)
     );
     let refused = asked(&[b"overlay-member/3", b"overlay-member/2"]).expect_err("too new");
     assert_eq!(
@@ -601,8 +649,8 @@ fn the_service_is_known_from_the_first_message() {
     let quoted = asked(&[&long]).expect_err("unknown").to_string();
     assert!(quoted.len() < 200 && !quoted.contains('\n'), "{quoted}");
 
-    let mut client = a.client(Service::Renew, &b, NOW);
-    let mut server = b.server(Service::Member, NOW);
+    let mut client = a.client(AlpnService::Renew, &b, NOW);
+    let mut server = b.server(AlpnService::Member, NOW);
     let (at_client, at_server) = shake_hands(&mut client, &mut server);
     assert_eq!(at_server, Err(Error::NoApplicationProtocol));
     assert_eq!(alert(at_client), AlertDescription::NoApplicationProtocol);

@@ -66,7 +66,7 @@ use crate::daemon::{
         server::ControlServer,
     },
     store::seal::{Seal, SealedValue, StoreSealError},
-    tls::{Members, Own, Tls},
+    tls::{Own, Tls, TrustSource},
 };
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -231,12 +231,12 @@ fn told_as(role: Role) -> MemberStatus {
     MemberStatus::Member { role, joined }
 }
 
-impl Members for TestBackend {
+impl TrustSource for TestBackend {
     fn trust(&self) -> Arc<TrustBundle> {
         self.trust.clone()
     }
 
-    fn standing(&self, node: NodeId) -> MemberStatus {
+    fn member_status(&self, node: NodeId) -> MemberStatus {
         let told = self.told.read().unwrap().get(&node).copied();
         let in_log = self.managers().and_then(|managers| {
             managers.with_log(|log| Some(log?.member_list().membership_state(&node)))

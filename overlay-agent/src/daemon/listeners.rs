@@ -13,7 +13,7 @@ use tokio::{
 };
 
 /// The size of the gossip socket's receive buffer in bytes: room for a burst of a thousand nodes.
-const BUFFER: usize = 4 << 20;
+const RECV_BUFFER_BYTES: usize = 4 << 20;
 
 /// Why other nodes cannot reach this one.
 #[derive(Debug, thiserror::Error)]
@@ -29,21 +29,21 @@ pub struct ListenError {
 
 impl ListenError {
     /// Whether this host does not have the address.
-    pub fn is_elsewhere(&self) -> bool {
+    pub fn is_address_unavailable(&self) -> bool {
         self.error.kind() == io::ErrorKind::AddrNotAvailable
     }
 }
 
 /// The sockets of one address.
 #[derive(Debug)]
-pub struct Listening {
+pub struct NodeSockets {
     pub control: TcpListener,
     pub gossip: UdpSocket,
 }
 
-impl Listening {
+impl NodeSockets {
     /// Opens both sockets. An agent that is ending may hold the port for a moment longer.
-    pub async fn at(address: SocketAddr) -> Result<Self, ListenError> {
+    pub async fn bind(address: SocketAddr) -> Result<Self, ListenError> {
         let failed = |protocol| {
             move |error| ListenError {
                 protocol,
@@ -52,26 +52,28 @@ impl Listening {
             }
         };
         let control = TcpListener::bind(address).await.map_err(failed("TCP"))?;
-        let gossip = gossip_soon(address).await.map_err(failed("UDP"))?;
+        let gossip = bind_gossip_with_retry(address)
+            .await
+            .map_err(failed("UDP"))?;
         Ok(Self { control, gossip })
     }
 }
 
-async fn gossip_soon(address: SocketAddr) -> io::Result<UdpSocket> {
-    const ATTEMPTS: u32 = 20;
-    for _ in 0..ATTEMPTS {
-        match gossip(address) {
+async fn bind_gossip_with_retry(address: SocketAddr) -> io::Result<UdpSocket> {
+    const MAX_ATTEMPTS: u32 = 20;
+    for _ in 0..MAX_ATTEMPTS {
+        match bind_gossip(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                 sleep(Duration::from_millis(100)).await;
             }
             bound => return bound,
         }
     }
-    gossip(address)
+    bind_gossip(address)
 }
 
 /// Opens the gossip socket. At `[::]` it takes IPv4, too.
-fn gossip(address: SocketAddr) -> io::Result<UdpSocket> {
+fn bind_gossip(address: SocketAddr) -> io::Result<UdpSocket> {
     let family = match address {
         SocketAddr::V4(_) => AddressFamily::INET,
         SocketAddr::V6(_) => AddressFamily::INET6,
@@ -88,8 +90,8 @@ fn gossip(address: SocketAddr) -> io::Result<UdpSocket> {
     }
     // Only the privileged call may exceed `net.core.rmem_max`, whose default holds about a hundred datagrams. A smaller
     // buffer loses datagrams in bursts, which anti-entropy repairs.
-    let _smaller = sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER)
-        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, BUFFER));
+    let _smaller = sockopt::set_socket_recv_buffer_size_force(&socket, RECV_BUFFER_BYTES)
+        .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, RECV_BUFFER_BYTES));
     rustix::net::bind(&socket, &address)?;
     UdpSocket::from_std(std::net::UdpSocket::from(socket))
 }
