@@ -81,7 +81,7 @@ impl NodeLifecycle {
         };
         let listened = files.listen().map_err(|error| errors::host(&error))?;
         if let HostState::Node(running) = self.current.state() {
-            self.resolvers.drop_names().await;
+            self.resolvers.stop_resolvers().await;
             running.stop().await;
             self.current
                 .set(HostState::Restarting("a backup is being restored"));

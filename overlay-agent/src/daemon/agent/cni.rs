@@ -157,7 +157,7 @@ impl CniHandler {
             has_default_route: ways.has_gateway_egress() || !endpoint.published.is_empty(),
             resolver: self
                 .resolvers
-                .resolves_in(endpoint.vni)
+                .is_dns_enabled(endpoint.vni)
                 .then(|| (*dns::ADDRESS.ip()).into()),
         })
     }

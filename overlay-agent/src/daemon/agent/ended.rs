@@ -41,7 +41,7 @@ impl NamespaceWatcher {
                         node.known_by(&endpoint, netns.clone()).await;
                         watcher
                             .resolvers
-                            .adopt_name(&LocalEndpoint { netns, ..endpoint })
+                            .ensure_resolver(&LocalEndpoint { netns, ..endpoint })
                             .await;
                     }
                 }
@@ -71,7 +71,7 @@ impl NamespaceWatcher {
             let is_back = named && Netns::open(&endpoint.netns).is_ok();
             if is_back || !still.contains(&device) {
                 // The new namespace has no resolver yet.
-                self.resolvers.adopt_name(&endpoint).await;
+                self.resolvers.ensure_resolver(&endpoint).await;
                 continue;
             }
             let (name, network) = (&endpoint.name, network_name(running, endpoint.vni));

@@ -13,7 +13,7 @@ use super::{
     exposed::{self, SubnetGrants},
     gateways::{self, Gateways},
     lookup,
-    resolvers::{Resolvers, tell_aliases},
+    resolvers::{Resolvers, publish_aliases},
 };
 use crate::{
     api::{
@@ -75,9 +75,9 @@ impl EndpointApi {
         }
         let endpoint = attached?;
         let mut answer = local(running, &endpoint);
-        tell_aliases(running, &endpoint);
-        self.resolvers.update_names(running);
-        if let Err(error) = self.resolvers.give_resolver(&endpoint).await {
+        publish_aliases(running, &endpoint);
+        self.resolvers.update_dns_names(running);
+        if let Err(error) = self.resolvers.start_resolver(&endpoint).await {
             tracing::warn!(endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
             answer.problem = Some(error);
         }
@@ -136,7 +136,7 @@ impl EndpointApi {
             error => errors::host(&error),
         })?;
         self.resolvers.close(endpoint.vni, &endpoint.name).await;
-        self.resolvers.update_names(&running);
+        self.resolvers.update_dns_names(&running);
         if !endpoint.exposed.owns.is_empty() && !running.is_abandoned() {
             // Another node may ask for them next.
             let _one = self.grants.lock().await;

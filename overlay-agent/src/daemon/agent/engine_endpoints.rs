@@ -250,7 +250,7 @@ impl DockerHandle {
             .moved(endpoint, netns.clone(), interface.clone())
             .await;
         self.resolvers
-            .adopt_name(&LocalEndpoint {
+            .ensure_resolver(&LocalEndpoint {
                 netns,
                 interface,
                 ..endpoint.clone()
@@ -316,7 +316,7 @@ impl DockerHandle {
     ) -> Result<(), ApiError> {
         let running = self.current.running()?;
         running.set_aliases(vni, endpoint, names);
-        self.resolvers.update_names(&running);
+        self.resolvers.update_dns_names(&running);
         Ok(())
     }
 }

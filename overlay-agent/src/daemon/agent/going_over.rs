@@ -64,7 +64,7 @@ impl NodeLifecycle {
                  --force`",
             ));
         }
-        self.resolvers.drop_names().await;
+        self.resolvers.stop_resolvers().await;
         // In the same state the node only lacks what changed while it was away, as the cluster's root.
         if incarnation > view.version.incarnation {
             running

@@ -133,7 +133,7 @@ impl NodeLifecycle {
         }
         let at = contact.control;
         tracing::info!("restarting this node on address {at}");
-        self.resolvers.drop_names().await;
+        self.resolvers.stop_resolvers().await;
         running.stop().await;
         // Its sockets are open as long as anything has it.
         drop(running);

@@ -348,7 +348,7 @@ impl NodeLifecycle {
     }
 
     async fn say_goodbye(&self, running: &Arc<Node>, force: bool) -> Result<(), ApiError> {
-        self.resolvers.drop_names().await;
+        self.resolvers.stop_resolvers().await;
         let left = running.leave().await;
         if let Err(error) = left {
             if !force {

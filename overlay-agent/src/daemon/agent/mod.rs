@@ -34,6 +34,7 @@ mod event;
 mod exposed;
 mod gateways;
 mod going_over;
+mod gossip_unreachable;
 mod handlers;
 mod host_addresses;
 mod keep_running;
@@ -55,7 +56,6 @@ mod route_conflicts;
 mod services;
 mod status;
 mod system;
-mod unheard;
 
 use std::sync::Arc;
 
@@ -78,9 +78,9 @@ pub use self::{
     docker_range::{SHARED, check_beside_engine},
     engine_endpoints::{DockerHandle, EngineRequest, Membership, Networks, Views},
     options::Options,
-    orchestrator::{KubernetesHandle, Standing},
+    orchestrator::{KubernetesHandle, MembershipState},
     problems::ReportedProblems,
-    status::{StatusReporter, refusals},
+    status::{StatusReporter, gossip_rejections},
 };
 use crate::daemon::{config::Config, dns::Dns};
 
@@ -147,7 +147,7 @@ impl Agent {
             let (resolvers, gateways) = (resolvers.clone(), gateways.clone());
             let (cni, responder) = (cni.clone(), responder.clone());
             Box::new(move |running| {
-                resolvers.follow_names(running);
+                resolvers.spawn_dns_sync(running);
                 namespaces.follow_ended(running);
                 gateways.follow_gateways(running);
                 grants.follow_grants(running);

@@ -94,7 +94,7 @@ impl NetworkApi {
                 "network {name} was created, but this manager has not received the update yet"
             ))
         })?;
-        self.services.create_services_of(&made).await?;
+        self.services.create_declared_services(&made).await?;
         Ok(Network::from(&made))
     }
 

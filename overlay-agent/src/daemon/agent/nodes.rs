@@ -14,10 +14,9 @@ use overlay_core::{
 
 use super::{
     cluster::introduce_root,
-    errors, host_addresses,
+    errors, gossip_unreachable, host_addresses,
     manager_access::manager,
     system::{now, rng},
-    unheard,
 };
 use crate::{
     api::{
@@ -207,7 +206,7 @@ impl<'a> Listing<'a> {
                 index: peer.index,
                 role: peer.role,
                 status: self.status(id),
-                reason: unheard::reason(&self.gossip, id, peer.contact.control),
+                reason: gossip_unreachable::down_reason(&self.gossip, id, peer.contact.control),
                 availability: peer.availability.into(),
                 manager_status: self.manager_status(id, peer.role),
                 vteps: peer.contact.vteps.iter().collect(),
@@ -237,7 +236,7 @@ impl<'a> Listing<'a> {
             index: member.index,
             role: member.role,
             status,
-            reason: unheard::reason(&self.gossip, &id, member.contact.control),
+            reason: gossip_unreachable::down_reason(&self.gossip, &id, member.contact.control),
             availability: member.availability.into(),
             manager_status: self.manager_status(&id, member.role),
             vteps: member.contact.vteps.iter().collect(),

@@ -35,8 +35,8 @@ const MAX_ROTATION_DELAY: Duration = Duration::from_secs(10);
 
 /// What this host is to a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
-    Outside,
+pub enum MembershipState {
+    NotMember,
     Member {
         cluster: ClusterId,
         id: NodeId,
@@ -45,7 +45,7 @@ pub enum Standing {
         voters: Option<Vec<NodeId>>,
     },
     /// The managers have removed it.
-    PutOut,
+    Evicted,
     /// It is a member, and does not run now.
     Stopped,
 }
@@ -59,12 +59,12 @@ pub struct KubernetesHandle {
 }
 
 impl KubernetesHandle {
-    pub(in crate::daemon) fn standing(&self) -> Standing {
+    pub(in crate::daemon) fn membership_state(&self) -> MembershipState {
         let running = match self.current.state() {
-            HostState::None => return Standing::Outside,
-            HostState::Node(running) if running.is_put_out() => return Standing::PutOut,
+            HostState::None => return MembershipState::NotMember,
+            HostState::Node(running) if running.is_put_out() => return MembershipState::Evicted,
             HostState::Node(running) => running,
-            _ => return Standing::Stopped,
+            _ => return MembershipState::Stopped,
         };
         let status = running.manager.managers().map(|it| it.status());
         let voters = status.filter(|it| it.leads && it.quorum).map(|status| {
@@ -73,7 +73,7 @@ impl KubernetesHandle {
             voters.filter_map(|it| it.node).collect()
         });
         let view = running.view();
-        Standing::Member {
+        MembershipState::Member {
             cluster: view.cluster,
             id: view.node,
             is_manager: running.manager.managers().is_some(),
@@ -111,7 +111,7 @@ impl KubernetesHandle {
     }
 
     /// The index of this node, if its managers do not answer.
-    pub(in crate::daemon) fn abandoned(&self) -> Option<PeerIndex> {
+    pub(in crate::daemon) fn index_if_managers_lost(&self) -> Option<PeerIndex> {
         let view = self
             .current
             .running()
@@ -121,7 +121,7 @@ impl KubernetesHandle {
         Some(view.peers.get(&view.node)?.index)
     }
 
-    pub(in crate::daemon) fn orchestrate(&self, wanted: &KubernetesState) {
+    pub(in crate::daemon) fn set_kubernetes_state(&self, wanted: &KubernetesState) {
         if let Ok(running) = self.current.running()
             && running.look(|member| member.kubernetes_state() != Some(wanted))
         {
@@ -134,13 +134,16 @@ impl KubernetesHandle {
     }
 
     /// The gateway rules for Kubernetes that are in force, if any.
-    pub(in crate::daemon) fn passage(&self) -> Option<ClusterIpRules> {
+    pub(in crate::daemon) fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
         let running = self.current.running().ok()?;
         running.look(|member| Some(member.kubernetes_state()?.cluster_ip_rules.clone()))
     }
 
     /// Makes this host a part of a network for good, with addresses in reserve, unless it is.
-    pub(in crate::daemon) async fn keep_gateway(&self, vni: Vni) -> Result<(), ApiError> {
+    pub(in crate::daemon) async fn ensure_persistent_gateway(
+        &self,
+        vni: Vni,
+    ) -> Result<(), ApiError> {
         let running = self.current.running()?;
         if running.look(|member| {
             member
@@ -158,7 +161,7 @@ impl KubernetesHandle {
     }
 
     /// The names of this host's endpoints in a network, each with its labels.
-    pub(in crate::daemon) fn labels_in(&self, vni: Vni) -> Vec<(String, Labels)> {
+    pub(in crate::daemon) fn endpoint_labels(&self, vni: Vni) -> Vec<(String, Labels)> {
         let all = self
             .current
             .running()

@@ -20,17 +20,17 @@ use crate::{
 };
 
 /// The paths to a node that shares networks with this one, by what the probes have shown.
-pub(super) fn of_peer(
-    running: &node::Node,
+pub(super) fn peer_paths(
+    runtime: &node::Node,
     node: &NodeId,
     peer: PeerIndex,
-    known: &BTreeMap<PathId, PathReport>,
+    reports: &BTreeMap<PathId, PathReport>,
 ) -> Vec<PeerPath> {
-    let kinds = running
-        .look(|member| member.shared_path_kinds(node))
+    let kinds = runtime
+        .look(|machine| machine.shared_path_kinds(node))
         .into_iter();
     let path = |kind: PathKind| {
-        let report = known.get(&PathId { peer, kind });
+        let report = reports.get(&PathId { peer, kind });
         PeerPath {
             network: kind.into(),
             answers: report.and_then(|report| report.reachable),
@@ -52,11 +52,11 @@ pub struct PathApi {
 }
 
 impl PathApi {
-    pub(super) async fn ping(&self, wanted: String) -> Result<Ping, ApiError> {
-        let running = &self.running;
-        let node = find(running, &wanted)?;
-        let kinds = running.look(|member| member.shared_path_kinds(&node.id));
-        let refused = |message, remedy| {
+    pub(super) async fn ping(&self, name_or_id: String) -> Result<Ping, ApiError> {
+        let runtime = &self.running;
+        let node = find(runtime, &name_or_id)?;
+        let kinds = runtime.look(|machine| machine.shared_path_kinds(&node.id));
+        let reject = |message, remedy| {
             Err(ApiError::new(
                 Code::Conflict,
                 format!("{} {message}", node.name),
@@ -64,21 +64,21 @@ impl PathApi {
             ))
         };
         if node.is_self {
-            return refused(
+            return reject(
                 "is the local node",
                 "specify another node; `overlay node ls` lists the nodes",
             );
         }
         if kinds.is_empty() {
-            return refused(
+            return reject(
                 "shares no network with this node, so there is no path to probe",
                 "attach a container on each node to the same network",
             );
         }
-        let pinged = running.ping(node.index, &kinds).await;
+        let pinged = runtime.ping(node.index, &kinds).await;
         let paths = kinds.into_iter().map(|kind| {
             let found = pinged.iter().find(|pinged| pinged.kind == kind);
-            pinged_path(running, &node, kind, found)
+            pinged_path(runtime, &node, kind, found)
         });
         Ok(Ping {
             node: node.name.clone(),
@@ -88,7 +88,7 @@ impl PathApi {
 }
 
 fn pinged_path(
-    running: &node::Node,
+    runtime: &node::Node,
     node: &Node,
     kind: PathKind,
     pinged: Option<&Pinged>,
@@ -96,7 +96,7 @@ fn pinged_path(
     let latency = pinged.and_then(|pinged| pinged.latency);
     let problem = match pinged {
         Some(_) if latency.is_some() => None,
-        Some(_) => running
+        Some(_) => runtime
             .cause(PathId {
                 peer: node.index,
                 kind,

@@ -11,28 +11,34 @@ use crate::api::status::Problem;
 #[derive(Default)]
 pub struct ReportedProblems {
     /// Problems with the container engine of this host.
-    of_containers: Mutex<Vec<Problem>>,
+    docker_problems: Mutex<Vec<Problem>>,
     /// What is wrong beside the node, by who says so.
-    reported: Mutex<BTreeMap<&'static str, Problem>>,
+    external_problems: Mutex<BTreeMap<&'static str, Problem>>,
 }
 
 impl ReportedProblems {
     /// Shows a problem in the status, or with `None` that it is solved.
-    pub(in crate::daemon) fn report(&self, of: &'static str, problem: Option<Problem>) {
-        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(in crate::daemon) fn set_problem(&self, source: &'static str, problem: Option<Problem>) {
+        let mut reported = self
+            .external_problems
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let Some(problem) = problem else {
-            reported.remove(of);
+            reported.remove(source);
             return;
         };
         if !reported.values().any(|known| *known == problem) {
             tracing::warn!("{}: {}", problem.message, problem.remedy);
         }
-        reported.insert(of, problem);
+        reported.insert(source, problem);
     }
 
     /// Each once.
-    pub(super) fn reported(&self) -> Vec<Problem> {
-        let reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn external_problems(&self) -> Vec<Problem> {
+        let reported = self
+            .external_problems
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut all: Vec<_> = reported.values().cloned().collect();
         all.sort_by(|a, b| a.message.cmp(&b.message));
         all.dedup();
@@ -40,16 +46,16 @@ impl ReportedProblems {
     }
 
     /// Shows these problems with a container engine in the status, instead of those before.
-    pub(in crate::daemon) fn report_containers(&self, problems: Vec<Problem>) {
+    pub(in crate::daemon) fn set_docker_problems(&self, problems: Vec<Problem>) {
         *self
-            .of_containers
+            .docker_problems
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = problems;
     }
 
-    /// The problems from the latest [`Self::report_containers`]. Unlike the others, they are not logged.
+    /// The problems from the latest [`Self::set_docker_problems`]. Unlike the others, they are not logged.
     pub(super) fn container_problems(&self) -> Vec<Problem> {
-        let problems = self.of_containers.lock();
+        let problems = self.docker_problems.lock();
         problems.unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -20,10 +20,10 @@ use crate::{
 };
 
 /// The time between two looks at which nodes are reached.
-const HEARD: std::time::Duration = std::time::Duration::from_secs(1);
+const REACHABILITY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The longest time from a change to the next look at the names.
-const NAMES: std::time::Duration = std::time::Duration::from_millis(100);
+const MAX_DNS_UPDATE_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// The DNS resolvers of this host's endpoints.
 pub struct Resolvers {
@@ -39,104 +39,108 @@ impl Resolvers {
 
     /// Opens the resolvers for endpoints that an earlier agent attached, and keeps the names equal
     /// to what gossip says.
-    pub(super) fn follow_names(self: &Arc<Self>, running: &Arc<Node>) {
-        let (resolvers, running) = (self.clone(), running.clone());
-        running.clone().spawn(async move {
-            for endpoint in running.endpoints() {
-                tell_aliases(&running, &endpoint);
+    pub(super) fn spawn_dns_sync(self: &Arc<Self>, runtime: &Arc<Node>) {
+        let (resolvers, runtime) = (self.clone(), runtime.clone());
+        runtime.clone().spawn(async move {
+            for endpoint in runtime.endpoints() {
+                publish_aliases(&runtime, &endpoint);
             }
-            resolvers.update_names(&running);
-            for endpoint in running.endpoints() {
-                resolvers.adopt_name(&endpoint).await;
+            resolvers.update_dns_names(&runtime);
+            for endpoint in runtime.endpoints() {
+                resolvers.ensure_resolver(&endpoint).await;
             }
             if resolvers.dns.is_some() {
-                resolvers.keep_names(&running).await;
+                resolvers.sync_dns_names(&runtime).await;
             }
         });
     }
 
     /// Opens the resolver of an endpoint that is there already.
-    pub(super) async fn adopt_name(&self, endpoint: &LocalEndpoint) {
-        if let Err(error) = self.give_resolver(endpoint).await {
+    pub(super) async fn ensure_resolver(&self, endpoint: &LocalEndpoint) {
+        if let Err(error) = self.start_resolver(endpoint).await {
             tracing::warn!(endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
         }
     }
 
     /// Whether containers of a network get a resolver.
-    pub(super) fn resolves_in(&self, vni: Vni) -> bool {
-        let ways = self.current.running().ok().and_then(|running| {
+    pub(super) fn is_dns_enabled(&self, vni: Vni) -> bool {
+        let connectivity = self.current.running().ok().and_then(|runtime| {
             Some(ConnectivityOptions::from_labels(
-                &running.view().networks.get(&vni)?.labels,
+                &runtime.view().networks.get(&vni)?.labels,
             ))
         });
-        self.dns.is_some() && !ways.unwrap_or_default().without_dns
+        self.dns.is_some() && !connectivity.unwrap_or_default().without_dns
     }
 
     /// Opens the sockets of a container's resolver, in the container's namespace.
-    pub(super) async fn give_resolver(&self, endpoint: &LocalEndpoint) -> Result<(), String> {
-        let Some(dns) = self.dns.clone().filter(|_| self.resolves_in(endpoint.vni)) else {
+    pub(super) async fn start_resolver(&self, endpoint: &LocalEndpoint) -> Result<(), String> {
+        let Some(dns) = self
+            .dns
+            .clone()
+            .filter(|_| self.is_dns_enabled(endpoint.vni))
+        else {
             // An earlier agent may have had one there.
             if let (NetnsRef::Path(path), Ok(netns)) =
                 (&endpoint.netns, netns::Netns::open(&endpoint.netns))
-                && is_of_docker(path)
+                && is_docker_netns(path)
             {
                 let _absent = netns.run(async || query_redirect::believe_here()).await;
             }
             return Ok(());
         };
-        let place = match &endpoint.netns {
+        let mode = match &endpoint.netns {
             // The container has not started: its resolver comes with its interface.
             NetnsRef::Runtime(_) => return Ok(()),
             NetnsRef::Host => return Ok(()),
-            NetnsRef::Path(path) if is_of_docker(path) => ResolverPlace::BesideEngine,
+            NetnsRef::Path(path) if is_docker_netns(path) => ResolverPlace::BesideEngine,
             _ => ResolverPlace::Alone,
         };
         let endpoint = endpoint.clone();
         // Network namespaces belong to threads, and a future may move between threads.
-        let given = tokio::task::spawn_blocking(move || {
-            let attached = dns.attach(&endpoint.netns, endpoint.vni, &endpoint.name, place);
+        let result = tokio::task::spawn_blocking(move || {
+            let attached = dns.attach(&endpoint.netns, endpoint.vni, &endpoint.name, mode);
             Handle::current().block_on(attached)
         });
-        match given.await {
+        match result.await {
             Ok(attached) => attached.map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    async fn keep_names(&self, running: &Node) {
-        let mut told = running.outcomes();
-        let mut reached = running.reached();
+    async fn sync_dns_names(&self, runtime: &Node) {
+        let mut outcomes = runtime.outcomes();
+        let mut reachability = runtime.reached();
         loop {
             tokio::select! {
-                changed = told.changed() => if changed.is_err() { return },
+                changed = outcomes.changed() => if changed.is_err() { return },
                 // The endpoints of a node that is reached no longer are answered last.
-                () = tokio::time::sleep(HEARD) => {
-                    let now = running.reached();
-                    if now == reached {
+                () = tokio::time::sleep(REACHABILITY_POLL_INTERVAL) => {
+                    let now = runtime.reached();
+                    if now == reachability {
                         continue;
                     }
-                    reached = now;
+                    reachability = now;
                 }
             }
-            let begun = std::time::Instant::now();
-            self.update_names(running);
+            let started = std::time::Instant::now();
+            self.update_dns_names(runtime);
             // One look covers a burst of changes, the more of them the longer it takes.
-            tokio::time::sleep(NAMES.min(begun.elapsed() * 20)).await;
+            tokio::time::sleep(MAX_DNS_UPDATE_DELAY.min(started.elapsed() * 20)).await;
         }
     }
 
-    pub(super) fn update_names(&self, running: &Node) {
+    pub(super) fn update_dns_names(&self, runtime: &Node) {
         if let Some(dns) = &self.dns {
-            dns.update(running.names());
+            dns.update(runtime.names());
         }
     }
 
     /// Closes the resolvers of all containers.
-    pub(super) async fn drop_names(&self) {
-        let (Some(dns), Ok(running)) = (&self.dns, self.current.running()) else {
+    pub(super) async fn stop_resolvers(&self) {
+        let (Some(dns), Ok(runtime)) = (&self.dns, self.current.running()) else {
             return;
         };
-        for endpoint in running.endpoints() {
+        for endpoint in runtime.endpoints() {
             dns.detach(endpoint.vni, &endpoint.name).await;
         }
     }
@@ -168,14 +172,14 @@ impl Resolvers {
     }
 }
 
-pub(super) fn tell_aliases(running: &Node, endpoint: &LocalEndpoint) {
+pub(super) fn publish_aliases(runtime: &Node, endpoint: &LocalEndpoint) {
     if !endpoint.exposed.aliases.is_empty() {
-        running.set_aliases(endpoint.vni, &endpoint.name, &endpoint.exposed.aliases);
+        runtime.set_aliases(endpoint.vni, &endpoint.name, &endpoint.exposed.aliases);
     }
 }
 
 /// Whether a Docker engine made the namespace, and serves DNS in it.
-fn is_of_docker(netns: &Path) -> bool {
+fn is_docker_netns(netns: &Path) -> bool {
     ["/run/docker/netns", "/var/run/docker/netns"]
         .iter()
         .any(|directory| netns.starts_with(directory))

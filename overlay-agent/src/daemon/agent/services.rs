@@ -38,31 +38,31 @@ use crate::{
 };
 
 /// How often an address is chosen, while nodes lease and other managers choose at the same time.
-const TRIES: u32 = 8;
+const MAX_ALLOCATION_ATTEMPTS: u32 = 8;
 
 /// Handles the API's calls about services.
 pub struct ServiceApi {
     current: Arc<CurrentNode>,
     /// Held while the address of a service is chosen, so that the next request chooses another.
-    choosing_address: tokio::sync::Mutex<()>,
+    service_address_lock: tokio::sync::Mutex<()>,
 }
 
 impl ServiceApi {
     pub(super) fn new(current: Arc<CurrentNode>) -> Self {
         Self {
             current,
-            choosing_address: tokio::sync::Mutex::default(),
+            service_address_lock: tokio::sync::Mutex::default(),
         }
     }
 
     pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
-        let running = self.current.running()?;
-        let counted = running.count_connections();
-        let mut all = running.services(&counted.map_err(|error| errors::host(&error))?, |_| true);
+        let runtime = self.current.running()?;
+        let counts = runtime.count_connections();
+        let mut all = runtime.services(&counts.map_err(|error| errors::host(&error))?, |_| true);
         // A manager also knows those of networks that it may not host.
-        let (view, networks) = (running.view(), known(&running));
+        let (view, networks) = (runtime.view(), known(&runtime));
         if networks.len() > view.networks.len() {
-            let rows = rows(&running);
+            let rows = rows(&runtime);
             let others =
                 row::all_services(&rows).filter(|it| !view.networks.contains_key(&it.network));
             all.extend(others.filter_map(|it| Some(Service::of(&it, networks.get(&it.network)?))));
@@ -72,21 +72,21 @@ impl ServiceApi {
     }
 
     pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
-        let running = self.current.running()?;
-        let (network, service) = named(&running, &rows(&running), &network, &name)?;
-        describe(&running, &network, &service)
+        let runtime = self.current.running()?;
+        let (network, service) = find_service(&runtime, &rows(&runtime), &network, &name)?;
+        describe_service(&runtime, &network, &service)
     }
 
     pub(super) async fn create_service(&self, request: ServiceCreate) -> Result<Service, ApiError> {
-        let running = self.current.running()?;
-        let managers = manager(&running)?;
-        let network = find(&running, &request.network)?;
+        let runtime = self.current.running()?;
+        let manager = manager(&runtime)?;
+        let network = find(&runtime, &request.network)?;
         for address in &request.addresses {
             check_beside_engine(&network, *address)?;
         }
         let mut service = ClusterService {
             network: network.vni,
-            name: admission::normalize_name(&request.name).map_err(refused)?,
+            name: admission::normalize_name(&request.name).map_err(service_error)?,
             attributes: ServiceAttributes {
                 addresses: Vec::new(),
                 ports: request.ports.into_iter().collect(),
@@ -94,10 +94,10 @@ impl ServiceApi {
                 affinity: request.affinity,
             },
         };
-        let _one = self.choosing_address.lock().await;
-        let mut used = running.look(|member| member.used_addresses(network.vni));
-        for tries in 1.. {
-            let write = managers.with_log(|log| {
+        let _guard = self.service_address_lock.lock().await;
+        let mut used = runtime.look(|machine| machine.used_addresses(network.vni));
+        for attempt in 1.. {
+            let write = manager.with_log(|log| {
                 let log = log.ok_or_else(ApiError::not_member)?;
                 if ClusterService::by_name(log.rows(), network.vni, &service.name).is_some() {
                     return Err(ApiError::new(
@@ -111,25 +111,27 @@ impl ServiceApi {
                 }
                 let addresses =
                     admission::allocate_addresses(log, &network, &request.addresses, used.clone());
-                service.attributes.addresses = addresses.map_err(refused)?;
+                service.attributes.addresses = addresses.map_err(service_error)?;
                 Ok(service.to_row_write(log.rows()))
             })?;
-            check_rows_are_read(&running)?;
-            let Err(error) = running.upstream.propose(Command::WriteRows(write)).await else {
+            check_rows_are_read(&runtime)?;
+            let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;
             };
             match error.refusal() {
                 Some(LogCommandError::Row(RowWriteError::Service(
                     ServiceError::Taken { address, .. } | ServiceError::Leased { address, .. },
-                ))) if tries < TRIES && !request.addresses.contains(address) => {
+                ))) if attempt < MAX_ALLOCATION_ATTEMPTS
+                    && !request.addresses.contains(address) =>
+                {
                     used.insert(*address)
                 }
                 _ => return Err(error.into()),
             };
         }
-        in_force(&running, &service, true).await;
+        wait_until_applied(&runtime, &service, true).await;
         Ok(with_backends(
-            &running,
+            &runtime,
             &network,
             &service,
             &Counted::default(),
@@ -137,7 +139,7 @@ impl ServiceApi {
     }
 
     /// Makes the services that `--opt service` names, unless they are there.
-    pub(in crate::daemon) async fn create_services_of(
+    pub(in crate::daemon) async fn create_declared_services(
         &self,
         network: &ClusterNetwork,
     ) -> Result<(), ApiError> {
@@ -173,22 +175,23 @@ impl ServiceApi {
         name: String,
         update: ServiceUpdate,
     ) -> Result<Service, ApiError> {
-        let running = self.current.running()?;
-        manager(&running)?;
-        let rows = rows(&running);
-        let (network, mut service) = named(&running, &rows, &network, &name)?;
-        let facts = &mut service.attributes;
+        let runtime = self.current.running()?;
+        manager(&runtime)?;
+        let rows = rows(&runtime);
+        let (network, mut service) = find_service(&runtime, &rows, &network, &name)?;
+        let attributes = &mut service.attributes;
         if let Some(ports) = update.ports {
-            facts.ports = ports.into_iter().collect();
+            attributes.ports = ports.into_iter().collect();
         }
         if let Some(selector) = update.selector {
-            facts.selector = selector;
+            attributes.selector = selector;
         }
-        facts.affinity = update.affinity.unwrap_or(facts.affinity);
-        write(&running, service.to_row_write(&rows)).await?;
-        in_force(&running, &service, true).await;
+        attributes.affinity = update.affinity.unwrap_or(attributes.affinity);
+        write_rows(&runtime, service.to_row_write(&rows)).await?;
+        wait_until_applied(&runtime, &service, true).await;
         // Counting reads the whole connection table.
-        let described = spawn_blocking(move || describe(&running, &network, &service)).await;
+        let described =
+            spawn_blocking(move || describe_service(&runtime, &network, &service)).await;
         described.unwrap_or_else(|error| Err(errors::host(&error)))
     }
 
@@ -197,23 +200,23 @@ impl ServiceApi {
         network: String,
         name: String,
     ) -> Result<(), ApiError> {
-        let running = self.current.running()?;
-        manager(&running)?;
-        let rows = rows(&running);
-        let (_, service) = named(&running, &rows, &network, &name)?;
-        write(&running, service.to_row_removal(&rows)).await?;
-        in_force(&running, &service, false).await;
+        let runtime = self.current.running()?;
+        manager(&runtime)?;
+        let rows = rows(&runtime);
+        let (_, service) = find_service(&runtime, &rows, &network, &name)?;
+        write_rows(&runtime, service.to_row_removal(&rows)).await?;
+        wait_until_applied(&runtime, &service, false).await;
         Ok(())
     }
 }
 
-fn named(
-    running: &Node,
+fn find_service(
+    runtime: &Node,
     rows: &Rows,
     network: &str,
     name: &str,
 ) -> Result<(ClusterNetwork, ClusterService), ApiError> {
-    let network = find(running, network)?;
+    let network = find(runtime, network)?;
     match ClusterService::by_name(rows, network.vni, &name.to_ascii_lowercase()) {
         Some(service) => Ok((network, service)),
         None => Err(ApiError::new(
@@ -224,51 +227,51 @@ fn named(
     }
 }
 
-fn refused(refusal: ServiceError) -> ApiError {
+fn service_error(error: ServiceError) -> ApiError {
     errors::propose(&CommandProposalError::Log(
-        RowWriteError::from(refusal).into(),
+        RowWriteError::from(error).into(),
     ))
 }
 
-async fn write(running: &Node, write: RowWrite) -> Result<(), ApiError> {
-    check_rows_are_read(running)?;
-    running.upstream.propose(Command::WriteRows(write)).await?;
+async fn write_rows(runtime: &Node, write: RowWrite) -> Result<(), ApiError> {
+    check_rows_are_read(runtime)?;
+    runtime.upstream.propose(Command::WriteRows(write)).await?;
     Ok(())
 }
 
 /// Returns when this node, and its kernel, has the service as it is or no longer.
-async fn in_force(running: &Node, service: &ClusterService, is_there: bool) {
-    let is_seen = || {
-        let view = running.view();
+async fn wait_until_applied(runtime: &Node, service: &ClusterService, should_exist: bool) {
+    let is_visible = || {
+        let view = runtime.view();
         let found = match view.networks.contains_key(&service.network) {
             true => ClusterService::by_name(&view.rows, service.network, &service.name),
-            false => ClusterService::by_name(&rows(running), service.network, &service.name),
+            false => ClusterService::by_name(&rows(runtime), service.network, &service.name),
         };
-        (found.as_ref() == is_there.then_some(service)).then_some(())
+        (found.as_ref() == should_exist.then_some(service)).then_some(())
     };
-    let _seen = seen(running, is_seen).await;
-    running.applied().await;
+    let _seen = seen(runtime, is_visible).await;
+    runtime.applied().await;
 }
 
-fn describe(
-    running: &Node,
+fn describe_service(
+    runtime: &Node,
     network: &ClusterNetwork,
     service: &ClusterService,
 ) -> Result<Service, ApiError> {
-    let counted = running
+    let counts = runtime
         .count_connections()
         .map_err(|error| errors::host(&error))?;
-    Ok(with_backends(running, network, service, &counted))
+    Ok(with_backends(runtime, network, service, &counts))
 }
 
 fn with_backends(
-    running: &Node,
+    runtime: &Node,
     network: &ClusterNetwork,
     service: &ClusterService,
-    counted: &Counted,
+    counts: &Counted,
 ) -> Service {
-    let is_it = |it: &ClusterService| (it.network, &it.name) == (service.network, &service.name);
-    let seen = running.services(counted, is_it).pop();
+    let is_same = |it: &ClusterService| (it.network, &it.name) == (service.network, &service.name);
+    let seen = runtime.services(counts, is_same).pop();
     Service {
         backends: seen.map(|seen| seen.backends).unwrap_or_default(),
         ..Service::of(service, network)
@@ -276,16 +279,16 @@ fn with_backends(
 }
 
 /// Says so if connections were refused for lack of room within the last hour.
-pub(super) fn full_table(drops: &[Drop]) -> Option<Problem> {
+pub(super) fn table_full_problem(drops: &[Drop]) -> Option<Problem> {
     let mut drops = drops.iter();
     let full = drops.find(|drop| drop.reason == DropReason::ServiceTableFull.name())?;
-    let refused = full.lately.filter(|refused| *refused > 0)?;
+    let rejected = full.lately.filter(|rejected| *rejected > 0)?;
     Some(Problem {
         severity: Severity::Error,
         code: ProblemCode::SERVICE_CONNECTIONS_FULL,
         subjects: Vec::new(),
         message: format!(
-            "the BPF map `connections` was full, so {refused} new connections to services were \
+            "the BPF map `connections` was full, so {rejected} new connections to services were \
              rejected in the last hour; established connections are not affected"
         ),
         remedy:

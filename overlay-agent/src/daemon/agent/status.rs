@@ -23,12 +23,12 @@ use super::{
     current_node::{CurrentNode, HostState},
     drop_history::DropHistory,
     endpoint_listing::endpoints_of,
-    errors,
+    errors, gossip_unreachable,
     keys::name,
     nodes::by_gossip,
     paths,
     problems::ReportedProblems,
-    services, unheard,
+    services,
 };
 use crate::{
     api::{
@@ -53,7 +53,7 @@ use crate::{
 };
 
 /// Packets that were dropped, by reason, and the problems in reading the counters.
-pub(super) type Counted = (Vec<Drop>, Vec<Problem>);
+pub(super) type DropCounts = (Vec<Drop>, Vec<Problem>);
 
 /// Where the kernel's drop counters in a status come from.
 #[derive(Clone, Copy)]
@@ -93,7 +93,7 @@ impl StatusReporter {
 
     pub(in crate::daemon) async fn status(&self) -> Result<Status, ApiError> {
         let mut status = self
-            .assemble(kernel_drops().await, KernelDrops::Current)
+            .assemble(read_kernel_drops().await, KernelDrops::Current)
             .await;
         if let Some(vxlan) = &mut status.vxlan {
             vxlan.shared_with = shared_port::others(vxlan.port).await.unwrap_or_default();
@@ -102,7 +102,7 @@ impl StatusReporter {
     }
 
     /// What the agent knows without running a program: all but the kernel's drops, which are given, and who shares the port.
-    pub(super) async fn status_beside(&self, kernel: Counted) -> Status {
+    pub(super) async fn build_status(&self, kernel: DropCounts) -> Status {
         self.assemble(kernel, KernelDrops::Cached).await
     }
 
@@ -118,12 +118,12 @@ impl StatusReporter {
         }
     }
 
-    async fn assemble(&self, kernel: Counted, source: KernelDrops) -> Status {
-        let (mut drops, mut problems) = self.program_drops().await;
+    async fn assemble(&self, kernel: DropCounts, source: KernelDrops) -> Status {
+        let (mut drops, mut problems) = self.read_bpf_drops().await;
         drops.extend(kernel.0);
         drops.sort_by_key(|drop| std::cmp::Reverse(drop.packets));
         problems.extend(kernel.1);
-        problems.extend(self.problems.reported());
+        problems.extend(self.problems.external_problems());
         let mut status = Status {
             version: env!("CARGO_PKG_VERSION").into(),
             state: State::NoCluster,
@@ -174,19 +174,19 @@ impl StatusReporter {
             role: own.role,
             availability: own.availability.into(),
         });
-        status.drops.extend(refused(&node.gossip));
+        status.drops.extend(gossip_drops(&node.gossip));
         status
             .drops
             .sort_by_key(|drop| std::cmp::Reverse(drop.packets));
         self.count_recent(&mut status.drops, source);
-        problems.extend(services::full_table(&status.drops));
-        status.encryption = encryption(&running, &view, &node, &status.drops);
-        status.epoch = Some(epoch(&view));
-        let managers = managers(&running, &view, &node);
-        problems.extend(undecided(&running, &node, &managers));
-        problems.extend(unheard::problems(&node.gossip, &view));
+        problems.extend(services::table_full_problem(&status.drops));
+        status.encryption = encryption_status(&running, &view, &node, &status.drops);
+        status.epoch = Some(epoch_status(&view));
+        let managers = managers_status(&running, &view, &node);
+        problems.extend(no_quorum_problem(&running, &node, &managers));
+        problems.extend(gossip_unreachable::problems(&node.gossip, &view));
         status.managers = Some(managers);
-        status.nodes = nodes(&view, &node);
+        status.nodes = node_counts(&view, &node);
         status.endpoints = Endpoints {
             local: running.endpoints().len(),
             remote: running.look(|member| member.accepted_endpoints().len()),
@@ -200,32 +200,37 @@ impl StatusReporter {
             port,
             shared_with: Vec::new(),
         });
-        self.troubles(&running, &node, &mut problems);
+        self.collect_problems(&running, &node, &mut problems);
         problems.extend(self.problems.container_problems());
         status.problems = problems;
         status
     }
 
-    fn troubles(&self, running: &Node, node: &node::RunningStatus, problems: &mut Vec<Problem>) {
+    fn collect_problems(
+        &self,
+        runtime: &Node,
+        node: &node::RunningStatus,
+        problems: &mut Vec<Problem>,
+    ) {
         let removed = node.put_out.iter();
-        let removed = removed.map(|why| Finding::error(ProblemCode::NODE_REMOVED, why));
+        let removed = removed.map(|reason| Finding::error(ProblemCode::NODE_REMOVED, reason));
         let unreachable = node.managers.error.iter();
         let unreachable =
-            unreachable.map(|why| Finding::error(ProblemCode::MANAGERS_UNREACHABLE, why));
-        let of_manager = running.manager.managers().map(|own| own.status().notes);
+            unreachable.map(|reason| Finding::error(ProblemCode::MANAGERS_UNREACHABLE, reason));
+        let manager_problems = runtime.manager.managers().map(|own| own.status().notes);
         let findings = (node.alarms.iter().cloned())
             .chain(removed)
-            .chain(running.troubles())
+            .chain(runtime.troubles())
             .chain(unreachable)
             .chain(node.problems.iter().cloned())
             .chain(node.kernel.problems.iter().cloned())
             .chain(node.rejected.iter().cloned())
-            .chain(of_manager.unwrap_or_default())
+            .chain(manager_problems.unwrap_or_default())
             .chain(node.paths.iter().map(Finding::from));
         problems.extend(findings.map(Problem::from));
     }
 
-    async fn program_drops(&self) -> Counted {
+    async fn read_bpf_drops(&self) -> DropCounts {
         let mut problems = Vec::new();
         let pins = self.pins.clone();
         let read = tokio::task::spawn_blocking(move || match Pinned::open(&pins)? {
@@ -253,9 +258,9 @@ impl StatusReporter {
     }
 
     pub(super) fn peers(&self) -> Result<Vec<Peer>, ApiError> {
-        let running = self.current.running()?;
-        let status = running.status();
-        let view = running.view();
+        let runtime = self.current.running()?;
+        let status = runtime.status();
+        let view = runtime.view();
         let Some(pinned) = Pinned::open(&self.pins).map_err(|error| errors::host(&error))? else {
             return Ok(Vec::new());
         };
@@ -263,7 +268,7 @@ impl StatusReporter {
             .observe_maps()
             .map_err(|error| errors::host(&error))?;
         let stats = pinned.peer_stats().map_err(|error| errors::host(&error))?;
-        let known = running.probing.reports();
+        let reports = runtime.probing.reports();
         let peers = maps.peers.iter().map(|(key, entry)| {
             let found = view
                 .peers
@@ -271,26 +276,26 @@ impl StatusReporter {
                 .find(|(_, peer)| peer.index.get() == key.peer);
             let stats = stats.get(key).copied().unwrap_or_default();
             let rotation = status.peers.iter().find(|peer| peer.peer.get() == key.peer);
-            let closed = rotation.and_then(closed);
-            let carries = entry.tx.lanes > 0;
+            let closed = rotation.and_then(closed_reason);
+            let is_sending = entry.tx.lanes > 0;
             let (id, peer) = found?;
             Some(Peer {
                 index: peer.index,
                 name: peer.name.to_string(),
                 status: by_gossip(&status.gossip, id),
-                reason: unheard::reason(&status.gossip, id, peer.contact.control),
+                reason: gossip_unreachable::down_reason(&status.gossip, id, peer.contact.control),
                 vtep: from_mapped_bytes(&entry.vtep),
                 device: device_name(entry.underlay_ifindex),
                 path_mtu: Some(entry.underlay_mtu),
-                epoch: carries.then_some(entry.tx.epoch),
-                slot: carries.then_some(entry.tx.slot),
+                epoch: is_sending.then_some(entry.tx.epoch),
+                slot: is_sending.then_some(entry.tx.slot),
                 lanes: entry.tx.lanes,
                 closed,
                 tx_packets: stats.tx_packets,
                 tx_bytes: stats.tx_bytes,
                 rx_packets: stats.rx_packets,
                 rx_bytes: stats.rx_bytes,
-                paths: paths::of_peer(&running, id, peer.index, &known),
+                paths: paths::peer_paths(&runtime, id, peer.index, &reports),
             })
         });
         Ok(peers.flatten().collect())
@@ -301,13 +306,13 @@ impl StatusReporter {
         &self,
         query: EventQuery,
     ) -> Result<impl Stream<Item = Event> + Send + 'static, ApiError> {
-        let running = self.current.running()?;
-        let (kept, receiver) = running.events.follow();
+        let runtime = self.current.running()?;
+        let (history, receiver) = runtime.events.follow();
         let after = query.after.unwrap_or(0);
-        let last = kept.last().map_or(0, |event| event.number);
+        let last = history.last().map_or(0, |event| event.number);
         let before =
-            stream::iter(kept).filter(move |event| std::future::ready(event.number > after));
-        let coming = stream::unfold(receiver, |mut receiver| async move {
+            stream::iter(history).filter(move |event| std::future::ready(event.number > after));
+        let live = stream::unfold(receiver, |mut receiver| async move {
             loop {
                 match receiver.recv().await {
                     Ok(event) => return Some((event, receiver)),
@@ -318,12 +323,12 @@ impl StatusReporter {
             }
         })
         .filter(move |event| std::future::ready(event.number > after.max(last)));
-        let coming = if query.follow {
-            coming.left_stream()
+        let live = if query.follow {
+            live.left_stream()
         } else {
             stream::empty().right_stream()
         };
-        Ok(before.chain(coming).map(super::event::to_api))
+        Ok(before.chain(live).map(super::event::to_api))
     }
 }
 
@@ -332,7 +337,7 @@ fn unreadable_counters(error: &impl std::fmt::Display) -> Problem {
 }
 
 /// Of XFRM and the firewall.
-pub(super) async fn kernel_drops() -> Counted {
+pub(super) async fn read_kernel_drops() -> DropCounts {
     let (mut all, mut problems) = (Vec::new(), Vec::new());
     match drops::read().await {
         Ok(counters) => {
@@ -354,7 +359,7 @@ pub(super) async fn kernel_drops() -> Counted {
     (all, problems)
 }
 
-pub(super) fn epoch(view: &ClusterView) -> EpochStatus {
+pub(super) fn epoch_status(view: &ClusterView) -> EpochStatus {
     let epochs = &view.epochs;
     EpochStatus {
         number: epochs.current.number,
@@ -369,7 +374,7 @@ pub(super) fn epoch(view: &ClusterView) -> EpochStatus {
 }
 
 /// Why this node sends a peer nothing of encrypted networks; `None` if it does.
-fn closed(peer: &PeerRotationStatus) -> Option<String> {
+fn closed_reason(peer: &PeerRotationStatus) -> Option<String> {
     if peer.transmit.is_some() {
         return None;
     }
@@ -380,18 +385,20 @@ fn closed(peer: &PeerRotationStatus) -> Option<String> {
 }
 
 /// The messages of gossip that were refused since the agent's start: how many, the reason, and what it means.
-pub fn refusals(gossip: &node::status::GossipStatus) -> [(u64, &'static str, &'static str); 8] {
+pub fn gossip_rejections(
+    gossip: &node::status::GossipStatus,
+) -> [(u64, &'static str, &'static str); 8] {
     // A datagram that was not sent was not refused.
     let GossipCounters {
         sent: _,
         received: _,
-        rate_limited: limited,
+        rate_limited,
         unopened,
         replayed,
         forged,
         malformed,
-        unverified_records: lies,
-        over_quota: quota,
+        unverified_records,
+        over_quota,
         unsent: _,
     } = gossip.counters;
     [
@@ -401,7 +408,7 @@ pub fn refusals(gossip: &node::status::GossipStatus) -> [(u64, &'static str, &'s
             "datagrams that arrived while the socket's receive buffer was full",
         ),
         (
-            limited,
+            rate_limited,
             "Limited",
             "datagrams that exceeded the rate limit for their source",
         ),
@@ -422,17 +429,21 @@ pub fn refusals(gossip: &node::status::GossipStatus) -> [(u64, &'static str, &'s
         ),
         (malformed, "Malformed", "malformed payloads or records"),
         (
-            lies,
+            unverified_records,
             "Lies",
             "records that lack their owner's signature, or whose owner is not a cluster member",
         ),
-        (quota, "Quota", "records that exceeded their owner's quota"),
+        (
+            over_quota,
+            "Quota",
+            "records that exceeded their owner's quota",
+        ),
     ]
 }
 
-fn refused(gossip: &node::status::GossipStatus) -> impl Iterator<Item = Drop> {
-    let refusals = refusals(gossip).into_iter();
-    let seen = refusals.filter(|(count, ..)| *count > 0);
+fn gossip_drops(gossip: &node::status::GossipStatus) -> impl Iterator<Item = Drop> {
+    let rejections = gossip_rejections(gossip).into_iter();
+    let seen = rejections.filter(|(count, ..)| *count > 0);
     seen.map(|(count, reason, text)| Drop {
         layer: Layer::Gossip,
         reason: reason.into(),
@@ -444,13 +455,13 @@ fn refused(gossip: &node::status::GossipStatus) -> impl Iterator<Item = Drop> {
     })
 }
 
-fn encryption(
-    running: &Node,
+fn encryption_status(
+    runtime: &Node,
     view: &ClusterView,
     node: &node::RunningStatus,
     drops: &[Drop],
 ) -> Encryption {
-    let endpoints = running.endpoints();
+    let endpoints = runtime.endpoints();
     let hosted: BTreeSet<Vni> = endpoints.iter().map(|endpoint| endpoint.vni).collect();
     let networks = hosted.iter().filter_map(|vni| view.networks.get(vni));
     let (encrypted, plain): (Vec<_>, Vec<_>) = networks.partition(|network| network.encrypted);
@@ -459,8 +470,8 @@ fn encryption(
         .iter()
         .filter_map(|peer| {
             Some(ClosedPeer {
-                name: name(running, peer.peer),
-                why: closed(peer)?,
+                name: name(runtime, peer.peer),
+                why: closed_reason(peer)?,
             })
         })
         .collect();
@@ -468,14 +479,14 @@ fn encryption(
         [BLOCK_POLICY, CLEARTEXT].contains(&drop.reason.as_str())
             || drop.reason == DropReason::CleartextEncryptedVni.name()
     };
-    let has_way_out = |network: &&&ClusterNetwork| {
+    let has_egress = |network: &&&ClusterNetwork| {
         ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(true)
     };
     Encryption {
         encrypted_networks: encrypted.len(),
         egress: encrypted
             .iter()
-            .filter(has_way_out)
+            .filter(has_egress)
             .map(|network| network.name.to_string())
             .collect(),
         plain_networks: plain
@@ -489,32 +500,32 @@ fn encryption(
     }
 }
 
-fn managers(running: &Node, view: &ClusterView, node: &node::RunningStatus) -> Managers {
+fn managers_status(runtime: &Node, view: &ClusterView, node: &node::RunningStatus) -> Managers {
     let is_manager = |(_, peer): &(_, &overlay_core::replicated::view::ViewPeer)| {
         peer.role == overlay_core::cluster::identity::Role::Manager
     };
     let all: Vec<_> = view.peers.iter().filter(is_manager).collect();
-    let heard = node.managers.error.is_none();
+    let any_reachable = node.managers.error.is_none();
     // Gossip may be late; a manager that answers is up whatever gossip says.
-    let answers = usize::from(heard && node.managers.heard.is_some());
+    let min_reachable = usize::from(any_reachable && node.managers.heard.is_some());
     let count = |is_up: &dyn Fn(&NodeId) -> bool| {
         let up = all.iter().filter(|(id, _)| **id == view.node || is_up(id));
-        up.count().max(answers)
+        up.count().max(min_reachable)
     };
     // Whom gossip has not met since the start is nobody to be missed.
     let missing = all.len() - count(&|id| !node.gossip.down.contains(id));
-    let own = running.manager.managers().map(|managers| managers.status());
+    let own = runtime.manager.managers().map(|managers| managers.status());
     let leader = own.as_ref().and_then(|own| view.peers.get(&own.leader?));
     let has_vote = |manager: &&ManagerStatus| manager.place == ManagerPlace::Voter;
     let voters = |own: &RaftStatus| own.managers.iter().filter(has_vote).count();
     Managers {
         total: all.len(),
-        reachable: match heard || own.is_some() {
+        reachable: match any_reachable || own.is_some() {
             true => count(&|id| node.gossip.up.contains(id)),
             false => 0,
         },
         voters: own.as_ref().map(voters),
-        quorum: can_decide(own.as_ref(), heard, missing, all.len()),
+        quorum: has_quorum(own.as_ref(), any_reachable, missing, all.len()),
         leader: leader.map(|peer| peer.name.to_string()),
     }
 }
@@ -525,26 +536,30 @@ fn managers(running: &Node, view: &ClusterView, node: &node::RunningStatus) -> M
 ///
 /// A leader knows which managers answer. A leader that has lost the others still leads, and a
 /// manager that follows it exchanges messages with no other. A worker may ask any manager.
-fn can_decide(own: Option<&RaftStatus>, heard: bool, missing: usize, all: usize) -> bool {
+fn has_quorum(own: Option<&RaftStatus>, any_reachable: bool, missing: usize, all: usize) -> bool {
     let majority = missing * 2 < all;
     match own {
         Some(own) if own.leads => own.quorum,
         Some(own) => own.quorum && majority,
-        None => heard && majority,
+        None => any_reachable && majority,
     }
 }
 
 /// The problem that the managers cannot decide, unless the managers' part of this node reports it
 /// itself, or none of them can be asked.
-fn undecided(running: &Node, node: &node::RunningStatus, managers: &Managers) -> Option<Problem> {
-    let says_so = match running.manager.managers() {
+fn no_quorum_problem(
+    runtime: &Node,
+    node: &node::RunningStatus,
+    managers: &Managers,
+) -> Option<Problem> {
+    let already_reported = match runtime.manager.managers() {
         Some(own) => !own.has_quorum(),
         None => node.managers.error.is_some(),
     };
     let Managers {
         total, reachable, ..
     } = managers;
-    (!managers.quorum && !says_so).then(|| Problem {
+    (!managers.quorum && !already_reported).then(|| Problem {
         severity: Severity::Error,
         code: ProblemCode::NO_QUORUM,
         subjects: Vec::new(),
@@ -557,7 +572,7 @@ fn undecided(running: &Node, node: &node::RunningStatus, managers: &Managers) ->
     })
 }
 
-fn nodes(view: &ClusterView, node: &node::RunningStatus) -> Nodes {
+fn node_counts(view: &ClusterView, node: &node::RunningStatus) -> Nodes {
     let count = |is: &dyn Fn(&NodeId) -> bool| view.peers.keys().filter(|id| is(id)).count();
     Nodes {
         total: view.peers.len(),
@@ -583,10 +598,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_hears_a_leader_that_has_lost_the_others_takes_that_for_no_majority() {
-        let manager = |leads, quorum| RaftStatus {
+    fn reachable_leader_without_majority_is_not_a_quorum() {
+        let manager = |is_leader, quorum| RaftStatus {
             leader: None,
-            leads,
+            leads: is_leader,
             term: 1,
             quorum,
             last_log: 0,
@@ -597,14 +612,14 @@ mod tests {
         };
         let (leader, follower) = (manager(true, true), manager(false, true));
         // Two managers of five are left.
-        assert!(!can_decide(Some(&manager(true, false)), true, 3, 5));
-        assert!(!can_decide(Some(&follower), true, 3, 5));
-        assert!(!can_decide(None, true, 3, 5));
+        assert!(!has_quorum(Some(&manager(true, false)), true, 3, 5));
+        assert!(!has_quorum(Some(&follower), true, 3, 5));
+        assert!(!has_quorum(None, true, 3, 5));
         // All managers are back, and gossip has not noticed yet.
-        assert!(can_decide(Some(&leader), true, 3, 5));
-        assert!(can_decide(Some(&follower), true, 2, 5));
-        assert!(!can_decide(Some(&manager(false, false)), true, 2, 5));
-        assert!(can_decide(None, true, 2, 5));
-        assert!(!can_decide(None, false, 0, 5));
+        assert!(has_quorum(Some(&leader), true, 3, 5));
+        assert!(has_quorum(Some(&follower), true, 2, 5));
+        assert!(!has_quorum(Some(&manager(false, false)), true, 2, 5));
+        assert!(has_quorum(None, true, 2, 5));
+        assert!(!has_quorum(None, false, 0, 5));
     }
 }

@@ -15,14 +15,14 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_without_a_cluster_refuses_every_call_that_nodes_take() {
+async fn non_member_rejects_all_node_and_manager_calls() {
     let directory = tempfile::tempdir().expect("a directory");
-    let below = |name| directory.path().join(name);
+    let subdir = |name| directory.path().join(name);
     let options = Options {
         directories: Directories {
-            pins: below("pins"),
-            state: below("state"),
-            run: below("run"),
+            pins: subdir("pins"),
+            state: subdir("state"),
+            run: subdir("run"),
         },
         host: HostSettings::default(),
         rotation: rotation::RotationSettings::default(),
@@ -34,9 +34,9 @@ async fn a_host_without_a_cluster_refuses_every_call_that_nodes_take() {
     let agent = Agent::start(options, None).await;
     let backend = Arc::new(AgentBackend(agent));
     let (socket, _stop, _served) = serve(backend, ApiLimits::default()).await;
-    let refused = calls_refused_with(&socket.path().join("agent.sock"), Code::NotMember).await;
+    let rejected = calls_refused_with(&socket.path().join("agent.sock"), Code::NotMember).await;
     // A host that is not in a cluster cannot leave one.
     let mut expected = calls_for(&[Taker::Node, Taker::Manager]);
     expected.push("leave");
-    assert_eq!(BTreeSet::from_iter(refused), BTreeSet::from_iter(expected));
+    assert_eq!(BTreeSet::from_iter(rejected), BTreeSet::from_iter(expected));
 }

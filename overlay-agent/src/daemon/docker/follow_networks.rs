@@ -42,7 +42,7 @@ impl Driver {
             Ok(engine) => engine,
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
-                self.agent.problems.report_containers(Vec::new());
+                self.agent.problems.set_docker_problems(Vec::new());
                 return LOOK;
             }
         };
@@ -87,7 +87,7 @@ impl Driver {
         self.remove_gone().await;
         problems.extend_from_slice(&self.down());
         problems.extend_from_slice(&self.cut_off());
-        self.agent.problems.report_containers(problems);
+        self.agent.problems.set_docker_problems(problems);
         next
     }
 
@@ -222,7 +222,7 @@ impl Driver {
                         is_same(known, network) && network.encrypted == unnamed.encrypted
                     });
                     if let Some(made) = same.next() {
-                        self.agent.services.create_services_of(made).await?;
+                        self.agent.services.create_declared_services(made).await?;
                         return Ok(made.vni);
                     }
                     request.vni = None;

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     api::status::Severity,
-    daemon::{agent::Standing, api::Backend as _},
+    daemon::{agent::MembershipState, api::Backend as _},
 };
 
 /// The content of the Secret when this leader last checked it, and the time of that check.
@@ -29,14 +29,14 @@ impl Door {
     pub(super) async fn do_duties(&self) {
         let mut invited = None;
         loop {
-            let Standing::Member {
+            let MembershipState::Member {
                 cluster,
                 voters: Some(_),
                 ..
-            } = self.agent.standing()
+            } = self.agent.membership_state()
             else {
                 invited = None;
-                self.agent.problems.report("duties", None);
+                self.agent.problems.set_problem("duties", None);
                 sleep(LOOK).await;
                 continue;
             };

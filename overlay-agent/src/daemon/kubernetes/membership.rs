@@ -27,7 +27,7 @@ use crate::{
         cluster::{InitRequest, JoinRequest, LeaveRequest},
         status::Severity,
     },
-    daemon::{agent::Standing, api::Backend as _},
+    daemon::{agent::MembershipState, api::Backend as _},
 };
 
 impl Door {
@@ -43,14 +43,14 @@ impl Door {
         let Some(own) = self.own() else {
             return self.own.check();
         };
-        match self.agent.standing() {
-            Standing::Outside => self.enter(&own, lease).await,
-            Standing::Stopped => Ok(()),
+        match self.agent.membership_state() {
+            MembershipState::NotMember => self.enter(&own, lease).await,
+            MembershipState::Stopped => Ok(()),
             // Its Node was deleted, and is back.
-            Standing::PutOut => self.leave().await,
-            Standing::Member { cluster, .. } => {
+            MembershipState::Evicted => self.leave().await,
+            MembershipState::Member { cluster, .. } => {
                 sleep(RETRY).await;
-                if let Some(index) = self.agent.abandoned() {
+                if let Some(index) = self.agent.index_if_managers_lost() {
                     return self.find_managers(cluster, index, &own, lease).await;
                 }
                 *lease = SeenLease::default();

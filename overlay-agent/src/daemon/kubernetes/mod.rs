@@ -100,7 +100,7 @@ fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> Join
                     &format!("{error:#}"),
                     "check the settings in overlay.yaml",
                 );
-                agent.problems.report("kubernetes", Some(problem));
+                agent.problems.set_problem("kubernetes", Some(problem));
             }
         }
     };
@@ -171,7 +171,7 @@ impl Door {
                 &format_args!("{error:#}"),
             ),
         });
-        self.agent.problems.report(what, problem);
+        self.agent.problems.set_problem(what, problem);
     }
 
     async fn name_policies(&self) {

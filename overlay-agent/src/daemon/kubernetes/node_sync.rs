@@ -19,7 +19,7 @@ use overlay_core::{
 use super::{Door, ask, mirror::Mirror, objects};
 use crate::{
     api::node::{NodeStatus, NodeUpdate},
-    daemon::{agent::Standing, api::Backend as _},
+    daemon::{agent::MembershipState, api::Backend as _},
 };
 
 /// Selects the helper pods, which hold the managers' token.
@@ -45,8 +45,8 @@ impl Door {
                 && self
                     .own()
                     .is_some_and(|own| own.machine.is_manager_eligible());
-            let result = match self.agent.standing() {
-                Standing::Member {
+            let result = match self.agent.membership_state() {
+                MembershipState::Member {
                     id,
                     is_manager,
                     voters,

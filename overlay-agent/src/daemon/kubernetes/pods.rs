@@ -42,7 +42,7 @@ impl Door {
                 if pods.take_news() | namespaces.take_news() {
                     verified = None;
                 }
-                let endpoints = self.agent.labels_in(network.vni);
+                let endpoints = self.agent.endpoint_labels(network.vni);
                 if verified.as_ref() != Some(&endpoints) {
                     let changed = self.label(&network, &endpoints, &pods, &namespaces).await?;
                     verified = (!changed).then_some(endpoints);
@@ -66,9 +66,9 @@ impl Door {
             ));
         }
         // Services reach pods from every Node, also from one without any.
-        self.agent.keep_gateway(network.vni).await?;
+        self.agent.ensure_persistent_gateway(network.vni).await?;
         // Until the Service CIDR is known, pod traffic for ClusterIPs could leave the node unencrypted.
-        if self.agent.passage().is_none() {
+        if self.agent.cluster_ip_rules().is_none() {
             return Ok(());
         }
         let has_moved = if self.settings.former_subnets.is_empty() {

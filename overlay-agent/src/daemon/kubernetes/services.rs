@@ -62,7 +62,7 @@ impl Door {
             }
             let mut checked = mirrors.services.check().and(mirrors.slices.check());
             if let Some((network, wanted)) = &wanted {
-                self.agent.orchestrate(wanted);
+                self.agent.set_kubernetes_state(wanted);
                 let estimated = &wanted.cluster_ip_rules.estimated_service_subnets;
                 if network.encrypted && !estimated.is_empty() {
                     let subnets = Vec::from_iter(estimated.iter().map(IpNet::to_string)).join(", ");
@@ -164,7 +164,10 @@ impl Door {
         let outside = &mut evidence.outside;
         outside.extend(network.subnets.iter().map(|it| it.subnet));
         outside.extend(self.own()?.addresses.into_iter().map(IpNet::from));
-        let earlier = self.agent.passage().map(|it| it.estimated_service_subnets);
+        let earlier = self
+            .agent
+            .cluster_ip_rules()
+            .map(|it| it.estimated_service_subnets);
         let earlier = Vec::from_iter(earlier.into_iter().flatten());
         Some(evidence.estimate(network.encrypted, &self.settings.service_subnets, &earlier))
     }

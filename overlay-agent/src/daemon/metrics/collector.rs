@@ -25,7 +25,7 @@ use crate::{
         status::{Drop, Layer, Severity, State, Status},
     },
     daemon::{
-        agent::{CurrentNode, StatusReporter, refusals},
+        agent::{CurrentNode, StatusReporter, gossip_rejections},
         managers::status::{ManagerPlace, RaftStatus},
         node::{Node, RunningStatus},
     },
@@ -220,7 +220,7 @@ fn node_readings(
         .into(),
         gossip_sent: node.gossip.counters.sent,
         gossip_received: node.gossip.counters.received,
-        gossip_refused: refusals(&node.gossip)
+        gossip_refused: gossip_rejections(&node.gossip)
             .map(|(count, reason, _)| (reason, count))
             .into(),
         gossip_unsent: node.gossip.counters.unsent + node.gossip.unsent,

@@ -48,14 +48,14 @@ pub async fn serve(
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
-            Err(error) => problems.report("metrics", Some(unserved(address, &error))),
+            Err(error) => problems.set_problem("metrics", Some(unserved(address, &error))),
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
             () = sleep(AGAIN) => {}
         }
     };
-    problems.report("metrics", None);
+    problems.set_problem("metrics", None);
     tracing::info!(%address, "serving metrics");
     MetricsServer::new(source).serve(listener, stop).await;
 }

@@ -88,7 +88,7 @@ impl OverviewClient {
         Ok(Overview {
             node: view.own_name(),
             time: now,
-            epoch: status::epoch(&view),
+            epoch: status::epoch_status(&view),
             networks: network_names(&running),
             bottleneck: load::find_bottleneck(&hosts).map(|host| host.name.clone()),
             hosts,

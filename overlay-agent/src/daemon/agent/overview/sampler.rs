@@ -75,7 +75,7 @@ pub struct Sampler {
     /// Notified when more is wanted than is measured.
     more: Notify,
     latest: watch::Sender<Outcome>,
-    kernel_drops: Mutex<status::Counted>,
+    kernel_drops: Mutex<status::DropCounts>,
 }
 
 /// When somebody last asked for anything, and for traffic.
@@ -150,7 +150,7 @@ impl Sampler {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn kernel_drops(&self) -> MutexGuard<'_, status::Counted> {
+    fn kernel_drops(&self) -> MutexGuard<'_, status::DropCounts> {
         self.kernel_drops
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -159,7 +159,7 @@ impl Sampler {
     /// No answer waits for it, because `nft` takes seconds beside a large ruleset.
     async fn follow_kernel_drops(&self) -> Infallible {
         loop {
-            let read = status::kernel_drops().await;
+            let read = status::read_kernel_drops().await;
             *self.kernel_drops() = read;
             sleep(KERNEL_DROPS).await;
         }
@@ -183,7 +183,7 @@ impl Sampler {
         let mut has_counted = true;
         loop {
             self.latest.send_replace(None);
-            *self.kernel_drops() = status::Counted::default();
+            *self.kernel_drops() = status::DropCounts::default();
             if has_counted && let Err(error) = stop_counting(&self.pins).await {
                 tracing::debug!(%error, "failed to remove the flow counters");
             }
@@ -217,7 +217,7 @@ impl Sampler {
         loop {
             sleep(pause).await;
             let kernel = self.kernel_drops().clone();
-            let status = self.status.status_beside(kernel).await;
+            let status = self.status.build_status(kernel).await;
             let now = load::read(pins).await?;
             let mut sample = Sample {
                 status,

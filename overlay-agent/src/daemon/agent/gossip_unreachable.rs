@@ -13,12 +13,12 @@ use crate::{
 };
 
 /// Names that a problem lists; of more it says how many.
-const LISTED: usize = 5;
+const MAX_LISTED_NODES: usize = 5;
 
 /// Why the node at this control address is down, if that is known.
-pub fn reason(gossip: &GossipStatus, node: &NodeId, control: SocketAddr) -> Option<String> {
-    let answers = gossip.answering.contains(node);
-    answers.then(|| format!("responds {}", firewall(control.port())))
+pub fn down_reason(gossip: &GossipStatus, node: &NodeId, control: SocketAddr) -> Option<String> {
+    let is_tcp_reachable = gossip.answering.contains(node);
+    is_tcp_reachable.then(|| format!("responds {}", udp_blocked_message(control.port())))
 }
 
 /// One problem for all nodes with the same port.
@@ -38,8 +38,8 @@ pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
         } else {
             "respond"
         };
-        let names = name_list::abbreviate(&names, LISTED);
-        let ports = firewall(port);
+        let names = name_list::abbreviate(&names, MAX_LISTED_NODES);
+        let ports = udp_blocked_message(port);
         let text = format_args!("{names} {verb} {ports}");
         Finding::error(ProblemCode::GOSSIP_BLOCKED, text)
             .with_subjects(subjects)
@@ -48,7 +48,7 @@ pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
     ports.into_iter().map(problem).collect()
 }
 
-fn firewall(port: u16) -> Message {
+fn udp_blocked_message(port: u16) -> Message {
     Message::from(format!("on TCP {port} but not on UDP {port}"))
         .with_remedy("allow this UDP port in both directions")
 }
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_answer_over_tcp_alone_are_one_problem_with_its_remedy() {
+    fn tcp_only_nodes_are_reported_as_one_problem() {
         let view = view();
         let mut gossip = GossipStatus {
             up: [].into(),
@@ -73,13 +73,13 @@ mod tests {
         };
         let control = view.peers[&id(2)].contact.control;
         assert_eq!(problems(&gossip, &view), []);
-        assert_eq!(reason(&gossip, &id(2), control), None);
+        assert_eq!(down_reason(&gossip, &id(2), control), None);
 
         gossip.answering = [id(2)].into();
         let port = control.port();
         let text = format!("on TCP {port} but not on UDP {port}");
-        let why = format!("responds {text}: allow this UDP port in both directions");
-        assert_eq!(reason(&gossip, &id(2), control), Some(why));
+        let reason = format!("responds {text}: allow this UDP port in both directions");
+        assert_eq!(down_reason(&gossip, &id(2), control), Some(reason));
         let name = |n| view.peers[&id(n)].name.as_str();
         let [problem] = &problems(&gossip, &view)[..] else {
             panic!("one problem");
