@@ -20,28 +20,30 @@ pub struct AddressApi {
 
 impl AddressApi {
     pub(in crate::daemon) fn reservations(&self) -> Result<Vec<Reservation>, ApiError> {
-        let running = self.current.running()?;
-        let kept = running.reservations().into_iter();
-        Ok(kept.map(|kept| describe(&running, kept)).collect())
+        let runtime = self.current.runtime()?;
+        let reservation = runtime.reservations().into_iter();
+        Ok(reservation
+            .map(|reservation| to_api_reservation(&runtime, reservation))
+            .collect())
     }
 
     pub(in crate::daemon) async fn reserve(
         &self,
         request: ReserveRequest,
     ) -> Result<Reservation, ApiError> {
-        check_addresses(&*self.current.running()?, &request.network, request.address)?;
-        self.keep_address(request).await
+        check_addresses(&*self.current.runtime()?, &request.network, request.address)?;
+        self.reserve_address(request).await
     }
 
     /// The same for a driver, which knows what its engine gives.
-    pub(in crate::daemon) async fn keep_address(
+    pub(in crate::daemon) async fn reserve_address(
         &self,
         request: ReserveRequest,
     ) -> Result<Reservation, ApiError> {
-        let running = self.current.running()?;
-        let kept = running.reserve(request.into_request()?).await;
-        let kept = kept.map_err(|error| errors::attach_error(&error))?;
-        Ok(describe(&running, kept))
+        let runtime = self.current.runtime()?;
+        let reservation = runtime.reserve(request.into_request()?).await;
+        let reservation = reservation.map_err(|error| errors::attach_error(&error))?;
+        Ok(to_api_reservation(&runtime, reservation))
     }
 
     pub(in crate::daemon) async fn end_reservation(
@@ -49,7 +51,7 @@ impl AddressApi {
         network: String,
         address: String,
     ) -> Result<(), ApiError> {
-        let running = self.current.running()?;
+        let runtime = self.current.runtime()?;
         let address: IpAddr = address.parse().map_err(|_| {
             let remedy = parse_error::explain(
                 "specify an address such as 192.0.2.1 or 2001:db8::1",
@@ -57,29 +59,29 @@ impl AddressApi {
             );
             ApiError::new(Code::BadRequest, "invalid IP address", remedy)
         })?;
-        let ended = running.unreserve(&network, address).await;
-        ended.map_err(|error| match error {
+        let result = runtime.unreserve(&network, address).await;
+        result.map_err(|error| match error {
             ReleaseError::None(none) => ApiError::not_found(&none),
             error => errors::host(&error),
         })
     }
 }
 
-fn describe(running: &Node, kept: reservation::Reservation) -> Reservation {
+fn to_api_reservation(runtime: &Node, reservation: reservation::Reservation) -> Reservation {
     let reservation::Reservation {
         vni,
         address,
         owner,
-    } = kept;
-    let view = running.view();
+    } = reservation;
+    let view = runtime.view();
     let network = view.networks.get(&vni);
     let subnet = network.and_then(|network| network.subnets.get(&Family::from_address(address)));
-    let endpoints = running.endpoints();
+    let endpoints = runtime.endpoints();
     let holder = endpoints.iter().find(|endpoint| {
         endpoint.vni == vni && endpoint.addresses.iter().any(|(ip, _)| *ip == address)
     });
     Reservation {
-        network: lookup::network_name(running, vni),
+        network: lookup::network_name(runtime, vni),
         vni,
         address,
         prefix_length: subnet.map_or(0, |subnet| subnet.net().prefix_len()),

@@ -20,37 +20,37 @@ pub struct AgentBackend(pub Arc<Agent>);
 
 impl AgentBackend {
     /// Runs `ask` on a thread of its own, because the listings of a large cluster take a while.
-    fn blocking<T: Send + 'static>(
+    fn run_blocking<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&Agent) -> Result<T, ApiError> + Send + 'static,
+        call: impl FnOnce(&Agent) -> Result<T, ApiError> + Send + 'static,
     ) -> Answer<'_, T> {
         let agent = self.0.clone();
         Box::pin(async move {
-            let asked = tokio::task::spawn_blocking(move || ask(&agent)).await;
-            asked.unwrap_or_else(|error| Err(errors::host(&error)))
+            let result = tokio::task::spawn_blocking(move || call(&agent)).await;
+            result.unwrap_or_else(|error| Err(errors::host(&error)))
         })
     }
 }
 
 /// Finishes `work` even if the client disconnects.
-fn detached<T: Send + 'static>(
+fn spawn_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> Answer<'static, T> {
     Box::pin(async move {
-        let done = tokio::spawn(work).await;
-        done.unwrap_or_else(|error| Err(errors::host(&error)))
+        let result = tokio::spawn(work).await;
+        result.unwrap_or_else(|error| Err(errors::host(&error)))
     })
 }
 
 macro_rules! answer {
     (sync $self:ident $name:ident $answer:ty, $($argument:ident)*) => {
-        $self.blocking(move |agent| {
+        $self.run_blocking(move |agent| {
             handlers::$name(agent)?.$name($($argument),*).map(<$answer>::from)
         })
     };
     (async $self:ident $name:ident $answer:ty, $($argument:ident)*) => {{
         let agent = $self.0.clone();
-        detached(async move {
+        spawn_detached(async move {
             handlers::$name(&agent)?.$name($($argument),*).await.map(<$answer>::from)
         })
     }};
@@ -58,7 +58,7 @@ macro_rules! answer {
         answer!(async $($rest)*)
     };
     (stream $self:ident $name:ident $answer:ty, $query:ident) => {
-        $self.blocking(move |agent| Ok(handlers::$name(agent)?.$name($query)?.boxed()))
+        $self.run_blocking(move |agent| Ok(handlers::$name(agent)?.$name($query)?.boxed()))
     };
 }
 
@@ -75,8 +75,8 @@ macro_rules! answers {
             fn admits(&self, taker: Taker) -> Result<(), ApiError> {
                 match taker {
                     Taker::Host => Ok(()),
-                    Taker::Node => self.0.current.running().map(drop),
-                    Taker::Manager => manager(&*self.0.current.running()?).map(drop),
+                    Taker::Node => self.0.current.runtime().map(drop),
+                    Taker::Manager => manager(&*self.0.current.runtime()?).map(drop),
                 }
             }
 

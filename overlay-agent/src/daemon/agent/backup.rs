@@ -44,26 +44,26 @@ use crate::{
 };
 
 /// How long a manager of the backup may take to answer.
-const ANSWER: Duration = Duration::from_secs(3);
+const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl NodeLifecycle {
     /// Makes this host the only manager of the cluster in a backup. If that fails, it goes on as
     /// before.
     pub(super) async fn restore(&self, request: RestoreRequest) -> Result<Restored, ApiError> {
-        let _turn = self.changing.lock().await;
+        let _guard = self.changing.lock().await;
         let files = self.files();
         let before = files.load().map_err(|error| errors::host(&error))?;
-        let mut state = open(&request, before.as_ref())?;
+        let mut state = decrypt_backup(&request, before.as_ref())?;
         if let Some(before) = &before {
-            go_beyond(&mut state, before.view.version.incarnation)?;
+            advance_incarnation(&mut state, before.view.version.incarnation)?;
         }
         let own_id = before.as_ref().map(|before| before.view.node);
         if !request.force {
-            check_gone(&state, own_id).await?;
+            check_old_managers_down(&state, own_id).await?;
         }
-        let successor = match &before {
+        let plan = match &before {
             Some(before) if is_manager(&state, before.view.node) => {
-                let state = placed(state, before.view.node, &request).await?;
+                let state = with_updated_contact(state, before.view.node, &request).await?;
                 let view = view_of(&state, &before.key)?;
                 let trust = view.trust.clone();
                 let stored = StoredMembership {
@@ -71,56 +71,60 @@ impl NodeLifecycle {
                     view,
                     ..before.clone()
                 };
-                Successor {
+                RestorePlan {
                     state,
                     stored,
-                    is_new: false,
+                    is_new_manager: false,
                 }
             }
-            _ => self.successor(state, before.as_ref(), &request).await?,
+            _ => {
+                self.plan_restore_as_new_manager(state, before.as_ref(), &request)
+                    .await?
+            }
         };
-        let listened = files.listen().map_err(|error| errors::host(&error))?;
-        if let HostState::Node(running) = self.current.state() {
+        let previous_listen = files.listen().map_err(|error| errors::host(&error))?;
+        if let HostState::Running(runtime) = self.current.state() {
             self.resolvers.stop_resolvers().await;
-            running.stop().await;
+            runtime.stop().await;
             self.current
-                .set(HostState::Restarting("a backup is being restored"));
+                .set_state(HostState::Restarting("a backup is being restored"));
         }
-        let is_new = successor.is_new;
+        let is_new = plan.is_new_manager;
         let incarnation = before.as_ref().map_or(0, |it| it.view.version.incarnation);
-        let cluster = successor.stored.view.cluster;
+        let cluster = plan.stored.view.cluster;
         let manager = ManagerFiles::new(&self.options.directories.state, cluster);
-        let restored = self.succeed(successor, &manager, incarnation, request.listen);
+        let restored = self.apply_restore(plan, &manager, incarnation, request.listen);
         match restored.await {
-            Ok(running) => {
+            Ok(runtime) => {
                 if let Err(error) = manager.forget_aside() {
                     tracing::warn!(%error, "failed to delete the manager state from before the restore; it remains \
                          on disk");
                 }
-                if is_new && let Err(error) = replace_root(&running).await {
+                if is_new && let Err(error) = force_root_rotation(&runtime).await {
                     tracing::warn!(%error, "failed to rotate the cluster's root CA after the restore; run `overlay \
                          ca rotate`");
                 }
                 Ok(Restored {
-                    membership: own(&running)?,
+                    membership: own(&runtime)?,
                     nodes_join_again: is_new,
                 })
             }
             Err(error) => {
                 tracing::error!(%error, "failed to restore the backup; this host returns to its previous state");
-                self.as_before(&manager, before.as_ref(), listened).await;
+                self.roll_back_restore(&manager, before.as_ref(), previous_listen)
+                    .await;
                 Err(error)
             }
         }
     }
 
     /// This host as a manager of the cluster, which it was not when the backup was made.
-    async fn successor(
+    async fn plan_restore_as_new_manager(
         &self,
         mut state: LogState,
         before: Option<&StoredMembership>,
         request: &RestoreRequest,
-    ) -> Result<Successor, ApiError> {
+    ) -> Result<RestorePlan, ApiError> {
         let known = before.and_then(|before| before.view.peers.get(&before.view.node));
         let advertise = match (request.advertise.as_slice(), known) {
             ([], Some(known)) => known.contact.vteps.iter().collect(),
@@ -133,14 +137,14 @@ impl NodeLifecycle {
             Some(before) => before.key.clone(),
             None => new_key(&self.files())?,
         };
-        let named = request
+        let name = request
             .name
             .clone()
             .or(known.map(|known| known.name.clone()));
         let public = MemberKey::new(key.public().to_bytes());
         let host = JoinCandidate {
             key: public.map_err(|error| errors::host(&error))?,
-            name: named.unwrap_or_else(|| self.options.name.clone()),
+            name: name.unwrap_or_else(|| self.options.name.clone()),
             contact,
             labels: before.map_or_else(Labels::default, |before| before.view.labels.clone()),
         };
@@ -157,22 +161,22 @@ impl NodeLifecycle {
             trust: view.trust.clone(),
             view,
         };
-        Ok(Successor {
+        Ok(RestorePlan {
             state,
             stored,
-            is_new: true,
+            is_new_manager: true,
         })
     }
 
     /// Runs this host as the only manager. The state of before is set aside.
-    async fn succeed(
+    async fn apply_restore(
         &self,
-        successor: Successor,
+        plan: RestorePlan,
         manager: &ManagerFiles,
         incarnation: u32,
         listen: Option<SocketAddr>,
     ) -> Result<Arc<Node>, ApiError> {
-        let Successor { state, stored, .. } = successor;
+        let RestorePlan { state, stored, .. } = plan;
         let files = self.files();
         let (now, mut rng) = (now()?, rng()?);
         let tokens = match state.cluster() {
@@ -194,57 +198,60 @@ impl NodeLifecycle {
             .create(LockKind::Disk, &mut rng)
             .map_err(|error| errors::host(&error))?;
         keep(&files, &stored.certificate, &stored.trust, listen)?;
-        let beginning = ManagerStart::Restore(Box::new(state), tokens, created.key);
-        self.run(stored, beginning).await
+        let start = ManagerStart::Restore(Box::new(state), tokens, created.key);
+        self.run(stored, start).await
     }
 
-    async fn as_before(
+    async fn roll_back_restore(
         &self,
         manager: &ManagerFiles,
         before: Option<&StoredMembership>,
-        listened: Option<SocketAddr>,
+        previous_listen: Option<SocketAddr>,
     ) {
         let files = self.files();
         let text = |error: StateError| error.to_string();
-        let gone_on = match before {
+        let result = match before {
             None => manager
                 .forget()
                 .map_err(|error| error.to_string())
                 .and_then(|()| files.forget().map_err(text)),
             Some(before) => {
-                let back = manager.take_back(before.view.version.incarnation);
-                let kept = back.map_err(|error| error.to_string()).and_then(|()| {
+                let restored = manager.take_back(before.view.version.incarnation);
+                let saved = restored.map_err(|error| error.to_string()).and_then(|()| {
                     files.keep_trust(&before.trust).map_err(text)?;
                     files.keep_certificate(&before.certificate).map_err(text)?;
                     files.keep_view(&before.view).map_err(text)?;
-                    match listened {
+                    match previous_listen {
                         Some(listen) => files.keep_listen(listen).map_err(text),
                         None => files.forget_listen().map_err(text),
                     }
                 });
-                match kept {
+                match saved {
                     Ok(()) => self.go_on().await.map_err(|error| error.to_string()),
                     error => error,
                 }
             }
         };
-        if let Err(error) = gone_on {
+        if let Err(error) = result {
             tracing::error!(%error, "failed to start this host as a node of its cluster");
-            self.current.set(HostState::Broken(error));
+            self.current.set_state(HostState::Failed(error));
         }
     }
 }
 
 /// A host that is to be the only manager, with the state from which it begins.
-struct Successor {
+struct RestorePlan {
     state: LogState,
     stored: StoredMembership,
     /// Whether the nodes of the backup do not know it as a manager.
-    is_new: bool,
+    is_new_manager: bool,
 }
 
 /// The state in the backup of a request, which must be of the cluster that this host is in, if any.
-fn open(request: &RestoreRequest, own: Option<&StoredMembership>) -> Result<LogState, ApiError> {
+fn decrypt_backup(
+    request: &RestoreRequest,
+    own: Option<&StoredMembership>,
+) -> Result<LogState, ApiError> {
     let key: BackupKey = request
         .key
         .expose()
@@ -259,19 +266,19 @@ fn open(request: &RestoreRequest, own: Option<&StoredMembership>) -> Result<LogS
 }
 
 /// Moves a state on that was restored before, so that nodes which followed then follow again.
-fn go_beyond(state: &mut LogState, incarnation: u32) -> Result<(), ApiError> {
+fn advance_incarnation(state: &mut LogState, incarnation: u32) -> Result<(), ApiError> {
     let mut rng = rng()?;
     while let Some(log) = state.cluster()
         && log.version().incarnation < incarnation
     {
         let (at, epochs) = (log.time(), log.epochs());
-        let following = epochs.current().incarnation.saturating_add(1);
+        let next_incarnation = epochs.current().incarnation.saturating_add(1);
         let number = epochs.newest().saturating_add(1);
-        let next = NewEpoch::random(following, number, &mut rng);
+        let next = NewEpoch::random(next_incarnation, number, &mut rng);
         let tokens = log.tokens().regenerate(at, &mut rng);
         let restore = Command::Restore { next, tokens };
         let restored = state.apply(at, restore);
-        restored.map_err(|refusal| ApiError::conflict(&refusal))?;
+        restored.map_err(|error| ApiError::conflict(&error))?;
     }
     Ok(())
 }
@@ -282,13 +289,13 @@ fn is_manager(state: &LogState, node: NodeId) -> bool {
 }
 
 /// Returns an error if a manager of the backup still answers.
-async fn check_gone(state: &LogState, own: Option<NodeId>) -> Result<(), ApiError> {
+async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Result<(), ApiError> {
     let Some(log) = state.cluster() else {
         return Ok(());
     };
     let limits = ClientLimits {
-        connect: ANSWER,
-        handshake: ANSWER,
+        connect: MANAGER_CONNECT_TIMEOUT,
+        handshake: MANAGER_CONNECT_TIMEOUT,
         ..ClientLimits::default()
     };
     let root = log.trust().issuer().digest();
@@ -296,21 +303,21 @@ async fn check_gone(state: &LogState, own: Option<NodeId>) -> Result<(), ApiErro
         .member_list()
         .managers()
         .filter(|(id, _)| Some(**id) != own);
-    let asked = others.map(|(_, member)| async move {
+    let checks = others.map(|(_, member)| async move {
         let control = member.contact.control;
         let clock = Arc::new(DefaultTimeProvider);
-        let answers = client::answers(control, root, clock, limits).await;
-        answers.then(|| format!("{} at {control}", member.name))
+        let is_reachable = client::answers(control, root, clock, limits).await;
+        is_reachable.then(|| format!("{} at {control}", member.name))
     });
-    let answering: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    if answering.is_empty() {
+    let reachable: Vec<_> = join_all(checks).await.into_iter().flatten().collect();
+    if reachable.is_empty() {
         return Ok(());
     }
     Err(ApiError::new(
         Code::Conflict,
         format!(
             "managers listed in the backup are still running: {}",
-            answering.join(", ")
+            reachable.join(", ")
         ),
         "stop those managers first; restoring with `--force` while they run creates two separate \
          clusters",
@@ -318,9 +325,9 @@ async fn check_gone(state: &LogState, own: Option<NodeId>) -> Result<(), ApiErro
 }
 
 /// Makes another root issue, whose key no manager of before knows: join tokens name it.
-async fn replace_root(running: &Node) -> Result<(), ApiError> {
-    introduce_root(running).await?;
-    let managers = manager(running)?;
+async fn force_root_rotation(runtime: &Node) -> Result<(), ApiError> {
+    introduce_root(runtime).await?;
+    let managers = manager(runtime)?;
     let (now, mut rng) = (now()?, rng()?);
     let promote = managers.with_log(|log| {
         let log = log?;
@@ -328,13 +335,13 @@ async fn replace_root(running: &Node) -> Result<(), ApiError> {
         Some(log.promote_root_command(root, true, now, &mut rng))
     });
     if let Some(promote) = promote {
-        running.upstream.propose(promote).await?;
+        runtime.upstream.propose(promote).await?;
     }
     Ok(())
 }
 
 /// The state with the addresses at which this node is to be from now on.
-async fn placed(
+async fn with_updated_contact(
     mut state: LogState,
     node: NodeId,
     request: &RestoreRequest,
@@ -359,7 +366,7 @@ async fn placed(
         let renew = Command::SetContact { node, contact };
         state
             .apply(time, renew)
-            .map_err(|refusal| ApiError::from(&refusal))?;
+            .map_err(|error| ApiError::from(&error))?;
     }
     Ok(state)
 }

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Lifetime of a token that expires.
-const LONGEST: Duration = Duration::from_secs(100 * 365 * 86_400);
+const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Handles one API call about join tokens, the cluster time or the root CA.
 pub struct ClusterApi {
@@ -56,7 +56,7 @@ impl ClusterApi {
         let running = &self.running;
         let (now, mut rng) = (now()?, rng()?);
         let lifetime = request.expires_in_seconds.map(Duration::from_secs);
-        if lifetime.is_some_and(|lifetime| lifetime > LONGEST) {
+        if lifetime.is_some_and(|lifetime| lifetime > MAX_TOKEN_LIFETIME) {
             return Err(ApiError::new(
                 Code::BadRequest,
                 "the lifetime of a join token cannot exceed 100 years",
@@ -125,11 +125,11 @@ impl ClusterApi {
 }
 
 /// Makes a root that all nodes are to trust, and returns its digest.
-pub(super) async fn introduce_root(running: &Node) -> Result<String, ApiError> {
-    let managers = manager(running)?;
+pub(super) async fn introduce_root(runtime: &Node) -> Result<String, ApiError> {
+    let manager = manager(runtime)?;
     let (clock, mut rng) = (now()?, rng()?);
     // Only so many are trusted at a time.
-    let oldest = managers.with_log(|log| {
+    let oldest = manager.with_log(|log| {
         let log = log.filter(|log| log.trust().roots().len() >= MAX_ROOTS)?;
         Some((log.trust().issuer().digest(), log.oldest_spare_root()?))
     });
@@ -140,15 +140,15 @@ pub(super) async fn introduce_root(running: &Node) -> Result<String, ApiError> {
             root,
             force,
         };
-        running.upstream.propose(retire).await?;
+        runtime.upstream.propose(retire).await?;
     }
-    let made = managers.with_log(|log| {
+    let generated = manager.with_log(|log| {
         let log = log?;
         let now = log.now(clock);
         let authority = Authority::generate(log.id(), &Validity::default(), now, &mut rng);
         Some((log.trust().issuer().digest(), authority))
     });
-    let (expected, authority) = made.ok_or_else(|| {
+    let (expected, authority) = generated.ok_or_else(|| {
         ApiError::unavailable("this manager has not received the cluster state yet")
     })?;
     let authority = authority.map_err(|error| errors::host(&error))?;
@@ -157,6 +157,6 @@ pub(super) async fn introduce_root(running: &Node) -> Result<String, ApiError> {
         expected,
         authority: Box::new(authority),
     };
-    running.upstream.propose(command).await?;
+    runtime.upstream.propose(command).await?;
     Ok(root)
 }

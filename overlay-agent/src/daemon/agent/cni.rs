@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// In the run directory: the calls to detach that no agent has answered.
-const LEFT_CALLS: &str = "gone";
+const PENDING_DELETES_DIR: &str = "gone";
 
 /// Handles the calls of the CNI plugin.
 pub struct CniHandler {
@@ -36,7 +36,7 @@ pub struct CniHandler {
     resolvers: Arc<Resolvers>,
     run_directory: PathBuf,
     /// Held while calls are done that the plugin has left.
-    catching_up: tokio::sync::Mutex<()>,
+    cni_replay_lock: tokio::sync::Mutex<()>,
 }
 
 impl CniHandler {
@@ -51,7 +51,7 @@ impl CniHandler {
             endpoints,
             resolvers,
             run_directory,
-            catching_up: tokio::sync::Mutex::default(),
+            cni_replay_lock: tokio::sync::Mutex::default(),
         }
     }
 
@@ -61,33 +61,37 @@ impl CniHandler {
             (&operation, self.current.state()),
             (
                 CniOperation::Delete(_) | CniOperation::GarbageCollect { .. },
-                HostState::None
+                HostState::NotMember
             )
         ) {
             return Ok(PluginAnswer::default());
         }
-        let running = self.current.running_in_place().await?;
+        let runtime = self.current.runtime_after_relocation().await?;
         // Later, one of them could remove what this call makes.
-        self.catch_up(&running).await;
+        self.replay_pending_deletes(&runtime).await;
         let mut output = None;
         match operation {
-            CniOperation::Add(add) => output = Some(add.output(&self.add(&running, &add).await?)),
-            CniOperation::Delete(attachment) => {
-                self.remove(&running, |it| *it == attachment).await?
+            CniOperation::Add(add) => {
+                output = Some(add.output(&self.cni_add(&runtime, &add).await?))
             }
-            CniOperation::Check(attachment, known) => check(&running, &attachment, &known).await?,
+            CniOperation::Delete(attachment) => {
+                self.cni_remove(&runtime, |it| *it == attachment).await?
+            }
+            CniOperation::Check(attachment, expected) => {
+                cni_check(&runtime, &attachment, &expected).await?
+            }
             CniOperation::GarbageCollect {
                 configuration,
                 valid,
             } => {
-                self.remove(&running, |it| {
+                self.cni_remove(&runtime, |it| {
                     it.configuration == configuration && !valid.contains(it)
                 })
                 .await?;
             }
             CniOperation::Status { network } => {
-                lookup::vni(&running, &network)?;
-                if !self.current.takes_endpoints() {
+                lookup::vni(&runtime, &network)?;
+                if !self.current.accepts_endpoints() {
                     return Err(ApiError::new(
                         Code::Conflict,
                         "this node is drained",
@@ -99,50 +103,54 @@ impl CniHandler {
         Ok(PluginAnswer { output })
     }
 
-    async fn add(&self, running: &Arc<Node>, add: &AddRequest) -> Result<AddResult, ApiError> {
-        let vni = lookup::vni(running, &add.network)?;
-        self.remove(running, |it| *it == add.attachment).await?;
+    async fn cni_add(&self, runtime: &Arc<Node>, add: &AddRequest) -> Result<AddResult, ApiError> {
+        let vni = lookup::vni(runtime, &add.network)?;
+        self.cni_remove(runtime, |it| *it == add.attachment).await?;
         let is_taken = |name: &str| {
-            running.look(|member| {
-                member
+            runtime.look(|machine| {
+                machine
                     .endpoints()
                     .iter()
                     .any(|it| it.vni == vni && it.name == name)
             })
         };
         let request = add.to_attach_request(is_taken)?;
-        exposed::check_ports(running, &request.exposed.ports, add.holds_ports)?;
+        exposed::check_ports(runtime, &request.exposed.ports, add.holds_ports)?;
         let name = request.name.clone();
-        let endpoint = match self.endpoints.attach_container(running, request).await {
+        let endpoint = match self.endpoints.attach_container(runtime, request).await {
             // Two of one name start together.
             Err(_) if is_taken(&name) => {
                 self.endpoints
-                    .attach_container(running, add.to_attach_request(is_taken)?)
+                    .attach_container(runtime, add.to_attach_request(is_taken)?)
                     .await?
             }
             attached => attached?,
         };
-        let added = self.added(running, &endpoint).await;
+        let added = self.cni_add_result(runtime, &endpoint).await;
         if added.is_err() {
-            self.remove(running, |it| *it == add.attachment).await?;
+            self.cni_remove(runtime, |it| *it == add.attachment).await?;
         }
         added
     }
 
-    async fn added(&self, running: &Node, endpoint: &Endpoint) -> Result<AddResult, ApiError> {
+    async fn cni_add_result(
+        &self,
+        runtime: &Node,
+        endpoint: &Endpoint,
+    ) -> Result<AddResult, ApiError> {
         if let Some(problem) = &endpoint.problem {
             return Err(ApiError::conflict(problem));
         }
-        let view = running.view();
+        let view = runtime.view();
         let network = view
             .networks
             .get(&endpoint.vni)
             .ok_or_else(|| ApiError::unavailable("the network was deleted"))?;
-        let ways = ConnectivityOptions::from_labels(&network.labels);
+        let connectivity = ConnectivityOptions::from_labels(&network.labels);
         let addresses = endpoint.addresses.iter().filter_map(|address| {
             let subnet = network.subnets.get(&Family::from_address(*address))?;
             let address = IpNet::new(*address, subnet.net().prefix_len()).ok()?;
-            Some((address, ways.gateway.then(|| subnet.gateway())))
+            Some((address, connectivity.gateway.then(|| subnet.gateway())))
         });
         let host_device = host_device_name(endpoint.vni, endpoint.mac);
         let handle = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
@@ -154,7 +162,7 @@ impl CniHandler {
             mac: endpoint.mac,
             mtu: device.mtu,
             addresses: addresses.collect(),
-            has_default_route: ways.has_gateway_egress() || !endpoint.published.is_empty(),
+            has_default_route: connectivity.has_gateway_egress() || !endpoint.published.is_empty(),
             resolver: self
                 .resolvers
                 .is_dns_enabled(endpoint.vni)
@@ -162,65 +170,69 @@ impl CniHandler {
         })
     }
 
-    async fn remove(
+    async fn cni_remove(
         &self,
-        running: &Node,
-        is_meant: impl Fn(&Attachment) -> bool,
+        runtime: &Node,
+        is_selected: impl Fn(&Attachment) -> bool,
     ) -> Result<(), ApiError> {
-        for endpoint in find(running, is_meant) {
+        for endpoint in find_attached(runtime, is_selected) {
             self.endpoints
-                .detach_for_engine(endpoint.vni, &endpoint.name)
+                .detach_if_present(endpoint.vni, &endpoint.name)
                 .await?;
         }
         Ok(())
     }
 
     /// Does the calls that the plugin has left.
-    async fn catch_up(&self, running: &Node) {
-        let _one = self.catching_up.lock().await;
-        let left = fs::read_dir(self.run_directory.join(LEFT_CALLS));
-        let left = left
+    async fn replay_pending_deletes(&self, runtime: &Node) {
+        let _guard = self.cni_replay_lock.lock().await;
+        let pending = fs::read_dir(self.run_directory.join(PENDING_DELETES_DIR));
+        let pending = pending
             .into_iter()
             .flatten()
             .flatten()
             .map(|entry| entry.path());
-        for path in left.filter(|path| path.extension().is_some_and(|it| it == "json")) {
+        for path in pending.filter(|path| path.extension().is_some_and(|it| it == "json")) {
             let call = fs::read(&path)
                 .ok()
                 .and_then(|text| serde_json::from_slice::<PluginCall>(&text).ok());
             if let Some(Ok(CniOperation::Delete(attachment))) = call.map(|call| call.operation())
-                && let Err(error) = self.remove(running, |it| *it == attachment).await
+                && let Err(error) = self.cni_remove(runtime, |it| *it == attachment).await
             {
                 tracing::warn!(%error, "failed to detach a container that has exited");
             }
-            let _gone = fs::remove_file(path);
+            let _removed = fs::remove_file(path);
         }
     }
 
-    pub(super) fn follow_left_calls(self: &Arc<Self>, running: &Arc<Node>) {
-        let (handler, node) = (self.clone(), running.clone());
-        running.spawn(async move {
+    pub(super) fn spawn_pending_delete_task(self: &Arc<Self>, runtime: &Arc<Node>) {
+        let (handler, node) = (self.clone(), runtime.clone());
+        runtime.spawn(async move {
             loop {
-                handler.catch_up(&node).await;
+                handler.replay_pending_deletes(&node).await;
                 tokio::time::sleep(RETRY).await;
             }
         });
     }
 }
 
-fn find(running: &Node, is_meant: impl Fn(&Attachment) -> bool) -> Vec<LocalEndpoint> {
-    running.look(|member| {
-        let all = member.endpoints().iter();
-        all.filter(|it| Attachment::from_endpoint(it).is_some_and(|it| is_meant(&it)))
+fn find_attached(runtime: &Node, is_selected: impl Fn(&Attachment) -> bool) -> Vec<LocalEndpoint> {
+    runtime.look(|machine| {
+        let all = machine.endpoints().iter();
+        all.filter(|it| Attachment::from_endpoint(it).is_some_and(|it| is_selected(&it)))
             .cloned()
             .collect()
     })
 }
 
-async fn check(running: &Node, attachment: &Attachment, known: &[IpNet]) -> Result<(), ApiError> {
-    let refuse = |why: &str| {
+async fn cni_check(
+    runtime: &Node,
+    attachment: &Attachment,
+    expected: &[IpNet],
+) -> Result<(), ApiError> {
+    let refuse = |reason: &str| {
         let message = format!(
-            "container interface {} {why}",
+            "container interface {} {reason}",
             attachment.interface.escape_debug()
         );
         Err(ApiError::new(
@@ -229,15 +241,15 @@ async fn check(running: &Node, attachment: &Attachment, known: &[IpNet]) -> Resu
             "check `overlay status`, or restart the container",
         ))
     };
-    let Some(endpoint) = find(running, |it| it == attachment).pop() else {
+    let Some(endpoint) = find_attached(runtime, |it| it == attachment).pop() else {
         return refuse("is not attached to an overlay network");
     };
-    let is_known =
-        |(address, _): &(std::net::IpAddr, u8)| known.iter().any(|it| it.addr() == *address);
-    if !endpoint.addresses.iter().all(is_known) {
+    let is_expected =
+        |(address, _): &(std::net::IpAddr, u8)| expected.iter().any(|it| it.addr() == *address);
+    if !endpoint.addresses.iter().all(is_expected) {
         return refuse(&format!(
             "has unexpected addresses in network {}",
-            network_name(running, endpoint.vni)
+            network_name(runtime, endpoint.vni)
         ));
     }
     let device = host_device_name(endpoint.vni, endpoint.mac);
@@ -253,6 +265,6 @@ async fn check(running: &Node, attachment: &Attachment, known: &[IpNet]) -> Resu
         return refuse("was deleted or has lost an address");
     };
     link.altered
-        .or_else(|| Some(running.problem_of(endpoint.vni, &device)?.to_string()))
-        .map_or(Ok(()), |why| refuse(&format!("has a problem: {why}")))
+        .or_else(|| Some(runtime.problem_of(endpoint.vni, &device)?.to_string()))
+        .map_or(Ok(()), |reason| refuse(&format!("has a problem: {reason}")))
 }

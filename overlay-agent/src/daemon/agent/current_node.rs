@@ -12,7 +12,7 @@ use super::{errors, host_addresses};
 use crate::{api::ApiError, daemon::node::Node};
 
 /// For a node to follow its host to another address.
-const MOVING: Duration = Duration::from_secs(15);
+const RELOCATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Interval between checks of whether the node has followed its host to a new address.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -21,12 +21,12 @@ const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub(super) enum HostState {
     /// The host is not a node of any cluster.
-    None,
+    NotMember,
     /// The host is a node, but the agent could not start it, for this reason.
-    Broken(String),
+    Failed(String),
     /// The node stops and starts again within moments, for this reason.
     Restarting(&'static str),
-    Node(Arc<Node>),
+    Running(Arc<Node>),
     /// The agent is stopping.
     Stopped,
 }
@@ -39,60 +39,60 @@ pub struct CurrentNode {
 impl CurrentNode {
     pub(super) fn new() -> Self {
         Self {
-            state: RwLock::new(HostState::None),
+            state: RwLock::new(HostState::NotMember),
         }
     }
 
     pub(super) fn state(&self) -> HostState {
-        let part = self.state.read();
-        part.unwrap_or_else(PoisonError::into_inner).clone()
+        let state = self.state.read();
+        state.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn set(&self, part: HostState) {
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = part;
+    pub(super) fn set_state(&self, state: HostState) {
+        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
     }
 
     /// The running node, or why there is none.
-    pub(in crate::daemon) fn running(&self) -> Result<Arc<Node>, ApiError> {
+    pub(in crate::daemon) fn runtime(&self) -> Result<Arc<Node>, ApiError> {
         match self.state() {
-            HostState::Node(running) => Ok(running),
-            HostState::None => Err(ApiError::not_member()),
+            HostState::Running(runtime) => Ok(runtime),
+            HostState::NotMember => Err(ApiError::not_member()),
             HostState::Stopped => Err(ApiError::unavailable("the agent is shutting down")),
-            HostState::Broken(why) => Err(errors::broken(&why)),
-            HostState::Restarting(why) => Err(errors::restarting(why)),
+            HostState::Failed(reason) => Err(errors::broken(&reason)),
+            HostState::Restarting(reason) => Err(errors::restarting(reason)),
         }
     }
 
     /// The node of this host where its host is now. One whose address has changed, as after a boot, starts anew within
     /// seconds; until then no traffic passes.
-    pub(super) async fn running_in_place(&self) -> Result<Arc<Node>, ApiError> {
-        let begun = std::time::Instant::now();
+    pub(super) async fn runtime_after_relocation(&self) -> Result<Arc<Node>, ApiError> {
+        let started = std::time::Instant::now();
         loop {
-            let running = self.running();
-            let is_in_place = match &running {
-                Ok(running) => is_in_place(&running.view()).await,
+            let runtime = self.runtime();
+            let is_ready = match &runtime {
+                Ok(runtime) => host_has_vteps(&runtime.view()).await,
                 Err(_) => !matches!(self.state(), HostState::Restarting(_)),
             };
-            if is_in_place || begun.elapsed() > MOVING {
-                return running;
+            if is_ready || started.elapsed() > RELOCATION_TIMEOUT {
+                return runtime;
             }
             sleep(MOVE_POLL_INTERVAL).await;
         }
     }
 
     /// Whether this host is a node that new endpoints may have.
-    pub(in crate::daemon) fn takes_endpoints(&self) -> bool {
-        let HostState::Node(running) = self.state() else {
+    pub(in crate::daemon) fn accepts_endpoints(&self) -> bool {
+        let HostState::Running(runtime) = self.state() else {
             return false;
         };
-        let view = running.view();
+        let view = runtime.view();
         let own = view.peers.get(&view.node);
         own.is_none_or(|own| own.availability != Availability::Drain)
     }
 }
 
 /// Whether this host has the addresses of its node, as far as is known.
-async fn is_in_place(view: &ClusterView) -> bool {
+async fn host_has_vteps(view: &ClusterView) -> bool {
     let Some(own) = view.peers.get(&view.node) else {
         return true;
     };

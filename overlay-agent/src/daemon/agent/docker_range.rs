@@ -11,15 +11,19 @@ use crate::{
 
 /// Label of a network whose first addresses the engine that made it gives by itself: the node of that engine, or of release
 /// 0.3 `true`.
-pub const SHARED: &str = "overlay.engine-addresses";
+pub const DOCKER_IPAM_LABEL: &str = "overlay.engine-addresses";
 
 /// Refuses an address that the engine which made the network gives by itself: it asks nobody whether somebody has it.
-pub fn check_beside_engine(network: &ClusterNetwork, address: IpAddr) -> Result<(), ApiError> {
+pub fn check_outside_docker_range(
+    network: &ClusterNetwork,
+    address: IpAddr,
+) -> Result<(), ApiError> {
     let mut subnets = network.subnets.values();
     let subnet = subnets.find(|subnet| subnet.net().contains(&address));
     match subnet {
         Some(subnet)
-            if network.labels.get(SHARED).is_some() && !subnet.range().contains(&address) =>
+            if network.labels.get(DOCKER_IPAM_LABEL).is_some()
+                && !subnet.range().contains(&address) =>
         {
             Err(ApiError::new(
                 Code::Conflict,
@@ -36,15 +40,15 @@ pub fn check_beside_engine(network: &ClusterNetwork, address: IpAddr) -> Result<
 
 /// Refuses addresses that a container engine gives by itself.
 pub(super) fn check_addresses(
-    running: &Node,
+    runtime: &Node,
     network: &str,
     addresses: impl IntoIterator<Item = IpAddr>,
 ) -> Result<(), ApiError> {
-    let view = running.view();
+    let view = runtime.view();
     let mut networks = view.networks.values();
     let Some(network) = networks.find(|known| known.name.as_str() == network) else {
         return Ok(());
     };
     let mut addresses = addresses.into_iter();
-    addresses.try_for_each(|address| check_beside_engine(network, address))
+    addresses.try_for_each(|address| check_outside_docker_range(network, address))
 }

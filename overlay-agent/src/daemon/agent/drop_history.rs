@@ -8,9 +8,9 @@ use std::{
 use crate::api::status::Drop;
 
 /// What counts as lately.
-const HOUR: Duration = Duration::from_secs(3600);
+const RECENT_WINDOW: Duration = Duration::from_secs(3600);
 /// The least time between two samples.
-pub const STEP: Duration = Duration::from_secs(300);
+pub const DROP_SAMPLE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Packets by reason and place.
 type Counts = BTreeMap<(String, String), u64>;
@@ -22,20 +22,20 @@ pub struct DropHistory {
 
 impl DropHistory {
     /// Notes these counts, and writes into them how much of each is of the last hour. What was before the first look is not.
-    pub fn mark(&mut self, drops: &mut [Drop], now: Instant) {
+    pub fn record(&mut self, drops: &mut [Drop], now: Instant) {
         let last = self.samples.back();
-        if last.is_none_or(|(at, _)| now - *at >= STEP) {
+        if last.is_none_or(|(at, _)| now - *at >= DROP_SAMPLE_INTERVAL) {
             let counts = drops.iter().map(|drop| (key(drop), drop.packets));
             self.samples.push_back((now, counts.collect()));
         }
-        while self.samples.len() > 1 && now - self.samples[1].0 >= HOUR {
+        while self.samples.len() > 1 && now - self.samples[1].0 >= RECENT_WINDOW {
             self.samples.pop_front();
         }
-        self.compare(drops);
+        self.fill_recent_counts(drops);
     }
 
     /// The same without noting them, for counts that may lack some reasons.
-    pub fn compare(&self, drops: &mut [Drop]) {
+    pub fn fill_recent_counts(&self, drops: &mut [Drop]) {
         let before = self.samples.front().map(|(_, counts)| counts);
         for drop in drops {
             let before = before.map_or(Some(&drop.packets), |counts| counts.get(&key(drop)));
@@ -56,10 +56,10 @@ mod tests {
     use crate::api::status::Layer;
 
     #[test]
-    fn only_what_the_last_hour_brought_is_of_today() {
+    fn recent_drop_count_covers_only_the_last_hour() {
         let mut history = DropHistory::default();
         let start = Instant::now();
-        let mut lately = |minutes: u64, packets| {
+        let mut recent = |minutes: u64, packets| {
             let mut drops = [Drop {
                 layer: Layer::Program,
                 reason: "NoRoute".into(),
@@ -70,14 +70,14 @@ mod tests {
                 text: String::new(),
             }];
             let now = start + Duration::from_secs(60 * minutes);
-            history.mark(&mut drops, now);
+            history.record(&mut drops, now);
             drops[0].lately.unwrap()
         };
-        assert_eq!(lately(0, 1000), 0, "before this agent");
-        assert_eq!(lately(1, 1002), 2);
-        assert_eq!(lately(30, 1005), 5);
-        assert_eq!(lately(59, 1005), 5);
-        assert_eq!(lately(91, 1005), 0);
-        assert_eq!(lately(92, 3), 3, "the programs are loaded anew");
+        assert_eq!(recent(0, 1000), 0, "before this agent");
+        assert_eq!(recent(1, 1002), 2);
+        assert_eq!(recent(30, 1005), 5);
+        assert_eq!(recent(59, 1005), 5);
+        assert_eq!(recent(91, 1005), 0);
+        assert_eq!(recent(92, 3), 3, "the programs are loaded anew");
     }
 }

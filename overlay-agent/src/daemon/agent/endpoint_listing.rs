@@ -16,17 +16,17 @@ use crate::{
 
 /// The endpoints of this node, or with `all` those of every node, as far as this one knows
 /// them.
-pub(super) fn endpoints_of(running: &Node, network: Option<Vni>, all: bool) -> Vec<Endpoint> {
-    let is_meant = |vni: Vni| network.is_none_or(|network| network == vni);
-    let locals = running.endpoints();
+pub(super) fn list_endpoints(runtime: &Node, network: Option<Vni>, all: bool) -> Vec<Endpoint> {
+    let is_selected = |vni: Vni| network.is_none_or(|network| network == vni);
+    let locals = runtime.endpoints();
     let mut endpoints: Vec<_> = locals
         .iter()
-        .filter(|endpoint| is_meant(endpoint.vni))
-        .map(|endpoint| local(running, endpoint))
+        .filter(|endpoint| is_selected(endpoint.vni))
+        .map(|endpoint| to_api_endpoint(runtime, endpoint))
         .collect();
     if all {
-        let view = running.view();
-        let facts = running.look(|member| member.endpoint_attributes(network));
+        let view = runtime.view();
+        let attributes = runtime.look(|machine| machine.endpoint_attributes(network));
         let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (node, grant) in owned::grants(&view.rows) {
             owned
@@ -34,14 +34,14 @@ pub(super) fn endpoints_of(running: &Node, network: Option<Vni>, all: bool) -> V
                 .or_default()
                 .push(grant.subnet);
         }
-        for (node, endpoint) in running.everybody() {
-            if node == view.node || !is_meant(endpoint.vni) {
+        for (node, endpoint) in runtime.everybody() {
+            if node == view.node || !is_selected(endpoint.vni) {
                 continue;
             }
             let peer = view.peers.get(&node);
-            let facts = facts.get(&(node, endpoint.vni, endpoint.mac));
+            let attributes = attributes.get(&(node, endpoint.vni, endpoint.mac));
             endpoints.push(Endpoint {
-                network: network_name(running, endpoint.vni),
+                network: network_name(runtime, endpoint.vni),
                 vni: endpoint.vni,
                 name: endpoint.name.into(),
                 node: peer.map_or_else(|| node.to_string(), |peer| peer.name.to_string()),
@@ -50,7 +50,9 @@ pub(super) fn endpoints_of(running: &Node, network: Option<Vni>, all: bool) -> V
                 addresses: endpoint.ips.into_vec(),
                 netns: None,
                 interface: None,
-                labels: facts.map(EndpointAttributes::labels).unwrap_or_default(),
+                labels: attributes
+                    .map(EndpointAttributes::labels)
+                    .unwrap_or_default(),
                 gateway: gateway::is_gateway_of(&view, &node, endpoint.mac),
                 published: Vec::new(),
                 owns: owned
@@ -63,11 +65,11 @@ pub(super) fn endpoints_of(running: &Node, network: Option<Vni>, all: bool) -> V
     endpoints
 }
 
-pub(super) fn local(running: &Node, endpoint: &LocalEndpoint) -> Endpoint {
-    let view = running.view();
+pub(super) fn to_api_endpoint(runtime: &Node, endpoint: &LocalEndpoint) -> Endpoint {
+    let view = runtime.view();
     let device = host_device_name(endpoint.vni, endpoint.mac);
     Endpoint {
-        network: network_name(running, endpoint.vni),
+        network: network_name(runtime, endpoint.vni),
         vni: endpoint.vni,
         name: endpoint.name.clone(),
         node: view.own_name(),
@@ -80,8 +82,8 @@ pub(super) fn local(running: &Node, endpoint: &LocalEndpoint) -> Endpoint {
         gateway: endpoint.is_gateway(),
         published: endpoint.exposed.ports.clone(),
         owns: endpoint.exposed.owns.clone(),
-        problem: running
+        problem: runtime
             .problem_of(endpoint.vni, &device)
-            .map(|why| why.to_string()),
+            .map(|reason| reason.to_string()),
     }
 }

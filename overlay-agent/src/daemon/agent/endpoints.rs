@@ -8,7 +8,7 @@ use overlay_ebpf::abi::Vni;
 use super::{
     current_node::CurrentNode,
     docker_range::check_addresses,
-    endpoint_listing::{endpoints_of, local},
+    endpoint_listing::{list_endpoints, to_api_endpoint},
     errors::{self, attach_error},
     exposed::{self, SubnetGrants},
     gateways::{self, Gateways},
@@ -34,28 +34,28 @@ pub struct EndpointApi {
 
 impl EndpointApi {
     pub(super) fn endpoints(&self, query: EndpointQuery) -> Result<Vec<Endpoint>, ApiError> {
-        let running = self.current.running()?;
+        let runtime = self.current.runtime()?;
         let network = match &query.network {
             None => None,
-            Some(name) => Some(lookup::vni(&running, name)?),
+            Some(name) => Some(lookup::vni(&runtime, name)?),
         };
-        Ok(endpoints_of(&running, network, query.all))
+        Ok(list_endpoints(&runtime, network, query.all))
     }
 
     pub(super) async fn attach(&self, request: EndpointAttach) -> Result<Endpoint, ApiError> {
-        let running = self.current.running_in_place().await?;
+        let runtime = self.current.runtime_after_relocation().await?;
         let request = request.into_request()?;
-        exposed::check_ports(&running, &request.exposed.ports, false)?;
-        self.attach_container(&running, request).await
+        exposed::check_ports(&runtime, &request.exposed.ports, false)?;
+        self.attach_container(&runtime, request).await
     }
 
     /// Attaches an endpoint with all that comes with it.
     pub(super) async fn attach_container(
         &self,
-        running: &Arc<Node>,
+        runtime: &Arc<Node>,
         request: attach::EndpointRequest,
     ) -> Result<Endpoint, ApiError> {
-        check_addresses(running, &request.network, request.addresses.iter().copied())?;
+        check_addresses(runtime, &request.network, request.addresses.iter().copied())?;
         let netns =
             netns::Netns::open(&request.netns).map_err(|error| ApiError::bad_request(&error))?;
         if netns::Netns::current().is_ok_and(|own| own.id() == netns.id()) {
@@ -67,27 +67,27 @@ impl EndpointApi {
         }
         let new_gateway = self
             .gateways
-            .open_gateway(running, &request.network)
+            .open_gateway(runtime, &request.network)
             .await?;
-        let attached = self.attach_granted(running, request).await;
+        let attached = self.attach_with_grants(runtime, request).await;
         if let (Err(_), Some(gateway)) = (&attached, &new_gateway) {
-            self.gateways.take_gateway_back(running, gateway).await;
+            self.gateways.take_gateway_back(runtime, gateway).await;
         }
         let endpoint = attached?;
-        let mut answer = local(running, &endpoint);
-        publish_aliases(running, &endpoint);
-        self.resolvers.update_dns_names(running);
+        let mut response = to_api_endpoint(runtime, &endpoint);
+        publish_aliases(runtime, &endpoint);
+        self.resolvers.update_dns_names(runtime);
         if let Err(error) = self.resolvers.start_resolver(&endpoint).await {
             tracing::warn!(endpoint = %endpoint.name, %error, "failed to start the DNS resolver for an endpoint");
-            answer.problem = Some(error);
+            response.problem = Some(error);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Attaches an endpoint if the managers grant it the subnets that it asks for.
-    async fn attach_granted(
+    async fn attach_with_grants(
         &self,
-        running: &Arc<Node>,
+        runtime: &Arc<Node>,
         request: attach::EndpointRequest,
     ) -> Result<LocalEndpoint, ApiError> {
         let granting = match request.exposed.owns.is_empty() {
@@ -95,65 +95,67 @@ impl EndpointApi {
             false => Some(self.grants.lock().await),
         };
         let network = request.network.clone();
-        let attached = running.attach(request).await;
+        let attached = runtime.attach(request).await;
         let endpoint = attached.map_err(|error| attach_error(&error))?;
         if granting.is_some()
-            && let Err(error) = exposed::ask_for_grants(running).await
+            && let Err(error) = exposed::ask_for_grants(runtime).await
         {
-            let _taken_back = running.detach(&network, &endpoint.name).await;
+            let _rolled_back = runtime.detach(&network, &endpoint.name).await;
             return Err(error);
         }
         Ok(endpoint)
     }
 
     pub(super) fn endpoint(&self, network: String, name: String) -> Result<Endpoint, ApiError> {
-        let running = self.current.running()?;
-        let vni = lookup::vni(&running, &network)?;
-        let endpoints = running.endpoints();
+        let runtime = self.current.runtime()?;
+        let vni = lookup::vni(&runtime, &network)?;
+        let endpoints = runtime.endpoints();
         let found = endpoints
             .iter()
             .find(|endpoint| endpoint.vni == vni && endpoint.name == name);
-        found.map(|found| local(&running, found)).ok_or_else(|| {
-            ApiError::new(
-                Code::NotFound,
-                format!("this node has no endpoint {name} in network {network}"),
-                "run `overlay endpoint ls` to list the endpoints",
-            )
-        })
+        found
+            .map(|found| to_api_endpoint(&runtime, found))
+            .ok_or_else(|| {
+                ApiError::new(
+                    Code::NotFound,
+                    format!("this node has no endpoint {name} in network {network}"),
+                    "run `overlay endpoint ls` to list the endpoints",
+                )
+            })
     }
 
     pub(super) async fn detach(&self, network: String, name: String) -> Result<(), ApiError> {
-        let running = self.current.running()?;
-        let gateway = lookup::vni(&running, &network)
+        let runtime = self.current.runtime()?;
+        let gateway = lookup::vni(&runtime, &network)
             .ok()
-            .and_then(|vni| gateways::present(&running, vni));
+            .and_then(|vni| gateways::present(&runtime, vni));
         if let Some(gateway) = gateway.filter(|gateway| gateway.name == name) {
-            return self.gateways.detach_host(&running, &gateway).await;
+            return self.gateways.detach_host(&runtime, &gateway).await;
         }
-        let detached = running.detach(&network, &name).await;
+        let detached = runtime.detach(&network, &name).await;
         let endpoint = detached.map_err(|error| match error {
             DetachError::Member(node::NodeDetachError::Endpoint(_)) => ApiError::not_found(&error),
             error => errors::host(&error),
         })?;
         self.resolvers.close(endpoint.vni, &endpoint.name).await;
-        self.resolvers.update_dns_names(&running);
-        if !endpoint.exposed.owns.is_empty() && !running.is_abandoned() {
+        self.resolvers.update_dns_names(&runtime);
+        if !endpoint.exposed.owns.is_empty() && !runtime.is_abandoned() {
             // Another node may ask for them next.
-            let _one = self.grants.lock().await;
-            let _later = exposed::ask_for_grants(&running).await;
+            let _guard = self.grants.lock().await;
+            let _ignored = exposed::ask_for_grants(&runtime).await;
         }
         Ok(())
     }
 
-    pub(in crate::daemon) async fn detach_for_engine(
+    pub(in crate::daemon) async fn detach_if_present(
         &self,
         vni: Vni,
         name: &str,
     ) -> Result<(), ApiError> {
-        let network = lookup::network_name(&*self.current.running()?, vni);
+        let network = lookup::network_name(&*self.current.runtime()?, vni);
         match self.detach(network, name.to_owned()).await {
             Err(error) if error.code == Code::NotFound => Ok(()),
-            done => done,
+            result => result,
         }
     }
 }

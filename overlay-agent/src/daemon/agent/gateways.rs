@@ -25,7 +25,7 @@ use overlay_ebpf::abi::Vni;
 
 use super::{
     current_node::CurrentNode,
-    endpoint_listing::local,
+    endpoint_listing::to_api_endpoint,
     errors::{self, attach_error},
     lookup::{self, network_name},
     route_conflicts::{check_routes, host_routes},
@@ -124,7 +124,7 @@ impl Gateways {
     }
 
     pub(super) async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
-        let running = self.current.running_in_place().await?;
+        let running = self.current.runtime_after_relocation().await?;
         let vni = lookup::vni(&running, &network)?;
         self.open_gateway(&running, &network).await?;
         let gateway = present(&running, vni)
@@ -140,7 +140,7 @@ impl Gateways {
                 .await
                 .map_err(|error| attach_error(&error))?;
         }
-        Ok(local(&running, &gateway))
+        Ok(to_api_endpoint(&running, &gateway))
     }
 
     /// Undoes [`Self::attach_host`].

@@ -76,7 +76,7 @@ impl NodeLifecycle {
         running.stop().await;
         // Its sockets are open as long as anything has it.
         drop(running);
-        self.current.set(HostState::Restarting(
+        self.current.set_state(HostState::Restarting(
             "it is rejoining the cluster through another manager",
         ));
         let files = self.files();
@@ -87,10 +87,10 @@ impl NodeLifecycle {
         match kept {
             Ok(()) => self.go_on().await?,
             Err(error) => {
-                self.current.set(HostState::Broken(error.to_string()));
+                self.current.set_state(HostState::Failed(error.to_string()));
                 return Err(error);
             }
         }
-        own(&*self.current.running()?)
+        own(&*self.current.runtime()?)
     }
 }

@@ -10,8 +10,8 @@ use overlay_core::{
 use tokio::time::sleep;
 
 use super::{
-    current_node::HostState, drop_history::STEP, host_addresses, lifecycle::NodeLifecycle,
-    status::StatusReporter,
+    current_node::HostState, drop_history::DROP_SAMPLE_INTERVAL, host_addresses,
+    lifecycle::NodeLifecycle, status::StatusReporter,
 };
 use crate::daemon::node::Node;
 
@@ -33,12 +33,12 @@ impl NodeLifecycle {
                 };
                 match lifecycle.current.state() {
                     HostState::Stopped => return,
-                    HostState::None | HostState::Restarting(_) => {}
-                    HostState::Broken(_) => lifecycle.take_up().await,
-                    HostState::Node(running) => {
+                    HostState::NotMember | HostState::Restarting(_) => {}
+                    HostState::Failed(_) => lifecycle.take_up().await,
+                    HostState::Running(running) => {
                         let now = Instant::from_start(started.elapsed());
                         lifecycle.follow_host(running, &mut relocation, now).await;
-                        if sampled.is_none_or(|at| now.since(at) >= STEP) {
+                        if sampled.is_none_or(|at| now.since(at) >= DROP_SAMPLE_INTERVAL) {
                             sampled = Some(now);
                             // Each look samples what was dropped.
                             let _status = status.status().await;
@@ -52,7 +52,7 @@ impl NodeLifecycle {
     /// Starts a node that could not start before.
     async fn take_up(&self) {
         let _turn = self.changing.lock().await;
-        if let HostState::Broken(why) = self.current.state() {
+        if let HostState::Failed(why) = self.current.state() {
             self.start_again(&why).await;
         }
     }
@@ -65,7 +65,7 @@ impl NodeLifecycle {
                 if error != why {
                     tracing::error!(%error, "failed to start this host as a node of its cluster");
                 }
-                self.current.set(HostState::Broken(error));
+                self.current.set_state(HostState::Failed(error));
             }
         }
     }
@@ -128,7 +128,7 @@ impl NodeLifecycle {
     async fn start_anew(&self, running: Arc<Node>, contact: &Contact) {
         let _turn = self.changing.lock().await;
         // It may have left its cluster meanwhile.
-        if !matches!(self.current.state(), HostState::Node(now) if Arc::ptr_eq(&now, &running)) {
+        if !matches!(self.current.state(), HostState::Running(now) if Arc::ptr_eq(&now, &running)) {
             return;
         }
         let at = contact.control;
@@ -138,7 +138,7 @@ impl NodeLifecycle {
         // Its sockets are open as long as anything has it.
         drop(running);
         self.current
-            .set(HostState::Restarting("the host's address changed"));
+            .set_state(HostState::Restarting("the host's address changed"));
         self.start_again("").await;
     }
 }

@@ -60,22 +60,22 @@ impl NodeLifecycle {
         }
     }
 
-    /// Resumes the stored node, if any. A failure is recorded as [`HostState::Broken`].
+    /// Resumes the stored node, if any. A failure is recorded as [`HostState::Failed`].
     pub(super) async fn start(&self) {
         let _turn = self.changing.lock().await;
         if let Err(error) = self.go_on().await {
             tracing::error!(%error, "failed to start this host as a node of its cluster");
-            self.current.set(HostState::Broken(error.to_string()));
+            self.current.set_state(HostState::Failed(error.to_string()));
         }
     }
 
     /// Stops the node and the resolvers permanently.
     pub(super) async fn stop(&self) {
         let _turn = self.changing.lock().await;
-        if let HostState::Node(running) = self.current.state() {
+        if let HostState::Running(running) = self.current.state() {
             running.stop().await;
         }
-        self.current.set(HostState::Stopped);
+        self.current.set_state(HostState::Stopped);
         self.resolvers.stop().await;
     }
 
@@ -84,7 +84,7 @@ impl NodeLifecycle {
         let mut kept = self.host.write().unwrap_or_else(PoisonError::into_inner);
         kept.clone_from(&host);
         drop(kept);
-        if let HostState::Node(running) = self.current.state() {
+        if let HostState::Running(running) = self.current.state() {
             running.with(|member, now, rng| member.set_host_settings(host, now, rng));
         }
     }
@@ -166,7 +166,7 @@ impl NodeLifecycle {
         let started =
             Node::start(setup, control, beginning, self.options.join_policy.clone()).await;
         let running = started.map_err(|error| errors::run(&error))?;
-        self.current.set(HostState::Node(running.clone()));
+        self.current.set_state(HostState::Running(running.clone()));
         (self.on_start)(&running);
         Ok(running)
     }

@@ -75,10 +75,10 @@ impl NodeLifecycle {
     /// Returns an error if this host is a node already.
     fn check_free(&self) -> Result<(), ApiError> {
         let cluster = match self.current.state() {
-            HostState::None | HostState::Stopped => return Ok(()),
-            HostState::Broken(why) => return Err(errors::broken(&why)),
+            HostState::NotMember | HostState::Stopped => return Ok(()),
+            HostState::Failed(why) => return Err(errors::broken(&why)),
             HostState::Restarting(why) => return Err(errors::restarting(why)),
-            HostState::Node(running) => running.view().cluster,
+            HostState::Running(running) => running.view().cluster,
         };
         Err(ApiError::new(
             Code::Conflict,
@@ -194,7 +194,7 @@ impl NodeLifecycle {
     /// Joins a cluster by a token, at the first manager that answers.
     pub(super) async fn join(&self, request: JoinRequest) -> Result<Own, ApiError> {
         let _turn = self.changing.lock().await;
-        if let HostState::Node(running) = self.current.state()
+        if let HostState::Running(running) = self.current.state()
             && running.is_abandoned()
         {
             return self.go_over(running, &request).await;
@@ -243,7 +243,7 @@ impl NodeLifecycle {
             Ok(running) => own(&running),
             Err(error) => {
                 // The cluster contains this node now, so it resumes at the next start or leaves.
-                self.current.set(HostState::Broken(error.to_string()));
+                self.current.set_state(HostState::Failed(error.to_string()));
                 Err(error)
             }
         }
@@ -320,11 +320,11 @@ impl NodeLifecycle {
     pub(super) async fn leave(&self, request: LeaveRequest) -> Result<(), ApiError> {
         let _turn = self.changing.lock().await;
         match self.current.state() {
-            HostState::None | HostState::Stopped => return Err(ApiError::not_member()),
-            HostState::Broken(why) if !request.force => return Err(errors::broken(&why)),
+            HostState::NotMember | HostState::Stopped => return Err(ApiError::not_member()),
+            HostState::Failed(why) if !request.force => return Err(errors::broken(&why)),
             HostState::Restarting(why) => return Err(errors::restarting(why)),
-            HostState::Broken(_) => {}
-            HostState::Node(running) => {
+            HostState::Failed(_) => {}
+            HostState::Running(running) => {
                 if !request.force {
                     check_leave(&running)?;
                 }
@@ -343,7 +343,7 @@ impl NodeLifecycle {
         self.files()
             .forget()
             .map_err(|error| errors::host(&error))?;
-        self.current.set(HostState::None);
+        self.current.set_state(HostState::NotMember);
         Ok(())
     }
 
@@ -367,7 +367,7 @@ impl NodeLifecycle {
             .await
             .map_err(|error| errors::run(&error))?;
         running.stop().await;
-        self.current.set(HostState::None);
+        self.current.set_state(HostState::NotMember);
         Ok(())
     }
 

@@ -23,14 +23,14 @@ mod backup;
 mod cluster;
 mod cni;
 mod current_node;
+mod docker_endpoints;
 mod docker_range;
 mod drop_history;
-mod ended;
 mod endpoint_listing;
 mod endpoints;
-mod engine_endpoints;
 mod errors;
 mod event;
+mod exited_containers;
 mod exposed;
 mod gateways;
 mod going_over;
@@ -62,8 +62,8 @@ use std::sync::Arc;
 use self::{
     addresses::AddressApi,
     cni::CniHandler,
-    ended::NamespaceWatcher,
     endpoints::EndpointApi,
+    exited_containers::NamespaceWatcher,
     exposed::SubnetGrants,
     gateways::Gateways,
     lifecycle::{NodeLifecycle, StartHook},
@@ -75,8 +75,10 @@ use self::{
 pub use self::{
     backend::AgentBackend,
     current_node::CurrentNode,
-    docker_range::{SHARED, check_beside_engine},
-    engine_endpoints::{DockerHandle, EngineRequest, Membership, Networks, Views},
+    docker_endpoints::{
+        DockerAttachRequest, DockerHandle, MembershipHandle, Networks, ViewReceiver,
+    },
+    docker_range::{DOCKER_IPAM_LABEL, check_outside_docker_range},
     options::Options,
     orchestrator::{KubernetesHandle, MembershipState},
     problems::ReportedProblems,
@@ -148,10 +150,10 @@ impl Agent {
             let (cni, responder) = (cni.clone(), responder.clone());
             Box::new(move |running| {
                 resolvers.spawn_dns_sync(running);
-                namespaces.follow_ended(running);
+                namespaces.spawn_exit_watcher(running);
                 gateways.follow_gateways(running);
                 grants.follow_grants(running);
-                cni.follow_left_calls(running);
+                cni.spawn_pending_delete_task(running);
                 responder.follow_questions(running);
             })
         };

@@ -22,7 +22,7 @@ use overlay_ebpf::abi::Vni;
 
 use super::{
     current_node::CurrentNode,
-    endpoint_listing::endpoints_of,
+    endpoint_listing::list_endpoints,
     lookup::{self, check_rows_are_read, find, known, rows, seen},
     manager_access::manager,
     route_conflicts::{check_routes, host_routes},
@@ -57,7 +57,7 @@ impl NetworkApi {
     }
 
     pub(super) fn networks(&self) -> Result<Vec<Network>, ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         Ok(known(&running).values().map(Network::from).collect())
     }
 
@@ -65,7 +65,7 @@ impl NetworkApi {
         &self,
         request: NetworkCreate,
     ) -> Result<Network, ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         let name = request.name.clone();
         if request.labels.get(INITIAL_SERVICES_LABEL).is_some() {
             check_rows_are_read(&running)?;
@@ -126,7 +126,7 @@ impl NetworkApi {
     }
 
     pub(super) fn network(&self, wanted: String) -> Result<NetworkDetail, ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         let network = find(&running, &wanted)?;
         let view = running.view();
         let names = |node: &NodeId| {
@@ -146,7 +146,7 @@ impl NetworkApi {
         Ok(NetworkDetail {
             network: Network::from(&network),
             description: NetworkAttributes::from_rows(&rows(&running), network.vni).description,
-            endpoints: endpoints_of(&running, Some(network.vni), true),
+            endpoints: list_endpoints(&running, Some(network.vni), true),
             blocks: blocks
                 .into_iter()
                 .map(|(node, blocks)| Blocks {
@@ -162,7 +162,7 @@ impl NetworkApi {
         wanted: String,
         update: NetworkUpdate,
     ) -> Result<NetworkDetail, ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         let vni = find(&running, &wanted)?.vni;
         let rows = rows(&running);
         let mut facts = NetworkAttributes::from_rows(&rows, vni);
@@ -182,7 +182,7 @@ impl NetworkApi {
     }
 
     pub(in crate::daemon) async fn remove_network(&self, wanted: String) -> Result<(), ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         let managers = manager(&running)?;
         let network = find(&running, &wanted)?;
         let endpoints = count(&running, network.vni);
@@ -214,7 +214,7 @@ impl NetworkApi {
     }
 
     pub(super) async fn prune_networks(&self, request: PruneRequest) -> Result<Pruned, ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         let now = crate::clock::now();
         let known = known(&running);
         let is_meant = |network: &&ClusterNetwork| {

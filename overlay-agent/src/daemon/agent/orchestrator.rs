@@ -61,9 +61,9 @@ pub struct KubernetesHandle {
 impl KubernetesHandle {
     pub(in crate::daemon) fn membership_state(&self) -> MembershipState {
         let running = match self.current.state() {
-            HostState::None => return MembershipState::NotMember,
-            HostState::Node(running) if running.is_put_out() => return MembershipState::Evicted,
-            HostState::Node(running) => running,
+            HostState::NotMember => return MembershipState::NotMember,
+            HostState::Running(running) if running.is_put_out() => return MembershipState::Evicted,
+            HostState::Running(running) => running,
             _ => return MembershipState::Stopped,
         };
         let status = running.manager.managers().map(|it| it.status());
@@ -84,7 +84,7 @@ impl KubernetesHandle {
     /// Evicts all `nodes` and rotates the keys once afterwards. Returns the first error; the other nodes are still
     /// evicted.
     pub(in crate::daemon) async fn evict_all(&self, nodes: &[NodeId]) -> Result<(), ApiError> {
-        let managers = manager(&*self.current.running()?)?;
+        let managers = manager(&*self.current.runtime()?)?;
         let mut deferred = Some(managers.defer_rotation().await);
         let started = Instant::now();
         let mut result = Ok(());
@@ -97,7 +97,7 @@ impl KubernetesHandle {
 
     async fn evict(&self, node: &NodeId) -> Result<(), ApiError> {
         let nodes = NodeApi {
-            running: self.current.running()?,
+            running: self.current.runtime()?,
             is_kubernetes: true,
         };
         let evicted = nodes.remove_node(node.to_string(), RemoveQuery { force: true });
@@ -106,7 +106,7 @@ impl KubernetesHandle {
 
     /// The network with this name, if the node runs and knows the network.
     pub(in crate::daemon) fn network(&self, name: &str) -> Option<Network> {
-        let running = self.current.running().ok()?;
+        let running = self.current.runtime().ok()?;
         by_name(&running, name).as_ref().map(Network::from)
     }
 
@@ -114,7 +114,7 @@ impl KubernetesHandle {
     pub(in crate::daemon) fn index_if_managers_lost(&self) -> Option<PeerIndex> {
         let view = self
             .current
-            .running()
+            .runtime()
             .ok()
             .filter(|it| it.is_abandoned())?
             .view();
@@ -122,7 +122,7 @@ impl KubernetesHandle {
     }
 
     pub(in crate::daemon) fn set_kubernetes_state(&self, wanted: &KubernetesState) {
-        if let Ok(running) = self.current.running()
+        if let Ok(running) = self.current.runtime()
             && running.look(|member| member.kubernetes_state() != Some(wanted))
         {
             running.with(|member, now, rng| member.set_kubernetes_state(wanted.clone(), now, rng));
@@ -135,7 +135,7 @@ impl KubernetesHandle {
 
     /// The gateway rules for Kubernetes that are in force, if any.
     pub(in crate::daemon) fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
-        let running = self.current.running().ok()?;
+        let running = self.current.runtime().ok()?;
         running.look(|member| Some(member.kubernetes_state()?.cluster_ip_rules.clone()))
     }
 
@@ -144,7 +144,7 @@ impl KubernetesHandle {
         &self,
         vni: Vni,
     ) -> Result<(), ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         if running.look(|member| {
             member
                 .endpoints()
@@ -164,7 +164,7 @@ impl KubernetesHandle {
     pub(in crate::daemon) fn endpoint_labels(&self, vni: Vni) -> Vec<(String, Labels)> {
         let all = self
             .current
-            .running()
+            .runtime()
             .map(|it| it.endpoints())
             .unwrap_or_default();
         let within = all.into_iter().filter(|it| it.vni == vni);
@@ -177,7 +177,7 @@ impl KubernetesHandle {
         endpoint: &str,
         labels: Labels,
     ) -> Result<(), ApiError> {
-        let relabelled = self.current.running()?.relabel(vni, endpoint, labels).await;
+        let relabelled = self.current.runtime()?.relabel(vni, endpoint, labels).await;
         relabelled.map_err(|error| errors::host(&error))
     }
 }

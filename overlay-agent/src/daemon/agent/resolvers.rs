@@ -64,7 +64,7 @@ impl Resolvers {
 
     /// Whether containers of a network get a resolver.
     pub(super) fn is_dns_enabled(&self, vni: Vni) -> bool {
-        let connectivity = self.current.running().ok().and_then(|runtime| {
+        let connectivity = self.current.runtime().ok().and_then(|runtime| {
             Some(ConnectivityOptions::from_labels(
                 &runtime.view().networks.get(&vni)?.labels,
             ))
@@ -137,7 +137,7 @@ impl Resolvers {
 
     /// Closes the resolvers of all containers.
     pub(super) async fn stop_resolvers(&self) {
-        let (Some(dns), Ok(runtime)) = (&self.dns, self.current.running()) else {
+        let (Some(dns), Ok(runtime)) = (&self.dns, self.current.runtime()) else {
             return;
         };
         for endpoint in runtime.endpoints() {

@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     current_node::CurrentNode,
-    docker_range::check_beside_engine,
+    docker_range::check_outside_docker_range,
     errors,
     lookup::{check_rows_are_read, find, known, rows, seen},
     manager_access::manager,
@@ -56,7 +56,7 @@ impl ServiceApi {
     }
 
     pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
-        let runtime = self.current.running()?;
+        let runtime = self.current.runtime()?;
         let counts = runtime.count_connections();
         let mut all = runtime.services(&counts.map_err(|error| errors::host(&error))?, |_| true);
         // A manager also knows those of networks that it may not host.
@@ -72,17 +72,17 @@ impl ServiceApi {
     }
 
     pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
-        let runtime = self.current.running()?;
+        let runtime = self.current.runtime()?;
         let (network, service) = find_service(&runtime, &rows(&runtime), &network, &name)?;
         describe_service(&runtime, &network, &service)
     }
 
     pub(super) async fn create_service(&self, request: ServiceCreate) -> Result<Service, ApiError> {
-        let runtime = self.current.running()?;
+        let runtime = self.current.runtime()?;
         let manager = manager(&runtime)?;
         let network = find(&runtime, &request.network)?;
         for address in &request.addresses {
-            check_beside_engine(&network, *address)?;
+            check_outside_docker_range(&network, *address)?;
         }
         let mut service = ClusterService {
             network: network.vni,
@@ -148,7 +148,7 @@ impl ServiceApi {
             .get(INITIAL_SERVICES_LABEL)
             .filter(|_| !is_unnamed(network));
         for name in names.into_iter().flat_map(|names| names.split(',')) {
-            if ClusterService::by_name(&rows(&*self.current.running()?), network.vni, name)
+            if ClusterService::by_name(&rows(&*self.current.runtime()?), network.vni, name)
                 .is_some()
             {
                 continue;
@@ -175,7 +175,7 @@ impl ServiceApi {
         name: String,
         update: ServiceUpdate,
     ) -> Result<Service, ApiError> {
-        let runtime = self.current.running()?;
+        let runtime = self.current.runtime()?;
         manager(&runtime)?;
         let rows = rows(&runtime);
         let (network, mut service) = find_service(&runtime, &rows, &network, &name)?;
@@ -200,7 +200,7 @@ impl ServiceApi {
         network: String,
         name: String,
     ) -> Result<(), ApiError> {
-        let runtime = self.current.running()?;
+        let runtime = self.current.runtime()?;
         manager(&runtime)?;
         let rows = rows(&runtime);
         let (_, service) = find_service(&runtime, &rows, &network, &name)?;

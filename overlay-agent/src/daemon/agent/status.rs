@@ -22,7 +22,7 @@ use tokio::sync::broadcast;
 use super::{
     current_node::{CurrentNode, HostState},
     drop_history::DropHistory,
-    endpoint_listing::endpoints_of,
+    endpoint_listing::list_endpoints,
     errors, gossip_unreachable,
     keys::name,
     nodes::by_gossip,
@@ -113,8 +113,8 @@ impl StatusReporter {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         match source {
-            KernelDrops::Current => history.mark(drops, Instant::now()),
-            KernelDrops::Cached => history.compare(drops),
+            KernelDrops::Current => history.record(drops, Instant::now()),
+            KernelDrops::Cached => history.fill_recent_counts(drops),
         }
     }
 
@@ -140,7 +140,7 @@ impl StatusReporter {
             problems: Vec::new(),
         };
         let running = match self.current.state() {
-            HostState::None | HostState::Stopped => {
+            HostState::NotMember | HostState::Stopped => {
                 status.problems = problems;
                 return status;
             }
@@ -149,7 +149,7 @@ impl StatusReporter {
                 status.problems = problems;
                 return status;
             }
-            HostState::Broken(why) => {
+            HostState::Failed(why) => {
                 status.state = State::Stopped;
                 problems.push(
                     Finding::error(ProblemCode::AGENT_START_FAILED, errors::broken(&why)).into(),
@@ -157,7 +157,7 @@ impl StatusReporter {
                 status.problems = problems;
                 return status;
             }
-            HostState::Node(running) => running,
+            HostState::Running(running) => running,
         };
         let node = running.status();
         let view = running.view();
@@ -191,7 +191,7 @@ impl StatusReporter {
             local: running.endpoints().len(),
             remote: running.look(|member| member.accepted_endpoints().len()),
         };
-        status.published = endpoints_of(&running, None, false);
+        status.published = list_endpoints(&running, None, false);
         status
             .published
             .retain(|endpoint| !endpoint.published.is_empty());
@@ -258,7 +258,7 @@ impl StatusReporter {
     }
 
     pub(super) fn peers(&self) -> Result<Vec<Peer>, ApiError> {
-        let runtime = self.current.running()?;
+        let runtime = self.current.runtime()?;
         let status = runtime.status();
         let view = runtime.view();
         let Some(pinned) = Pinned::open(&self.pins).map_err(|error| errors::host(&error))? else {
@@ -306,7 +306,7 @@ impl StatusReporter {
         &self,
         query: EventQuery,
     ) -> Result<impl Stream<Item = Event> + Send + 'static, ApiError> {
-        let runtime = self.current.running()?;
+        let runtime = self.current.runtime()?;
         let (history, receiver) = runtime.events.follow();
         let after = query.after.unwrap_or(0);
         let last = history.last().map_or(0, |event| event.number);

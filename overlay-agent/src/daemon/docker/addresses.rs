@@ -24,7 +24,7 @@ use crate::{
         ApiError, Code,
         address::{IpFamily, ReserveRequest},
     },
-    daemon::agent::check_beside_engine,
+    daemon::agent::check_outside_docker_range,
 };
 
 /// For whom the addresses are kept.
@@ -155,12 +155,12 @@ impl Driver {
     pub(super) async fn request_pool(&self, request: RequestPool) -> Result<Value, ApiError> {
         let pool = match request.pool {
             Some(pool) => pool,
-            None => self.agent.free_pool(request.is_ipv6).await?,
+            None => self.agent.find_free_pool(request.is_ipv6).await?,
         };
         let range = request.range;
         if let Some(network) = self.network_with(&pool).await? {
-            let running = self.agent.addresses_of(network.vni)?;
-            let others = self.agent.kept_for_others(network.vni, OWNER)?;
+            let running = self.agent.local_addresses(network.vni)?;
+            let others = self.agent.reserved_by_others(network.vni, OWNER)?;
             let taken = running.into_iter().chain(others);
             self.released.engine_starts(network.vni, taken);
         }
@@ -188,13 +188,18 @@ impl Driver {
         };
         let vni = network.vni;
         if let Some(address) = request.address {
-            check_beside_engine(&network, address)?;
+            check_outside_docker_range(&network, address)?;
             let may_have = self.released.may_have(vni, address);
-            if may_have && self.agent.kept_for_others(vni, OWNER)?.contains(&address) {
+            if may_have
+                && self
+                    .agent
+                    .reserved_by_others(vni, OWNER)?
+                    .contains(&address)
+            {
                 // `--aux-address`, again after the engine's start.
                 return Ok(of_pool(address));
             }
-            let is_taken = !may_have && self.agent.addresses_of(vni)?.contains(&address);
+            let is_taken = !may_have && self.agent.local_addresses(vni)?.contains(&address);
             if is_taken || !self.released.name(vni, address) {
                 return Err(ApiError::new(
                     Code::Conflict,
@@ -204,7 +209,7 @@ impl Driver {
             }
         }
         let reserve = |address| {
-            self.agent.addresses.keep_address(ReserveRequest {
+            self.agent.addresses.reserve_address(ReserveRequest {
                 network: network.name.to_string(),
                 address,
                 family: Some(match pool {
@@ -242,8 +247,13 @@ impl Driver {
             // Since Docker 29 it releases those of a running container that has no IPv6, and where only this engine removes
             // the network, those of `--aux-address`.
             let is_used = !self.released.is_ending(vni, address)
-                && self.agent.addresses_of(vni)?.contains(&address);
-            if is_used || self.agent.kept_for_others(vni, OWNER)?.contains(&address) {
+                && self.agent.local_addresses(vni)?.contains(&address);
+            if is_used
+                || self
+                    .agent
+                    .reserved_by_others(vni, OWNER)?
+                    .contains(&address)
+            {
                 return Ok(Value::Object(Default::default()));
             }
             let name = network.name.to_string();

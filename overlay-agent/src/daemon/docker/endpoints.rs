@@ -28,7 +28,7 @@ use super::{
 use crate::{
     api::{ApiError, Code},
     daemon::{
-        agent::{DockerHandle, EngineRequest},
+        agent::{DockerAttachRequest, DockerHandle},
         node::provisional_name,
     },
     state::engine::KeptEndpoint,
@@ -68,7 +68,7 @@ impl Driver {
         let name = provisional_name(id.short());
         // Before it is made: whatever becomes of the call or the agent, it is found again and ended.
         let kept = KeptEndpoint {
-            cluster: self.agent.cluster().unwrap_or_default(),
+            cluster: self.agent.cluster_id().unwrap_or_default(),
             network: create.ids.network.as_str().to_owned(),
             vni: network.vni,
             name: name.clone(),
@@ -77,7 +77,7 @@ impl Driver {
         };
         let kept = self.known.set_endpoint(id, kept).await;
         kept.map_err(|error| ApiError::from_error(Code::Internal, &error))?;
-        let attached = self.agent.attach_for_engine(EngineRequest {
+        let attached = self.agent.attach_for_docker(DockerAttachRequest {
             vni: network.vni,
             network: network.name.to_string(),
             name,
@@ -123,7 +123,7 @@ impl Driver {
     /// The same for who holds [`super::known::Known::naming`].
     fn present(&self, id: &DockerId) -> Result<Option<LocalEndpoint>, ApiError> {
         match self.known.endpoint(id) {
-            Some(known) => self.agent.endpoint_of_engine(known.vni, &known.name),
+            Some(known) => self.agent.find_local_endpoint(known.vni, &known.name),
             None => Ok(None),
         }
     }
@@ -153,7 +153,7 @@ impl Driver {
         let sandbox = sandbox(&join.sandbox);
         tokio::spawn(async move { driver.started(at, sandbox).await });
         // The engine publishes ports on its own bridge, which it adds only to a container without a gateway.
-        let mut gateways = self.agent.ways_out(&endpoint)?;
+        let mut gateways = self.agent.egress_gateways(&endpoint)?;
         gateways.retain(|_| join.published_ports().is_empty());
         Ok(response::joined(&interface, way_out, &gateways))
     }
@@ -206,7 +206,7 @@ impl Driver {
                 // The container exited before the agent found its interface.
                 return;
             }
-            while !DockerHandle::is_taken(&endpoint) && begun.elapsed() < START {
+            while !DockerHandle::has_left_host_netns(&endpoint) && begun.elapsed() < START {
                 sleep(pause).await;
                 // Containers that start together take long, and each look takes time from them.
                 pause = (pause * 5 / 4).min(LONGEST_LOOK);
@@ -237,7 +237,7 @@ impl Driver {
             return Ok(false);
         }
         match self.present(id)? {
-            Some(endpoint) => self.agent.follow_into(&endpoint, sandbox).await,
+            Some(endpoint) => self.agent.adopt_moved_interface(&endpoint, sandbox).await,
             None => Ok(false),
         }
     }
@@ -296,7 +296,7 @@ impl Driver {
         if label.is_empty() || known.name == label {
             return true;
         }
-        let renamed = self.agent.name_container(known.vni, &known.name, &label);
+        let renamed = self.agent.rename_endpoint(known.vni, &known.name, &label);
         let Ok(name) = renamed.await else {
             return true;
         };
@@ -334,7 +334,9 @@ impl Driver {
         if let Some(known) = self.known.endpoint(&at.endpoint) {
             let others = names.into_iter().filter(|name| *name != known.name);
             let others: BTreeSet<_> = others.collect();
-            let _left = self.agent.name_services(known.vni, &known.name, &others);
+            let _left = self
+                .agent
+                .set_endpoint_aliases(known.vni, &known.name, &others);
             let restarts = container.restarts();
             self.keep(&at.endpoint, KeptEndpoint { restarts, ..known })
                 .await;
@@ -361,7 +363,9 @@ impl Driver {
         let _one = self.known.naming(&at.endpoint).lock().await;
         if let Some(endpoint) = self.present(&at.endpoint)? {
             self.known.left().insert(at.endpoint.clone());
-            self.agent.let_go(endpoint.vni, &endpoint.name).await?;
+            self.agent
+                .release_interface(endpoint.vni, &endpoint.name)
+                .await?;
         }
         Ok(json!({}))
     }
@@ -394,7 +398,7 @@ impl Driver {
     async fn detach(&self, known: &KeptEndpoint) -> Result<(), ApiError> {
         let mut pause = Duration::from_millis(100);
         for tries in 1.. {
-            let endpoint = self.agent.endpoint_of_engine(known.vni, &known.name)?;
+            let endpoint = self.agent.find_local_endpoint(known.vni, &known.name)?;
             let addresses = endpoint.iter().flat_map(|endpoint| &endpoint.addresses);
             if !addresses
                 .map(|(address, _)| address)
@@ -406,7 +410,7 @@ impl Driver {
             match self
                 .agent
                 .endpoints
-                .detach_for_engine(known.vni, &known.name)
+                .detach_if_present(known.vni, &known.name)
                 .await
             {
                 Ok(()) => break,

@@ -240,7 +240,7 @@ impl Driver {
     async fn keep_from_containers(&self, known: &EngineNetwork) {
         let others = known.ipam.config.iter().flat_map(|config| &config.others);
         for (name, address) in others {
-            let kept = self.agent.addresses.keep_address(ReserveRequest {
+            let kept = self.agent.addresses.reserve_address(ReserveRequest {
                 network: known.name.clone(),
                 address: Some(*address),
                 family: None,

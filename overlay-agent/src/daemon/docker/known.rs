@@ -134,7 +134,7 @@ impl Known {
     }
 
     fn is_current(&self, cluster: &str) -> bool {
-        self.agent.cluster().as_deref() == Some(cluster)
+        self.agent.cluster_id().as_deref() == Some(cluster)
     }
 
     pub fn network(&self, id: &DockerId) -> Option<Vni> {
@@ -143,7 +143,7 @@ impl Known {
     }
 
     pub async fn set_network(&self, id: &DockerId, vni: Vni) -> Result<(), StateError> {
-        let cluster = self.agent.cluster().unwrap_or_default();
+        let cluster = self.agent.cluster_id().unwrap_or_default();
         let kept = KeptNetwork { cluster, vni };
         self.networks.set(id, Some(kept)).await
     }
@@ -163,7 +163,7 @@ impl Known {
 
     /// Networks of a cluster that this host has left.
     pub fn networks_before(&self) -> Vec<DockerId> {
-        if !self.agent.is_settled() {
+        if !self.agent.is_membership_known() {
             return Vec::new();
         }
         let mut all = self.networks.all();

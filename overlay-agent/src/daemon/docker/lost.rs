@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     api::status::{Problem, Severity},
-    daemon::agent::Membership,
+    daemon::agent::MembershipHandle,
     state::engine::KeptEndpoint,
 };
 
@@ -51,7 +51,7 @@ pub async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
             sleep(SOON).await;
         }
         let mut missing = Missing::default();
-        let (mut membership, mut all_run) = (Membership::default(), false);
+        let (mut membership, mut all_run) = (MembershipHandle::default(), false);
         let mut pauses = FIRST.into_iter();
         loop {
             let now = driver.agent.membership().unwrap_or_default();
@@ -60,7 +60,7 @@ pub async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
                 (membership, all_run) = (now, false);
                 pauses = FIRST.into_iter();
             }
-            match driver.agent.current.takes_endpoints() {
+            match driver.agent.current.accepts_endpoints() {
                 false => all_run = false,
                 true if !all_run => all_run = driver.start_containers().await,
                 true => {}
@@ -93,7 +93,7 @@ fn cut_off(container: &str, network: &str) -> Problem {
 
 impl Driver {
     /// Waits for this long, or until this host is another member.
-    async fn pause(&self, pause: Duration, membership: &Membership) {
+    async fn pause(&self, pause: Duration, membership: &MembershipHandle) {
         let begun = Instant::now();
         let is_same = || {
             let now = self.agent.membership();
@@ -122,7 +122,7 @@ impl Driver {
 
     /// Whether the endpoint is not known to be in its container yet.
     fn waits(&self, known: &KeptEndpoint) -> bool {
-        let endpoint = self.agent.endpoint_of_engine(known.vni, &known.name);
+        let endpoint = self.agent.find_local_endpoint(known.vni, &known.name);
         let endpoint = endpoint.ok().flatten();
         endpoint.is_some_and(|endpoint| matches!(endpoint.netns, NetnsRef::Runtime(_)))
     }
@@ -147,8 +147,11 @@ impl Driver {
         let cut_off = running.filter(|(_, container)| {
             let id = DockerId::try_from(container.endpoint.clone()).ok();
             let known = id.and_then(|id| self.known.endpoint(&id));
-            let endpoint = known
-                .and_then(|known| self.agent.endpoint_of_engine(known.vni, &known.name).ok()?);
+            let endpoint = known.and_then(|known| {
+                self.agent
+                    .find_local_endpoint(known.vni, &known.name)
+                    .ok()?
+            });
             endpoint.is_none()
         });
         cut_off
@@ -158,7 +161,7 @@ impl Driver {
 
     /// Detaches containers and releases addresses that the engine does not have any more.
     async fn end_lost(&self, before: &Missing) -> Missing {
-        if !self.agent.is_settled() {
+        if !self.agent.is_membership_known() {
             return Missing::default();
         }
         let mut missing = Missing::default();

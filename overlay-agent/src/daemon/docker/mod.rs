@@ -49,7 +49,7 @@ use self::{
     protocol::{DriverRequest, ReleaseAddress, response},
 };
 use super::{
-    agent::{DockerHandle, Networks, Views},
+    agent::{DockerHandle, Networks, ViewReceiver},
     config,
 };
 use crate::api::{ApiError, Code, status::Problem};
@@ -293,7 +293,7 @@ async fn serve(
 /// Keeps the engine's networks equal to the cluster's.
 async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     loop {
-        let views = driver.agent.views();
+        let views = driver.agent.subscribe_views();
         let networks = driver.agent.cluster_networks().ok();
         let next = match driver.engine.socket().exists() {
             true => driver.follow_networks().await,
@@ -309,7 +309,7 @@ async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Returns when the cluster has other networks than `known`.
-async fn changed(driver: &Driver, views: Option<Views>, known: Option<Networks>) {
+async fn changed(driver: &Driver, views: Option<ViewReceiver>, known: Option<Networks>) {
     let Some(mut views) = views else {
         return std::future::pending().await;
     };

@@ -41,7 +41,7 @@ impl Driver {
         let vni = match existing {
             Some(vni) => vni,
             None => {
-                if let Some(managers) = self.agent.managers_elsewhere()? {
+                if let Some(managers) = self.agent.describe_managers_if_worker()? {
                     return Err(ApiError::new(
                         Code::NotManager,
                         "this node is a worker, and only managers can create networks",

@@ -25,7 +25,7 @@ use crate::{
         network::{NetworkCreate, SubnetSpec},
         network_options::NetworkOptions,
     },
-    daemon::agent::SHARED,
+    daemon::agent::DOCKER_IPAM_LABEL,
 };
 
 /// Label of a network that a swarm made: engines make it by themselves where they need it.
@@ -129,7 +129,7 @@ impl Wanted {
         }
         let own_addresses = |pool: &PoolData| pool.address_space != ADDRESS_SPACE;
         // This engine has made the network before, and `docker network rm` removed it from this engine alone.
-        let is_its_own = network.labels.get(SHARED) == Some(&own.to_string());
+        let is_its_own = network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string());
         if scope == Scope::Local && !is_its_own && self.pools.iter().any(own_addresses) {
             return Err(ApiError::new(
                 Code::Conflict,
@@ -220,7 +220,8 @@ pub fn unknown(id: &DockerId) -> ApiError {
 
 /// Whether the engine of node `own` made the network for a compose project.
 pub fn is_of_project(network: &ClusterNetwork, own: &NodeId) -> bool {
-    network.labels.get(PROJECT).is_some() && network.labels.get(SHARED) == Some(&own.to_string())
+    network.labels.get(PROJECT).is_some()
+        && network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string())
 }
 
 pub fn is_of_swarm(network: &ClusterNetwork) -> bool {
@@ -286,7 +287,13 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
 fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
-            && ![UNNAMED_LABEL, SWARM, SHARED, INITIAL_SERVICES_LABEL].contains(key)
+            && ![
+                UNNAMED_LABEL,
+                SWARM,
+                DOCKER_IPAM_LABEL,
+                INITIAL_SERVICES_LABEL,
+            ]
+            .contains(key)
     })
 }
 
@@ -309,7 +316,7 @@ pub fn named(
     // upper half.
     let own_addresses = known.ipam.driver != DRIVER && known.scope != "swarm";
     if own_addresses {
-        labels.insert(SHARED.into(), own.to_string());
+        labels.insert(DOCKER_IPAM_LABEL.into(), own.to_string());
     }
     let labels = Labels::new(labels).unwrap_or_else(|error| {
         tracing::warn!(network = %known.name, %error, "cannot copy the Docker network's labels to the cluster network");

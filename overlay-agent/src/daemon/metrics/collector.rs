@@ -117,7 +117,7 @@ impl MetricsCollector {
             .into();
         readings.drops = drops(&status.drops);
         readings.decrypted = decrypted_readings(&decrypted);
-        if let Ok(running) = self.current.running() {
+        if let Ok(running) = self.current.runtime() {
             let counted = Counted { peers, endpoints };
             readings.node = Some(NodeReadings {
                 services: service_readings(running.clone()).await,

@@ -41,7 +41,7 @@ pub struct OverviewClient {
 
 impl OverviewClient {
     pub(super) async fn overview(&self, query: OverviewQuery) -> Result<Overview, ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         let view = running.view();
         let most = rules::list_limit(view.peers.len());
         let mut peers = view.peers.iter();
@@ -96,7 +96,7 @@ impl OverviewClient {
     }
 
     pub(super) async fn flows(&self, filters: FlowFilters) -> Result<Flows, ApiError> {
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         let most = rules::flow_limit(running.view().peers.len());
         let question = OverviewRequest::Flows {
             filters: Box::new(filters.clone()),
@@ -141,7 +141,7 @@ impl OverviewClient {
         let others = running.survey(live, |node| encode(&question(node)));
         let (of_own, mut answers) = tokio::join!(self.responder.answer(None, &of_own), others);
         answers.insert(own, of_own.map_err(|error| Silence::Failed(error.message)));
-        let nodes = nodes::list(&*self.current.running()?).into_iter();
+        let nodes = nodes::list(&*self.current.runtime()?).into_iter();
         let answered = nodes
             .filter(|node| node.status != NodeStatus::Left)
             .filter_map(|node| {

@@ -61,7 +61,7 @@ impl OverviewResponder {
         question: &[u8],
     ) -> Result<Vec<u8>, ApiError> {
         let question = serde_json::from_slice(question).map_err(|it| ApiError::bad_request(&it))?;
-        let running = self.current.running()?;
+        let running = self.current.runtime()?;
         // Called after the sample is taken, so that it knows every network in the sample.
         let visibility = || Visibility::new(caller, &running.view());
         let answer = match question {

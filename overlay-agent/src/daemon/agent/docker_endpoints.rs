@@ -48,14 +48,14 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 pub type Networks = BTreeMap<Vni, ClusterNetwork>;
 
 /// What a node knows of the managers' log, and each change of it.
-pub type Views = watch::Receiver<Arc<ClusterView>>;
+pub type ViewReceiver = watch::Receiver<Arc<ClusterView>>;
 
 /// Time as a node of a cluster, from a join, a restore or a start on: another is not equal (`ptr_eq`).
-pub type Membership = Weak<Node>;
+pub type MembershipHandle = Weak<Node>;
 
 /// An endpoint that an engine asks for.
 #[derive(Debug, Clone)]
-pub struct EngineRequest {
+pub struct DockerAttachRequest {
     pub vni: Vni,
     /// Name of the network.
     pub network: String,
@@ -89,44 +89,49 @@ impl DockerHandle {
 
     /// All networks on a manager; on other nodes those that the node may host.
     pub(in crate::daemon) fn cluster_networks(&self) -> Result<Networks, ApiError> {
-        Ok(lookup::known(&*self.current.running()?))
+        Ok(lookup::known(&*self.current.runtime()?))
     }
 
     /// The cluster that this host is a node of.
-    pub(in crate::daemon) fn cluster(&self) -> Option<String> {
-        let running = self.current.running().ok()?;
-        Some(running.view().cluster.to_string())
+    pub(in crate::daemon) fn cluster_id(&self) -> Option<String> {
+        let runtime = self.current.runtime().ok()?;
+        Some(runtime.view().cluster.to_string())
     }
 
     /// This host as a node.
     pub(in crate::daemon) fn node_id(&self) -> Result<NodeId, ApiError> {
-        Ok(self.current.running()?.view().node)
+        Ok(self.current.runtime()?.view().node)
     }
 
     /// `None` on a host that is no node.
-    pub(in crate::daemon) fn membership(&self) -> Option<Membership> {
+    pub(in crate::daemon) fn membership(&self) -> Option<MembershipHandle> {
         match self.current.state() {
-            HostState::Node(running) => Some(Arc::downgrade(&running)),
+            HostState::Running(runtime) => Some(Arc::downgrade(&runtime)),
             _ => None,
         }
     }
 
     /// Whether it is certain of which cluster this host is a node, if of any. A node that can't run has left none.
-    pub(in crate::daemon) fn is_settled(&self) -> bool {
-        matches!(self.current.state(), HostState::None | HostState::Node(_))
+    pub(in crate::daemon) fn is_membership_known(&self) -> bool {
+        matches!(
+            self.current.state(),
+            HostState::NotMember | HostState::Running(_)
+        )
     }
 
     /// `None` on a host that is no node.
-    pub(in crate::daemon) fn views(&self) -> Option<Views> {
+    pub(in crate::daemon) fn subscribe_views(&self) -> Option<ViewReceiver> {
         match self.current.state() {
-            HostState::Node(running) => Some(running.views()),
+            HostState::Running(runtime) => Some(runtime.views()),
             _ => None,
         }
     }
 
     /// Names and addresses of managers, if this node is none.
-    pub(in crate::daemon) fn managers_elsewhere(&self) -> Result<Option<String>, ApiError> {
-        let view = self.current.running()?.view();
+    pub(in crate::daemon) fn describe_managers_if_worker(
+        &self,
+    ) -> Result<Option<String>, ApiError> {
+        let view = self.current.runtime()?.view();
         let managers = view.peers.iter();
         let managers = managers.filter(|(_, peer)| peer.role == Role::Manager);
         if managers.clone().any(|(id, _)| *id == view.node) {
@@ -138,7 +143,7 @@ impl DockerHandle {
     }
 
     /// A subnet that no network has, and that this host does not reach elsewhere.
-    pub(in crate::daemon) async fn free_pool(&self, is_ipv6: bool) -> Result<IpNet, ApiError> {
+    pub(in crate::daemon) async fn find_free_pool(&self, is_ipv6: bool) -> Result<IpNet, ApiError> {
         if is_ipv6 {
             return Err(ApiError::new(
                 Code::BadRequest,
@@ -146,12 +151,15 @@ impl DockerHandle {
                 "specify an IPv6 subnet with `--subnet`",
             ));
         }
-        networks::free_pool(&*self.current.running()?).await
+        networks::free_pool(&*self.current.runtime()?).await
     }
 
     /// The addresses that endpoints of this node have in a network.
-    pub(in crate::daemon) fn addresses_of(&self, vni: Vni) -> Result<BTreeSet<IpAddr>, ApiError> {
-        let endpoints = self.current.running()?.endpoints().into_iter();
+    pub(in crate::daemon) fn local_addresses(
+        &self,
+        vni: Vni,
+    ) -> Result<BTreeSet<IpAddr>, ApiError> {
+        let endpoints = self.current.runtime()?.endpoints().into_iter();
         let addresses = endpoints
             .filter(|endpoint| endpoint.vni == vni)
             .flat_map(|endpoint| endpoint.addresses);
@@ -159,24 +167,25 @@ impl DockerHandle {
     }
 
     /// Addresses of a network that this node keeps for others than `owner`.
-    pub(in crate::daemon) fn kept_for_others(
+    pub(in crate::daemon) fn reserved_by_others(
         &self,
         vni: Vni,
         owner: &str,
     ) -> Result<BTreeSet<IpAddr>, ApiError> {
-        let kept = self.current.running()?.reservations().into_iter();
-        let others = kept.filter(|kept| kept.vni == vni && kept.owner != owner);
-        Ok(others.map(|kept| kept.address).collect())
+        let reservation = self.current.runtime()?.reservations().into_iter();
+        let others =
+            reservation.filter(|reservation| reservation.vni == vni && reservation.owner != owner);
+        Ok(others.map(|reservation| reservation.address).collect())
     }
 
     /// Makes an endpoint whose interface waits on the host. Whatever can fail has failed when this returns: an engine starts
     /// the container next.
-    pub(in crate::daemon) async fn attach_for_engine(
+    pub(in crate::daemon) async fn attach_for_docker(
         &self,
-        request: EngineRequest,
+        request: DockerAttachRequest,
     ) -> Result<LocalEndpoint, ApiError> {
-        let running = self.current.running_in_place().await?;
-        if let Err(error) = self.gateways.open_gateway(&running, &request.network).await {
+        let runtime = self.current.runtime_after_relocation().await?;
+        if let Err(error) = self.gateways.open_gateway(&runtime, &request.network).await {
             tracing::warn!(%error, "failed to create this host's gateway; the container uses Docker's own bridge \
                  for egress");
         }
@@ -196,12 +205,12 @@ impl DockerHandle {
             managed: request.managed,
             exposed: Default::default(),
         };
-        let attached = running.attach(request).await;
+        let attached = runtime.attach(request).await;
         let endpoint = attached.map_err(|error| errors::attach_error(&error))?;
         let device = host_device_name(endpoint.vni, endpoint.mac);
-        if let Some(problem) = running.problem_of(endpoint.vni, &device) {
+        if let Some(problem) = runtime.problem_of(endpoint.vni, &device) {
             self.endpoints
-                .detach_for_engine(endpoint.vni, &endpoint.name)
+                .detach_if_present(endpoint.vni, &endpoint.name)
                 .await?;
             return Err(ApiError::from_error(Code::Conflict, &problem));
         }
@@ -209,14 +218,14 @@ impl DockerHandle {
     }
 
     /// The addresses at which this host's gateway leads an endpoint out.
-    pub(in crate::daemon) fn ways_out(
+    pub(in crate::daemon) fn egress_gateways(
         &self,
         endpoint: &LocalEndpoint,
     ) -> Result<Vec<IpAddr>, ApiError> {
-        let running = self.current.running()?;
-        let view = running.view();
+        let runtime = self.current.runtime()?;
+        let view = runtime.view();
         let network =
-            gateways::present(&running, endpoint.vni).and_then(|it| view.networks.get(&it.vni));
+            gateways::present(&runtime, endpoint.vni).and_then(|it| view.networks.get(&it.vni));
         let network = network.filter(|network| {
             ConnectivityOptions::from_labels(&network.labels).has_gateway_egress()
         });
@@ -228,25 +237,25 @@ impl DockerHandle {
     }
 
     /// Whether the engine has taken the interface from the host.
-    pub(in crate::daemon) fn is_taken(endpoint: &LocalEndpoint) -> bool {
+    pub(in crate::daemon) fn has_left_host_netns(endpoint: &LocalEndpoint) -> bool {
         !endpoint_link::is_here(&pending_device_name(endpoint.vni, endpoint.mac))
     }
 
     /// Takes an endpoint over whose interface the engine has moved into a container; `false` if it is not there.
-    pub(in crate::daemon) async fn follow_into(
+    pub(in crate::daemon) async fn adopt_moved_interface(
         &self,
         endpoint: &LocalEndpoint,
         sandbox: &Path,
     ) -> Result<bool, ApiError> {
-        let running = self.current.running()?;
+        let runtime = self.current.runtime()?;
         let netns = NetnsRef::Path(sandbox.to_owned());
         let device = host_device_name(endpoint.vni, endpoint.mac);
         let subnets = endpoint.subnets().collect();
-        let taken = endpoint_link::taken(&device, &netns, subnets).await;
-        let Some(interface) = taken.map_err(|error| errors::host(&error))? else {
+        let moved = endpoint_link::taken(&device, &netns, subnets).await;
+        let Some(interface) = moved.map_err(|error| errors::host(&error))? else {
             return Ok(false);
         };
-        running
+        runtime
             .moved(endpoint, netns.clone(), interface.clone())
             .await;
         self.resolvers
@@ -261,18 +270,22 @@ impl DockerHandle {
 
     /// Lets go of an interface that the engine is about to take back to the host. Returns when the reconciler has
     /// stopped configuring and checking the interface, because it would report the engine's changes as failures or drift.
-    pub(in crate::daemon) async fn let_go(&self, vni: Vni, name: &str) -> Result<(), ApiError> {
-        let running = self.current.running()?;
-        let Some(endpoint) = self.endpoint_of_engine(vni, name)? else {
+    pub(in crate::daemon) async fn release_interface(
+        &self,
+        vni: Vni,
+        name: &str,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let Some(endpoint) = self.find_local_endpoint(vni, name)? else {
             return Ok(());
         };
         let (netns, interface) = (
             NetnsRef::Runtime(endpoint.mac),
             pending_device_name(endpoint.vni, endpoint.mac),
         );
-        running.moved(&endpoint, netns, interface).await;
+        runtime.moved(&endpoint, netns, interface).await;
         self.resolvers.close(vni, name).await;
-        if timeout(RELEASE_TIMEOUT, running.applied()).await.is_err() {
+        if timeout(RELEASE_TIMEOUT, runtime.applied()).await.is_err() {
             tracing::debug!(
                 endpoint = name,
                 "the reconciler is busy; Docker removes the interface without waiting for it"
@@ -282,25 +295,25 @@ impl DockerHandle {
     }
 
     /// An endpoint of this node.
-    pub(in crate::daemon) fn endpoint_of_engine(
+    pub(in crate::daemon) fn find_local_endpoint(
         &self,
         vni: Vni,
         name: &str,
     ) -> Result<Option<LocalEndpoint>, ApiError> {
-        let endpoints = self.current.running()?.endpoints().into_iter();
+        let endpoints = self.current.runtime()?.endpoints().into_iter();
         let mut found = endpoints.filter(|known| (known.vni, known.name.as_str()) == (vni, name));
         Ok(found.next())
     }
 
     /// Gives an endpoint the name of its container, if that is free; the name that it has now.
-    pub(in crate::daemon) async fn name_container(
+    pub(in crate::daemon) async fn rename_endpoint(
         &self,
         vni: Vni,
         from: &str,
         to: &str,
     ) -> Result<String, ApiError> {
-        let running = self.current.running()?;
-        let renamed = running.rename(vni, from, to).await;
+        let runtime = self.current.runtime()?;
+        let renamed = runtime.rename(vni, from, to).await;
         if renamed {
             self.resolvers.rename(vni, from, to).await;
         }
@@ -308,15 +321,15 @@ impl DockerHandle {
     }
 
     /// Gives an endpoint these further names.
-    pub(in crate::daemon) fn name_services(
+    pub(in crate::daemon) fn set_endpoint_aliases(
         &self,
         vni: Vni,
         endpoint: &str,
         names: &BTreeSet<String>,
     ) -> Result<(), ApiError> {
-        let running = self.current.running()?;
-        running.set_aliases(vni, endpoint, names);
-        self.resolvers.update_dns_names(&running);
+        let runtime = self.current.runtime()?;
+        runtime.set_aliases(vni, endpoint, names);
+        self.resolvers.update_dns_names(&runtime);
         Ok(())
     }
 }

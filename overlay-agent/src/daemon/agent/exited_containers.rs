@@ -13,7 +13,7 @@ use crate::{daemon::node::Node, kernel::netns::Netns};
 
 /// How long a namespace may be gone before its endpoint is detached: some containers are made anew at once under the same
 /// name.
-const BACK: Duration = Duration::from_secs(2);
+const DETACH_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Watches the network namespaces of this node's endpoints.
 pub struct NamespaceWatcher {
@@ -23,9 +23,9 @@ pub struct NamespaceWatcher {
 
 impl NamespaceWatcher {
     /// Detaches what has ended, as long as the node runs.
-    pub(super) fn follow_ended(self: &Arc<Self>, running: &Arc<Node>) {
-        let (watcher, node) = (self.clone(), running.clone());
-        running.spawn(async move {
+    pub(super) fn spawn_exit_watcher(self: &Arc<Self>, runtime: &Arc<Node>) {
+        let (watcher, node) = (self.clone(), runtime.clone());
+        runtime.spawn(async move {
             let mut outcomes = node.outcomes();
             loop {
                 if outcomes.changed().await.is_err() {
@@ -36,7 +36,7 @@ impl NamespaceWatcher {
                     (outcome.gone.clone(), outcome.moved.clone())
                 };
                 for endpoint in node.endpoints() {
-                    if let Some(process) = moved.get(&device(&endpoint)) {
+                    if let Some(process) = moved.get(&host_device(&endpoint)) {
                         let netns = NetnsRef::Pid(*process);
                         node.known_by(&endpoint, netns.clone()).await;
                         watcher
@@ -46,35 +46,35 @@ impl NamespaceWatcher {
                     }
                 }
                 if !gone.is_empty() {
-                    watcher.detach_ended(&node, &gone).await;
+                    watcher.detach_exited(&node, &gone).await;
                 }
             }
         });
     }
 
-    async fn detach_ended(&self, running: &Node, gone: &BTreeSet<String>) {
-        let mut ended = running.endpoints();
-        ended.retain(|endpoint| gone.contains(&device(endpoint)));
-        tokio::time::sleep(BACK).await;
-        let still = running.outcomes().borrow().gone.clone();
-        for endpoint in ended {
-            let device = device(&endpoint);
+    async fn detach_exited(&self, runtime: &Node, gone: &BTreeSet<String>) {
+        let mut exited = runtime.endpoints();
+        exited.retain(|endpoint| gone.contains(&host_device(endpoint)));
+        tokio::time::sleep(DETACH_GRACE_PERIOD).await;
+        let still_gone = runtime.outcomes().borrow().gone.clone();
+        for endpoint in exited {
+            let device = host_device(&endpoint);
             // Somebody may have detached it meanwhile, and attached the next container under its name.
-            let is_it = |now: &LocalEndpoint| {
+            let is_same = |now: &LocalEndpoint| {
                 (now.vni, &now.name, &now.netns) == (endpoint.vni, &endpoint.name, &endpoint.netns)
             };
-            if !running.endpoints().iter().any(is_it) {
+            if !runtime.endpoints().iter().any(is_same) {
                 continue;
             }
             // One that is named by a process has ended even if another process has the number now.
-            let named = !matches!(endpoint.netns, NetnsRef::Pid(_));
-            let is_back = named && Netns::open(&endpoint.netns).is_ok();
-            if is_back || !still.contains(&device) {
+            let is_named = !matches!(endpoint.netns, NetnsRef::Pid(_));
+            let is_back = is_named && Netns::open(&endpoint.netns).is_ok();
+            if is_back || !still_gone.contains(&device) {
                 // The new namespace has no resolver yet.
                 self.resolvers.ensure_resolver(&endpoint).await;
                 continue;
             }
-            let (name, network) = (&endpoint.name, network_name(running, endpoint.vni));
+            let (name, network) = (&endpoint.name, network_name(runtime, endpoint.vni));
             tracing::info!(endpoint = %name, %network, "detaching an endpoint whose network namespace was deleted");
             if let Err(error) = self.endpoints.detach(network, name.clone()).await {
                 tracing::warn!(endpoint = %name, %error, "failed to detach an endpoint whose network namespace was deleted");
@@ -83,6 +83,6 @@ impl NamespaceWatcher {
     }
 }
 
-fn device(endpoint: &LocalEndpoint) -> String {
+fn host_device(endpoint: &LocalEndpoint) -> String {
     host_device_name(endpoint.vni, endpoint.mac)
 }
