@@ -62,7 +62,7 @@ impl AddressApi {
         let result = runtime.unreserve(&network, address).await;
         result.map_err(|error| match error {
             ReleaseError::None(none) => ApiError::not_found(&none),
-            error => errors::host(&error),
+            error => errors::internal(&error),
         })
     }
 }

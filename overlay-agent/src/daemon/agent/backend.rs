@@ -5,7 +5,7 @@ use std::{future::Future, sync::Arc};
 use futures_util::StreamExt as _;
 use overlay_core::cluster::identity::Role;
 
-use super::{Agent, errors, handlers, manager_access::manager};
+use super::{Agent, errors, handlers, manager_access::require_manager};
 use crate::{
     api::{
         ApiError, Empty,
@@ -27,7 +27,7 @@ impl AgentBackend {
         let agent = self.0.clone();
         Box::pin(async move {
             let result = tokio::task::spawn_blocking(move || call(&agent)).await;
-            result.unwrap_or_else(|error| Err(errors::host(&error)))
+            result.unwrap_or_else(|error| Err(errors::internal(&error)))
         })
     }
 }
@@ -38,7 +38,7 @@ fn spawn_detached<T: Send + 'static>(
 ) -> Answer<'static, T> {
     Box::pin(async move {
         let result = tokio::spawn(work).await;
-        result.unwrap_or_else(|error| Err(errors::host(&error)))
+        result.unwrap_or_else(|error| Err(errors::internal(&error)))
     })
 }
 
@@ -76,7 +76,7 @@ macro_rules! answers {
                 match taker {
                     Taker::Host => Ok(()),
                     Taker::Node => self.0.current.runtime().map(drop),
-                    Taker::Manager => manager(&*self.0.current.runtime()?).map(drop),
+                    Taker::Manager => require_manager(&*self.0.current.runtime()?).map(drop),
                 }
             }
 

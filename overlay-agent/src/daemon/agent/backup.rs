@@ -27,8 +27,8 @@ use super::{
     current_node::HostState,
     errors, host_addresses,
     lifecycle::NodeLifecycle,
-    manager_access::manager,
-    membership::{keep, new_key, own, view_of},
+    manager_access::require_manager,
+    membership::{build_view, load_or_create_key, local_membership, save_credentials},
     system::{now, rng},
 };
 use crate::{
@@ -50,9 +50,9 @@ impl NodeLifecycle {
     /// Makes this host the only manager of the cluster in a backup. If that fails, it goes on as
     /// before.
     pub(super) async fn restore(&self, request: RestoreRequest) -> Result<Restored, ApiError> {
-        let _guard = self.changing.lock().await;
+        let _guard = self.membership_lock.lock().await;
         let files = self.files();
-        let before = files.load().map_err(|error| errors::host(&error))?;
+        let before = files.load().map_err(|error| errors::internal(&error))?;
         let mut state = decrypt_backup(&request, before.as_ref())?;
         if let Some(before) = &before {
             advance_incarnation(&mut state, before.view.version.incarnation)?;
@@ -64,7 +64,7 @@ impl NodeLifecycle {
         let plan = match &before {
             Some(before) if is_manager(&state, before.view.node) => {
                 let state = with_updated_contact(state, before.view.node, &request).await?;
-                let view = view_of(&state, &before.key)?;
+                let view = build_view(&state, &before.key)?;
                 let trust = view.trust.clone();
                 let stored = StoredMembership {
                     trust,
@@ -82,7 +82,7 @@ impl NodeLifecycle {
                     .await?
             }
         };
-        let previous_listen = files.listen().map_err(|error| errors::host(&error))?;
+        let previous_listen = files.listen().map_err(|error| errors::internal(&error))?;
         if let HostState::Running(runtime) = self.current.state() {
             self.resolvers.stop_resolvers().await;
             runtime.stop().await;
@@ -105,7 +105,7 @@ impl NodeLifecycle {
                          ca rotate`");
                 }
                 Ok(Restored {
-                    membership: own(&runtime)?,
+                    membership: local_membership(&runtime)?,
                     nodes_join_again: is_new,
                 })
             }
@@ -130,12 +130,12 @@ impl NodeLifecycle {
             ([], Some(known)) => known.contact.vteps.iter().collect(),
             (advertise, _) => advertise.to_vec(),
         };
-        let contact = self.contact(&advertise, request.listen)?;
-        host_addresses::check(&advertise).await?;
+        let contact = self.build_contact(&advertise, request.listen)?;
+        host_addresses::check_assigned(&advertise).await?;
         let (now, mut rng) = (now()?, rng()?);
         let key = match before {
             Some(before) => before.key.clone(),
-            None => new_key(&self.files())?,
+            None => load_or_create_key(&self.files())?,
         };
         let name = request
             .name
@@ -143,21 +143,21 @@ impl NodeLifecycle {
             .or(known.map(|known| known.name.clone()));
         let public = MemberKey::new(key.public().to_bytes());
         let host = JoinCandidate {
-            key: public.map_err(|error| errors::host(&error))?,
+            key: public.map_err(|error| errors::internal(&error))?,
             name: name.unwrap_or_else(|| self.options.name.clone()),
             contact,
             labels: before.map_or_else(Labels::default, |before| before.view.labels.clone()),
         };
         admit_manager(&mut state, host, Token::random(now, None, &mut rng))
             .map_err(|refusal| ApiError::from(&refusal))?;
-        let view = view_of(&state, &key)?;
+        let view = build_view(&state, &key)?;
         let log = state.cluster().ok_or_else(ApiError::not_member)?;
         let validity = Validity::default();
         let certificate =
             log.issue_certificate(&key.public(), Role::Manager, &validity, now, &mut rng);
         let stored = StoredMembership {
             key,
-            certificate: certificate.map_err(|error| errors::host(&error))?,
+            certificate: certificate.map_err(|error| errors::internal(&error))?,
             trust: view.trust.clone(),
             view,
         };
@@ -193,13 +193,13 @@ impl NodeLifecycle {
         manager
             .take_back(incarnation)
             .and_then(|()| manager.set_aside(incarnation))
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         let created = manager
             .create(LockKind::Disk, &mut rng)
-            .map_err(|error| errors::host(&error))?;
-        keep(&files, &stored.certificate, &stored.trust, listen)?;
+            .map_err(|error| errors::internal(&error))?;
+        save_credentials(&files, &stored.certificate, &stored.trust, listen)?;
         let start = ManagerStart::Restore(Box::new(state), tokens, created.key);
-        self.run(stored, start).await
+        self.start_node(stored, start).await
     }
 
     async fn roll_back_restore(
@@ -227,7 +227,7 @@ impl NodeLifecycle {
                     }
                 });
                 match saved {
-                    Ok(()) => self.go_on().await.map_err(|error| error.to_string()),
+                    Ok(()) => self.resume().await.map_err(|error| error.to_string()),
                     error => error,
                 }
             }
@@ -327,7 +327,7 @@ async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Resul
 /// Makes another root issue, whose key no manager of before knows: join tokens name it.
 async fn force_root_rotation(runtime: &Node) -> Result<(), ApiError> {
     introduce_root(runtime).await?;
-    let managers = manager(runtime)?;
+    let managers = require_manager(runtime)?;
     let (now, mut rng) = (now()?, rng()?);
     let promote = managers.with_log(|log| {
         let log = log?;
@@ -355,7 +355,7 @@ async fn with_updated_contact(
     };
     let mut contact: Contact = known.clone();
     if let Some(first) = request.advertise.first() {
-        host_addresses::check(&request.advertise).await?;
+        host_addresses::check_assigned(&request.advertise).await?;
         contact.vteps = host_addresses::vteps(&request.advertise)?;
         contact.control = SocketAddr::new(*first, contact.control.port());
     }

@@ -16,7 +16,7 @@ use overlay_core::{
 
 use super::{
     errors,
-    manager_access::{manager, managers as addresses, token_text},
+    manager_access::{manager_addresses as addresses, require_manager, token_text},
     system::{now, rng},
 };
 use crate::{
@@ -38,7 +38,7 @@ pub struct ClusterApi {
 impl ClusterApi {
     pub(super) fn token(&self, role: Role) -> Result<JoinToken, ApiError> {
         let running = &self.running;
-        let managers = manager(running)?;
+        let managers = require_manager(running)?;
         let expires = managers.with_log(|log| log?.tokens().for_role(role).expires);
         Ok(JoinToken {
             role,
@@ -70,7 +70,7 @@ impl ClusterApi {
             .propose(Command::RotateToken { role, token })
             .await?;
         // The leader has the token; this manager may get it a moment later.
-        let managers = manager(running)?;
+        let managers = require_manager(running)?;
         let mut changes = managers.changes();
         let seen = async {
             while managers.with_log(|log| Some(log?.tokens().for_role(role).secret != hash))
@@ -88,7 +88,7 @@ impl ClusterApi {
     /// Moves the log to the time of this host's clock, which the operator has looked at.
     pub(super) async fn confirm_time(&self) -> Result<ConfirmedTime, ApiError> {
         let running = &self.running;
-        let managers = manager(running)?;
+        let managers = require_manager(running)?;
         if let Some((leader, at)) = managers.leader().filter(|_| !managers.is_leader()) {
             let view = running.view();
             let name = view.peers.get(&leader).map(|peer| peer.name.to_string());
@@ -126,7 +126,7 @@ impl ClusterApi {
 
 /// Makes a root that all nodes are to trust, and returns its digest.
 pub(super) async fn introduce_root(runtime: &Node) -> Result<String, ApiError> {
-    let manager = manager(runtime)?;
+    let manager = require_manager(runtime)?;
     let (clock, mut rng) = (now()?, rng()?);
     // Only so many are trusted at a time.
     let oldest = manager.with_log(|log| {
@@ -151,7 +151,7 @@ pub(super) async fn introduce_root(runtime: &Node) -> Result<String, ApiError> {
     let (expected, authority) = generated.ok_or_else(|| {
         ApiError::unavailable("this manager has not received the cluster state yet")
     })?;
-    let authority = authority.map_err(|error| errors::host(&error))?;
+    let authority = authority.map_err(|error| errors::internal(&error))?;
     let root = authority.root().digest().to_string();
     let command = Command::IntroduceRoot {
         expected,

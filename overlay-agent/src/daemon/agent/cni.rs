@@ -16,7 +16,7 @@ use super::{
     current_node::{CurrentNode, HostState},
     endpoints::EndpointApi,
     errors, exposed,
-    gateways::RETRY,
+    gateways::RETRY_INTERVAL,
     lookup::{self, network_name},
     resolvers::Resolvers,
 };
@@ -90,7 +90,7 @@ impl CniHandler {
                 .await?;
             }
             CniOperation::Status { network } => {
-                lookup::vni(&runtime, &network)?;
+                lookup::vni_by_name(&runtime, &network)?;
                 if !self.current.accepts_endpoints() {
                     return Err(ApiError::new(
                         Code::Conflict,
@@ -104,7 +104,7 @@ impl CniHandler {
     }
 
     async fn cni_add(&self, runtime: &Arc<Node>, add: &AddRequest) -> Result<AddResult, ApiError> {
-        let vni = lookup::vni(runtime, &add.network)?;
+        let vni = lookup::vni_by_name(runtime, &add.network)?;
         self.cni_remove(runtime, |it| *it == add.attachment).await?;
         let is_taken = |name: &str| {
             runtime.look(|machine| {
@@ -153,10 +153,10 @@ impl CniHandler {
             Some((address, connectivity.gateway.then(|| subnet.gateway())))
         });
         let host_device = host_device_name(endpoint.vni, endpoint.mac);
-        let handle = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
+        let handle = rtnl::Handle::open().map_err(|error| errors::internal(&error))?;
         let device = links::get(&handle, &host_device)
             .await
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         Ok(AddResult {
             host_device,
             mac: endpoint.mac,
@@ -210,7 +210,7 @@ impl CniHandler {
         runtime.spawn(async move {
             loop {
                 handler.replay_pending_deletes(&node).await;
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         });
     }
@@ -255,7 +255,7 @@ async fn cni_check(
     let device = host_device_name(endpoint.vni, endpoint.mac);
     let link = endpoint_link::observe_one(&device)
         .await
-        .map_err(|error| errors::host(&error))?;
+        .map_err(|error| errors::internal(&error))?;
     let Some(link) = link.filter(|link| {
         endpoint
             .addresses

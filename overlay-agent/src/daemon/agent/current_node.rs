@@ -58,7 +58,7 @@ impl CurrentNode {
             HostState::Running(runtime) => Ok(runtime),
             HostState::NotMember => Err(ApiError::not_member()),
             HostState::Stopped => Err(ApiError::unavailable("the agent is shutting down")),
-            HostState::Failed(reason) => Err(errors::broken(&reason)),
+            HostState::Failed(reason) => Err(errors::start_failed(&reason)),
             HostState::Restarting(reason) => Err(errors::restarting(reason)),
         }
     }
@@ -97,5 +97,5 @@ async fn host_has_vteps(view: &ClusterView) -> bool {
         return true;
     };
     let vteps: Vec<_> = own.contact.vteps.iter().collect();
-    host_addresses::check(&vteps).await.is_ok()
+    host_addresses::check_assigned(&vteps).await.is_ok()
 }

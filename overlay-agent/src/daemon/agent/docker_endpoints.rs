@@ -89,7 +89,7 @@ impl DockerHandle {
 
     /// All networks on a manager; on other nodes those that the node may host.
     pub(in crate::daemon) fn cluster_networks(&self) -> Result<Networks, ApiError> {
-        Ok(lookup::known(&*self.current.runtime()?))
+        Ok(lookup::visible_networks(&*self.current.runtime()?))
     }
 
     /// The cluster that this host is a node of.
@@ -151,7 +151,7 @@ impl DockerHandle {
                 "specify an IPv6 subnet with `--subnet`",
             ));
         }
-        networks::free_pool(&*self.current.runtime()?).await
+        networks::find_free_pool(&*self.current.runtime()?).await
     }
 
     /// The addresses that endpoints of this node have in a network.
@@ -185,7 +185,11 @@ impl DockerHandle {
         request: DockerAttachRequest,
     ) -> Result<LocalEndpoint, ApiError> {
         let runtime = self.current.runtime_after_relocation().await?;
-        if let Err(error) = self.gateways.open_gateway(&runtime, &request.network).await {
+        if let Err(error) = self
+            .gateways
+            .ensure_gateway(&runtime, &request.network)
+            .await
+        {
             tracing::warn!(%error, "failed to create this host's gateway; the container uses Docker's own bridge \
                  for egress");
         }
@@ -224,8 +228,8 @@ impl DockerHandle {
     ) -> Result<Vec<IpAddr>, ApiError> {
         let runtime = self.current.runtime()?;
         let view = runtime.view();
-        let network =
-            gateways::present(&runtime, endpoint.vni).and_then(|it| view.networks.get(&it.vni));
+        let network = gateways::find_gateway(&runtime, endpoint.vni)
+            .and_then(|it| view.networks.get(&it.vni));
         let network = network.filter(|network| {
             ConnectivityOptions::from_labels(&network.labels).has_gateway_egress()
         });
@@ -252,7 +256,7 @@ impl DockerHandle {
         let device = host_device_name(endpoint.vni, endpoint.mac);
         let subnets = endpoint.subnets().collect();
         let moved = endpoint_link::taken(&device, &netns, subnets).await;
-        let Some(interface) = moved.map_err(|error| errors::host(&error))? else {
+        let Some(interface) = moved.map_err(|error| errors::internal(&error))? else {
             return Ok(false);
         };
         runtime

@@ -37,7 +37,7 @@ impl EndpointApi {
         let runtime = self.current.runtime()?;
         let network = match &query.network {
             None => None,
-            Some(name) => Some(lookup::vni(&runtime, name)?),
+            Some(name) => Some(lookup::vni_by_name(&runtime, name)?),
         };
         Ok(list_endpoints(&runtime, network, query.all))
     }
@@ -67,11 +67,11 @@ impl EndpointApi {
         }
         let new_gateway = self
             .gateways
-            .open_gateway(runtime, &request.network)
+            .ensure_gateway(runtime, &request.network)
             .await?;
         let attached = self.attach_with_grants(runtime, request).await;
         if let (Err(_), Some(gateway)) = (&attached, &new_gateway) {
-            self.gateways.take_gateway_back(runtime, gateway).await;
+            self.gateways.roll_back_gateway(runtime, gateway).await;
         }
         let endpoint = attached?;
         let mut response = to_api_endpoint(runtime, &endpoint);
@@ -98,7 +98,7 @@ impl EndpointApi {
         let attached = runtime.attach(request).await;
         let endpoint = attached.map_err(|error| attach_error(&error))?;
         if granting.is_some()
-            && let Err(error) = exposed::ask_for_grants(runtime).await
+            && let Err(error) = exposed::sync_subnet_grants(runtime).await
         {
             let _rolled_back = runtime.detach(&network, &endpoint.name).await;
             return Err(error);
@@ -108,7 +108,7 @@ impl EndpointApi {
 
     pub(super) fn endpoint(&self, network: String, name: String) -> Result<Endpoint, ApiError> {
         let runtime = self.current.runtime()?;
-        let vni = lookup::vni(&runtime, &network)?;
+        let vni = lookup::vni_by_name(&runtime, &network)?;
         let endpoints = runtime.endpoints();
         let found = endpoints
             .iter()
@@ -126,23 +126,23 @@ impl EndpointApi {
 
     pub(super) async fn detach(&self, network: String, name: String) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
-        let gateway = lookup::vni(&runtime, &network)
+        let gateway = lookup::vni_by_name(&runtime, &network)
             .ok()
-            .and_then(|vni| gateways::present(&runtime, vni));
+            .and_then(|vni| gateways::find_gateway(&runtime, vni));
         if let Some(gateway) = gateway.filter(|gateway| gateway.name == name) {
             return self.gateways.detach_host(&runtime, &gateway).await;
         }
         let detached = runtime.detach(&network, &name).await;
         let endpoint = detached.map_err(|error| match error {
             DetachError::Member(node::NodeDetachError::Endpoint(_)) => ApiError::not_found(&error),
-            error => errors::host(&error),
+            error => errors::internal(&error),
         })?;
         self.resolvers.close(endpoint.vni, &endpoint.name).await;
         self.resolvers.update_dns_names(&runtime);
         if !endpoint.exposed.owns.is_empty() && !runtime.is_abandoned() {
             // Another node may ask for them next.
             let _guard = self.grants.lock().await;
-            let _ignored = exposed::ask_for_grants(&runtime).await;
+            let _ignored = exposed::sync_subnet_grants(&runtime).await;
         }
         Ok(())
     }

@@ -15,22 +15,22 @@ use crate::{
 };
 
 /// The error of a host that is a node which the agent could not start.
-pub fn broken(why: &str) -> ApiError {
+pub fn start_failed(reason: &str) -> ApiError {
     ApiError::new(
         Code::Unavailable,
-        format!("this node failed to start: {why}"),
+        format!("this node failed to start: {reason}"),
         "fix the cause and restart the agent, or leave the cluster with `overlay leave --force`",
     )
 }
 
-pub fn restarting(why: &str) -> ApiError {
-    ApiError::unavailable(format!("this node is restarting: {why}"))
+pub fn restarting(reason: &str) -> ApiError {
+    ApiError::unavailable(format!("this node is restarting: {reason}"))
 }
 
-pub fn run(error: &StartError) -> ApiError {
+pub fn from_start(error: &StartError) -> ApiError {
     let code = match error {
-        StartError::Managers(crate::daemon::managers::ManagersError::Refused(refused)) => {
-            return propose(refused);
+        StartError::Managers(crate::daemon::managers::ManagersError::Refused(rejection)) => {
+            return from_proposal(rejection);
         }
         _ => Code::Internal,
     };
@@ -38,50 +38,50 @@ pub fn run(error: &StartError) -> ApiError {
 }
 
 /// The error of a host at which other nodes cannot reach the agent.
-pub fn listen(error: &ListenError) -> ApiError {
+pub fn from_listen(error: &ListenError) -> ApiError {
     ApiError::from_error(Code::Conflict, error)
 }
 
 /// The error of a command that was not put in the log.
-pub fn propose(refused: &CommandProposalError) -> ApiError {
-    let code = match refused {
-        CommandProposalError::Denied(_) => return denied(refused),
-        CommandProposalError::Log(refusal) => log(refusal),
+pub fn from_proposal(rejection: &CommandProposalError) -> ApiError {
+    let code = match rejection {
+        CommandProposalError::Denied(_) => return from_denied(rejection),
+        CommandProposalError::Log(error) => rejection_code(error),
         CommandProposalError::NotLeader { .. } | CommandProposalError::NoLeader(_) => {
             Code::NoQuorum
         }
         CommandProposalError::OutcomeUnknown(_) => Code::Timeout,
         CommandProposalError::Majority(_) => Code::Conflict,
     };
-    ApiError::from_error(code, refused)
+    ApiError::from_error(code, rejection)
 }
 
-fn denied(refused: &CommandProposalError) -> ApiError {
-    ApiError::from_error(Code::NotManager, refused)
+fn from_denied(rejection: &CommandProposalError) -> ApiError {
+    ApiError::from_error(Code::NotManager, rejection)
 }
 
-fn log(refusal: &LogCommandError) -> Code {
-    match refusal {
+fn rejection_code(error: &LogCommandError) -> Code {
+    match error {
         LogCommandError::NotInitialised => Code::Unavailable,
-        refusal if ApiError::from(refusal).code.is_input() => Code::BadRequest,
+        error if ApiError::from(error).code.is_input() => Code::BadRequest,
         _ => Code::Conflict,
     }
 }
 
 /// The error of a request that the managers did not carry out.
-pub fn upstream(error: &UpstreamError) -> ApiError {
+pub fn from_upstream(error: &UpstreamError) -> ApiError {
     match error {
-        UpstreamError::Refused(refused) => match &**refused {
-            MemberRequestError::Proposal(refused) => propose(refused),
-            refused => ApiError::conflict(refused),
+        UpstreamError::Refused(rejection) => match &**rejection {
+            MemberRequestError::Proposal(rejection) => from_proposal(rejection),
+            rejection => ApiError::conflict(rejection),
         },
         UpstreamError::Removed(_) => ApiError::from_error(Code::NotMember, error),
         UpstreamError::NoManager | UpstreamError::NotOpen | UpstreamError::Unreachable(_) => {
-            let mut refused = ApiError::from_error(Code::NoQuorum, error);
-            refused
+            let mut rejection = ApiError::from_error(Code::NoQuorum, error);
+            rejection
                 .remedy
                 .push_str("; existing traffic is not affected");
-            refused
+            rejection
         }
         UpstreamError::Undecided(_) => ApiError::from_error(Code::Timeout, error),
         UpstreamError::Unexpected | UpstreamError::Secrets(_) | UpstreamError::Update(_) => {
@@ -92,12 +92,12 @@ pub fn upstream(error: &UpstreamError) -> ApiError {
 
 impl From<UpstreamError> for ApiError {
     fn from(error: UpstreamError) -> Self {
-        upstream(&error)
+        from_upstream(&error)
     }
 }
 
 /// The error of a failure on this host.
-pub fn host(error: &impl std::fmt::Display) -> ApiError {
+pub fn internal(error: &impl std::fmt::Display) -> ApiError {
     ApiError::from_error(Code::Internal, error)
 }
 
@@ -105,12 +105,12 @@ pub fn attach_error(error: &AttachError) -> ApiError {
     let code = match error {
         AttachError::Member(node::NodeAttachError::Endpoint(error)) => return error.into(),
         AttachError::Lease { error, reason } => {
-            let mut answer = upstream(error);
-            answer.message = format!(
+            let mut response = from_upstream(error);
+            response.message = format!(
                 "{reason}; failed to lease an address block from the managers: {}",
-                answer.message
+                response.message
             );
-            return answer;
+            return response;
         }
         AttachError::Stopped => Code::Unavailable,
         AttachError::Slow { .. } => Code::Timeout,
@@ -128,8 +128,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_cluster_would_take_is_a_bad_request() {
-        let code = |refusal: NetworkError| propose(&CommandProposalError::Log(refusal.into())).code;
+    fn invalid_command_is_bad_request_and_full_cluster_is_conflict() {
+        let code =
+            |error: NetworkError| from_proposal(&CommandProposalError::Log(error.into())).code;
         assert_eq!(
             code(NetworkError::TooManyRules { given: 99 }),
             Code::BadRequest
@@ -138,8 +139,8 @@ mod tests {
     }
 
     #[test]
-    fn the_advice_about_a_missing_manager_is_only_in_the_remedy() {
-        let error = upstream(&UpstreamError::NoManager);
+    fn no_manager_advice_appears_only_in_remedy() {
+        let error = from_upstream(&UpstreamError::NoManager);
         assert_eq!(error.code, Code::NoQuorum);
         assert_eq!(error.message, "this node does not know of any manager");
         assert_eq!(

@@ -118,11 +118,11 @@ pub(super) fn to_api(event: NodeEvent) -> Event {
     }
 }
 
-fn classify(what: &What) -> (EventCode, Vec<Subject>) {
+fn classify(kind: &What) -> (EventCode, Vec<Subject>) {
     let endpoint =
         |network, name| vec![Subject::network(network), Subject::endpoint(network, name)];
     let service = |network, name| vec![Subject::network(network), Subject::service(network, name)];
-    match what {
+    match kind {
         What::EndpointAttached { network, name, .. } => {
             (EventCode::ENDPOINT_ATTACHED, endpoint(network, name))
         }

@@ -16,8 +16,8 @@ use socket2::{Domain, Socket, Type};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::{
-    gateways::{LOOK, RETRY},
-    lookup::check_rows_are_read,
+    gateways::{POLL_INTERVAL, RETRY_INTERVAL},
+    lookup::check_rows_supported,
 };
 use crate::{
     api::{ApiError, Code},
@@ -26,37 +26,37 @@ use crate::{
 
 /// Refuses ports that programs of the host have, unless the caller `holds` them, and addresses that it lacks.
 pub(super) fn check_ports(
-    running: &Node,
+    runtime: &Node,
     ports: &[PublishedPort],
-    holds: bool,
+    caller_holds_ports: bool,
 ) -> Result<(), ApiError> {
-    let settings = &running.view().settings;
+    let settings = &runtime.view().settings;
     let underlay = [Some(settings.port), settings.esp_in_udp_port];
     for port in ports {
-        let refuse = |why: &str, remedy| {
+        let reject = |reason: &str, remedy| {
             Err(ApiError::new(
                 Code::Conflict,
-                format!("port {port} {why}"),
+                format!("port {port} {reason}"),
                 remedy,
             ))
         };
         if port.protocol == Protocol::Udp && underlay.contains(&Some(port.host.get())) {
-            return refuse(
+            return reject(
                 "is used by the overlay's own tunnels",
                 "choose another port",
             );
         }
-        let each = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-        for any in each.into_iter().filter(|any| port.serves(*any)) {
-            match bind(port, port.address.unwrap_or(any)).map_err(|error| error.kind()) {
-                Err(ErrorKind::AddrInUse) if !holds => {
-                    return refuse(
+        let wildcards = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        for any in wildcards.into_iter().filter(|any| port.serves(*any)) {
+            match try_bind(port, port.address.unwrap_or(any)).map_err(|error| error.kind()) {
+                Err(ErrorKind::AddrInUse) if !caller_holds_ports => {
+                    return reject(
                         "is in use by another process on this host",
                         "choose another port, or find the process with `ss -tulnp`",
                     );
                 }
                 Err(ErrorKind::AddrNotAvailable) => {
-                    return refuse(
+                    return reject(
                         "specifies an IP address that this host does not have",
                         "run `ip address` to list this host's addresses",
                     );
@@ -68,7 +68,7 @@ pub(super) fn check_ports(
     Ok(())
 }
 
-fn bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
+fn try_bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
     let at = SocketAddr::new(address, port.host.get());
     let is_tcp = port.protocol == Protocol::Tcp;
     let socket = Socket::new(
@@ -85,23 +85,23 @@ fn bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
 }
 
 /// Has the managers grant the subnets of this node's endpoints, and take back others. The caller holds [`SubnetGrants::lock`].
-pub(super) async fn ask_for_grants(running: &Node) -> Result<(), ApiError> {
+pub(super) async fn sync_subnet_grants(runtime: &Node) -> Result<(), ApiError> {
     let Some(write) =
-        running.look(|member| owned::pending_write(member.view(), member.endpoints().iter()))
+        runtime.look(|machine| owned::pending_write(machine.view(), machine.endpoints().iter()))
     else {
         return Ok(());
     };
-    check_rows_are_read(running)?;
+    check_rows_supported(runtime)?;
     let before = write.expected_versions.clone();
-    running.upstream.propose(Command::WriteRows(write)).await?;
-    running
+    runtime.upstream.propose(Command::WriteRows(write)).await?;
+    runtime
         .comes(|view| {
             before
                 .iter()
                 .all(|(key, version)| view.rows.get(key).map_or(0, |row| row.version) != *version)
         })
         .await;
-    running.applied().await;
+    runtime.applied().await;
     Ok(())
 }
 
@@ -109,24 +109,28 @@ pub(super) async fn ask_for_grants(running: &Node) -> Result<(), ApiError> {
 #[derive(Default)]
 pub struct SubnetGrants {
     /// Held while the managers are asked for subnets behind endpoints.
-    granting: Mutex<()>,
+    grant_lock: Mutex<()>,
 }
 
 impl SubnetGrants {
     /// Keeps other tasks from requesting or releasing grants until the guard is dropped.
     pub(super) async fn lock(&self) -> MutexGuard<'_, ()> {
-        self.granting.lock().await
+        self.grant_lock.lock().await
     }
 
     /// Gives grants back that were left by a reboot, or while the managers were away.
-    pub(super) fn follow_grants(self: &Arc<Self>, running: &Arc<Node>) {
-        let (grants, node) = (self.clone(), running.clone());
-        running.spawn(async move {
+    pub(super) fn spawn_grant_sync(self: &Arc<Self>, runtime: &Arc<Node>) {
+        let (grants, node) = (self.clone(), runtime.clone());
+        runtime.spawn(async move {
             loop {
-                let one = grants.lock().await;
-                let failed = ask_for_grants(&node).await.err();
-                drop(one);
-                let pause = if failed.is_none() { LOOK } else { RETRY };
+                let guard = grants.lock().await;
+                let failed = sync_subnet_grants(&node).await.err();
+                drop(guard);
+                let pause = if failed.is_none() {
+                    POLL_INTERVAL
+                } else {
+                    RETRY_INTERVAL
+                };
                 let problem = failed.map(|error| {
                     Message::from_display(&format_args!(
                         "failed to register the subnets routed to this node's endpoints with the \

@@ -37,19 +37,19 @@ use crate::{
 };
 
 /// How long a gateway stays without endpoints: containers that run one after the other need not wait for it.
-const LINGER: Duration = Duration::from_secs(60);
+const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two looks at gateways and grants, and after one that failed.
-pub(super) const LOOK: Duration = Duration::from_secs(1);
-pub(super) const RETRY: Duration = Duration::from_secs(10);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// When each gateway was last needed.
-type Needed = BTreeMap<Vni, Instant>;
+type GatewayLastUsed = BTreeMap<Vni, Instant>;
 
 /// Creates and removes this host's gateways.
 pub struct Gateways {
     current: Arc<CurrentNode>,
     /// Held while a gateway is made or removed.
-    gateways: tokio::sync::Mutex<Needed>,
+    gateways: tokio::sync::Mutex<GatewayLastUsed>,
 }
 
 impl Gateways {
@@ -61,12 +61,12 @@ impl Gateways {
     }
 
     /// Makes the gateway of a network that has them. Returns it, and when it was asked for, if it is new.
-    pub(super) async fn open_gateway(
+    pub(super) async fn ensure_gateway(
         &self,
-        running: &Arc<Node>,
+        runtime: &Arc<Node>,
         network: &str,
     ) -> Result<Option<(LocalEndpoint, Instant)>, ApiError> {
-        let view = running.view();
+        let view = runtime.view();
         let network = view
             .networks
             .values()
@@ -76,24 +76,24 @@ impl Gateways {
         else {
             return Ok(None);
         };
-        let mut needed = self.gateways.lock().await;
-        needed.insert(network.vni, Instant::now());
+        let mut last_used = self.gateways.lock().await;
+        last_used.insert(network.vni, Instant::now());
         // One of a network that was just removed may have the same addresses.
-        close_unneeded(running, &mut needed).await?;
-        if present(running, network.vni).is_some() {
+        remove_idle_gateways(runtime, &mut last_used).await?;
+        if find_gateway(runtime, network.vni).is_some() {
             return Ok(None);
         }
-        check_host(running, network).await?;
+        check_host_conflicts(runtime, network).await?;
         let request =
-            running.look(|member| member.endpoints().gateway_request(member.view(), network));
+            runtime.look(|machine| machine.endpoints().gateway_request(machine.view(), network));
         let request = request.ok_or_else(ApiError::not_member)?;
-        let attached = match running.attach(request.clone()).await {
+        let attached = match runtime.attach(request.clone()).await {
             Err(
                 AttachError::Lease { .. }
                 | AttachError::Member(NodeAttachError::Endpoint(EndpointError::Address(_))),
             ) if !request.addresses.is_empty() => {
                 let addresses = Vec::new();
-                running
+                runtime
                     .attach(attach::EndpointRequest {
                         addresses,
                         ..request
@@ -102,32 +102,32 @@ impl Gateways {
             }
             attached => attached,
         };
-        let asked = Instant::now();
-        needed.insert(network.vni, asked);
+        let requested_at = Instant::now();
+        last_used.insert(network.vni, requested_at);
         Ok(Some((
             attached.map_err(|error| attach_error(&error))?,
-            asked,
+            requested_at,
         )))
     }
 
     /// Removes a gateway that was made for an endpoint which was then refused, unless another has asked for it since.
-    pub(super) async fn take_gateway_back(
+    pub(super) async fn roll_back_gateway(
         &self,
-        running: &Arc<Node>,
-        (gateway, asked): &(LocalEndpoint, Instant),
+        runtime: &Arc<Node>,
+        (gateway, requested_at): &(LocalEndpoint, Instant),
     ) {
-        let needed = self.gateways.lock().await;
-        let wanted = running.look(|member| member.endpoints().desired_gateways(member.view()));
-        if !wanted.contains(&gateway.vni) && needed.get(&gateway.vni) == Some(asked) {
-            let _later = close(running, gateway).await;
+        let last_used = self.gateways.lock().await;
+        let desired = runtime.look(|machine| machine.endpoints().desired_gateways(machine.view()));
+        if !desired.contains(&gateway.vni) && last_used.get(&gateway.vni) == Some(requested_at) {
+            let _ignored = remove_gateway(runtime, gateway).await;
         }
     }
 
     pub(super) async fn attach_host(&self, network: String) -> Result<Endpoint, ApiError> {
-        let running = self.current.runtime_after_relocation().await?;
-        let vni = lookup::vni(&running, &network)?;
-        self.open_gateway(&running, &network).await?;
-        let gateway = present(&running, vni)
+        let runtime = self.current.runtime_after_relocation().await?;
+        let vni = lookup::vni_by_name(&runtime, &network)?;
+        self.ensure_gateway(&runtime, &network).await?;
+        let gateway = find_gateway(&runtime, vni)
             .ok_or_else(|| ApiError::conflict(&ExposureError::NoGateway(network.clone())))?;
         for &(address, _) in &gateway.addresses {
             let request = ReservationRequest {
@@ -135,23 +135,23 @@ impl Gateways {
                 address: RequestedAddress::Specific(address),
                 owner: RESERVATION_OWNER.to_owned(),
             };
-            running
+            runtime
                 .reserve(request)
                 .await
                 .map_err(|error| attach_error(&error))?;
         }
-        Ok(to_api_endpoint(&running, &gateway))
+        Ok(to_api_endpoint(&runtime, &gateway))
     }
 
     /// Undoes [`Self::attach_host`].
     pub(super) async fn detach_host(
         &self,
-        running: &Arc<Node>,
+        runtime: &Arc<Node>,
         gateway: &LocalEndpoint,
     ) -> Result<(), ApiError> {
-        let _one = self.gateways.lock().await;
-        let network = network_name(running, gateway.vni);
-        if running
+        let _guard = self.gateways.lock().await;
+        let network = network_name(runtime, gateway.vni);
+        if runtime
             .endpoints()
             .iter()
             .any(|it| it.vni == gateway.vni && !it.is_gateway())
@@ -166,38 +166,44 @@ impl Gateways {
                 "detach those endpoints first",
             ));
         }
-        let kept: Vec<_> = running.look(|member| {
-            member
+        let reserved: Vec<_> = runtime.look(|machine| {
+            machine
                 .endpoints()
                 .reserved_gateway_addresses(gateway.vni)
                 .collect()
         });
-        for address in kept {
-            running
+        for address in reserved {
+            runtime
                 .unreserve(&network, address)
                 .await
-                .map_err(|error| errors::host(&error))?;
+                .map_err(|error| errors::internal(&error))?;
         }
-        close(running, gateway).await
+        remove_gateway(runtime, gateway).await
     }
 
     /// Makes and removes what is due, as long as the node runs.
-    pub(super) fn follow_gateways(self: &Arc<Self>, running: &Arc<Node>) {
-        let (this, node) = (self.clone(), running.clone());
-        running.spawn(async move {
+    pub(super) fn spawn_gateway_sync(self: &Arc<Self>, runtime: &Arc<Node>) {
+        let (this, node) = (self.clone(), runtime.clone());
+        runtime.spawn(async move {
             loop {
-                let mut done = close_unneeded(&node, &mut *this.gateways.lock().await).await;
-                for vni in node.look(|member| member.endpoints().desired_gateways(member.view())) {
-                    if present(&node, vni).is_none() {
-                        done = done.and(
-                            this.open_gateway(&node, &network_name(&node, vni))
+                let mut result =
+                    remove_idle_gateways(&node, &mut *this.gateways.lock().await).await;
+                for vni in node.look(|machine| machine.endpoints().desired_gateways(machine.view()))
+                {
+                    if find_gateway(&node, vni).is_none() {
+                        result = result.and(
+                            this.ensure_gateway(&node, &network_name(&node, vni))
                                 .await
                                 .map(drop),
                         );
                     }
                 }
-                let pause = if done.is_ok() { LOOK } else { RETRY };
-                let problem = done.err().map(|error| Message::from_display(&error));
+                let pause = if result.is_ok() {
+                    POLL_INTERVAL
+                } else {
+                    RETRY_INTERVAL
+                };
+                let problem = result.err().map(|error| Message::from_display(&error));
                 node.problem(ProblemCode::GATEWAY_FAILED, problem);
                 tokio::time::sleep(pause).await;
             }
@@ -205,16 +211,19 @@ impl Gateways {
     }
 }
 
-pub(super) fn present(running: &Node, vni: Vni) -> Option<LocalEndpoint> {
-    running.look(|member| member.endpoints().gateway(vni).cloned())
+pub(super) fn find_gateway(runtime: &Node, vni: Vni) -> Option<LocalEndpoint> {
+    runtime.look(|machine| machine.endpoints().gateway(vni).cloned())
 }
 
-async fn close_unneeded(running: &Arc<Node>, needed: &mut Needed) -> Result<(), ApiError> {
+async fn remove_idle_gateways(
+    runtime: &Arc<Node>,
+    last_used: &mut GatewayLastUsed,
+) -> Result<(), ApiError> {
     let now = Instant::now();
-    let unneeded: Vec<_> = running.look(|member| {
-        let (view, endpoints) = (member.view(), member.endpoints());
-        needed.retain(|vni, _| view.networks.contains_key(vni));
-        needed.extend(
+    let idle: Vec<_> = runtime.look(|machine| {
+        let (view, endpoints) = (machine.view(), machine.endpoints());
+        last_used.retain(|vni, _| view.networks.contains_key(vni));
+        last_used.extend(
             endpoints
                 .desired_gateways(view)
                 .into_iter()
@@ -224,29 +233,29 @@ async fn close_unneeded(running: &Arc<Node>, needed: &mut Needed) -> Result<(), 
         gateways
             .filter(|it| {
                 !gateway::has_network(view, it)
-                    || now - *needed.entry(it.vni).or_insert(now) > LINGER
+                    || now - *last_used.entry(it.vni).or_insert(now) > GATEWAY_IDLE_TIMEOUT
             })
             .cloned()
             .collect()
     });
-    for gateway in &unneeded {
-        close(running, gateway).await?;
+    for gateway in &idle {
+        remove_gateway(runtime, gateway).await?;
     }
     Ok(())
 }
 
-async fn close(running: &Arc<Node>, gateway: &LocalEndpoint) -> Result<(), ApiError> {
-    let closed = running
-        .detach(&network_name(running, gateway.vni), &gateway.name)
+async fn remove_gateway(runtime: &Arc<Node>, gateway: &LocalEndpoint) -> Result<(), ApiError> {
+    let result = runtime
+        .detach(&network_name(runtime, gateway.vni), &gateway.name)
         .await;
-    closed.map(drop).map_err(|error| errors::host(&error))
+    result.map(drop).map_err(|error| errors::internal(&error))
 }
 
 /// Refuses a gateway that would take something from the host.
-async fn check_host(running: &Node, network: &ClusterNetwork) -> Result<(), ApiError> {
-    let refuse = |why: String| {
+async fn check_host_conflicts(runtime: &Node, network: &ClusterNetwork) -> Result<(), ApiError> {
+    let refuse = |reason: String| {
         let message = format!(
-            "cannot create a gateway for network {} on this host: {why}",
+            "cannot create a gateway for network {} on this host: {reason}",
             network.name
         );
         Err(ApiError::new(
@@ -255,13 +264,16 @@ async fn check_host(running: &Node, network: &ClusterNetwork) -> Result<(), ApiE
             "remove the conflict, or create the network with another subnet",
         ))
     };
-    let handle = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
+    let handle = rtnl::Handle::open().map_err(|error| errors::internal(&error))?;
     let devices = links::all(&handle)
         .await
-        .map_err(|error| errors::host(&error))?;
+        .map_err(|error| errors::internal(&error))?;
     let shared: Vec<_> = network.subnets.values().map(Subnet::gateway).collect();
     let holders = addresses::holders(&handle, &devices, &shared).await;
-    if let Some((address, holder)) = holders.map_err(|error| errors::host(&error))?.pop_first() {
+    if let Some((address, holder)) = holders
+        .map_err(|error| errors::internal(&error))?
+        .pop_first()
+    {
         return refuse(format!(
             "gateway address {address} is in use on {}",
             holder.device
@@ -269,7 +281,7 @@ async fn check_host(running: &Node, network: &ClusterNetwork) -> Result<(), ApiE
     }
     let routes = host_routes().await?;
     for subnet in network.subnets.values() {
-        if let Some(vtep) = gateway::hidden_vtep(&running.view(), subnet) {
+        if let Some(vtep) = gateway::hidden_vtep(&runtime.view(), subnet) {
             return refuse(format!(
                 "the subnet contains {vtep}, the underlay address of a node"
             ));

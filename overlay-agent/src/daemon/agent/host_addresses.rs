@@ -20,46 +20,49 @@ use crate::{
 };
 
 /// How many nodes are tried, because the host may have no route to one that has moved.
-const TRIED: usize = 8;
+const MAX_ROUTE_LOOKUPS: usize = 8;
 
 /// Addresses of documentation (RFC 5737, RFC 3849), to which the default route leads. Nothing is sent
 /// there.
-const OUTSIDE: (Ipv4Addr, Ipv6Addr) = (
+const DEFAULT_ROUTE_TARGETS: (Ipv4Addr, Ipv6Addr) = (
     Ipv4Addr::new(203, 0, 113, 1),
     Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1),
 );
 
 /// The addresses of this host, and those from which it sends to the other nodes of the view.
-pub async fn look(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressError> {
+pub async fn read(view: &ClusterView) -> Result<HostAddresses, InterfaceAddressError> {
     let all = addresses::of_host(&Handle::open()?).await?;
     let others = || {
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         others.flat_map(|(_, peer)| peer.contact.vteps.iter())
     };
-    let of_family = |v4: bool| {
+    let source_for_family = |v4: bool| {
         let others = others().filter(move |address| address.is_ipv4() == v4);
         let towards = others
-            .take(TRIED)
-            .find_map(|other| source_towards(other).ok());
+            .take(MAX_ROUTE_LOOKUPS)
+            .find_map(|other| source_address_for(other).ok());
         // A node that is alone is where its host is reached.
         if towards.is_some() || view.peers.len() > 1 {
             return towards;
         }
         let default = match v4 {
-            true => OUTSIDE.0.into(),
-            false => OUTSIDE.1.into(),
+            true => DEFAULT_ROUTE_TARGETS.0.into(),
+            false => DEFAULT_ROUTE_TARGETS.1.into(),
         };
-        if let Ok(address) = source_towards(default) {
+        if let Ok(address) = source_address_for(default) {
             return Some(address);
         }
         let usable = all.keys().copied();
         let mut usable = usable.filter(|address| address.is_ipv4() == v4 && is_usable(*address));
         usable.next().filter(|_| usable.next().is_none())
     };
-    let sends_from: Vteps = [true, false].into_iter().filter_map(of_family).collect();
+    let source_addresses: Vteps = [true, false]
+        .into_iter()
+        .filter_map(source_for_family)
+        .collect();
     Ok(HostAddresses {
         all,
-        source_addresses: sends_from,
+        source_addresses,
     })
 }
 
@@ -78,18 +81,18 @@ pub fn vteps(advertised: &[IpAddr]) -> Result<Vteps, ApiError> {
 
 /// Returns an error if this host does not have all of these addresses, between which tunnels are to
 /// run.
-pub async fn check(advertised: &[IpAddr]) -> Result<(), ApiError> {
-    let handle = Handle::open().map_err(|error| errors::host(&error))?;
-    let here = addresses::of_host(&handle).await;
-    let here = here.map_err(|error| errors::host(&error))?;
-    let Some(elsewhere) = advertised.iter().find(|it| !here.contains_key(*it)) else {
+pub async fn check_assigned(advertised: &[IpAddr]) -> Result<(), ApiError> {
+    let handle = Handle::open().map_err(|error| errors::internal(&error))?;
+    let assigned = addresses::of_host(&handle).await;
+    let assigned = assigned.map_err(|error| errors::internal(&error))?;
+    let Some(missing) = advertised.iter().find(|it| !assigned.contains_key(*it)) else {
         return Ok(());
     };
-    let usable = here.keys().filter(|address| is_usable(**address));
+    let usable = assigned.keys().filter(|address| is_usable(**address));
     let usable: Vec<_> = usable.map(ToString::to_string).collect();
     Err(ApiError::new(
         Code::Conflict,
-        format!("cannot advertise {elsewhere}, because this host does not have that address"),
+        format!("cannot advertise {missing}, because this host does not have that address"),
         match usable.as_slice() {
             [] => "assign this host an address that the other nodes can reach".to_owned(),
             all => format!("advertise one of this host's addresses: {}", all.join(", ")),
@@ -103,7 +106,7 @@ fn is_usable(address: IpAddr) -> bool {
 
 /// The source address of packets from this host to another. This sends nothing: the kernel only
 /// looks up the route.
-pub fn source_towards(other: IpAddr) -> io::Result<IpAddr> {
+pub fn source_address_for(other: IpAddr) -> io::Result<IpAddr> {
     let any: SocketAddr = match other {
         IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),

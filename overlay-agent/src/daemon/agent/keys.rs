@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use overlay_core::{key::epochs::RotationReason, replicated::command::Command};
 use overlay_ebpf::abi::PeerIndex;
 
-use super::{errors, manager_access::manager};
+use super::{errors, manager_access::require_manager};
 use crate::{
     api::{
         ApiError,
@@ -21,14 +21,14 @@ pub struct KeyApi {
 
 impl KeyApi {
     pub(super) fn keys(&self) -> Result<KeysStatus, ApiError> {
-        let running = &self.running;
-        let status = running.status();
+        let runtime = &self.running;
+        let status = runtime.status();
         let interval = status.epochs.policy.interval.as_secs();
-        let name = |index| name(running, index);
-        let cluster = running
+        let name = |index| peer_name(runtime, index);
+        let cluster = runtime
             .manager
             .managers()
-            .and_then(|managers| managers.rotation())
+            .and_then(|manager| manager.rotation())
             .map(|status| ClusterKeys::new(&status, interval, name));
         Ok(KeysStatus {
             cluster,
@@ -41,32 +41,32 @@ impl KeyApi {
     }
 
     pub(super) async fn rotate_keys(&self) -> Result<RotationBegun, ApiError> {
-        let running = &self.running;
-        let managers = manager(running)?;
-        let command = managers
+        let runtime = &self.running;
+        let manager = require_manager(runtime)?;
+        let command = manager
             .next_epoch(RotationReason::Operator)
-            .map_err(|refused| errors::propose(&refused))?;
+            .map_err(|rejection| errors::from_proposal(&rejection))?;
         let Command::StageEpoch { next, .. } = &command else {
             return Err(ApiError::unavailable("cannot start a key rotation"));
         };
         let epoch = next.name.into();
-        running.upstream.propose(command).await?;
+        runtime.upstream.propose(command).await?;
         Ok(RotationBegun { epoch })
     }
 
     pub(super) async fn set_key_policy(&self, request: PolicyRequest) -> Result<Policy, ApiError> {
-        let running = &self.running;
-        let managers = manager(running)?;
-        let policy = managers.with_log(|log| log.map(|log| *log.epochs().policy()));
+        let runtime = &self.running;
+        let manager = require_manager(runtime)?;
+        let policy = manager.with_log(|log| log.map(|log| *log.epochs().policy()));
         let mut policy = policy.ok_or_else(|| {
             ApiError::unavailable("this manager has not received the cluster state yet")
         })?;
-        for (setting, wanted) in [
+        for (setting, requested) in [
             (&mut policy.interval, request.interval_seconds),
             (&mut policy.deadline, request.deadline_seconds),
             (&mut policy.grace, request.grace_seconds),
         ] {
-            *setting = wanted.map_or(*setting, Duration::from_secs);
+            *setting = requested.map_or(*setting, Duration::from_secs);
         }
         // An eviction is not slower than any other rotation.
         policy.urgent_deadline = policy.urgent_deadline.min(policy.deadline);
@@ -74,7 +74,7 @@ impl KeyApi {
         policy
             .check()
             .map_err(|error| ApiError::bad_request(&error))?;
-        running
+        runtime
             .upstream
             .propose(Command::SetRotationPolicy(policy))
             .await?;
@@ -87,8 +87,8 @@ impl KeyApi {
 }
 
 /// The name of a node.
-pub(super) fn name(running: &Node, index: PeerIndex) -> String {
-    let view = running.view();
+pub(super) fn peer_name(runtime: &Node, index: PeerIndex) -> String {
+    let view = runtime.view();
     let peer = view.peers.values().find(|peer| peer.index == index);
     peer.map_or_else(|| format!("node {index}"), |peer| peer.name.to_string())
 }

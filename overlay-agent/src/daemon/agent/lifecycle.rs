@@ -1,7 +1,7 @@
 //! Starts and stops the node of this host.
 //!
 //! The operations that change the membership are in [`membership`](super::membership), [`backup`](super::backup) and
-//! [`going_over`](super::going_over). [`keep_running`](super::keep_running) restarts the node.
+//! [`rejoin`](super::rejoin). [`keep_running`](super::keep_running) restarts the node.
 
 use std::{
     net::SocketAddr,
@@ -37,7 +37,7 @@ pub struct NodeLifecycle {
     pub(super) current: Arc<CurrentNode>,
     pub(super) resolvers: Arc<Resolvers>,
     /// Held while this host becomes a node or stops being one.
-    pub(super) changing: tokio::sync::Mutex<()>,
+    pub(super) membership_lock: tokio::sync::Mutex<()>,
     /// What the configuration says of this host's data plane now.
     host: RwLock<HostSettings>,
     on_start: StartHook,
@@ -55,15 +55,15 @@ impl NodeLifecycle {
             options,
             current,
             resolvers,
-            changing: tokio::sync::Mutex::default(),
+            membership_lock: tokio::sync::Mutex::default(),
             on_start,
         }
     }
 
     /// Resumes the stored node, if any. A failure is recorded as [`HostState::Failed`].
     pub(super) async fn start(&self) {
-        let _turn = self.changing.lock().await;
-        if let Err(error) = self.go_on().await {
+        let _turn = self.membership_lock.lock().await;
+        if let Err(error) = self.resume().await {
             tracing::error!(%error, "failed to start this host as a node of its cluster");
             self.current.set_state(HostState::Failed(error.to_string()));
         }
@@ -71,7 +71,7 @@ impl NodeLifecycle {
 
     /// Stops the node and the resolvers permanently.
     pub(super) async fn stop(&self) {
-        let _turn = self.changing.lock().await;
+        let _turn = self.membership_lock.lock().await;
         if let HostState::Running(running) = self.current.state() {
             running.stop().await;
         }
@@ -90,26 +90,26 @@ impl NodeLifecycle {
     }
 
     /// Resumes the node that this host was before the agent started.
-    pub(super) async fn go_on(&self) -> Result<(), ApiError> {
+    pub(super) async fn resume(&self) -> Result<(), ApiError> {
         let files = self.files();
-        let Some(stored) = files.load().map_err(|error| errors::host(&error))? else {
+        let Some(stored) = files.load().map_err(|error| errors::internal(&error))? else {
             return Ok(());
         };
         let manager = ManagerFiles::new(&self.options.directories.state, stored.view.cluster);
         let incarnation = stored.view.version.incarnation;
-        let back = manager.take_back(incarnation);
-        back.map_err(|error| errors::host(&error))?;
-        self.run(stored, ManagerStart::AsStored).await?;
+        let restored = manager.take_back(incarnation);
+        restored.map_err(|error| errors::internal(&error))?;
+        self.start_node(stored, ManagerStart::AsStored).await?;
         Ok(())
     }
 
-    pub(super) async fn run(
+    pub(super) async fn start_node(
         &self,
         stored: StoredMembership,
-        beginning: ManagerStart,
+        start: ManagerStart,
     ) -> Result<Arc<Node>, ApiError> {
-        let listening = self.open_sockets(&stored.view).await?;
-        self.run_at(listening, stored, beginning).await
+        let sockets = self.open_sockets(&stored.view).await?;
+        self.start_node_with_sockets(sockets, stored, start).await
     }
 
     /// The sockets of a member. A host that has moved listens at its present address, until the
@@ -123,37 +123,37 @@ impl NodeLifecycle {
                 "leave the cluster with `overlay leave --force`, then join again",
             )
         })?;
-        let kept = self
+        let stored_listen = self
             .files()
             .listen()
-            .map_err(|error| errors::host(&error))?;
-        let address = kept.unwrap_or_else(|| self.listen(control));
+            .map_err(|error| errors::internal(&error))?;
+        let address = stored_listen.unwrap_or_else(|| self.listen_address(control));
         let error = match NodeSockets::bind(address).await {
             Err(error) if error.is_address_unavailable() => error,
-            opened => return opened.map_err(|error| errors::listen(&error)),
+            opened => return opened.map_err(|error| errors::from_listen(&error)),
         };
-        let host = host_addresses::look(view).await;
-        let host = host.map_err(|error| errors::host(&error))?;
+        let host = host_addresses::read(view).await;
+        let host = host.map_err(|error| errors::internal(&error))?;
         let present = host.source_addresses.same_family_as(address.ip());
         match present.or_else(|| host.source_addresses.iter().next()) {
             Some(present) => NodeSockets::bind(SocketAddr::new(present, address.port()))
                 .await
-                .map_err(|error| errors::listen(&error)),
-            None => Err(errors::listen(&error)),
+                .map_err(|error| errors::from_listen(&error)),
+            None => Err(errors::from_listen(&error)),
         }
     }
 
-    pub(super) async fn run_at(
+    pub(super) async fn start_node_with_sockets(
         &self,
-        listening: NodeSockets,
+        sockets: NodeSockets,
         stored: StoredMembership,
-        beginning: ManagerStart,
+        start: ManagerStart,
     ) -> Result<Arc<Node>, ApiError> {
-        let NodeSockets { control, gossip } = listening;
-        let kept = self
+        let NodeSockets { control, gossip } = sockets;
+        let stored_listen = self
             .files()
             .listen()
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         let host = self.host.read();
         let setup = NodeSetup {
             stored,
@@ -161,14 +161,13 @@ impl NodeLifecycle {
             host: host.unwrap_or_else(PoisonError::into_inner).clone(),
             rotation: self.options.rotation,
             socket: gossip,
-            listens: (control.local_addr().ok(), kept),
+            listens: (control.local_addr().ok(), stored_listen),
         };
-        let started =
-            Node::start(setup, control, beginning, self.options.join_policy.clone()).await;
-        let running = started.map_err(|error| errors::run(&error))?;
-        self.current.set_state(HostState::Running(running.clone()));
-        (self.on_start)(&running);
-        Ok(running)
+        let started = Node::start(setup, control, start, self.options.join_policy.clone()).await;
+        let runtime = started.map_err(|error| errors::from_start(&error))?;
+        self.current.set_state(HostState::Running(runtime.clone()));
+        (self.on_start)(&runtime);
+        Ok(runtime)
     }
 
     pub(super) fn files(&self) -> MembershipFiles {
@@ -176,7 +175,7 @@ impl NodeLifecycle {
     }
 
     /// The address on which a node with this control address listens.
-    pub(super) fn listen(&self, control: SocketAddr) -> SocketAddr {
+    pub(super) fn listen_address(&self, control: SocketAddr) -> SocketAddr {
         let ip = self.options.listen.unwrap_or(control.ip());
         SocketAddr::new(ip, control.port())
     }

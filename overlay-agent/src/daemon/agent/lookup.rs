@@ -15,16 +15,19 @@ use crate::{
 };
 
 /// How long a manager that does not lead may take to get a change.
-const SEEN: std::time::Duration = std::time::Duration::from_secs(5);
+const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Waits until this node sees a change that it has made, because the next request builds on it. A manager that does not lead
 /// may get the change a moment later; `None` if it does not.
-pub(super) async fn seen<T>(running: &Node, look: impl Fn() -> Option<T>) -> Option<T> {
-    let begun = std::time::Instant::now();
+pub(super) async fn wait_until_visible<T>(
+    runtime: &Node,
+    check: impl Fn() -> Option<T>,
+) -> Option<T> {
+    let started = std::time::Instant::now();
     loop {
-        let _later = running.pull_view().await;
-        let found = look();
-        if found.is_some() || begun.elapsed() > SEEN {
+        let _ignored = runtime.pull_view().await;
+        let found = check();
+        if found.is_some() || started.elapsed() > REPLICATION_TIMEOUT {
             return found;
         }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -32,9 +35,9 @@ pub(super) async fn seen<T>(running: &Node, look: impl Fn() -> Option<T>) -> Opt
 }
 
 /// All networks on a manager; on other nodes those that the node may host.
-pub(super) fn known(running: &Node) -> BTreeMap<Vni, ClusterNetwork> {
-    let all = running.manager.managers().and_then(|managers| {
-        managers.with_log(|log| {
+pub(super) fn visible_networks(runtime: &Node) -> BTreeMap<Vni, ClusterNetwork> {
+    let all = runtime.manager.managers().and_then(|manager| {
+        manager.with_log(|log| {
             let networks = log?.networks().iter();
             Some(
                 networks
@@ -43,10 +46,10 @@ pub(super) fn known(running: &Node) -> BTreeMap<Vni, ClusterNetwork> {
             )
         })
     });
-    all.unwrap_or_else(|| running.view().networks.clone())
+    all.unwrap_or_else(|| runtime.view().networks.clone())
 }
 
-/// One network of [`known`] by name, without copying the others.
+/// One network of [`visible_networks`] by name, without copying the others.
 pub(super) fn by_name(running: &Node, name: &str) -> Option<ClusterNetwork> {
     let is_named = |network: &&ClusterNetwork| network.name.as_str() == name;
     let in_log = running.manager.managers().and_then(|managers| {
@@ -56,55 +59,55 @@ pub(super) fn by_name(running: &Node, name: &str) -> Option<ClusterNetwork> {
 }
 
 /// The rows that this node may read: as a manager all.
-pub(super) fn rows(running: &Node) -> Rows {
-    let all = running.manager.managers();
-    let all = all.and_then(|managers| managers.with_log(|log| Some(log?.rows().clone())));
-    all.unwrap_or_else(|| running.view().rows.clone())
+pub(super) fn visible_rows(runtime: &Node) -> Rows {
+    let all = runtime.manager.managers();
+    let all = all.and_then(|manager| manager.with_log(|log| Some(log?.rows().clone())));
+    all.unwrap_or_else(|| runtime.view().rows.clone())
 }
 
 /// A leader of the release before could not read a command that writes rows.
-pub(super) fn check_rows_are_read(running: &Node) -> Result<(), ApiError> {
-    let view = running.view();
+pub(super) fn check_rows_supported(runtime: &Node) -> Result<(), ApiError> {
+    let view = runtime.view();
     let peers = view.peers.values();
     check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
-        .map_err(|refusal| errors::propose(&CommandProposalError::Log(refusal.into())))
+        .map_err(|error| errors::from_proposal(&CommandProposalError::Log(error.into())))
 }
 
 /// A network by name, or else by VNI.
-pub(super) fn find(running: &Node, wanted: &str) -> Result<ClusterNetwork, ApiError> {
-    let mut known = known(running);
-    let by_name = known
+pub(super) fn find_network(runtime: &Node, name_or_vni: &str) -> Result<ClusterNetwork, ApiError> {
+    let mut networks = visible_networks(runtime);
+    let by_name = networks
         .values()
-        .find(|network| network.name.as_str() == wanted);
+        .find(|network| network.name.as_str() == name_or_vni);
     let vni = by_name.map(|network| network.vni).or_else(|| {
-        let vni = Vni::new(wanted.parse().ok()?).ok()?;
-        known.contains_key(&vni).then_some(vni)
+        let vni = Vni::new(name_or_vni.parse().ok()?).ok()?;
+        networks.contains_key(&vni).then_some(vni)
     });
-    vni.and_then(|vni| known.remove(&vni)).ok_or_else(|| {
+    vni.and_then(|vni| networks.remove(&vni)).ok_or_else(|| {
         ApiError::new(
             Code::NotFound,
-            format!("network {wanted} does not exist"),
+            format!("network {name_or_vni} does not exist"),
             "run `overlay network ls` to list the networks",
         )
     })
 }
 
-pub(super) fn network_name(running: &Node, vni: Vni) -> String {
-    let view = running.view();
+pub(super) fn network_name(runtime: &Node, vni: Vni) -> String {
+    let view = runtime.view();
     let network = view.networks.get(&vni);
     network.map_or_else(|| vni.to_string(), |network| network.name.to_string())
 }
 
-pub(super) fn vni(running: &Node, wanted: &str) -> Result<Vni, ApiError> {
-    let view = running.view();
+pub(super) fn vni_by_name(runtime: &Node, name: &str) -> Result<Vni, ApiError> {
+    let view = runtime.view();
     let found = view
         .networks
         .values()
-        .find(|network| network.name.as_str() == wanted);
+        .find(|network| network.name.as_str() == name);
     found.map(|network| network.vni).ok_or_else(|| {
         ApiError::new(
             Code::NotFound,
-            format!("network {wanted} does not exist or is not available on this node"),
+            format!("network {name} does not exist or is not available on this node"),
             "run `overlay network ls` to list the networks",
         )
     })

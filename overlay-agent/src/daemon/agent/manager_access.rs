@@ -13,19 +13,22 @@ use crate::{
 };
 
 /// The managers' part of this node, or why it has none.
-pub(super) fn manager(running: &Node) -> Result<Managers, ApiError> {
-    running.manager.managers().ok_or_else(|| not_open(running))
+pub(super) fn require_manager(runtime: &Node) -> Result<Managers, ApiError> {
+    runtime
+        .manager
+        .managers()
+        .ok_or_else(|| manager_unavailable_error(runtime))
 }
 
-pub(super) fn not_open(running: &Node) -> ApiError {
-    match running.manager.state() {
+pub(super) fn manager_unavailable_error(runtime: &Node) -> ApiError {
+    match runtime.manager.state() {
         ManagerState::Locked => ApiError::locked(),
         ManagerState::Worker | ManagerState::Running => ApiError::not_manager(),
     }
 }
 
 /// The control addresses of the managers, at which a node can join.
-pub(super) fn managers(view: &ClusterView) -> Vec<SocketAddr> {
+pub(super) fn manager_addresses(view: &ClusterView) -> Vec<SocketAddr> {
     let managers = view
         .peers
         .values()
@@ -34,8 +37,8 @@ pub(super) fn managers(view: &ClusterView) -> Vec<SocketAddr> {
 }
 
 /// The text of a role's token.
-pub(super) fn token_text(running: &Node, role: Role) -> Result<SecretText, ApiError> {
-    manager(running)?
+pub(super) fn token_text(runtime: &Node, role: Role) -> Result<SecretText, ApiError> {
+    require_manager(runtime)?
         .with_log(|log| Some(log?.join_token(role).to_text()))
         .map(SecretText::from)
         .ok_or_else(|| ApiError::unavailable("this manager has not received the cluster state yet"))

@@ -9,7 +9,7 @@ use overlay_core::{
 
 use super::{
     errors,
-    manager_access::{manager, not_open},
+    manager_access::{manager_unavailable_error, require_manager},
     system::{now, rng},
 };
 use crate::{
@@ -52,7 +52,7 @@ impl ManagerStateApi {
             StartError::Manager(ManagerError::Unlock(UnlockError::WrongKey { .. })) => {
                 ApiError::from_error(Code::Forbidden, &error)
             }
-            error => errors::run(&error),
+            error => errors::from_start(&error),
         })
     }
 
@@ -64,7 +64,7 @@ impl ManagerStateApi {
             .manager
             .with_key(|key| running.manager.files.rotate_unlock_key(key, &mut rng));
         let key = rotated
-            .ok_or_else(|| not_open(running))?
+            .ok_or_else(|| manager_unavailable_error(running))?
             .map_err(|error| ApiError::conflict(&error))?;
         Ok(UnlockKey {
             autolock: true,
@@ -83,8 +83,8 @@ impl ManagerStateApi {
             .manager
             .with_key(|key| running.manager.files.set_autolock(enabled, key, &mut rng));
         let key = set
-            .ok_or_else(|| not_open(running))?
-            .map_err(|error| errors::host(&error))?;
+            .ok_or_else(|| manager_unavailable_error(running))?
+            .map_err(|error| errors::internal(&error))?;
         Ok(UnlockKey {
             autolock: enabled,
             key: key.map(|key| key.to_text().into()),
@@ -101,7 +101,7 @@ impl ManagerStateApi {
             .manager
             .files
             .lock()
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         Ok(UnlockKey {
             autolock: lock == LockKind::Unlock,
             key: None,
@@ -111,12 +111,12 @@ impl ManagerStateApi {
     /// The managers' state, sealed under a key that is shown once.
     pub(super) fn backup(&self) -> Result<Backup, ApiError> {
         let running = &self.running;
-        let managers = manager(running)?;
+        let managers = require_manager(running)?;
         let state = managers.state();
         let (now, mut rng) = (now()?, rng()?);
         let key = BackupKey::generate(&mut rng);
         let sealed = SealedBackup::seal(&state, now, &key, &mut rng)
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         Ok(Backup {
             backup: Blob(sealed),
             key: key.to_text().into(),

@@ -35,7 +35,7 @@ use super::{
     current_node::HostState,
     errors, host_addresses,
     lifecycle::NodeLifecycle,
-    manager_access::{managers, token_text},
+    manager_access::{manager_addresses, token_text},
     system::{now, rng},
 };
 use crate::{
@@ -68,17 +68,17 @@ const FIRST_VNI: Vni = match Vni::new(1 << 20) {
     Err(_) => unreachable!(),
 };
 /// How often to ask a manager that is busy or has no leader.
-const ATTEMPTS: u32 = 4;
-const AGAIN: Duration = Duration::from_secs(2);
+const MAX_JOIN_ATTEMPTS: u32 = 4;
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl NodeLifecycle {
     /// Returns an error if this host is a node already.
-    fn check_free(&self) -> Result<(), ApiError> {
+    fn check_not_member(&self) -> Result<(), ApiError> {
         let cluster = match self.current.state() {
             HostState::NotMember | HostState::Stopped => return Ok(()),
-            HostState::Failed(why) => return Err(errors::broken(&why)),
-            HostState::Restarting(why) => return Err(errors::restarting(why)),
-            HostState::Running(running) => running.view().cluster,
+            HostState::Failed(reason) => return Err(errors::start_failed(&reason)),
+            HostState::Restarting(reason) => return Err(errors::restarting(reason)),
+            HostState::Running(runtime) => runtime.view().cluster,
         };
         Err(ApiError::new(
             Code::Conflict,
@@ -89,9 +89,9 @@ impl NodeLifecycle {
 
     /// Creates a cluster whose only node is this host.
     pub(super) async fn init(&self, request: InitRequest) -> Result<Initialised, ApiError> {
-        let _turn = self.changing.lock().await;
-        self.check_free()?;
-        let contact = self.contact(&request.advertise, request.listen)?;
+        let _guard = self.membership_lock.lock().await;
+        self.check_not_member()?;
+        let contact = self.build_contact(&request.advertise, request.listen)?;
         let mut settings = ClusterSettings::default();
         settings.vnis.0 = FIRST_VNI;
         if !request.subnet_pools.is_empty() {
@@ -125,16 +125,16 @@ impl NodeLifecycle {
             ));
         }
 
-        check_here(&request.advertise, request.listen).await?;
+        check_advertised(&request.advertise, request.listen).await?;
         if let Some(listen) = request.listen {
             // A node that runs would listen at another address of its host, as after a move.
             let opened = NodeSockets::bind(listen).await;
-            drop(opened.map_err(|error| errors::listen(&error))?);
+            drop(opened.map_err(|error| errors::from_listen(&error))?);
         }
 
         let (now, mut rng) = (now()?, rng()?);
         let files = self.files();
-        let key = new_key(&files)?;
+        let key = load_or_create_key(&files)?;
         let first_manager = FirstManager {
             key: &key,
             name: request.name.unwrap_or_else(|| self.options.name.clone()),
@@ -146,18 +146,18 @@ impl NodeLifecycle {
             token_lifetime: None,
         };
         let new_cluster =
-            new_cluster(first_manager, now, &mut rng).map_err(|error| errors::host(&error))?;
+            new_cluster(first_manager, now, &mut rng).map_err(|error| errors::internal(&error))?;
         // The log contains the same view, for the nodes that ask for it.
         let mut state = LogState::default();
-        let begin = Command::Initialise(Box::new(new_cluster.genesis.clone()));
+        let initialise = Command::Initialise(Box::new(new_cluster.genesis.clone()));
         state
-            .apply(now, begin)
+            .apply(now, initialise)
             .map_err(|error| ApiError::bad_request(&error))?;
-        let view = view_of(&state, &key)?;
+        let view = build_view(&state, &key)?;
         let manager = ManagerFiles::new(&self.options.directories.state, view.cluster);
         // An earlier attempt may have left files before it failed. No other node can have joined
         // that cluster.
-        manager.forget().map_err(|error| errors::host(&error))?;
+        manager.forget().map_err(|error| errors::internal(&error))?;
         let lock = if request.autolock {
             LockKind::Unlock
         } else {
@@ -165,41 +165,41 @@ impl NodeLifecycle {
         };
         let created = manager
             .create(lock, &mut rng)
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         let trust = TrustBundle::new(new_cluster.genesis.authority.root().clone());
-        keep(&files, &new_cluster.certificate, &trust, request.listen)?;
+        save_credentials(&files, &new_cluster.certificate, &trust, request.listen)?;
         let stored = StoredMembership {
             key,
             certificate: new_cluster.certificate,
             trust,
             view,
         };
-        let beginning = ManagerStart::Found(Box::new(new_cluster.genesis), created.key);
-        let running = match self.run(stored, beginning).await {
-            Ok(running) => running,
+        let start = ManagerStart::Found(Box::new(new_cluster.genesis), created.key);
+        let runtime = match self.start_node(stored, start).await {
+            Ok(runtime) => runtime,
             Err(error) => {
-                let _rest = manager.forget();
-                let _rest = self.files().forget();
+                let _ignored = manager.forget();
+                let _ignored = self.files().forget();
                 return Err(error);
             }
         };
         Ok(Initialised {
-            membership: own(&running)?,
-            managers: managers(&running.view()),
-            worker_token: token_text(&running, Role::Worker)?,
+            membership: local_membership(&runtime)?,
+            managers: manager_addresses(&runtime.view()),
+            worker_token: token_text(&runtime, Role::Worker)?,
             unlock_key: created.unlock_key.map(|key| key.to_text().into()),
         })
     }
 
     /// Joins a cluster by a token, at the first manager that answers.
     pub(super) async fn join(&self, request: JoinRequest) -> Result<Own, ApiError> {
-        let _turn = self.changing.lock().await;
-        if let HostState::Running(running) = self.current.state()
-            && running.is_abandoned()
+        let _guard = self.membership_lock.lock().await;
+        if let HostState::Running(runtime) = self.current.state()
+            && runtime.is_abandoned()
         {
-            return self.go_over(running, &request).await;
+            return self.rejoin(runtime, &request).await;
         }
-        self.check_free()?;
+        self.check_not_member()?;
         if request.managers.is_empty() {
             return Err(ApiError::new(
                 Code::BadRequest,
@@ -207,11 +207,7 @@ impl NodeLifecycle {
                 "specify the address of a manager",
             ));
         }
-        if let Some(manager) = request
-            .managers
-            .iter()
-            .find(|manager| !is_one_host(manager))
-        {
+        if let Some(manager) = request.managers.iter().find(|manager| !is_unicast(manager)) {
             return Err(ApiError::new(
                 Code::BadRequest,
                 format!("{manager} is not a valid manager address"),
@@ -219,28 +215,28 @@ impl NodeLifecycle {
             ));
         }
         let files = self.files();
-        let key = new_key(&files)?;
-        let (listening, joined) = match self.ask_to_join(&request, &key).await {
+        let key = load_or_create_key(&files)?;
+        let (sockets, joined) = match self.request_join(&request, &key).await {
             Ok(joined) => joined,
             Err(error) => {
                 // A key is useless if no roster contains it.
-                let _rest = files.forget();
+                let _ignored = files.forget();
                 return Err(error);
             }
         };
-        keep(&files, &joined.certificate, &joined.trust, request.listen)?;
+        save_credentials(&files, &joined.certificate, &joined.trust, request.listen)?;
         files
             .keep_view(&joined.view)
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         let stored = StoredMembership {
             key,
             certificate: joined.certificate,
             trust: joined.trust,
             view: joined.view,
         };
-        let running = self.run_at(listening, stored, ManagerStart::AsStored);
-        match running.await {
-            Ok(running) => own(&running),
+        let runtime = self.start_node_with_sockets(sockets, stored, ManagerStart::AsStored);
+        match runtime.await {
+            Ok(runtime) => local_membership(&runtime),
             Err(error) => {
                 // The cluster contains this node now, so it resumes at the next start or leaves.
                 self.current.set_state(HostState::Failed(error.to_string()));
@@ -251,26 +247,28 @@ impl NodeLifecycle {
 
     /// Opens the sockets of the node before a manager is asked, because the managers would keep an
     /// address that this host does not have.
-    async fn ask_to_join(
+    async fn request_join(
         &self,
         request: &JoinRequest,
         key: &NodeKey,
     ) -> Result<(NodeSockets, JoinGrant), ApiError> {
-        let mut last = None;
+        let mut last_error = None;
         for &manager in &request.managers {
             let advertise = if request.advertise.is_empty() {
-                vec![address_towards(manager)?]
+                vec![source_address_for_manager(manager)?]
             } else {
                 request.advertise.clone()
             };
-            let contact = self.contact(&advertise, request.listen)?;
+            let contact = self.build_contact(&advertise, request.listen)?;
             contact
                 .check()
                 .map_err(|error| ApiError::bad_request(&error))?;
-            check_here(&advertise, request.listen).await?;
-            let listen = request.listen.unwrap_or(self.listen(contact.control));
-            let listening = NodeSockets::bind(listen).await;
-            let listening = listening.map_err(|error| errors::listen(&error))?;
+            check_advertised(&advertise, request.listen).await?;
+            let listen = request
+                .listen
+                .unwrap_or(self.listen_address(contact.control));
+            let sockets = NodeSockets::bind(listen).await;
+            let sockets = sockets.map_err(|error| errors::from_listen(&error))?;
             // A manager with a join policy checks the source address.
             let source = self.options.join_policy.as_ref().and_then(|_| {
                 let mut own = advertise.iter().copied();
@@ -285,15 +283,15 @@ impl NodeLifecycle {
                 contact,
                 labels: request.labels.clone(),
             };
-            match ask_manager(source, manager, &request.token, &joiner, None).await? {
-                Ok(joined) => return Ok((listening, joined)),
-                Err(error) => last = Some(error),
+            match join_via_manager(source, manager, &request.token, &joiner, None).await? {
+                Ok(joined) => return Ok((sockets, joined)),
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(no_manager(last))
+        Err(no_manager_error(last_error))
     }
 
-    pub(super) fn contact(
+    pub(super) fn build_contact(
         &self,
         advertise: &[IpAddr],
         listen: Option<SocketAddr>,
@@ -311,45 +309,48 @@ impl NodeLifecycle {
         Ok(Contact {
             vteps,
             control: SocketAddr::new(*first, port),
-            software: SoftwareVersion::new(VERSION).map_err(|error| errors::host(&error))?,
+            software: SoftwareVersion::new(VERSION).map_err(|error| errors::internal(&error))?,
         })
     }
 
     /// Leaves the cluster. With `force` the node leaves even if the managers refuse or do not
     /// answer.
     pub(super) async fn leave(&self, request: LeaveRequest) -> Result<(), ApiError> {
-        let _turn = self.changing.lock().await;
+        let _guard = self.membership_lock.lock().await;
         match self.current.state() {
             HostState::NotMember | HostState::Stopped => return Err(ApiError::not_member()),
-            HostState::Failed(why) if !request.force => return Err(errors::broken(&why)),
-            HostState::Restarting(why) => return Err(errors::restarting(why)),
+            HostState::Failed(reason) if !request.force => {
+                return Err(errors::start_failed(&reason));
+            }
+            HostState::Restarting(reason) => return Err(errors::restarting(reason)),
             HostState::Failed(_) => {}
-            HostState::Running(running) => {
+            HostState::Running(runtime) => {
                 if !request.force {
-                    check_leave(&running)?;
+                    check_can_leave(&runtime)?;
                 }
-                self.say_goodbye(&running, request.force).await?;
+                self.leave_and_stop(&runtime, request.force).await?;
             }
         }
-        self.clear().await?;
+        self.clear_data_plane().await?;
         // Whatever the other files say: these have the keys of the cluster's authority.
         ManagerFiles::remove(&self.options.directories.state)
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         // The node may still have endpoints if the managers did not let it leave, and their
         // addresses belong to the cluster.
-        endpoints::remove(&self.options.directories.run).map_err(|error| errors::host(&error))?;
+        endpoints::remove(&self.options.directories.run)
+            .map_err(|error| errors::internal(&error))?;
         crate::state::service_subnets::remove(&self.options.directories.state)
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         self.files()
             .forget()
-            .map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
         self.current.set_state(HostState::NotMember);
         Ok(())
     }
 
-    async fn say_goodbye(&self, running: &Arc<Node>, force: bool) -> Result<(), ApiError> {
+    async fn leave_and_stop(&self, runtime: &Arc<Node>, force: bool) -> Result<(), ApiError> {
         self.resolvers.stop_resolvers().await;
-        let left = running.leave().await;
+        let left = runtime.leave().await;
         if let Err(error) = left {
             if !force {
                 return Err(ApiError::new(
@@ -361,20 +362,20 @@ impl NodeLifecycle {
             }
             tracing::warn!(%error, "leaving the cluster without the managers' confirmation");
         }
-        running
+        runtime
             .manager
             .forget()
             .await
-            .map_err(|error| errors::run(&error))?;
-        running.stop().await;
+            .map_err(|error| errors::from_start(&error))?;
+        runtime.stop().await;
         self.current.set_state(HostState::NotMember);
         Ok(())
     }
 
     /// Removes every object of this program from the kernel.
-    async fn clear(&self) -> Result<(), ApiError> {
+    async fn clear_data_plane(&self) -> Result<(), ApiError> {
         let directories = self.options.directories.clone();
-        let removed = on_a_thread(move || async move {
+        let removed = run_on_thread(move || async move {
             removal::remove(&directories, || false)
                 .await
                 .map_err(|error| error.to_string())
@@ -399,16 +400,19 @@ impl NodeLifecycle {
 
 /// Returns an error if this host does not have the addresses that it advertises. With a socket at all
 /// addresses another host may translate them.
-async fn check_here(advertise: &[IpAddr], listen: Option<SocketAddr>) -> Result<(), ApiError> {
+async fn check_advertised(
+    advertise: &[IpAddr],
+    listen: Option<SocketAddr>,
+) -> Result<(), ApiError> {
     match listen {
         Some(listen) if listen.ip().is_unspecified() => Ok(()),
-        _ => host_addresses::check(advertise).await,
+        _ => host_addresses::check_assigned(advertise).await,
     }
 }
 
 /// Asks a manager to let a host join, which must be one of `cluster` if that is given. The inner error
 /// is that of a manager beside which another one may answer.
-pub(super) async fn ask_manager(
+pub(super) async fn join_via_manager(
     source: Option<IpAddr>,
     manager: SocketAddr,
     token: &SecretText,
@@ -431,12 +435,12 @@ pub(super) async fn ask_manager(
         .await
         {
             Ok((_, joined)) => return Ok(Ok(joined)),
-            Err(ClientError::JoinRefused(refused)) if !refused.is_transient() => {
-                return Err(ApiError::from_error(Code::Forbidden, &refused));
+            Err(ClientError::JoinRefused(rejection)) if !rejection.is_transient() => {
+                return Err(ApiError::from_error(Code::Forbidden, &rejection));
             }
-            Err(error @ ClientError::JoinRefused(_)) if attempt < ATTEMPTS => {
+            Err(error @ ClientError::JoinRefused(_)) if attempt < MAX_JOIN_ATTEMPTS => {
                 tracing::info!(%manager, %error, "the manager rejected the join request temporarily; retrying");
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(JOIN_RETRY_DELAY).await;
                 attempt += 1;
             }
             Err(error) => {
@@ -448,13 +452,13 @@ pub(super) async fn ask_manager(
 }
 
 /// The error of a join at which no manager answered.
-pub(super) fn no_manager(last: Option<ClientError>) -> ApiError {
-    let error = last.map_or_else(Message::default, |error| Message::from_display(&error));
+pub(super) fn no_manager_error(last_error: Option<ClientError>) -> ApiError {
+    let error = last_error.map_or_else(Message::default, |error| Message::from_display(&error));
     ApiError::from_error(Code::NoQuorum, &error)
 }
 
 /// Runs `work` on a thread of its own, because network namespaces belong to threads.
-async fn on_a_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> Result<T, String>
+async fn run_on_thread<T, F>(work: impl FnOnce() -> F + Send + 'static) -> Result<T, String>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, String>>,
@@ -469,7 +473,7 @@ where
             Err(error) => Err(error.to_string()),
         };
         // The caller may have given up waiting.
-        let _unheard = done.send(outcome);
+        let _ignored = done.send(outcome);
     });
     result
         .await
@@ -477,22 +481,22 @@ where
 }
 
 /// Returns an error if the node cannot leave without `force`.
-fn check_leave(running: &Node) -> Result<(), ApiError> {
-    let refuse =
+fn check_can_leave(runtime: &Node) -> Result<(), ApiError> {
+    let reject =
         |message: String, remedy: &str| Err(ApiError::new(Code::Conflict, message, remedy));
-    let endpoints = running
+    let endpoints = runtime
         .endpoints()
         .iter()
         .filter(|it| !it.is_gateway())
         .count();
     if endpoints > 0 {
-        return refuse(
+        return reject(
             format!("this node still has attached endpoints ({endpoints})"),
             "detach them, or leave with `--force`",
         );
     }
-    if running.manager.state() != ManagerState::Worker {
-        return refuse(
+    if runtime.manager.state() != ManagerState::Worker {
+        return reject(
             "this node is a manager".into(),
             "demote it first with `overlay node demote`, or leave with `--force`",
         );
@@ -501,16 +505,18 @@ fn check_leave(running: &Node) -> Result<(), ApiError> {
 }
 
 /// The key that an earlier attempt left, or a new one.
-pub(super) fn new_key(files: &MembershipFiles) -> Result<NodeKey, ApiError> {
-    if let Some(key) = files.key().map_err(|error| errors::host(&error))? {
+pub(super) fn load_or_create_key(files: &MembershipFiles) -> Result<NodeKey, ApiError> {
+    if let Some(key) = files.key().map_err(|error| errors::internal(&error))? {
         return Ok(key);
     }
     let key = NodeKey::generate(&mut rng()?);
-    files.keep_key(&key).map_err(|error| errors::host(&error))?;
+    files
+        .keep_key(&key)
+        .map_err(|error| errors::internal(&error))?;
     Ok(key)
 }
 
-pub(super) fn keep(
+pub(super) fn save_credentials(
     files: &MembershipFiles,
     certificate: &[u8],
     trust: &TrustBundle,
@@ -520,16 +526,16 @@ pub(super) fn keep(
         .keep_trust(trust)
         .and_then(|()| files.keep_certificate(certificate))
         .and_then(|()| listen.map_or(Ok(()), |listen| files.keep_listen(listen)))
-        .map_err(|error| errors::host(&error))
+        .map_err(|error| errors::internal(&error))
 }
 
 /// The view of the node with this key.
-pub(super) fn view_of(state: &LogState, key: &NodeKey) -> Result<ClusterView, ApiError> {
+pub(super) fn build_view(state: &LogState, key: &NodeKey) -> Result<ClusterView, ApiError> {
     let node = key.node_id();
     let updated = state.cluster().map(|log| log.view_update(&node, None));
     match updated {
         Some(Ok(ViewUpdate::Full(view))) => Ok(*view),
-        Some(Err(refusal)) => Err(ApiError::conflict(&refusal)),
+        Some(Err(error)) => Err(ApiError::conflict(&error)),
         Some(Ok(ViewUpdate::Delta(_))) | None => Err(ApiError::new(
             Code::Conflict,
             "the manager state does not contain a cluster",
@@ -539,8 +545,8 @@ pub(super) fn view_of(state: &LogState, key: &NodeKey) -> Result<ClusterView, Ap
 }
 
 /// This node, as the API describes it.
-pub(super) fn own(running: &Node) -> Result<Own, ApiError> {
-    let view = running.view();
+pub(super) fn local_membership(runtime: &Node) -> Result<Own, ApiError> {
+    let view = runtime.view();
     let peer = view
         .peers
         .get(&view.node)
@@ -555,14 +561,14 @@ pub(super) fn own(running: &Node) -> Result<Own, ApiError> {
 }
 
 /// Whether one host can listen there.
-fn is_one_host(address: &SocketAddr) -> bool {
+fn is_unicast(address: &SocketAddr) -> bool {
     let ip = address.ip();
     address.port() != 0 && !ip.is_unspecified() && !ip.is_multicast()
 }
 
 /// The address that a host advertises which joins at this manager.
-fn address_towards(manager: SocketAddr) -> Result<IpAddr, ApiError> {
-    host_addresses::source_towards(manager.ip()).map_err(|error| {
+fn source_address_for_manager(manager: SocketAddr) -> Result<IpAddr, ApiError> {
+    host_addresses::source_address_for(manager.ip()).map_err(|error| {
         ApiError::new(
             Code::NoQuorum,
             format!("this host has no route to the manager at {manager}: {error}"),

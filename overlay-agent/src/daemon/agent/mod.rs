@@ -33,12 +33,11 @@ mod event;
 mod exited_containers;
 mod exposed;
 mod gateways;
-mod going_over;
 mod gossip_unreachable;
 mod handlers;
 mod host_addresses;
-mod keep_running;
 mod keys;
+mod kubernetes;
 mod lifecycle;
 mod lookup;
 mod manager_access;
@@ -47,14 +46,15 @@ mod membership;
 mod networks;
 mod nodes;
 mod options;
-mod orchestrator;
 mod overview;
 mod paths;
 mod problems;
+mod rejoin;
 mod resolvers;
 mod route_conflicts;
 mod services;
 mod status;
+mod supervisor;
 mod system;
 
 use std::sync::Arc;
@@ -79,8 +79,8 @@ pub use self::{
         DockerAttachRequest, DockerHandle, MembershipHandle, Networks, ViewReceiver,
     },
     docker_range::{DOCKER_IPAM_LABEL, check_outside_docker_range},
+    kubernetes::{KubernetesHandle, MembershipState},
     options::Options,
-    orchestrator::{KubernetesHandle, MembershipState},
     problems::ReportedProblems,
     status::{StatusReporter, gossip_rejections},
 };
@@ -108,7 +108,7 @@ impl Agent {
     pub async fn start(options: Options, dns: Option<Dns>) -> Arc<Self> {
         let agent = Arc::new(Self::new(options, dns));
         agent.lifecycle.start().await;
-        agent.lifecycle.keep_running(agent.status.clone());
+        agent.lifecycle.spawn_supervisor(agent.status.clone());
         agent
     }
 
@@ -151,8 +151,8 @@ impl Agent {
             Box::new(move |running| {
                 resolvers.spawn_dns_sync(running);
                 namespaces.spawn_exit_watcher(running);
-                gateways.follow_gateways(running);
-                grants.follow_grants(running);
+                gateways.spawn_gateway_sync(running);
+                grants.spawn_grant_sync(running);
                 cni.spawn_pending_delete_task(running);
                 responder.follow_questions(running);
             })

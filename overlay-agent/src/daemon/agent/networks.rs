@@ -23,8 +23,11 @@ use overlay_ebpf::abi::Vni;
 use super::{
     current_node::CurrentNode,
     endpoint_listing::list_endpoints,
-    lookup::{self, check_rows_are_read, find, known, rows, seen},
-    manager_access::manager,
+    lookup::{
+        self, check_rows_supported, find_network, visible_networks, visible_rows,
+        wait_until_visible,
+    },
+    manager_access::require_manager,
     route_conflicts::{check_routes, host_routes},
     services::ServiceApi,
 };
@@ -44,7 +47,7 @@ pub struct NetworkApi {
     current: Arc<CurrentNode>,
     services: Arc<ServiceApi>,
     /// Held while a subnet is chosen, so that the next request chooses another.
-    choosing_subnet: tokio::sync::Mutex<()>,
+    subnet_lock: tokio::sync::Mutex<()>,
 }
 
 impl NetworkApi {
@@ -52,33 +55,37 @@ impl NetworkApi {
         Self {
             current,
             services,
-            choosing_subnet: tokio::sync::Mutex::default(),
+            subnet_lock: tokio::sync::Mutex::default(),
         }
     }
 
     pub(super) fn networks(&self) -> Result<Vec<Network>, ApiError> {
-        let running = self.current.runtime()?;
-        Ok(known(&running).values().map(Network::from).collect())
+        let runtime = self.current.runtime()?;
+        Ok(visible_networks(&runtime)
+            .values()
+            .map(Network::from)
+            .collect())
     }
 
     pub(in crate::daemon) async fn create_network(
         &self,
         request: NetworkCreate,
     ) -> Result<Network, ApiError> {
-        let running = self.current.runtime()?;
+        let runtime = self.current.runtime()?;
         let name = request.name.clone();
         if request.labels.get(INITIAL_SERVICES_LABEL).is_some() {
-            check_rows_are_read(&running)?;
+            check_rows_supported(&runtime)?;
         }
         let routes = host_routes().await?;
         for subnet in &request.subnets {
             check_routes(subnet.subnet, &routes)?;
         }
         let created = if request.subnets.is_empty() {
-            self.create_somewhere(&running, request, routes).await?
+            self.create_with_free_subnet(&runtime, request, routes)
+                .await?
         } else {
             let command = Command::CreateNetwork(NetworkRequest::from(request));
-            running.upstream.propose(command).await?
+            runtime.upstream.propose(command).await?
         };
         let vni = match created {
             CommandOutcome::Created { vni } => vni,
@@ -88,29 +95,30 @@ impl NetworkApi {
                 )));
             }
         };
-        let made = seen(&running, || known(&running).remove(&vni)).await;
-        let made = made.ok_or_else(|| {
+        let network =
+            wait_until_visible(&runtime, || visible_networks(&runtime).remove(&vni)).await;
+        let network = network.ok_or_else(|| {
             ApiError::unavailable(format!(
                 "network {name} was created, but this manager has not received the update yet"
             ))
         })?;
-        self.services.create_declared_services(&made).await?;
-        Ok(Network::from(&made))
+        self.services.create_declared_services(&network).await?;
+        Ok(Network::from(&network))
     }
 
     /// Makes a network with a subnet that no other has. Others make networks at the same time, here and on other managers.
-    async fn create_somewhere(
+    async fn create_with_free_subnet(
         &self,
-        running: &Node,
+        runtime: &Node,
         mut request: NetworkCreate,
         routes: Vec<(IpNet, String)>,
     ) -> Result<CommandOutcome, ApiError> {
-        let _one = self.choosing_subnet.lock().await;
+        let _guard = self.subnet_lock.lock().await;
         let mut taken: Vec<IpNet> = routes.into_iter().map(|(net, _)| net).collect();
         loop {
-            request.subnets = vec![free_subnet(running, &taken)?];
+            request.subnets = vec![find_free_subnet(runtime, &taken)?];
             let command = Command::CreateNetwork(NetworkRequest::from(request.clone()));
-            match running.upstream.propose(command).await {
+            match runtime.upstream.propose(command).await {
                 Ok(outcome) => return Ok(outcome),
                 // This manager has not heard of that network yet.
                 Err(error) => match error.refusal() {
@@ -125,28 +133,33 @@ impl NetworkApi {
         }
     }
 
-    pub(super) fn network(&self, wanted: String) -> Result<NetworkDetail, ApiError> {
-        let running = self.current.runtime()?;
-        let network = find(&running, &wanted)?;
-        let view = running.view();
+    pub(super) fn network(&self, name_or_vni: String) -> Result<NetworkDetail, ApiError> {
+        let runtime = self.current.runtime()?;
+        let network = find_network(&runtime, &name_or_vni)?;
+        let view = runtime.view();
         let names = |node: &NodeId| {
             let peer = view.peers.get(node);
             peer.map_or_else(|| node.to_string(), |peer| peer.name.to_string())
         };
-        let blocks = match running.manager.managers() {
-            Some(managers) => managers.with_log(|log| log.map(|log| blocks(log, network.vni))),
+        let blocks = match runtime.manager.managers() {
+            Some(manager) => {
+                manager.with_log(|log| log.map(|log| blocks_by_node(log, network.vni)))
+            }
             None => None,
         };
         let blocks = blocks.unwrap_or_else(|| {
             let leases = view.leases.iter();
             leases
-                .filter_map(|(node, of)| Some((*node, of.get(&network.vni)?.clone())))
+                .filter_map(|(node, by_network)| {
+                    Some((*node, by_network.get(&network.vni)?.clone()))
+                })
                 .collect()
         });
         Ok(NetworkDetail {
             network: Network::from(&network),
-            description: NetworkAttributes::from_rows(&rows(&running), network.vni).description,
-            endpoints: list_endpoints(&running, Some(network.vni), true),
+            description: NetworkAttributes::from_rows(&visible_rows(&runtime), network.vni)
+                .description,
+            endpoints: list_endpoints(&runtime, Some(network.vni), true),
             blocks: blocks
                 .into_iter()
                 .map(|(node, blocks)| Blocks {
@@ -159,67 +172,74 @@ impl NetworkApi {
 
     pub(super) async fn update_network(
         &self,
-        wanted: String,
+        name_or_vni: String,
         update: NetworkUpdate,
     ) -> Result<NetworkDetail, ApiError> {
-        let running = self.current.runtime()?;
-        let vni = find(&running, &wanted)?.vni;
-        let rows = rows(&running);
-        let mut facts = NetworkAttributes::from_rows(&rows, vni);
+        let runtime = self.current.runtime()?;
+        let vni = find_network(&runtime, &name_or_vni)?.vni;
+        let rows = visible_rows(&runtime);
+        let mut attributes = NetworkAttributes::from_rows(&rows, vni);
         if let Some(description) = update.description {
-            facts.description = description;
+            attributes.description = description;
         }
-        facts
+        attributes
             .check()
             .map_err(|error| ApiError::bad_request(&error))?;
-        check_rows_are_read(&running)?;
-        let write = Command::WriteRows(facts.to_row_write(&rows, vni));
-        running.upstream.propose(write).await?;
-        let written =
-            || (NetworkAttributes::from_rows(&lookup::rows(&running), vni) == facts).then_some(());
-        let _seen = seen(&running, written).await;
-        self.network(wanted)
+        check_rows_supported(&runtime)?;
+        let write = Command::WriteRows(attributes.to_row_write(&rows, vni));
+        runtime.upstream.propose(write).await?;
+        let written = || {
+            (NetworkAttributes::from_rows(&lookup::visible_rows(&runtime), vni) == attributes)
+                .then_some(())
+        };
+        let _seen = wait_until_visible(&runtime, written).await;
+        self.network(name_or_vni)
     }
 
-    pub(in crate::daemon) async fn remove_network(&self, wanted: String) -> Result<(), ApiError> {
-        let running = self.current.runtime()?;
-        let managers = manager(&running)?;
-        let network = find(&running, &wanted)?;
-        let endpoints = count(&running, network.vni);
-        let held = managers.with_log(|log| log.map(|log| log.blocks().count(network.vni)));
+    pub(in crate::daemon) async fn remove_network(
+        &self,
+        name_or_vni: String,
+    ) -> Result<(), ApiError> {
+        let runtime = self.current.runtime()?;
+        let manager = require_manager(&runtime)?;
+        let network = find_network(&runtime, &name_or_vni)?;
+        let endpoints = count_endpoints(&runtime, network.vni);
+        let held = manager.with_log(|log| log.map(|log| log.blocks().count(network.vni)));
         let mut discard = held.unwrap_or(0);
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
             let command = Command::RemoveNetwork {
                 vni: network.vni,
                 endpoints,
                 discard: u32::try_from(discard).unwrap_or(u32::MAX),
             };
-            let Err(error) = running.upstream.propose(command).await else {
+            let Err(error) = runtime.upstream.propose(command).await else {
                 break;
             };
-            tries += 1;
+            attempts += 1;
             match error.refusal() {
                 // Nodes return addresses at any time, and the log of this manager may lag.
                 Some(LogCommandError::Network(NetworkError::HasBlocks { blocks, .. }))
-                    if tries < TRIES =>
+                    if attempts < MAX_REMOVE_ATTEMPTS =>
                 {
                     discard = *blocks;
                 }
                 _ => return Err(error.into()),
             }
         }
-        let _later = running.pull_view().await;
+        let _ignored = runtime.pull_view().await;
         Ok(())
     }
 
     pub(super) async fn prune_networks(&self, request: PruneRequest) -> Result<Pruned, ApiError> {
-        let running = self.current.runtime()?;
+        let runtime = self.current.runtime()?;
         let now = crate::clock::now();
-        let known = known(&running);
-        let is_meant = |network: &&ClusterNetwork| {
+        let known = visible_networks(&runtime);
+        let is_selected = |network: &&ClusterNetwork| {
             let age = Time(network.created).age(now).as_secs();
-            request.older_than_seconds.is_none_or(|least| age >= least)
+            request
+                .older_than_seconds
+                .is_none_or(|min_age| age >= min_age)
                 && request
                     .labels
                     .iter()
@@ -227,14 +247,14 @@ impl NetworkApi {
         };
         let candidates: Vec<Vni> = known
             .values()
-            .filter(is_meant)
+            .filter(is_selected)
             .map(|network| network.vni)
-            .filter(|vni| count(&running, *vni) == 0)
+            .filter(|vni| count_endpoints(&runtime, *vni) == 0)
             .collect();
         if candidates.is_empty() {
             return Ok(Pruned::default());
         }
-        let pruned = match running
+        let pruned = match runtime
             .upstream
             .propose(Command::PruneNetworks { candidates })
             .await?
@@ -242,7 +262,7 @@ impl NetworkApi {
             CommandOutcome::Pruned { networks } => networks,
             _ => Vec::new(),
         };
-        let _later = running.pull_view().await;
+        let _ignored = runtime.pull_view().await;
         let name = |vni: &Vni| known.get(vni).map(|network| network.name.clone());
         Ok(Pruned {
             networks: pruned.iter().filter_map(name).collect(),
@@ -251,22 +271,22 @@ impl NetworkApi {
 }
 
 /// How often the managers are asked to remove a network of which nodes return addresses meanwhile.
-const TRIES: u32 = 5;
+const MAX_REMOVE_ATTEMPTS: u32 = 5;
 
 /// Endpoints of a network on all nodes, as far as this one knows. Gateways go with their network.
-fn count(running: &Node, vni: Vni) -> u32 {
-    let everybody = running.everybody();
-    let view = running.view();
-    let of = everybody
+fn count_endpoints(runtime: &Node, vni: Vni) -> u32 {
+    let endpoints = runtime.everybody();
+    let view = runtime.view();
+    let matching = endpoints
         .iter()
         .filter(|(node, it)| it.vni == vni && !gateway::is_gateway_of(&view, node, it.mac));
-    u32::try_from(of.count()).unwrap_or(u32::MAX)
+    u32::try_from(matching.count()).unwrap_or(u32::MAX)
 }
 
-fn blocks(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
+fn blocks_by_node(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
     let mut blocks: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (of, node, block) in log.blocks().held() {
-        if of == vni {
+    for (network, node, block) in log.blocks().held() {
+        if network == vni {
             blocks.entry(node).or_default().push(block);
         }
     }
@@ -274,21 +294,23 @@ fn blocks(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> {
 }
 
 /// A subnet for a network that is to be made.
-pub(super) async fn free_pool(running: &Node) -> Result<IpNet, ApiError> {
+pub(super) async fn find_free_pool(runtime: &Node) -> Result<IpNet, ApiError> {
     let routes = host_routes().await?.into_iter();
     let taken: Vec<_> = routes.map(|(net, _)| net).collect();
-    Ok(free_subnet(running, &taken)?.subnet)
+    Ok(find_free_subnet(runtime, &taken)?.subnet)
 }
 
 /// A subnet of the cluster's pools that no network has, and that overlaps none of `taken`.
-fn free_subnet(running: &Node, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
-    let known = known(running);
-    let subnets = known.values().flat_map(|network| network.subnets.values());
+fn find_free_subnet(runtime: &Node, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
+    let networks = visible_networks(runtime);
+    let subnets = networks
+        .values()
+        .flat_map(|network| network.subnets.values());
     let taken: Vec<IpNet> = subnets
         .map(|subnet| subnet.net())
         .chain(taken.iter().copied())
         .collect();
-    let pools = running.view().settings.subnet_pools.clone();
+    let pools = runtime.view().settings.subnet_pools.clone();
     let free = pools
         .iter()
         .find_map(|pool| subnet::find_free_subnet(&pool.net, pool.prefix, &taken));

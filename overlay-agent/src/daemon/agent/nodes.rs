@@ -15,7 +15,7 @@ use overlay_core::{
 use super::{
     cluster::introduce_root,
     errors, gossip_unreachable, host_addresses,
-    manager_access::manager,
+    manager_access::require_manager,
     system::{now, rng},
 };
 use crate::{
@@ -41,18 +41,18 @@ impl NodeApi {
         Ok(list(&self.running))
     }
 
-    pub(super) fn node(&self, wanted: String) -> Result<Node, ApiError> {
-        let running = &self.running;
-        find(running, &wanted)
+    pub(super) fn node(&self, name_or_id: String) -> Result<Node, ApiError> {
+        let runtime = &self.running;
+        find_node(runtime, &name_or_id)
     }
 
     pub(super) async fn update_node(
         &self,
-        wanted: String,
+        name_or_id: String,
         update: NodeUpdate,
     ) -> Result<Node, ApiError> {
-        let running = &self.running;
-        let node = find(running, &wanted)?;
+        let runtime = &self.running;
+        let node = find_node(runtime, &name_or_id)?;
         let id = node.id;
         let NodeUpdate {
             name,
@@ -77,7 +77,7 @@ impl NodeApi {
             commands.push(Command::Rename { node: id, name });
         }
         if !labels_remove.is_empty() || labels_add.iter().next().is_some() {
-            let labels = changed(&node.labels, &labels_add, &labels_remove)?;
+            let labels = apply_label_changes(&node.labels, &labels_add, &labels_remove)?;
             commands.push(Command::SetLabels { node: id, labels });
         }
         if let Some(availability) = availability {
@@ -89,13 +89,13 @@ impl NodeApi {
         }
         if let Some(first) = advertise.first() {
             if node.is_self {
-                host_addresses::check(&advertise).await?;
+                host_addresses::check_assigned(&advertise).await?;
             }
             let software = SoftwareVersion::new(&node.software);
             let contact = Contact {
                 vteps: host_addresses::vteps(&advertise)?,
                 control: SocketAddr::new(*first, node.control.port()),
-                software: software.map_err(|error| errors::host(&error))?,
+                software: software.map_err(|error| errors::internal(&error))?,
             };
             commands.push(Command::SetContact { node: id, contact });
         }
@@ -104,24 +104,25 @@ impl NodeApi {
             commands.push(Command::SetRole { node: id, role });
         }
         for command in commands {
-            running.upstream.propose(command).await?;
+            runtime.upstream.propose(command).await?;
         }
-        let _later = running.pull_view().await;
-        find(running, &id.to_string())
+        let _ignored = runtime.pull_view().await;
+        find_node(runtime, &id.to_string())
     }
 
     pub(super) async fn remove_node(
         &self,
-        wanted: String,
+        name_or_id: String,
         RemoveQuery { force }: RemoveQuery,
     ) -> Result<Removed, ApiError> {
-        let running = &self.running;
-        let node = find(running, &wanted)?;
+        let runtime = &self.running;
+        let node = find_node(runtime, &name_or_id)?;
         let (now, mut rng) = (now()?, rng()?);
         let knows_ca_key = force
-            && manager(running)?.with_log(|log| log.is_some_and(|log| log.knows_ca_key(&node.id)));
+            && require_manager(runtime)?
+                .with_log(|log| log.is_some_and(|log| log.knows_ca_key(&node.id)));
         let command = if force {
-            let tokens = manager(running)?
+            let tokens = require_manager(runtime)?
                 .with_log(|log| Some(log?.tokens().regenerate(log?.now(now), &mut rng)));
             Command::Evict {
                 node: node.id,
@@ -135,9 +136,9 @@ impl NodeApi {
                 down: matches!(node.status, NodeStatus::Down | NodeStatus::Left),
             }
         };
-        running.upstream.propose(command).await?;
+        runtime.upstream.propose(command).await?;
         let no_joins_until = if knows_ca_key {
-            let changed = introduce_root(running).await;
+            let changed = introduce_root(runtime).await;
             changed.map_err(|error| {
                 let message = format!(
                     "node {} was evicted, but it knows the root CA key and rotating the root CA \
@@ -152,7 +153,7 @@ impl NodeApi {
         } else {
             None
         };
-        let _later = running.pull_view().await;
+        let _ignored = runtime.pull_view().await;
         Ok(Removed {
             name: node.name,
             evicted: force,
@@ -163,68 +164,69 @@ impl NodeApi {
 
 /// All nodes, ordered by index.
 pub(super) fn list(running: &node::Node) -> Vec<Node> {
-    let mut nodes: Vec<Node> = Listing::new(running).nodes().collect();
+    let mut nodes: Vec<Node> = NodeLister::new(running).nodes().collect();
     nodes.sort_by_key(|node| node.index);
     nodes
 }
 
 /// The sources of a listing of nodes.
-struct Listing<'a> {
-    running: &'a node::Node,
+struct NodeLister<'a> {
+    runtime: &'a node::Node,
     view: Arc<ClusterView>,
     gossip: GossipStatus,
-    managers: Option<RaftStatus>,
+    raft: Option<RaftStatus>,
 }
 
-impl<'a> Listing<'a> {
-    fn new(running: &'a node::Node) -> Self {
+impl<'a> NodeLister<'a> {
+    fn new(runtime: &'a node::Node) -> Self {
         Self {
-            running,
-            view: running.view(),
-            gossip: running.status().gossip,
-            managers: running.manager.managers().map(|managers| managers.status()),
+            runtime,
+            view: runtime.view(),
+            gossip: runtime.status().gossip,
+            raft: runtime.manager.managers().map(|manager| manager.status()),
         }
     }
 
     fn nodes(&self) -> impl Iterator<Item = Node> {
-        let logged: Option<Vec<Node>> = self.running.manager.managers().and_then(|managers| {
-            managers.with_log(|log| {
+        let from_log: Option<Vec<Node>> = self.runtime.manager.managers().and_then(|manager| {
+            manager.with_log(|log| {
                 let members = log?.member_list().iter();
                 Some(
                     members
-                        .map(|(id, member)| self.member(*id, member))
+                        .map(|(id, member)| self.describe_member(*id, member))
                         .collect(),
                 )
             })
         });
-        let nodes = logged.unwrap_or_else(|| {
+        let nodes = from_log.unwrap_or_else(|| {
             let peers = self.view.peers.iter();
-            let of = |(id, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| Node {
-                id: *id,
-                is_self: *id == self.view.node,
-                name: peer.name.clone(),
-                index: peer.index,
-                role: peer.role,
-                status: self.status(id),
-                reason: gossip_unreachable::down_reason(&self.gossip, id, peer.contact.control),
-                availability: peer.availability.into(),
-                manager_status: self.manager_status(id, peer.role),
-                vteps: peer.contact.vteps.iter().collect(),
-                control: peer.contact.control,
-                software: peer.contact.software.to_string(),
-                labels: if *id == self.view.node {
-                    self.view.labels.clone()
-                } else {
-                    Labels::default()
-                },
-                joined: Time(peer.joined),
-            };
-            peers.map(of).collect()
+            let describe =
+                |(id, peer): (&NodeId, &overlay_core::replicated::view::ViewPeer)| Node {
+                    id: *id,
+                    is_self: *id == self.view.node,
+                    name: peer.name.clone(),
+                    index: peer.index,
+                    role: peer.role,
+                    status: self.status(id),
+                    reason: gossip_unreachable::down_reason(&self.gossip, id, peer.contact.control),
+                    availability: peer.availability.into(),
+                    manager_status: self.manager_status(id, peer.role),
+                    vteps: peer.contact.vteps.iter().collect(),
+                    control: peer.contact.control,
+                    software: peer.contact.software.to_string(),
+                    labels: if *id == self.view.node {
+                        self.view.labels.clone()
+                    } else {
+                        Labels::default()
+                    },
+                    joined: Time(peer.joined),
+                };
+            peers.map(describe).collect()
         });
         nodes.into_iter()
     }
 
-    fn member(&self, id: NodeId, member: &ClusterMember) -> Node {
+    fn describe_member(&self, id: NodeId, member: &ClusterMember) -> Node {
         let status = match member.presence {
             Presence::Left { .. } => NodeStatus::Left,
             Presence::Present => self.status(&id),
@@ -250,7 +252,7 @@ impl<'a> Listing<'a> {
     fn status(&self, node: &NodeId) -> NodeStatus {
         match *node == self.view.node {
             true => NodeStatus::Ready,
-            false => by_gossip(&self.gossip, node),
+            false => gossip_status(&self.gossip, node),
         }
     }
 
@@ -258,13 +260,16 @@ impl<'a> Listing<'a> {
         if role != Role::Manager {
             return None;
         }
-        let Some(status) = &self.managers else {
+        let Some(status) = &self.raft else {
             return Some(ManagerStatus::Unknown);
         };
-        let one = status.managers.iter().find(|one| one.node == Some(*node));
-        Some(match one {
+        let entry = status
+            .managers
+            .iter()
+            .find(|entry| entry.node == Some(*node));
+        Some(match entry {
             _ if status.leader == Some(*node) => ManagerStatus::Leader,
-            Some(one) if one.answers || *node == self.view.node => ManagerStatus::Reachable,
+            Some(entry) if entry.answers || *node == self.view.node => ManagerStatus::Reachable,
             // A manager that does not lead exchanges messages with the leader alone.
             Some(_) if status.leads => ManagerStatus::Unreachable,
             _ => match self.status(node) {
@@ -276,36 +281,41 @@ impl<'a> Listing<'a> {
 }
 
 /// A node by name, id, the beginning of an id, or `self`.
-pub(super) fn find(running: &node::Node, wanted: &str) -> Result<Node, ApiError> {
+pub(super) fn find_node(runtime: &node::Node, name_or_id: &str) -> Result<Node, ApiError> {
     // Names are DNS labels, which people write with capitals and a dot at the end, too.
-    let wanted = wanted.trim_end_matches('.').to_ascii_lowercase();
-    let nodes: Vec<Node> = Listing::new(running).nodes().collect();
+    let name_or_id = name_or_id.trim_end_matches('.').to_ascii_lowercase();
+    let nodes: Vec<Node> = NodeLister::new(runtime).nodes().collect();
     let exact = |node: &&Node| {
-        (wanted == "self" && node.is_self)
-            || node.name.as_str() == wanted
-            || node.id.to_string() == wanted
+        (name_or_id == "self" && node.is_self)
+            || node.name.as_str() == name_or_id
+            || node.id.to_string() == name_or_id
     };
     if let Some(node) = nodes.iter().find(exact) {
         return Ok(node.clone());
     }
-    let begins = |node: &&Node| wanted.len() >= 4 && node.id.to_string().starts_with(&wanted);
-    let mut found = nodes.iter().filter(begins);
+    let has_prefix =
+        |node: &&Node| name_or_id.len() >= 4 && node.id.to_string().starts_with(&name_or_id);
+    let mut found = nodes.iter().filter(has_prefix);
     match (found.next(), found.next()) {
         (Some(node), None) => Ok(node.clone()),
         (Some(_), Some(_)) => Err(ApiError::new(
             Code::BadRequest,
-            format!("more than one node ID starts with {wanted}"),
+            format!("more than one node ID starts with {name_or_id}"),
             "specify a longer prefix or the node name",
         )),
         (None, _) => Err(ApiError::new(
             Code::NotFound,
-            format!("node {wanted} does not exist"),
+            format!("node {name_or_id} does not exist"),
             "run `overlay node ls` to list the nodes",
         )),
     }
 }
 
-fn changed(labels: &Labels, add: &Labels, remove: &[String]) -> Result<Labels, ApiError> {
+fn apply_label_changes(
+    labels: &Labels,
+    add: &Labels,
+    remove: &[String],
+) -> Result<Labels, ApiError> {
     let mut all: BTreeMap<String, String> = labels
         .iter()
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
@@ -327,7 +337,7 @@ fn changed(labels: &Labels, add: &Labels, remove: &[String]) -> Result<Labels, A
 }
 
 /// How another node seems to this one.
-pub(super) fn by_gossip(gossip: &GossipStatus, node: &NodeId) -> NodeStatus {
+pub(super) fn gossip_status(gossip: &GossipStatus, node: &NodeId) -> NodeStatus {
     if gossip.up.contains(node) {
         NodeStatus::Ready
     } else if gossip.down.contains(node) {

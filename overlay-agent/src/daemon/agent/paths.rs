@@ -9,7 +9,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use super::nodes::find;
+use super::nodes::find_node;
 use crate::{
     api::{
         ApiError, Code,
@@ -54,7 +54,7 @@ pub struct PathApi {
 impl PathApi {
     pub(super) async fn ping(&self, name_or_id: String) -> Result<Ping, ApiError> {
         let runtime = &self.running;
-        let node = find(runtime, &name_or_id)?;
+        let node = find_node(runtime, &name_or_id)?;
         let kinds = runtime.look(|machine| machine.shared_path_kinds(&node.id));
         let reject = |message, remedy| {
             Err(ApiError::new(

@@ -11,12 +11,12 @@ use crate::{
 
 /// The networks that this host reaches, and by what.
 pub(super) async fn host_routes() -> Result<Vec<(IpNet, String)>, ApiError> {
-    let host = rtnl::Handle::open().map_err(|error| errors::host(&error))?;
+    let host = rtnl::Handle::open().map_err(|error| errors::internal(&error))?;
     let devices = links::all(&host)
         .await
-        .map_err(|error| errors::host(&error))?;
+        .map_err(|error| errors::internal(&error))?;
     let routes = routes::main_table(&host, &devices, |_| true).await;
-    routes.map_err(|error| errors::host(&error))
+    routes.map_err(|error| errors::internal(&error))
 }
 
 /// A subnet that this host reaches elsewhere would be cut off from it.

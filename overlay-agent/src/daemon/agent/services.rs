@@ -25,8 +25,10 @@ use super::{
     current_node::CurrentNode,
     docker_range::check_outside_docker_range,
     errors,
-    lookup::{check_rows_are_read, find, known, rows, seen},
-    manager_access::manager,
+    lookup::{
+        check_rows_supported, find_network, visible_networks, visible_rows, wait_until_visible,
+    },
+    manager_access::require_manager,
 };
 use crate::{
     api::{
@@ -58,11 +60,12 @@ impl ServiceApi {
     pub(super) fn services(&self) -> Result<Vec<Service>, ApiError> {
         let runtime = self.current.runtime()?;
         let counts = runtime.count_connections();
-        let mut all = runtime.services(&counts.map_err(|error| errors::host(&error))?, |_| true);
+        let mut all =
+            runtime.services(&counts.map_err(|error| errors::internal(&error))?, |_| true);
         // A manager also knows those of networks that it may not host.
-        let (view, networks) = (runtime.view(), known(&runtime));
+        let (view, networks) = (runtime.view(), visible_networks(&runtime));
         if networks.len() > view.networks.len() {
-            let rows = rows(&runtime);
+            let rows = visible_rows(&runtime);
             let others =
                 row::all_services(&rows).filter(|it| !view.networks.contains_key(&it.network));
             all.extend(others.filter_map(|it| Some(Service::of(&it, networks.get(&it.network)?))));
@@ -73,14 +76,14 @@ impl ServiceApi {
 
     pub(super) fn service(&self, network: String, name: String) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
-        let (network, service) = find_service(&runtime, &rows(&runtime), &network, &name)?;
+        let (network, service) = find_service(&runtime, &visible_rows(&runtime), &network, &name)?;
         describe_service(&runtime, &network, &service)
     }
 
     pub(super) async fn create_service(&self, request: ServiceCreate) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
-        let manager = manager(&runtime)?;
-        let network = find(&runtime, &request.network)?;
+        let manager = require_manager(&runtime)?;
+        let network = find_network(&runtime, &request.network)?;
         for address in &request.addresses {
             check_outside_docker_range(&network, *address)?;
         }
@@ -114,7 +117,7 @@ impl ServiceApi {
                 service.attributes.addresses = addresses.map_err(service_error)?;
                 Ok(service.to_row_write(log.rows()))
             })?;
-            check_rows_are_read(&runtime)?;
+            check_rows_supported(&runtime)?;
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;
             };
@@ -148,7 +151,7 @@ impl ServiceApi {
             .get(INITIAL_SERVICES_LABEL)
             .filter(|_| !is_unnamed(network));
         for name in names.into_iter().flat_map(|names| names.split(',')) {
-            if ClusterService::by_name(&rows(&*self.current.runtime()?), network.vni, name)
+            if ClusterService::by_name(&visible_rows(&*self.current.runtime()?), network.vni, name)
                 .is_some()
             {
                 continue;
@@ -176,8 +179,8 @@ impl ServiceApi {
         update: ServiceUpdate,
     ) -> Result<Service, ApiError> {
         let runtime = self.current.runtime()?;
-        manager(&runtime)?;
-        let rows = rows(&runtime);
+        require_manager(&runtime)?;
+        let rows = visible_rows(&runtime);
         let (network, mut service) = find_service(&runtime, &rows, &network, &name)?;
         let attributes = &mut service.attributes;
         if let Some(ports) = update.ports {
@@ -192,7 +195,7 @@ impl ServiceApi {
         // Counting reads the whole connection table.
         let described =
             spawn_blocking(move || describe_service(&runtime, &network, &service)).await;
-        described.unwrap_or_else(|error| Err(errors::host(&error)))
+        described.unwrap_or_else(|error| Err(errors::internal(&error)))
     }
 
     pub(super) async fn remove_service(
@@ -201,8 +204,8 @@ impl ServiceApi {
         name: String,
     ) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
-        manager(&runtime)?;
-        let rows = rows(&runtime);
+        require_manager(&runtime)?;
+        let rows = visible_rows(&runtime);
         let (_, service) = find_service(&runtime, &rows, &network, &name)?;
         write_rows(&runtime, service.to_row_removal(&rows)).await?;
         wait_until_applied(&runtime, &service, false).await;
@@ -216,7 +219,7 @@ fn find_service(
     network: &str,
     name: &str,
 ) -> Result<(ClusterNetwork, ClusterService), ApiError> {
-    let network = find(runtime, network)?;
+    let network = find_network(runtime, network)?;
     match ClusterService::by_name(rows, network.vni, &name.to_ascii_lowercase()) {
         Some(service) => Ok((network, service)),
         None => Err(ApiError::new(
@@ -228,13 +231,13 @@ fn find_service(
 }
 
 fn service_error(error: ServiceError) -> ApiError {
-    errors::propose(&CommandProposalError::Log(
+    errors::from_proposal(&CommandProposalError::Log(
         RowWriteError::from(error).into(),
     ))
 }
 
 async fn write_rows(runtime: &Node, write: RowWrite) -> Result<(), ApiError> {
-    check_rows_are_read(runtime)?;
+    check_rows_supported(runtime)?;
     runtime.upstream.propose(Command::WriteRows(write)).await?;
     Ok(())
 }
@@ -245,11 +248,13 @@ async fn wait_until_applied(runtime: &Node, service: &ClusterService, should_exi
         let view = runtime.view();
         let found = match view.networks.contains_key(&service.network) {
             true => ClusterService::by_name(&view.rows, service.network, &service.name),
-            false => ClusterService::by_name(&rows(runtime), service.network, &service.name),
+            false => {
+                ClusterService::by_name(&visible_rows(runtime), service.network, &service.name)
+            }
         };
         (found.as_ref() == should_exist.then_some(service)).then_some(())
     };
-    let _seen = seen(runtime, is_visible).await;
+    let _seen = wait_until_visible(runtime, is_visible).await;
     runtime.applied().await;
 }
 
@@ -260,7 +265,7 @@ fn describe_service(
 ) -> Result<Service, ApiError> {
     let counts = runtime
         .count_connections()
-        .map_err(|error| errors::host(&error))?;
+        .map_err(|error| errors::internal(&error))?;
     Ok(with_backends(runtime, network, service, &counts))
 }
 

@@ -24,8 +24,8 @@ use super::{
     drop_history::DropHistory,
     endpoint_listing::list_endpoints,
     errors, gossip_unreachable,
-    keys::name,
-    nodes::by_gossip,
+    keys::peer_name,
+    nodes::gossip_status,
     paths,
     problems::ReportedProblems,
     services,
@@ -152,7 +152,8 @@ impl StatusReporter {
             HostState::Failed(why) => {
                 status.state = State::Stopped;
                 problems.push(
-                    Finding::error(ProblemCode::AGENT_START_FAILED, errors::broken(&why)).into(),
+                    Finding::error(ProblemCode::AGENT_START_FAILED, errors::start_failed(&why))
+                        .into(),
                 );
                 status.problems = problems;
                 return status;
@@ -261,13 +262,16 @@ impl StatusReporter {
         let runtime = self.current.runtime()?;
         let status = runtime.status();
         let view = runtime.view();
-        let Some(pinned) = Pinned::open(&self.pins).map_err(|error| errors::host(&error))? else {
+        let Some(pinned) = Pinned::open(&self.pins).map_err(|error| errors::internal(&error))?
+        else {
             return Ok(Vec::new());
         };
         let maps = pinned
             .observe_maps()
-            .map_err(|error| errors::host(&error))?;
-        let stats = pinned.peer_stats().map_err(|error| errors::host(&error))?;
+            .map_err(|error| errors::internal(&error))?;
+        let stats = pinned
+            .peer_stats()
+            .map_err(|error| errors::internal(&error))?;
         let reports = runtime.probing.reports();
         let peers = maps.peers.iter().map(|(key, entry)| {
             let found = view
@@ -282,7 +286,7 @@ impl StatusReporter {
             Some(Peer {
                 index: peer.index,
                 name: peer.name.to_string(),
-                status: by_gossip(&status.gossip, id),
+                status: gossip_status(&status.gossip, id),
                 reason: gossip_unreachable::down_reason(&status.gossip, id, peer.contact.control),
                 vtep: from_mapped_bytes(&entry.vtep),
                 device: device_name(entry.underlay_ifindex),
@@ -470,7 +474,7 @@ fn encryption_status(
         .iter()
         .filter_map(|peer| {
             Some(ClosedPeer {
-                name: name(runtime, peer.peer),
+                name: peer_name(runtime, peer.peer),
                 why: closed_reason(peer)?,
             })
         })

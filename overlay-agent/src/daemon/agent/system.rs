@@ -13,5 +13,5 @@ pub(super) fn now() -> Result<overlay_core::time::Timestamp, ApiError> {
 }
 
 pub(super) fn rng() -> Result<rand::rngs::StdRng, ApiError> {
-    HostRandom.rng().map_err(|error| errors::host(&error))
+    HostRandom.rng().map_err(|error| errors::internal(&error))
 }

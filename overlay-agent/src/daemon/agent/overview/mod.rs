@@ -187,7 +187,7 @@ fn network_names(running: &Node) -> NetworkNames {
         hidden: Visibility::new(own, &view).hidden().cloned().collect(),
         ..NetworkNames::default()
     };
-    for network in lookup::known(running).values() {
+    for network in lookup::visible_networks(running).values() {
         if !network.encrypted {
             names.plain.push(network.name.to_string());
         } else if ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(true) {

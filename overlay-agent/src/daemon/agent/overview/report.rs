@@ -97,7 +97,7 @@ impl OverviewResponder {
                 })
             }
         };
-        answer.map_err(|error| errors::host(&error))
+        answer.map_err(|error| errors::internal(&error))
     }
 }
 

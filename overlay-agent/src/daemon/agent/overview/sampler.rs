@@ -199,7 +199,7 @@ impl Sampler {
                 never = running.probe_quickly(paths), if traffic => match never {},
                 never = self.follow_kernel_drops(), if traffic => match never {},
                 Err(error) = self.measure(&running, traffic) => {
-                    self.latest.send_replace(Some(Err(errors::host(&error))));
+                    self.latest.send_replace(Some(Err(errors::internal(&error))));
                     sleep(PERIOD).await;
                 }
             }

@@ -20,7 +20,7 @@ use super::{
     errors,
     gateways::Gateways,
     lookup::{by_name, network_name},
-    manager_access::manager,
+    manager_access::require_manager,
     nodes::NodeApi,
     problems::ReportedProblems,
 };
@@ -60,23 +60,23 @@ pub struct KubernetesHandle {
 
 impl KubernetesHandle {
     pub(in crate::daemon) fn membership_state(&self) -> MembershipState {
-        let running = match self.current.state() {
+        let runtime = match self.current.state() {
             HostState::NotMember => return MembershipState::NotMember,
-            HostState::Running(running) if running.is_put_out() => return MembershipState::Evicted,
-            HostState::Running(running) => running,
+            HostState::Running(runtime) if runtime.is_put_out() => return MembershipState::Evicted,
+            HostState::Running(runtime) => runtime,
             _ => return MembershipState::Stopped,
         };
-        let status = running.manager.managers().map(|it| it.status());
+        let status = runtime.manager.managers().map(|it| it.status());
         let voters = status.filter(|it| it.leads && it.quorum).map(|status| {
             let all = status.managers.into_iter();
             let voters = all.filter(|it| it.place == ManagerPlace::Voter);
             voters.filter_map(|it| it.node).collect()
         });
-        let view = running.view();
+        let view = runtime.view();
         MembershipState::Member {
             cluster: view.cluster,
             id: view.node,
-            is_manager: running.manager.managers().is_some(),
+            is_manager: runtime.manager.managers().is_some(),
             voters,
         }
     }
@@ -84,8 +84,8 @@ impl KubernetesHandle {
     /// Evicts all `nodes` and rotates the keys once afterwards. Returns the first error; the other nodes are still
     /// evicted.
     pub(in crate::daemon) async fn evict_all(&self, nodes: &[NodeId]) -> Result<(), ApiError> {
-        let managers = manager(&*self.current.runtime()?)?;
-        let mut deferred = Some(managers.defer_rotation().await);
+        let manager = require_manager(&*self.current.runtime()?)?;
+        let mut deferred = Some(manager.defer_rotation().await);
         let started = Instant::now();
         let mut result = Ok(());
         for node in nodes {
@@ -121,13 +121,14 @@ impl KubernetesHandle {
         Some(view.peers.get(&view.node)?.index)
     }
 
-    pub(in crate::daemon) fn set_kubernetes_state(&self, wanted: &KubernetesState) {
-        if let Ok(running) = self.current.runtime()
-            && running.look(|member| member.kubernetes_state() != Some(wanted))
+    pub(in crate::daemon) fn set_kubernetes_state(&self, desired: &KubernetesState) {
+        if let Ok(runtime) = self.current.runtime()
+            && runtime.look(|machine| machine.kubernetes_state() != Some(desired))
         {
-            running.with(|member, now, rng| member.set_kubernetes_state(wanted.clone(), now, rng));
+            runtime
+                .with(|machine, now, rng| machine.set_kubernetes_state(desired.clone(), now, rng));
             let state = &self.state_directory;
-            if let Err(error) = service_subnets::write(state, &wanted.cluster_ip_rules) {
+            if let Err(error) = service_subnets::write(state, &desired.cluster_ip_rules) {
                 tracing::warn!(%error, "cannot store the Service CIDRs for the next boot");
             }
         }
@@ -135,8 +136,8 @@ impl KubernetesHandle {
 
     /// The gateway rules for Kubernetes that are in force, if any.
     pub(in crate::daemon) fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
-        let running = self.current.runtime().ok()?;
-        running.look(|member| Some(member.kubernetes_state()?.cluster_ip_rules.clone()))
+        let runtime = self.current.runtime().ok()?;
+        runtime.look(|machine| Some(machine.kubernetes_state()?.cluster_ip_rules.clone()))
     }
 
     /// Makes this host a part of a network for good, with addresses in reserve, unless it is.
@@ -144,18 +145,18 @@ impl KubernetesHandle {
         &self,
         vni: Vni,
     ) -> Result<(), ApiError> {
-        let running = self.current.runtime()?;
-        if running.look(|member| {
-            member
+        let runtime = self.current.runtime()?;
+        if runtime.look(|machine| {
+            machine
                 .endpoints()
                 .reserved_gateway_addresses(vni)
                 .next()
                 .is_none()
         }) {
             self.gateways
-                .attach_host(network_name(&running, vni))
+                .attach_host(network_name(&runtime, vni))
                 .await?;
-            let _later = running.lease_ahead().await;
+            let _ignored = runtime.lease_ahead().await;
         }
         Ok(())
     }
@@ -178,6 +179,6 @@ impl KubernetesHandle {
         labels: Labels,
     ) -> Result<(), ApiError> {
         let relabelled = self.current.runtime()?.relabel(vni, endpoint, labels).await;
-        relabelled.map_err(|error| errors::host(&error))
+        relabelled.map_err(|error| errors::internal(&error))
     }
 }

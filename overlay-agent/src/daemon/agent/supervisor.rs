@@ -16,28 +16,30 @@ use super::{
 use crate::daemon::node::Node;
 
 /// The time between two looks.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl NodeLifecycle {
     /// Looks after the node until the agent stops.
-    pub(super) fn keep_running(self: &Arc<Self>, status: Arc<StatusReporter>) {
+    pub(super) fn spawn_supervisor(self: &Arc<Self>, status: Arc<StatusReporter>) {
         let lifecycle = Arc::downgrade(self);
         tokio::spawn(async move {
             let started = std::time::Instant::now();
             let mut relocation = RelocationDetector::default();
             let mut sampled = None;
             loop {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
                 let Some(lifecycle) = lifecycle.upgrade() else {
                     return;
                 };
                 match lifecycle.current.state() {
                     HostState::Stopped => return,
                     HostState::NotMember | HostState::Restarting(_) => {}
-                    HostState::Failed(_) => lifecycle.take_up().await,
-                    HostState::Running(running) => {
+                    HostState::Failed(_) => lifecycle.retry_failed_start().await,
+                    HostState::Running(runtime) => {
                         let now = Instant::from_start(started.elapsed());
-                        lifecycle.follow_host(running, &mut relocation, now).await;
+                        lifecycle
+                            .handle_address_change(runtime, &mut relocation, now)
+                            .await;
                         if sampled.is_none_or(|at| now.since(at) >= DROP_SAMPLE_INTERVAL) {
                             sampled = Some(now);
                             // Each look samples what was dropped.
@@ -50,19 +52,19 @@ impl NodeLifecycle {
     }
 
     /// Starts a node that could not start before.
-    async fn take_up(&self) {
-        let _turn = self.changing.lock().await;
-        if let HostState::Failed(why) = self.current.state() {
-            self.start_again(&why).await;
+    async fn retry_failed_start(&self) {
+        let _guard = self.membership_lock.lock().await;
+        if let HostState::Failed(previous_error) = self.current.state() {
+            self.try_resume(&previous_error).await;
         }
     }
 
-    async fn start_again(&self, why: &str) {
-        match self.go_on().await {
+    async fn try_resume(&self, previous_error: &str) {
+        match self.resume().await {
             Ok(()) => tracing::info!("node started"),
             Err(error) => {
                 let error = error.to_string();
-                if error != why {
+                if error != previous_error {
                     tracing::error!(%error, "failed to start this host as a node of its cluster");
                 }
                 self.current.set_state(HostState::Failed(error));
@@ -72,35 +74,35 @@ impl NodeLifecycle {
 
     /// Tells the managers when this host has another address, and starts the node anew at the
     /// address that they have of it. A new start has new keys, which the new addresses need.
-    async fn follow_host(
+    async fn handle_address_change(
         &self,
-        running: Arc<Node>,
+        runtime: Arc<Node>,
         relocation: &mut RelocationDetector,
         now: Instant,
     ) {
-        let view = running.view();
+        let view = runtime.view();
         let Some(own) = view.peers.get(&view.node) else {
             return;
         };
-        let host = match host_addresses::look(&view).await {
+        let host = match host_addresses::read(&view).await {
             Ok(host) => host,
             Err(error) => {
                 tracing::debug!(%error, "failed to read this host's addresses");
                 return;
             }
         };
-        let (listens, wanted) = running.listens;
-        let wanted = wanted.unwrap_or_else(|| self.listen(own.contact.control));
-        let is_beside =
-            listens.is_some_and(|at| at != wanted) && host.all.contains_key(&wanted.ip());
-        if is_elsewhere(&running.contact, &own.contact) || is_beside {
-            return self.start_anew(running, &own.contact).await;
+        let (bound, desired) = runtime.listens;
+        let desired = desired.unwrap_or_else(|| self.listen_address(own.contact.control));
+        let needs_rebind =
+            bound.is_some_and(|at| at != desired) && host.all.contains_key(&desired.ip());
+        if addresses_differ(&runtime.contact, &own.contact) || needs_rebind {
+            return self.restart_node(runtime, &own.contact).await;
         }
         let moved = relocation.poll(&view.node, &own.contact, &host, now);
-        let is_translated = wanted.ip().is_unspecified() && !relocation.has_seen(&own.contact);
+        let is_translated = desired.ip().is_unspecified() && !relocation.has_seen(&own.contact);
         let Some(contact) = moved.filter(|_| !is_translated) else {
             if relocation.is_settled() {
-                running.set_misplaced(None);
+                runtime.set_misplaced(None);
             }
             return;
         };
@@ -109,41 +111,41 @@ impl NodeLifecycle {
             node: view.node,
             contact,
         };
-        match running.upstream.propose(renew).await {
+        match runtime.upstream.propose(renew).await {
             Ok(_) => {
                 tracing::info!(
                     "this host's address changed from {old} to {new}; the managers recorded the \
                      change"
                 );
-                running.set_misplaced(None);
-                let _later = running.pull_view().await;
+                runtime.set_misplaced(None);
+                let _ignored = runtime.pull_view().await;
             }
-            Err(error) => running.set_misplaced(Some(Message::from_display(&format_args!(
+            Err(error) => runtime.set_misplaced(Some(Message::from_display(&format_args!(
                 "this host's address changed from {old} to {new}, but the managers have not \
                  recorded the change: {error}"
             )))),
         }
     }
 
-    async fn start_anew(&self, running: Arc<Node>, contact: &Contact) {
-        let _turn = self.changing.lock().await;
+    async fn restart_node(&self, runtime: Arc<Node>, contact: &Contact) {
+        let _guard = self.membership_lock.lock().await;
         // It may have left its cluster meanwhile.
-        if !matches!(self.current.state(), HostState::Running(now) if Arc::ptr_eq(&now, &running)) {
+        if !matches!(self.current.state(), HostState::Running(now) if Arc::ptr_eq(&now, &runtime)) {
             return;
         }
         let at = contact.control;
         tracing::info!("restarting this node on address {at}");
         self.resolvers.stop_resolvers().await;
-        running.stop().await;
+        runtime.stop().await;
         // Its sockets are open as long as anything has it.
-        drop(running);
+        drop(runtime);
         self.current
             .set_state(HostState::Restarting("the host's address changed"));
-        self.start_again("").await;
+        self.try_resume("").await;
     }
 }
 
 /// Whether the addresses differ.
-fn is_elsewhere(before: &Contact, now: &Contact) -> bool {
+fn addresses_differ(before: &Contact, now: &Contact) -> bool {
     (before.vteps, before.control) != (now.vteps, now.control)
 }

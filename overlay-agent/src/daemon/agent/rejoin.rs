@@ -9,7 +9,7 @@ use super::{
     current_node::HostState,
     errors,
     lifecycle::NodeLifecycle,
-    membership::{ask_manager, keep, no_manager, own},
+    membership::{join_via_manager, local_membership, no_manager_error, save_credentials},
 };
 use crate::{
     api::{
@@ -23,34 +23,36 @@ impl NodeLifecycle {
     /// Joins the restored cluster of this node with the node's own key. Endpoints, keys and traffic go
     /// on. The token proves that the manager is the one whom the operator means: a certificate of the
     /// cluster is not enough, because evicted managers could have issued it.
-    pub(super) async fn go_over(
+    pub(super) async fn rejoin(
         &self,
-        running: Arc<Node>,
+        runtime: Arc<Node>,
         request: &JoinRequest,
     ) -> Result<Membership, ApiError> {
-        let view = running.view();
+        let view = runtime.view();
         let node = view
             .peers
             .get(&view.node)
             .ok_or_else(ApiError::not_member)?;
         let joiner = JoiningNode {
-            key: &running.key,
+            key: &runtime.key,
             name: node.name.clone(),
             contact: node.contact.clone(),
             labels: view.labels.clone(),
         };
-        let mut last = None;
+        let mut last_error = None;
         let mut joined = None;
         for manager in &request.managers {
-            match ask_manager(None, *manager, &request.token, &joiner, Some(view.cluster)).await? {
-                Ok(answer) => {
-                    joined = Some(answer);
+            match join_via_manager(None, *manager, &request.token, &joiner, Some(view.cluster))
+                .await?
+            {
+                Ok(response) => {
+                    joined = Some(response);
                     break;
                 }
-                Err(error) => last = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        let joined = joined.ok_or_else(|| no_manager(last))?;
+        let joined = joined.ok_or_else(|| no_manager_error(last_error))?;
         let incarnation = joined.view.version.incarnation;
         if incarnation < view.version.incarnation {
             return Err(ApiError::new(
@@ -67,30 +69,31 @@ impl NodeLifecycle {
         self.resolvers.stop_resolvers().await;
         // In the same state the node only lacks what changed while it was away, as the cluster's root.
         if incarnation > view.version.incarnation {
-            running
+            runtime
                 .manager
                 .forget()
                 .await
-                .map_err(|error| errors::run(&error))?;
+                .map_err(|error| errors::from_start(&error))?;
         }
-        running.stop().await;
+        runtime.stop().await;
         // Its sockets are open as long as anything has it.
-        drop(running);
+        drop(runtime);
         self.current.set_state(HostState::Restarting(
             "it is rejoining the cluster through another manager",
         ));
         let files = self.files();
-        let kept = keep(&files, &joined.certificate, &joined.trust, None).and_then(|()| {
-            let kept = files.keep_view(&joined.view);
-            kept.map_err(|error| errors::host(&error))
-        });
-        match kept {
-            Ok(()) => self.go_on().await?,
+        let saved =
+            save_credentials(&files, &joined.certificate, &joined.trust, None).and_then(|()| {
+                let saved = files.keep_view(&joined.view);
+                saved.map_err(|error| errors::internal(&error))
+            });
+        match saved {
+            Ok(()) => self.resume().await?,
             Err(error) => {
                 self.current.set_state(HostState::Failed(error.to_string()));
                 return Err(error);
             }
         }
-        own(&*self.current.runtime()?)
+        local_membership(&*self.current.runtime()?)
     }
 }
