@@ -15,7 +15,7 @@
 //! | [`CniHandler`] | serves Podman and containerd |
 //! | [`DockerHandle`], [`KubernetesHandle`] | give the Docker driver and the Kubernetes controller access to the agent |
 //! | [`StatusReporter`], [`ReportedProblems`] | report the status of this host |
-//! | [`OverviewClient`], [`OverviewResponder`], [`Sampler`] | query all nodes, and answer their queries |
+//! | [`OverviewClient`], [`OverviewResponder`], [`OverviewSampler`] | query all nodes, and answer their queries |
 
 mod addresses;
 mod backend;
@@ -68,7 +68,7 @@ use self::{
     gateways::Gateways,
     lifecycle::{NodeLifecycle, StartHook},
     networks::NetworkApi,
-    overview::{OverviewClient, OverviewResponder, Sampler},
+    overview::{OverviewClient, OverviewResponder, OverviewSampler},
     resolvers::Resolvers,
     services::ServiceApi,
 };
@@ -121,7 +121,7 @@ impl Agent {
             problems.clone(),
             pins.clone(),
         ));
-        let sampler = Arc::new(Sampler::new(status.clone(), pins.clone()));
+        let sampler = Arc::new(OverviewSampler::new(status.clone(), pins.clone()));
         let responder = Arc::new(OverviewResponder::new(current.clone(), sampler));
 
         let resolvers = Arc::new(Resolvers::new(current.clone(), dns.map(Arc::new)));
@@ -154,7 +154,7 @@ impl Agent {
                 gateways.spawn_gateway_sync(running);
                 grants.spawn_grant_sync(running);
                 cni.spawn_pending_delete_task(running);
-                responder.follow_questions(running);
+                responder.start_overview_responder(running);
             })
         };
         let lifecycle = NodeLifecycle::new(options, current.clone(), resolvers.clone(), on_start);

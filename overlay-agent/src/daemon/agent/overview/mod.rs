@@ -19,8 +19,8 @@ use overlay_protocols::overview::{
 };
 use serde::de::DeserializeOwned;
 
-use self::report::check;
-pub(super) use self::{report::OverviewResponder, sampler::Sampler};
+use self::report::check_filters;
+pub(super) use self::{report::OverviewResponder, sampler::OverviewSampler};
 use super::{current_node::CurrentNode, lookup, nodes, status};
 use crate::{
     api::{
@@ -41,39 +41,42 @@ pub struct OverviewClient {
 
 impl OverviewClient {
     pub(super) async fn overview(&self, query: OverviewQuery) -> Result<Overview, ApiError> {
-        let running = self.current.runtime()?;
-        let view = running.view();
-        let most = rules::list_limit(view.peers.len());
+        let runtime = self.current.runtime()?;
+        let view = runtime.view();
+        let limit = rules::list_limit(view.peers.len());
         let mut peers = view.peers.iter();
         let focus = peers.find(|(_, peer)| query.focus.as_deref() == Some(peer.name.as_str()));
         let (own, focus) = (view.node, focus.map(|(node, _)| *node));
-        let question = |node: &NodeId| OverviewRequest::Report {
+        let request = |node: &NodeId| OverviewRequest::Report {
             traffic: query.traffic,
             max_items: match [Some(own), focus].contains(&Some(*node)) {
                 true => MAX_LIST_ITEMS,
-                false => most,
+                false => limit,
             },
         };
-        let answers = self
-            .ask_all::<HostReport>(&running, query.live, question)
+        let responses = self
+            .query_all_nodes::<HostReport>(&runtime, query.live, request)
             .await?;
         let is_absent = |it: &Result<_, _>| matches!(it, Err(Silence::Refused | Silence::Outdated));
-        let absent = answers.iter().filter(|(_, answer)| is_absent(answer));
+        let absent = responses.iter().filter(|(_, response)| is_absent(response));
         let absent: BTreeSet<_> = absent.map(|(node, _)| node.name.to_string()).collect();
         let now = crate::clock::now();
-        let hosts = answers.into_iter().map(|(node, mut answer)| {
-            let traffic = answer.iter_mut().filter_map(|it| it.traffic.as_mut());
+        let hosts = responses.into_iter().map(|(node, mut response)| {
+            let traffic = response.iter_mut().filter_map(|it| it.traffic.as_mut());
             let links = traffic.flat_map(|traffic| &mut traffic.links);
             links
                 .filter(|link| absent.contains(&link.peer))
-                .for_each(without_agent);
+                .for_each(adjust_for_stopped_agent);
             Host {
-                last_seen: match answer {
+                last_seen: match response {
                     Ok(_) => Some(now),
-                    Err(_) => running.last_seen(&node.id).map(Into::into),
+                    Err(_) => runtime.last_seen(&node.id).map(Into::into),
                 },
-                silence: answer.as_ref().err().map(|why| explain(&node, why)),
-                report: answer.ok(),
+                silence: response
+                    .as_ref()
+                    .err()
+                    .map(|error| query_problem(&node, error)),
+                report: response.ok(),
                 name: node.name.to_string(),
                 role: node.role,
                 availability: node.availability,
@@ -84,34 +87,34 @@ impl OverviewClient {
             }
         });
         let hosts: Vec<Host> = hosts.collect();
-        let view = running.view();
+        let view = runtime.view();
         Ok(Overview {
             node: view.own_name(),
             time: now,
             epoch: status::epoch_status(&view),
-            networks: network_names(&running),
+            networks: network_names(&runtime),
             bottleneck: load::find_bottleneck(&hosts).map(|host| host.name.clone()),
             hosts,
         })
     }
 
     pub(super) async fn flows(&self, filters: FlowFilters) -> Result<Flows, ApiError> {
-        let running = self.current.runtime()?;
-        let most = rules::flow_limit(running.view().peers.len());
-        let question = OverviewRequest::Flows {
+        let runtime = self.current.runtime()?;
+        let limit = rules::flow_limit(runtime.view().peers.len());
+        let request = OverviewRequest::Flows {
             filters: Box::new(filters.clone()),
-            max_items: most,
+            max_items: limit,
         };
-        check(&filters)?;
-        let mut answers = self
-            .ask_all::<FlowList>(&running, false, |_| question.clone())
+        check_filters(&filters)?;
+        let mut responses = self
+            .query_all_nodes::<FlowList>(&runtime, false, |_| request.clone())
             .await?;
         let (mut counted, mut problems) = (Vec::new(), Vec::new());
-        for (node, answer) in &mut answers {
-            let list = match answer {
+        for (node, response) in &mut responses {
+            let list = match response {
                 Ok(list) => list,
-                Err(why) => {
-                    problems.push(explain(node, why));
+                Err(error) => {
+                    problems.push(query_problem(node, error));
                     continue;
                 }
             };
@@ -121,49 +124,50 @@ impl OverviewClient {
                     .drain(..)
                     .filter_map(|flow| Some((name, flows::validate_reported_flow(name, flow)?))),
             );
-            problems.extend(gaps(name, list));
+            problems.extend(flow_list_problems(name, list));
         }
-        problems.extend(rules::hidden_networks_warning(&network_names(&running)));
+        problems.extend(rules::hidden_networks_warning(&network_names(&runtime)));
         let mut flows = flows::merge(counted);
         flows.retain(|flow| filters.take(flow));
         Ok(Flows { flows, problems })
     }
 
     /// The answer of each node that is a member when all have answered.
-    async fn ask_all<T: DeserializeOwned>(
+    async fn query_all_nodes<T: DeserializeOwned>(
         &self,
-        running: &Arc<Node>,
+        runtime: &Arc<Node>,
         live: bool,
-        question: impl Fn(&NodeId) -> OverviewRequest,
+        request: impl Fn(&NodeId) -> OverviewRequest,
     ) -> Result<Vec<(ListedNode, Result<T, Silence>)>, ApiError> {
-        let own = running.view().node;
-        let of_own = encode(&question(&own));
-        let others = running.survey(live, |node| encode(&question(node)));
-        let (of_own, mut answers) = tokio::join!(self.responder.answer(None, &of_own), others);
-        answers.insert(own, of_own.map_err(|error| Silence::Failed(error.message)));
+        let own = runtime.view().node;
+        let local = encode(&request(&own));
+        let others = runtime.survey(live, |node| encode(&request(node)));
+        let (local, mut responses) =
+            tokio::join!(self.responder.handle_overview_request(None, &local), others);
+        responses.insert(own, local.map_err(|error| Silence::Failed(error.message)));
         let nodes = nodes::list(&*self.current.runtime()?).into_iter();
-        let answered = nodes
+        let results = nodes
             .filter(|node| node.status != NodeStatus::Left)
             .filter_map(|node| {
-                let answer = match answers.remove(&node.id)? {
+                let response = match responses.remove(&node.id)? {
                     Err(Silence::Outdated) if node.status == NodeStatus::Down => {
                         Err(Silence::Unreachable)
                     }
-                    answer => answer,
+                    response => response,
                 };
-                let answer = answer.and_then(|bytes| {
+                let response = response.and_then(|bytes| {
                     let unreadable =
                         |error| Silence::Failed(format!("its response cannot be parsed ({error})"));
                     serde_json::from_slice(&bytes).map_err(unreadable)
                 });
-                Some((node, answer))
+                Some((node, response))
             });
-        Ok(answered.collect())
+        Ok(results.collect())
     }
 }
 
 /// Probes are answered only while an agent runs, and containers need none.
-fn without_agent(link: &mut Link) {
+fn adjust_for_stopped_agent(link: &mut Link) {
     let Some(blocked) = link.blocked.as_mut().filter(|_| !link.closed) else {
         return;
     };
@@ -177,8 +181,8 @@ fn without_agent(link: &mut Link) {
     }
 }
 
-fn network_names(running: &Node) -> NetworkNames {
-    let view = running.view();
+fn network_names(runtime: &Node) -> NetworkNames {
+    let view = runtime.view();
     let own = view.peers.get(&view.node).map(|own| Caller {
         node: view.node,
         role: own.role,
@@ -187,7 +191,7 @@ fn network_names(running: &Node) -> NetworkNames {
         hidden: Visibility::new(own, &view).hidden().cloned().collect(),
         ..NetworkNames::default()
     };
-    for network in lookup::visible_networks(running).values() {
+    for network in lookup::visible_networks(runtime).values() {
         if !network.encrypted {
             names.plain.push(network.name.to_string());
         } else if ConnectivityOptions::from_labels(&network.labels).allows_docker_egress(true) {
@@ -197,13 +201,13 @@ fn network_names(running: &Node) -> NetworkNames {
     names
 }
 
-fn encode(question: &OverviewRequest) -> Vec<u8> {
-    serde_json::to_vec(question).unwrap_or_default()
+fn encode(request: &OverviewRequest) -> Vec<u8> {
+    serde_json::to_vec(request).unwrap_or_default()
 }
 
-fn explain(node: &ListedNode, silence: &Silence) -> Problem {
+fn query_problem(node: &ListedNode, error: &Silence) -> Problem {
     let ListedNode { name, control, .. } = node;
-    let (code, message, remedy) = match silence {
+    let (code, message, remedy) = match error {
         Silence::Outdated => (
             ProblemCode::HOST_OUTDATED,
             format!(
@@ -242,7 +246,7 @@ fn explain(node: &ListedNode, silence: &Silence) -> Problem {
         ),
     };
     Problem {
-        severity: match silence {
+        severity: match error {
             Silence::Outdated => Severity::Warning,
             _ => Severity::Error,
         },
@@ -254,7 +258,7 @@ fn explain(node: &ListedNode, silence: &Silence) -> Problem {
 }
 
 /// What a host's list of flows lacks.
-fn gaps(name: &str, list: &FlowList) -> impl Iterator<Item = Problem> {
+fn flow_list_problems(name: &str, list: &FlowList) -> impl Iterator<Item = Problem> {
     let left_out = (list.left_out > 0).then(|| Problem {
         severity: Severity::Warning,
         code: ProblemCode::FLOWS_TRUNCATED,

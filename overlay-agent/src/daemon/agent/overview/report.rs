@@ -11,7 +11,7 @@ use overlay_protocols::overview::{
     FlowList, MAX_FLOWS, MAX_LIST_ITEMS, OverviewRequest, visibility::Visibility,
 };
 
-use super::sampler::{Sample, Sampler, TrafficSample};
+use super::sampler::{HostSample, OverviewSampler, TrafficSample};
 use crate::{
     api::{
         ApiError, Code,
@@ -27,69 +27,72 @@ use crate::{
 };
 
 /// Events, problems and flows with drops that a report has at most.
-const FEW: usize = 20;
+const MAX_REPORT_ITEMS: usize = 20;
 
 /// Answers the overview requests of all nodes, including this one.
 pub struct OverviewResponder {
     current: Arc<CurrentNode>,
-    sampler: Arc<Sampler>,
+    sampler: Arc<OverviewSampler>,
 }
 
 impl OverviewResponder {
-    pub fn new(current: Arc<CurrentNode>, sampler: Arc<Sampler>) -> Self {
+    pub fn new(current: Arc<CurrentNode>, sampler: Arc<OverviewSampler>) -> Self {
         Self { current, sampler }
     }
 
     /// Measures for who asks, and answers other nodes, as long as the node runs.
-    pub fn follow_questions(self: &Arc<Self>, running: &Arc<Node>) {
-        running.spawn(self.sampler.clone().sample(running.clone()));
+    pub fn start_overview_responder(self: &Arc<Self>, runtime: &Arc<Node>) {
+        runtime.spawn(self.sampler.clone().run_sampler(runtime.clone()));
         let responder = Arc::downgrade(self);
-        running.survey.answer_by(Box::new(move |caller, question| {
+        runtime.survey.answer_by(Box::new(move |caller, request| {
             let responder = responder.upgrade();
             Box::pin(async move {
                 let responder = responder.ok_or("its agent is shutting down")?;
-                let answer = responder.answer(Some(caller), &question).await;
-                answer.map_err(|error| error.message)
+                let response = responder
+                    .handle_overview_request(Some(caller), &request)
+                    .await;
+                response.map_err(|error| error.message)
             })
         }));
     }
 
     /// The answer to another node, or with `None` to this one, both as JSON.
-    pub(super) async fn answer(
+    pub(super) async fn handle_overview_request(
         &self,
         caller: Option<Caller>,
-        question: &[u8],
+        request: &[u8],
     ) -> Result<Vec<u8>, ApiError> {
-        let question = serde_json::from_slice(question).map_err(|it| ApiError::bad_request(&it))?;
-        let running = self.current.runtime()?;
+        let request = serde_json::from_slice(request).map_err(|it| ApiError::bad_request(&it))?;
+        let runtime = self.current.runtime()?;
         // Called after the sample is taken, so that it knows every network in the sample.
-        let visibility = || Visibility::new(caller, &running.view());
-        let answer = match question {
+        let visibility = || Visibility::new(caller, &runtime.view());
+        let response = match request {
             OverviewRequest::Report {
                 traffic,
-                max_items: most,
+                max_items: limit,
             } => {
                 let sample = self.sampler.get(traffic).await?;
                 let visibility = visibility();
-                let most = most.min(MAX_LIST_ITEMS);
-                let mut report = report(&running, &sample, &visibility, most.min(FEW));
-                let counted = sample.traffic.as_ref().filter(|_| traffic);
-                report.traffic = counted.map(|counted| {
-                    traffic_of(&running, &sample.status, counted, &visibility, most)
+                let limit = limit.min(MAX_LIST_ITEMS);
+                let mut report =
+                    build_report(&runtime, &sample, &visibility, limit.min(MAX_REPORT_ITEMS));
+                let sampled = sample.traffic.as_ref().filter(|_| traffic);
+                report.traffic = sampled.map(|sampled| {
+                    build_traffic(&runtime, &sample.status, sampled, &visibility, limit)
                 });
                 serde_json::to_vec(&report)
             }
             OverviewRequest::Flows {
                 filters,
-                max_items: most,
+                max_items: limit,
             } => {
-                check(&filters)?;
+                check_filters(&filters)?;
                 let sample = self.sampler.get(true).await?;
                 let visibility = visibility();
-                let all = sample.traffic.iter().flat_map(|counted| &counted.flows);
+                let all = sample.traffic.iter().flat_map(|sampled| &sampled.flows);
                 let shown = all.filter(|flow| visibility.shows_network(&flow.network));
-                let own = running.view().own_name();
-                let (flows, left_out) = filters.choose(shown, &own, most.min(MAX_FLOWS));
+                let own = runtime.view().own_name();
+                let (flows, left_out) = filters.choose(shown, &own, limit.min(MAX_FLOWS));
                 serde_json::to_vec(&FlowList {
                     flows,
                     left_out,
@@ -97,17 +100,17 @@ impl OverviewResponder {
                 })
             }
         };
-        answer.map_err(|error| errors::internal(&error))
+        response.map_err(|error| errors::internal(&error))
     }
 }
 
-pub(super) fn check(filters: &FlowFilters) -> Result<(), ApiError> {
+pub(super) fn check_filters(filters: &FlowFilters) -> Result<(), ApiError> {
     let length = serde_json::to_vec(filters).map_or(0, |json| json.len());
     if filters.values() <= FlowFilters::MOST && length <= MAX_OVERVIEW_REQUEST_LEN / 2 {
         return Ok(());
     }
-    let (most, bytes) = (FlowFilters::MOST, MAX_OVERVIEW_REQUEST_LEN / 2);
-    let message = format!("the filters exceed the limit of {most} values or {bytes} bytes");
+    let (limit, bytes) = (FlowFilters::MOST, MAX_OVERVIEW_REQUEST_LEN / 2);
+    let message = format!("the filters exceed the limit of {limit} values or {bytes} bytes");
     Err(ApiError::new(
         Code::BadRequest,
         message,
@@ -115,8 +118,13 @@ pub(super) fn check(filters: &FlowFilters) -> Result<(), ApiError> {
     ))
 }
 
-fn report(running: &Node, sample: &Sample, visibility: &Visibility, most: usize) -> HostReport {
-    let Sample { status, load, .. } = sample;
+fn build_report(
+    runtime: &Node,
+    sample: &HostSample,
+    visibility: &Visibility,
+    limit: usize,
+) -> HostReport {
+    let HostSample { status, load, .. } = sample;
     let problems = status
         .problems
         .iter()
@@ -124,13 +132,13 @@ fn report(running: &Node, sample: &Sample, visibility: &Visibility, most: usize)
 
     HostReport {
         state: status.state,
-        epoch: running.view().epochs.current.number,
+        epoch: runtime.view().epochs.current.number,
         endpoints: status.endpoints.local,
         peers: status.encryption.peers,
         open: status.encryption.open,
         plain_networks: status.encryption.plain_networks.len(),
-        problems: problems.take(FEW).collect(),
-        events: visible_events(running.events.newest(most), visibility.clone()),
+        problems: problems.take(MAX_REPORT_ITEMS).collect(),
+        events: visible_events(runtime.events.newest(limit), visibility.clone()),
         load: load.clone(),
         traffic: None,
     }
@@ -151,53 +159,58 @@ fn visible_events(events: Vec<NodeEvent>, mut visibility: Visibility) -> Vec<Eve
     visible.collect()
 }
 
-fn traffic_of(
-    running: &Node,
+fn build_traffic(
+    runtime: &Node,
     status: &Status,
-    counted: &TrafficSample,
+    sampled: &TrafficSample,
     visibility: &Visibility,
-    most: usize,
+    limit: usize,
 ) -> Traffic {
-    let containers = counted.containers.iter();
+    let containers = sampled.containers.iter();
     let mut containers = containers.filter(|it| visibility.shows_network(&it.network));
     let has_drops = |flow: &&Flow| flow.verdict != Verdict::Forwarded;
-    let dropped = counted.flows.iter().take_while(has_drops);
+    let dropped = sampled.flows.iter().take_while(has_drops);
     let dropped = dropped.filter(|flow| visibility.shows_network(&flow.network));
-    let links = links(running, status, counted, most);
-    let other_links = counted.links.len() - links.len();
+    let links = build_links(runtime, status, sampled, limit);
+    let other_links = sampled.links.len() - links.len();
     let sent = |kind| {
-        let links = counted.links.iter().filter(|(path, ..)| path.kind == kind);
+        let links = sampled.links.iter().filter(|(path, ..)| path.kind == kind);
         links.map(|(.., rates)| rates.sent_bytes).sum()
     };
     let drops = status.drops.iter().filter(|drop| drop.lately != Some(0));
     Traffic {
-        drops: drops.take(most.min(FEW)).cloned().collect(),
+        drops: drops.take(limit.min(MAX_REPORT_ITEMS)).cloned().collect(),
         encrypted_bytes_per_second: sent(PathKind::Encrypted),
         plain_bytes_per_second: sent(PathKind::Plain),
         links,
-        containers: containers.by_ref().take(most).cloned().collect(),
+        containers: containers.by_ref().take(limit).cloned().collect(),
         other_links,
         other_containers: containers.count(),
-        dropped: dropped.take(most.min(FEW)).cloned().collect(),
-        missed_per_second: counted.missed_per_second,
+        dropped: dropped.take(limit.min(MAX_REPORT_ITEMS)).cloned().collect(),
+        missed_per_second: sampled.missed_per_second,
     }
 }
 
 /// With what the probes know at this moment.
-fn links(running: &Node, status: &Status, counted: &TrafficSample, limit: usize) -> Vec<Link> {
-    let (view, known) = (running.view(), running.paths_now());
+fn build_links(
+    runtime: &Node,
+    status: &Status,
+    sampled: &TrafficSample,
+    limit: usize,
+) -> Vec<Link> {
+    let (view, reports) = (runtime.view(), runtime.paths_now());
     let own = view.own_name();
     let closed_peer = |path: &PathId, peer: &str| {
         let mut closed = status.encryption.closed.iter();
         closed.find(|it| path.kind == PathKind::Encrypted && it.name == peer)
     };
     let is_silent = |path: &PathId| {
-        known
+        reports
             .get(path)
             .is_some_and(|it| it.reachable == Some(false))
     };
     let link = |(path, peer, rates): &(PathId, String, _)| {
-        let report = known.get(path);
+        let report = reports.get(path);
         let closed = closed_peer(path, peer);
         let protocol = WireProtocol::for_path(path.kind, &view.settings);
         let blocked = match closed {
@@ -238,7 +251,7 @@ fn links(running: &Node, status: &Status, counted: &TrafficSample, limit: usize)
         }
     };
     // Blocked paths come first, so that the limit omits them last.
-    let (blocked, working): (Vec<_>, Vec<_>) = counted
+    let (blocked, working): (Vec<_>, Vec<_>) = sampled
         .links
         .iter()
         .partition(|(path, peer, _)| is_silent(path) || closed_peer(path, peer).is_some());
@@ -266,9 +279,11 @@ mod tests {
     /// The numbers of the events that a worker sees. The first event has the number 0 and is the newest.
     fn seen_by_worker(view: &ClusterView, events: impl IntoIterator<Item = What>) -> Vec<u64> {
         let time = testing::TIME;
-        let events = (0..)
-            .zip(events)
-            .map(|(number, what)| NodeEvent { number, time, what });
+        let events = (0..).zip(events).map(|(number, kind)| NodeEvent {
+            number,
+            time,
+            what: kind,
+        });
         let worker = Caller {
             node: id(2),
             role: Role::Worker,

@@ -39,17 +39,17 @@ use crate::{
 };
 
 /// The time of which the first rates are, and that of the later ones.
-const FIRST: Duration = Duration::from_millis(400);
-const PERIOD: Duration = Duration::from_secs(1);
+const FIRST_SAMPLE_DELAY: Duration = Duration::from_millis(400);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two readings of the drops of XFRM and the firewall.
-const KERNEL_DROPS: Duration = Duration::from_secs(5);
+const KERNEL_DROPS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long measuring goes on after a question.
-const LINGER: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the programs count without hearing from the agent.
-const LEASE: Duration = Duration::from_secs(5);
+const FLOW_COUNTING_LEASE: Duration = Duration::from_secs(5);
 
 /// This host in the last second.
-pub struct Sample {
+pub struct HostSample {
     pub status: Status,
     pub load: Load,
     pub traffic: Option<TrafficSample>,
@@ -64,66 +64,66 @@ pub struct TrafficSample {
     pub missed_per_second: u64,
 }
 
-type Outcome = Option<Result<Arc<Sample>, ApiError>>;
+type LatestSample = Option<Result<Arc<HostSample>, ApiError>>;
 
 /// Measures this host while overview requests keep arriving.
-pub struct Sampler {
+pub struct OverviewSampler {
     status: Arc<StatusReporter>,
     /// The directory of the pinned BPF maps.
     pins: PathBuf,
-    asked: Mutex<Asked>,
+    last_requests: Mutex<LastRequests>,
     /// Notified when more is wanted than is measured.
-    more: Notify,
-    latest: watch::Sender<Outcome>,
+    demand_changed: Notify,
+    latest: watch::Sender<LatestSample>,
     kernel_drops: Mutex<status::DropCounts>,
 }
 
 /// When somebody last asked for anything, and for traffic.
 #[derive(Default)]
-struct Asked {
+struct LastRequests {
     any: Option<Instant>,
     traffic: Option<Instant>,
 }
 
-impl Asked {
+impl LastRequests {
     /// `None` if nothing is wanted, else whether traffic is.
-    fn wanted(&self) -> Option<bool> {
-        let lasts = |asked: Option<Instant>| asked.is_some_and(|at| at.elapsed() < LINGER);
-        lasts(self.any).then(|| lasts(self.traffic))
+    fn demand(&self) -> Option<bool> {
+        let is_recent = |last: Option<Instant>| last.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
+        is_recent(self.any).then(|| is_recent(self.traffic))
     }
 }
 
-impl Sampler {
+impl OverviewSampler {
     pub fn new(status: Arc<StatusReporter>, pins: PathBuf) -> Self {
         Self {
             status,
             pins,
-            asked: Mutex::default(),
-            more: Notify::new(),
+            last_requests: Mutex::default(),
+            demand_changed: Notify::new(),
             latest: watch::Sender::default(),
             kernel_drops: Mutex::default(),
         }
     }
 
     /// The latest sample, or the first when it is there.
-    pub async fn get(&self, traffic: bool) -> Result<Arc<Sample>, ApiError> {
+    pub async fn get(&self, traffic: bool) -> Result<Arc<HostSample>, ApiError> {
         {
-            let mut asked = self.asked();
-            let before = asked.wanted();
-            asked.any = Some(Instant::now());
+            let mut requests = self.last_requests();
+            let before = requests.demand();
+            requests.any = Some(Instant::now());
             if traffic {
-                asked.traffic = asked.any;
+                requests.traffic = requests.any;
             }
-            if asked.wanted() != before {
-                self.more.notify_waiters();
+            if requests.demand() != before {
+                self.demand_changed.notify_waiters();
             }
         }
-        let serves = |latest: &Outcome| match latest {
+        let is_sufficient = |latest: &LatestSample| match latest {
             Some(Ok(sample)) => sample.traffic.is_some() || !traffic,
             other => other.is_some(),
         };
         let mut latest = self.latest.subscribe();
-        let latest = timeout(survey::PATIENCE, latest.wait_for(serves)).await;
+        let latest = timeout(survey::PATIENCE, latest.wait_for(is_sufficient)).await;
         let latest = latest.ok().and_then(|latest| latest.ok()?.clone());
         latest.unwrap_or_else(|| {
             Err(ApiError::unavailable(
@@ -133,21 +133,23 @@ impl Sampler {
     }
 
     /// Returns when something else is wanted than this.
-    async fn changed(&self, from: Option<bool>) {
+    async fn wait_for_demand_change(&self, from: Option<bool>) {
         loop {
-            let more = self.more.notified();
-            if self.asked().wanted() != from {
+            let notified = self.demand_changed.notified();
+            if self.last_requests().demand() != from {
                 return;
             }
             match from {
-                Some(_) => drop(timeout(PERIOD, more).await),
-                None => more.await,
+                Some(_) => drop(timeout(SAMPLE_INTERVAL, notified).await),
+                None => notified.await,
             }
         }
     }
 
-    fn asked(&self) -> MutexGuard<'_, Asked> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner)
+    fn last_requests(&self) -> MutexGuard<'_, LastRequests> {
+        self.last_requests
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn kernel_drops(&self) -> MutexGuard<'_, status::DropCounts> {
@@ -157,28 +159,28 @@ impl Sampler {
     }
 
     /// No answer waits for it, because `nft` takes seconds beside a large ruleset.
-    async fn follow_kernel_drops(&self) -> Infallible {
+    async fn poll_kernel_drops(&self) -> Infallible {
         loop {
             let read = status::read_kernel_drops().await;
             *self.kernel_drops() = read;
-            sleep(KERNEL_DROPS).await;
+            sleep(KERNEL_DROPS_INTERVAL).await;
         }
     }
 
     /// The paths to probe quickly. The peer of a new, idle path may not answer yet.
-    fn paths(&self, running: &Node) -> Vec<PathId> {
+    fn paths_to_probe(&self, runtime: &Node) -> Vec<PathId> {
         let Some(Ok(sample)) = self.latest.borrow().clone() else {
             return Vec::new();
         };
-        let known = running.probing.reports();
+        let reports = runtime.probing.reports();
         let links = sample.traffic.iter().flat_map(|traffic| &traffic.links);
         let old = links.filter(|(path, _, rates)| {
-            rates.bytes() > 0 || known.get(path).is_some_and(|it| it.loss.is_some())
+            rates.bytes() > 0 || reports.get(path).is_some_and(|it| it.loss.is_some())
         });
         old.map(|(path, ..)| *path).collect()
     }
 
-    pub(super) async fn sample(self: Arc<Self>, running: Arc<Node>) {
+    pub(super) async fn run_sampler(self: Arc<Self>, runtime: Arc<Node>) {
         // An earlier agent may have.
         let mut has_counted = true;
         loop {
@@ -187,48 +189,48 @@ impl Sampler {
             if has_counted && let Err(error) = stop_counting(&self.pins).await {
                 tracing::debug!(%error, "failed to remove the flow counters");
             }
-            let wanted = self.asked().wanted();
-            has_counted = wanted == Some(true);
-            let Some(traffic) = wanted else {
-                self.changed(None).await;
+            let demand = self.last_requests().demand();
+            has_counted = demand == Some(true);
+            let Some(traffic) = demand else {
+                self.wait_for_demand_change(None).await;
                 continue;
             };
-            let paths = || self.paths(&running);
+            let paths = || self.paths_to_probe(&runtime);
             tokio::select! {
-                () = self.changed(wanted) => {}
-                never = running.probe_quickly(paths), if traffic => match never {},
-                never = self.follow_kernel_drops(), if traffic => match never {},
-                Err(error) = self.measure(&running, traffic) => {
+                () = self.wait_for_demand_change(demand) => {}
+                never = runtime.probe_quickly(paths), if traffic => match never {},
+                never = self.poll_kernel_drops(), if traffic => match never {},
+                Err(error) = self.sample_loop(&runtime, traffic) => {
                     self.latest.send_replace(Some(Err(errors::internal(&error))));
-                    sleep(PERIOD).await;
+                    sleep(SAMPLE_INTERVAL).await;
                 }
             }
         }
     }
 
-    async fn measure(&self, running: &Arc<Node>, traffic: bool) -> anyhow::Result<Infallible> {
+    async fn sample_loop(&self, runtime: &Arc<Node>, traffic: bool) -> anyhow::Result<Infallible> {
         let pins = &self.pins;
         let mut counter = FlowCounter::default();
         if traffic {
-            counter = counter.read(pins, running, Reading::Baseline).await?.0;
+            counter = counter.read(pins, runtime, Reading::Baseline).await?.0;
         }
         let mut before = load::read(pins).await?;
-        let mut pause = FIRST;
+        let mut pause = FIRST_SAMPLE_DELAY;
         loop {
             sleep(pause).await;
             let kernel = self.kernel_drops().clone();
             let status = self.status.build_status(kernel).await;
             let now = load::read(pins).await?;
-            let mut sample = Sample {
+            let mut sample = HostSample {
                 status,
                 load: Load::between(&before, &now),
                 traffic: None,
             };
             if traffic {
-                (counter, sample.traffic) = counter.read(pins, running, Reading::Rates).await?;
+                (counter, sample.traffic) = counter.read(pins, runtime, Reading::Rates).await?;
             }
             self.latest.send_replace(Some(Ok(Arc::new(sample))));
-            (before, pause) = (now, PERIOD);
+            (before, pause) = (now, SAMPLE_INTERVAL);
         }
     }
 }
@@ -261,25 +263,25 @@ impl FlowCounter {
     async fn read(
         mut self,
         pins: &Path,
-        running: &Arc<Node>,
+        runtime: &Arc<Node>,
         reading: Reading,
     ) -> anyhow::Result<(Self, Option<TrafficSample>)> {
-        let (pins, running) = (pins.to_owned(), running.clone());
+        let (pins, runtime) = (pins.to_owned(), runtime.clone());
         let read = spawn_blocking(move || {
             let (mut counts, mut missed, mut expired) = (FlowSnapshot::default(), 0, Vec::new());
             counts.time = bpf::since_boot();
             // The maps are opened each time, because the data plane may be made anew.
             if let Some(mut maps) = CountedFlows::open(&pins)? {
-                missed = maps.count_for(LEASE)?;
+                missed = maps.count_for(FLOW_COUNTING_LEASE)?;
                 counts.flows = maps.read()?;
                 expired = counts.expired_keys(&self.counts);
                 maps.forget(&expired)?;
             }
-            self.find_owners(&running, &counts);
+            self.find_owners(&runtime, &counts);
             let sample = (reading == Reading::Rates).then(|| {
-                let flows = counts.to_flows(&self.counts, &self.owners, &running.view());
+                let flows = counts.to_flows(&self.counts, &self.owners, &runtime.view());
                 let missed = per_second(missed, counts.time.saturating_sub(self.counts.time));
-                summary(&running, flows, missed)
+                build_traffic_sample(&runtime, flows, missed)
             });
             // A flow that comes back begins at zero.
             for key in &expired {
@@ -291,37 +293,38 @@ impl FlowCounter {
         read.await?
     }
 
-    fn find_owners(&mut self, running: &Node, counts: &FlowSnapshot) {
-        let wanted = counts.addresses();
-        self.owners.retain(|address, _| wanted.contains(address));
+    fn find_owners(&mut self, runtime: &Node, counts: &FlowSnapshot) {
+        let addresses_in_use = counts.addresses();
+        self.owners
+            .retain(|address, _| addresses_in_use.contains(address));
         let mut note = |vni: overlay_ebpf::abi::Vni, address, owner: &dyn Fn() -> AddressOwner| {
-            if wanted.contains(&(vni.get(), address)) {
+            if addresses_in_use.contains(&(vni.get(), address)) {
                 self.owners.insert((vni.get(), address), owner());
             }
         };
-        running.look(|member| {
+        runtime.look(|machine| {
             let endpoint = |name: &str, node| AddressOwner::Endpoint {
                 name: name.to_owned(),
                 node,
             };
-            for (node, other) in member.accepted_endpoints().endpoints() {
+            for (node, other) in machine.accepted_endpoints().endpoints() {
                 for address in &other.ips {
                     note(other.vni, *address, &|| endpoint(&other.name, *node));
                 }
             }
-            for own in member.endpoints().iter() {
+            for own in machine.endpoints().iter() {
                 for (address, _) in &own.addresses {
                     note(own.vni, *address, &|| {
-                        endpoint(&own.name, member.view().node)
+                        endpoint(&own.name, machine.view().node)
                     });
                 }
             }
-            let services = member.services().iter();
+            let services = machine.services().iter();
             let services = services.map(|(it, _)| (it.network, &it.name, &it.attributes.addresses));
-            let orchestrated = member.kubernetes_state().into_iter();
-            let orchestrated = orchestrated.flat_map(|all| all.services.iter());
+            let cluster_ips = machine.kubernetes_state().into_iter();
+            let cluster_ips = cluster_ips.flat_map(|all| all.services.iter());
             for (vni, name, addresses) in
-                services.chain(orchestrated.map(|it| (it.vni, &it.name, &it.addresses)))
+                services.chain(cluster_ips.map(|it| (it.vni, &it.name, &it.addresses)))
             {
                 for address in addresses {
                     note(vni, *address, &|| AddressOwner::Service {
@@ -333,15 +336,19 @@ impl FlowCounter {
     }
 }
 
-fn summary(running: &Node, mut flows: Vec<Flow>, missed_per_second: u64) -> TrafficSample {
+fn build_traffic_sample(
+    runtime: &Node,
+    mut flows: Vec<Flow>,
+    missed_per_second: u64,
+) -> TrafficSample {
     flows.sort_by_cached_key(flows::sort_key);
-    let view = running.view();
+    let view = runtime.view();
     let own = view.own_name();
     let rates = traffic::sum_by_peer(&flows, &own);
     let mut links = Vec::new();
-    running.look(|member| {
+    runtime.look(|machine| {
         for (node, peer) in &view.peers {
-            for kind in member.shared_path_kinds(node) {
+            for kind in machine.shared_path_kinds(node) {
                 let rates = rates.get(&(peer.name.as_str(), kind == PathKind::Encrypted));
                 let path = PathId {
                     peer: peer.index,
