@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     api::{ApiError, Code, client::ApiClient},
-    daemon::api::testing::{Fake, Running, TOKEN, UNLOCK_KEY},
+    daemon::api::testing::{FakeBackend, TOKEN, TestApiServer, UNLOCK_KEY},
 };
 
 #[derive(Debug, Clone, Default)]
@@ -84,12 +84,12 @@ async fn run_at(socket: &Path, line: &str, stdin: TestInput) -> CommandResult {
     }
 }
 
-async fn run_with(running: &Running, line: &str, stdin: TestInput) -> CommandResult {
+async fn run_with(running: &TestApiServer, line: &str, stdin: TestInput) -> CommandResult {
     run_at(&running.socket(), line, stdin).await
 }
 
 /// Runs a command that succeeds without a question.
-async fn run_ok(running: &Running, line: &str) -> String {
+async fn run_ok(running: &TestApiServer, line: &str) -> String {
     let result = run_with(running, line, TestInput::Piped("")).await;
     assert_eq!((result.status, result.err.as_str()), (0, ""), "{line}");
     result.out
@@ -102,7 +102,7 @@ fn arguments_are_consistent() {
 
 #[tokio::test]
 async fn listings_match_docker_format() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     assert_eq!(
         run_ok(&running, "network ls").await,
         "\
@@ -180,7 +180,7 @@ fn every_help_shows_the_directory_options_under_their_own_heading() {
 
 #[tokio::test]
 async fn listings_accept_host_and_container_as_filters() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     for (line, expected) in [
         ("endpoint ls -aq -f host=n2", "web-2\n"),
         ("endpoint ls -aq -f container=web-1", "web-1\n"),
@@ -201,7 +201,7 @@ async fn listings_accept_host_and_container_as_filters() {
 
 #[tokio::test]
 async fn every_listing_supports_json() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     for (line, pointer, expected) in [
         ("network ls --format json", "/0/name", "my-net"),
         (
@@ -241,7 +241,7 @@ async fn every_listing_supports_json() {
 
 #[tokio::test]
 async fn status_reports_encryption_and_problems() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     let out = run_ok(&running, "status").await;
     assert_eq!(
         out,
@@ -263,8 +263,8 @@ NoSa      egress    7         9.8kB     the peer has no live outbound SA
             "c1".repeat(16)
         )
     );
-    let fake = Fake::troubled();
-    let running = Running::start(fake).await;
+    let fake = FakeBackend::degraded();
+    let running = TestApiServer::start(fake).await;
     let result = run_with(&running, "status", TestInput::Piped("")).await;
     assert_eq!(result.status, 1);
     for part in [
@@ -305,7 +305,7 @@ n2 does not hear this node on UDP 4789
 
 #[tokio::test]
 async fn init_prints_join_instructions() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     let out = run_ok(
         &running,
         "init --advertise 192.0.2.1,2001:db8::1 --autolock --label zone=a --key-rotation-interval 6h \
@@ -337,7 +337,7 @@ Store this key in a password manager. Without it, you cannot unlock this manager
             "0a".repeat(16)
         )
     );
-    let calls = running.fake.asked().join("\n");
+    let calls = running.fake.calls().join("\n");
     for part in [
         "advertise: [192.0.2.1, 2001:db8::1]",
         "key_rotation_interval_seconds: Some(21600)",
@@ -360,7 +360,7 @@ fn valid_token() -> String {
 
 #[tokio::test]
 async fn join_reads_token_from_file_or_stdin() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     let file = running.path().join("token");
     fs::write(&file, valid_token()).unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
@@ -376,7 +376,7 @@ async fn join_reads_token_from_file_or_stdin() {
             "c1".repeat(16)
         )
     );
-    let calls = running.fake.asked().join("\n");
+    let calls = running.fake.calls().join("\n");
     assert!(
         calls.contains("managers: [192.0.2.1:7790, [2001:db8::1]:80]"),
         "{calls}"
@@ -398,7 +398,7 @@ async fn join_reads_token_from_file_or_stdin() {
 
 #[tokio::test]
 async fn destructive_commands_prompt_or_require_yes() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     let backup = running.path().join("backup");
     fs::write(&backup, "sealed").unwrap();
     let restore = format!("restore {} --key-file -", backup.display());
@@ -422,13 +422,13 @@ async fn destructive_commands_prompt_or_require_yes() {
         let result = run_with(&running, line, TestInput::Interactive(declined)).await;
         assert_eq!(result.status, 1, "{line}");
         assert!(result.err.contains("[y/N]"), "{}", result.err);
-        assert_eq!(running.fake.asked(), [""; 0], "{line}");
+        assert_eq!(running.fake.calls(), [""; 0], "{line}");
         let confirmed = if input.is_empty() { "y\n" } else { "key\ny\n" };
         let result = run_with(&running, line, TestInput::Interactive(confirmed)).await;
         assert_eq!(result.status, 0, "{line}: {}", result.err);
         let result = run_with(&running, &format!("{line} --yes"), TestInput::Piped(input)).await;
         assert_eq!((result.status, result.err.as_str()), (0, ""), "{line}");
-        let all = running.fake.take_asked();
+        let all = running.fake.take_calls();
         assert_eq!(all.len(), 2, "{all:?}");
         assert!(all[0].starts_with(expected_call), "{all:?}");
     }
@@ -436,7 +436,7 @@ async fn destructive_commands_prompt_or_require_yes() {
 
 #[tokio::test]
 async fn connect_and_disconnect_map_to_attach_and_detach() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     let out = run_ok(&running, "network connect --ip 10.0.9.2 my-net web-1").await;
     assert_eq!(out, "web-1   10.0.9.2   02:42:0a:00:09:02\n");
     run_ok(
@@ -444,14 +444,14 @@ async fn connect_and_disconnect_map_to_attach_and_detach() {
         "endpoint attach my-net --netns web-1 --ip 10.0.9.2",
     )
     .await;
-    let calls = running.fake.take_asked();
+    let calls = running.fake.take_calls();
     assert_eq!(calls[0], calls[1]);
     run_ok(&running, "network disconnect my-net web-1").await;
     run_ok(&running, "network disconnect my-net ns-web-1").await;
     run_ok(&running, "network disconnect --force my-net other").await;
     let detached: Vec<_> = running
         .fake
-        .take_asked()
+        .take_calls()
         .into_iter()
         .filter(|calls| calls.starts_with("detach"))
         .collect();
@@ -468,7 +468,7 @@ async fn connect_and_disconnect_map_to_attach_and_detach() {
 
 #[tokio::test]
 async fn rotate_wait_prints_each_phase() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     assert_eq!(
         run_ok(&running, "keys rotate --wait").await,
         "staging epoch 13: 3 of 3 live nodes ready\nactivated epoch 13: 3 of 3 live nodes \
@@ -485,7 +485,7 @@ async fn rotate_wait_prints_each_phase() {
         "Keys rotate every 6h. A rotation waits up to 1m for slow nodes, and keeps the old keys \
          for at least 30s.\n"
     );
-    let calls = running.fake.asked();
+    let calls = running.fake.calls();
     let request = calls.iter().find(|it| it.starts_with("set_key_policy"));
     let request = request.expect("it was asked");
     assert!(
@@ -498,8 +498,8 @@ async fn rotate_wait_prints_each_phase() {
 
 #[tokio::test]
 async fn keys_status_lists_lagging_nodes_with_reasons() {
-    let fake = Fake::troubled();
-    let running = Running::start(fake).await;
+    let fake = FakeBackend::degraded();
+    let running = TestApiServer::start(fake).await;
     let result = run_with(&running, "keys status", TestInput::Piped("")).await;
     assert_eq!(result.status, 1);
     assert_eq!(
@@ -522,7 +522,7 @@ n3 has published no key for the epoch
 
 #[tokio::test]
 async fn token_and_lock_commands_print_their_secrets() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     assert_eq!(
         run_ok(&running, "token show worker -q").await,
         format!("{TOKEN}\n")
@@ -540,7 +540,7 @@ async fn token_and_lock_commands_print_their_secrets() {
         "Autolock is off for this manager.\n"
     );
     assert_eq!(
-        running.fake.take_asked(),
+        running.fake.take_calls(),
         [
             "token worker",
             "rotate_token worker RotateToken { expires_in_seconds: Some(3600) }",
@@ -553,7 +553,7 @@ async fn token_and_lock_commands_print_their_secrets() {
 
 #[tokio::test]
 async fn backup_and_key_are_written_to_private_files() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     let (out, key) = (running.path().join("state"), running.path().join("key"));
     let line = format!("backup --out {} --key-out {}", out.display(), key.display());
     run_ok(&running, &line).await;
@@ -566,9 +566,9 @@ async fn backup_and_key_are_written_to_private_files() {
     let result = run_with(&running, &line, TestInput::Piped("")).await;
     assert_eq!(result.status, 2);
     assert!(result.err.contains("not overwritten"), "{}", result.err);
-    assert_eq!(running.fake.asked(), ["backup"]);
-    let fake = Fake::refusing(ApiError::not_manager());
-    let running = Running::start(fake).await;
+    assert_eq!(running.fake.calls(), ["backup"]);
+    let fake = FakeBackend::failing(ApiError::not_manager());
+    let running = TestApiServer::start(fake).await;
     let (out, key) = (running.path().join("state"), running.path().join("key"));
     let line = format!("backup --out {} --key-out {}", out.display(), key.display());
     let result = run_with(&running, &line, TestInput::Piped("")).await;
@@ -578,7 +578,7 @@ async fn backup_and_key_are_written_to_private_files() {
 
 #[tokio::test]
 async fn events_print_one_per_line() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     let result = run_with(&running, "events", TestInput::Piped("")).await;
     assert_eq!(
         result.out,
@@ -601,7 +601,7 @@ async fn events_print_one_per_line() {
 
 #[tokio::test]
 async fn invalid_arguments_exit_2_without_calling_the_agent() {
-    let running = Running::start(Fake::default()).await;
+    let running = TestApiServer::start(FakeBackend::default()).await;
     for (line, message) in [
         ("", "Usage"),
         ("fly", "fly"),
@@ -654,7 +654,7 @@ async fn invalid_arguments_exit_2_without_calling_the_agent() {
         assert_eq!(result.status, 2, "{line}: {result:?}");
         assert!(result.err.contains(message), "{line}: {}", result.err);
     }
-    assert_eq!(running.fake.asked(), [""; 0]);
+    assert_eq!(running.fake.calls(), [""; 0]);
 }
 
 #[tokio::test]
@@ -664,14 +664,14 @@ async fn api_errors_are_printed_with_their_remedy() {
         (Code::NoQuorum, 1),
         (Code::BadRequest, 2),
     ] {
-        let fake = Fake::refusing(ApiError::new(code, "it cannot be", "do something else"));
-        let running = Running::start(fake).await;
+        let fake = FakeBackend::failing(ApiError::new(code, "it cannot be", "do something else"));
+        let running = TestApiServer::start(fake).await;
         let result = run_with(&running, "network ls", TestInput::Piped("")).await;
         assert_eq!(result.status, status);
         assert_eq!(result.err, "it cannot be: do something else");
     }
-    let fake = Fake::refusing(crate::daemon::api::testing::no_network());
-    let running = Running::start(fake).await;
+    let fake = FakeBackend::failing(crate::daemon::api::testing::network_not_found());
+    let running = TestApiServer::start(fake).await;
     let forced = run_with(&running, "network rm -f -y x", TestInput::Piped("")).await;
     assert_eq!((forced.status, forced.out.as_str()), (0, ""));
     let result = run_with(&running, "network rm -y x", TestInput::Piped("")).await;

@@ -37,7 +37,7 @@ use overlay_core::key::rotation;
 
 use self::{
     agent::{Agent, AgentBackend, Options},
-    api::{Access, Socket},
+    api::{AccessPolicy, Socket},
     command::DaemonContext,
     config::Config,
     control::request_handler::JoinPolicy,
@@ -51,8 +51,8 @@ use self::{
 pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     let mut service = ServiceLifecycle::start().context("failed to install signal handlers")?;
     let config = context.config();
-    let access =
-        Access::with_group(config.api.group.as_str()).context("failed to look up the API group")?;
+    let access = AccessPolicy::with_group(config.api.group.as_str())
+        .context("failed to look up the API group")?;
     let socket = Socket::bind(&config.api.socket, &access)
         .await
         .context("failed to open the local API socket")?;

@@ -12,7 +12,7 @@ use crate::{
         calls::{Taker, each_call},
         types::*,
     },
-    daemon::api::{Answer, Backend, EventStream},
+    daemon::api::{ApiFuture, Backend, EventStream},
 };
 
 /// The agent as the backend of the local API.
@@ -23,7 +23,7 @@ impl AgentBackend {
     fn run_blocking<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Agent) -> Result<T, ApiError> + Send + 'static,
-    ) -> Answer<'_, T> {
+    ) -> ApiFuture<'_, T> {
         let agent = self.0.clone();
         Box::pin(async move {
             let result = tokio::task::spawn_blocking(move || call(&agent)).await;
@@ -35,7 +35,7 @@ impl AgentBackend {
 /// Finishes `work` even if the client disconnects.
 fn spawn_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
-) -> Answer<'static, T> {
+) -> ApiFuture<'static, T> {
     Box::pin(async move {
         let result = tokio::spawn(work).await;
         result.unwrap_or_else(|error| Err(errors::internal(&error)))
@@ -83,7 +83,7 @@ macro_rules! answers {
             $(fn $name(
                 &self
                 $(, $($part: $named),+)? $(, $query: $asked)? $(, $body: $sent)?
-            ) -> Answer<'_, $answer> {
+            ) -> ApiFuture<'_, $answer> {
                 answer!($kind self $name $answer, $($($part)+)? $($query)? $($body)?)
             })*
         }

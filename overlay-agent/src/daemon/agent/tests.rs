@@ -9,7 +9,7 @@ use crate::{
     api::{Code, calls::Taker},
     daemon::api::{
         ApiLimits,
-        testing::{calls_for, calls_refused_with, serve},
+        testing::{calls_failing_with, calls_for, serve},
     },
     kernel::host::Directories,
 };
@@ -34,7 +34,7 @@ async fn non_member_rejects_all_node_and_manager_calls() {
     let agent = Agent::start(options, None).await;
     let backend = Arc::new(AgentBackend(agent));
     let (socket, _stop, _served) = serve(backend, ApiLimits::default()).await;
-    let rejected = calls_refused_with(&socket.path().join("agent.sock"), Code::NotMember).await;
+    let rejected = calls_failing_with(&socket.path().join("agent.sock"), Code::NotMember).await;
     // A host that is not in a cluster cannot leave one.
     let mut expected = calls_for(&[Taker::Node, Taker::Manager]);
     expected.push("leave");

@@ -8,7 +8,7 @@ use crate::api::{
 };
 
 /// What a request comes to.
-pub type Answer<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
+pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
 
 /// What happens, as it happens. It ends where nothing more was asked for.
 pub type EventStream = BoxStream<'static, Event>;
@@ -33,7 +33,7 @@ macro_rules! backend {
                 fn $name(
                     &self
                     $(, $($part: $named),+)? $(, $query: $asked)? $(, $body: $sent)?
-                ) -> Answer<'_, $answer> {
+                ) -> ApiFuture<'_, $answer> {
                     $($(let _ = $part;)+)? $(let _ = $query;)? $(let _ = $body;)?
                     unsupported(stringify!($name))
                 }
@@ -43,7 +43,7 @@ macro_rules! backend {
 }
 each_call!(backend);
 
-fn unsupported<T: Send + 'static>(name: &str) -> Answer<'static, T> {
+fn unsupported<T: Send + 'static>(name: &str) -> ApiFuture<'static, T> {
     let error = ApiError::new(
         Code::Unsupported,
         format!("this agent does not support the API call {name}"),

@@ -20,16 +20,16 @@ use crate::api::{ApiError, Code, Empty, cluster::RestoreRequest, parse};
 pub struct Json<T>(pub T);
 
 impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
-    type Rejection = Refusal;
+    type Rejection = ErrorResponse;
 
-    async fn from_request(request: Request, _: &S) -> Result<Self, Refusal> {
+    async fn from_request(request: Request, _: &S) -> Result<Self, ErrorResponse> {
         let limits = limits(&request);
-        let most = if TypeId::of::<T>() == TypeId::of::<RestoreRequest>() {
+        let max_bytes = if TypeId::of::<T>() == TypeId::of::<RestoreRequest>() {
             limits.backup_bytes
         } else {
             limits.body_bytes
         };
-        let bytes = collect(request.into_body(), most, limits.body).await?;
+        let bytes = read_body(request.into_body(), max_bytes, limits.body_timeout).await?;
         Ok(Self(parse(&bytes)?))
     }
 }
@@ -38,9 +38,9 @@ impl<S: Sync, T: DeserializeOwned + 'static> FromRequest<S> for Json<T> {
 pub struct NoBody;
 
 impl<S: Sync> FromRequest<S> for NoBody {
-    type Rejection = Refusal;
+    type Rejection = ErrorResponse;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Refusal> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, ErrorResponse> {
         if request.method() == Method::POST {
             let Json(Empty {}) = Json::from_request(request, state).await?;
         }
@@ -53,19 +53,19 @@ fn limits(request: &Request) -> ApiLimits {
 }
 
 /// Bodies may hold tokens and keys: what they are collected in is zeroized.
-async fn collect(
+async fn read_body(
     mut body: Body,
-    most: usize,
+    max_bytes: usize,
     time: Duration,
 ) -> Result<Zeroizing<Vec<u8>>, ApiError> {
     let too_large = || {
         ApiError::new(
             Code::TooLarge,
-            format!("the request body exceeds {most} bytes"),
+            format!("the request body exceeds {max_bytes} bytes"),
             "",
         )
     };
-    if body.size_hint().lower() > most as u64 {
+    if body.size_hint().lower() > max_bytes as u64 {
         return Err(too_large());
     }
     let collecting = async {
@@ -81,7 +81,7 @@ async fn collect(
                 )
             })?;
             if let Ok(data) = frame.into_data() {
-                if bytes.len() + data.len() > most {
+                if bytes.len() + data.len() > max_bytes {
                     return Err(too_large());
                 }
                 bytes.extend_from_slice(&data);
@@ -99,12 +99,12 @@ async fn collect(
 }
 
 /// The parts of a path that are named in braces.
-pub struct Names<T>(pub T);
+pub struct PathParams<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Names<T> {
-    type Rejection = Refusal;
+impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathParams<T> {
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ErrorResponse> {
         match Path::from_request_parts(parts, state).await {
             Ok(Path(names)) => Ok(Self(names)),
             Err(error) => Err(ApiError::new(Code::BadRequest, error.body_text(), "").into()),
@@ -113,12 +113,12 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Names<T
 }
 
 /// The query of a request.
-pub struct Parameters<T>(pub T);
+pub struct QueryParams<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Parameters<T> {
-    type Rejection = Refusal;
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T> {
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ErrorResponse> {
         match Query::from_request_parts(parts, state).await {
             Ok(Query(parameters)) => Ok(Self(parameters)),
             Err(error) => Err(ApiError::new(Code::BadRequest, error.body_text(), "").into()),
@@ -129,10 +129,10 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Parameters<T> 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// An answer as JSON.
-pub fn answer<T: Serialize>(value: &T) -> Response {
+pub fn json_response<T: Serialize>(value: &T) -> Response {
     match serde_json::to_vec(value) {
         Ok(bytes) => ([(header::CONTENT_TYPE, JSON)], bytes).into_response(),
-        Err(error) => Refusal(ApiError::new(
+        Err(error) => ErrorResponse(ApiError::new(
             Code::Internal,
             format!("failed to serialize the response: {error}"),
             "",
@@ -142,15 +142,15 @@ pub fn answer<T: Serialize>(value: &T) -> Response {
 }
 
 /// An error as the answer to a request.
-pub struct Refusal(pub ApiError);
+pub struct ErrorResponse(pub ApiError);
 
-impl From<ApiError> for Refusal {
+impl From<ApiError> for ErrorResponse {
     fn from(error: ApiError) -> Self {
         Self(error)
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         let Self(error) = self;
         let status =

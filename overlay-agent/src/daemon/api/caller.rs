@@ -7,7 +7,7 @@ use crate::api::{ApiError, Code, GROUP};
 
 /// Who is at the other end of a connection, says the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Caller {
+pub struct PeerCredentials {
     pub uid: u32,
     pub gid: u32,
     /// Supplementary groups, as the connection was made.
@@ -15,8 +15,8 @@ pub struct Caller {
     pub pid: Option<i32>,
 }
 
-impl Caller {
-    pub fn of(stream: &UnixStream) -> io::Result<Self> {
+impl PeerCredentials {
+    pub fn from_stream(stream: &UnixStream) -> io::Result<Self> {
         let credentials = stream.peer_cred()?;
         Ok(Self {
             uid: credentials.uid(),
@@ -59,16 +59,16 @@ fn peer_groups(stream: &UnixStream) -> io::Result<Vec<u32>> {
 
 /// Who may use the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Access {
+pub struct AccessPolicy {
     /// Whom the agent runs as.
     pub owner: u32,
     /// `None`: the group does not exist, and root alone may.
     pub group: Option<u32>,
 }
 
-impl Access {
+impl AccessPolicy {
     /// Root, the user that the agent runs as, and the members of [`GROUP`] if this host has it.
-    pub fn of_host() -> io::Result<Self> {
+    pub fn with_default_group() -> io::Result<Self> {
         Self::with_group(GROUP)
     }
 
@@ -81,7 +81,7 @@ impl Access {
         })
     }
 
-    pub fn check(&self, caller: &Caller) -> Result<(), ApiError> {
+    pub fn check(&self, caller: &PeerCredentials) -> Result<(), ApiError> {
         let member = self
             .group
             .is_some_and(|group| caller.gid == group || caller.groups.contains(&group));
@@ -101,30 +101,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_the_owner_and_the_group_may_and_nobody_else() {
-        let access = Access {
+    fn only_root_owner_and_group_members_are_allowed() {
+        let access = AccessPolicy {
             owner: 990,
             group: Some(77),
         };
-        let caller = |uid, gid, groups: &[u32]| Caller {
+        let caller = |uid, gid, groups: &[u32]| PeerCredentials {
             uid,
             gid,
             groups: groups.to_vec(),
             pid: None,
         };
-        for may in [
+        for allowed in [
             caller(0, 0, &[]),
             caller(990, 5, &[]),
             caller(1000, 77, &[]),
             caller(1000, 1000, &[4, 77]),
         ] {
-            assert_eq!(access.check(&may), Ok(()), "{may:?}");
+            assert_eq!(access.check(&allowed), Ok(()), "{allowed:?}");
         }
-        let stranger = caller(1000, 1000, &[4]);
-        let error = access.check(&stranger).unwrap_err();
+        let outsider = caller(1000, 1000, &[4]);
+        let error = access.check(&outsider).unwrap_err();
         assert_eq!(error.code, Code::Forbidden);
         assert!(error.remedy.contains("`overlay`"), "{error}");
-        let no_group = Access {
+        let no_group = AccessPolicy {
             group: None,
             ..access
         };
@@ -132,9 +132,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_kernel_names_the_caller() {
+    async fn peer_credentials_match_the_calling_process() {
         let (near, _far) = UnixStream::pair().unwrap();
-        let caller = Caller::of(&near).unwrap();
+        let caller = PeerCredentials::from_stream(&near).unwrap();
         assert_eq!(caller.uid, rustix::process::geteuid().as_raw());
         assert_eq!(caller.pid, i32::try_from(std::process::id()).ok());
         let own: Vec<u32> = rustix::process::getgroups()

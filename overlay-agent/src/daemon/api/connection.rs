@@ -5,32 +5,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
 /// What a request knows of its connection.
-pub struct Connection {
+pub struct ConnectionContext {
     pub stop: watch::Receiver<bool>,
-    stays: AtomicBool,
+    streaming: AtomicBool,
 }
 
-impl Connection {
+impl ConnectionContext {
     pub fn new(stop: watch::Receiver<bool>) -> Self {
         Self {
             stop,
-            stays: AtomicBool::new(false),
+            streaming: AtomicBool::new(false),
         }
     }
 
     /// Whether it has said so.
-    pub fn has_no_end(&self) -> bool {
-        self.stays.load(Ordering::Relaxed)
+    pub fn is_streaming(&self) -> bool {
+        self.streaming.load(Ordering::Relaxed)
     }
 
     /// The answer has no end of its own: only the caller or the server ends it.
-    pub fn stays(&self) {
-        self.stays.store(true, Ordering::Relaxed);
+    pub fn mark_streaming(&self) {
+        self.streaming.store(true, Ordering::Relaxed);
     }
 }
 
 /// Returns when the server shall stop.
-pub async fn stopped(mut stop: watch::Receiver<bool>) {
+pub async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
     // An error is that nobody is left who could say so.
     let _ = stop.wait_for(|stop| *stop).await;
 }

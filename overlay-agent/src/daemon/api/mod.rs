@@ -16,8 +16,8 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use backend::{Answer, Backend, EventStream};
-pub use caller::{Access, Caller};
+pub use backend::{ApiFuture, Backend, EventStream};
+pub use caller::{AccessPolicy, PeerCredentials};
 pub use limits::ApiLimits;
 pub use server::ApiServer;
 pub use socket::{Socket, SocketError};

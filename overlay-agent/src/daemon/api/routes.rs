@@ -15,9 +15,9 @@ use overlay_core::cluster::identity::Role;
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
-    Answer, ApiLimits, Backend,
-    body::{Json, Names, NoBody, Parameters, Refusal, answer},
-    connection::{Connection, stopped},
+    ApiFuture, ApiLimits, Backend,
+    body::{ErrorResponse, Json, NoBody, PathParams, QueryParams, json_response},
+    connection::{ConnectionContext, wait_for_stop},
 };
 use crate::api::{
     ApiError, Code,
@@ -27,24 +27,28 @@ use crate::api::{
 
 /// What answers requests.
 #[derive(Clone)]
-pub struct Handler {
+pub struct RouterState {
     pub backend: Arc<dyn Backend>,
     pub limits: ApiLimits,
-    pub events: Arc<Semaphore>,
+    pub event_permits: Arc<Semaphore>,
 }
 
-impl Handler {
+impl RouterState {
     /// What the backend finds for the call of this name.
-    async fn answer<T: serde::Serialize>(&self, name: &str, found: Answer<'_, T>) -> Response {
-        match self.wait(name, found).await {
-            Ok(value) => answer(&value),
-            Err(error) => Refusal(error).into_response(),
+    async fn respond<T: serde::Serialize>(&self, name: &str, result: ApiFuture<'_, T>) -> Response {
+        match self.run_with_timeout(name, result).await {
+            Ok(value) => json_response(&value),
+            Err(error) => ErrorResponse(error).into_response(),
         }
     }
 
-    async fn wait<T>(&self, name: &str, found: Answer<'_, T>) -> Result<T, ApiError> {
-        let time = self.limits.answer;
-        let found = timeout(time, found).await.unwrap_or_else(|_| {
+    async fn run_with_timeout<T>(
+        &self,
+        name: &str,
+        result: ApiFuture<'_, T>,
+    ) -> Result<T, ApiError> {
+        let time = self.limits.handler_timeout;
+        let result = timeout(time, result).await.unwrap_or_else(|_| {
             Err(ApiError::new(
                 Code::Timeout,
                 format!(
@@ -54,24 +58,27 @@ impl Handler {
                 "the operation may still complete; check `overlay status` before trying again",
             ))
         });
-        if let Err(error) = &found
+        if let Err(error) = &result
             && !CALLS
                 .iter()
                 .any(|call| call.name == name && call.may_fail_with(error.code))
         {
             tracing::warn!(call = name, code = ?error.code, "an API call returned an error code that is not documented for it");
         }
-        found
+        result
     }
 }
 
 /// Refuses a call that hosts like this one do not take, before its body is read.
-struct Taken<const TAKER: u8>;
+struct RequireRole<const TAKER: u8>;
 
-impl<const TAKER: u8> FromRequestParts<Handler> for Taken<TAKER> {
-    type Rejection = Refusal;
+impl<const TAKER: u8> FromRequestParts<RouterState> for RequireRole<TAKER> {
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(_: &mut Parts, handler: &Handler) -> Result<Self, Refusal> {
+    async fn from_request_parts(
+        _: &mut Parts,
+        handler: &RouterState,
+    ) -> Result<Self, ErrorResponse> {
         let taker = [Taker::Host, Taker::Node, Taker::Manager][usize::from(TAKER)];
         handler.backend.admits(taker)?;
         Ok(Self)
@@ -95,14 +102,14 @@ macro_rules! route {
         on(
             MethodFilter::$method,
             async |
-                State(handler): State<Handler>,
-                _: Taken<{ Taker::$taker as u8 }>
-                $(, Names(($($part),+)): Names<($($named),+)>)?
-                $(, Parameters($query): Parameters<$asked>)?
+                State(handler): State<RouterState>,
+                _: RequireRole<{ Taker::$taker as u8 }>
+                $(, PathParams(($($part),+)): PathParams<($($named),+)>)?
+                $(, QueryParams($query): QueryParams<$asked>)?
                 , body!($($body)?): body!($($sent)?;)
             | {
                 let found = handler.backend.$name($($($part,)+)? $($query,)? $($body)?);
-                handler.answer(stringify!($name), found).await
+                handler.respond(stringify!($name), found).await
             },
         )
     };
@@ -119,21 +126,21 @@ macro_rules! routes {
     ) => {
         /// The routes of the API.
         #[allow(unused_parens, reason = "a path may have one part or several")]
-        pub fn router(handler: Handler) -> Router {
+        pub fn router(handler: RouterState) -> Router {
             Router::new()
                 $(.route($path, route!(
                     $kind $method $taker $name
                     $([$($part: $named),+])? $(?$query: $asked)? $($body: $sent)?
                 )))*
                 .fallback(async || {
-                    Refusal(ApiError::new(
+                    ErrorResponse(ApiError::new(
                         Code::NotFound,
                         "unknown API path",
                         "use an `overlay` command from the same release as the agent",
                     ))
                 })
                 .method_not_allowed_fallback(async || {
-                    Refusal(ApiError::new(
+                    ErrorResponse(ApiError::new(
                         Code::MethodNotAllowed,
                         "this API path does not support the HTTP method",
                         "use an `overlay` command from the same release as the agent",
@@ -147,31 +154,34 @@ each_call!(routes);
 
 /// One event a line, until there are no more, the caller goes, or the server stops.
 async fn events<const TAKER: u8>(
-    State(handler): State<Handler>,
-    _: Taken<TAKER>,
-    Extension(connection): Extension<Arc<Connection>>,
-    Parameters(query): Parameters<EventQuery>,
+    State(handler): State<RouterState>,
+    _: RequireRole<TAKER>,
+    Extension(connection): Extension<Arc<ConnectionContext>>,
+    QueryParams(query): QueryParams<EventQuery>,
 ) -> Response {
-    let Ok(place) = handler.events.clone().try_acquire_owned() else {
+    let Ok(permit) = handler.event_permits.clone().try_acquire_owned() else {
         let error = ApiError::new(
             Code::Busy,
             format!(
                 "the limit of {} concurrent event streams has been reached",
-                handler.limits.events
+                handler.limits.event_streams
             ),
             "close one of the other event streams",
         );
-        return Refusal(error).into_response();
+        return ErrorResponse(error).into_response();
     };
-    let events = match handler.wait("events", handler.backend.events(query)).await {
+    let events = match handler
+        .run_with_timeout("events", handler.backend.events(query))
+        .await
+    {
         Ok(events) => events,
-        Err(error) => return Refusal(error).into_response(),
+        Err(error) => return ErrorResponse(error).into_response(),
     };
-    connection.stays();
+    connection.mark_streaming();
     let lines = events
-        .take_until(stopped(connection.stop.clone()))
+        .take_until(wait_for_stop(connection.stop.clone()))
         .map(move |event| {
-            let _place = &place;
+            let _permit = &permit;
             let mut line = serde_json::to_vec(&event)?;
             line.push(b'\n');
             Ok::<_, serde_json::Error>(Bytes::from(line))

@@ -18,53 +18,53 @@ use tokio::{
 use tower_service::Service as _;
 
 use super::{
-    Access, ApiLimits, Backend, Caller, Socket,
-    body::Refusal,
-    connection::{Connection, stopped},
-    routes::{self, Handler},
+    AccessPolicy, ApiLimits, Backend, PeerCredentials, Socket,
+    body::ErrorResponse,
+    connection::{ConnectionContext, wait_for_stop},
+    routes::{self, RouterState},
 };
 use crate::api::{ApiError, Code, calls::CALLS};
 
 /// Callers that are told at the same time why they are refused; more are cut without a word.
-const REFUSED: usize = 32;
+const MAX_CONCURRENT_REJECTIONS: usize = 32;
 
 /// For a caller that is refused to ask and to be told.
-const REFUSAL: Duration = Duration::from_secs(2);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The server of the local API.
 pub struct ApiServer {
     router: Router,
-    access: Access,
+    access: AccessPolicy,
     limits: ApiLimits,
-    root: Arc<Semaphore>,
-    others: Arc<Semaphore>,
-    waiting: Arc<Semaphore>,
-    refused: Arc<Semaphore>,
+    root_permits: Arc<Semaphore>,
+    user_permits: Arc<Semaphore>,
+    queue_permits: Arc<Semaphore>,
+    rejection_permits: Arc<Semaphore>,
 }
 
 impl ApiServer {
-    pub fn new(backend: Arc<dyn Backend>, access: Access, limits: ApiLimits) -> Arc<Self> {
-        let events = Arc::new(Semaphore::new(limits.events));
+    pub fn new(backend: Arc<dyn Backend>, access: AccessPolicy, limits: ApiLimits) -> Arc<Self> {
+        let event_permits = Arc::new(Semaphore::new(limits.event_streams));
         Arc::new(Self {
-            router: routes::router(Handler {
+            router: routes::router(RouterState {
                 backend,
                 limits,
-                events,
+                event_permits,
             }),
             access,
             limits,
-            root: Arc::new(Semaphore::new(limits.root)),
-            others: Arc::new(Semaphore::new(limits.others)),
-            waiting: Arc::new(Semaphore::new(limits.waiting)),
-            refused: Arc::new(Semaphore::new(REFUSED)),
+            root_permits: Arc::new(Semaphore::new(limits.root_connections)),
+            user_permits: Arc::new(Semaphore::new(limits.user_connections)),
+            queue_permits: Arc::new(Semaphore::new(limits.queued_connections)),
+            rejection_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REJECTIONS)),
         })
     }
 
     /// Serves until `stop` is true or its sender gone; then no connection is accepted any more, and
-    /// requests under way are answered within [`Limits::grace`]. The socket is removed at the end.
+    /// requests under way are answered within [`Limits::shutdown_grace`]. The socket is removed at the end.
     pub async fn serve(self: Arc<Self>, socket: Socket, stop: watch::Receiver<bool>) {
         let mut connections = JoinSet::new();
-        let mut stopping = pin!(stopped(stop.clone()));
+        let mut stopping = pin!(wait_for_stop(stop.clone()));
         loop {
             tokio::select! {
                 biased;
@@ -81,8 +81,11 @@ impl ApiServer {
             }
         }
         drop(socket);
-        let all_ended = async { while connections.join_next().await.is_some() {} };
-        if timeout(self.limits.grace, all_ended).await.is_err() {
+        let all_finished = async { while connections.join_next().await.is_some() {} };
+        if timeout(self.limits.shutdown_grace, all_finished)
+            .await
+            .is_err()
+        {
             tracing::warn!("aborting API requests that are still in progress at shutdown");
         }
         connections.shutdown().await;
@@ -94,30 +97,30 @@ impl ApiServer {
         stream: UnixStream,
         stop: &watch::Receiver<bool>,
     ) {
-        let admitted = self.admit(&stream).and_then(|caller| {
-            let waits = self.waiting.clone().try_acquire_owned();
-            Ok((caller, waits.map_err(|_| busy())?))
+        let admitted = self.authorize(&stream).and_then(|caller| {
+            let queue_permit = self.queue_permits.clone().try_acquire_owned();
+            Ok((caller, queue_permit.map_err(|_| busy_error())?))
         });
         match admitted {
-            Ok((caller, waits)) => {
+            Ok((caller, queue_permit)) => {
                 let stop = stop.clone();
                 connections.spawn(async move {
-                    let place = self.place(&caller).await;
-                    drop(waits);
-                    match place {
-                        Ok(place) => self.talk(stream, caller, place, stop).await,
-                        Err(error) => self.refuse(stream, error).await,
+                    let permit = self.acquire_permit(&caller).await;
+                    drop(queue_permit);
+                    match permit {
+                        Ok(permit) => self.serve_connection(stream, caller, permit, stop).await,
+                        Err(error) => self.reject(stream, error).await,
                     }
                 });
             }
             Err(error) => {
-                connections.spawn(self.refuse(stream, error));
+                connections.spawn(self.reject(stream, error));
             }
         }
     }
 
-    fn admit(&self, stream: &UnixStream) -> Result<Caller, ApiError> {
-        let caller = Caller::of(stream).map_err(|error| {
+    fn authorize(&self, stream: &UnixStream) -> Result<PeerCredentials, ApiError> {
+        let caller = PeerCredentials::from_stream(stream).map_err(|error| {
             ApiError::new(
                 Code::Forbidden,
                 format!("failed to get the caller's credentials from the kernel: {error}"),
@@ -129,32 +132,35 @@ impl ApiServer {
     }
 
     /// A place among those of root, or of all others. Many calls at once take their turns.
-    async fn place(&self, caller: &Caller) -> Result<OwnedSemaphorePermit, ApiError> {
-        let places = if caller.uid == 0 {
-            &self.root
+    async fn acquire_permit(
+        &self,
+        caller: &PeerCredentials,
+    ) -> Result<OwnedSemaphorePermit, ApiError> {
+        let permits = if caller.uid == 0 {
+            &self.root_permits
         } else {
-            &self.others
+            &self.user_permits
         };
-        let free = timeout(self.limits.wait, places.clone().acquire_owned());
-        free.await.ok().and_then(Result::ok).ok_or_else(busy)
+        let free = timeout(self.limits.queue_timeout, permits.clone().acquire_owned());
+        free.await.ok().and_then(Result::ok).ok_or_else(busy_error)
     }
 
     /// Tells a caller why, unless too many are being told.
-    async fn refuse(self: Arc<Self>, stream: UnixStream, error: ApiError) {
+    async fn reject(self: Arc<Self>, stream: UnixStream, error: ApiError) {
         tracing::warn!(%error, "rejected an API client");
-        if let Ok(_place) = self.refused.try_acquire() {
-            refuse(stream, error).await;
+        if let Ok(_permit) = self.rejection_permits.try_acquire() {
+            send_rejection(stream, error).await;
         }
     }
 
-    async fn talk(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: UnixStream,
-        caller: Caller,
-        place: OwnedSemaphorePermit,
+        caller: PeerCredentials,
+        permit: OwnedSemaphorePermit,
         stop: watch::Receiver<bool>,
     ) {
-        let connection = Arc::new(Connection::new(stop.clone()));
+        let connection = Arc::new(ConnectionContext::new(stop.clone()));
         let service = service_fn(|request: hyper::Request<Incoming>| {
             let router = self.router.clone();
             let (connection, caller, limits) = (connection.clone(), caller.clone(), self.limits);
@@ -166,45 +172,48 @@ impl ApiServer {
             }
         });
         let limits = &self.limits;
-        let longest = limits.head + limits.body + limits.answer + limits.take;
-        let talk = http1::Builder::new()
+        let max_duration = limits.header_timeout
+            + limits.body_timeout
+            + limits.handler_timeout
+            + limits.write_timeout;
+        let serving = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(limits.head)
+            .header_read_timeout(limits.header_timeout)
             .keep_alive(false)
             .max_buf_size(64 * 1024)
             .serve_connection(TokioIo::new(stream), service);
-        let mut talk = pin!(talk);
-        let mut stopping = pin!(stopped(stop));
-        let (mut stops, mut late) = (false, false);
-        let mut deadline = pin!(sleep(longest));
+        let mut serving = pin!(serving);
+        let mut stopping = pin!(wait_for_stop(stop));
+        let (mut is_stopping, mut is_overdue) = (false, false);
+        let mut deadline = pin!(sleep(max_duration));
         loop {
             tokio::select! {
-                ended = &mut talk => {
-                    if let Err(error) = ended {
+                result = &mut serving => {
+                    if let Err(error) = result {
                         tracing::debug!(%error, uid = caller.uid, "an API connection failed");
                     }
                     break;
                 }
-                () = &mut stopping, if !stops => {
-                    stops = true;
-                    talk.as_mut().graceful_shutdown();
+                () = &mut stopping, if !is_stopping => {
+                    is_stopping = true;
+                    serving.as_mut().graceful_shutdown();
                 }
-                () = &mut deadline, if !late => {
-                    late = true;
-                    if !connection.has_no_end() {
+                () = &mut deadline, if !is_overdue => {
+                    is_overdue = true;
+                    if !connection.is_streaming() {
                         tracing::debug!(uid = caller.uid, "an API connection timed out");
                         break;
                     }
                 }
             }
         }
-        drop(place);
+        drop(permit);
     }
 }
 
 /// Calls the route, and says in the log what was changed and by whom. Endpoints come and go with every container, and
 /// a question about flows changes nothing.
-async fn route(mut router: Router, request: Request, caller: &Caller) -> Response {
+async fn route(mut router: Router, request: Request, caller: &PeerCredentials) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let response = match router.call(request).await {
         Ok(response) => response,
@@ -227,7 +236,7 @@ fn is_query(method: &Method, path: &str) -> bool {
         .any(|call| call.path == path && call.method == method.as_str() && call.is_query())
 }
 
-fn busy() -> ApiError {
+fn busy_error() -> ApiError {
     ApiError::new(
         Code::Busy,
         "the agent has reached its limit of API connections",
@@ -235,14 +244,14 @@ fn busy() -> ApiError {
     )
 }
 
-async fn refuse(stream: UnixStream, error: ApiError) {
+async fn send_rejection(stream: UnixStream, error: ApiError) {
     let service = service_fn(|_: hyper::Request<Incoming>| {
         let error = error.clone();
-        async move { Ok::<Response, Infallible>(Refusal(error).into_response()) }
+        async move { Ok::<Response, Infallible>(ErrorResponse(error).into_response()) }
     });
-    let talk = http1::Builder::new()
+    let serving = http1::Builder::new()
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
     // Whether it listens is its own affair.
-    let _ = timeout(REFUSAL, talk).await;
+    let _ = timeout(REJECTION_TIMEOUT, serving).await;
 }

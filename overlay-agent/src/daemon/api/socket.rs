@@ -13,7 +13,7 @@ use std::{
 use rustix::fs::{FlockOperation, flock};
 use tokio::net::{UnixListener, UnixStream};
 
-use super::Access;
+use super::AccessPolicy;
 
 /// Why there is no socket.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum SocketError {
     InUse(PathBuf),
     /// Something that an agent did not put there.
     #[error("{} exists and is not a socket: remove it, or choose another path", .0.display())]
-    NoSocket(PathBuf),
+    NotASocket(PathBuf),
     /// The path has no parent or no name.
     #[error("{} is not a valid socket path: specify the path of a file", .0.display())]
     Path(PathBuf),
@@ -47,7 +47,7 @@ pub struct Socket {
 impl Socket {
     /// Binds `path`: mode 0660 and the group of `access`, or 0600 without one. A socket that nobody
     /// answers at is replaced.
-    pub async fn bind(path: &Path, access: &Access) -> Result<Self, SocketError> {
+    pub async fn bind(path: &Path, access: &AccessPolicy) -> Result<Self, SocketError> {
         let io = |attempt, path: &Path| {
             let path = path.to_owned();
             move |source: io::Error| SocketError::Io {
@@ -65,29 +65,29 @@ impl Socket {
             .create(directory)
             .map_err(io("create the directory", directory))?;
         if let Some(group) = access.group {
-            let_group_pass(directory, group)
+            allow_group_traversal(directory, group)
                 .map_err(io("give the API group access to", directory))?;
         }
-        let beside = |suffix: &str| {
+        let sibling = |suffix: &str| {
             let mut name = name.to_owned();
             name.push(suffix);
             directory.join(name)
         };
-        let lock = lock(&beside(".lock"), path)?;
+        let lock = acquire_lock(&sibling(".lock"), path)?;
         // An agent that has no lock: of another mount namespace, or whose lock was removed.
         if UnixStream::connect(path).await.is_ok() {
             return Err(SocketError::InUse(path.to_owned()));
         }
         match fs::symlink_metadata(path) {
             Ok(found) if !found.file_type().is_socket() => {
-                return Err(SocketError::NoSocket(path.to_owned()));
+                return Err(SocketError::NotASocket(path.to_owned()));
             }
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(io("inspect", path)(error)),
         }
         // Under another name until its mode is right.
-        let new = beside(".new");
+        let new = sibling(".new");
         match fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(io("remove", &new)(error));
@@ -132,11 +132,11 @@ impl Drop for Socket {
 }
 
 /// The directory may be one that root alone enters: it holds other files, too.
-fn let_group_pass(directory: &Path, group: u32) -> io::Result<()> {
+fn allow_group_traversal(directory: &Path, group: u32) -> io::Result<()> {
     let found = fs::metadata(directory)?;
     let mode = found.mode() & 0o7777;
-    let passes = mode & 0o001 != 0 || (found.gid() == group && mode & 0o010 != 0);
-    if passes {
+    let can_traverse = mode & 0o001 != 0 || (found.gid() == group && mode & 0o010 != 0);
+    if can_traverse {
         return Ok(());
     }
     // The mode first: at no time has another group more than it had.
@@ -145,7 +145,7 @@ fn let_group_pass(directory: &Path, group: u32) -> io::Result<()> {
     fs::set_permissions(directory, Permissions::from_mode((mode & !0o070) | 0o010))
 }
 
-fn lock(path: &Path, socket: &Path) -> Result<File, SocketError> {
+fn acquire_lock(path: &Path, socket: &Path) -> Result<File, SocketError> {
     let io = |attempt| {
         move |source| SocketError::Io {
             attempt,

@@ -22,7 +22,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::{Access, Answer, ApiLimits, ApiServer, Backend, EventStream, Socket};
+use super::{AccessPolicy, ApiFuture, ApiLimits, ApiServer, Backend, EventStream, Socket};
 use crate::api::{
     ApiError, Code, Empty, SecretText, Time,
     address::{Reservation, ReserveRequest},
@@ -60,21 +60,21 @@ pub const TIME: Time = Time::from_secs(1_700_000_000);
 
 /// Answers alike whatever happened before, and remembers what it was asked.
 #[derive(Default)]
-pub struct Fake {
-    asked: Mutex<Vec<String>>,
+pub struct FakeBackend {
+    calls: Mutex<Vec<String>>,
     /// Looks at the keys until a rotation is over.
-    looks: Mutex<u32>,
-    refusal: Option<ApiError>,
+    rotation_polls: Mutex<u32>,
+    error: Option<ApiError>,
     hangs: bool,
     worker: bool,
-    troubled: bool,
+    degraded: bool,
 }
 
-impl Fake {
+impl FakeBackend {
     /// Refuses everything.
-    pub fn refusing(error: ApiError) -> Self {
+    pub fn failing(error: ApiError) -> Self {
         Self {
-            refusal: Some(error),
+            error: Some(error),
             ..Self::default()
         }
     }
@@ -96,33 +96,33 @@ impl Fake {
     }
 
     /// A node in trouble.
-    pub fn troubled() -> Self {
+    pub fn degraded() -> Self {
         Self {
-            troubled: true,
+            degraded: true,
             ..Self::default()
         }
     }
 
-    pub fn asked(&self) -> Vec<String> {
-        self.asked
+    pub fn calls(&self) -> Vec<String> {
+        self.calls
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
     /// What was asked since the last time.
-    pub fn take_asked(&self) -> Vec<String> {
-        std::mem::take(&mut *self.asked.lock().unwrap_or_else(PoisonError::into_inner))
+    pub fn take_calls(&self) -> Vec<String> {
+        std::mem::take(&mut *self.calls.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn answer<T: Send + 'static>(&self, asked: impl Into<String>, value: T) -> Answer<'_, T> {
-        let mut all = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        all.push(asked.into());
+    fn respond<T: Send + 'static>(&self, call: impl Into<String>, value: T) -> ApiFuture<'_, T> {
+        let mut all = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+        all.push(call.into());
         if self.hangs {
             return std::future::pending().boxed();
         }
-        let refusal = self.refusal.clone();
-        ready(refusal.map_or(Ok(value), Err)).boxed()
+        let error = self.error.clone();
+        ready(error.map_or(Ok(value), Err)).boxed()
     }
 }
 
@@ -278,7 +278,7 @@ fn peer_keys(number: u32, open: bool) -> PeerKeys {
     }
 }
 
-fn keys(phase: Phase, current: u32, troubled: bool) -> KeysStatus {
+fn keys(phase: Phase, current: u32, degraded: bool) -> KeysStatus {
     KeysStatus {
         cluster: Some(ClusterKeys {
             epoch: epoch(current),
@@ -289,8 +289,8 @@ fn keys(phase: Phase, current: u32, troubled: bool) -> KeysStatus {
             interval_seconds: 43_200,
             next_rotation: TIME,
             live: 3,
-            staged: if troubled { 2 } else { 3 },
-            laggards: if troubled {
+            staged: if degraded { 2 } else { 3 },
+            laggards: if degraded {
                 vec![Laggard {
                     index: index(3),
                     name: "n3".into(),
@@ -302,11 +302,11 @@ fn keys(phase: Phase, current: u32, troubled: bool) -> KeysStatus {
             },
             keepers: if phase == Phase::Retiring { 2 } else { 0 },
         }),
-        peers: vec![peer_keys(2, true), peer_keys(3, !troubled)],
+        peers: vec![peer_keys(2, true), peer_keys(3, !degraded)],
     }
 }
 
-fn status(troubled: bool) -> Status {
+fn status(degraded: bool) -> Status {
     let closed = ClosedPeer {
         name: "n3".into(),
         why: "it has published no key for epoch 12".into(),
@@ -326,8 +326,8 @@ fn status(troubled: bool) -> Status {
             encrypted_networks: 2,
             plain_networks: vec!["lab".into()],
             peers: 2,
-            open: if troubled { 1 } else { 2 },
-            closed: if troubled { vec![closed] } else { vec![] },
+            open: if degraded { 1 } else { 2 },
+            closed: if degraded { vec![closed] } else { vec![] },
             egress: Vec::new(),
             cleartext_stopped: 0,
         },
@@ -339,15 +339,15 @@ fn status(troubled: bool) -> Status {
         }),
         managers: Some(Managers {
             total: 3,
-            reachable: if troubled { 1 } else { 3 },
+            reachable: if degraded { 1 } else { 3 },
             voters: Some(3),
-            quorum: !troubled,
-            leader: (!troubled).then(|| "n1".into()),
+            quorum: !degraded,
+            leader: (!degraded).then(|| "n1".into()),
         }),
         nodes: Nodes {
             total: 25,
-            ready: if troubled { 23 } else { 25 },
-            down: if troubled { 2 } else { 0 },
+            ready: if degraded { 23 } else { 25 },
+            down: if degraded { 2 } else { 0 },
             drained: 0,
             outdated: Vec::new(),
         },
@@ -368,7 +368,7 @@ fn status(troubled: bool) -> Status {
             bytes: Some(9_800),
             text: "the peer has no live outbound SA".into(),
         }],
-        problems: if troubled {
+        problems: if degraded {
             vec![Problem {
                 severity: Severity::Alarm,
                 code: ProblemCode::PEER_CLONED,
@@ -383,7 +383,7 @@ fn status(troubled: bool) -> Status {
     }
 }
 
-impl Backend for Fake {
+impl Backend for FakeBackend {
     fn admits(&self, taker: Taker) -> Result<(), ApiError> {
         if self.worker && taker == Taker::Manager {
             return Err(ApiError::not_manager());
@@ -391,144 +391,147 @@ impl Backend for Fake {
         Ok(())
     }
 
-    fn version(&self) -> Answer<'_, Version> {
+    fn version(&self) -> ApiFuture<'_, Version> {
         ready(Ok(Version::of_this_process())).boxed()
     }
 
-    fn init(&self, request: InitRequest) -> Answer<'_, Initialised> {
-        let made = Initialised {
+    fn init(&self, request: InitRequest) -> ApiFuture<'_, Initialised> {
+        let created = Initialised {
             membership: membership(),
             managers: vec![([192, 0, 2, 1], 7790).into()],
             worker_token: SecretText::from(TOKEN.to_owned()),
             unlock_key: request.autolock.then(key),
         };
-        self.answer(format!("init {request:?}"), made)
+        self.respond(format!("init {request:?}"), created)
     }
 
-    fn join(&self, request: JoinRequest) -> Answer<'_, Membership> {
+    fn join(&self, request: JoinRequest) -> ApiFuture<'_, Membership> {
         let mut joined = membership();
         joined.role = Role::Worker;
-        self.answer(format!("join {request:?}"), joined)
+        self.respond(format!("join {request:?}"), joined)
     }
 
-    fn leave(&self, request: LeaveRequest) -> Answer<'_, Empty> {
-        self.answer(format!("leave {request:?}"), Empty {})
+    fn leave(&self, request: LeaveRequest) -> ApiFuture<'_, Empty> {
+        self.respond(format!("leave {request:?}"), Empty {})
     }
 
-    fn unlock(&self, request: UnlockRequest) -> Answer<'_, Empty> {
-        self.answer(format!("unlock {request:?}"), Empty {})
+    fn unlock(&self, request: UnlockRequest) -> ApiFuture<'_, Empty> {
+        self.respond(format!("unlock {request:?}"), Empty {})
     }
 
-    fn unlock_key(&self) -> Answer<'_, UnlockKey> {
+    fn unlock_key(&self) -> ApiFuture<'_, UnlockKey> {
         let key = UnlockKey {
-            autolock: !self.troubled,
-            key: (!self.troubled).then(key),
+            autolock: !self.degraded,
+            key: (!self.degraded).then(key),
         };
-        self.answer("unlock_key", key)
+        self.respond("unlock_key", key)
     }
 
-    fn rotate_unlock_key(&self) -> Answer<'_, UnlockKey> {
+    fn rotate_unlock_key(&self) -> ApiFuture<'_, UnlockKey> {
         let key = UnlockKey {
             autolock: true,
             key: Some(key()),
         };
-        self.answer("rotate_unlock_key", key)
+        self.respond("rotate_unlock_key", key)
     }
 
-    fn set_autolock(&self, AutolockRequest { enabled }: AutolockRequest) -> Answer<'_, UnlockKey> {
+    fn set_autolock(
+        &self,
+        AutolockRequest { enabled }: AutolockRequest,
+    ) -> ApiFuture<'_, UnlockKey> {
         let key = UnlockKey {
             autolock: enabled,
             key: enabled.then(key),
         };
-        self.answer(format!("set_autolock {enabled}"), key)
+        self.respond(format!("set_autolock {enabled}"), key)
     }
 
-    fn token(&self, role: Role) -> Answer<'_, JoinToken> {
+    fn token(&self, role: Role) -> ApiFuture<'_, JoinToken> {
         let token = JoinToken {
             role,
             token: SecretText::from(TOKEN.to_owned()),
             expires: None,
             managers: vec![([192, 0, 2, 1], 7790).into(), ([192, 0, 2, 2], 7790).into()],
         };
-        self.answer(format!("token {role}"), token)
+        self.respond(format!("token {role}"), token)
     }
 
-    fn rotate_token(&self, role: Role, request: RotateToken) -> Answer<'_, JoinToken> {
+    fn rotate_token(&self, role: Role, request: RotateToken) -> ApiFuture<'_, JoinToken> {
         let token = JoinToken {
             role,
             token: SecretText::from(TOKEN.to_owned()),
             expires: request.expires_in_seconds.map(|_| TIME),
             managers: vec![([192, 0, 2, 1], 7790).into()],
         };
-        self.answer(format!("rotate_token {role} {request:?}"), token)
+        self.respond(format!("rotate_token {role} {request:?}"), token)
     }
 
-    fn rotate_ca(&self) -> Answer<'_, CaRotation> {
+    fn rotate_ca(&self) -> ApiFuture<'_, CaRotation> {
         let rotation = CaRotation {
             root: "ab".repeat(32),
             old_until: Some(TIME),
         };
-        self.answer("rotate_ca", rotation)
+        self.respond("rotate_ca", rotation)
     }
 
-    fn backup(&self) -> Answer<'_, Backup> {
+    fn backup(&self) -> ApiFuture<'_, Backup> {
         let backup = Backup {
             backup: Blob(vec![0, 1, 2, 255]),
             key: key(),
         };
-        self.answer("backup", backup)
+        self.respond("backup", backup)
     }
 
-    fn restore(&self, request: RestoreRequest) -> Answer<'_, Restored> {
+    fn restore(&self, request: RestoreRequest) -> ApiFuture<'_, Restored> {
         let restored = Restored {
             membership: membership(),
             nodes_join_again: false,
         };
-        self.answer(format!("restore {request:?}"), restored)
+        self.respond(format!("restore {request:?}"), restored)
     }
 
-    fn networks(&self) -> Answer<'_, Vec<Network>> {
+    fn networks(&self) -> ApiFuture<'_, Vec<Network>> {
         let networks = vec![network("my-net", 4097, true), network("lab", 4098, false)];
-        self.answer("networks", networks)
+        self.respond("networks", networks)
     }
 
-    fn create_network(&self, request: NetworkCreate) -> Answer<'_, Network> {
-        let made = network(request.name.as_str(), 4099, request.encrypted);
-        self.answer(format!("create_network {request:?}"), made)
+    fn create_network(&self, request: NetworkCreate) -> ApiFuture<'_, Network> {
+        let created = network(request.name.as_str(), 4099, request.encrypted);
+        self.respond(format!("create_network {request:?}"), created)
     }
 
-    fn network(&self, text: String) -> Answer<'_, NetworkDetail> {
-        self.answer(format!("network {text}"), network_detail())
+    fn network(&self, text: String) -> ApiFuture<'_, NetworkDetail> {
+        self.respond(format!("network {text}"), network_detail())
     }
 
-    fn update_network(&self, text: String, update: NetworkUpdate) -> Answer<'_, NetworkDetail> {
-        self.answer(
+    fn update_network(&self, text: String, update: NetworkUpdate) -> ApiFuture<'_, NetworkDetail> {
+        self.respond(
             format!("update_network {text} {update:?}"),
             network_detail(),
         )
     }
 
-    fn remove_network(&self, network: String) -> Answer<'_, Empty> {
-        self.answer(format!("remove_network {network}"), Empty {})
+    fn remove_network(&self, network: String) -> ApiFuture<'_, Empty> {
+        self.respond(format!("remove_network {network}"), Empty {})
     }
 
-    fn prune_networks(&self, request: PruneRequest) -> Answer<'_, Pruned> {
+    fn prune_networks(&self, request: PruneRequest) -> ApiFuture<'_, Pruned> {
         let pruned = Pruned {
             networks: vec!["lab".parse().expect("a name")],
         };
-        self.answer(format!("prune_networks {request:?}"), pruned)
+        self.respond(format!("prune_networks {request:?}"), pruned)
     }
 
-    fn services(&self) -> Answer<'_, Vec<Service>> {
-        self.answer("services", vec![service()])
+    fn services(&self) -> ApiFuture<'_, Vec<Service>> {
+        self.respond("services", vec![service()])
     }
 
-    fn create_service(&self, request: ServiceCreate) -> Answer<'_, Service> {
-        self.answer(format!("create_service {request:?}"), service())
+    fn create_service(&self, request: ServiceCreate) -> ApiFuture<'_, Service> {
+        self.respond(format!("create_service {request:?}"), service())
     }
 
-    fn service(&self, network: String, name: String) -> Answer<'_, Service> {
-        self.answer(format!("service {network} {name}"), service())
+    fn service(&self, network: String, name: String) -> ApiFuture<'_, Service> {
+        self.respond(format!("service {network} {name}"), service())
     }
 
     fn update_service(
@@ -536,73 +539,73 @@ impl Backend for Fake {
         network: String,
         name: String,
         update: ServiceUpdate,
-    ) -> Answer<'_, Service> {
-        self.answer(
+    ) -> ApiFuture<'_, Service> {
+        self.respond(
             format!("update_service {network} {name} {update:?}"),
             service(),
         )
     }
 
-    fn remove_service(&self, network: String, name: String) -> Answer<'_, Empty> {
-        self.answer(format!("remove_service {network} {name}"), Empty {})
+    fn remove_service(&self, network: String, name: String) -> ApiFuture<'_, Empty> {
+        self.respond(format!("remove_service {network} {name}"), Empty {})
     }
 
-    fn reservations(&self) -> Answer<'_, Vec<Reservation>> {
-        self.answer("reservations", vec![reservation("docker")])
+    fn reservations(&self) -> ApiFuture<'_, Vec<Reservation>> {
+        self.respond("reservations", vec![reservation("docker")])
     }
 
-    fn reserve(&self, request: ReserveRequest) -> Answer<'_, Reservation> {
-        let kept = reservation(&request.owner);
-        self.answer(format!("reserve {request:?}"), kept)
+    fn reserve(&self, request: ReserveRequest) -> ApiFuture<'_, Reservation> {
+        let reserved = reservation(&request.owner);
+        self.respond(format!("reserve {request:?}"), reserved)
     }
 
-    fn end_reservation(&self, network: String, address: String) -> Answer<'_, Empty> {
-        self.answer(format!("end_reservation {network} {address}"), Empty {})
+    fn end_reservation(&self, network: String, address: String) -> ApiFuture<'_, Empty> {
+        self.respond(format!("end_reservation {network} {address}"), Empty {})
     }
 
-    fn endpoints(&self, query: EndpointQuery) -> Answer<'_, Vec<Endpoint>> {
+    fn endpoints(&self, query: EndpointQuery) -> ApiFuture<'_, Vec<Endpoint>> {
         let mut found = vec![endpoint("web-1", true)];
         if query.all {
             found.push(endpoint("web-2", false));
         }
-        if self.troubled {
+        if self.degraded {
             found[0].problem = Some("no SA with n3 yet".into());
         }
-        self.answer(format!("endpoints {query:?}"), found)
+        self.respond(format!("endpoints {query:?}"), found)
     }
 
-    fn attach(&self, request: EndpointAttach) -> Answer<'_, Endpoint> {
-        let asked = format!("attach {request:?}");
+    fn attach(&self, request: EndpointAttach) -> ApiFuture<'_, Endpoint> {
+        let call = format!("attach {request:?}");
         let attached = request.into_request().map(|request| Endpoint {
             name: request.name,
             netns: Netns::of(request.netns),
             ..endpoint("web-1", true)
         });
         match attached {
-            Ok(attached) => self.answer(asked, attached),
+            Ok(attached) => self.respond(call, attached),
             Err(error) => ready(Err(error)).boxed(),
         }
     }
 
-    fn endpoint(&self, network: String, name: String) -> Answer<'_, Endpoint> {
+    fn endpoint(&self, network: String, name: String) -> ApiFuture<'_, Endpoint> {
         let found = endpoint(&name, true);
-        self.answer(format!("endpoint {network} {name}"), found)
+        self.respond(format!("endpoint {network} {name}"), found)
     }
 
-    fn detach(&self, network: String, name: String) -> Answer<'_, Empty> {
-        self.answer(format!("detach {network} {name}"), Empty {})
+    fn detach(&self, network: String, name: String) -> ApiFuture<'_, Empty> {
+        self.respond(format!("detach {network} {name}"), Empty {})
     }
 
-    fn nodes(&self) -> Answer<'_, Vec<Node>> {
+    fn nodes(&self) -> ApiFuture<'_, Vec<Node>> {
         let nodes = vec![node(1, Role::Manager), node(2, Role::Worker)];
-        self.answer("nodes", nodes)
+        self.respond("nodes", nodes)
     }
 
-    fn node(&self, text: String) -> Answer<'_, Node> {
-        self.answer(format!("node {text}"), node(1, Role::Manager))
+    fn node(&self, text: String) -> ApiFuture<'_, Node> {
+        self.respond(format!("node {text}"), node(1, Role::Manager))
     }
 
-    fn ping(&self, text: String) -> Answer<'_, Ping> {
+    fn ping(&self, text: String) -> ApiFuture<'_, Ping> {
         let problem = Problem {
             severity: Severity::Error,
             code: ProblemCode::PATH_BLOCKED,
@@ -612,65 +615,75 @@ impl Backend for Fake {
         };
         let path = PingedPath {
             network: NetworkKind::Plain,
-            latency_microseconds: (!self.troubled).then_some(412),
-            mtu: (!self.troubled).then_some(1450),
-            problem: self.troubled.then_some(problem),
+            latency_microseconds: (!self.degraded).then_some(412),
+            mtu: (!self.degraded).then_some(1450),
+            problem: self.degraded.then_some(problem),
         };
         let pinged = Ping {
             node: name(&text),
             paths: vec![path],
         };
-        self.answer(format!("ping {text}"), pinged)
+        self.respond(format!("ping {text}"), pinged)
     }
 
-    fn update_node(&self, text: String, update: NodeUpdate) -> Answer<'_, Node> {
+    fn update_node(&self, text: String, update: NodeUpdate) -> ApiFuture<'_, Node> {
         let role = update.role.unwrap_or(Role::Worker);
-        self.answer(format!("update_node {text} {update:?}"), node(2, role))
+        self.respond(format!("update_node {text} {update:?}"), node(2, role))
     }
 
-    fn remove_node(&self, text: String, RemoveQuery { force }: RemoveQuery) -> Answer<'_, Removed> {
+    fn remove_node(
+        &self,
+        text: String,
+        RemoveQuery { force }: RemoveQuery,
+    ) -> ApiFuture<'_, Removed> {
         let removed = Removed {
             name: name(&text),
             evicted: force,
             no_joins_until: None,
         };
-        self.answer(format!("remove_node {text} {force}"), removed)
+        self.respond(format!("remove_node {text} {force}"), removed)
     }
 
-    fn keys(&self) -> Answer<'_, KeysStatus> {
-        let mut looks = self.looks.lock().unwrap_or_else(PoisonError::into_inner);
-        let phase = match *looks {
+    fn keys(&self) -> ApiFuture<'_, KeysStatus> {
+        let mut polls = self
+            .rotation_polls
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let phase = match *polls {
             0 => (Phase::Stable, 12),
             4 => (Phase::Staging, 12),
             3 => (Phase::Activated, 13),
             2 => (Phase::Retiring, 13),
             _ => (Phase::Stable, 13),
         };
-        *looks = looks.saturating_sub(u32::from(*looks > 1));
-        let keys = keys(phase.0, phase.1, self.troubled);
-        drop(looks);
-        self.answer("keys", keys)
+        *polls = polls.saturating_sub(u32::from(*polls > 1));
+        let keys = keys(phase.0, phase.1, self.degraded);
+        drop(polls);
+        self.respond("keys", keys)
     }
 
-    fn rotate_keys(&self) -> Answer<'_, RotationBegun> {
-        *self.looks.lock().unwrap_or_else(PoisonError::into_inner) = 4;
-        self.answer("rotate_keys", RotationBegun { epoch: epoch(13) })
+    fn rotate_keys(&self) -> ApiFuture<'_, RotationBegun> {
+        *self
+            .rotation_polls
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = 4;
+        self.respond("rotate_keys", RotationBegun { epoch: epoch(13) })
     }
 
-    fn set_key_policy(&self, request: PolicyRequest) -> Answer<'_, Policy> {
+    fn set_key_policy(&self, request: PolicyRequest) -> ApiFuture<'_, Policy> {
         let policy = Policy {
             interval_seconds: request.interval_seconds.unwrap_or(43_200),
             deadline_seconds: request.deadline_seconds.unwrap_or(60),
             grace_seconds: request.grace_seconds.unwrap_or(60),
         };
-        self.answer(format!("set_key_policy {request:?}"), policy)
+        self.respond(format!("set_key_policy {request:?}"), policy)
     }
 
-    fn status(&self) -> Answer<'_, Status> {
-        self.answer("status", status(self.troubled))
+    fn status(&self) -> ApiFuture<'_, Status> {
+        self.respond("status", status(self.degraded))
     }
 
-    fn peers(&self) -> Answer<'_, Vec<Peer>> {
+    fn peers(&self) -> ApiFuture<'_, Vec<Peer>> {
         let peer = |number: u8, closed: bool| Peer {
             index: index(u32::from(number)),
             name: format!("n{number}"),
@@ -700,10 +713,10 @@ impl Backend for Fake {
                 mtu: Some(1450),
             }],
         };
-        self.answer("peers", vec![peer(2, false), peer(3, self.troubled)])
+        self.respond("peers", vec![peer(2, false), peer(3, self.degraded)])
     }
 
-    fn events(&self, query: EventQuery) -> Answer<'_, EventStream> {
+    fn events(&self, query: EventQuery) -> ApiFuture<'_, EventStream> {
         let event = |sequence, kind, code, action: &str, name: &str| Event {
             code,
             problem: None,
@@ -730,31 +743,31 @@ impl Backend for Fake {
         } else {
             past.boxed()
         };
-        self.answer(format!("events {query:?}"), events)
+        self.respond(format!("events {query:?}"), events)
     }
 }
 
 /// A server with a socket of its own.
-pub struct Running {
+pub struct TestApiServer {
     pub directory: tempfile::TempDir,
-    pub fake: Arc<Fake>,
+    pub fake: Arc<FakeBackend>,
     pub stop: watch::Sender<bool>,
-    pub served: JoinHandle<()>,
+    pub task: JoinHandle<()>,
 }
 
-impl Running {
-    pub async fn start(fake: Fake) -> Self {
-        Self::with(fake, ApiLimits::default()).await
+impl TestApiServer {
+    pub async fn start(fake: FakeBackend) -> Self {
+        Self::with_limits(fake, ApiLimits::default()).await
     }
 
-    pub async fn with(fake: Fake, limits: ApiLimits) -> Self {
+    pub async fn with_limits(fake: FakeBackend, limits: ApiLimits) -> Self {
         let fake = Arc::new(fake);
-        let (directory, stop, served) = serve(fake.clone(), limits).await;
+        let (directory, stop, task) = serve(fake.clone(), limits).await;
         Self {
             directory,
             fake,
             stop,
-            served,
+            task,
         }
     }
 
@@ -777,7 +790,7 @@ pub async fn serve(
     limits: ApiLimits,
 ) -> (tempfile::TempDir, watch::Sender<bool>, JoinHandle<()>) {
     let directory = tempfile::tempdir().expect("a directory");
-    let access = Access {
+    let access = AccessPolicy {
         owner: rustix::process::geteuid().as_raw(),
         group: None,
     };
@@ -785,23 +798,23 @@ pub async fn serve(
     let socket = Socket::bind(&path, &access).await.expect("a socket");
     let (stop, stopping) = watch::channel(false);
     let server = ApiServer::new(backend, access, limits);
-    let served = tokio::spawn(server.serve(socket, stopping));
-    (directory, stop, served)
+    let task = tokio::spawn(server.serve(socket, stopping));
+    (directory, stop, task)
 }
 
 /// Sends bytes as they are and returns what comes back.
-pub async fn raw(socket: &Path, request: &[u8]) -> String {
+pub async fn send_raw(socket: &Path, request: &[u8]) -> String {
     let mut stream = UnixStream::connect(socket).await.expect("a server");
     stream.write_all(request).await.expect("writes");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("reads");
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("reads");
+    response
 }
 
 /// The calls whose answer has this code, each made with an empty object.
-pub async fn calls_refused_with(socket: &Path, code: Code) -> Vec<&'static str> {
+pub async fn calls_failing_with(socket: &Path, code: Code) -> Vec<&'static str> {
     let code = format!("\"code\":{}", serde_json::to_string(&code).expect("a name"));
-    let mut refused = Vec::new();
+    let mut failed = Vec::new();
     for call in CALLS {
         let names = ["worker", "x"];
         let request = format!(
@@ -809,11 +822,11 @@ pub async fn calls_refused_with(socket: &Path, code: Code) -> Vec<&'static str> 
             call.method,
             fill(call.path, &names)
         );
-        if raw(socket, request.as_bytes()).await.contains(&code) {
-            refused.push(call.name);
+        if send_raw(socket, request.as_bytes()).await.contains(&code) {
+            failed.push(call.name);
         }
     }
-    refused
+    failed
 }
 
 /// The calls that these take.
@@ -823,7 +836,7 @@ pub fn calls_for(takers: &[Taker]) -> Vec<&'static str> {
 }
 
 /// What a backend refuses a network with.
-pub fn no_network() -> ApiError {
+pub fn network_not_found() -> ApiError {
     ApiError::new(
         Code::NotFound,
         "no network x",

@@ -11,9 +11,10 @@ use tokio::{
 };
 
 use super::{
-    Access, ApiLimits, Socket, SocketError,
+    AccessPolicy, ApiLimits, Socket, SocketError,
     testing::{
-        Fake, Running, TOKEN, calls_for, calls_refused_with, endpoint, network, no_network, raw,
+        FakeBackend, TOKEN, TestApiServer, calls_failing_with, calls_for, endpoint, network,
+        network_not_found, send_raw,
     },
 };
 use crate::api::{
@@ -32,14 +33,14 @@ use crate::api::{
 #[path = "../../../protocols/tests/random_input/api_seeds.rs"]
 mod api_seeds;
 
-fn alone() -> Access {
-    Access {
+fn owner_only_access() -> AccessPolicy {
+    AccessPolicy {
         owner: rustix::process::geteuid().as_raw(),
         group: None,
     }
 }
 
-fn refused(error: ClientError) -> ApiError {
+fn expect_api_error(error: ClientError) -> ApiError {
     match error {
         ClientError::Refused(error) => error,
         other => panic!("{other}"),
@@ -47,9 +48,9 @@ fn refused(error: ClientError) -> ApiError {
 }
 
 #[tokio::test]
-async fn each_operation_comes_to_its_own_method_of_the_backend() {
-    let running = Running::start(Fake::default()).await;
-    let client = running.client();
+async fn each_call_is_routed_to_its_backend_method() {
+    let server = TestApiServer::start(FakeBackend::default()).await;
+    let client = server.client();
     client.status().await.unwrap();
     client.peers().await.unwrap();
     let networks = client.networks().await.unwrap();
@@ -85,7 +86,7 @@ async fn each_operation_comes_to_its_own_method_of_the_backend() {
     let policy = client.set_key_policy(&hourly).await.unwrap();
     assert_eq!((policy.interval_seconds, policy.grace_seconds), (3600, 60));
     assert_eq!(
-        running.fake.asked(),
+        server.fake.calls(),
         [
             "status",
             "peers",
@@ -107,34 +108,34 @@ async fn each_operation_comes_to_its_own_method_of_the_backend() {
 }
 
 #[tokio::test]
-async fn a_worker_refuses_every_call_that_managers_take_alone() {
-    let running = Running::start(Fake::worker()).await;
-    let refused = calls_refused_with(&running.socket(), Code::NotManager).await;
+async fn worker_rejects_all_manager_only_calls() {
+    let server = TestApiServer::start(FakeBackend::worker()).await;
+    let refused = calls_failing_with(&server.socket(), Code::NotManager).await;
     assert_eq!(refused, calls_for(&[Taker::Manager]));
 }
 
 #[tokio::test]
-async fn a_refusal_arrives_as_it_was_said() {
-    let fake = Fake::refusing(no_network());
-    let running = Running::start(fake).await;
-    let error = running.client().network("x").await.unwrap_err();
+async fn backend_error_reaches_client_unchanged() {
+    let fake = FakeBackend::failing(network_not_found());
+    let server = TestApiServer::start(fake).await;
+    let error = server.client().network("x").await.unwrap_err();
     assert!(!error.is_input());
-    assert_eq!(refused(error), no_network());
-    let answer = raw(
-        &running.socket(),
+    assert_eq!(expect_api_error(error), network_not_found());
+    let response = send_raw(
+        &server.socket(),
         b"GET /v1/networks/x HTTP/1.1\r\nHost: x\r\n\r\n",
     )
     .await;
-    assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
     assert!(
-        answer.ends_with(r#"{"code":"not_found","message":"no network x","remedy":"`overlay network ls` lists them"}"#),
-        "{answer}"
+        response.ends_with(r#"{"code":"not_found","message":"no network x","remedy":"`overlay network ls` lists them"}"#),
+        "{response}"
     );
 }
 
 #[tokio::test]
-async fn every_wrong_request_is_refused_in_the_one_form() {
-    let running = Running::start(Fake::default()).await;
+async fn invalid_requests_get_uniform_json_errors() {
+    let server = TestApiServer::start(FakeBackend::default()).await;
     for (request, status, code) in [
         (
             "GET /v2/status HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -173,39 +174,39 @@ async fn every_wrong_request_is_refused_in_the_one_form() {
             "too_large",
         ),
     ] {
-        let answer = raw(&running.socket(), request.as_bytes()).await;
+        let response = send_raw(&server.socket(), request.as_bytes()).await;
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status} ")),
-            "{request}: {answer}"
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{request}: {response}"
         );
         assert!(
-            answer.contains(&format!(r#""code":"{code}""#)),
-            "{request}: {answer}"
+            response.contains(&format!(r#""code":"{code}""#)),
+            "{request}: {response}"
         );
     }
-    assert_eq!(running.fake.asked(), [""; 0]);
+    assert_eq!(server.fake.calls(), [""; 0]);
 }
 
 /// Each request with each of its fields changed to what no field takes.
-fn wrong_bodies() -> Vec<(&'static str, String, String)> {
-    let mut wrong = Vec::new();
+fn invalid_bodies() -> Vec<(&'static str, String, String)> {
+    let mut invalid = Vec::new();
     for (call, body) in api_seeds::SEEDS {
         let body: serde_json::Value = serde_json::from_str(body).expect("a body");
         for field in body.as_object().expect("fields").keys() {
             for value in [json!({"no": {"such": "thing"}}), json!([[[]]])] {
                 let mut changed = body.clone();
                 changed[field] = value;
-                wrong.push((call, field.clone(), changed.to_string()));
+                invalid.push((call, field.clone(), changed.to_string()));
             }
         }
     }
-    wrong
+    invalid
 }
 
 #[tokio::test]
-async fn a_wrong_value_in_any_field_of_any_call_is_refused_with_its_name() {
-    let running = Running::start(Fake::default()).await;
-    for (name, field, body) in wrong_bodies() {
+async fn invalid_field_is_rejected_and_named_in_error() {
+    let server = TestApiServer::start(FakeBackend::default()).await;
+    for (name, field, body) in invalid_bodies() {
         let call = CALLS.iter().find(|call| call.name == name).expect(name);
         let request = format!(
             "{} {} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}",
@@ -213,26 +214,26 @@ async fn a_wrong_value_in_any_field_of_any_call_is_refused_with_its_name() {
             fill(call.path, &["worker"]),
             body.len()
         );
-        let answer = raw(&running.socket(), request.as_bytes()).await;
+        let response = send_raw(&server.socket(), request.as_bytes()).await;
         assert!(
-            answer.starts_with("HTTP/1.1 400 "),
-            "{name} {body}: {answer}"
+            response.starts_with("HTTP/1.1 400 "),
+            "{name} {body}: {response}"
         );
         assert!(
-            answer.contains(&format!("`{field}")),
-            "{name} {body}: {answer}"
+            response.contains(&format!("`{field}")),
+            "{name} {body}: {response}"
         );
     }
-    assert_eq!(running.fake.asked(), [""; 0]);
+    assert_eq!(server.fake.calls(), [""; 0]);
 }
 
 #[tokio::test]
-async fn a_body_that_grows_too_long_is_cut() {
+async fn oversized_chunked_body_is_rejected() {
     let limits = ApiLimits {
         body_bytes: 1000,
         ..ApiLimits::default()
     };
-    let running = Running::with(Fake::default(), limits).await;
+    let server = TestApiServer::with_limits(FakeBackend::default(), limits).await;
     let mut request =
         b"POST /v1/networks HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
     for _ in 0..20 {
@@ -240,54 +241,54 @@ async fn a_body_that_grows_too_long_is_cut() {
         request.extend([b' '; 100]);
         request.extend(b"\r\n");
     }
-    let answer = raw(&running.socket(), &request).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    let response = send_raw(&server.socket(), &request).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
 }
 
 #[tokio::test]
-async fn who_is_slow_or_silent_is_cut_off() {
+async fn header_body_and_handler_timeouts_are_enforced() {
     let short = Duration::from_millis(100);
     let with = |change: fn(&mut ApiLimits, Duration)| {
         let mut limits = ApiLimits::default();
         change(&mut limits, short);
-        Running::with(Fake::hanging(), limits)
+        TestApiServer::with_limits(FakeBackend::hanging(), limits)
     };
-    let begun = Instant::now();
-    let running = with(|limits, short| limits.head = short).await;
-    assert_eq!(raw(&running.socket(), b"GET /v1/sta").await, "");
-    let running = with(|limits, short| limits.body = short).await;
-    let answer = raw(
-        &running.socket(),
+    let started = Instant::now();
+    let server = with(|limits, short| limits.header_timeout = short).await;
+    assert_eq!(send_raw(&server.socket(), b"GET /v1/sta").await, "");
+    let server = with(|limits, short| limits.body_timeout = short).await;
+    let response = send_raw(
+        &server.socket(),
         b"POST /v1/networks HTTP/1.1\r\nHost: x\r\nContent-Length: 10\r\n\r\n{",
     )
     .await;
-    assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
-    let running = with(|limits, short| limits.answer = short).await;
-    let error = refused(running.client().status().await.unwrap_err());
+    assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
+    let server = with(|limits, short| limits.handler_timeout = short).await;
+    let error = expect_api_error(server.client().status().await.unwrap_err());
     assert_eq!(error.code, Code::Timeout);
     assert!(error.remedy.contains("overlay status"), "{error}");
-    assert!(begun.elapsed() < Duration::from_secs(3));
+    assert!(started.elapsed() < Duration::from_secs(3));
 }
 
 #[tokio::test]
-async fn a_silent_agent_is_given_up() {
-    let fake = Fake::hanging();
-    let running = Running::start(fake).await;
-    let client = running.client().within(Duration::from_millis(50));
+async fn client_times_out_on_unresponsive_agent() {
+    let fake = FakeBackend::hanging();
+    let server = TestApiServer::start(fake).await;
+    let client = server.client().within(Duration::from_millis(50));
     let error = client.status().await.unwrap_err();
     assert!(matches!(error, ClientError::Silent(_)), "{error}");
 }
 
 #[tokio::test]
-async fn more_callers_than_places_take_turns() {
+async fn connections_over_the_limit_are_queued() {
     let limits = ApiLimits {
-        root: 2,
-        others: 2,
+        root_connections: 2,
+        user_connections: 2,
         ..ApiLimits::default()
     };
-    let running = Running::with(Fake::default(), limits).await;
+    let server = TestApiServer::with_limits(FakeBackend::default(), limits).await;
     let calls = (0..200).map(|_| {
-        let client = running.client();
+        let client = server.client();
         tokio::spawn(async move { client.status().await.map(drop) })
     });
     for call in calls.collect::<Vec<_>>() {
@@ -296,39 +297,39 @@ async fn more_callers_than_places_take_turns() {
 }
 
 #[tokio::test]
-async fn who_waits_for_long_or_beside_too_many_is_told_so() {
+async fn queue_timeout_or_full_queue_returns_busy() {
     let short = Duration::from_millis(50);
-    for (waiting, wait) in [(1, short), (0, Duration::from_secs(60))] {
+    for (queued_connections, queue_timeout) in [(1, short), (0, Duration::from_secs(60))] {
         let limits = ApiLimits {
-            root: 1,
-            others: 1,
-            waiting,
-            wait,
+            root_connections: 1,
+            user_connections: 1,
+            queued_connections,
+            queue_timeout,
             ..ApiLimits::default()
         };
-        let running = Running::with(Fake::default(), limits).await;
-        let _held = UnixStream::connect(running.socket()).await.unwrap();
+        let server = TestApiServer::with_limits(FakeBackend::default(), limits).await;
+        let _held = UnixStream::connect(server.socket()).await.unwrap();
         // Accepted in their order.
-        let error = refused(running.client().status().await.unwrap_err());
+        let error = expect_api_error(server.client().status().await.unwrap_err());
         assert_eq!(error.code, Code::Busy);
     }
 }
 
 #[tokio::test]
-async fn a_caller_without_the_right_is_told_who_has_it() {
+async fn unauthorized_caller_gets_forbidden() {
     // As if this user were another than the agent's, and not root.
     if rustix::process::geteuid().is_root() {
-        let stranger = super::Caller {
+        let outsider = super::PeerCredentials {
             uid: 1000,
             gid: 1000,
             groups: vec![],
             pid: None,
         };
-        let error = alone().check(&stranger).unwrap_err();
+        let error = owner_only_access().check(&outsider).unwrap_err();
         assert_eq!(error.code.status(), 403);
         return;
     }
-    let access = Access {
+    let access = AccessPolicy {
         owner: u32::MAX - 1,
         group: None,
     };
@@ -337,23 +338,19 @@ async fn a_caller_without_the_right_is_told_who_has_it() {
     let socket = Socket::bind(&path, &access).await.unwrap();
     let (_stop, stopping) = tokio::sync::watch::channel(false);
     let server = super::ApiServer::new(
-        std::sync::Arc::new(Fake::default()),
+        std::sync::Arc::new(FakeBackend::default()),
         access,
         ApiLimits::default(),
     );
     tokio::spawn(server.serve(socket, stopping));
-    let error = refused(ApiClient::new(&path).status().await.unwrap_err());
+    let error = expect_api_error(ApiClient::new(&path).status().await.unwrap_err());
     assert_eq!(error.code, Code::Forbidden);
 }
 
 #[tokio::test]
-async fn events_come_one_by_one_until_there_are_no_more() {
-    let running = Running::start(Fake::default()).await;
-    let mut events = running
-        .client()
-        .events(EventQuery::default())
-        .await
-        .unwrap();
+async fn event_stream_yields_history_and_ends() {
+    let server = TestApiServer::start(FakeBackend::default()).await;
+    let mut events = server.client().events(EventQuery::default()).await.unwrap();
     let mut sequences = Vec::new();
     while let Some(event) = events.next().await.unwrap() {
         sequences.push(event.sequence);
@@ -362,26 +359,26 @@ async fn events_come_one_by_one_until_there_are_no_more() {
 }
 
 #[tokio::test]
-async fn a_stop_ends_event_streams_and_removes_the_socket() {
-    let running = Running::start(Fake::default()).await;
+async fn shutdown_closes_event_streams_and_removes_socket() {
+    let server = TestApiServer::start(FakeBackend::default()).await;
     let follow = EventQuery {
         follow: true,
         after: Some(3),
     };
-    let mut events = running.client().events(follow).await.unwrap();
+    let mut events = server.client().events(follow).await.unwrap();
     events.next().await.unwrap().unwrap();
     events.next().await.unwrap().unwrap();
-    running.stop.send(true).unwrap();
+    server.stop.send(true).unwrap();
     let end = timeout(Duration::from_secs(2), events.next())
         .await
         .unwrap();
     assert_eq!(end.unwrap(), None);
-    timeout(Duration::from_secs(2), running.served)
+    timeout(Duration::from_secs(2), server.task)
         .await
         .unwrap()
         .unwrap();
-    assert!(!running.directory.path().join("agent.sock").exists());
-    let error = ApiClient::new(running.directory.path().join("agent.sock"))
+    assert!(!server.directory.path().join("agent.sock").exists());
+    let error = ApiClient::new(server.directory.path().join("agent.sock"))
         .status()
         .await
         .unwrap_err();
@@ -390,30 +387,30 @@ async fn a_stop_ends_event_streams_and_removes_the_socket() {
 }
 
 #[tokio::test]
-async fn readers_of_events_have_a_number() {
+async fn concurrent_event_streams_are_limited() {
     let limits = ApiLimits {
-        events: 1,
+        event_streams: 1,
         ..ApiLimits::default()
     };
-    let running = Running::with(Fake::default(), limits).await;
+    let server = TestApiServer::with_limits(FakeBackend::default(), limits).await;
     let follow = EventQuery {
         follow: true,
         after: None,
     };
-    let mut first = running.client().events(follow).await.unwrap();
+    let mut first = server.client().events(follow).await.unwrap();
     first.next().await.unwrap().unwrap();
-    let second = running.client().events(follow).await;
-    assert_eq!(refused(second.err().unwrap()).code, Code::Busy);
+    let second = server.client().events(follow).await;
+    assert_eq!(expect_api_error(second.err().unwrap()).code, Code::Busy);
 }
 
 #[tokio::test]
-async fn the_socket_has_its_mode_and_a_stale_one_is_replaced() {
+async fn bind_sets_permissions_and_replaces_stale_socket() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("run/agent.sock");
     fs::create_dir(path.parent().unwrap()).unwrap();
     // Left by an agent that was killed.
     drop(UnixListener::bind(&path).unwrap());
-    let socket = Socket::bind(&path, &alone()).await.unwrap();
+    let socket = Socket::bind(&path, &owner_only_access()).await.unwrap();
     let found = fs::metadata(&path).unwrap();
     assert!(found.file_type().is_socket());
     assert_eq!(found.mode() & 0o7777, 0o600);
@@ -422,9 +419,9 @@ async fn the_socket_has_its_mode_and_a_stale_one_is_replaced() {
     let gid = rustix::process::getegid().as_raw();
     let parent = path.parent().unwrap();
     fs::set_permissions(parent, fs::Permissions::from_mode(0o700)).unwrap();
-    let access = Access {
+    let access = AccessPolicy {
         group: Some(gid),
-        ..alone()
+        ..owner_only_access()
     };
     let _socket = Socket::bind(&path, &access).await.unwrap();
     let found = fs::metadata(&path).unwrap();
@@ -434,22 +431,22 @@ async fn the_socket_has_its_mode_and_a_stale_one_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_live_socket_and_other_files_stay() {
+async fn bind_does_not_replace_live_socket_or_regular_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("agent.sock");
-    let first = Socket::bind(&path, &alone()).await.unwrap();
-    let second = Socket::bind(&path, &alone()).await;
+    let first = Socket::bind(&path, &owner_only_access()).await.unwrap();
+    let second = Socket::bind(&path, &owner_only_access()).await;
     assert!(matches!(second, Err(SocketError::InUse(_))), "{second:?}");
     drop(first);
     // One that has no lock.
     let _foreign = UnixListener::bind(&path).unwrap();
-    let second = Socket::bind(&path, &alone()).await;
+    let second = Socket::bind(&path, &owner_only_access()).await;
     assert!(matches!(second, Err(SocketError::InUse(_))), "{second:?}");
     let file = directory.path().join("file");
     fs::write(&file, "content").unwrap();
-    let refused = Socket::bind(&file, &alone()).await;
+    let refused = Socket::bind(&file, &owner_only_access()).await;
     assert!(
-        matches!(refused, Err(SocketError::NoSocket(_))),
+        matches!(refused, Err(SocketError::NotASocket(_))),
         "{refused:?}"
     );
     assert_eq!(fs::read_to_string(&file).unwrap(), "content");

@@ -12,7 +12,7 @@ use std::{
 
 use tokio::net::UnixListener;
 
-use crate::daemon::api::{Access, Socket, SocketError};
+use crate::daemon::api::{AccessPolicy, Socket, SocketError};
 
 /// What the service manager calls the socket (`FileDescriptorName=`).
 const NAME: &str = "docker";
@@ -45,7 +45,7 @@ fn listener(fd: OwnedFd) -> io::Result<UnixListener> {
 
 /// Makes a socket that root alone may use (0600).
 pub async fn bind(path: &Path) -> Result<Socket, SocketError> {
-    let access = Access {
+    let access = AccessPolicy {
         owner: rustix::process::geteuid().as_raw(),
         group: None,
     };
