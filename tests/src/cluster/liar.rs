@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use overlay_agent::{
     daemon::{
         control::{
-            client::{ClientError, Connection, ControlClient},
+            client::{ClientError, ControlClient, ControlConnection},
             limits::ClientLimits,
         },
         members::LiveMembers,
@@ -116,7 +116,7 @@ impl Liar {
                 let mut answers = Vec::new();
                 for request in requests {
                     answers.push(match connection.request(request).await {
-                        Err(ClientError::Refused(refused)) => MemberResponse::Rejected(refused),
+                        Err(ClientError::Rejected(refused)) => MemberResponse::Rejected(refused),
                         answer => answer?,
                     });
                 }
@@ -238,7 +238,7 @@ impl Liar {
 pub const RECORDS: usize = (48 << 10) / 200;
 
 /// One message of anti-entropy, and what is answered.
-pub async fn say(connection: &mut Connection, message: Vec<u8>) -> Result<Vec<u8>> {
+pub async fn say(connection: &mut ControlConnection, message: Vec<u8>) -> Result<Vec<u8>> {
     match connection.request(&MemberRequest::Sync(message)).await? {
         MemberResponse::Sync(answer) => Ok(answer),
         other => bail!("no answer to anti-entropy, but {other:?}"),

@@ -294,8 +294,8 @@ async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Resul
         return Ok(());
     };
     let limits = ClientLimits {
-        connect: MANAGER_CONNECT_TIMEOUT,
-        handshake: MANAGER_CONNECT_TIMEOUT,
+        connect_timeout: MANAGER_CONNECT_TIMEOUT,
+        handshake_timeout: MANAGER_CONNECT_TIMEOUT,
         ..ClientLimits::default()
     };
     let root = log.trust().issuer().digest();
@@ -306,7 +306,7 @@ async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Resul
     let checks = others.map(|(_, member)| async move {
         let control = member.contact.control;
         let clock = Arc::new(DefaultTimeProvider);
-        let is_reachable = client::answers(control, root, clock, limits).await;
+        let is_reachable = client::is_manager_reachable(control, root, clock, limits).await;
         is_reachable.then(|| format!("{} at {control}", member.name))
     });
     let reachable: Vec<_> = join_all(checks).await.into_iter().flatten().collect();

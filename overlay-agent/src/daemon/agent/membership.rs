@@ -435,10 +435,10 @@ pub(super) async fn join_via_manager(
         .await
         {
             Ok((_, joined)) => return Ok(Ok(joined)),
-            Err(ClientError::JoinRefused(rejection)) if !rejection.is_transient() => {
+            Err(ClientError::JoinRejected(rejection)) if !rejection.is_transient() => {
                 return Err(ApiError::from_error(Code::Forbidden, &rejection));
             }
-            Err(error @ ClientError::JoinRefused(_)) if attempt < MAX_JOIN_ATTEMPTS => {
+            Err(error @ ClientError::JoinRejected(_)) if attempt < MAX_JOIN_ATTEMPTS => {
                 tracing::info!(%manager, %error, "the manager rejected the join request temporarily; retrying");
                 tokio::time::sleep(JOIN_RETRY_DELAY).await;
                 attempt += 1;

@@ -48,8 +48,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
     frame::{self, FrameError},
+    keepalive,
     limits::ClientLimits,
-    silence,
 };
 use crate::daemon::tls::{self, AlpnService, PeerError, Tls, join_server_name, server_name};
 
@@ -69,16 +69,16 @@ pub enum ClientError {
         error: io::Error,
     },
     /// The other side does not trust this node, and its alert says why.
-    #[error("{address} rejected this node ({alert:?}){REMEDY}{}", advice(*.alert))]
+    #[error("{address} rejected this node ({alert:?}){REMEDY}{}", alert_remedy(*.alert))]
     Alert {
         address: SocketAddr,
         alert: AlertDescription,
     },
     /// The node did not answer in time.
-    #[error("{address} did not respond within {time:?} ({what})")]
+    #[error("{address} did not respond within {time:?} ({stage})")]
     Timeout {
         address: SocketAddr,
-        what: &'static str,
+        stage: &'static str,
         time: Duration,
     },
     #[error("no response from {address}: {error}")]
@@ -114,20 +114,20 @@ pub enum ClientError {
     NoClock,
     /// The manager refused the join.
     #[error("the join request was rejected: {0}")]
-    JoinRefused(Box<JoinAdmissionError>),
+    JoinRejected(Box<JoinAdmissionError>),
     #[error("certificate renewal was rejected: {0}")]
-    RenewRefused(CertificateRenewalError),
+    RenewRejected(CertificateRenewalError),
     #[error(transparent)]
-    Refused(Box<MemberRequestError>),
+    Rejected(Box<MemberRequestError>),
     /// This node's own request for a certificate is invalid.
     #[error(transparent)]
     Request(#[from] CsrError),
     /// The certificate that the manager issued is invalid.
     #[error("the manager issued an invalid certificate: {0}")]
-    Issued(#[from] CertificateError),
+    InvalidCertificate(#[from] CertificateError),
     /// The parts of an answer contradict each other.
     #[error("the manager's response is inconsistent: {0}")]
-    Contradiction(&'static str),
+    Inconsistent(&'static str),
     #[error(transparent)]
     Secrets(#[from] SecretsResponseError),
     #[error("failed to set up TLS: {0}")]
@@ -135,10 +135,10 @@ pub enum ClientError {
 }
 
 /// How long to read what a broken connection had received before it broke.
-const LAST: Duration = Duration::from_secs(1);
+const ALERT_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the operator can do about an alert of the other side.
-fn advice(alert: AlertDescription) -> &'static str {
+fn alert_remedy(alert: AlertDescription) -> &'static str {
     match alert {
         AlertDescription::CertificateRevoked => {
             "this node was evicted; it can only rejoin with a new node key and a join token"
@@ -171,12 +171,13 @@ pub struct ControlClient {
     /// Test nodes share a process, so they listen elsewhere than at the documentation addresses by
     /// which they are known.
     #[cfg(test)]
-    pub detours: Detours,
+    pub address_overrides: AddressOverrides,
 }
 
 /// Where a node really listens, by the address under which it is known.
 #[cfg(test)]
-pub type Detours = Arc<std::sync::RwLock<std::collections::BTreeMap<SocketAddr, SocketAddr>>>;
+pub type AddressOverrides =
+    Arc<std::sync::RwLock<std::collections::BTreeMap<SocketAddr, SocketAddr>>>;
 
 impl ControlClient {
     pub fn new(tls: Tls, limits: ClientLimits) -> Result<Self, rustls::Error> {
@@ -191,7 +192,7 @@ impl ControlClient {
             tls,
             limits,
             #[cfg(test)]
-            detours: Detours::default(),
+            address_overrides: AddressOverrides::default(),
         })
     }
 
@@ -200,14 +201,14 @@ impl ControlClient {
     }
 
     #[cfg(not(test))]
-    pub(super) const fn way(&self, address: SocketAddr) -> SocketAddr {
+    pub(super) const fn dial_address(&self, address: SocketAddr) -> SocketAddr {
         address
     }
 
     #[cfg(test)]
-    pub(super) fn way(&self, address: SocketAddr) -> SocketAddr {
-        let detours = self.detours.read().unwrap();
-        detours.get(&address).copied().unwrap_or(address)
+    pub(super) fn dial_address(&self, address: SocketAddr) -> SocketAddr {
+        let overrides = self.address_overrides.read().unwrap();
+        overrides.get(&address).copied().unwrap_or(address)
     }
 
     /// Connects to `node`, and to no other that may answer at `address`.
@@ -215,11 +216,11 @@ impl ControlClient {
         &self,
         address: SocketAddr,
         node: NodeId,
-    ) -> Result<Connection, ClientError> {
-        let way = self.way(address);
-        let stream = open(&self.member, way, server_name(node), self.limits).await?;
-        let connection = Connection {
-            certificates: certificates(&stream),
+    ) -> Result<ControlConnection, ClientError> {
+        let dial = self.dial_address(address);
+        let stream = connect_tls(&self.member, dial, server_name(node), self.limits).await?;
+        let connection = ControlConnection {
+            certificates: peer_certificates(&stream),
             stream,
             address,
             node,
@@ -227,12 +228,12 @@ impl ControlClient {
             limits: self.limits,
             broken: false,
         };
-        connection.role()?;
+        connection.peer_role()?;
         Ok(connection)
     }
 
     /// Renews a certificate that has expired, at a manager. `request` is the request for a
-    /// certificate, as DER. [`Connection::renew`] renews one that is still valid.
+    /// certificate, as DER. [`ControlConnection::renew`] renews one that is still valid.
     pub async fn renew(
         &self,
         address: SocketAddr,
@@ -240,11 +241,11 @@ impl ControlClient {
         request: Vec<u8>,
     ) -> Result<RenewedCertificate, ClientError> {
         let own = CertificateRequest::parse(&request)?.node_id();
-        let mut stream = open(&self.renew, address, server_name(node), self.limits).await?;
+        let mut stream = connect_tls(&self.renew, address, server_name(node), self.limits).await?;
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
-        let shown = certificates(&stream);
+        let chain = peer_certificates(&stream);
         let peer = tls::peer(
-            Some(&shown),
+            Some(&chain),
             AlpnService::Member,
             &**self.tls.members(),
             now,
@@ -254,16 +255,16 @@ impl ControlClient {
         }
         let request = RenewRequest::Renew { request };
         let response = exchange(&mut stream, &request, address, self.limits).await?;
-        goodbye(&mut stream).await;
+        shutdown_tls(&mut stream).await;
         match response {
             RenewResponse::Renewed(renewed) => check_renewed(*renewed, own, &self.tls),
-            RenewResponse::Rejected(refused) => Err(ClientError::RenewRefused(refused)),
+            RenewResponse::Rejected(rejection) => Err(ClientError::RenewRejected(rejection)),
         }
     }
 }
 
 /// Whether a manager answers at the address, whose cluster has or had this root.
-pub async fn answers(
+pub async fn is_manager_reachable(
     address: SocketAddr,
     root: RootDigest,
     clock: Arc<dyn TimeProvider>,
@@ -273,9 +274,9 @@ pub async fn answers(
         return false;
     };
     let connector = TlsConnector::from(Arc::new(config));
-    match open(&connector, address, join_server_name(), limits).await {
+    match connect_tls(&connector, address, join_server_name(), limits).await {
         Ok(mut stream) => {
-            goodbye(&mut stream).await;
+            shutdown_tls(&mut stream).await;
             true
         }
         // Its root may have changed since.
@@ -311,21 +312,22 @@ pub async fn join_from(
     let root = join.token.root;
     let config: ClientConfig = tls::join_client_config(root, clock.clone())?;
     let connector = TlsConnector::from(Arc::new(config));
-    let mut stream = open_from(source, &connector, address, join_server_name(), limits).await?;
+    let mut stream =
+        connect_tls_from(source, &connector, address, join_server_name(), limits).await?;
     let now = tls::now(&*clock).ok_or(ClientError::NoClock)?;
-    let shown = certificates(&stream);
-    let (pinned, manager) = tls::manager(Some(&shown), root, now)?;
+    let chain = peer_certificates(&stream);
+    let (pinned, manager) = tls::manager(Some(&chain), root, now)?;
     if cluster.is_some_and(|cluster| cluster != pinned.cluster()) {
-        return Err(ClientError::Contradiction(
+        return Err(ClientError::Inconsistent(
             "the manager belongs to a different cluster than this node",
         ));
     }
     let request = JoinRequest::Join(Box::new(join));
     let response = exchange(&mut stream, &request, address, limits).await?;
-    goodbye(&mut stream).await;
+    shutdown_tls(&mut stream).await;
     let joined = match response {
         JoinResponse::Joined(joined) => *joined,
-        JoinResponse::Rejected(refused) => return Err(ClientError::JoinRefused(refused)),
+        JoinResponse::Rejected(rejection) => return Err(ClientError::JoinRejected(rejection)),
     };
     let identity = certificate::verify(&joined.certificate, &joined.trust, now)?;
     check_joined(&joined, &identity, own, &pinned, root)?;
@@ -355,7 +357,7 @@ fn check_joined(
     } else {
         return Ok(());
     };
-    Err(ClientError::Contradiction(fault))
+    Err(ClientError::Inconsistent(fault))
 }
 
 fn check_renewed(
@@ -366,12 +368,12 @@ fn check_renewed(
     let now = tls.now().ok_or(ClientError::NoClock)?;
     let identity = certificate::verify(&renewed.certificate, &renewed.trust, now)?;
     if renewed.trust.cluster() != tls.members().trust().cluster() {
-        return Err(ClientError::Contradiction(
+        return Err(ClientError::Inconsistent(
             "the root CAs belong to another cluster",
         ));
     }
     if identity.node != own || identity.role != renewed.role {
-        return Err(ClientError::Contradiction(
+        return Err(ClientError::Inconsistent(
             "the certificate is for another node or role",
         ));
     }
@@ -379,7 +381,7 @@ fn check_renewed(
 }
 
 /// A connection to a member, for one request after the other.
-pub struct Connection {
+pub struct ControlConnection {
     stream: TlsStream<TcpStream>,
     certificates: Vec<CertificateDer<'static>>,
     address: SocketAddr,
@@ -390,7 +392,7 @@ pub struct Connection {
     broken: bool,
 }
 
-impl Connection {
+impl ControlConnection {
     pub const fn node(&self) -> NodeId {
         self.node
     }
@@ -408,13 +410,13 @@ impl Connection {
         if self.broken {
             return Err(ClientError::Broken);
         }
-        self.role()?;
+        self.peer_role()?;
         // The connection also counts as broken if this future is dropped half-way.
         self.broken = true;
         let response = exchange(&mut self.stream, request, self.address, self.limits).await?;
         self.broken = false;
         match response {
-            MemberResponse::Rejected(refused) => Err(ClientError::Refused(refused)),
+            MemberResponse::Rejected(rejection) => Err(ClientError::Rejected(rejection)),
             response => Ok(response),
         }
     }
@@ -424,7 +426,10 @@ impl Connection {
         &mut self,
         have: Option<ViewVersion>,
     ) -> Result<ViewUpdate, ClientError> {
-        match self.ask_manager(&MemberRequest::PullView { have }).await? {
+        match self
+            .request_from_manager(&MemberRequest::PullView { have })
+            .await?
+        {
             MemberResponse::View(update) => Ok(update),
             _ => Err(self.unexpected()),
         }
@@ -433,7 +438,10 @@ impl Connection {
     /// Gets the changes of the view since `have`, as soon as there are some. The answer is empty if
     /// that takes long.
     pub async fn watch_view(&mut self, have: ViewVersion) -> Result<ViewUpdate, ClientError> {
-        match self.ask_manager(&MemberRequest::WatchView { have }).await? {
+        match self
+            .request_from_manager(&MemberRequest::WatchView { have })
+            .await?
+        {
             MemberResponse::View(update) => Ok(update),
             _ => Err(self.unexpected()),
         }
@@ -444,10 +452,10 @@ impl Connection {
         &mut self,
         epochs: Vec<EpochName>,
     ) -> Result<Vec<(EpochName, EpochSecrets)>, ClientError> {
-        let asked = epochs.clone();
+        let requested = epochs.clone();
         let request = MemberRequest::PullSecrets { epochs };
-        match self.ask_manager(&request).await? {
-            MemberResponse::Secrets(handout) => Ok(handout.into_verified(&asked)?),
+        match self.request_from_manager(&request).await? {
+            MemberResponse::Secrets(handout) => Ok(handout.into_verified(&requested)?),
             _ => Err(self.unexpected()),
         }
     }
@@ -455,7 +463,10 @@ impl Connection {
     /// Gets a new certificate for the key of `request`, which must be this node's own.
     pub async fn renew(&mut self, request: Vec<u8>) -> Result<RenewedCertificate, ClientError> {
         let own = CertificateRequest::parse(&request)?.node_id();
-        match self.ask_manager(&MemberRequest::Renew { request }).await? {
+        match self
+            .request_from_manager(&MemberRequest::Renew { request })
+            .await?
+        {
             MemberResponse::Renewed(renewed) => check_renewed(*renewed, own, &self.tls),
             _ => Err(self.unexpected()),
         }
@@ -470,7 +481,7 @@ impl Connection {
 
     pub async fn report(&mut self, digest: RotationDigest) -> Result<(), ClientError> {
         match self
-            .ask_manager(&MemberRequest::ReportDigest(digest))
+            .request_from_manager(&MemberRequest::ReportDigest(digest))
             .await?
         {
             MemberResponse::Accepted => Ok(()),
@@ -481,21 +492,24 @@ impl Connection {
     /// Sends one message of an anti-entropy exchange and returns the answer.
     pub async fn sync(&mut self, message: Vec<u8>) -> Result<Vec<u8>, ClientError> {
         match self.request(&MemberRequest::Sync(message)).await? {
-            MemberResponse::Sync(answer) => Ok(answer),
+            MemberResponse::Sync(response) => Ok(response),
             _ => Err(self.unexpected()),
         }
     }
 
     /// Asks the node about itself.
-    pub async fn survey(&mut self, question: Vec<u8>) -> Result<Vec<u8>, ClientError> {
-        match self.request(&MemberRequest::Overview(question)).await? {
-            MemberResponse::Overview(answer) => Ok(answer),
+    pub async fn query_overview(&mut self, request: Vec<u8>) -> Result<Vec<u8>, ClientError> {
+        match self.request(&MemberRequest::Overview(request)).await? {
+            MemberResponse::Overview(response) => Ok(response),
             _ => Err(self.unexpected()),
         }
     }
 
     /// Asks the node to return an address to the managers.
-    pub async fn give_up(&mut self, address: AddressReleaseRequest) -> Result<(), ClientError> {
+    pub async fn request_address(
+        &mut self,
+        address: AddressReleaseRequest,
+    ) -> Result<(), ClientError> {
         match self
             .request(&MemberRequest::ReleaseAddress(address))
             .await?
@@ -514,7 +528,7 @@ impl Connection {
     ) -> Result<CommandOutcome, ClientError> {
         let command = Box::new(command);
         let request = MemberRequest::Propose { command, forwarded };
-        match self.ask_manager(&request).await? {
+        match self.request_from_manager(&request).await? {
             MemberResponse::Outcome(outcome) => Ok(*outcome),
             _ => Err(self.unexpected()),
         }
@@ -522,22 +536,22 @@ impl Connection {
 
     /// Ends the connection with a TLS alert.
     pub async fn close(mut self) {
-        goodbye(&mut self.stream).await;
+        shutdown_tls(&mut self.stream).await;
     }
 
     /// Sends any request, but only if the peer is a manager.
-    pub async fn ask_manager(
+    pub async fn request_from_manager(
         &mut self,
         request: &MemberRequest,
     ) -> Result<MemberResponse, ClientError> {
-        if self.role()? != Role::Manager {
+        if self.peer_role()? != Role::Manager {
             return Err(ClientError::NotManager { node: self.node });
         }
         self.request(request).await
     }
 
     /// The peer's present role. The peer may have been evicted since the handshake.
-    fn role(&self) -> Result<Role, ClientError> {
+    fn peer_role(&self) -> Result<Role, ClientError> {
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let members = &**self.tls.members();
         let peer = tls::peer(Some(&self.certificates), AlpnService::Member, members, now)?;
@@ -549,21 +563,21 @@ impl Connection {
     }
 }
 
-pub(super) fn certificates(stream: &TlsStream<TcpStream>) -> Vec<CertificateDer<'static>> {
-    let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    shown.iter().map(|der| der.clone().into_owned()).collect()
+pub(super) fn peer_certificates(stream: &TlsStream<TcpStream>) -> Vec<CertificateDer<'static>> {
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    chain.iter().map(|der| der.clone().into_owned()).collect()
 }
 
-pub(super) async fn open(
+pub(super) async fn connect_tls(
     connector: &TlsConnector,
     address: SocketAddr,
     name: ServerName<'static>,
     limits: ClientLimits,
 ) -> Result<TlsStream<TcpStream>, ClientError> {
-    open_from(None, connector, address, name, limits).await
+    connect_tls_from(None, connector, address, name, limits).await
 }
 
-async fn connect(source: Option<IpAddr>, address: SocketAddr) -> std::io::Result<TcpStream> {
+async fn connect_tcp(source: Option<IpAddr>, address: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -574,36 +588,36 @@ async fn connect(source: Option<IpAddr>, address: SocketAddr) -> std::io::Result
     socket.connect(address).await
 }
 
-async fn open_from(
+async fn connect_tls_from(
     source: Option<IpAddr>,
     connector: &TlsConnector,
     address: SocketAddr,
     name: ServerName<'static>,
     limits: ClientLimits,
 ) -> Result<TlsStream<TcpStream>, ClientError> {
-    let late = |what, time| {
+    let timed_out = |stage, time| {
         move |_| ClientError::Timeout {
             address,
-            what,
+            stage,
             time,
         }
     };
-    let stream = timeout(limits.connect, connect(source, address))
+    let stream = timeout(limits.connect_timeout, connect_tcp(source, address))
         .await
-        .map_err(late("connect", limits.connect))?
+        .map_err(timed_out("connect", limits.connect_timeout))?
         .map_err(|error| ClientError::Connect { address, error })?;
     // A peer waits for each small message. If this fails, messages arrive later and nothing else
     // changes.
     let _ = stream.set_nodelay(true);
-    silence::notice(&stream);
-    timeout(limits.handshake, connector.connect(name, stream))
+    keepalive::enable(&stream);
+    timeout(limits.handshake_timeout, connector.connect(name, stream))
         .await
-        .map_err(late("handshake", limits.handshake))?
-        .map_err(|error| match alert(&error) {
+        .map_err(timed_out("handshake", limits.handshake_timeout))?
+        .map_err(|error| match received_alert(&error) {
             Some(alert) => ClientError::Alert { address, alert },
             None => ClientError::Handshake {
                 address,
-                error: in_words(error),
+                error: unwrap_peer_error(error),
             },
         })
 }
@@ -619,29 +633,31 @@ where
     Q: overlay_core::control::message::ControlMessage,
     A: overlay_core::control::message::ControlMessage,
 {
-    let answered = async {
-        match frame::send(stream, request, limits.pace).await {
-            Ok(()) => frame::receive(stream, limits.answer, limits.pace).await,
+    let exchange = async {
+        match frame::send(stream, request, limits.transfer).await {
+            Ok(()) => frame::receive(stream, limits.response_timeout, limits.transfer).await,
             // A server that refuses its client may close the connection before the whole request is
             // sent. Its alert came first and can still be read.
             Err(FrameError::Io(broken)) => {
-                match frame::receive::<A>(stream, LAST, limits.pace).await {
-                    Err(FrameError::Io(error)) if alert(&error).is_some() => Err(error.into()),
+                match frame::receive::<A>(stream, ALERT_READ_TIMEOUT, limits.transfer).await {
+                    Err(FrameError::Io(error)) if received_alert(&error).is_some() => {
+                        Err(error.into())
+                    }
                     _ => Err(broken.into()),
                 }
             }
             Err(error) => Err(error),
         }
     };
-    match answered.await {
-        Ok(Some(answer)) => Ok(answer),
+    match exchange.await {
+        Ok(Some(response)) => Ok(response),
         Ok(None) => Err(ClientError::Closed { address }),
-        Err(FrameError::Silent(time)) => Err(ClientError::Timeout {
+        Err(FrameError::IdleTimeout(time)) => Err(ClientError::Timeout {
             address,
-            what: "request",
+            stage: "request",
             time,
         }),
-        Err(FrameError::Io(error)) => Err(match alert(&error) {
+        Err(FrameError::Io(error)) => Err(match received_alert(&error) {
             Some(alert) => ClientError::Alert { address, alert },
             None => ClientError::Frame {
                 address,
@@ -654,7 +670,7 @@ where
 
 /// The alert that ended the connection, if the peer sent one. In TLS 1.3 a server refuses its
 /// client after the client has finished the handshake.
-fn alert(error: &io::Error) -> Option<AlertDescription> {
+fn received_alert(error: &io::Error) -> Option<AlertDescription> {
     let inner = error.get_ref()?;
     let tls = inner
         .downcast_ref::<rustls::Error>()
@@ -666,7 +682,7 @@ fn alert(error: &io::Error) -> Option<AlertDescription> {
 }
 
 /// The reason for which this node refuses the other side. TLS would print its debug form.
-fn in_words(error: io::Error) -> io::Error {
+fn unwrap_peer_error(error: io::Error) -> io::Error {
     let inner = error.get_ref();
     let refusal = match inner.and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other))) => {
@@ -678,6 +694,6 @@ fn in_words(error: io::Error) -> io::Error {
 }
 
 /// Ends the connection with a TLS alert. The peer may be gone already.
-pub(super) async fn goodbye(stream: &mut TlsStream<TcpStream>) {
+pub(super) async fn shutdown_tls(stream: &mut TlsStream<TcpStream>) {
     let _ = timeout(Duration::from_secs(1), stream.shutdown()).await;
 }

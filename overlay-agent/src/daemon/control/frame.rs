@@ -2,7 +2,7 @@
 //! ([`overlay_core::control::message`]).
 //!
 //! The first two bytes of a message say how long it may be. A longer one ends the connection before
-//! room is made for it, and no more room is made at once than [`ROOM`]: what a peer promises to send
+//! room is made for it, and no more room is made at once than [`MAX_PREALLOCATION`]: what a peer promises to send
 //! costs nothing.
 
 use std::{io, time::Duration};
@@ -14,14 +14,14 @@ use tokio::{
 };
 use zeroize::Zeroizing;
 
-use super::limits::CallPace;
+use super::limits::TransferTimeout;
 
 /// Bytes of the length.
-pub const HEADER: usize = 4;
+pub const LENGTH_PREFIX_LEN: usize = 4;
 
 /// Bytes for which room is made at once. Every message that may hold secrets fits, so that no
 /// growing buffer leaves copies of them.
-pub const ROOM: usize = 512 * 1024;
+pub const MAX_PREALLOCATION: usize = 512 * 1024;
 
 /// Why no message was sent or received. The stream is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
@@ -34,23 +34,23 @@ pub enum FrameError {
     Message(#[from] MessageError),
     /// The announced length is shorter than any message.
     #[error("the announced message length of {len} bytes is too short")]
-    Short {
+    TooShort {
         /// The announced length in bytes.
         len: usize,
     },
     /// The peer sent nothing.
     #[error("the peer sent nothing for {0:?}")]
-    Silent(Duration),
+    IdleTimeout(Duration),
     /// The message took too long to pass.
     #[error("a message was not transferred within {0:?}")]
-    Slow(Duration),
+    TransferTimeout(Duration),
 }
 
 /// Sends one message.
 pub async fn send<M: ControlMessage>(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &M,
-    pace: CallPace,
+    transfer: TransferTimeout,
 ) -> Result<(), FrameError> {
     let body = message::encode(message)?;
     let len = u32::try_from(body.len()).map_err(|_| MessageError::TooLong {
@@ -58,14 +58,14 @@ pub async fn send<M: ControlMessage>(
         len: body.len(),
         limit: u32::MAX as usize,
     })?;
-    let time = pace.time(body.len());
+    let time = transfer.for_len(body.len());
     timeout(time, async {
         stream.write_all(&len.to_be_bytes()).await?;
         stream.write_all(&body).await?;
         stream.flush().await
     })
     .await
-    .map_err(|_| FrameError::Slow(time))??;
+    .map_err(|_| FrameError::TransferTimeout(time))??;
     Ok(())
 }
 
@@ -74,12 +74,12 @@ pub async fn send<M: ControlMessage>(
 pub async fn receive<M: ControlMessage>(
     stream: &mut (impl AsyncRead + Unpin),
     idle: Duration,
-    pace: CallPace,
+    transfer: TransferTimeout,
 ) -> Result<Option<M>, FrameError> {
-    let mut header = [0; HEADER];
+    let mut header = [0; LENGTH_PREFIX_LEN];
     let first = timeout(idle, stream.read(&mut header[..1]))
         .await
-        .map_err(|_| FrameError::Silent(idle))?;
+        .map_err(|_| FrameError::IdleTimeout(idle))?;
     match first {
         Ok(0) => return Ok(None),
         // The peer closed the connection without a TLS alert. No message had begun, so none is cut
@@ -88,20 +88,20 @@ pub async fn receive<M: ControlMessage>(
         Ok(_) => {}
         Err(error) => return Err(error.into()),
     }
-    let begun = Instant::now();
-    let slow = |time| move |_| FrameError::Slow(time);
+    let started = Instant::now();
+    let slow = |time| move |_| FrameError::TransferTimeout(time);
 
-    timeout_at(begun + pace.base, stream.read_exact(&mut header[1..]))
+    timeout_at(started + transfer.base, stream.read_exact(&mut header[1..]))
         .await
-        .map_err(slow(pace.base))??;
+        .map_err(slow(transfer.base))??;
     let len = u32::from_be_bytes(header) as usize;
     if len < HEADER_LEN {
-        return Err(FrameError::Short { len });
+        return Err(FrameError::TooShort { len });
     }
     let mut head = [0; HEADER_LEN];
-    timeout_at(begun + pace.base, stream.read_exact(&mut head))
+    timeout_at(started + transfer.base, stream.read_exact(&mut head))
         .await
-        .map_err(slow(pace.base))??;
+        .map_err(slow(transfer.base))??;
     let limit = message::max_len::<M>(head)?;
     if len > limit {
         return Err(MessageError::TooLong {
@@ -112,17 +112,17 @@ pub async fn receive<M: ControlMessage>(
         .into());
     }
 
-    let time = pace.time(len);
-    let mut body = Zeroizing::new(Vec::with_capacity(len.min(ROOM)));
+    let time = transfer.for_len(len);
+    let mut body = Zeroizing::new(Vec::with_capacity(len.min(MAX_PREALLOCATION)));
     body.extend_from_slice(&head);
-    timeout_at(begun + time, read_to(stream, &mut body, len))
+    timeout_at(started + time, read_until_len(stream, &mut body, len))
         .await
         .map_err(slow(time))??;
     Ok(Some(message::decode(&body)?))
 }
 
 /// Reads until `body` has `len` bytes.
-async fn read_to(
+async fn read_until_len(
     stream: &mut (impl AsyncRead + Unpin),
     body: &mut Vec<u8>,
     len: usize,
@@ -146,20 +146,20 @@ mod tests {
 
     use super::*;
 
-    const PACE: CallPace = CallPace {
+    const TRANSFER: TransferTimeout = TransferTimeout {
         base: Duration::from_millis(200),
-        rate: 1 << 20,
+        min_rate: 1 << 20,
     };
 
-    async fn received(bytes: &[u8]) -> Result<Option<MemberRequest>, FrameError> {
+    async fn receive_from_bytes(bytes: &[u8]) -> Result<Option<MemberRequest>, FrameError> {
         let (mut near, mut far) = duplex(1 << 16);
         far.write_all(bytes).await.expect("room");
         drop(far);
-        receive(&mut near, PACE.base, PACE).await
+        receive(&mut near, TRANSFER.base, TRANSFER).await
     }
 
     #[tokio::test]
-    async fn messages_come_as_they_went_one_after_the_other() {
+    async fn messages_round_trip_in_order() {
         let (mut near, mut far) = duplex(64);
         let messages = [
             MemberRequest::PullView { have: None },
@@ -168,22 +168,26 @@ mod tests {
         let sent = messages.clone();
         let sender = tokio::spawn(async move {
             for message in &sent {
-                send(&mut far, message, PACE).await.expect("goes");
+                send(&mut far, message, TRANSFER).await.expect("goes");
             }
         });
         for message in messages {
-            let came = receive(&mut near, PACE.base, PACE).await.expect("comes");
-            assert_eq!(came, Some(message));
+            let received = receive(&mut near, TRANSFER.base, TRANSFER)
+                .await
+                .expect("comes");
+            assert_eq!(received, Some(message));
         }
         sender.await.expect("sends");
-        let end = receive::<MemberRequest>(&mut near, PACE.base, PACE).await;
+        let end = receive::<MemberRequest>(&mut near, TRANSFER.base, TRANSFER).await;
         assert!(matches!(end, Ok(None)));
     }
 
     #[tokio::test]
-    async fn what_is_announced_too_long_or_too_short_is_refused_unread() {
+    async fn invalid_length_is_rejected_before_reading_body() {
         // A renewal of 64 MiB.
-        let error = received(&[4, 0, 0, 0, 1, 2]).await.expect_err("too long");
+        let error = receive_from_bytes(&[4, 0, 0, 0, 1, 2])
+            .await
+            .expect_err("too long");
         assert!(
             matches!(
                 error,
@@ -192,12 +196,14 @@ mod tests {
             "{error}"
         );
         for len in [0, 1] {
-            let error = received(&[0, 0, 0, len, 1, 2])
+            let error = receive_from_bytes(&[0, 0, 0, len, 1, 2])
                 .await
                 .expect_err("too short");
-            assert!(matches!(error, FrameError::Short { .. }), "{error}");
+            assert!(matches!(error, FrameError::TooShort { .. }), "{error}");
         }
-        let error = received(&[0, 0, 0, 9, 1, 99]).await.expect_err("no kind");
+        let error = receive_from_bytes(&[0, 0, 0, 9, 1, 99])
+            .await
+            .expect_err("no kind");
         assert!(matches!(
             error,
             FrameError::Message(MessageError::UnknownKind { kind: 99, .. })
@@ -205,52 +211,54 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_that_ends_early_is_an_error() {
-        let error = received(&[0, 0, 0, 9, 1, 5, 7]).await.expect_err("cut");
+    async fn truncated_message_is_an_error() {
+        let error = receive_from_bytes(&[0, 0, 0, 9, 1, 5, 7])
+            .await
+            .expect_err("cut");
         assert!(matches!(error, FrameError::Io(_)), "{error}");
-        let error = received(&[0, 0]).await.expect_err("cut");
+        let error = receive_from_bytes(&[0, 0]).await.expect_err("cut");
         assert!(matches!(error, FrameError::Io(_)), "{error}");
-        assert!(matches!(received(&[]).await, Ok(None)));
+        assert!(matches!(receive_from_bytes(&[]).await, Ok(None)));
     }
 
     #[tokio::test]
-    async fn a_byte_now_and_then_is_not_enough() {
+    async fn trickled_message_times_out() {
         let (mut near, mut far) = duplex(64);
         let slow = tokio::spawn(async move {
             for byte in [0, 0, 0, 200, 1, 5].into_iter().chain([0; 300]) {
-                tokio::time::sleep(PACE.base / 4).await;
+                tokio::time::sleep(TRANSFER.base / 4).await;
                 if far.write_all(&[byte]).await.is_err() {
                     break;
                 }
             }
         });
-        let begun = Instant::now();
-        let came = receive::<MemberRequest>(&mut near, PACE.base * 50, PACE).await;
-        assert!(matches!(came, Err(FrameError::Slow(_))));
+        let started = Instant::now();
+        let received = receive::<MemberRequest>(&mut near, TRANSFER.base * 50, TRANSFER).await;
+        assert!(matches!(received, Err(FrameError::TransferTimeout(_))));
         // The whole message takes over a minute of it.
-        assert!(begun.elapsed() < PACE.base * 50);
+        assert!(started.elapsed() < TRANSFER.base * 50);
         slow.abort();
     }
 
     #[tokio::test]
-    async fn silence_and_a_peer_that_does_not_read_end_in_time() {
+    async fn idle_receive_and_blocked_send_time_out() {
         let (mut near, _far) = duplex(64);
-        let came = receive::<MemberResponse>(&mut near, PACE.base, PACE).await;
-        assert!(matches!(came, Err(FrameError::Silent(_))));
+        let received = receive::<MemberResponse>(&mut near, TRANSFER.base, TRANSFER).await;
+        assert!(matches!(received, Err(FrameError::IdleTimeout(_))));
         let message = MemberRequest::Sync(vec![7; 100_000]);
-        let went = send(&mut near, &message, PACE).await;
-        assert!(matches!(went, Err(FrameError::Slow(_))));
+        let sent = send(&mut near, &message, TRANSFER).await;
+        assert!(matches!(sent, Err(FrameError::TransferTimeout(_))));
     }
 
     #[tokio::test]
-    async fn what_is_too_long_is_not_sent() {
+    async fn oversized_message_is_not_sent() {
         let (mut near, _far) = duplex(64);
         let request = RenewRequest::Renew {
             request: vec![0; 5000],
         };
-        let went = send(&mut near, &request, PACE).await;
+        let sent = send(&mut near, &request, TRANSFER).await;
         assert!(matches!(
-            went,
+            sent,
             Err(FrameError::Message(MessageError::TooLong { .. }))
         ));
     }

@@ -5,16 +5,16 @@ use std::time::Duration;
 /// How fast a message must pass: a fixed time, and more for a long one. The limit covers the whole
 /// message, so a peer cannot keep a connection by a byte now and then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CallPace {
+pub struct TransferTimeout {
     pub base: Duration,
     /// Bytes per second.
-    pub rate: u32,
+    pub min_rate: u32,
 }
 
-impl CallPace {
+impl TransferTimeout {
     /// The time that a message of `len` bytes may take.
-    pub fn time(self, len: usize) -> Duration {
-        let rate = u64::from(self.rate.max(1));
+    pub fn for_len(self, len: usize) -> Duration {
+        let rate = u64::from(self.min_rate.max(1));
         let millis = (len as u64).saturating_mul(1000) / rate;
         self.base.saturating_add(Duration::from_millis(millis))
     }
@@ -25,9 +25,9 @@ impl CallPace {
 pub struct ServerLimits {
     /// The number of connections that are not, or not yet, a member's: handshakes, joins and
     /// renewals. Their permits are separate, so that strangers do not take those of members.
-    pub strangers: usize,
+    pub unauthenticated: usize,
     /// The number of strangers' connections from one address.
-    pub strangers_per_source: usize,
+    pub unauthenticated_per_source: usize,
     /// The number of members' connections.
     pub members: usize,
     /// The number of connections of one member.
@@ -37,38 +37,38 @@ pub struct ServerLimits {
     /// The number of raft connections of one manager.
     pub per_manager: usize,
     /// The time from the first byte to the end of the handshake.
-    pub handshake: Duration,
+    pub handshake_timeout: Duration,
     /// How long a member may be silent between two requests.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// How often a silent member is looked up in the roster. An evicted node's connection is closed
     /// after this time at most.
-    pub recheck: Duration,
+    pub recheck_interval: Duration,
     /// How fast a request must arrive and an answer must be received.
-    pub pace: CallPace,
+    pub transfer: TransferTimeout,
     /// How long this node may take to find the answer.
-    pub answer: Duration,
+    pub handler_timeout: Duration,
     /// How long requests under way may take when the server stops.
-    pub grace: Duration,
+    pub shutdown_grace: Duration,
 }
 
 impl Default for ServerLimits {
     fn default() -> Self {
         Self {
-            strangers: 256,
-            strangers_per_source: 32,
+            unauthenticated: 256,
+            unauthenticated_per_source: 32,
             members: 32_768,
             per_member: 8,
             managers: 256,
             per_manager: 16,
-            handshake: Duration::from_secs(5),
-            idle: Duration::from_secs(120),
-            recheck: Duration::from_secs(2),
-            pace: CallPace {
+            handshake_timeout: Duration::from_secs(5),
+            idle_timeout: Duration::from_secs(120),
+            recheck_interval: Duration::from_secs(2),
+            transfer: TransferTimeout {
                 base: Duration::from_secs(10),
-                rate: 64 * 1024,
+                min_rate: 64 * 1024,
             },
-            answer: Duration::from_secs(30),
-            grace: Duration::from_secs(5),
+            handler_timeout: Duration::from_secs(30),
+            shutdown_grace: Duration::from_secs(5),
         }
     }
 }
@@ -77,23 +77,23 @@ impl Default for ServerLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientLimits {
     /// How long TCP may take to connect.
-    pub connect: Duration,
+    pub connect_timeout: Duration,
     /// How long the TLS handshake may take.
-    pub handshake: Duration,
+    pub handshake_timeout: Duration,
     /// How long the server may take to begin its answer.
-    pub answer: Duration,
+    pub response_timeout: Duration,
     /// How fast a request must be received and an answer must arrive.
-    pub pace: CallPace,
+    pub transfer: TransferTimeout,
 }
 
 impl Default for ClientLimits {
     fn default() -> Self {
         Self {
-            connect: Duration::from_secs(5),
-            handshake: Duration::from_secs(5),
+            connect_timeout: Duration::from_secs(5),
+            handshake_timeout: Duration::from_secs(5),
             // This is longer than a server takes, because its refusal says more than a timeout.
-            answer: Duration::from_secs(35),
-            pace: ServerLimits::default().pace,
+            response_timeout: Duration::from_secs(35),
+            transfer: ServerLimits::default().transfer,
         }
     }
 }
@@ -103,14 +103,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_message_has_more_time() {
-        let pace = CallPace {
+    fn transfer_timeout_grows_with_message_length() {
+        let transfer = TransferTimeout {
             base: Duration::from_secs(10),
-            rate: 1000,
+            min_rate: 1000,
         };
-        assert_eq!(pace.time(0), Duration::from_secs(10));
-        assert_eq!(pace.time(5000), Duration::from_secs(15));
-        let stopped = CallPace { rate: 0, ..pace };
-        assert_eq!(stopped.time(2), Duration::from_secs(12));
+        assert_eq!(transfer.for_len(0), Duration::from_secs(10));
+        assert_eq!(transfer.for_len(5000), Duration::from_secs(15));
+        let stopped = TransferTimeout {
+            min_rate: 0,
+            ..transfer
+        };
+        assert_eq!(stopped.for_len(2), Duration::from_secs(12));
     }
 }

@@ -6,7 +6,7 @@
 //! | [`limits`], [`connection_permits`] | how long a peer may take, and how many connections it may have |
 //! | [`server`] | accepts connections, identifies the peer, and passes requests to a [`server::ControlService`] |
 //! | [`request_handler`] | the [`server::ControlService`] of a node: decides by [`overlay_core::control::handler`] |
-//! | [`silence`] | ends connections to hosts that are gone |
+//! | [`keepalive`] | ends connections to hosts that are gone |
 //! | [`client`] | calls a node by its id, and checks its answers |
 //! | [`raft`] | calls another manager |
 //!
@@ -16,11 +16,11 @@
 pub mod client;
 pub mod connection_permits;
 pub mod frame;
+mod keepalive;
 pub mod limits;
 pub mod raft;
 pub mod request_handler;
 pub mod server;
-mod silence;
 
 #[cfg(test)]
 mod tests;

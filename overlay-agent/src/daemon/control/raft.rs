@@ -11,13 +11,13 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use super::{
-    client::{ClientError, ControlClient, certificates, exchange, goodbye, open},
+    client::{ClientError, ControlClient, connect_tls, exchange, peer_certificates, shutdown_tls},
     limits::ClientLimits,
 };
 use crate::daemon::tls::{self, AlpnService, Tls, server_name};
 
 /// How long a manager may take to answer: it does so at once, or after one write to its disk.
-const ANSWER: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection between managers, for one request after the other.
 pub struct RaftConnection {
@@ -38,20 +38,20 @@ impl ControlClient {
         node: NodeId,
     ) -> Result<RaftConnection, ClientError> {
         let limits = ClientLimits {
-            answer: ANSWER.min(self.limits.answer),
+            response_timeout: RESPONSE_TIMEOUT.min(self.limits.response_timeout),
             ..self.limits
         };
-        let way = self.way(address);
-        let stream = open(&self.raft, way, server_name(node), limits).await?;
+        let dial = self.dial_address(address);
+        let stream = connect_tls(&self.raft, dial, server_name(node), limits).await?;
         let connection = RaftConnection {
-            certificates: certificates(&stream),
+            certificates: peer_certificates(&stream),
             stream,
             address,
             tls: self.tls().clone(),
             limits,
             broken: false,
         };
-        connection.check()?;
+        connection.check_peer_is_manager()?;
         Ok(connection)
     }
 }
@@ -66,7 +66,7 @@ impl RaftConnection {
         if self.broken {
             return Err(ClientError::Broken);
         }
-        self.check()?;
+        self.check_peer_is_manager()?;
         // The connection also counts as broken if this future is dropped half-way.
         self.broken = true;
         let response = exchange(&mut self.stream, request, self.address, self.limits).await?;
@@ -76,11 +76,11 @@ impl RaftConnection {
 
     /// Ends the connection with a TLS alert.
     pub async fn close(mut self) {
-        goodbye(&mut self.stream).await;
+        shutdown_tls(&mut self.stream).await;
     }
 
     /// Checks that the peer is still a manager, because raft requests contain secrets.
-    fn check(&self) -> Result<(), ClientError> {
+    fn check_peer_is_manager(&self) -> Result<(), ClientError> {
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let members = &**self.tls.members();
         tls::peer(Some(&self.certificates), AlpnService::Raft, members, now)?;

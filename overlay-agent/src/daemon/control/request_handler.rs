@@ -44,25 +44,25 @@ use super::{
 const LOG: &str = "overlay_agent::daemon::control::desk";
 
 /// How long a follower waits for its own log to catch up with the leader's.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a request for changes waits when there are none: less than
-/// [`super::limits::ServerLimits::answer`].
-pub const HOLD: Duration = Duration::from_secs(5);
+/// [`super::limits::ServerLimits::handler_timeout`].
+pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time between two looks at the log without a change, because the log of a node that has
 /// stopped being a manager announces none.
-const LOOK: Duration = Duration::from_secs(1);
+const LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the managers may take to elect a leader after one has failed.
-const ELECTION: Duration = Duration::from_secs(10);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time between two attempts to reach the leader.
-const AGAIN: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// The time from a change of the log to the answers to the requests that wait for one. Commands
 /// come in bursts, and each answer goes to every node.
-const GATHER: Duration = Duration::from_millis(20);
+const WATCH_DEBOUNCE: Duration = Duration::from_millis(20);
 
 /// An additional check of hosts that join with a valid token and a new key.
 pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
@@ -80,7 +80,7 @@ pub trait JoinPolicy: std::fmt::Debug + Send + Sync {
 pub trait ControlBackend: Send + Sync + 'static {
     /// Passes the state of the log to `read`, or `None` on a node that has no log. The state does
     /// not change during the call.
-    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>));
+    fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>));
     /// Whether this manager's log follows that of the other managers; `None` on a node that has no log. It does not if the
     /// manager is cut off from them, or was removed and has not learnt of it.
     fn is_current(&self) -> Option<bool> {
@@ -90,7 +90,7 @@ pub trait ControlBackend: Send + Sync + 'static {
     fn changes(&self) -> watch::Receiver<u64>;
     /// Issues a certificate as DER. The error says why this node cannot, such as a locked
     /// authority.
-    fn issue(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String>;
+    fn issue_certificate(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String>;
     /// Puts a command in the log if this node leads. The caller has checked that the sender may ask
     /// for it.
     fn propose(
@@ -99,23 +99,27 @@ pub trait ControlBackend: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>>;
     /// Passes an acknowledgement to the rotation. The request handler has checked that it comes
     /// from the peer that it names.
-    fn acknowledged(&self, message: Acknowledgement);
+    fn on_acknowledgement(&self, message: Acknowledgement);
     /// Passes a node's report to the schedule of rotations.
-    fn reported(&self, node: NodeId, digest: RotationDigest);
+    fn on_digest(&self, node: NodeId, digest: RotationDigest);
     /// Answers one message of an anti-entropy exchange.
-    fn sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
+    fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError>;
     /// Returns such an address to the managers, if this node can do without; whether it has.
-    fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
+    fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         let _ = request;
         Box::pin(async { false })
     }
     /// Answers a question about this node, or says why it cannot.
-    fn survey(&self, caller: Caller, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, String>> {
-        let _ = (caller, question);
+    fn handle_overview(
+        &self,
+        caller: Caller,
+        request: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, String>> {
+        let _ = (caller, request);
         Box::pin(async { Err("it does not collect statistics".into()) })
     }
     /// Answers the raft request of another manager.
-    fn raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
+    fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         let _ = (from, request);
         Box::pin(async { RaftResponse::Rejected(RaftRequestError::NoLog) })
     }
@@ -123,7 +127,7 @@ pub trait ControlBackend: Send + Sync + 'static {
 
 /// Answers the requests of other nodes by the rules of [`ControlHandler`].
 pub struct RequestHandler {
-    own: NodeId,
+    local_id: NodeId,
     backend: Arc<dyn ControlBackend>,
     /// The client that forwards commands to the leader.
     client: ControlClient,
@@ -136,13 +140,13 @@ impl RequestHandler {
     }
 
     pub fn with_join_policy(
-        own: NodeId,
+        local_id: NodeId,
         backend: Arc<dyn ControlBackend>,
         client: ControlClient,
         join_policy: Option<Arc<dyn JoinPolicy>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            own,
+            local_id,
             backend,
             client,
             join_policy,
@@ -156,25 +160,25 @@ impl RequestHandler {
         command: Command,
         forwarded: bool,
     ) -> Result<CommandOutcome, CommandProposalError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            let decided = match self.backend.propose(command.clone()).await {
+            let result = match self.backend.propose(command.clone()).await {
                 Err(CommandProposalError::NotLeader {
                     leader: Some((node, address)),
-                }) if !forwarded && node != self.own => {
-                    forward(&self.client, node, address, command.clone()).await
+                }) if !forwarded && node != self.local_id => {
+                    forward_to_leader(&self.client, node, address, command.clone()).await
                 }
-                decided => decided,
+                result => result,
             };
             // Nothing was done yet: the leader is gone and the managers are electing the next one.
-            let may_come = matches!(
-                decided,
+            let is_retryable = matches!(
+                result,
                 Err(CommandProposalError::NoLeader(_) | CommandProposalError::NotLeader { .. })
             );
-            if forwarded || !may_come || begun.elapsed() > ELECTION {
-                return decided;
+            if forwarded || !is_retryable || started.elapsed() > ELECTION_TIMEOUT {
+                return result;
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -192,22 +196,22 @@ impl RequestHandler {
     fn decide<T>(&self, decide: impl FnOnce(&ControlHandler<'_>) -> T) -> T {
         let trust = self.client.tls().members().trust();
         let now = self.now();
-        let (mut decide, mut decided) = (Some(decide), None);
-        self.backend.log(&mut |log| {
+        let (mut decide, mut result) = (Some(decide), None);
+        self.backend.with_log(&mut |log| {
             let handler = ControlHandler {
-                local_node: self.own,
+                local_node: self.local_id,
                 trust: &trust,
                 log,
                 now,
             };
             if let Some(decide) = decide.take() {
-                decided = Some(decide(&handler));
+                result = Some(decide(&handler));
             }
         });
-        decided.expect("the backend shows the log before it returns")
+        result.expect("the backend shows the log before it returns")
     }
 
-    async fn admit(
+    async fn handle_join(
         &self,
         from: IpAddr,
         join: &JoinParams,
@@ -216,8 +220,8 @@ impl RequestHandler {
         // The policy also sees a host whose name is taken, because the host may have replaced that member.
         let is_new_host = match &accepted {
             Ok(it) => !self.decide(|handler| is_present(handler, &NodeId::of(&it.grant.key))),
-            Err(refused) => matches!(
-                refused,
+            Err(rejection) => matches!(
+                rejection,
                 JoinAdmissionError::Log(LogCommandError::MemberList(
                     MemberListError::NameTaken { .. }
                         | MemberListError::AddressTaken { .. }
@@ -233,26 +237,26 @@ impl RequestHandler {
         let accepted = accepted?;
         let mut changes = self.backend.changes();
         if let Some(command) = accepted.command {
-            self.propose(command, false).await.map_err(not_in_log)?;
+            self.propose(command, false).await.map_err(to_join_error)?;
         }
         let issue = accepted.grant;
-        self.wait_for(&issue, &mut changes).await?;
+        self.wait_for_member(&issue, &mut changes).await?;
         let certificate = self
             .backend
-            .issue(&issue.key, issue.role)
+            .issue_certificate(&issue.key, issue.role)
             .map_err(JoinAdmissionError::Unavailable)?;
         self.decide(|handler| handler.join_response(&issue, certificate))
     }
 
     /// Waits until the log of this manager contains the node.
-    async fn wait_for(
+    async fn wait_for_member(
         &self,
         issue: &CertificateGrant,
         changes: &mut watch::Receiver<u64>,
     ) -> Result<(), JoinAdmissionError> {
         let node = NodeId::of(&issue.key);
         let present = || self.decide(|handler| is_present(handler, &node));
-        let waited = timeout(CATCH_UP, async {
+        let waited = timeout(CATCH_UP_TIMEOUT, async {
             while !present() {
                 if changes.changed().await.is_err() {
                     break;
@@ -267,98 +271,104 @@ impl RequestHandler {
         }
     }
 
-    fn issue(
+    fn issue_renewal(
         &self,
         issue: &CertificateGrant,
     ) -> Result<RenewedCertificate, CertificateRenewalError> {
         let certificate = self
             .backend
-            .issue(&issue.key, issue.role)
+            .issue_certificate(&issue.key, issue.role)
             .map_err(CertificateRenewalError::Unavailable)?;
         Ok(self.decide(|handler| handler.renewal_response(issue, certificate)))
     }
 
-    /// Answers when the log has something newer than `have`, or after [`HOLD`]. Each waiting
+    /// Answers when the log has something newer than `have`, or after [`LONG_POLL_TIMEOUT`]. Each waiting
     /// request costs a timer and one look at the version per change of the log.
-    async fn watch(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
+    async fn watch_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let mut changes = self.backend.changes();
         let decide = || {
             self.decide(|handler| {
                 handler.handle_member_request(caller, MemberRequest::WatchView { have })
             })
         };
-        let news = async {
+        let update = async {
             loop {
                 changes.mark_unchanged();
                 match decide() {
-                    RequestDecision::Respond(answer) => return answer,
-                    _ => match timeout(LOOK, changes.changed()).await {
-                        Ok(Err(_)) => return self.pull(caller, have),
-                        Ok(Ok(())) => sleep(GATHER).await,
+                    RequestDecision::Respond(response) => return response,
+                    _ => match timeout(LOG_POLL_INTERVAL, changes.changed()).await {
+                        Ok(Err(_)) => return self.pull_view(caller, have),
+                        Ok(Ok(())) => sleep(WATCH_DEBOUNCE).await,
                         Err(_) => {}
                     },
                 }
             }
         };
-        match timeout(HOLD, news).await {
-            Ok(answer) => answer,
-            Err(_) => self.pull(caller, have),
+        match timeout(LONG_POLL_TIMEOUT, update).await {
+            Ok(response) => response,
+            Err(_) => self.pull_view(caller, have),
         }
     }
 
-    fn pull(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
+    fn pull_view(&self, caller: Caller, have: ViewVersion) -> MemberResponse {
         let request = MemberRequest::PullView { have: Some(have) };
         match self.decide(|handler| handler.handle_member_request(caller, request)) {
-            RequestDecision::Respond(answer) => answer,
+            RequestDecision::Respond(response) => response,
             // The rules answer every pull at once.
             _ => MemberResponse::Accepted,
         }
     }
 
     /// Answers a request of a member, which may be this node.
-    pub async fn answer(&self, caller: Caller, request: MemberRequest) -> MemberResponse {
-        let answered = match self.decide(|handler| handler.handle_member_request(caller, request)) {
-            RequestDecision::Respond(answer) => Ok(answer),
-            RequestDecision::Wait(have) => Ok(self.watch(caller, have).await),
+    pub async fn handle_member_request(
+        &self,
+        caller: Caller,
+        request: MemberRequest,
+    ) -> MemberResponse {
+        let result = match self.decide(|handler| handler.handle_member_request(caller, request)) {
+            RequestDecision::Respond(response) => Ok(response),
+            RequestDecision::Wait(have) => Ok(self.watch_view(caller, have).await),
             RequestDecision::Propose { command, forwarded } => self
                 .propose(*command, forwarded)
                 .await
                 .map(|outcome| MemberResponse::Outcome(Box::new(outcome)))
                 .map_err(MemberRequestError::Proposal),
             RequestDecision::IssueCertificate(issue) => self
-                .issue(&issue)
+                .issue_renewal(&issue)
                 .map(|renewed| MemberResponse::Renewed(Box::new(renewed)))
                 .map_err(MemberRequestError::Renewal),
             RequestDecision::Acknowledge(message) => {
-                self.backend.acknowledged(message);
+                self.backend.on_acknowledgement(message);
                 Ok(MemberResponse::Accepted)
             }
             RequestDecision::ReportDigest(node, digest) => {
-                self.backend.reported(node, digest);
+                self.backend.on_digest(node, digest);
                 Ok(MemberResponse::Accepted)
             }
-            RequestDecision::ReleaseAddress(request) => match self.backend.give_up(request).await {
-                true => Ok(MemberResponse::Accepted),
-                false => Err(MemberRequestError::NoAddress),
-            },
+            RequestDecision::ReleaseAddress(request) => {
+                match self.backend.yield_address(request).await {
+                    true => Ok(MemberResponse::Accepted),
+                    false => Err(MemberRequestError::NoAddress),
+                }
+            }
             RequestDecision::Overview(question) => {
-                let answer = self.backend.survey(caller, question).await;
-                answer
+                let response = self.backend.handle_overview(caller, question).await;
+                response
                     .map(MemberResponse::Overview)
                     .map_err(MemberRequestError::Overview)
             }
             RequestDecision::Sync(peer, message) => self
                 .backend
-                .sync(peer, &message)
+                .handle_sync(peer, &message)
                 .map(MemberResponse::Sync)
                 .map_err(|error| MemberRequestError::Sync(error.to_string())),
         };
-        answered.unwrap_or_else(|refused| MemberResponse::Rejected(Box::new(refused)))
+        result.unwrap_or_else(|rejection| MemberResponse::Rejected(Box::new(rejection)))
     }
 }
 
 /// Sends a command to the leader, which puts it in the log.
-pub async fn forward(
+pub async fn forward_to_leader(
     client: &ControlClient,
     leader: NodeId,
     address: SocketAddr,
@@ -368,15 +378,15 @@ pub async fn forward(
         .connect(address, leader)
         .await
         .map_err(|error| CommandProposalError::NoLeader(error.to_string()))?;
-    let decided = leader.propose(command, true).await;
-    match decided {
+    let result = leader.propose(command, true).await;
+    match result {
         Ok(outcome) => {
             leader.close().await;
             Ok(outcome)
         }
-        Err(ClientError::Refused(refused)) => Err(match *refused {
-            MemberRequestError::Proposal(refused) => refused,
-            refused => CommandProposalError::NoLeader(refused.to_string()),
+        Err(ClientError::Rejected(rejection)) => Err(match *rejection {
+            MemberRequestError::Proposal(rejection) => rejection,
+            rejection => CommandProposalError::NoLeader(rejection.to_string()),
         }),
         Err(error @ ClientError::NotManager { .. }) => {
             Err(CommandProposalError::NoLeader(error.to_string()))
@@ -393,13 +403,13 @@ fn is_present(handler: &ControlHandler<'_>, node: &NodeId) -> bool {
 
 /// Why a join failed whose command is not in the log. The managers may have decided otherwise than
 /// this one.
-fn not_in_log(refused: CommandProposalError) -> JoinAdmissionError {
-    match refused {
-        CommandProposalError::Log(LogCommandError::Token(refused)) => {
-            JoinAdmissionError::Token(refused)
+fn to_join_error(rejection: CommandProposalError) -> JoinAdmissionError {
+    match rejection {
+        CommandProposalError::Log(LogCommandError::Token(rejection)) => {
+            JoinAdmissionError::Token(rejection)
         }
-        CommandProposalError::Log(refused) => JoinAdmissionError::Log(refused),
-        refused => JoinAdmissionError::Unavailable(refused.to_string()),
+        CommandProposalError::Log(rejection) => JoinAdmissionError::Log(rejection),
+        rejection => JoinAdmissionError::Unavailable(rejection.to_string()),
     }
 }
 
@@ -407,15 +417,15 @@ impl ControlService for RequestHandler {
     fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, JoinResponse> {
         Box::pin(async move {
             let JoinRequest::Join(join) = request;
-            match self.admit(from.ip(), &join).await {
+            match self.handle_join(from.ip(), &join).await {
                 Ok(joined) => {
                     let (name, index, role) = (&join.name, joined.index, joined.role);
                     tracing::info!(target: LOG, %from, %name, %index, %role, "node joined the cluster");
                     JoinResponse::Joined(Box::new(joined))
                 }
-                Err(refused) => {
-                    tracing::warn!(target: LOG, %from, "{}", refused.manager_log_message(&join.name));
-                    JoinResponse::Rejected(Box::new(refused))
+                Err(rejection) => {
+                    tracing::warn!(target: LOG, %from, "{}", rejection.manager_log_message(&join.name));
+                    JoinResponse::Rejected(Box::new(rejection))
                 }
             }
         })
@@ -426,35 +436,35 @@ impl ControlService for RequestHandler {
             let RenewRequest::Renew { request } = request;
             let renewed = self
                 .decide(|handler| handler.check_renewal(caller, &request))
-                .and_then(|issue| self.issue(&issue));
+                .and_then(|issue| self.issue_renewal(&issue));
             match renewed {
                 Ok(renewed) => RenewResponse::Renewed(Box::new(renewed)),
-                Err(refused) => {
-                    log_refusal(caller, &refused);
-                    RenewResponse::Rejected(refused)
+                Err(rejection) => {
+                    log_rejected_renewal(caller, &rejection);
+                    RenewResponse::Rejected(rejection)
                 }
             }
         })
     }
 
     fn member(&self, caller: Caller, request: MemberRequest) -> BoxFuture<'_, MemberResponse> {
-        Box::pin(self.answer(caller, request))
+        Box::pin(self.handle_member_request(caller, request))
     }
 
     fn raft(&self, caller: Caller, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
-        self.backend.raft(caller.node, request)
+        self.backend.handle_raft(caller.node, request)
     }
 }
 
 /// Logs a refused renewal, and warns if the node was evicted.
-fn log_refusal(caller: Caller, refused: &CertificateRenewalError) {
+fn log_rejected_renewal(caller: Caller, rejection: &CertificateRenewalError) {
     let node = caller.node;
-    match refused {
+    match rejection {
         CertificateRenewalError::MemberList(MemberListError::Evicted { .. }) => {
-            tracing::warn!(target: LOG, %node, %refused, "an evicted node requested a certificate");
+            tracing::warn!(target: LOG, %node, refused = %rejection, "an evicted node requested a certificate");
         }
         _ => {
-            tracing::debug!(target: LOG, %node, %refused, "rejected a certificate renewal request")
+            tracing::debug!(target: LOG, %node, refused = %rejection, "rejected a certificate renewal request")
         }
     }
 }

@@ -35,14 +35,14 @@ use tokio::{
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use super::{
-    connection_permits::{ConnectionPermit, ConnectionPermits, NoConnectionPermit},
+    connection_permits::{ConnectionLimitError, ConnectionPermit, ConnectionPermits},
     frame::{self, FrameError},
+    keepalive,
     limits::ServerLimits,
-    silence,
 };
 use crate::daemon::tls::{self, AlpnError, AlpnService, PeerError, Tls};
 
-/// Answers the requests. A request that is not answered within [`ServerLimits::answer`] is dropped
+/// Answers the requests. A request that is not answered within [`ServerLimits::handler_timeout`] is dropped
 /// where it waits.
 pub trait ControlService: Send + Sync + 'static {
     fn join(&self, from: SocketAddr, request: JoinRequest) -> BoxFuture<'_, JoinResponse>;
@@ -54,17 +54,17 @@ pub trait ControlService: Send + Sync + 'static {
 
 /// Why this side ended a connection, or why it broke.
 #[derive(Debug, thiserror::Error)]
-pub enum Ended {
+pub enum ConnectionError {
     /// The handshake failed. The source error says who the peer is or claims to be.
     #[error("the TLS handshake failed: {0}")]
     Handshake(#[source] io::Error),
     /// The handshake took too long.
     #[error("the TLS handshake did not complete within {0:?}")]
-    Stalled(Duration),
+    HandshakeTimeout(Duration),
     #[error(transparent)]
-    NotServed(#[from] AlpnError),
+    Protocol(#[from] AlpnError),
     #[error(transparent)]
-    NoPermit(#[from] NoConnectionPermit),
+    NoPermit(#[from] ConnectionLimitError),
     /// The peer is not admitted any more.
     #[error(transparent)]
     Peer(#[from] PeerError),
@@ -72,7 +72,7 @@ pub enum Ended {
     Frame(#[from] FrameError),
     /// The answer took too long.
     #[error("the request did not complete within {0:?}")]
-    NoAnswer(Duration),
+    HandlerTimeout(Duration),
     /// The validity of certificates cannot be checked without a clock.
     #[error("cannot read this host's clock")]
     NoClock,
@@ -87,21 +87,21 @@ pub struct ControlServer {
     raft: Arc<ServerConfig>,
     service: Arc<dyn ControlService>,
     limits: ServerLimits,
-    strangers: Arc<ConnectionPermits<IpAddr>>,
+    unauthenticated: Arc<ConnectionPermits<IpAddr>>,
     members: Arc<ConnectionPermits<NodeId>>,
     managers: Arc<ConnectionPermits<NodeId>>,
     /// When the log last warned of a peer of another release. The warnings are limited because any
     /// stranger can cause them.
-    warned: Mutex<Option<Instant>>,
+    last_warning: Mutex<Option<Instant>>,
 }
 
 /// The shortest time between two warnings of peers of other releases.
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const MIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl ControlServer {
     pub fn new(
         tls: Tls,
-        host: Arc<dyn ControlService>,
+        handler: Arc<dyn ControlService>,
         limits: ServerLimits,
     ) -> Result<Arc<Self>, rustls::Error> {
         let config = |service| tls.server_config(service).map(Arc::new);
@@ -110,21 +110,24 @@ impl ControlServer {
             join: config(AlpnService::Join)?,
             renew: config(AlpnService::Renew)?,
             raft: config(AlpnService::Raft)?,
-            strangers: ConnectionPermits::new(limits.strangers, limits.strangers_per_source),
+            unauthenticated: ConnectionPermits::new(
+                limits.unauthenticated,
+                limits.unauthenticated_per_source,
+            ),
             members: ConnectionPermits::new(limits.members, limits.per_member),
             managers: ConnectionPermits::new(limits.managers, limits.per_manager),
-            warned: Mutex::new(None),
+            last_warning: Mutex::new(None),
             tls,
-            service: host,
+            service: handler,
             limits,
         }))
     }
 
     /// Serves until `stop` is true or its sender is gone. Then it accepts no more connections,
-    /// closes the silent ones, and answers requests under way within [`ServerLimits::grace`].
+    /// closes the silent ones, and answers requests under way within [`ServerLimits::shutdown_grace`].
     pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: watch::Receiver<bool>) {
         let mut connections = JoinSet::new();
-        let mut stopped = pin!(stopped(stop.clone()));
+        let mut stopped = pin!(wait_for_stop(stop.clone()));
         loop {
             tokio::select! {
                 biased;
@@ -142,8 +145,11 @@ impl ControlServer {
             }
         }
         drop(listener);
-        let all_ended = async { while connections.join_next().await.is_some() {} };
-        if timeout(self.limits.grace, all_ended).await.is_err() {
+        let all_finished = async { while connections.join_next().await.is_some() {} };
+        if timeout(self.limits.shutdown_grace, all_finished)
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 "closing control connections with requests still in progress at shutdown"
             );
@@ -158,13 +164,13 @@ impl ControlServer {
         from: SocketAddr,
         stop: &watch::Receiver<bool>,
     ) {
-        match self.strangers.take(from.ip().to_canonical()) {
+        match self.unauthenticated.try_acquire(from.ip().to_canonical()) {
             Ok(permit) => {
                 let stop = stop.clone();
                 connections.spawn(async move {
-                    match self.talk(stream, from, permit, stop).await {
+                    match self.serve_connection(stream, from, permit, stop).await {
                         Ok(()) => {}
-                        Err(ended @ Ended::NotServed(AlpnError::IncompatibleRelease { .. }))
+                        Err(ended @ ConnectionError::Protocol(AlpnError::IncompatibleRelease { .. }))
                             if self.may_warn() =>
                         {
                             tracing::warn!(%from, error = %ended, "an agent with an incompatible release tried to connect");
@@ -179,54 +185,54 @@ impl ControlServer {
         }
     }
 
-    async fn talk(
+    async fn serve_connection(
         &self,
         stream: TcpStream,
         from: SocketAddr,
-        stranger: ConnectionPermit<IpAddr>,
+        unauthenticated_permit: ConnectionPermit<IpAddr>,
         stop: watch::Receiver<bool>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), ConnectionError> {
         // A peer waits for each small message. If this fails, messages arrive later and nothing
         // else changes.
         let _ = stream.set_nodelay(true);
-        silence::notice(&stream);
-        let stalled = self.limits.handshake;
+        keepalive::enable(&stream);
+        let limit = self.limits.handshake_timeout;
         let (service, mut stream) = tokio::select! {
             biased;
-            () = stopped(stop.clone()) => return Ok(()),
-            shaken = timeout(stalled, self.shake_hands(stream)) => {
-                shaken.map_err(|_| Ended::Stalled(stalled))??
+            () = wait_for_stop(stop.clone()) => return Ok(()),
+            result = timeout(limit, self.handshake(stream)) => {
+                result.map_err(|_| ConnectionError::HandshakeTimeout(limit))??
             }
         };
-        let certificates = stream.get_ref().1.peer_certificates().map(|shown| {
-            shown
+        let certificates = stream.get_ref().1.peer_certificates().map(|chain| {
+            chain
                 .iter()
                 .map(|der| der.clone().into_owned())
                 .collect::<Vec<_>>()
         });
         match service {
-            AlpnService::Join => self.answer_join(&mut stream, from).await?,
+            AlpnService::Join => self.serve_join(&mut stream, from).await?,
             AlpnService::Renew => {
-                let caller = self.caller(certificates.as_deref(), service)?;
-                self.answer_renewal(&mut stream, caller).await?;
+                let caller = self.authenticate(certificates.as_deref(), service)?;
+                self.serve_renewal(&mut stream, caller).await?;
             }
             AlpnService::Member => {
-                let caller = self.caller(certificates.as_deref(), service)?;
-                let _permit = self.members.take(caller.node)?;
-                drop(stranger);
-                let answer = |caller, request| self.service.member(caller, request);
-                let waits = |request: &_| matches!(request, MemberRequest::WatchView { .. });
-                let shown = certificates.as_deref();
-                self.answer_all(&mut stream, shown, service, answer, waits, stop)
+                let caller = self.authenticate(certificates.as_deref(), service)?;
+                let _permit = self.members.try_acquire(caller.node)?;
+                drop(unauthenticated_permit);
+                let handle = |caller, request| self.service.member(caller, request);
+                let is_long_poll = |request: &_| matches!(request, MemberRequest::WatchView { .. });
+                let chain = certificates.as_deref();
+                self.serve_requests(&mut stream, chain, service, handle, is_long_poll, stop)
                     .await?;
             }
             AlpnService::Raft => {
-                let caller = self.caller(certificates.as_deref(), service)?;
-                let _permit = self.managers.take(caller.node)?;
-                drop(stranger);
-                let answer = |caller, request| self.service.raft(caller, request);
-                let shown = certificates.as_deref();
-                self.answer_all(&mut stream, shown, service, answer, |_| false, stop)
+                let caller = self.authenticate(certificates.as_deref(), service)?;
+                let _permit = self.managers.try_acquire(caller.node)?;
+                drop(unauthenticated_permit);
+                let handle = |caller, request| self.service.raft(caller, request);
+                let chain = certificates.as_deref();
+                self.serve_requests(&mut stream, chain, service, handle, |_| false, stop)
                     .await?;
             }
         }
@@ -236,27 +242,30 @@ impl ControlServer {
     }
 
     fn may_warn(&self) -> bool {
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
-        let may = warned.is_none_or(|last| last.elapsed() >= WARN_EVERY);
+        let mut warned = self
+            .last_warning
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let may = warned.is_none_or(|last| last.elapsed() >= MIN_WARNING_INTERVAL);
         if may {
             *warned = Some(Instant::now());
         }
         may
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         stream: TcpStream,
-    ) -> Result<(AlpnService, TlsStream<TcpStream>), Ended> {
+    ) -> Result<(AlpnService, TlsStream<TcpStream>), ConnectionError> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream)
             .await
-            .map_err(Ended::Handshake)?;
+            .map_err(ConnectionError::Handshake)?;
         let service = match AlpnService::from_client_hello(&start.client_hello()) {
             Ok(service) => service,
-            Err(not_served) => {
+            Err(error) => {
                 // Any service refuses an unknown protocol with an alert that tells the client.
                 let _alerted = start.into_stream(self.member.clone()).await;
-                return Err(not_served.into());
+                return Err(error.into());
             }
         };
         let config = match service {
@@ -268,72 +277,78 @@ impl ControlServer {
         let stream = start
             .into_stream(config.clone())
             .await
-            .map_err(Ended::Handshake)?;
+            .map_err(ConnectionError::Handshake)?;
         Ok((service, stream))
     }
 
     /// The peer at the other end, if it is still admitted.
-    fn caller(
+    fn authenticate(
         &self,
         certificates: Option<&[CertificateDer<'_>]>,
         service: AlpnService,
-    ) -> Result<Caller, Ended> {
-        let now = self.tls.now().ok_or(Ended::NoClock)?;
+    ) -> Result<Caller, ConnectionError> {
+        let now = self.tls.now().ok_or(ConnectionError::NoClock)?;
         let peer = tls::peer(certificates, service, &**self.tls.members(), now)?;
         Ok(Caller::from(&peer.identity))
     }
 
-    async fn answer_join(
+    async fn serve_join(
         &self,
         stream: &mut TlsStream<TcpStream>,
         from: SocketAddr,
-    ) -> Result<(), Ended> {
-        let pace = self.limits.pace;
+    ) -> Result<(), ConnectionError> {
+        let transfer = self.limits.transfer;
         // A client that joins has only a token, so it may not be silent for as long as a member.
-        if let Some(request) = frame::receive(stream, pace.base, pace).await? {
-            let response = self.wait(self.service.join(from, request)).await?;
-            frame::send(stream, &response, pace).await?;
+        if let Some(request) = frame::receive(stream, transfer.base, transfer).await? {
+            let response = self.with_timeout(self.service.join(from, request)).await?;
+            frame::send(stream, &response, transfer).await?;
         }
         Ok(())
     }
 
-    async fn answer_renewal(
+    async fn serve_renewal(
         &self,
         stream: &mut TlsStream<TcpStream>,
         caller: Caller,
-    ) -> Result<(), Ended> {
-        let pace = self.limits.pace;
-        if let Some(request) = frame::receive(stream, pace.base, pace).await? {
-            let response = self.wait(self.service.renew(caller, request)).await?;
-            frame::send(stream, &response, pace).await?;
+    ) -> Result<(), ConnectionError> {
+        let transfer = self.limits.transfer;
+        if let Some(request) = frame::receive(stream, transfer.base, transfer).await? {
+            let response = self
+                .with_timeout(self.service.renew(caller, request))
+                .await?;
+            frame::send(stream, &response, transfer).await?;
         }
         Ok(())
     }
 
     /// Answers one request after the other, as long as the peer is admitted.
-    async fn answer_all<'a, Q: ControlMessage, A: ControlMessage>(
+    async fn serve_requests<'a, Q: ControlMessage, A: ControlMessage>(
         &'a self,
         stream: &mut TlsStream<TcpStream>,
         certificates: Option<&[CertificateDer<'_>]>,
         service: AlpnService,
-        answer: impl Fn(Caller, Q) -> BoxFuture<'a, A>,
-        waits: impl Fn(&Q) -> bool,
+        handle: impl Fn(Caller, Q) -> BoxFuture<'a, A>,
+        is_long_poll: impl Fn(&Q) -> bool,
         stop: watch::Receiver<bool>,
-    ) -> Result<(), Ended> {
-        let ServerLimits { idle, pace, .. } = self.limits;
-        let mut stopped = pin!(stopped(stop));
-        let mut recheck = interval(self.limits.recheck);
+    ) -> Result<(), ConnectionError> {
+        let ServerLimits {
+            idle_timeout,
+            transfer,
+            ..
+        } = self.limits;
+        let mut stopped = pin!(wait_for_stop(stop));
+        let mut recheck = interval(self.limits.recheck_interval);
         recheck.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let request = {
-                let mut request = pin!(frame::receive(stream, idle, pace));
+                let mut request = pin!(frame::receive(stream, idle_timeout, transfer));
                 loop {
                     tokio::select! {
                         biased;
                         () = &mut stopped => return Ok(()),
                         request = &mut request => break request?,
                         _ = recheck.tick() => {
-                            self.caller(certificates, service)?;
+                            self.authenticate(certificates, service)?;
                         }
                     }
                 }
@@ -341,28 +356,28 @@ impl ControlServer {
             let Some(request) = request else {
                 return Ok(());
             };
-            let caller = self.caller(certificates, service)?;
+            let caller = self.authenticate(certificates, service)?;
             // A request that waits for changes does not delay the server's stop.
-            let waits = waits(&request);
+            let is_long_poll = is_long_poll(&request);
             let response = tokio::select! {
                 biased;
-                () = &mut stopped, if waits => return Ok(()),
-                response = self.wait(answer(caller, request)) => response?,
+                () = &mut stopped, if is_long_poll => return Ok(()),
+                response = self.with_timeout(handle(caller, request)) => response?,
             };
-            frame::send(stream, &response, pace).await?;
+            frame::send(stream, &response, transfer).await?;
         }
     }
 
-    async fn wait<T>(&self, answer: BoxFuture<'_, T>) -> Result<T, Ended> {
-        let time = self.limits.answer;
-        timeout(time, answer)
+    async fn with_timeout<T>(&self, response: BoxFuture<'_, T>) -> Result<T, ConnectionError> {
+        let time = self.limits.handler_timeout;
+        timeout(time, response)
             .await
-            .map_err(|_| Ended::NoAnswer(time))
+            .map_err(|_| ConnectionError::HandlerTimeout(time))
     }
 }
 
 /// Returns when the server must stop.
-async fn stopped(mut stop: watch::Receiver<bool>) {
+async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
     // An error means that the sender is gone, which also stops the server.
     let _ = stop.wait_for(|stop| *stop).await;
 }

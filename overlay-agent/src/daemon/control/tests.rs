@@ -59,25 +59,25 @@ use tokio::{
 
 use super::{
     client::{ClientError, ControlClient, join},
-    limits::{CallPace, ClientLimits, ServerLimits},
+    limits::{ClientLimits, ServerLimits, TransferTimeout},
     request_handler::{ControlBackend, RequestHandler},
     server::ControlServer,
 };
 use crate::daemon::tls::{AlpnService, Own, Tls, TrustSource, server_name};
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
-const SHORT: Duration = Duration::from_millis(300);
+const SHORT_DELAY: Duration = Duration::from_millis(300);
 /// Long enough for a loaded machine.
-const LONG: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn rng(seed: u64) -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
 #[derive(Debug)]
-struct At(Timestamp);
+struct FixedClock(Timestamp);
 
-impl TimeProvider for At {
+impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(
             self.0.as_secs(),
@@ -87,18 +87,18 @@ impl TimeProvider for At {
 
 /// What every node of a test knows.
 #[derive(Debug)]
-struct Known {
+struct TestMembers {
     trust: Arc<TrustBundle>,
-    roster: RwLock<BTreeMap<NodeId, MemberStatus>>,
+    member_list: RwLock<BTreeMap<NodeId, MemberStatus>>,
 }
 
-impl TrustSource for Known {
+impl TrustSource for TestMembers {
     fn trust(&self) -> Arc<TrustBundle> {
         self.trust.clone()
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        let roster = self.roster.read().unwrap();
+        let roster = self.member_list.read().unwrap();
         roster.get(&node).copied().unwrap_or(MemberStatus::Unknown)
     }
 }
@@ -110,14 +110,14 @@ fn member(role: Role) -> MemberStatus {
 }
 
 /// A manager that leads.
-struct Manager {
+struct FakeManager {
     state: RwLock<LogState>,
     changes: watch::Sender<u64>,
-    heard: Mutex<Vec<NodeId>>,
+    senders: Mutex<Vec<NodeId>>,
 }
 
-impl ControlBackend for Manager {
-    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
+impl ControlBackend for FakeManager {
+    fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         read(self.state.read().unwrap().cluster());
     }
 
@@ -125,7 +125,7 @@ impl ControlBackend for Manager {
         self.changes.subscribe()
     }
 
-    fn issue(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
+    fn issue_certificate(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
         let state = self.state.read().unwrap();
         let log = state.cluster().ok_or("no cluster")?;
         log.issue_certificate(key, role, &Validity::default(), NOW, &mut rng(3))
@@ -143,15 +143,15 @@ impl ControlBackend for Manager {
         })
     }
 
-    fn acknowledged(&self, message: Acknowledgement) {
-        self.heard.lock().unwrap().push(message.from);
+    fn on_acknowledgement(&self, message: Acknowledgement) {
+        self.senders.lock().unwrap().push(message.from);
     }
 
-    fn reported(&self, node: NodeId, _: RotationDigest) {
-        self.heard.lock().unwrap().push(node);
+    fn on_digest(&self, node: NodeId, _: RotationDigest) {
+        self.senders.lock().unwrap().push(node);
     }
 
-    fn sync(&self, _: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
+    fn handle_sync(&self, _: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         if message.is_empty() {
             return Err(SyncError::Malformed);
         }
@@ -160,10 +160,10 @@ impl ControlBackend for Manager {
 }
 
 /// A cluster whose only manager serves requests.
-struct World {
+struct ControlChannelFixture {
     id: NodeId,
-    known: Arc<Known>,
-    manager: Arc<Manager>,
+    members: Arc<TestMembers>,
+    manager: Arc<FakeManager>,
     token: JoinToken,
     address: SocketAddr,
     stop: watch::Sender<bool>,
@@ -172,12 +172,12 @@ struct World {
 
 fn limits() -> ServerLimits {
     ServerLimits {
-        strangers_per_source: 4,
-        handshake: SHORT * 10,
-        recheck: SHORT / 3,
-        pace: CallPace {
-            base: SHORT * 10,
-            rate: 1 << 20,
+        unauthenticated_per_source: 4,
+        handshake_timeout: SHORT_DELAY * 10,
+        recheck_interval: SHORT_DELAY / 3,
+        transfer: TransferTimeout {
+            base: SHORT_DELAY * 10,
+            min_rate: 1 << 20,
         },
         ..ServerLimits::default()
     }
@@ -185,9 +185,9 @@ fn limits() -> ServerLimits {
 
 fn client_limits() -> ClientLimits {
     ClientLimits {
-        connect: LONG,
-        handshake: LONG,
-        answer: LONG,
+        connect_timeout: TEST_TIMEOUT,
+        handshake_timeout: TEST_TIMEOUT,
+        response_timeout: TEST_TIMEOUT,
         ..ClientLimits::default()
     }
 }
@@ -208,7 +208,7 @@ fn name(n: u8) -> NodeName {
     NodeName::new(format!("node-{n}")).expect("a name")
 }
 
-impl World {
+impl ControlChannelFixture {
     async fn new(cluster: u8) -> Self {
         let cluster = ClusterId::from_bytes([cluster; 16]);
         let mut seeds = rng(cluster.as_bytes()[0].into());
@@ -243,20 +243,22 @@ impl World {
             settings: ClusterSettings::default(),
         };
         let mut state = LogState::default();
-        let begun = state.apply(NOW, Command::Initialise(Box::new(genesis)));
-        begun.expect("a cluster");
+        let initialised = state.apply(NOW, Command::Initialise(Box::new(genesis)));
+        initialised.expect("a cluster");
 
-        let known = Arc::new(Known {
+        let members = Arc::new(TestMembers {
             trust: Arc::new(TrustBundle::new(authority.root().clone())),
-            roster: RwLock::new([(own.node_id(), member(Role::Manager))].into()),
+            member_list: RwLock::new([(own.node_id(), member(Role::Manager))].into()),
         });
-        let manager = Arc::new(Manager {
+        let manager = Arc::new(FakeManager {
             state: RwLock::new(state),
             changes: watch::channel(0).0,
-            heard: Mutex::default(),
+            senders: Mutex::default(),
         });
-        let certificate = manager.issue(&own.public(), Role::Manager).expect("issues");
-        let tls = tls(&own, &certificate, &known, NOW);
+        let certificate = manager
+            .issue_certificate(&own.public(), Role::Manager)
+            .expect("issues");
+        let tls = tls(&own, &certificate, &members, NOW);
         let client = ControlClient::new(tls.clone(), client_limits()).expect("a client");
         let handler = RequestHandler::new(own.node_id(), manager.clone(), client);
         let server = ControlServer::new(tls, handler, limits()).expect("a server");
@@ -266,7 +268,7 @@ impl World {
         let (stop, stopped) = watch::channel(false);
         Self {
             id: own.node_id(),
-            known,
+            members,
             manager,
             token: worker,
             address,
@@ -275,7 +277,7 @@ impl World {
         }
     }
 
-    fn ask(&self, n: u8) -> JoinParams {
+    fn join_request(&self, n: u8) -> JoinParams {
         JoinParams {
             token: self.token.clone(),
             request: CertificateRequest::sign(&key(n)).expect("signs"),
@@ -288,45 +290,56 @@ impl World {
 
     /// Joins node `n` over the wire. The client can call members.
     async fn join(&self, n: u8) -> ControlClient {
-        let clock = Arc::new(At(NOW));
-        let joined = join(self.address, self.ask(n), None, clock, client_limits()).await;
+        let clock = Arc::new(FixedClock(NOW));
+        let joined = join(
+            self.address,
+            self.join_request(n),
+            None,
+            clock,
+            client_limits(),
+        )
+        .await;
         let (manager, joined) = joined.expect("joins");
         assert_eq!(manager.node, self.id);
         let key = key(n);
-        self.set_standing(key.node_id(), member(Role::Worker));
+        self.set_member_status(key.node_id(), member(Role::Worker));
         self.client(&key, &joined.certificate, NOW)
     }
 
     fn client(&self, key: &NodeKey, certificate: &[u8], now: Timestamp) -> ControlClient {
-        ControlClient::new(tls(key, certificate, &self.known, now), client_limits())
+        ControlClient::new(tls(key, certificate, &self.members, now), client_limits())
             .expect("a client")
     }
 
-    fn set_standing(&self, node: NodeId, standing: MemberStatus) {
-        self.known.roster.write().unwrap().insert(node, standing);
+    fn set_member_status(&self, node: NodeId, standing: MemberStatus) {
+        self.members
+            .member_list
+            .write()
+            .unwrap()
+            .insert(node, standing);
     }
 }
 
-fn tls(key: &NodeKey, certificate: &[u8], known: &Arc<Known>, now: Timestamp) -> Tls {
+fn tls(key: &NodeKey, certificate: &[u8], members: &Arc<TestMembers>, now: Timestamp) -> Tls {
     let own = Arc::new(Own::new(key.clone(), certificate).expect("its own"));
-    Tls::new(own, known.clone(), Arc::new(At(now)))
+    Tls::new(own, members.clone(), Arc::new(FixedClock(now)))
 }
 
 /// Whether the server ends this connection soon.
-async fn is_ended(stream: &mut TcpStream) -> bool {
+async fn is_closed_by_server(stream: &mut TcpStream) -> bool {
     let end = async {
         let mut rest = Vec::new();
         let _ = stream.read_to_end(&mut rest).await;
     };
-    timeout(LONG, end).await.is_ok()
+    timeout(TEST_TIMEOUT, end).await.is_ok()
 }
 
 #[tokio::test]
-async fn a_node_joins_pulls_syncs_renews_and_leaves() {
-    let world = World::new(1).await;
-    let client = world.join(2).await;
+async fn node_joins_pulls_syncs_renews_and_leaves() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let client = fixture.join(2).await;
     let mut connection = client
-        .connect(world.address, world.id)
+        .connect(fixture.address, fixture.id)
         .await
         .expect("connects");
     let Ok(ViewUpdate::Full(view)) = connection.pull_view(None).await else {
@@ -345,7 +358,7 @@ async fn a_node_joins_pulls_syncs_renews_and_leaves() {
         [3, 2, 1]
     );
     let malformed = connection.sync(Vec::new()).await;
-    assert!(matches!(malformed, Err(ClientError::Refused(_))));
+    assert!(matches!(malformed, Err(ClientError::Rejected(_))));
 
     let request = CertificateRequest::sign(&key(2)).expect("signs");
     assert_eq!(
@@ -353,13 +366,13 @@ async fn a_node_joins_pulls_syncs_renews_and_leaves() {
         Role::Worker
     );
 
-    let leave = Command::Leave { node: world.id };
-    let refused = connection.propose(leave, false).await.expect_err("denied");
-    let ClientError::Refused(refused) = refused else {
-        panic!("{refused}")
+    let leave = Command::Leave { node: fixture.id };
+    let rejection = connection.propose(leave, false).await.expect_err("denied");
+    let ClientError::Rejected(rejection) = rejection else {
+        panic!("{rejection}")
     };
     assert!(matches!(
-        *refused,
+        *rejection,
         MemberRequestError::Proposal(CommandProposalError::Denied(
             PermissionError::OtherNode { .. }
         ))
@@ -377,26 +390,26 @@ async fn a_node_joins_pulls_syncs_renews_and_leaves() {
 }
 
 #[tokio::test]
-async fn who_waits_for_news_hears_of_a_change_at_once_and_holds_nobody_up() {
-    let world = World::new(1).await;
-    let client = world.join(2).await;
-    let connect = || client.connect(world.address, world.id);
+async fn watch_returns_on_change_and_does_not_delay_shutdown() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let client = fixture.join(2).await;
+    let connect = || client.connect(fixture.address, fixture.id);
     let mut waiting = connect().await.expect("connects");
     let Ok(ViewUpdate::Full(view)) = waiting.pull_view(None).await else {
         panic!("the whole view")
     };
     let have = view.version;
     let waiter = tokio::spawn(async move { (waiting.watch_view(have).await, waiting) });
-    tokio::time::sleep(SHORT).await;
+    tokio::time::sleep(SHORT_DELAY).await;
     assert!(!waiter.is_finished(), "there is nothing new");
-    let began = Instant::now();
+    let started = Instant::now();
     let rename = Command::Rename {
         node: key(2).node_id(),
         name: name(7),
     };
-    world.manager.propose(rename).await.expect("renames");
+    fixture.manager.propose(rename).await.expect("renames");
     let (update, mut waiting) = waiter.await.expect("no panic");
-    assert!(began.elapsed() < LONG, "{:?}", began.elapsed());
+    assert!(started.elapsed() < TEST_TIMEOUT, "{:?}", started.elapsed());
     let version = match update.expect("news") {
         ViewUpdate::Full(view) => view.version,
         ViewUpdate::Delta(delta) => delta.to,
@@ -404,66 +417,80 @@ async fn who_waits_for_news_hears_of_a_change_at_once_and_holds_nobody_up() {
     assert!(version > have);
 
     let waiter = tokio::spawn(async move { waiting.watch_view(version).await });
-    tokio::time::sleep(SHORT).await;
-    let began = Instant::now();
-    world.stop.send_replace(true);
-    world.serving.await.expect("ends");
-    assert!(began.elapsed() < limits().grace, "{:?}", began.elapsed());
+    tokio::time::sleep(SHORT_DELAY).await;
+    let started = Instant::now();
+    fixture.stop.send_replace(true);
+    fixture.serving.await.expect("ends");
+    assert!(
+        started.elapsed() < limits().shutdown_grace,
+        "{:?}",
+        started.elapsed()
+    );
     assert!(waiter.await.expect("no panic").is_err());
 }
 
 #[tokio::test]
-async fn a_join_is_refused_in_words_and_a_foreign_manager_in_the_handshake() {
-    let world = World::new(1).await;
-    let ask = JoinParams {
+async fn join_fails_on_name_conflict_and_on_foreign_manager() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let request = JoinParams {
         name: name(1),
-        ..world.ask(2)
+        ..fixture.join_request(2)
     };
-    let refused = join(world.address, ask, None, Arc::new(At(NOW)), client_limits()).await;
-    let ClientError::JoinRefused(refused) = refused.expect_err("taken") else {
-        panic!("another error")
-    };
-    assert!(matches!(*refused, JoinAdmissionError::Log(_)), "{refused}");
-
-    let other = World::new(9).await;
-    let refused = join(
-        other.address,
-        world.ask(2),
+    let rejection = join(
+        fixture.address,
+        request,
         None,
-        Arc::new(At(NOW)),
+        Arc::new(FixedClock(NOW)),
         client_limits(),
     )
     .await;
-    assert!(matches!(refused, Err(ClientError::Handshake { .. })));
+    let ClientError::JoinRejected(rejection) = rejection.expect_err("taken") else {
+        panic!("another error")
+    };
+    assert!(
+        matches!(*rejection, JoinAdmissionError::Log(_)),
+        "{rejection}"
+    );
+
+    let other = ControlChannelFixture::new(9).await;
+    let rejection = join(
+        other.address,
+        fixture.join_request(2),
+        None,
+        Arc::new(FixedClock(NOW)),
+        client_limits(),
+    )
+    .await;
+    assert!(matches!(rejection, Err(ClientError::Handshake { .. })));
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_renewed_and_good_for_nothing_else() {
-    let world = World::new(1).await;
+async fn expired_certificate_can_only_be_renewed() {
+    let fixture = ControlChannelFixture::new(1).await;
     let node = key(2);
-    world.join(2).await;
+    fixture.join(2).await;
     let validity = Validity {
         node: Duration::from_secs(1),
         ..Validity::default()
     };
     let authority = {
-        let state = world.manager.state.read().unwrap();
+        let state = fixture.manager.state.read().unwrap();
         state.cluster().unwrap().authority().expect("issues")
     };
     let before = NOW.saturating_sub(Duration::from_secs(600));
-    let over = authority
+    let expired = authority
         .issue(&node.public(), Role::Worker, &validity, before, &mut rng(6))
         .expect("issues");
-    let client = world.client(&node, &over, NOW);
+    let client = fixture.client(&node, &expired, NOW);
     let request = CertificateRequest::sign(&node).expect("signs");
-    let renewed = client.renew(world.address, world.id, request).await;
+    let renewed = client.renew(fixture.address, fixture.id, request).await;
     assert_eq!(renewed.expect("renews").role, Role::Worker);
-    let refused = match client.connect(world.address, world.id).await {
+    let rejection = match client.connect(fixture.address, fixture.id).await {
         Ok(mut connection) => connection.pull_view(None).await.expect_err("refused"),
         Err(error) => error,
     };
     assert!(matches!(
-        refused,
+        rejection,
         ClientError::Alert {
             alert: AlertDescription::CertificateExpired,
             ..
@@ -472,24 +499,27 @@ async fn an_expired_certificate_is_renewed_and_good_for_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_wrong_node_id_and_a_foreign_authority_are_refused() {
-    let (world, other) = (World::new(1).await, World::new(9).await);
-    let client = world.join(2).await;
-    world.set_standing(key(7).node_id(), member(Role::Manager));
-    let wrong = client.connect(world.address, key(7).node_id()).await;
+async fn wrong_node_id_and_foreign_ca_are_rejected() {
+    let (fixture, other) = (
+        ControlChannelFixture::new(1).await,
+        ControlChannelFixture::new(9).await,
+    );
+    let client = fixture.join(2).await;
+    fixture.set_member_status(key(7).node_id(), member(Role::Manager));
+    let wrong = client.connect(fixture.address, key(7).node_id()).await;
     assert!(matches!(wrong, Err(ClientError::Handshake { .. })));
-    world.set_standing(other.id, member(Role::Manager));
+    fixture.set_member_status(other.id, member(Role::Manager));
     let foreign = client.connect(other.address, other.id).await;
     assert!(matches!(foreign, Err(ClientError::Handshake { .. })));
 }
 
 #[tokio::test]
-async fn an_evicted_node_learns_why_also_when_the_server_has_closed_before_it_asks() {
-    let world = World::new(1).await;
-    let client = world.join(2).await;
-    world.set_standing(key(2).node_id(), MemberStatus::Evicted);
+async fn evicted_node_gets_revoked_alert_even_after_server_closes() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let client = fixture.join(2).await;
+    fixture.set_member_status(key(2).node_id(), MemberStatus::Evicted);
     for wait in [0, 500] {
-        let refused = match client.connect(world.address, world.id).await {
+        let rejection = match client.connect(fixture.address, fixture.id).await {
             Ok(mut connection) => {
                 tokio::time::sleep(Duration::from_millis(wait)).await;
                 connection.pull_view(None).await.expect_err("refused")
@@ -497,47 +527,47 @@ async fn an_evicted_node_learns_why_also_when_the_server_has_closed_before_it_as
             Err(error) => error,
         };
         let revoked = matches!(
-            refused,
+            rejection,
             ClientError::Alert {
                 alert: AlertDescription::CertificateRevoked,
                 ..
             }
         );
-        assert!(revoked, "after {wait} ms: {refused}");
+        assert!(revoked, "after {wait} ms: {rejection}");
     }
 }
 
 #[tokio::test]
-async fn the_connection_of_an_evicted_node_is_closed() {
-    let world = World::new(1).await;
-    let client = world.join(2).await;
+async fn eviction_closes_open_connection() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let client = fixture.join(2).await;
     let tls = client
         .tls()
         .client_config(AlpnService::Member)
         .expect("a config");
     let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
-    let stream = TcpStream::connect(world.address).await.expect("connects");
+    let stream = TcpStream::connect(fixture.address).await.expect("connects");
     let mut stream = connector
-        .connect(server_name(world.id), stream)
+        .connect(server_name(fixture.id), stream)
         .await
         .expect("a member");
-    world.set_standing(key(2).node_id(), MemberStatus::Evicted);
+    fixture.set_member_status(key(2).node_id(), MemberStatus::Evicted);
     let mut rest = Vec::new();
-    let end = timeout(LONG, stream.read_to_end(&mut rest)).await;
+    let end = timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await;
     assert!(end.is_ok(), "it is still open");
 }
 
 #[tokio::test]
-async fn garbage_ends_a_connection_before_and_after_the_handshake() {
-    let world = World::new(1).await;
-    let mut stream = TcpStream::connect(world.address).await.expect("connects");
+async fn garbage_closes_connection_before_and_after_handshake() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let mut stream = TcpStream::connect(fixture.address).await.expect("connects");
     stream
         .write_all(b"GET / HTTP/1.1\r\n\r\n")
         .await
         .expect("goes");
-    assert!(is_ended(&mut stream).await);
+    assert!(is_closed_by_server(&mut stream).await);
 
-    let client = world.join(2).await;
+    let client = fixture.join(2).await;
     let tls = client
         .tls()
         .client_config(AlpnService::Member)
@@ -545,30 +575,30 @@ async fn garbage_ends_a_connection_before_and_after_the_handshake() {
     let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
     // An unknown kind, another version, and a view that has 64 MiB.
     for garbage in [[0, 0, 0, 9, 1, 99], [0, 0, 0, 9, 7, 0], [4, 0, 0, 0, 1, 0]] {
-        let stream = TcpStream::connect(world.address).await.expect("connects");
+        let stream = TcpStream::connect(fixture.address).await.expect("connects");
         let mut stream = connector
-            .connect(server_name(world.id), stream)
+            .connect(server_name(fixture.id), stream)
             .await
             .expect("a member");
         stream.write_all(&garbage).await.expect("goes");
         let mut rest = Vec::new();
-        let end = timeout(LONG, stream.read_to_end(&mut rest)).await;
+        let end = timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await;
         assert!(end.is_ok() && rest.is_empty(), "{garbage:?}");
     }
 }
 
 #[tokio::test]
-async fn stalled_strangers_are_cut_off_and_hold_no_more_places_than_are_theirs() {
-    let world = World::new(1).await;
-    let client = world.join(2).await;
+async fn stalled_handshakes_time_out_and_do_not_block_members() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let client = fixture.join(2).await;
     let mut member = client
-        .connect(world.address, world.id)
+        .connect(fixture.address, fixture.id)
         .await
         .expect("connects");
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut stalled = Vec::new();
     for _ in 0..8 {
-        let mut stream = TcpStream::connect(world.address).await.expect("connects");
+        let mut stream = TcpStream::connect(fixture.address).await.expect("connects");
         // The beginning of a TLS record that never ends.
         let _ = stream.write_all(&[22, 3, 1, 2, 0]).await;
         stalled.push(stream);
@@ -576,27 +606,27 @@ async fn stalled_strangers_are_cut_off_and_hold_no_more_places_than_are_theirs()
     // The stalled connections do not affect a member.
     assert!(member.pull_view(None).await.is_ok());
     for stream in &mut stalled {
-        assert!(is_ended(stream).await);
+        assert!(is_closed_by_server(stream).await);
     }
-    assert!(begun.elapsed() >= limits().handshake);
-    assert!(client.connect(world.address, world.id).await.is_ok());
+    assert!(started.elapsed() >= limits().handshake_timeout);
+    assert!(client.connect(fixture.address, fixture.id).await.is_ok());
 }
 
 #[tokio::test]
-async fn a_server_that_stops_closes_silent_connections_and_accepts_no_more() {
-    let world = World::new(1).await;
-    let client = world.join(2).await;
+async fn shutdown_closes_idle_connections_and_stops_accepting() {
+    let fixture = ControlChannelFixture::new(1).await;
+    let client = fixture.join(2).await;
     let mut member = client
-        .connect(world.address, world.id)
+        .connect(fixture.address, fixture.id)
         .await
         .expect("connects");
     assert!(member.pull_view(None).await.is_ok());
-    world.stop.send(true).expect("it serves");
-    timeout(LONG, world.serving)
+    fixture.stop.send(true).expect("it serves");
+    timeout(TEST_TIMEOUT, fixture.serving)
         .await
         .expect("it stops")
         .expect("in order");
     assert!(member.pull_view(None).await.is_err());
     assert!(!member.is_usable());
-    assert!(TcpStream::connect(world.address).await.is_err());
+    assert!(TcpStream::connect(fixture.address).await.is_err());
 }

@@ -29,7 +29,7 @@ use super::{
     duties::{self, VoterStep},
 };
 use crate::daemon::{
-    control::request_handler::forward,
+    control::request_handler::forward_to_leader,
     store::{ApplyResult, Proposal},
 };
 
@@ -69,7 +69,7 @@ impl Managers {
         match self.propose(command.clone()).await {
             Err(CommandProposalError::NotLeader {
                 leader: Some((node, address)),
-            }) => forward(&self.0.setup.client, node, address, command).await,
+            }) => forward_to_leader(&self.0.setup.client, node, address, command).await,
             decided => decided,
         }
     }
@@ -321,7 +321,9 @@ impl Inner {
         config.elect(true);
         drop(alone);
         match self.leader().filter(|_| handed) {
-            Some((leader, address)) => forward(&self.setup.client, leader, address, command).await,
+            Some((leader, address)) => {
+                forward_to_leader(&self.setup.client, leader, address, command).await
+            }
             None => Err(CommandProposalError::NoLeader(
                 "this manager must step down as leader, but no other manager took over".into(),
             )),

@@ -16,7 +16,7 @@ use overlay_core::{cluster::id::NodeId, key::rotation::Acknowledgement};
 use tokio::sync::Notify;
 
 use super::clock::Backoff;
-use crate::daemon::control::client::Connection;
+use crate::daemon::control::client::ControlConnection;
 
 /// How many calls may wait for one peer. Another one replaces the oldest.
 const WAITING: usize = 8;
@@ -40,7 +40,7 @@ pub struct Turn {
     pub address: SocketAddr,
     pub calls: VecDeque<Call>,
     /// A connection that was used a moment ago.
-    pub connection: Option<Connection>,
+    pub connection: Option<ControlConnection>,
 }
 
 #[derive(Default)]
@@ -54,7 +54,7 @@ struct State {
     peers: BTreeMap<NodeId, PeerCalls>,
     /// The peers with calls that no worker has taken.
     ready: VecDeque<NodeId>,
-    kept: BTreeMap<NodeId, (Connection, Instant)>,
+    kept: BTreeMap<NodeId, (ControlConnection, Instant)>,
 }
 
 struct PeerCalls {
@@ -129,9 +129,14 @@ impl Calls {
 
     /// Ends the service of a peer. `reached` is false if the peer could not be reached; then the
     /// calls that were queued meanwhile are returned and will not be made.
-    pub fn done(&self, peer: NodeId, connection: Option<Connection>, reached: bool) -> Vec<Call> {
+    pub fn done(
+        &self,
+        peer: NodeId,
+        connection: Option<ControlConnection>,
+        reached: bool,
+    ) -> Vec<Call> {
         let mut state = self.state();
-        if let Some(connection) = connection.filter(Connection::is_usable)
+        if let Some(connection) = connection.filter(ControlConnection::is_usable)
             && state.kept.len() < KEPT
         {
             state.kept.insert(peer, (connection, Instant::now()));

@@ -165,7 +165,7 @@ impl AddressLeaser {
     async fn ask(&self, node: NodeId, at: SocketAddr, request: AddressReleaseRequest) -> bool {
         let asked = async {
             let mut connection = self.upstream.client().connect(at, node).await?;
-            connection.give_up(request).await
+            connection.request_address(request).await
         };
         match timeout(ASK, asked).await {
             Ok(Ok(())) => true,

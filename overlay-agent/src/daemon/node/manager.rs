@@ -326,7 +326,7 @@ impl Liveness for ManagerPart {
 }
 
 impl ControlBackend for ManagerPart {
-    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
+    fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         match self.managers() {
             Some(managers) => managers.with_log(read),
             None => read(None),
@@ -342,7 +342,7 @@ impl ControlBackend for ManagerPart {
             .map_or_else(|| self.changed.subscribe(), |managers| managers.changes())
     }
 
-    fn issue(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
+    fn issue_certificate(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
         let managers = self.managers().ok_or("this node is not a manager")?;
         let now = HostClock.now().ok_or("cannot read the manager's clock")?;
         let mut rng = HostRandom.rng().map_err(|error| error.to_string())?;
@@ -367,7 +367,7 @@ impl ControlBackend for ManagerPart {
         })
     }
 
-    fn acknowledged(&self, message: Acknowledgement) {
+    fn on_acknowledgement(&self, message: Acknowledgement) {
         if let Some(node) = self.node()
             && let Err(error) = node.machine().with(|member, now, rng| {
                 member.handle_acknowledgement(message.from, &message, now, rng)
@@ -377,19 +377,19 @@ impl ControlBackend for ManagerPart {
         }
     }
 
-    fn reported(&self, node: NodeId, digest: RotationDigest) {
+    fn on_digest(&self, node: NodeId, digest: RotationDigest) {
         if let Some(managers) = self.managers() {
             managers.reported(node, digest);
         }
     }
 
-    fn sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
+    fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.node().ok_or(SyncError::Unexpected)?;
         node.machine()
             .with(|member, now, rng| member.respond_to_sync(peer, message, now, rng))
     }
 
-    fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
+    fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             match self.node() {
                 Some(node) => node.give_up(request).await,
@@ -398,14 +398,18 @@ impl ControlBackend for ManagerPart {
         })
     }
 
-    fn survey(&self, caller: Caller, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, String>> {
+    fn handle_overview(
+        &self,
+        caller: Caller,
+        question: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         Box::pin(async move {
             let node = self.node().ok_or("its agent is shutting down")?;
             node.answer_query(caller, question).await
         })
     }
 
-    fn raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
+    fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
             match self.managers() {
                 Some(managers) => managers.raft(from, request).await,

@@ -20,7 +20,7 @@ use super::{
     calls::{Call, Calls, Turn},
     machine::SharedMachine,
 };
-use crate::daemon::control::client::{ClientError, Connection, ControlClient};
+use crate::daemon::control::client::{ClientError, ControlClient, ControlConnection};
 
 /// How many peers to ask for missed records at the start.
 const ASKED: usize = 3;
@@ -114,7 +114,7 @@ impl PeerSync {
     }
 
     /// Makes the calls to one peer. Returns the connection, and whether the peer answered.
-    async fn converse(&self, turn: Turn) -> (Option<Connection>, bool) {
+    async fn converse(&self, turn: Turn) -> (Option<ControlConnection>, bool) {
         let Turn {
             peer,
             address,
@@ -131,7 +131,7 @@ impl PeerSync {
             }
             let mut result = Err(None);
             // The peer may have closed this connection meanwhile.
-            if let Some(kept) = connection.take().filter(Connection::is_usable) {
+            if let Some(kept) = connection.take().filter(ControlConnection::is_usable) {
                 let mut kept = kept;
                 result = self.say(&mut kept, peer, &call).await.map_err(Some);
                 if kept.is_usable() {
@@ -156,7 +156,7 @@ impl PeerSync {
                     self.machine.end_sync(peer);
                 }
                 // A peer that refuses a call was still reached.
-                reached = matches!(&error, Some(ClientError::Refused(_)));
+                reached = matches!(&error, Some(ClientError::Rejected(_)));
                 if let Some(error) = error {
                     tracing::debug!(%peer, %error, "a request to a peer failed");
                 }
@@ -167,7 +167,7 @@ impl PeerSync {
 
     async fn say(
         &self,
-        connection: &mut Connection,
+        connection: &mut ControlConnection,
         peer: NodeId,
         call: &Call,
     ) -> Result<(), ClientError> {
@@ -187,7 +187,7 @@ impl PeerSync {
     /// has not ended.
     async fn sync_with(
         &self,
-        connection: &mut Connection,
+        connection: &mut ControlConnection,
         peer: NodeId,
     ) -> Result<(), ClientError> {
         let (mut sync, mut message) = self.machine.with(|member, _, _| member.start_sync(peer));

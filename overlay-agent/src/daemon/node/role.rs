@@ -232,7 +232,7 @@ impl RenewalContext for RoleController {
     fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>> {
         let managers = self.manager.managers()?;
         let trust = managers.with_log(|log| Some(log?.trust().clone()))?;
-        let issued = self.manager.issue(&key.public(), role);
+        let issued = self.manager.issue_certificate(&key.public(), role);
         Some(issued.map(|certificate| RenewedCertificate {
             certificate,
             trust,

@@ -16,7 +16,7 @@ use overlay_core::{
 use tokio::time::{Instant, timeout_at};
 
 use super::{machine::SharedMachine, reporter::Reporter};
-use crate::daemon::control::client::{ClientError, Connection, ControlClient};
+use crate::daemon::control::client::{ClientError, ControlClient, ControlConnection};
 
 /// How long a node may take. Its first answer has rates, for which it measures a moment.
 pub const PATIENCE: Duration = Duration::from_millis(1500);
@@ -61,7 +61,7 @@ pub struct Survey {
 #[derive(Default)]
 struct Asked {
     ended: Option<Instant>,
-    connection: Option<Box<Connection>>,
+    connection: Option<Box<ControlConnection>>,
     silence: Option<Silence>,
     /// Whether a question is under way for which nobody waits.
     is_retried: bool,
@@ -173,13 +173,13 @@ impl Survey {
         let exchange = async {
             // The agent there may have been restarted since.
             if let Some(mut kept) = kept
-                && let Ok(answer) = kept.survey(question.clone()).await
+                && let Ok(answer) = kept.query_overview(question.clone()).await
             {
                 return Ok((kept, answer));
             }
             let mut connection = Box::new(self.client.connect(address, id).await?);
             late = Silence::Slow;
-            let answer = connection.survey(question).await?;
+            let answer = connection.query_overview(question).await?;
             Ok((connection, answer))
         };
         let ended = match timeout_at(begun + patience, exchange).await {

@@ -267,7 +267,7 @@ impl TestBackend {
 }
 
 impl ControlBackend for TestBackend {
-    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
+    fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         match &self.log {
             Some(log) => read(log.state.read().unwrap().cluster()),
             None => read(None),
@@ -285,7 +285,7 @@ impl ControlBackend for TestBackend {
         }
     }
 
-    fn issue(&self, _: &VerifyingKey, _: Role) -> Result<Vec<u8>, String> {
+    fn issue_certificate(&self, _: &VerifyingKey, _: Role) -> Result<Vec<u8>, String> {
         Err("not here".to_owned())
     }
 
@@ -301,7 +301,7 @@ impl ControlBackend for TestBackend {
         })
     }
 
-    fn acknowledged(&self, message: Acknowledgement) {
+    fn on_acknowledgement(&self, message: Acknowledgement) {
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
             // A node that does not know the SA pair yet refuses, and gets the acknowledgement
             // again.
@@ -311,13 +311,13 @@ impl ControlBackend for TestBackend {
         }
     }
 
-    fn reported(&self, node: NodeId, digest: RotationDigest) {
+    fn on_digest(&self, node: NodeId, digest: RotationDigest) {
         if let Some(log) = &self.log {
             log.reports.lock().unwrap().insert(node, digest);
         }
     }
 
-    fn sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
+    fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.node.get().and_then(Weak::upgrade);
         let node = node.ok_or(SyncError::Malformed)?;
         node.with(|member, now, rng| member.respond_to_sync(peer, message, now, rng))

@@ -33,8 +33,8 @@ use tokio::{sync::Semaphore, time::timeout};
 
 use super::clock::Backoff;
 use crate::daemon::control::{
-    client::{ClientError, Connection, ControlClient},
-    request_handler::{HOLD, RequestHandler},
+    client::{ClientError, ControlClient, ControlConnection},
+    request_handler::{LONG_POLL_TIMEOUT, RequestHandler},
 };
 
 /// How many requests may be under way at a time, apart from those that wait for changes.
@@ -43,7 +43,7 @@ const AT_ONCE: usize = 4;
 const KEPT: usize = 3;
 /// How long a connection is kept: less than a server waits for the next request.
 const KEPT_FOR: Duration = Duration::from_secs(60);
-/// How much longer than [`HOLD`] a request for changes may take.
+/// How much longer than [`LONG_POLL_TIMEOUT`] a request for changes may take.
 const NEWS: Duration = Duration::from_secs(4);
 /// How long the manager on this host may take to answer.
 const LOCAL: Duration = Duration::from_secs(30);
@@ -145,7 +145,7 @@ struct State {
     role: Option<Role>,
     /// The other managers; the one that answered last comes first.
     managers: VecDeque<(NodeId, SocketAddr)>,
-    kept: Vec<(Connection, Instant)>,
+    kept: Vec<(ControlConnection, Instant)>,
     /// Where gossip says that managers are now which the view has elsewhere.
     moved: BTreeMap<NodeId, SocketAddr>,
 }
@@ -323,7 +323,10 @@ impl Upstream {
         let node = self.own;
         let answered = timeout(
             LOCAL,
-            Box::pin(self.handler.answer(Caller { node, role }, request.clone())),
+            Box::pin(
+                self.handler
+                    .handle_member_request(Caller { node, role }, request.clone()),
+            ),
         );
         let attempt = match answered.await {
             Ok(MemberResponse::Rejected(refused)) => judge(refused, request),
@@ -361,7 +364,9 @@ impl Upstream {
             let attempt = if waits {
                 // The host of a silent manager may be down, and other managers have the changes.
                 let silent = |_| Attempt::Next("no response".to_owned());
-                timeout(HOLD + NEWS, attempt).await.unwrap_or_else(silent)
+                timeout(LONG_POLL_TIMEOUT + NEWS, attempt)
+                    .await
+                    .unwrap_or_else(silent)
             } else {
                 attempt.await
             };
@@ -386,7 +391,7 @@ impl Upstream {
         if !is_proposal(request)
             && let Some(mut connection) = self.kept(node)
         {
-            match connection.ask_manager(request).await {
+            match connection.request_from_manager(request).await {
                 // The manager closed the connection before it read the request.
                 Err(
                     ClientError::Closed { .. }
@@ -401,7 +406,7 @@ impl Upstream {
         let connecting = places.map(|place| Box::pin(self.client.connect(place, node)));
         match select_ok(connecting).await {
             Ok((mut connection, _slower)) => {
-                let asked = connection.ask_manager(request).await;
+                let asked = connection.request_from_manager(request).await;
                 self.settle(connection, asked, request)
             }
             Err(error) => refused_here(error),
@@ -410,13 +415,13 @@ impl Upstream {
 
     fn settle(
         &self,
-        connection: Connection,
+        connection: ControlConnection,
         asked: Result<MemberResponse, ClientError>,
         request: &MemberRequest,
     ) -> Attempt {
         let attempt = match asked {
             Ok(answer) => Attempt::Answered(answer),
-            Err(ClientError::Refused(refused)) => judge(refused, request),
+            Err(ClientError::Rejected(refused)) => judge(refused, request),
             Err(error @ (ClientError::NotManager { .. } | ClientError::Peer(_))) => {
                 Attempt::Next(error.to_string())
             }
@@ -439,7 +444,7 @@ impl Upstream {
         attempt
     }
 
-    fn kept(&self, node: NodeId) -> Option<Connection> {
+    fn kept(&self, node: NodeId) -> Option<ControlConnection> {
         let mut state = self.state();
         state.kept.retain(|(_, since)| since.elapsed() < KEPT_FOR);
         let at = state

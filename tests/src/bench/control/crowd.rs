@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use overlay_agent::daemon::{
     config::DEFAULT_PORT,
     control::{
-        client::{self, Connection, ControlClient},
+        client::{self, ControlClient, ControlConnection},
         limits::ClientLimits,
     },
     members::LiveMembers,
@@ -342,7 +342,7 @@ impl Member {
         Ok(())
     }
 
-    async fn connect(&self, node: u32) -> Result<Connection> {
+    async fn connect(&self, node: u32) -> Result<ControlConnection> {
         let own = Arc::new(Own::new(self.key.clone(), &self.joined.certificate)?);
         let members = Arc::new(LiveMembers::new(&self.joined.view));
         let tls = Tls::new(own, members, Arc::new(DefaultTimeProvider));

@@ -60,7 +60,7 @@ use zeroize::Zeroizing;
 use super::super::*;
 use crate::daemon::{
     control::{
-        client::{ControlClient, Detours},
+        client::{AddressOverrides, ControlClient},
         limits::{ClientLimits, ServerLimits},
         request_handler::{ControlBackend, RequestHandler},
         server::ControlServer,
@@ -249,7 +249,7 @@ impl TrustSource for TestBackend {
 }
 
 impl ControlBackend for TestBackend {
-    fn log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
+    fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         match self.managers() {
             Some(managers) => managers.with_log(read),
             None => read(None),
@@ -263,7 +263,7 @@ impl ControlBackend for TestBackend {
         }
     }
 
-    fn issue(&self, _: &VerifyingKey, _: Role) -> Result<Vec<u8>, String> {
+    fn issue_certificate(&self, _: &VerifyingKey, _: Role) -> Result<Vec<u8>, String> {
         Err("no authority".into())
     }
 
@@ -279,19 +279,19 @@ impl ControlBackend for TestBackend {
         })
     }
 
-    fn acknowledged(&self, _: Acknowledgement) {}
+    fn on_acknowledgement(&self, _: Acknowledgement) {}
 
-    fn reported(&self, node: NodeId, digest: RotationDigest) {
+    fn on_digest(&self, node: NodeId, digest: RotationDigest) {
         if let Some(managers) = self.managers() {
             managers.reported(node, digest);
         }
     }
 
-    fn sync(&self, _: NodeId, _: &[u8]) -> Result<Vec<u8>, SyncError> {
+    fn handle_sync(&self, _: NodeId, _: &[u8]) -> Result<Vec<u8>, SyncError> {
         Err(SyncError::Malformed)
     }
 
-    fn raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
+    fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
             match self.managers() {
                 Some(managers) => managers.raft(from, request).await,
@@ -317,7 +317,7 @@ impl Node {
         self.desktop.managers().expect("it runs")
     }
 
-    async fn serve(&mut self, detours: &Detours, n: u8) {
+    async fn serve(&mut self, detours: &AddressOverrides, n: u8) {
         let limits = ServerLimits::default();
         let server = ControlServer::new(self.client.tls().clone(), self.handler.clone(), limits);
         let server = server.expect("a server");
@@ -362,7 +362,7 @@ pub struct World {
     pub time: Arc<Time>,
     pub alive: Arc<Alive>,
     told: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
-    detours: Detours,
+    detours: AddressOverrides,
     pub nodes: BTreeMap<u8, Node>,
 }
 
@@ -412,7 +412,7 @@ impl World {
             time,
             alive: Arc::default(),
             told: Arc::default(),
-            detours: Detours::default(),
+            detours: AddressOverrides::default(),
             nodes: BTreeMap::new(),
         }
     }
@@ -476,7 +476,7 @@ impl World {
         });
         let tls = Tls::new(own.clone(), desktop.clone(), self.time.clone());
         let mut client = ControlClient::new(tls, ClientLimits::default()).expect("a client");
-        client.detours = self.detours.clone();
+        client.address_overrides = self.detours.clone();
         let handler = RequestHandler::new(node(n), desktop.clone(), client.clone());
         let directory = tempfile::tempdir().expect("a directory");
         let clock = Arc::new(Skewed {

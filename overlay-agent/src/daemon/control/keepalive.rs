@@ -6,16 +6,16 @@ use rustix::net::sockopt;
 use tokio::net::TcpStream;
 
 /// The time between two questions of the kernel to a host that sends nothing.
-const ASK: Duration = Duration::from_secs(4);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// How long a host may acknowledge nothing, in milliseconds.
-const SILENT: u32 = 8000;
+const USER_TIMEOUT_MS: u32 = 8000;
 
 /// Ends the connection soon after the other host has gone, or has got another address. An agent may
 /// take much longer to answer, because its kernel acknowledges what it was sent.
-pub fn notice(stream: &TcpStream) {
+pub fn enable(stream: &TcpStream) {
     // Without these options the limits of the calls end the connection, later.
-    let _later = sockopt::set_socket_keepalive(stream, true)
-        .and_then(|()| sockopt::set_tcp_keepidle(stream, ASK))
-        .and_then(|()| sockopt::set_tcp_keepintvl(stream, ASK))
-        .and_then(|()| sockopt::set_tcp_user_timeout(stream, SILENT));
+    let _ignored = sockopt::set_socket_keepalive(stream, true)
+        .and_then(|()| sockopt::set_tcp_keepidle(stream, KEEPALIVE_INTERVAL))
+        .and_then(|()| sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL))
+        .and_then(|()| sockopt::set_tcp_user_timeout(stream, USER_TIMEOUT_MS));
 }
