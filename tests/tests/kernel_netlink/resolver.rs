@@ -17,7 +17,7 @@ use hickory_proto::{
 use overlay_agent::{
     daemon::{
         config,
-        dns::{ADDRESS, Dns, DnsError, ResolverPlace, names::DnsNamesBuilder},
+        dns::{ADDRESS, Dns, DnsError, ResolverMode, names::DnsNamesBuilder},
     },
     kernel::netns::Netns,
 };
@@ -31,7 +31,7 @@ use tokio::{
 
 use super::namespace::{Namespace, attempt, command, inside};
 
-const ALONE: ResolverPlace = ResolverPlace::Alone;
+const ALONE: ResolverMode = ResolverMode::Standalone;
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
 pub fn vni(number: u32) -> Vni {
@@ -203,7 +203,7 @@ fn container_finds_the_names_of_its_networks_and_all_others() {
         names.add_addresses(vni(4096), "late", false, [[10, 0, 9, 9].into()]);
         dns.update(names.build());
         assert_eq!(ask(&both, Over::Udp, "late.").await, found("10.0.9.9"));
-        assert_eq!(dns.containers().await, 3);
+        assert_eq!(dns.resolver_count().await, 3);
         dns.stop().await;
         for netns in [blue, green, both] {
             let refused = send(&netns, Over::Udp, query("web.", RecordType::A)).await;
@@ -303,7 +303,7 @@ fn servers_of_the_container_keep_their_port() {
                 .contains("is listening on UDP 127.0.0.11:53"),
             "{refused}"
         );
-        assert_eq!(dns.containers().await, 0);
+        assert_eq!(dns.resolver_count().await, 0);
         drop(own);
         dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap();
         assert_eq!(ask(&netns, Over::Udp, "web.").await, found("10.0.9.2"));
@@ -316,7 +316,7 @@ fn namespace_of_the_agent_gets_no_resolver() {
         let dns = start(None);
         let own = NetnsRef::Path("/proc/thread-self/ns/net".into());
         let refused = dns.attach(&own, vni(4096), "a", ALONE).await.unwrap_err();
-        assert!(matches!(refused, DnsError::Own(_)), "{refused}");
+        assert!(matches!(refused, DnsError::HostNetns(_)), "{refused}");
     });
 }
 
@@ -346,7 +346,7 @@ pub async fn namespace_has_ended(dns: &Dns) {
         );
         sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(dns.containers().await, 0);
+    assert_eq!(dns.resolver_count().await, 0);
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn namespace_ends_as_it_would_without_the_resolver() {
         // Another of that name is another.
         command(&format!("ip netns add {name}"));
         dns.attach(&netns, vni(4096), "a", ALONE).await.unwrap();
-        assert_eq!(dns.containers().await, 1);
+        assert_eq!(dns.resolver_count().await, 1);
         dns.stop().await;
         command(&format!("ip netns del {name}"));
     });

@@ -10,7 +10,7 @@ use hickory_proto::{
     rr::{Name, RData, Record, RecordType, rdata},
 };
 use overlay_agent::{
-    daemon::dns::{ADDRESS, Dns, ResolverPlace, forward::ForwardLimits, serve::DnsLimits},
+    daemon::dns::{ADDRESS, Dns, ResolverMode, forward::ForwardLimits, serve::DnsLimits},
     kernel::netns::Netns,
 };
 use overlay_core::dataplane::desired::NetnsRef;
@@ -28,7 +28,7 @@ use super::{
     },
 };
 
-const BESIDE: ResolverPlace = ResolverPlace::BesideEngine;
+const BESIDE: ResolverMode = ResolverMode::WithDocker;
 
 /// How an engine leads port 53 to its server: its settings decide.
 #[derive(Debug, Clone, Copy)]
@@ -170,7 +170,7 @@ fn answer(query: &[u8]) -> Option<Vec<u8>> {
 
 fn start(total: Duration) -> Dns {
     let limits = ForwardLimits {
-        total,
+        total_timeout: total,
         ..ForwardLimits::default()
     };
     let dns = Dns::with_limits(&config(None), limits, DnsLimits::default());

@@ -13,7 +13,7 @@ use super::current_node::CurrentNode;
 use crate::{
     daemon::{
         config::Config,
-        dns::{Dns, ResolverPlace},
+        dns::{Dns, ResolverMode},
         node::Node,
     },
     kernel::{netns, query_redirect},
@@ -92,8 +92,8 @@ impl Resolvers {
             // The container has not started: its resolver comes with its interface.
             NetnsRef::Runtime(_) => return Ok(()),
             NetnsRef::Host => return Ok(()),
-            NetnsRef::Path(path) if is_docker_netns(path) => ResolverPlace::BesideEngine,
-            _ => ResolverPlace::Alone,
+            NetnsRef::Path(path) if is_docker_netns(path) => ResolverMode::WithDocker,
+            _ => ResolverMode::Standalone,
         };
         let endpoint = endpoint.clone();
         // Network namespaces belong to threads, and a future may move between threads.

@@ -15,7 +15,7 @@ use tokio::{
 use super::answer::{MAX_UDP_PAYLOAD, Query, Transport};
 
 /// Datagrams that are no answer, before a resolver is given up: somebody guesses.
-const MAX_WRONG: usize = 16;
+const MAX_INVALID_RESPONSES: usize = 16;
 
 /// A socket for one query, not connected yet.
 ///
@@ -28,7 +28,7 @@ pub enum QuerySocket {
 }
 
 impl QuerySocket {
-    pub async fn of_host(transport: Transport, resolver: SocketAddr) -> io::Result<Self> {
+    pub async fn in_host_netns(transport: Transport, resolver: SocketAddr) -> io::Result<Self> {
         let any: IpAddr = match resolver {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -42,7 +42,11 @@ impl QuerySocket {
 }
 
 /// The answer of a resolver, as one to the client.
-pub async fn ask(query: &Query, socket: QuerySocket, resolver: SocketAddr) -> io::Result<Vec<u8>> {
+pub async fn exchange(
+    query: &Query,
+    socket: QuerySocket,
+    resolver: SocketAddr,
+) -> io::Result<Vec<u8>> {
     let id = rand::random();
     let bytes = query
         .to_upstream_query(id)
@@ -50,30 +54,35 @@ pub async fn ask(query: &Query, socket: QuerySocket, resolver: SocketAddr) -> io
     match socket {
         QuerySocket::Udp(socket) => {
             socket.connect(resolver).await?;
-            ask_udp(query, id, &bytes, &socket).await
+            exchange_udp(query, id, &bytes, &socket).await
         }
         QuerySocket::Tcp(socket) => {
-            ask_tcp(query, id, &bytes, &mut socket.connect(resolver).await?).await
+            exchange_tcp(query, id, &bytes, &mut socket.connect(resolver).await?).await
         }
     }
 }
 
-async fn ask_udp(query: &Query, id: u16, bytes: &[u8], socket: &UdpSocket) -> io::Result<Vec<u8>> {
+async fn exchange_udp(
+    query: &Query,
+    id: u16,
+    bytes: &[u8],
+    socket: &UdpSocket,
+) -> io::Result<Vec<u8>> {
     socket.send(bytes).await?;
     // One more than may come: a datagram that is cut is known.
     let mut buffer = [0; MAX_UDP_PAYLOAD + 1];
-    for _ in 0..MAX_WRONG {
+    for _ in 0..MAX_INVALID_RESPONSES {
         let len = socket.recv(&mut buffer).await?;
-        if let Some(answer) = query.relay_response(id, &buffer[..len]) {
-            return Ok(answer);
+        if let Some(response) = query.relay_response(id, &buffer[..len]) {
+            return Ok(response);
         }
     }
     Err(io::Error::other(format!(
-        "received {MAX_WRONG} datagrams that were not a valid response to the query"
+        "received {MAX_INVALID_RESPONSES} datagrams that were not a valid response to the query"
     )))
 }
 
-async fn ask_tcp(
+async fn exchange_tcp(
     query: &Query,
     id: u16,
     bytes: &[u8],
@@ -82,9 +91,9 @@ async fn ask_tcp(
     write_message(stream, bytes).await?;
     let mut len = [0; 2];
     stream.read_exact(&mut len).await?;
-    let mut answer = vec![0; u16::from_be_bytes(len).into()];
-    stream.read_exact(&mut answer).await?;
-    query.relay_response(id, &answer).ok_or_else(|| {
+    let mut response = vec![0; u16::from_be_bytes(len).into()];
+    stream.read_exact(&mut response).await?;
+    query.relay_response(id, &response).ok_or_else(|| {
         io::Error::other("the received message is not a valid response to the query")
     })
 }

@@ -23,8 +23,8 @@ use tokio::{
 
 use super::{
     answer::Query,
-    beside_engine::EngineServer,
-    exchange::{QuerySocket, ask},
+    docker::DockerDnsServer,
+    exchange::{QuerySocket, exchange},
     lock,
 };
 
@@ -32,22 +32,22 @@ use super::{
 #[derive(Debug, Clone)]
 pub struct ForwardLimits {
     /// Queries under way.
-    pub queries: usize,
+    pub max_in_flight: usize,
     /// Of these, with one question.
-    pub of_question: usize,
+    pub max_per_question: usize,
     /// For one resolver's answer.
-    pub answer: Duration,
+    pub resolver_timeout: Duration,
     /// For all resolvers together. A client asks again after five seconds.
-    pub total: Duration,
+    pub total_timeout: Duration,
 }
 
 impl Default for ForwardLimits {
     fn default() -> Self {
         Self {
-            queries: 1024,
-            of_question: 128,
-            answer: Duration::from_millis(1500),
-            total: Duration::from_millis(4500),
+            max_in_flight: 1024,
+            max_per_question: 128,
+            resolver_timeout: Duration::from_millis(1500),
+            total_timeout: Duration::from_millis(4500),
         }
     }
 }
@@ -57,102 +57,113 @@ pub struct Forwarder {
     limits: ForwardLimits,
     resolvers: Mutex<Arc<[SocketAddr]>>,
     /// Place of the resolver that answered last.
-    first: AtomicUsize,
-    places: Semaphore,
-    questions: Mutex<HashMap<Question, usize>>,
+    preferred: AtomicUsize,
+    permits: Semaphore,
+    in_flight: Mutex<HashMap<Question, usize>>,
 }
 
 impl Forwarder {
     pub fn new(resolvers: Vec<SocketAddr>, limits: ForwardLimits) -> Self {
         Self {
-            places: Semaphore::new(limits.queries),
+            permits: Semaphore::new(limits.max_in_flight),
             limits,
             resolvers: Mutex::new(resolvers.into()),
-            first: AtomicUsize::new(0),
-            questions: Mutex::default(),
+            preferred: AtomicUsize::new(0),
+            in_flight: Mutex::default(),
         }
     }
 
     /// Returns whether they are others than before.
     pub fn set_resolvers(&self, resolvers: Vec<SocketAddr>) -> bool {
         let mut current = lock(&self.resolvers);
-        let others = **current != *resolvers;
-        if others {
+        let changed = **current != *resolvers;
+        if changed {
             *current = resolvers.into();
-            self.first.store(0, Ordering::Relaxed);
+            self.preferred.store(0, Ordering::Relaxed);
         }
-        others
+        changed
     }
 
     /// The answer of a resolver of this host, or a failure; `None` if not even that can be written.
     pub async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
-        self.within_bounds(query, self.ask_host(query)).await
+        self.with_limits(query, self.query_host_resolvers(query))
+            .await
     }
 
     /// The answer of a Docker engine's server, or a failure; `None` if not even that can be written.
-    pub async fn forward_to_engine(&self, query: &Query, server: &EngineServer) -> Option<Vec<u8>> {
-        let answer = async {
+    pub async fn forward_to_docker(
+        &self,
+        query: &Query,
+        server: &DockerDnsServer,
+    ) -> Option<Vec<u8>> {
+        let response = async {
             // It goes through resolvers itself, so it has the time of all.
-            match timeout(self.limits.total, server.ask(query)).await {
-                Ok(Ok(answer)) => return Some(answer),
+            match timeout(self.limits.total_timeout, server.query(query)).await {
+                Ok(Ok(response)) => return Some(response),
                 Ok(Err(error)) => tracing::debug!("query to Docker's DNS server failed: {error}"),
                 Err(_) => tracing::debug!("query to Docker's DNS server timed out"),
             }
             None
         };
-        self.within_bounds(query, answer).await
+        self.with_limits(query, response).await
     }
 
     /// Awaits an answer if no more are being awaited than may be.
-    async fn within_bounds(
+    async fn with_limits(
         &self,
         query: &Query,
-        answer: impl Future<Output = Option<Vec<u8>>>,
+        response: impl Future<Output = Option<Vec<u8>>>,
     ) -> Option<Vec<u8>> {
         let failure = || query.error_response(ResponseCode::ServFail);
-        let Ok(_place) = self.places.try_acquire() else {
+        let Ok(_permit) = self.permits.try_acquire() else {
             tracing::warn!(
                 "rejected a DNS query, because {} queries are already in progress",
-                self.limits.queries
+                self.limits.max_in_flight
             );
             return failure();
         };
-        let Some(_asked) = Asked::enter(&self.questions, query.question(), self.limits.of_question)
-        else {
+        let Some(_guard) = InFlightGuard::try_acquire(
+            &self.in_flight,
+            query.question(),
+            self.limits.max_per_question,
+        ) else {
             tracing::warn!(
                 question = %query.question(),
                 "rejected a DNS query, because {} identical queries are already in progress; \
                  check for a forwarding loop between resolvers",
-                self.limits.of_question
+                self.limits.max_per_question
             );
             return failure();
         };
-        answer.await.or_else(failure)
+        response.await.or_else(failure)
     }
 
-    async fn ask_host(&self, query: &Query) -> Option<Vec<u8>> {
+    async fn query_host_resolvers(&self, query: &Query) -> Option<Vec<u8>> {
         let resolvers = Arc::clone(&lock(&self.resolvers));
-        let end = Instant::now() + self.limits.total;
-        let first = self.first.load(Ordering::Relaxed);
+        let end = Instant::now() + self.limits.total_timeout;
+        let first = self.preferred.load(Ordering::Relaxed);
         let mut refused = None;
         for step in 0..resolvers.len() {
-            let place = (first + step) % resolvers.len();
-            let by = end.min(Instant::now() + self.limits.answer);
-            let asked = async {
-                let socket = QuerySocket::of_host(query.transport(), resolvers[place]).await?;
-                ask(query, socket, resolvers[place]).await
+            let index = (first + step) % resolvers.len();
+            let deadline = end.min(Instant::now() + self.limits.resolver_timeout);
+            let attempt = async {
+                let socket =
+                    QuerySocket::in_host_netns(query.transport(), resolvers[index]).await?;
+                exchange(query, socket, resolvers[index]).await
             };
-            match timeout_at(by, asked).await {
-                Ok(Ok(answer)) if Query::is_upstream_failure(&answer) => refused = Some(answer),
-                Ok(Ok(answer)) => {
-                    self.first.store(place, Ordering::Relaxed);
-                    return Some(answer);
+            match timeout_at(deadline, attempt).await {
+                Ok(Ok(response)) if Query::is_upstream_failure(&response) => {
+                    refused = Some(response)
+                }
+                Ok(Ok(response)) => {
+                    self.preferred.store(index, Ordering::Relaxed);
+                    return Some(response);
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(resolver = %resolvers[place], "query to the upstream resolver failed: {error}");
+                    tracing::debug!(resolver = %resolvers[index], "query to the upstream resolver failed: {error}");
                 }
                 Err(_) => {
-                    tracing::debug!(resolver = %resolvers[place], "query to the upstream resolver timed out")
+                    tracing::debug!(resolver = %resolvers[index], "query to the upstream resolver timed out")
                 }
             }
         }
@@ -161,23 +172,23 @@ impl Forwarder {
 }
 
 /// A question that is being asked.
-struct Asked<'a> {
+struct InFlightGuard<'a> {
     questions: &'a Mutex<HashMap<Question, usize>>,
     question: &'a Question,
 }
 
-impl<'a> Asked<'a> {
-    fn enter(
+impl<'a> InFlightGuard<'a> {
+    fn try_acquire(
         questions: &'a Mutex<HashMap<Question, usize>>,
         question: &'a Question,
-        most: usize,
+        limit: usize,
     ) -> Option<Self> {
-        let mut asked = lock(questions);
-        match asked.get_mut(question) {
-            Some(times) if *times >= most => return None,
-            Some(times) => *times += 1,
+        let mut counts = lock(questions);
+        match counts.get_mut(question) {
+            Some(count) if *count >= limit => return None,
+            Some(count) => *count += 1,
             None => {
-                asked.insert(question.clone(), 1);
+                counts.insert(question.clone(), 1);
             }
         }
         Some(Self {
@@ -187,13 +198,13 @@ impl<'a> Asked<'a> {
     }
 }
 
-impl Drop for Asked<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        let mut asked = lock(self.questions);
-        match asked.get_mut(self.question) {
-            Some(times) if *times > 1 => *times -= 1,
+        let mut counts = lock(self.questions);
+        match counts.get_mut(self.question) {
+            Some(count) if *count > 1 => *count -= 1,
             _ => {
-                asked.remove(self.question);
+                counts.remove(self.question);
             }
         }
     }

@@ -7,19 +7,19 @@
 //!   others
 //! - [`answer`]: from a query's bytes to an answer, or to forward it
 //! - [`upstream`]: the resolvers and search domains that a host names
-//! - [`pace`]: how fast queries are taken
+//! - [`rate_limit`]: how fast queries are taken
 //!
-//! These do: [`sockets`] in a container's network namespace, [`serve`], [`forward`], and [`beside_engine`] in
+//! These do: [`sockets`] in a container's network namespace, [`serve`], [`forward`], and [`docker`] in
 //! the containers of Docker.
 //!
 //! A socket keeps its network namespace alive, and with it the endpoint's interface. So the resolver
 //! looks once a second whether each namespace is still what its endpoint was attached by, and closes
 //! the sockets if it is not; the kernel then ends the namespace as it would have without us.
 
-pub mod beside_engine;
+pub mod docker;
 mod exchange;
 pub mod forward;
-pub mod pace;
+pub mod rate_limit;
 pub mod serve;
 pub mod sockets;
 
@@ -43,10 +43,10 @@ use tokio::{
 };
 
 use self::{
-    beside_engine::EngineServer,
+    docker::DockerDnsServer,
     forward::Forwarder,
     names::DnsNames,
-    serve::{BesideEngine, Resolver, Shared},
+    serve::{DockerDns, Resolver, Shared},
     sockets::SocketsError,
 };
 use super::config;
@@ -59,16 +59,16 @@ use crate::kernel::{
 pub const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
 
 /// Between two looks at the namespaces and at /etc/resolv.conf.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Who else serves DNS in a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResolverPlace {
+pub enum ResolverMode {
     /// Nobody: the resolver has [`ADDRESS`], and asks the resolvers of this host for what is of no network.
-    Alone,
+    Standalone,
     /// A Docker engine, at [`ADDRESS`]. The resolver answers there before it, and asks it for all that no
     /// endpoint has.
-    BesideEngine,
+    WithDocker,
 }
 
 /// Why a container has no resolver. Its endpoint works without.
@@ -78,7 +78,7 @@ pub enum DnsError {
     Netns(#[from] netns::NetnsError),
     /// Its own queries would come back to the agent.
     #[error("{0} is the agent's own network namespace, which keeps using the host's DNS resolver")]
-    Own(String),
+    HostNetns(String),
     #[error("cannot start the DNS resolver in network namespace {netns}: {source}")]
     Sockets { netns: String, source: SocketsError },
 }
@@ -91,7 +91,7 @@ pub struct Dns {
     /// The resolvers of the configuration; without, those of [`upstream::RESOLV_CONF`].
     configured: Arc<Mutex<Vec<SocketAddr>>>,
     enabled: bool,
-    look: JoinHandle<()>,
+    poll_task: JoinHandle<()>,
 }
 
 /// What a host's /etc/resolv.conf says now.
@@ -112,14 +112,14 @@ impl ResolvConf {
         }
     }
 
-    fn search(&self) -> Vec<Name> {
+    fn search_domains(&self) -> Vec<Name> {
         let system = rustix::system::uname();
         upstream::search_domains(&self.0, &system.nodename().to_string_lossy())
     }
 }
 
 /// An endpoint, of which a node has one with that name in a network.
-type Key = (Vni, String);
+type EndpointId = (Vni, String);
 
 #[derive(Debug, Default)]
 struct Containers {
@@ -132,7 +132,7 @@ struct Containers {
 
 #[derive(Debug)]
 struct Attachment {
-    endpoint: Key,
+    endpoint: EndpointId,
     /// What the endpoint was attached by.
     netns: NetnsRef,
     id: NetnsId,
@@ -153,10 +153,10 @@ impl Dns {
         forwarding: forward::ForwardLimits,
         limits: serve::DnsLimits,
     ) -> Self {
-        let configured = Arc::new(Mutex::new(resolvers(config)));
+        let configured = Arc::new(Mutex::new(configured_resolvers(config)));
         let host = ResolvConf::read();
         let search = match config.endpoints_first {
-            true => host.search(),
+            true => host.search_domains(),
             false => Vec::new(),
         };
         let shared = Arc::new(Shared {
@@ -166,7 +166,7 @@ impl Dns {
             limits,
         });
         let containers = Arc::<AsyncMutex<Containers>>::default();
-        let look = tokio::spawn(look(
+        let poll_task = tokio::spawn(poll_host(
             Arc::clone(&containers),
             Arc::clone(&shared),
             Arc::clone(&configured),
@@ -177,13 +177,13 @@ impl Dns {
             containers,
             configured,
             enabled: config.enabled,
-            look,
+            poll_task,
         }
     }
 
     /// Takes over what a reload can change: the resolvers that are asked for the rest.
     pub fn reload(&self, config: &config::Dns) {
-        *lock(&self.configured) = resolvers(config);
+        *lock(&self.configured) = configured_resolvers(config);
         self.shared
             .forwarder
             .set_resolvers(ResolvConf::read().resolvers(&self.configured));
@@ -196,13 +196,13 @@ impl Dns {
 
     /// Gives the container of an endpoint the names of the endpoint's network, and a resolver at
     /// [`ADDRESS`] if it has none yet. To attach again changes nothing. Of several endpoints in a container, one
-    /// that is [`ResolverPlace::BesideEngine`] decides.
+    /// that is [`ResolverMode::WithDocker`] decides.
     pub async fn attach(
         &self,
         netns: &NetnsRef,
         vni: Vni,
         endpoint: &str,
-        place: ResolverPlace,
+        mode: ResolverMode,
     ) -> Result<(), DnsError> {
         if !self.enabled {
             return Ok(());
@@ -210,14 +210,14 @@ impl Dns {
         let opened = Netns::open(netns)?;
         let id = opened.id();
         if id == Netns::current()?.id() {
-            return Err(DnsError::Own(opened.to_string()));
+            return Err(DnsError::HostNetns(opened.to_string()));
         }
         let mut containers = self.containers.lock().await;
         let key = (vni, endpoint.to_owned());
         let has_resolver = containers
             .resolvers
             .get(&id)
-            .is_some_and(|resolver| place == ResolverPlace::Alone || resolver.is_beside_engine());
+            .is_some_and(|resolver| mode == ResolverMode::Standalone || resolver.has_docker_dns());
         let is_attached = containers.attached.iter().any(|attachment| {
             attachment.endpoint == key && attachment.id == id && attachment.netns == *netns
         });
@@ -232,23 +232,23 @@ impl Dns {
                 netns: opened.to_string(),
                 source,
             };
-            let (std, beside) = match place {
-                ResolverPlace::Alone => {
+            let (std, docker) = match mode {
+                ResolverMode::Standalone => {
                     let opening = opened.run(async || sockets::open(ADDRESS));
                     (opening.await?.map_err(error)?, None)
                 }
-                ResolverPlace::BesideEngine => {
+                ResolverMode::WithDocker => {
                     let visitor = containers.visitor()?;
-                    let opening = opened.run(async || beside_engine::open());
+                    let opening = opened.run(async || docker::open());
                     let (std, redirect, netns) = opening.await?.map_err(error)?;
-                    let server = EngineServer::new(netns, visitor);
-                    (std, Some(BesideEngine { redirect, server }))
+                    let server = DockerDnsServer::new(netns, visitor);
+                    (std, Some(DockerDns { redirect, server }))
                 }
             };
-            let sockets = std.serve().map_err(error)?;
-            let resolver = Resolver::start(sockets, Arc::clone(&self.shared), beside);
-            if let Some(alone) = containers.resolvers.insert(id, resolver) {
-                alone.stop().await;
+            let sockets = std.into_async().map_err(error)?;
+            let resolver = Resolver::start(sockets, Arc::clone(&self.shared), docker);
+            if let Some(replaced) = containers.resolvers.insert(id, resolver) {
+                replaced.stop().await;
             }
         }
         containers.attached.push(Attachment {
@@ -256,7 +256,7 @@ impl Dns {
             netns: netns.clone(),
             id,
         });
-        containers.settle().await;
+        containers.reconcile().await;
         Ok(())
     }
 
@@ -277,17 +277,17 @@ impl Dns {
         containers.attached.retain(|attachment| {
             (attachment.endpoint.0, attachment.endpoint.1.as_str()) != (vni, endpoint)
         });
-        containers.settle().await;
+        containers.reconcile().await;
     }
 
     /// Containers that have a resolver.
-    pub async fn containers(&self) -> usize {
+    pub async fn resolver_count(&self) -> usize {
         self.containers.lock().await.resolvers.len()
     }
 
     /// Closes all sockets.
     pub async fn stop(&self) {
-        self.look.abort();
+        self.poll_task.abort();
         let mut containers = self.containers.lock().await;
         containers.attached.clear();
         for (_, resolver) in containers.resolvers.drain() {
@@ -299,7 +299,7 @@ impl Dns {
 impl Drop for Dns {
     fn drop(&mut self) {
         // It holds the containers, and they the sockets.
-        self.look.abort();
+        self.poll_task.abort();
     }
 }
 
@@ -313,7 +313,7 @@ impl Containers {
     }
 
     /// Gives each resolver its networks, and ends those without.
-    async fn settle(&mut self) {
+    async fn reconcile(&mut self) {
         let mut scopes: HashMap<NetnsId, Vec<Vni>> = HashMap::new();
         for Attachment { endpoint, id, .. } in &self.attached {
             let scope = scopes.entry(*id).or_default();
@@ -321,15 +321,15 @@ impl Containers {
                 scope.push(endpoint.0);
             }
         }
-        let ended: Vec<_> = self
+        let unused: Vec<_> = self
             .resolvers
             .keys()
             .filter(|id| !scopes.contains_key(*id))
             .copied()
             .collect();
-        for id in ended {
+        for id in unused {
             if let Some(resolver) = self.resolvers.remove(&id) {
-                resolver.leave().await;
+                resolver.detach().await;
             }
         }
         for (id, scope) in scopes {
@@ -341,13 +341,13 @@ impl Containers {
 }
 
 /// Ends the resolvers of namespaces that are gone, and follows /etc/resolv.conf.
-async fn look(
+async fn poll_host(
     containers: Arc<AsyncMutex<Containers>>,
     shared: Arc<Shared>,
     configured: Arc<Mutex<Vec<SocketAddr>>>,
     endpoints_first: bool,
 ) {
-    let mut ticks = interval(LOOK);
+    let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -361,12 +361,12 @@ async fn look(
                 endpoints = before - containers.attached.len(),
                 "stopped the DNS resolvers of deleted network namespaces"
             );
-            containers.settle().await;
+            containers.reconcile().await;
         }
         drop(containers);
         let host = ResolvConf::read();
         if endpoints_first {
-            let search = host.search();
+            let search = host.search_domains();
             let mut current = lock(&shared.search);
             if **current != *search {
                 *current = search.into();
@@ -379,7 +379,7 @@ async fn look(
     }
 }
 
-fn resolvers(config: &config::Dns) -> Vec<SocketAddr> {
+fn configured_resolvers(config: &config::Dns) -> Vec<SocketAddr> {
     config
         .upstream
         .iter()

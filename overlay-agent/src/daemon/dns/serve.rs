@@ -22,12 +22,12 @@ use tokio::{
 
 use super::{
     answer::{ForwardTarget, MAX_QUERY_BYTES, Query, QueryVerdict, Transport, handle_query},
-    beside_engine::EngineServer,
+    docker::DockerDnsServer,
     exchange::write_message,
     forward::Forwarder,
     lock,
     names::DnsNames,
-    pace::QueryPace,
+    rate_limit::QueryRateLimiter,
     sockets::Sockets,
 };
 use crate::kernel::query_redirect::QueryRedirect;
@@ -43,7 +43,7 @@ pub struct DnsLimits {
     pub forwarded: usize,
     pub connections: usize,
     /// For the next query of a connection.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
 }
 
 impl Default for DnsLimits {
@@ -53,7 +53,7 @@ impl Default for DnsLimits {
             burst: 1000,
             forwarded: 64,
             connections: 32,
-            idle: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(10),
         }
     }
 }
@@ -70,9 +70,9 @@ pub struct Shared {
 
 /// What the resolver of a container needs if a Docker engine has a server there as well.
 #[derive(Debug)]
-pub struct BesideEngine {
+pub struct DockerDns {
     pub redirect: QueryRedirect,
-    pub server: EngineServer,
+    pub server: DockerDnsServer,
 }
 
 /// The resolver of one container; its sockets are closed as it is dropped.
@@ -85,21 +85,24 @@ pub struct Resolver {
 
 impl Resolver {
     /// Needs a tokio runtime.
-    pub fn start(sockets: Sockets, shared: Arc<Shared>, beside: Option<BesideEngine>) -> Self {
-        let (redirect, engine) = match beside {
-            Some(BesideEngine { redirect, server }) => (Some(redirect), Some(server)),
+    pub fn start(sockets: Sockets, shared: Arc<Shared>, docker_dns: Option<DockerDns>) -> Self {
+        let (redirect, docker) = match docker_dns {
+            Some(DockerDns { redirect, server }) => (Some(redirect), Some(server)),
             None => (None, None),
         };
         let scope = Arc::<Mutex<Arc<[Vni]>>>::default();
-        let container = Arc::new(Container {
-            pace: tokio::sync::Mutex::new(QueryPace::new(shared.limits.rate, shared.limits.burst)),
-            forwarded: Arc::new(Semaphore::new(shared.limits.forwarded)),
+        let context = Arc::new(ResolverContext {
+            limiter: tokio::sync::Mutex::new(QueryRateLimiter::new(
+                shared.limits.rate,
+                shared.limits.burst,
+            )),
+            forward_permits: Arc::new(Semaphore::new(shared.limits.forwarded)),
             scope: Arc::clone(&scope),
-            engine,
+            docker,
             shared,
         });
-        let udp = tokio::spawn(serve_udp(Arc::new(sockets.udp), Arc::clone(&container)));
-        let tcp = tokio::spawn(serve_tcp(sockets.tcp, container));
+        let udp = tokio::spawn(serve_udp(Arc::new(sockets.udp), Arc::clone(&context)));
+        let tcp = tokio::spawn(serve_tcp(sockets.tcp, context));
         Self {
             scope,
             redirect,
@@ -107,12 +110,12 @@ impl Resolver {
         }
     }
 
-    pub fn is_beside_engine(&self) -> bool {
+    pub fn has_docker_dns(&self) -> bool {
         self.redirect.is_some()
     }
 
     /// Closes the sockets of a container that has no endpoint any more.
-    pub async fn leave(self) {
+    pub async fn detach(self) {
         if let Some(redirect) = &self.redirect {
             redirect.believe();
         }
@@ -148,30 +151,30 @@ impl Drop for Resolver {
 }
 
 #[derive(Debug)]
-struct Container {
+struct ResolverContext {
     shared: Arc<Shared>,
     scope: Arc<Mutex<Arc<[Vni]>>>,
-    pace: tokio::sync::Mutex<QueryPace>,
-    forwarded: Arc<Semaphore>,
-    engine: Option<EngineServer>,
+    limiter: tokio::sync::Mutex<QueryRateLimiter>,
+    forward_permits: Arc<Semaphore>,
+    docker: Option<DockerDnsServer>,
 }
 
 /// What is to be done for a query.
 enum QueryDecision {
-    Nothing,
+    Drop,
     Answer(Vec<u8>),
     Forward(Query, OwnedSemaphorePermit),
 }
 
-impl Container {
+impl ResolverContext {
     /// Waits until another query may be taken.
-    async fn pace(&self) {
-        let mut pace = self.pace.lock().await;
+    async fn throttle(&self) {
+        let mut limiter = self.limiter.lock().await;
         let now = Instant::now();
-        let taken = pace.take(now);
+        let slot = limiter.reserve(now);
         // The timer would wait for its next tick, a millisecond, whatever it is asked for.
-        if taken > now {
-            sleep_until(taken).await;
+        if slot > now {
+            sleep_until(slot).await;
         }
     }
 
@@ -179,73 +182,75 @@ impl Container {
         let names = Arc::clone(&lock(&self.shared.names));
         let scope = Arc::clone(&lock(&self.scope));
         let search = Arc::clone(&lock(&self.shared.search));
-        let others = match self.engine {
+        let others = match self.docker {
             Some(_) => ForwardTarget::Docker,
             None => ForwardTarget::Host { search: &search },
         };
         match handle_query(bytes, transport, &names, &scope, others, rand::random()) {
-            QueryVerdict::Drop => QueryDecision::Nothing,
-            QueryVerdict::Respond(answer) => QueryDecision::Answer(answer),
-            QueryVerdict::Forward(query) => match Arc::clone(&self.forwarded).try_acquire_owned() {
-                Ok(place) => QueryDecision::Forward(query, place),
-                Err(_) => query
-                    .error_response(ResponseCode::ServFail)
-                    .map_or(QueryDecision::Nothing, QueryDecision::Answer),
-            },
+            QueryVerdict::Drop => QueryDecision::Drop,
+            QueryVerdict::Respond(response) => QueryDecision::Answer(response),
+            QueryVerdict::Forward(query) => {
+                match Arc::clone(&self.forward_permits).try_acquire_owned() {
+                    Ok(permit) => QueryDecision::Forward(query, permit),
+                    Err(_) => query
+                        .error_response(ResponseCode::ServFail)
+                        .map_or(QueryDecision::Drop, QueryDecision::Answer),
+                }
+            }
         }
     }
 
     async fn forward(&self, query: &Query) -> Option<Vec<u8>> {
         let forwarder = &self.shared.forwarder;
-        match &self.engine {
-            Some(server) => forwarder.forward_to_engine(query, server).await,
+        match &self.docker {
+            Some(server) => forwarder.forward_to_docker(query, server).await,
             None => forwarder.forward(query).await,
         }
     }
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>, container: Arc<Container>) {
+async fn serve_udp(socket: Arc<UdpSocket>, context: Arc<ResolverContext>) {
     let mut forwards = JoinSet::new();
     // One more than may come: a datagram that is cut is known, and dropped.
     let mut buffer = [0; MAX_QUERY_BYTES + 1];
     loop {
-        container.pace().await;
+        context.throttle().await;
         while forwards.try_join_next().is_some() {}
         let (len, client) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                pause("receive a DNS query", &error).await;
+                back_off("receive a DNS query", &error).await;
                 continue;
             }
         };
-        match container.decide(&buffer[..len], Transport::Udp) {
-            QueryDecision::Nothing => {}
-            QueryDecision::Answer(answer) => reply(&socket, &answer, client),
-            QueryDecision::Forward(query, place) => {
-                let (socket, container) = (Arc::clone(&socket), Arc::clone(&container));
+        match context.decide(&buffer[..len], Transport::Udp) {
+            QueryDecision::Drop => {}
+            QueryDecision::Answer(response) => reply(&socket, &response, client),
+            QueryDecision::Forward(query, permit) => {
+                let (socket, context) = (Arc::clone(&socket), Arc::clone(&context));
                 forwards.spawn(async move {
-                    if let Some(answer) = container.forward(&query).await {
-                        reply(&socket, &answer, client);
+                    if let Some(response) = context.forward(&query).await {
+                        reply(&socket, &response, client);
                     }
-                    drop(place);
+                    drop(permit);
                 });
             }
         }
     }
 }
 
-fn reply(socket: &UdpSocket, answer: &[u8], client: SocketAddr) {
+fn reply(socket: &UdpSocket, response: &[u8], client: SocketAddr) {
     // A client that is gone, or takes nothing, has no answer: it asks again.
-    if let Err(error) = socket.try_send_to(answer, client) {
+    if let Err(error) = socket.try_send_to(response, client) {
         tracing::debug!(%client, "failed to send a DNS response: {error}");
     }
 }
 
-async fn serve_tcp(listener: TcpListener, container: Arc<Container>) {
+async fn serve_tcp(listener: TcpListener, context: Arc<ResolverContext>) {
     let mut connections = JoinSet::new();
     loop {
         // With all places taken the next waits in the listener's queue.
-        while connections.len() >= container.shared.limits.connections {
+        while connections.len() >= context.shared.limits.connections {
             connections.join_next().await;
         }
         let accepted = tokio::select! {
@@ -254,31 +259,31 @@ async fn serve_tcp(listener: TcpListener, container: Arc<Container>) {
         };
         match accepted {
             Ok((stream, _)) => {
-                connections.spawn(serve_connection(stream, Arc::clone(&container)));
+                connections.spawn(serve_connection(stream, Arc::clone(&context)));
             }
-            Err(error) => pause("accept a DNS connection", &error).await,
+            Err(error) => back_off("accept a DNS connection", &error).await,
         }
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, container: Arc<Container>) {
-    let idle = container.shared.limits.idle;
+async fn serve_connection(mut stream: TcpStream, context: Arc<ResolverContext>) {
+    let idle = context.shared.limits.idle_timeout;
     let mut buffer = [0; MAX_QUERY_BYTES];
     while let Ok(Ok(len)) = timeout(idle, read_message(&mut stream, &mut buffer)).await {
-        container.pace().await;
-        let answer = match container.decide(&buffer[..len], Transport::Tcp) {
-            QueryDecision::Nothing => return,
-            QueryDecision::Answer(answer) => answer,
-            QueryDecision::Forward(query, place) => {
-                let answer = container.forward(&query).await;
-                drop(place);
-                match answer {
-                    Some(answer) => answer,
+        context.throttle().await;
+        let response = match context.decide(&buffer[..len], Transport::Tcp) {
+            QueryDecision::Drop => return,
+            QueryDecision::Answer(response) => response,
+            QueryDecision::Forward(query, permit) => {
+                let response = context.forward(&query).await;
+                drop(permit);
+                match response {
+                    Some(response) => response,
                     None => return,
                 }
             }
         };
-        if write_message(&mut stream, &answer).await.is_err() {
+        if write_message(&mut stream, &response).await.is_err() {
             return;
         }
     }
@@ -296,7 +301,7 @@ async fn read_message(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<u
 }
 
 /// What fails once may fail at once again: without file descriptors, for example.
-async fn pause(attempt: &str, error: &io::Error) {
+async fn back_off(attempt: &str, error: &io::Error) {
     tracing::debug!("cannot {attempt}: {error}");
     sleep(Duration::from_millis(50)).await;
 }

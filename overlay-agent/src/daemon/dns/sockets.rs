@@ -21,7 +21,7 @@ pub enum SocketsError {
         "another process in the namespace is listening on {0} {1}{REMEDY}stop that process or \
          move it to another address, then attach the endpoint again"
     )]
-    Taken(&'static str, SocketAddrV4),
+    AddressInUse(&'static str, SocketAddrV4),
     #[error("cannot {attempt}: {source}")]
     Socket {
         attempt: &'static str,
@@ -31,7 +31,7 @@ pub enum SocketsError {
 
 /// Sockets that no runtime serves yet: they are opened on a thread that ends.
 #[derive(Debug)]
-pub struct OpenSockets {
+pub struct StdSockets {
     udp: UdpSocket,
     tcp: TcpListener,
 }
@@ -44,11 +44,11 @@ pub struct Sockets {
 }
 
 /// Opens the sockets in the network namespace of the calling thread.
-pub fn open(address: SocketAddrV4) -> Result<OpenSockets, SocketsError> {
+pub fn open(address: SocketAddrV4) -> Result<StdSockets, SocketsError> {
     let open = |kind, protocol| {
-        let refused = |attempt| {
+        let socket_error = |attempt| {
             move |error: rustix::io::Errno| match error {
-                rustix::io::Errno::ADDRINUSE => SocketsError::Taken(protocol, address),
+                rustix::io::Errno::ADDRINUSE => SocketsError::AddressInUse(protocol, address),
                 error => SocketsError::Socket {
                     attempt,
                     source: error.into(),
@@ -57,26 +57,26 @@ pub fn open(address: SocketAddrV4) -> Result<OpenSockets, SocketsError> {
         };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::INET, kind, flags, None)
-            .map_err(refused("open a socket"))?;
+            .map_err(socket_error("open a socket"))?;
         // The loopback device may come up later.
-        set_ip_freebind(&socket, true).map_err(refused("set IP_FREEBIND"))?;
+        set_ip_freebind(&socket, true).map_err(socket_error("set IP_FREEBIND"))?;
         if kind == SocketType::STREAM {
             // Connections of a resolver before may still be closing.
-            set_socket_reuseaddr(&socket, true).map_err(refused("set SO_REUSEADDR"))?;
+            set_socket_reuseaddr(&socket, true).map_err(socket_error("set SO_REUSEADDR"))?;
         }
-        bind(&socket, &address).map_err(refused("bind the socket"))?;
+        bind(&socket, &address).map_err(socket_error("bind the socket"))?;
         if kind == SocketType::STREAM {
-            listen(&socket, BACKLOG).map_err(refused("listen"))?;
+            listen(&socket, BACKLOG).map_err(socket_error("listen"))?;
         }
         Ok(socket)
     };
-    Ok(OpenSockets {
+    Ok(StdSockets {
         udp: open(SocketType::DGRAM, "UDP")?.into(),
         tcp: open(SocketType::STREAM, "TCP")?.into(),
     })
 }
 
-impl OpenSockets {
+impl StdSockets {
     /// Those of UDP and TCP.
     pub fn addresses(&self) -> io::Result<(SocketAddrV4, SocketAddrV4)> {
         let v4 = |address| match address {
@@ -87,14 +87,14 @@ impl OpenSockets {
     }
 
     /// Gives the sockets to the runtime of the caller.
-    pub fn serve(self) -> Result<Sockets, SocketsError> {
-        let refused = |source| SocketsError::Socket {
+    pub fn into_async(self) -> Result<Sockets, SocketsError> {
+        let socket_error = |source| SocketsError::Socket {
             attempt: "register the sockets with the async runtime",
             source,
         };
         Ok(Sockets {
-            udp: tokio::net::UdpSocket::from_std(self.udp).map_err(refused)?,
-            tcp: tokio::net::TcpListener::from_std(self.tcp).map_err(refused)?,
+            udp: tokio::net::UdpSocket::from_std(self.udp).map_err(socket_error)?,
+            tcp: tokio::net::TcpListener::from_std(self.tcp).map_err(socket_error)?,
         })
     }
 }

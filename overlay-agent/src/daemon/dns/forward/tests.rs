@@ -68,8 +68,8 @@ async fn silent() -> SocketAddr {
 
 fn limits() -> ForwardLimits {
     ForwardLimits {
-        answer: Duration::from_secs(1),
-        total: Duration::from_secs(3),
+        resolver_timeout: Duration::from_secs(1),
+        total_timeout: Duration::from_secs(3),
         ..ForwardLimits::default()
     }
 }
@@ -115,7 +115,7 @@ async fn silent_and_refusing_resolvers_are_passed_over_and_remembered() {
     let began = Instant::now();
     assert_eq!(data(forwarder.forward(&query).await), found(3));
     assert!(
-        began.elapsed() < limits().answer,
+        began.elapsed() < limits().resolver_timeout,
         "the silent one was asked again"
     );
 }
@@ -159,7 +159,10 @@ async fn without_an_answer_the_client_is_told_in_time() {
         .await;
     assert_eq!(data(answer), failure);
     let took = began.elapsed();
-    assert!(took < limits().total + limits().answer, "{took:?}");
+    assert!(
+        took < limits().total_timeout + limits().resolver_timeout,
+        "{took:?}"
+    );
     // A host that names none.
     let forwarder = Forwarder::new(vec![], limits());
     let answer = forwarder
@@ -171,8 +174,8 @@ async fn without_an_answer_the_client_is_told_in_time() {
 #[tokio::test]
 async fn loop_of_resolvers_ends_and_other_questions_do_not_suffer() {
     let bounds = ForwardLimits {
-        of_question: 3,
-        queries: 8,
+        max_per_question: 3,
+        max_in_flight: 8,
         ..limits()
     };
     let resolvers = vec![silent().await];
@@ -187,7 +190,7 @@ async fn loop_of_resolvers_ends_and_other_questions_do_not_suffer() {
             })
         })
         .collect();
-    while forwarder.places.available_permits() > 5 {
+    while forwarder.permits.available_permits() > 5 {
         tokio::task::yield_now().await;
     }
     let began = Instant::now();
@@ -196,7 +199,7 @@ async fn loop_of_resolvers_ends_and_other_questions_do_not_suffer() {
         .forward(&query("EXAMPLE.com.", Transport::Udp))
         .await;
     assert_eq!(data(fourth).1, ResponseCode::ServFail);
-    assert!(began.elapsed() < limits().answer, "it was asked");
+    assert!(began.elapsed() < limits().resolver_timeout, "it was asked");
     forwarder.set_resolvers(vec![good(1).await]);
     let other = forwarder
         .forward(&query("example.org.", Transport::Udp))
@@ -205,7 +208,7 @@ async fn loop_of_resolvers_ends_and_other_questions_do_not_suffer() {
     for asked in under_way {
         asked.await.unwrap();
     }
-    assert!(lock(&forwarder.questions).is_empty());
+    assert!(lock(&forwarder.in_flight).is_empty());
     let again = forwarder
         .forward(&query("example.com.", Transport::Udp))
         .await;
@@ -215,7 +218,7 @@ async fn loop_of_resolvers_ends_and_other_questions_do_not_suffer() {
 #[tokio::test]
 async fn queries_in_all_are_bounded() {
     let bounds = ForwardLimits {
-        queries: 0,
+        max_in_flight: 0,
         ..limits()
     };
     let forwarder = Forwarder::new(vec![good(1).await], bounds);

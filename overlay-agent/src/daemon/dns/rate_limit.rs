@@ -1,0 +1,61 @@
+//! How fast queries are taken: a token bucket.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+#[derive(Debug)]
+pub struct QueryRateLimiter {
+    /// Between two queries.
+    interval: Duration,
+    /// How far the next may lie behind now.
+    burst: Duration,
+    /// When the next may be taken; `None` before the first.
+    next: Option<Instant>,
+}
+
+impl QueryRateLimiter {
+    /// `rate` queries a second, and `burst` at once after a silence.
+    pub fn new(rate: u32, burst: u32) -> Self {
+        let interval = Duration::from_secs(1) / rate.max(1);
+        Self {
+            interval,
+            burst: interval * burst.max(1),
+            next: None,
+        }
+    }
+
+    /// Takes a query, and returns when it may be taken.
+    pub fn reserve(&mut self, now: Instant) -> Instant {
+        let earliest = now.checked_sub(self.burst - self.interval).unwrap_or(now);
+        let slot = self.next.map_or(earliest, |next| next.max(earliest));
+        self.next = Some(slot + self.interval);
+        slot.max(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_passes_immediately_then_rate_applies() {
+        let mut limiter = QueryRateLimiter::new(10, 3);
+        let now = Instant::now() + Duration::from_secs(60);
+        let mut delay = || (limiter.reserve(now) - now).as_millis();
+        assert_eq!([delay(), delay(), delay()], [0, 0, 0]);
+        assert_eq!([delay(), delay()], [100, 200]);
+    }
+
+    #[test]
+    fn idle_time_refills_at_most_one_burst() {
+        let mut limiter = QueryRateLimiter::new(10, 3);
+        let now = Instant::now() + Duration::from_secs(60);
+        for _ in 0..3 {
+            limiter.reserve(now);
+        }
+        let later = now + Duration::from_secs(3600);
+        let delays = [(); 4].map(|()| (limiter.reserve(later) - later).as_millis());
+        assert_eq!(delays, [0, 0, 0, 100]);
+    }
+}
