@@ -15,7 +15,7 @@ use super::{CliError, Context, Outcome};
 use crate::{
     daemon::{
         config,
-        docker::{DRIVER, SWARM_SOCKET, engine::Engine},
+        docker::{DRIVER, SWARM_SOCKET, client::DockerClient},
     },
     kernel::host::Directories,
 };
@@ -66,10 +66,10 @@ pub async fn run(
                     sockets.display()
                 )));
             }
-            let docker = Engine::new(docker);
+            let docker = DockerClient::new(docker);
             let files = build_plugin_archive(sockets).map_err(CliError::Runtime)?;
             match docker.create_plugin(DRIVER, files).await {
-                Err(error) if error.is_there_already() => {}
+                Err(error) if error.is_conflict() => {}
                 result => result.map_err(runtime_error)?,
             }
             if let Err(error) = docker.enable_plugin(DRIVER).await {
@@ -80,7 +80,7 @@ pub async fn run(
             context.terminal.print_line(format!("{DRIVER}:latest"))?;
         }
         DockerCommand::DisableSwarm(DockerSocketArguments { engine: docker }) => {
-            let docker = Engine::new(docker);
+            let docker = DockerClient::new(docker);
             docker.disable_plugin(DRIVER).await.map_err(runtime_error)?;
             docker.remove_plugin(DRIVER).await.map_err(runtime_error)?;
         }

@@ -42,7 +42,7 @@ use self::{
     config::Config,
     control::request_handler::JoinPolicy,
     dns::Dns,
-    docker::Docker,
+    docker::DockerPlugin,
     metrics::MetricsCollector,
     service::{ServiceLifecycle, ServiceSignal},
 };
@@ -60,7 +60,7 @@ pub async fn run(mut context: DaemonContext) -> anyhow::Result<()> {
     let controller = context.kubernetes.and_then(|it| (it.controller)(config));
     let join_policy = controller.as_ref().map(|it| it.join_policy.clone());
     let agent = Agent::start(agent_options(config, join_policy)?, dns).await;
-    let docker = Docker::start(&Arc::new(agent.docker_handle()), &config.docker);
+    let docker = DockerPlugin::start(&Arc::new(agent.docker_handle()), &config.docker);
     let kubernetes = controller.map(|controller| (controller.start)(&agent, config));
     let server = api::ApiServer::new(
         Arc::new(AgentBackend(agent.clone())),

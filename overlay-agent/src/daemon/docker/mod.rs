@@ -9,19 +9,19 @@
 //! | [`translate`] | says which network of the one is which of the other, without I/O |
 //! | [`addresses`] | gives addresses that the cluster leases to this node |
 //! | [`endpoints`] | makes endpoints, and follows their interfaces into the containers |
-//! | [`lost`] | ends what the engine has lost, and goes on with what it has |
-//! | [`engine`] | asks the engine what it does not tell: names |
-//! | [`known`] | remembers what the engine's identifiers mean |
+//! | [`resync`] | ends what the engine has lost, and goes on with what it has |
+//! | [`docker`] | asks the engine what it does not tell: names |
+//! | [`ids`] | remembers what the engine's identifiers mean |
 
 mod addresses;
+pub mod client;
 mod endpoints;
-pub mod engine;
-mod follow_networks;
-mod known;
-mod lost;
+mod id_store;
+mod network_sync;
 mod networks;
 mod renames;
 mod restarts;
+mod resync;
 mod server;
 mod socket;
 mod translate;
@@ -43,9 +43,9 @@ use tokio::{
 };
 
 use self::{
-    addresses::Released,
-    engine::Engine,
-    known::Known,
+    addresses::AddressTracker,
+    client::DockerClient,
+    id_store::DockerIdStore,
     protocol::{DriverRequest, ReleaseAddress, response},
 };
 use super::{
@@ -58,7 +58,7 @@ use crate::api::{ApiError, Code, status::Problem};
 pub const SWARM_SOCKET: &str = "docker/swarm.sock";
 
 /// Between two looks for an engine on a host that has none.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Whose networks a socket serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,35 +74,41 @@ pub enum Scope {
 /// The driver behind a socket.
 pub struct Driver {
     agent: Arc<DockerHandle>,
-    engine: Engine,
-    known: Arc<Known>,
+    docker: DockerClient,
+    ids: Arc<DockerIdStore>,
     scope: Scope,
     /// Notified when there is something to do for the networks.
     wake: Arc<Notify>,
-    released: Arc<Released>,
+    addresses: Arc<AddressTracker>,
     /// Networks that were removed from the engine alone, and when.
-    removed: Mutex<BTreeMap<Vni, Instant>>,
+    recently_removed: Mutex<BTreeMap<Vni, Instant>>,
     /// Containers that shall run and do not start.
-    down: Mutex<Vec<Problem>>,
+    restart_problems: Mutex<Vec<Problem>>,
     /// Containers that run and have no interface.
-    cut_off: Mutex<Vec<Problem>>,
+    interface_problems: Mutex<Vec<Problem>>,
 }
 
 impl Driver {
-    fn removed(&self) -> MutexGuard<'_, BTreeMap<Vni, Instant>> {
-        self.removed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn recently_removed(&self) -> MutexGuard<'_, BTreeMap<Vni, Instant>> {
+        self.recently_removed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn down(&self) -> MutexGuard<'_, Vec<Problem>> {
-        self.down.lock().unwrap_or_else(PoisonError::into_inner)
+    fn restart_problems(&self) -> MutexGuard<'_, Vec<Problem>> {
+        self.restart_problems
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn cut_off(&self) -> MutexGuard<'_, Vec<Problem>> {
-        self.cut_off.lock().unwrap_or_else(PoisonError::into_inner)
+    fn interface_problems(&self) -> MutexGuard<'_, Vec<Problem>> {
+        self.interface_problems
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Does what an engine asks.
-    async fn call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
+    async fn handle_call(self: Arc<Self>, call: DriverRequest) -> Result<Value, ApiError> {
         match call {
             DriverRequest::Activate => Ok(response::activated()),
             DriverRequest::NetworkCapabilities => {
@@ -157,8 +163,8 @@ impl Driver {
     }
 
     /// Takes back what a call has made after the engine was told that it failed.
-    async fn undo(self: Arc<Self>, call: DriverRequest, answer: &Value) {
-        let undone = match call {
+    async fn roll_back(self: Arc<Self>, call: DriverRequest, response: &Value) {
+        let result = match call {
             // The swarm has it, whatever this engine can.
             DriverRequest::CreateNetwork(_) if self.scope == Scope::Swarm => Ok(()),
             DriverRequest::AllocateNetwork(create) => {
@@ -166,45 +172,47 @@ impl Driver {
                 Ok(())
             }
             DriverRequest::CreateNetwork(create) => self.delete_network(&create.network).await,
-            DriverRequest::CreateEndpoint(create) => self.end(&create.ids.endpoint).await,
+            DriverRequest::CreateEndpoint(create) => {
+                self.remove_endpoint(&create.ids.endpoint).await
+            }
             DriverRequest::RequestAddress(request) => {
-                match ReleaseAddress::for_rollback(&request, answer) {
+                match ReleaseAddress::for_rollback(&request, response) {
                     Some(release) => self.release_address(release).await.map(drop),
                     None => Ok(()),
                 }
             }
             _ => Ok(()),
         };
-        if let Err(error) = undone {
+        if let Err(error) = result {
             tracing::warn!(%error, "failed to roll back a Docker request that timed out");
         }
     }
 }
 
 /// The driver of this host; it ends with [`Self::stop`].
-pub struct Docker {
+pub struct DockerPlugin {
     driver: Arc<Driver>,
     tasks: Vec<JoinHandle<()>>,
     stop: watch::Sender<bool>,
 }
 
-impl Docker {
+impl DockerPlugin {
     /// Waits for an engine on this host, and then serves it. Without the driver an engine that asks hears why.
     pub fn start(agent: &Arc<DockerHandle>, config: &config::Docker) -> Self {
         let (stop, stopped) = watch::channel(false);
-        let known = Arc::new(Known::read(agent));
-        let (wake, released) = (Arc::<Notify>::default(), Arc::<Released>::default());
+        let known = Arc::new(DockerIdStore::load(agent));
+        let (wake, released) = (Arc::<Notify>::default(), Arc::<AddressTracker>::default());
         let driver = |scope| {
             Arc::new(Driver {
                 agent: agent.clone(),
-                engine: Engine::new(config.engine.to_path_buf()),
-                known: known.clone(),
+                docker: DockerClient::new(config.engine.to_path_buf()),
+                ids: known.clone(),
                 scope,
                 wake: wake.clone(),
-                released: released.clone(),
-                removed: Mutex::default(),
-                down: Mutex::default(),
-                cut_off: Mutex::default(),
+                addresses: released.clone(),
+                recently_removed: Mutex::default(),
+                restart_problems: Mutex::default(),
+                interface_problems: Mutex::default(),
             })
         };
         let local = driver(match config.enabled {
@@ -226,9 +234,9 @@ impl Docker {
         if config.enabled {
             tasks.extend([
                 serve(driver(Scope::Swarm), swarm),
-                tokio::spawn(follow(local.clone(), stopped.clone())),
-                tokio::spawn(lost::follow(local.clone(), stopped.clone())),
-                tokio::spawn(renames::follow(local.clone(), stopped.clone())),
+                tokio::spawn(run_network_sync(local.clone(), stopped.clone())),
+                tokio::spawn(resync::run(local.clone(), stopped.clone())),
+                tokio::spawn(renames::run(local.clone(), stopped.clone())),
             ]);
         }
         Self {
@@ -242,10 +250,14 @@ impl Docker {
     pub async fn stop(self) {
         self.stop.send_replace(true);
         for task in self.tasks {
-            let _cut = timeout(server::ANSWER, task).await;
+            let _timed_out = timeout(server::RESPONSE_TIMEOUT, task).await;
         }
         // Who leaves the cluster may remove the package next, and Docker would wait for the driver of each at its start.
-        let _cut = timeout(server::ANSWER, self.driver.forget_networks_before()).await;
+        let _timed_out = timeout(
+            server::RESPONSE_TIMEOUT,
+            self.driver.remove_former_cluster_networks(),
+        )
+        .await;
     }
 }
 
@@ -265,18 +277,18 @@ async fn serve(
     if driver.scope == Scope::Off {
         return;
     }
-    let mut told = false;
+    let mut warned = false;
     loop {
         // The folder is there since the engine's first start.
         let is_installed = plugins.parent().is_some_and(Path::is_dir);
-        if driver.engine.socket().exists() || is_installed {
+        if driver.docker.socket().exists() || is_installed {
             match socket::bind(&path).await {
                 Ok(socket) => {
                     tracing::info!(path = %path.display(), "the Docker network driver is listening");
                     return server::serve(driver, socket.listener(), stop).await;
                 }
-                Err(error) if !told => {
-                    told = true;
+                Err(error) if !warned => {
+                    warned = true;
                     tracing::warn!(%error, "failed to open the Docker driver socket; Docker commands cannot connect \
                          containers to overlay networks");
                 }
@@ -285,31 +297,35 @@ async fn serve(
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
-            () = sleep(LOOK) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
 /// Keeps the engine's networks equal to the cluster's.
-async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
+async fn run_network_sync(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
     loop {
         let views = driver.agent.subscribe_views();
         let networks = driver.agent.cluster_networks().ok();
-        let next = match driver.engine.socket().exists() {
-            true => driver.follow_networks().await,
-            false => LOOK,
+        let next = match driver.docker.socket().exists() {
+            true => driver.sync_networks().await,
+            false => POLL_INTERVAL,
         };
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
             () = driver.wake.notified() => {}
-            () = changed(&driver, views, networks) => {}
+            () = wait_for_network_change(&driver, views, networks) => {}
             () = sleep(next) => {}
         }
     }
 }
 
 /// Returns when the cluster has other networks than `known`.
-async fn changed(driver: &Driver, views: Option<ViewReceiver>, known: Option<Networks>) {
+async fn wait_for_network_change(
+    driver: &Driver,
+    views: Option<ViewReceiver>,
+    known: Option<Networks>,
+) {
     let Some(mut views) = views else {
         return std::future::pending().await;
     };

@@ -15,28 +15,28 @@ use serde_json::{Value, json};
 
 use super::{
     Driver,
-    engine::EngineError,
+    client::DockerClientError,
     protocol::{CreateNetwork, DockerId, is_unnamed},
-    translate::{Wanted, is_of_project, is_same, unknown},
+    translate::{DockerNetworkSpec, is_compose_network, matches_cluster_network, unknown_network},
 };
 use crate::api::{ApiError, Code};
 
 /// For a network to get its name.
-pub const NAMED: Duration = Duration::from_secs(6);
+pub const NAMING_TIMEOUT: Duration = Duration::from_secs(6);
 /// For the last containers of a network that a swarm has removed.
-const ENDING: Duration = Duration::from_secs(60);
+const SWARM_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two looks at whether it has.
-pub const SOON: Duration = Duration::from_millis(20);
+pub const NAMING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Driver {
     pub(super) async fn create_network(&self, create: CreateNetwork) -> Result<Value, ApiError> {
-        let wanted = Wanted::of(&create)?;
+        let spec = DockerNetworkSpec::from_request(&create)?;
         let networks = self.agent.cluster_networks()?;
-        let again = self.known.network(&create.network);
-        let existing = match again.filter(|vni| networks.contains_key(vni)) {
+        let stored = self.ids.network(&create.network);
+        let existing = match stored.filter(|vni| networks.contains_key(vni)) {
             // The engine may ask twice.
             Some(vni) => Some(vni),
-            None => wanted.existing(&networks, (self.scope, &self.agent.node_id()?))?,
+            None => spec.find_existing(&networks, (self.scope, &self.agent.node_id()?))?,
         };
         let vni = match existing {
             Some(vni) => vni,
@@ -53,13 +53,13 @@ impl Driver {
                 }
                 self.agent
                     .networks
-                    .create_network(wanted.unnamed(self.scope)?)
+                    .create_network(spec.into_unnamed_request(self.scope)?)
                     .await?
                     .vni
             }
         };
-        let kept = self.known.set_network(&create.network, vni).await;
-        kept.map_err(|error| ApiError::from_error(Code::Internal, &error))?;
+        let saved = self.ids.set_network(&create.network, vni).await;
+        saved.map_err(|error| ApiError::from_error(Code::Internal, &error))?;
         self.wake.notify_one();
         Ok(json!({}))
     }
@@ -67,10 +67,10 @@ impl Driver {
     /// The engine forgets a network; the cluster's stays, because `docker network prune` calls the same. That of a compose
     /// project goes with it where the engine made it and nobody uses it: the next `up` makes it anew.
     pub(super) async fn delete_network(&self, id: &DockerId) -> Result<(), ApiError> {
-        let vni = self.known.network(id);
+        let vni = self.ids.network(id);
         let networks = self.agent.cluster_networks().unwrap_or_default();
         if let Some(network) = vni.and_then(|vni| networks.get(&vni)) {
-            self.removed().insert(network.vni, Instant::now());
+            self.recently_removed().insert(network.vni, Instant::now());
             if is_unnamed(network) {
                 match self
                     .agent
@@ -82,7 +82,7 @@ impl Driver {
                     Err(error) if matches!(error.code, Code::NotFound | Code::Conflict) => {}
                     removed => removed?,
                 }
-            } else if is_of_project(network, &self.agent.node_id()?)
+            } else if is_compose_network(network, &self.agent.node_id()?)
                 && let Err(error) = self
                     .agent
                     .networks
@@ -92,14 +92,14 @@ impl Driver {
                 tracing::debug!(network = %network.name, %error, "did not remove the cluster network of a Docker Compose project");
             }
         }
-        let forgotten = self.known.forget_network(id).await;
-        forgotten.map_err(|error| ApiError::from_error(Code::Internal, &error))
+        let result = self.ids.remove_network(id).await;
+        result.map_err(|error| ApiError::from_error(Code::Internal, &error))
     }
 
     /// The swarm has removed a network, and with its last container the cluster's goes, too.
     pub(super) async fn free_network(&self, id: &DockerId) {
-        let begun = Instant::now();
-        while let Some(vni) = self.known.network(id) {
+        let started = Instant::now();
+        while let Some(vni) = self.ids.network(id) {
             let networks = self.agent.cluster_networks().unwrap_or_default();
             let Some(network) = networks.get(&vni) else {
                 break;
@@ -111,58 +111,60 @@ impl Driver {
                 .await
             {
                 Ok(()) => break,
-                Err(_) if begun.elapsed() < ENDING => tokio::time::sleep(SOON * 50).await,
+                Err(_) if started.elapsed() < SWARM_REMOVAL_TIMEOUT => {
+                    tokio::time::sleep(NAMING_POLL_INTERVAL * 50).await
+                }
                 Err(error) => {
                     tracing::warn!(network = %network.name, %error, "failed to remove a cluster network that was deleted from Docker Swarm");
                     break;
                 }
             }
         }
-        if let Err(error) = self.known.forget_network(id).await {
+        if let Err(error) = self.ids.remove_network(id).await {
             tracing::warn!(%error, "failed to delete the stored record of a Docker Swarm network");
         }
     }
 
     /// The cluster's network that an engine means. It may not have its name yet.
-    pub(super) async fn network(&self, id: &DockerId) -> Result<ClusterNetwork, ApiError> {
-        let begun = Instant::now();
+    pub(super) async fn resolve_network(&self, id: &DockerId) -> Result<ClusterNetwork, ApiError> {
+        let started = Instant::now();
         loop {
             let networks = self.agent.cluster_networks()?;
-            let known = self.known.network(id);
-            let vni = match known.filter(|vni| networks.contains_key(vni)) {
+            let stored = self.ids.network(id);
+            let vni = match stored.filter(|vni| networks.contains_key(vni)) {
                 Some(vni) => Some(vni),
-                None => match self.ask_for_network(id, &networks).await {
-                    Err(error) if error.is_missing() => return Err(unknown(id)),
-                    asked => asked.ok().flatten(),
+                None => match self.match_network_via_docker(id, &networks).await {
+                    Err(error) if error.is_not_found() => return Err(unknown_network(id)),
+                    result => result.ok().flatten(),
                 },
             };
             let found = vni.and_then(|vni| networks.get(&vni));
             if let Some(network) = found.filter(|network| !is_unnamed(network)) {
                 return Ok(network.clone());
             }
-            if begun.elapsed() > NAMED {
-                return Err(unknown(id));
+            if started.elapsed() > NAMING_TIMEOUT {
+                return Err(unknown_network(id));
             }
-            tokio::time::sleep(SOON).await;
+            tokio::time::sleep(NAMING_POLL_INTERVAL).await;
         }
     }
 
-    async fn ask_for_network(
+    async fn match_network_via_docker(
         &self,
         id: &DockerId,
         networks: &BTreeMap<Vni, ClusterNetwork>,
-    ) -> Result<Option<Vni>, EngineError> {
-        let known = self.engine.network(id).await?;
+    ) -> Result<Option<Vni>, DockerClientError> {
+        let docker_network = self.docker.network(id).await?;
         let mut all = networks.values();
-        let found = all.find(|network| is_same(&known, network));
+        let found = all.find(|network| matches_cluster_network(&docker_network, network));
         if let Some(found) = found {
-            self.keep_network(id, found.vni).await;
+            self.save_network(id, found.vni).await;
         }
         Ok(found.map(|network| network.vni))
     }
 
-    pub(super) async fn keep_network(&self, id: &DockerId, vni: Vni) {
-        if let Err(error) = self.known.set_network(id, vni).await {
+    pub(super) async fn save_network(&self, id: &DockerId, vni: Vni) {
+        if let Err(error) = self.ids.set_network(id, vni).await {
             tracing::warn!(%error, "failed to store a Docker network on disk; the record will be lost when the \
                  agent stops");
         }

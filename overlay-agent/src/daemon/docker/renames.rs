@@ -7,26 +7,26 @@ use tokio::{sync::watch, time::sleep};
 use super::Driver;
 
 /// Until the next attempt to hear of renamed containers.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs until `stop` is true.
-pub async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
-    let follow = async {
+pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
+    let watch_renames = async {
         loop {
-            if let Err(error) = driver.engine.renamed().await {
+            if let Err(error) = driver.docker.wait_for_rename().await {
                 tracing::debug!(%error, "failed to watch Docker for container renames");
-                sleep(AGAIN).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
-            for (network, _) in driver.known.networks() {
-                if let Ok(network) = driver.engine.network(&network).await {
-                    driver.follow_names(&network).await;
+            for (network, _) in driver.ids.networks() {
+                if let Ok(network) = driver.docker.network(&network).await {
+                    driver.sync_endpoint_names(&network).await;
                 }
             }
         }
     };
     tokio::select! {
         _ = stop.wait_for(|stop| *stop) => {}
-        () = follow => {}
+        () = watch_renames => {}
     }
 }

@@ -3,30 +3,30 @@
 
 use overlay_core::diagnostic::ProblemCode;
 
-use super::{DRIVER, Driver, engine::Container};
+use super::{DRIVER, Driver, client::ContainerDetails};
 use crate::api::status::{Problem, Severity};
 
 impl Driver {
     /// Starts them; `false` if one still does not start, or the engine does not answer yet.
-    pub(super) async fn start_containers(&self) -> bool {
-        let Ok(all) = self.engine.stopped_containers().await else {
+    pub(super) async fn restart_failed_containers(&self) -> bool {
+        let Ok(all) = self.docker.stopped_containers().await else {
             return false;
         };
-        let mut down = Vec::new();
+        let mut problems = Vec::new();
         for id in all {
             // One that is about to start answers late, and needs nothing.
-            let Ok(container) = self.engine.container(&id).await else {
+            let Ok(container) = self.docker.container(&id).await else {
                 continue;
             };
-            if !failed_for_us(&container) {
+            if !failed_due_to_driver(&container) {
                 continue;
             }
             let name = container.name.trim_start_matches('/');
-            match self.engine.start_container(&id).await {
+            match self.docker.start_container(&id).await {
                 Ok(()) => {
                     tracing::info!(container = %name, "started a container that Docker had failed to start")
                 }
-                Err(error) => down.push(Problem {
+                Err(error) => problems.push(Problem {
                     severity: Severity::Warning,
                     code: ProblemCode::DOCKER_RESTART_FAILED,
                     subjects: Vec::new(),
@@ -40,19 +40,19 @@ impl Driver {
                 }),
             }
         }
-        let all_run = down.is_empty();
-        let before = std::mem::replace(&mut *self.down(), down.clone());
-        for problem in down.iter().filter(|problem| !before.contains(problem)) {
+        let all_running = problems.is_empty();
+        let before = std::mem::replace(&mut *self.restart_problems(), problems.clone());
+        for problem in problems.iter().filter(|problem| !before.contains(problem)) {
             tracing::warn!("{}", problem.message);
         }
-        all_run
+        all_running
     }
 }
 
 /// Whether the engine would have started the container, had this driver been there and willing.
-fn failed_for_us(container: &Container) -> bool {
+fn failed_due_to_driver(container: &ContainerDetails) -> bool {
     let error = &container.state.error;
-    container.restarts()
+    container.auto_restarts()
         && !container.state.running
         && (error.contains(&format!("{DRIVER}: "))
             || error.contains(&format!("{DRIVER}.sock"))

@@ -23,11 +23,11 @@ use super::{
 };
 
 /// An engine gets an answer within this time, whatever it is.
-pub const ANSWER: Duration = Duration::from_secs(9);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);
 /// For the content of a call.
-const CONTENT: Duration = Duration::from_secs(5);
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes of a call: the longest names some thousand ports.
-const CONTENT_BYTES: usize = 4 * 1024 * 1024;
+const MAX_BODY_BYTES: usize = 4 * 1024 * 1024;
 const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// Serves until `stop` is true, and then finishes what was asked.
@@ -41,7 +41,7 @@ pub async fn serve(driver: Arc<Driver>, listener: &UnixListener, mut stop: watch
         };
         match accepted {
             Ok((stream, _)) => {
-                connections.spawn(talk(driver.clone(), stream, stop.clone()));
+                connections.spawn(serve_connection(driver.clone(), stream, stop.clone()));
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection from the Docker daemon");
@@ -49,28 +49,28 @@ pub async fn serve(driver: Arc<Driver>, listener: &UnixListener, mut stop: watch
             }
         }
     }
-    let all_ended = async { while connections.join_next().await.is_some() {} };
-    let _cut = timeout(ANSWER, all_ended).await;
+    let all_finished = async { while connections.join_next().await.is_some() {} };
+    let _timed_out = timeout(RESPONSE_TIMEOUT, all_finished).await;
 }
 
-async fn talk(driver: Arc<Driver>, stream: UnixStream, stop: watch::Receiver<bool>) {
+async fn serve_connection(driver: Arc<Driver>, stream: UnixStream, stop: watch::Receiver<bool>) {
     let service = service_fn(|request| respond(driver.clone(), request));
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = stopped(stop) => {
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
+        () = wait_for_stop(stop) => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(%error, "a connection from the Docker daemon failed");
     }
 }
 
 /// Returns when the driver shall stop.
-async fn stopped(mut stop: watch::Receiver<bool>) {
+async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
     // An error is that nobody is left who could say so.
     let _ended = stop.wait_for(|stop| *stop).await;
 }
@@ -80,20 +80,20 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let path = request.uri().path().to_owned();
-    let begun = std::time::Instant::now();
-    let content = Limited::new(request.into_body(), CONTENT_BYTES).collect();
-    let answer = match timeout(CONTENT, content).await {
-        Ok(Ok(content)) => answer_to(driver, &path, &content.to_bytes()).await,
+    let started = std::time::Instant::now();
+    let content = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
+    let body = match timeout(BODY_TIMEOUT, content).await {
+        Ok(Ok(content)) => dispatch(driver, &path, &content.to_bytes()).await,
         Ok(Err(error)) => response::error(&format!("failed to read the request: {error}")),
         Err(_) => response::error(&"timed out reading the request: try again"),
     };
-    match answer.get("Err") {
+    match body.get("Err") {
         Some(error) => tracing::warn!(%path, %error, "a request from the Docker daemon failed"),
         None => {
-            tracing::debug!(%path, took = ?begun.elapsed(), "handled a request from the Docker daemon")
+            tracing::debug!(%path, took = ?started.elapsed(), "handled a request from the Docker daemon")
         }
     }
-    let mut response = Response::new(Full::new(Bytes::from(answer.to_string())));
+    let mut response = Response::new(Full::new(Bytes::from(body.to_string())));
     response.headers_mut().insert(
         header::CONTENT_TYPE,
         header::HeaderValue::from_static(MEDIA_TYPE),
@@ -102,27 +102,27 @@ async fn respond(
 }
 
 /// The work goes on if the engine hangs up or the answer is late: what was begun comes to an end.
-async fn answer_to(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
+async fn dispatch(driver: Arc<Driver>, path: &str, content: &[u8]) -> Value {
     let call = match DriverRequest::parse(path, content) {
         Ok(call) => call,
         Err(error) => return response::error(&error),
     };
-    let mut done = tokio::spawn(driver.clone().call(call.clone()));
-    match timeout(ANSWER, &mut done).await {
-        Ok(Ok(Ok(answer))) => answer,
+    let mut task = tokio::spawn(driver.clone().handle_call(call.clone()));
+    match timeout(RESPONSE_TIMEOUT, &mut task).await {
+        Ok(Ok(Ok(response))) => response,
         Ok(Ok(Err(error))) => response::error(&error),
         Ok(Err(error)) => response::error(&error),
         Err(_) => {
             // For the engine it has failed.
             tokio::spawn(async move {
-                if let Ok(Ok(answer)) = done.await {
-                    driver.undo(call, &answer).await;
+                if let Ok(Ok(response)) = task.await {
+                    driver.roll_back(call, &response).await;
                 }
             });
             response::error(&format!(
                 "the overlay agent did not complete the request within {} seconds: check \
                  `overlay status`, and try again",
-                ANSWER.as_secs()
+                RESPONSE_TIMEOUT.as_secs()
             ))
         }
     }

@@ -15,19 +15,19 @@ use tokio::net::UnixListener;
 use crate::daemon::api::{AccessPolicy, Socket, SocketError};
 
 /// What the service manager calls the socket (`FileDescriptorName=`).
-const NAME: &str = "docker";
+const FD_NAME: &str = "docker";
 
 /// The socket that the service manager has opened before the engine's start, once.
 pub fn inherited() -> Option<UnixListener> {
     static TAKEN: Once = Once::new();
     let mut found = None;
-    TAKEN.call_once(|| found = take());
+    TAKEN.call_once(|| found = take_listen_fd());
     found
 }
 
-fn take() -> Option<UnixListener> {
+fn take_listen_fd() -> Option<UnixListener> {
     let mut passed = sd_notify::listen_fds_with_names().ok()?;
-    let (fd, _) = passed.find(|(_, name)| name == NAME)?;
+    let (fd, _) = passed.find(|(_, name)| name == FD_NAME)?;
     // SAFETY: the service manager opened the descriptor for this process, and the caller takes it once.
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
     listener(fd)

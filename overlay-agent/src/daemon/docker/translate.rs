@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::{
     DRIVER, Scope,
-    engine::EngineNetwork,
+    client::DockerNetwork,
     protocol::{ADDRESS_SPACE, CreateNetwork, DockerId, PoolData, UNNAMED_LABEL},
 };
 use crate::{
@@ -29,51 +29,51 @@ use crate::{
 };
 
 /// Label of a network that a swarm made: engines make it by themselves where they need it.
-const SWARM: &str = "overlay.swarm";
+const SWARM_LABEL: &str = "overlay.swarm";
 /// Label that Docker compose gives to the networks of a project.
-const PROJECT: &str = "com.docker.compose.project";
+const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Option of networks that the driver has the engine create: the network of the cluster that it stands for.
-const STANDS_FOR: &str = "overlay.vni";
+const VNI_OPTION: &str = "overlay.vni";
 
 /// What an engine wants of a network that it creates.
 #[derive(Debug)]
-pub struct Wanted {
+pub struct DockerNetworkSpec {
     pub id: DockerId,
     options: NetworkOptions,
-    ways: ConnectivityOptions,
+    connectivity: ConnectivityOptions,
     pools: Vec<PoolData>,
-    stands_for: Option<Vni>,
+    cluster_vni: Option<Vni>,
 }
 
-impl Wanted {
-    pub fn of(create: &CreateNetwork) -> Result<Self, ApiError> {
+impl DockerNetworkSpec {
+    pub fn from_request(create: &CreateNetwork) -> Result<Self, ApiError> {
         let mut given = create.options();
-        let stands_for = given.remove(STANDS_FOR).and_then(|vni| vni.parse().ok());
+        let stands_for = given.remove(VNI_OPTION).and_then(|vni| vni.parse().ok());
         let given = given
             .iter()
             .map(|(name, value)| (name.as_str(), Some(value.as_str())));
         let options = NetworkOptions::parse(given)
-            .map_err(|why| ApiError::from_error(Code::BadRequest, &why))?;
+            .map_err(|error| ApiError::from_error(Code::BadRequest, &error))?;
         Ok(Self {
             id: create.network.clone(),
-            ways: options.ways(create.is_internal()),
+            connectivity: options.ways(create.is_internal()),
             options,
             pools: create.pools().cloned().collect(),
-            stands_for: stands_for.and_then(|vni| Vni::new(vni).ok()),
+            cluster_vni: stands_for.and_then(|vni| Vni::new(vni).ok()),
         })
     }
 
     /// The network of the cluster that the engine means; `None` if one is to be made.
-    pub fn existing(
+    pub fn find_existing(
         &self,
         networks: &BTreeMap<Vni, ClusterNetwork>,
         (scope, own): (Scope, &NodeId),
     ) -> Result<Option<Vni>, ApiError> {
-        if let Some(vni) = self.stands_for {
+        if let Some(vni) = self.cluster_vni {
             return match networks.contains_key(&vni) {
                 true => Ok(Some(vni)),
                 // It was removed a moment ago.
-                false => Err(unknown(&self.id)),
+                false => Err(unknown_network(&self.id)),
             };
         }
         let subnets: BTreeSet<_> = self.pools.iter().map(|pool| pool.pool).collect();
@@ -82,38 +82,41 @@ impl Wanted {
             .find(|network| subnets_of(network) == subnets);
         match found {
             Some(network) => self
-                .check(network, (scope, own))
+                .check_compatible(network, (scope, own))
                 .map(|()| Some(network.vni)),
             None => Ok(None),
         }
     }
 
     /// Whether the network is what was asked for.
-    fn check(
+    fn check_compatible(
         &self,
         network: &ClusterNetwork,
         (scope, own): (Scope, &NodeId),
     ) -> Result<(), ApiError> {
         let name = &network.name;
-        let differs = |what: &str| {
+        let differs = |difference: &str| {
             ApiError::new(
                 Code::Conflict,
-                format!("cluster network {name} already has this subnet, but {what}"),
+                format!("cluster network {name} already has this subnet, but {difference}"),
                 "remove that network with `overlay network rm` on a manager, or choose another \
                  subnet",
             )
         };
-        let is_open = |ways: ConnectivityOptions| ways.allows_docker_egress(network.encrypted);
+        let is_open = |connectivity: ConnectivityOptions| {
+            connectivity.allows_docker_egress(network.encrypted)
+        };
         if self.options.encrypted && !network.encrypted {
             return Err(differs("it is not encrypted"));
         }
-        if is_open(self.ways) != is_open(ConnectivityOptions::from_labels(&network.labels)) {
+        if is_open(self.connectivity) != is_open(ConnectivityOptions::from_labels(&network.labels))
+        {
             return Err(differs(
                 "its egress setting differs (`--opt egress`, `--internal`)",
             ));
         }
-        if self.options.gateway.is_some_and(|wanted| {
-            wanted != ConnectivityOptions::from_labels(&network.labels).gateway
+        if self.options.gateway.is_some_and(|requested| {
+            requested != ConnectivityOptions::from_labels(&network.labels).gateway
         }) {
             return Err(differs("its `--opt gateway` setting differs"));
         }
@@ -127,10 +130,10 @@ impl Wanted {
         {
             return Err(differs("its MTU or VNI differs"));
         }
-        let own_addresses = |pool: &PoolData| pool.address_space != ADDRESS_SPACE;
+        let uses_docker_ipam = |pool: &PoolData| pool.address_space != ADDRESS_SPACE;
         // This engine has made the network before, and `docker network rm` removed it from this engine alone.
-        let is_its_own = network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string());
-        if scope == Scope::Local && !is_its_own && self.pools.iter().any(own_addresses) {
+        let created_here = network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string());
+        if scope == Scope::Local && !created_here && self.pools.iter().any(uses_docker_ipam) {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!(
@@ -146,13 +149,13 @@ impl Wanted {
     }
 
     /// The network to make. It has no name yet.
-    pub fn unnamed(mut self, scope: Scope) -> Result<NetworkCreate, ApiError> {
-        let chosen = |pool: &&PoolData| {
+    pub fn into_unnamed_request(mut self, scope: Scope) -> Result<NetworkCreate, ApiError> {
+        let is_default_pool = |pool: &&PoolData| {
             scope == Scope::Local
                 && pool.address_space != ADDRESS_SPACE
-                && is_docker_s_choice(&pool.pool)
+                && is_docker_default_pool(&pool.pool)
         };
-        if let Some(pool) = self.pools.iter().find(chosen) {
+        if let Some(pool) = self.pools.iter().find(is_default_pool) {
             return Err(ApiError::new(
                 Code::BadRequest,
                 format!(
@@ -174,10 +177,10 @@ impl Wanted {
                     "omit `--opt gateway`",
                 ));
             }
-            self.ways.gateway = false;
-            labels.insert(SWARM.into(), "true".into());
+            self.connectivity.gateway = false;
+            labels.insert(SWARM_LABEL.into(), "true".into());
         }
-        let labels = Labels::new(labels).and_then(|labels| self.ways.add_to_labels(labels));
+        let labels = Labels::new(labels).and_then(|labels| self.connectivity.add_to_labels(labels));
         let labels = labels.and_then(|labels| self.options.label_services(labels));
         let name = NetworkName::new(format!("engine-{}", self.id.short()));
         let subnets = self.pools.into_iter().map(|pool| SubnetSpec {
@@ -201,7 +204,7 @@ impl Wanted {
 }
 
 /// Whether an engine chooses such a subnet where nobody names one: `default-address-pools` of Docker's own defaults.
-fn is_docker_s_choice(subnet: &IpNet) -> bool {
+fn is_docker_default_pool(subnet: &IpNet) -> bool {
     let pools = [([172, 16, 0, 0], 12, 16), ([192, 168, 0, 0], 16, 20)];
     pools.iter().any(|&(address, prefix, size)| {
         let pool = IpNet::new_assert(address.into(), prefix);
@@ -210,7 +213,7 @@ fn is_docker_s_choice(subnet: &IpNet) -> bool {
 }
 
 /// The engine means a network that the cluster does not have.
-pub fn unknown(id: &DockerId) -> ApiError {
+pub fn unknown_network(id: &DockerId) -> ApiError {
     ApiError::new(
         Code::NotFound,
         format!("Docker network {id} does not belong to the cluster"),
@@ -219,22 +222,22 @@ pub fn unknown(id: &DockerId) -> ApiError {
 }
 
 /// Whether the engine of node `own` made the network for a compose project.
-pub fn is_of_project(network: &ClusterNetwork, own: &NodeId) -> bool {
-    network.labels.get(PROJECT).is_some()
+pub fn is_compose_network(network: &ClusterNetwork, own: &NodeId) -> bool {
+    network.labels.get(COMPOSE_PROJECT_LABEL).is_some()
         && network.labels.get(DOCKER_IPAM_LABEL) == Some(&own.to_string())
 }
 
-pub fn is_of_swarm(network: &ClusterNetwork) -> bool {
-    network.labels.get(SWARM).is_some()
+pub fn is_swarm_network(network: &ClusterNetwork) -> bool {
+    network.labels.get(SWARM_LABEL).is_some()
 }
 
 /// Whether a network of an engine is of this driver, or of the managed plugin that passes calls on to it.
-pub fn is_ours(network: &EngineNetwork) -> bool {
+pub fn uses_overlay_driver(network: &DockerNetwork) -> bool {
     network.driver.split(':').next() == Some(DRIVER)
 }
 
 /// Whether a network of an engine can be that of the cluster with the same name.
-pub fn is_same(network: &EngineNetwork, cluster: &ClusterNetwork) -> bool {
+pub fn matches_cluster_network(network: &DockerNetwork, cluster: &ClusterNetwork) -> bool {
     let configured = network.ipam.config.iter();
     let subnets: BTreeSet<_> = configured.filter_map(|config| config.subnet).collect();
     network.name == cluster.name.as_str() && subnets == subnets_of(cluster)
@@ -246,7 +249,7 @@ fn subnets_of(network: &ClusterNetwork) -> BTreeSet<IpNet> {
 }
 
 /// What the engine is to create for a network of the cluster.
-pub fn for_engine(network: &ClusterNetwork) -> Value {
+pub fn docker_create_body(network: &ClusterNetwork) -> Value {
     let config = network.subnets.values().map(|subnet| {
         let mut config = json!({
             "Subnet": subnet.net().to_string(),
@@ -257,15 +260,15 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
         }
         config
     });
-    let ways = ConnectivityOptions::from_labels(&network.labels);
-    let mut options = BTreeMap::from([(STANDS_FOR, network.vni.to_string())]);
-    if let Some(egress) = ways.egress {
+    let connectivity = ConnectivityOptions::from_labels(&network.labels);
+    let mut options = BTreeMap::from([(VNI_OPTION, network.vni.to_string())]);
+    if let Some(egress) = connectivity.egress {
         options.insert("egress", egress.to_string());
     }
     if network.encrypted {
         options.insert("encrypted", "true".into());
     }
-    let labels: BTreeMap<_, _> = own_labels(&network.labels).collect();
+    let labels: BTreeMap<_, _> = user_labels(&network.labels).collect();
     let has = |ipv4: bool| {
         let mut subnets = network.subnets.values();
         subnets.any(|subnet| subnet.net().addr().is_ipv4() == ipv4)
@@ -274,7 +277,7 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
         "Name": network.name.as_str(),
         "CheckDuplicate": true,
         "Driver": DRIVER,
-        "Internal": ways.internal,
+        "Internal": connectivity.internal,
         "EnableIPv4": has(true),
         "EnableIPv6": has(false),
         "IPAM": {"Driver": DRIVER, "Config": config.collect::<Vec<_>>()},
@@ -284,12 +287,12 @@ pub fn for_engine(network: &ClusterNetwork) -> Value {
 }
 
 /// Labels that people gave.
-fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
+fn user_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(key, _)| {
         !ConnectivityOptions::is_option_label(key)
             && ![
                 UNNAMED_LABEL,
-                SWARM,
+                SWARM_LABEL,
                 DOCKER_IPAM_LABEL,
                 INITIAL_SERVICES_LABEL,
             ]
@@ -298,13 +301,13 @@ fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// The network of the cluster in the place of one without a name, which the engine of node `own` has made.
-pub fn named(
+pub fn named_request(
     unnamed: &ClusterNetwork,
-    known: &EngineNetwork,
+    docker_network: &DockerNetwork,
     own: &NodeId,
 ) -> Result<NetworkCreate, ApiError> {
-    let mut labels = known.labels.clone();
-    for key in [SWARM, INITIAL_SERVICES_LABEL] {
+    let mut labels = docker_network.labels.clone();
+    for key in [SWARM_LABEL, INITIAL_SERVICES_LABEL] {
         labels.extend(
             unnamed
                 .labels
@@ -314,30 +317,30 @@ pub fn named(
     }
     // Docker's own address management knows this host alone. It begins with the lowest addresses, so other hosts get the
     // upper half.
-    let own_addresses = known.ipam.driver != DRIVER && known.scope != "swarm";
-    if own_addresses {
+    let uses_docker_ipam = docker_network.ipam.driver != DRIVER && docker_network.scope != "swarm";
+    if uses_docker_ipam {
         labels.insert(DOCKER_IPAM_LABEL.into(), own.to_string());
     }
     let labels = Labels::new(labels).unwrap_or_else(|error| {
-        tracing::warn!(network = %known.name, %error, "cannot copy the Docker network's labels to the cluster network");
+        tracing::warn!(network = %docker_network.name, %error, "cannot copy the Docker network's labels to the cluster network");
         Labels::default()
     });
     let labels = ConnectivityOptions::from_labels(&unnamed.labels).add_to_labels(labels);
     let subnets = unnamed.subnets.values().map(|subnet| {
-        let mut configured = known.ipam.config.iter();
-        let engines = configured.find(|config| config.subnet == Some(subnet.net()));
-        let range = engines.and_then(|config| config.range);
+        let mut configured = docker_network.ipam.config.iter();
+        let docker_config = configured.find(|config| config.subnet == Some(subnet.net()));
+        let range = docker_config.and_then(|config| config.range);
         SubnetSpec {
             subnet: subnet.net(),
             gateway: Some(subnet.gateway()),
-            ip_range: match own_addresses {
-                true => Some(for_others(subnet.net(), range)),
+            ip_range: match uses_docker_ipam {
+                true => Some(upper_half(subnet.net(), range)),
                 false => range,
             },
             block_prefix: None,
         }
     });
-    let name = NetworkName::new(known.name.clone());
+    let name = NetworkName::new(docker_network.name.clone());
     Ok(NetworkCreate {
         name: name.map_err(|error| ApiError::bad_request(&error))?,
         vni: Some(unnamed.vni),
@@ -352,7 +355,7 @@ pub fn named(
 }
 
 /// The half of a subnet, or of the range for addresses, that an engine comes to last if it takes the lowest free address.
-fn for_others(subnet: IpNet, range: Option<IpNet>) -> IpNet {
+fn upper_half(subnet: IpNet, range: Option<IpNet>) -> IpNet {
     let all = range.unwrap_or(subnet);
     let halves = all.subnets(all.prefix_len() + 1);
     halves.ok().and_then(|halves| halves.last()).unwrap_or(all)
@@ -363,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subnet_that_nobody_named_is_told_from_others() {
+    fn docker_default_pools_are_recognized() {
         for (subnet, expected) in [
             ("172.18.0.0/16", true),
             ("192.168.16.0/20", true),
@@ -372,12 +375,12 @@ mod tests {
             ("fd00:9::/64", false),
         ] {
             let subnet = subnet.parse().unwrap();
-            assert_eq!(is_docker_s_choice(&subnet), expected, "{subnet}");
+            assert_eq!(is_docker_default_pool(&subnet), expected, "{subnet}");
         }
     }
 
     #[test]
-    fn other_hosts_get_the_half_that_the_engine_does_not_begin_with() {
+    fn other_hosts_get_the_upper_half_of_the_range() {
         for (subnet, range, others) in [
             ("10.0.9.0/24", None, "10.0.9.128/25"),
             ("10.0.9.0/24", Some("10.0.9.64/28"), "10.0.9.72/29"),
@@ -386,7 +389,7 @@ mod tests {
         ] {
             let range = range.map(|range| range.parse().unwrap());
             let others: IpNet = others.parse().unwrap();
-            assert_eq!(for_others(subnet.parse().unwrap(), range), others);
+            assert_eq!(upper_half(subnet.parse().unwrap(), range), others);
         }
     }
 }

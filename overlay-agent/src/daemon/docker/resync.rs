@@ -18,8 +18,8 @@ use tokio::{sync::watch, time::sleep};
 use super::{
     Driver,
     addresses::OWNER,
-    endpoints::{ASK, sandbox},
-    engine::EngineNetwork,
+    client::DockerNetwork,
+    endpoints::{INSPECT_DELAYS, sandbox_path},
     protocol::{DockerId, EndpointRef},
 };
 use crate::{
@@ -29,15 +29,15 @@ use crate::{
 };
 
 /// Between two looks. What is missing in both is lost.
-const LOOK: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The first are soon: containers may have ended while no agent ran.
-const FIRST: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(5)];
+const INITIAL_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(5)];
 /// Between two attempts to reach an engine that is starting.
-const SOON: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What was missing at the last look.
 #[derive(Default)]
-struct Missing {
+struct Orphans {
     endpoints: BTreeSet<DockerId>,
     addresses: BTreeSet<(Vni, IpAddr)>,
     /// Containers that run and whose interface is gone, with the name of the network.
@@ -45,38 +45,40 @@ struct Missing {
 }
 
 /// Runs until `stop` is true.
-pub async fn follow(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
-    let follow = async {
-        while driver.agent.membership().is_none() || driver.engine.containers().await.is_err() {
-            sleep(SOON).await;
+pub async fn run(driver: Arc<Driver>, mut stop: watch::Receiver<bool>) {
+    let resync = async {
+        while driver.agent.membership().is_none() || driver.docker.containers().await.is_err() {
+            sleep(RETRY_DELAY).await;
         }
-        let mut missing = Missing::default();
-        let (mut membership, mut all_run) = (MembershipHandle::default(), false);
-        let mut pauses = FIRST.into_iter();
+        let mut orphans = Orphans::default();
+        let (mut membership, mut all_running) = (MembershipHandle::default(), false);
+        let mut pauses = INITIAL_DELAYS.into_iter();
         loop {
             let now = driver.agent.membership().unwrap_or_default();
             if !now.ptr_eq(&membership) {
-                driver.clone().go_on();
-                (membership, all_run) = (now, false);
-                pauses = FIRST.into_iter();
+                driver.clone().resume_endpoints();
+                (membership, all_running) = (now, false);
+                pauses = INITIAL_DELAYS.into_iter();
             }
             match driver.agent.current.accepts_endpoints() {
-                false => all_run = false,
-                true if !all_run => all_run = driver.start_containers().await,
+                false => all_running = false,
+                true if !all_running => all_running = driver.restart_failed_containers().await,
                 true => {}
             }
-            let pause = pauses.next().unwrap_or(LOOK);
-            driver.pause(pause, &membership).await;
-            missing = driver.end_lost(&missing).await;
+            let pause = pauses.next().unwrap_or(RESYNC_INTERVAL);
+            driver
+                .sleep_unless_membership_changes(pause, &membership)
+                .await;
+            orphans = driver.remove_orphans(&orphans).await;
         }
     };
     tokio::select! {
         _ = stop.wait_for(|stop| *stop) => {}
-        () = follow => {}
+        () = resync => {}
     }
 }
 
-fn cut_off(container: &str, network: &str) -> Problem {
+fn missing_interface_problem(container: &str, network: &str) -> Problem {
     Problem {
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_INTERFACE_MISSING,
@@ -93,45 +95,49 @@ fn cut_off(container: &str, network: &str) -> Problem {
 
 impl Driver {
     /// Waits for this long, or until this host is another member.
-    async fn pause(&self, pause: Duration, membership: &MembershipHandle) {
-        let begun = Instant::now();
+    async fn sleep_unless_membership_changes(
+        &self,
+        pause: Duration,
+        membership: &MembershipHandle,
+    ) {
+        let started = Instant::now();
         let is_same = || {
             let now = self.agent.membership();
             now.is_none_or(|now| now.ptr_eq(membership))
         };
-        while begun.elapsed() < pause && is_same() {
-            sleep(SOON).await;
+        while started.elapsed() < pause && is_same() {
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Goes on with the containers that an earlier agent or membership knew: their names, and those that were about to start.
-    fn go_on(self: Arc<Self>) {
-        for (endpoint, known) in self.known.endpoints() {
-            let Ok(network) = DockerId::try_from(known.network.clone()) else {
+    fn resume_endpoints(self: Arc<Self>) {
+        for (endpoint, stored) in self.ids.endpoints() {
+            let Ok(network) = DockerId::try_from(stored.network.clone()) else {
                 continue;
             };
             let (driver, at) = (self.clone(), EndpointRef { network, endpoint });
             tokio::spawn(async move {
-                match driver.waits(&known) {
-                    true => driver.go_into(at).await,
-                    false => driver.name_started(&at).await,
+                match driver.is_awaiting_container(&stored) {
+                    true => driver.resume_container_start(at).await,
+                    false => driver.sync_aliases_with_retry(&at).await,
                 }
             });
         }
     }
 
     /// Whether the endpoint is not known to be in its container yet.
-    fn waits(&self, known: &KeptEndpoint) -> bool {
-        let endpoint = self.agent.find_local_endpoint(known.vni, &known.name);
+    fn is_awaiting_container(&self, stored: &KeptEndpoint) -> bool {
+        let endpoint = self.agent.find_local_endpoint(stored.vni, &stored.name);
         let endpoint = endpoint.ok().flatten();
         endpoint.is_some_and(|endpoint| matches!(endpoint.netns, NetnsRef::Runtime(_)))
     }
 
-    async fn go_into(self: Arc<Self>, at: EndpointRef) {
-        for pause in ASK {
-            if let Some((container, _)) = self.container(&at).await {
-                let namespace = sandbox(&container.network_settings.sandbox);
-                return self.started(at, namespace).await;
+    async fn resume_container_start(self: Arc<Self>, at: EndpointRef) {
+        for pause in INSPECT_DELAYS {
+            if let Some((container, _)) = self.inspect_container(&at).await {
+                let namespace = sandbox_path(&container.network_settings.sandbox);
+                return self.track_container_start(at, namespace).await;
             }
             // An engine that starts many containers answers late.
             sleep(pause).await;
@@ -140,84 +146,86 @@ impl Driver {
 
     /// Containers that the engine has in the network and the agent has not: this host has left its cluster meanwhile, or the
     /// agent was removed with all that it had made.
-    fn cut_off_in(&self, network: &EngineNetwork) -> Vec<(String, String)> {
+    fn disconnected_containers(&self, network: &DockerNetwork) -> Vec<(String, String)> {
         let containers = network.containers.iter();
         // Those that are starting have no name yet.
         let running = containers.filter(|(key, _)| !key.starts_with("ep-"));
-        let cut_off = running.filter(|(_, container)| {
+        let disconnected = running.filter(|(_, container)| {
             let id = DockerId::try_from(container.endpoint.clone()).ok();
-            let known = id.and_then(|id| self.known.endpoint(&id));
-            let endpoint = known.and_then(|known| {
+            let stored = id.and_then(|id| self.ids.endpoint(&id));
+            let endpoint = stored.and_then(|stored| {
                 self.agent
-                    .find_local_endpoint(known.vni, &known.name)
+                    .find_local_endpoint(stored.vni, &stored.name)
                     .ok()?
             });
             endpoint.is_none()
         });
-        cut_off
+        disconnected
             .map(|(_, container)| (container.name.clone(), network.name.clone()))
             .collect()
     }
 
     /// Detaches containers and releases addresses that the engine does not have any more.
-    async fn end_lost(&self, before: &Missing) -> Missing {
+    async fn remove_orphans(&self, before: &Orphans) -> Orphans {
         if !self.agent.is_membership_known() {
-            return Missing::default();
+            return Orphans::default();
         }
-        let mut missing = Missing::default();
+        let mut orphans = Orphans::default();
         let mut listed = BTreeMap::new();
-        for (network, _) in self.known.networks() {
-            match self.engine.network(&network).await {
+        for (network, _) in self.ids.networks() {
+            match self.docker.network(&network).await {
                 Ok(found) => {
-                    self.follow_names(&found).await;
-                    missing.interfaces.extend(self.cut_off_in(&found));
+                    self.sync_endpoint_names(&found).await;
+                    orphans
+                        .interfaces
+                        .extend(self.disconnected_containers(&found));
                     listed.insert(network.as_str().to_owned(), found.endpoints())
                 }
-                Err(error) if error.is_missing() => {
+                Err(error) if error.is_not_found() => {
                     listed.insert(network.as_str().to_owned(), BTreeSet::new())
                 }
                 // An engine that does not answer may have all of them.
-                Err(_) => return Missing::default(),
+                Err(_) => return Orphans::default(),
             };
         }
-        *self.cut_off() = missing
+        *self.interface_problems() = orphans
             .interfaces
             .intersection(&before.interfaces)
-            .map(|(container, network)| cut_off(container, network))
+            .map(|(container, network)| missing_interface_problem(container, network))
             .collect();
         let mut known_addresses = BTreeSet::new();
-        for (id, known) in self.known.endpoints() {
-            let is_listed = listed.get(&known.network);
+        for (id, stored) in self.ids.endpoints() {
+            let is_listed = listed.get(&stored.network);
             if is_listed.is_none_or(|endpoints| !endpoints.contains(id.as_str())) {
-                missing.endpoints.insert(id);
+                orphans.endpoints.insert(id);
             } else {
-                let addresses = known.addresses.into_iter();
-                known_addresses.extend(addresses.map(|address| (known.vni, address)));
+                let addresses = stored.addresses.into_iter();
+                known_addresses.extend(addresses.map(|address| (stored.vni, address)));
             }
         }
-        for endpoint in missing.endpoints.intersection(&before.endpoints) {
+        for endpoint in orphans.endpoints.intersection(&before.endpoints) {
             tracing::info!(%endpoint, "removing an endpoint whose container no longer exists in Docker");
-            if let Err(error) = self.end(endpoint).await {
+            if let Err(error) = self.remove_endpoint(endpoint).await {
                 tracing::warn!(%endpoint, %error, "failed to remove the endpoint of a deleted container");
             }
         }
-        for kept in self.agent.addresses.reservations().unwrap_or_default() {
-            let address = (kept.vni, kept.address);
-            if kept.owner != OWNER || known_addresses.contains(&address) {
+        for reservation in self.agent.addresses.reservations().unwrap_or_default() {
+            let address = (reservation.vni, reservation.address);
+            if reservation.owner != OWNER || known_addresses.contains(&address) {
                 continue;
             }
-            missing.addresses.insert(address);
+            orphans.addresses.insert(address);
             if before.addresses.contains(&address) {
-                tracing::info!(address = %kept.address, network = %kept.network, "releasing an address that no Docker container uses");
-                let ended = self
+                tracing::info!(address = %reservation.address, network = %reservation.network, "releasing an address that no Docker container uses");
+                let released = self
                     .agent
                     .addresses
-                    .end_reservation(kept.network, kept.address.to_string());
-                if let Err(error) = ended.await {
+                    .end_reservation(reservation.network, reservation.address.to_string());
+                if let Err(error) = released.await {
                     tracing::warn!(%error, "failed to release the address");
                 }
             }
         }
-        missing
+        orphans
     }
 }

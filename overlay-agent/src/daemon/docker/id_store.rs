@@ -19,44 +19,44 @@ use crate::{
 };
 
 /// Networks and endpoints of the engine, by its identifiers. Those of a cluster that this host has left mean nothing.
-pub struct Known {
+pub struct DockerIdStore {
     agent: Arc<DockerHandle>,
-    networks: Kept<KeptNetwork>,
-    endpoints: Kept<KeptEndpoint>,
-    naming: [tokio::sync::Mutex<()>; 64],
+    networks: PersistentMap<KeptNetwork>,
+    endpoints: PersistentMap<KeptEndpoint>,
+    endpoint_locks: [tokio::sync::Mutex<()>; 64],
     /// Endpoints between the engine's `Leave` and their next `Join` or their deletion.
-    left: Mutex<BTreeSet<DockerId>>,
+    left_endpoints: Mutex<BTreeSet<DockerId>>,
 }
 
 /// Entries that are on disk when a change returns.
 #[derive(Debug)]
-struct Kept<T> {
+struct PersistentMap<T> {
     path: PathBuf,
     entries: Mutex<Entries<T>>,
     /// The version on disk. Held while the file is written, once for all changes that wait.
-    written: tokio::sync::Mutex<u64>,
+    written_version: tokio::sync::Mutex<u64>,
 }
 
 #[derive(Debug)]
 struct Entries<T> {
-    known: BTreeMap<String, T>,
+    by_id: BTreeMap<String, T>,
     version: u64,
 }
 
-impl<T> Kept<T>
+impl<T> PersistentMap<T>
 where
     T: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static,
 {
-    fn read(path: PathBuf) -> Self {
+    fn load(path: PathBuf) -> Self {
         // Without them the engine's calls fail in words, and its containers can be started anew.
-        let known = engine::read(&path).unwrap_or_else(|error| {
+        let by_id = engine::read(&path).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the stored records of Docker networks or endpoints");
             BTreeMap::new()
         });
         Self {
             path,
-            entries: Mutex::new(Entries { known, version: 0 }),
-            written: tokio::sync::Mutex::new(0),
+            entries: Mutex::new(Entries { by_id, version: 0 }),
+            written_version: tokio::sync::Mutex::new(0),
         }
     }
 
@@ -65,34 +65,34 @@ where
     }
 
     fn get(&self, id: &DockerId) -> Option<T> {
-        self.entries().known.get(id.as_str()).cloned()
+        self.entries().by_id.get(id.as_str()).cloned()
     }
 
     async fn set(&self, id: &DockerId, entry: Option<T>) -> Result<(), StateError> {
         let changed = {
             let mut entries = self.entries();
-            if entries.known.get(id.as_str()) == entry.as_ref() {
+            if entries.by_id.get(id.as_str()) == entry.as_ref() {
                 return Ok(());
             }
             match entry {
-                Some(entry) => entries.known.insert(id.as_str().to_owned(), entry),
-                None => entries.known.remove(id.as_str()),
+                Some(entry) => entries.by_id.insert(id.as_str().to_owned(), entry),
+                None => entries.by_id.remove(id.as_str()),
             };
             entries.version += 1;
             entries.version
         };
-        let mut written = self.written.lock().await;
+        let mut written = self.written_version.lock().await;
         if *written >= changed {
             return Ok(());
         }
-        let (known, version) = {
+        let (by_id, version) = {
             let entries = self.entries();
-            (entries.known.clone(), entries.version)
+            (entries.by_id.clone(), entries.version)
         };
         let path = self.path.clone();
-        let write = tokio::task::spawn_blocking(move || engine::write(&path, &known));
+        let write = tokio::task::spawn_blocking(move || engine::write(&path, &by_id));
         match write.await {
-            Ok(done) => done?,
+            Ok(result) => result?,
             Err(error) => {
                 tracing::error!(%error, "failed to store the records of Docker networks or endpoints")
             }
@@ -103,77 +103,80 @@ where
 
     fn all(&self) -> Vec<(DockerId, T)> {
         let entries = self.entries();
-        let known = entries.known.iter();
-        known
+        let by_id = entries.by_id.iter();
+        by_id
             .filter_map(|(id, entry)| Some((DockerId::try_from(id.clone()).ok()?, entry.clone())))
             .collect()
     }
 }
 
-impl Known {
-    pub fn read(agent: &Arc<DockerHandle>) -> Self {
+impl DockerIdStore {
+    pub fn load(agent: &Arc<DockerHandle>) -> Self {
         let state = &agent.directories().state;
         Self {
-            networks: Kept::read(state.join(engine::NETWORKS)),
-            endpoints: Kept::read(state.join(engine::ENDPOINTS)),
-            naming: std::array::from_fn(|_| tokio::sync::Mutex::default()),
-            left: Mutex::default(),
+            networks: PersistentMap::load(state.join(engine::NETWORKS)),
+            endpoints: PersistentMap::load(state.join(engine::ENDPOINTS)),
+            endpoint_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
+            left_endpoints: Mutex::default(),
             agent: agent.clone(),
         }
     }
 
     /// Held while an endpoint gets another name, or ends.
-    pub fn naming(&self, id: &DockerId) -> &tokio::sync::Mutex<()> {
+    pub fn endpoint_lock(&self, id: &DockerId) -> &tokio::sync::Mutex<()> {
         let sum = id.as_str().bytes().fold(0, u8::wrapping_add);
-        &self.naming[usize::from(sum) % self.naming.len()]
+        &self.endpoint_locks[usize::from(sum) % self.endpoint_locks.len()]
     }
 
     /// The endpoints that have left their container. The agent must not touch their interfaces.
-    pub fn left(&self) -> MutexGuard<'_, BTreeSet<DockerId>> {
-        self.left.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn left_endpoints(&self) -> MutexGuard<'_, BTreeSet<DockerId>> {
+        self.left_endpoints
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_current(&self, cluster: &str) -> bool {
+    fn is_current_cluster(&self, cluster: &str) -> bool {
         self.agent.cluster_id().as_deref() == Some(cluster)
     }
 
     pub fn network(&self, id: &DockerId) -> Option<Vni> {
-        let kept = self.networks.get(id)?;
-        self.is_current(&kept.cluster).then_some(kept.vni)
+        let stored = self.networks.get(id)?;
+        self.is_current_cluster(&stored.cluster)
+            .then_some(stored.vni)
     }
 
     pub async fn set_network(&self, id: &DockerId, vni: Vni) -> Result<(), StateError> {
         let cluster = self.agent.cluster_id().unwrap_or_default();
-        let kept = KeptNetwork { cluster, vni };
-        self.networks.set(id, Some(kept)).await
+        let stored = KeptNetwork { cluster, vni };
+        self.networks.set(id, Some(stored)).await
     }
 
-    pub async fn forget_network(&self, id: &DockerId) -> Result<(), StateError> {
+    pub async fn remove_network(&self, id: &DockerId) -> Result<(), StateError> {
         self.networks.set(id, None).await
     }
 
     /// Networks of the engine that are of this cluster.
     pub fn networks(&self) -> Vec<(DockerId, Vni)> {
         let mut all = self.networks.all();
-        all.retain(|(_, network)| self.is_current(&network.cluster));
+        all.retain(|(_, network)| self.is_current_cluster(&network.cluster));
         all.into_iter()
             .map(|(id, network)| (id, network.vni))
             .collect()
     }
 
     /// Networks of a cluster that this host has left.
-    pub fn networks_before(&self) -> Vec<DockerId> {
+    pub fn former_cluster_networks(&self) -> Vec<DockerId> {
         if !self.agent.is_membership_known() {
             return Vec::new();
         }
         let mut all = self.networks.all();
-        all.retain(|(_, network)| !self.is_current(&network.cluster));
+        all.retain(|(_, network)| !self.is_current_cluster(&network.cluster));
         all.into_iter().map(|(id, _)| id).collect()
     }
 
     pub fn endpoint(&self, id: &DockerId) -> Option<KeptEndpoint> {
-        let kept = self.endpoints.get(id)?;
-        self.is_current(&kept.cluster).then_some(kept)
+        let stored = self.endpoints.get(id)?;
+        self.is_current_cluster(&stored.cluster).then_some(stored)
     }
 
     pub async fn set_endpoint(
@@ -184,8 +187,8 @@ impl Known {
         self.endpoints.set(id, Some(endpoint)).await
     }
 
-    pub async fn forget_endpoint(&self, id: &DockerId) -> Result<(), StateError> {
-        self.left().remove(id);
+    pub async fn remove_endpoint(&self, id: &DockerId) -> Result<(), StateError> {
+        self.left_endpoints().remove(id);
         self.endpoints.set(id, None).await
     }
 

@@ -11,10 +11,13 @@ use overlay_ebpf::abi::Vni;
 
 use super::{
     Driver,
-    engine::{EngineError, EngineNetwork},
-    networks::SOON,
+    client::{DockerClientError, DockerNetwork},
+    networks::NAMING_POLL_INTERVAL,
     protocol::{DockerId, is_unnamed},
-    translate::{for_engine, is_of_swarm, is_ours, is_same, named},
+    translate::{
+        docker_create_body, is_swarm_network, matches_cluster_network, named_request,
+        uses_overlay_driver,
+    },
 };
 use crate::api::{
     ApiError, Code, Time,
@@ -23,35 +26,38 @@ use crate::api::{
 };
 
 /// How long a network that was removed from the engine alone stays away.
-const AWAY: Duration = Duration::from_secs(10);
+const RECREATE_DELAY: Duration = Duration::from_secs(10);
 /// How long a network may have no name. Then its engine, or the agent beside it, is gone.
-const UNNAMED: Duration = Duration::from_secs(120);
+const UNNAMED_NETWORK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two looks at the engine without news.
-const LOOK: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a network is made again that the managers did not take for a moment.
-const TRIES: u32 = 5;
+const MAX_RECREATE_ATTEMPTS: u32 = 5;
 
 impl Driver {
     /// Makes the networks of the engine equal to those of the cluster; how long until the next look.
-    pub(super) async fn follow_networks(&self) -> Duration {
-        self.forget_networks_before().await;
+    pub(super) async fn sync_networks(&self) -> Duration {
+        self.remove_former_cluster_networks().await;
         let Ok(networks) = self.agent.cluster_networks() else {
-            return LOOK;
+            return RESYNC_INTERVAL;
         };
-        let engine = match self.engine.networks().await {
-            Ok(engine) => engine,
+        let docker_networks = match self.docker.networks().await {
+            Ok(docker_networks) => docker_networks,
             Err(error) => {
                 tracing::debug!(%error, "failed to list Docker's networks");
                 self.agent.problems.set_docker_problems(Vec::new());
-                return LOOK;
+                return RESYNC_INTERVAL;
             }
         };
         let mut problems = Vec::new();
-        let mut next = LOOK;
+        let mut next = RESYNC_INTERVAL;
         for network in networks.values() {
             if !is_unnamed(network) {
-                problems.extend(self.follow_network(network, &networks, &engine).await);
-            } else if Time(network.created).age(crate::clock::now()) > UNNAMED {
+                problems.extend(
+                    self.sync_network(network, &networks, &docker_networks)
+                        .await,
+                );
+            } else if Time(network.created).age(crate::clock::now()) > UNNAMED_NETWORK_TIMEOUT {
                 // Workers can't, and managers do it once.
                 let _removed = self
                     .agent
@@ -59,50 +65,62 @@ impl Driver {
                     .remove_network(network.name.to_string())
                     .await;
             } else {
-                match self.name_network(network, &networks, &engine).await {
+                match self
+                    .name_network(network, &networks, &docker_networks)
+                    .await
+                {
                     Ok(true) => {}
-                    Ok(false) => next = SOON,
+                    Ok(false) => next = NAMING_POLL_INTERVAL,
                     Err(problem) => problems.push(problem),
                 }
             }
         }
-        for known in engine.iter().filter(|known| is_ours(known)) {
-            let Some(vni) = self.known.network(&known.id) else {
-                problems.extend(none_of_cluster(known, &networks));
+        for docker_network in docker_networks
+            .iter()
+            .filter(|docker_network| uses_overlay_driver(docker_network))
+        {
+            let Some(vni) = self.ids.network(&docker_network.id) else {
+                problems.extend(orphan_network_problem(docker_network, &networks));
                 continue;
             };
             if let Some(network) = networks.get(&vni)
                 && !is_unnamed(network)
-                && network.name.as_str() != known.name
+                && network.name.as_str() != docker_network.name
             {
                 tracing::error!(
-                    network = %known.name, subnet_of = %network.name,
+                    network = %docker_network.name, subnet_of = %network.name,
                     "removing a Docker network that has the same subnet as a different cluster \
                      network"
                 );
-                self.remove_from_engine(known).await;
-                problems.push(second(&known.name, network.name.as_str()));
+                self.remove_from_docker(docker_network).await;
+                problems.push(subnet_conflict_problem(
+                    &docker_network.name,
+                    network.name.as_str(),
+                ));
             }
         }
-        self.remove_gone().await;
-        problems.extend_from_slice(&self.down());
-        problems.extend_from_slice(&self.cut_off());
+        self.remove_deleted_networks().await;
+        problems.extend_from_slice(&self.restart_problems());
+        problems.extend_from_slice(&self.interface_problems());
         self.agent.problems.set_docker_problems(problems);
         next
     }
 
     /// Sees that the engine has a network of the cluster; a problem if it can't.
-    async fn follow_network(
+    async fn sync_network(
         &self,
         network: &ClusterNetwork,
         networks: &BTreeMap<Vni, ClusterNetwork>,
-        engine: &[EngineNetwork],
+        docker_networks: &[DockerNetwork],
     ) -> Option<Problem> {
         let name = network.name.as_str();
-        let Some(known) = engine.iter().find(|known| known.name == name) else {
-            if !is_of_swarm(network) && !self.is_away(network.vni) {
+        let Some(docker_network) = docker_networks
+            .iter()
+            .find(|docker_network| docker_network.name == name)
+        else {
+            if !is_swarm_network(network) && !self.was_recently_removed(network.vni) {
                 // The engine would add a subnet of IPv4 that nobody wants.
-                if is_ipv6_alone(network) && !self.engine.takes_ipv6_alone().await.ok()? {
+                if is_ipv6_only(network) && !self.docker.supports_ipv6_only().await.ok()? {
                     return Some(Problem {
                         severity: Severity::Warning,
                         code: ProblemCode::DOCKER_IPV6_ONLY_UNSUPPORTED,
@@ -116,8 +134,11 @@ impl Driver {
                                 .into(),
                     });
                 }
-                let made = self.engine.create_network(&for_engine(network)).await;
-                return made.err().map(|error| Problem {
+                let created = self
+                    .docker
+                    .create_network(&docker_create_body(network))
+                    .await;
+                return created.err().map(|error| Problem {
                     severity: Severity::Warning,
                     code: ProblemCode::DOCKER_NETWORK_MISSING,
                     subjects: vec![Subject::network(name)],
@@ -128,18 +149,21 @@ impl Driver {
             }
             return None;
         };
-        if !is_ours(known) {
-            return Some(taken(name, &format!("driver {}", known.driver)));
+        if !uses_overlay_driver(docker_network) {
+            return Some(name_conflict_problem(
+                name,
+                &format!("driver {}", docker_network.driver),
+            ));
         }
-        match self.known.network(&known.id) {
+        match self.ids.network(&docker_network.id) {
             Some(vni) if vni == network.vni => None,
             // Of a network that was removed, and made anew with the same name.
             Some(vni) if !networks.contains_key(&vni) => None,
-            None if is_same(known, network) => {
-                self.keep_network(&known.id, network.vni).await;
+            None if matches_cluster_network(docker_network, network) => {
+                self.save_network(&docker_network.id, network.vni).await;
                 None
             }
-            _ => Some(taken(name, "with a different subnet")),
+            _ => Some(name_conflict_problem(name, "with a different subnet")),
         }
     }
 
@@ -148,17 +172,20 @@ impl Driver {
         &self,
         unnamed: &ClusterNetwork,
         networks: &BTreeMap<Vni, ClusterNetwork>,
-        engine: &[EngineNetwork],
+        docker_networks: &[DockerNetwork],
     ) -> Result<bool, Problem> {
-        let ours = self.known.networks();
-        let Some((id, _)) = ours.iter().find(|(_, vni)| *vni == unnamed.vni) else {
+        let stored = self.ids.networks();
+        let Some((id, _)) = stored.iter().find(|(_, vni)| *vni == unnamed.vni) else {
             // Of another node.
             return Ok(true);
         };
-        let Some(known) = engine.iter().find(|known| known.id == *id) else {
+        let Some(docker_network) = docker_networks
+            .iter()
+            .find(|docker_network| docker_network.id == *id)
+        else {
             return Ok(false);
         };
-        let name = &known.name;
+        let name = &docker_network.name;
         if networks.values().any(|other| other.name.as_str() == name) {
             // Docker's network stays, and is none of the cluster: its containers don't start. In the cluster's network they might
             // send in clear what somebody wants encrypted.
@@ -167,13 +194,16 @@ impl Driver {
                 .networks
                 .remove_network(unnamed.name.to_string())
                 .await;
-            let _forgotten = self.known.forget_network(id).await;
-            return Err(taken(name, "created by `docker network create`"));
+            let _ignored = self.ids.remove_network(id).await;
+            return Err(name_conflict_problem(
+                name,
+                "created by `docker network create`",
+            ));
         }
-        match self.make_anew(unnamed, known).await {
+        match self.recreate_with_name(unnamed, docker_network).await {
             Ok(vni) => {
-                self.keep_network(id, vni).await;
-                self.keep_from_containers(known).await;
+                self.save_network(id, vni).await;
+                self.reserve_aux_addresses(docker_network).await;
                 Ok(true)
             }
             Err(error) => {
@@ -184,20 +214,20 @@ impl Driver {
                     .networks
                     .remove_network(unnamed.name.to_string())
                     .await;
-                let _forgotten = self.known.forget_network(id).await;
+                let _ignored = self.ids.remove_network(id).await;
                 Ok(true)
             }
         }
     }
 
     /// Makes a network anew under its name.
-    async fn make_anew(
+    async fn recreate_with_name(
         &self,
         unnamed: &ClusterNetwork,
-        known: &EngineNetwork,
+        docker_network: &DockerNetwork,
     ) -> Result<Vni, ApiError> {
-        let mut request = named(unnamed, known, &self.agent.node_id()?)?;
-        let mut tries = 0;
+        let mut request = named_request(unnamed, docker_network, &self.agent.node_id()?)?;
+        let mut attempts = 0;
         loop {
             let removed = match self
                 .agent
@@ -208,22 +238,26 @@ impl Driver {
                 Err(error) if error.code != Code::NotFound => Err(error),
                 _ => Ok(()),
             };
-            let made = match removed {
+            let created = match removed {
                 Ok(()) => self.agent.networks.create_network(request.clone()).await,
                 Err(error) => Err(error),
             };
-            match made {
-                Ok(made) => return Ok(made.vni),
-                Err(error) if tries == TRIES => return Err(error),
+            match created {
+                Ok(created) => return Ok(created.vni),
+                Err(error) if attempts == MAX_RECREATE_ATTEMPTS => return Err(error),
                 Err(error) if error.code == Code::Conflict => {
                     // An earlier try has made it, and its answer was lost.
                     let networks = self.agent.cluster_networks()?;
                     let mut same = networks.values().filter(|network| {
-                        is_same(known, network) && network.encrypted == unnamed.encrypted
+                        matches_cluster_network(docker_network, network)
+                            && network.encrypted == unnamed.encrypted
                     });
-                    if let Some(made) = same.next() {
-                        self.agent.services.create_declared_services(made).await?;
-                        return Ok(made.vni);
+                    if let Some(created) = same.next() {
+                        self.agent
+                            .services
+                            .create_declared_services(created)
+                            .await?;
+                        return Ok(created.vni);
                     }
                     request.vni = None;
                 }
@@ -231,47 +265,51 @@ impl Driver {
                     tracing::debug!(%error, "cannot give a new network its Docker name yet")
                 }
             }
-            tries += 1;
-            tokio::time::sleep(SOON * 10).await;
+            attempts += 1;
+            tokio::time::sleep(NAMING_POLL_INTERVAL * 10).await;
         }
     }
 
     /// Gives no container an address that `--aux-address` names.
-    async fn keep_from_containers(&self, known: &EngineNetwork) {
-        let others = known.ipam.config.iter().flat_map(|config| &config.others);
+    async fn reserve_aux_addresses(&self, docker_network: &DockerNetwork) {
+        let others = docker_network
+            .ipam
+            .config
+            .iter()
+            .flat_map(|config| &config.aux_addresses);
         for (name, address) in others {
-            let kept = self.agent.addresses.reserve_address(ReserveRequest {
-                network: known.name.clone(),
+            let reserved = self.agent.addresses.reserve_address(ReserveRequest {
+                network: docker_network.name.clone(),
                 address: Some(*address),
                 family: None,
                 owner: format!("--aux-address {name}"),
             });
-            if let Err(error) = kept.await {
-                tracing::warn!(network = %known.name, %address, %error, "failed to reserve an `--aux-address`; the address may be assigned to a \
+            if let Err(error) = reserved.await {
+                tracing::warn!(network = %docker_network.name, %address, %error, "failed to reserve an `--aux-address`; the address may be assigned to a \
                      container");
             }
         }
     }
 
-    async fn remove_from_engine(&self, known: &EngineNetwork) {
-        if let Err(error) = self.remove_and_forget(&known.id).await {
-            tracing::warn!(network = %known.name, %error, "failed to remove a Docker network that does not exist in the cluster");
+    async fn remove_from_docker(&self, docker_network: &DockerNetwork) {
+        if let Err(error) = self.remove_network_and_record(&docker_network.id).await {
+            tracing::warn!(network = %docker_network.name, %error, "failed to remove a Docker network that does not exist in the cluster");
         }
     }
 
-    async fn remove_and_forget(&self, id: &DockerId) -> Result<(), EngineError> {
-        match self.engine.remove_network(id).await {
-            Err(error) if !error.is_missing() => return Err(error),
+    async fn remove_network_and_record(&self, id: &DockerId) -> Result<(), DockerClientError> {
+        match self.docker.remove_network(id).await {
+            Err(error) if !error.is_not_found() => return Err(error),
             _ => {}
         }
-        let _forgotten = self.known.forget_network(id).await;
+        let _ignored = self.ids.remove_network(id).await;
         Ok(())
     }
 
     /// Removes networks of a cluster that this host has left.
-    pub(super) async fn forget_networks_before(&self) {
-        for id in self.known.networks_before() {
-            if let Err(error) = self.remove_and_forget(&id).await {
+    pub(super) async fn remove_former_cluster_networks(&self) {
+        for id in self.ids.former_cluster_networks() {
+            if let Err(error) = self.remove_network_and_record(&id).await {
                 tracing::debug!(%error, "failed to remove a Docker network of a cluster that this host has left");
             }
         }
@@ -279,38 +317,38 @@ impl Driver {
 
     /// Removes networks that the cluster does not have any more, whether the engine lists them or not: it does those of a
     /// swarm only while it uses them.
-    async fn remove_gone(&self) {
+    async fn remove_deleted_networks(&self) {
         // Before the cluster's, which then has all of them that are there.
-        let known = self.known.networks();
+        let stored = self.ids.networks();
         let Ok(networks) = self.agent.cluster_networks() else {
             return;
         };
-        for (id, _) in known.iter().filter(|(_, vni)| !networks.contains_key(vni)) {
-            if let Err(error) = self.remove_and_forget(id).await {
+        for (id, _) in stored.iter().filter(|(_, vni)| !networks.contains_key(vni)) {
+            if let Err(error) = self.remove_network_and_record(id).await {
                 tracing::warn!(network = %id, %error, "failed to remove a Docker network that does not exist in the cluster");
             }
         }
     }
 
-    fn is_away(&self, vni: Vni) -> bool {
-        let mut removed = self.removed();
-        removed.retain(|_, since| since.elapsed() < AWAY);
+    fn was_recently_removed(&self, vni: Vni) -> bool {
+        let mut removed = self.recently_removed();
+        removed.retain(|_, since| since.elapsed() < RECREATE_DELAY);
         removed.contains_key(&vni)
     }
 }
 
 /// A network of this driver that the cluster does not have: what is wrong with its name, if anything.
-fn none_of_cluster(
-    known: &EngineNetwork,
+fn orphan_network_problem(
+    docker_network: &DockerNetwork,
     networks: &BTreeMap<Vni, ClusterNetwork>,
 ) -> Option<Problem> {
-    let name = &known.name;
+    let name = &docker_network.name;
     let mut names = networks.values().map(|network| network.name.as_str());
     if names.clone().any(|other| other == name) {
         // It is told as that of another network.
         return None;
     }
-    let why = match NetworkName::new(name.clone()) {
+    let reason = match NetworkName::new(name.clone()) {
         Err(error) => error.to_string(),
         Ok(_) => match names.find(|other| other.eq_ignore_ascii_case(name)) {
             Some(other) => format!(
@@ -324,21 +362,21 @@ fn none_of_cluster(
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_NETWORK_UNUSABLE,
         subjects: vec![Subject::network(name)],
-        message: format!("containers cannot start in Docker network {name}: {why}"),
+        message: format!("containers cannot start in Docker network {name}: {reason}"),
         remedy: format!(
             "run `docker network rm {}`, then create the network under another name",
-            known.id.short()
+            docker_network.id.short()
         ),
     })
 }
 
-fn is_ipv6_alone(network: &ClusterNetwork) -> bool {
+fn is_ipv6_only(network: &ClusterNetwork) -> bool {
     let mut subnets = network.subnets.values();
     subnets.all(|subnet| subnet.net().addr().is_ipv6())
 }
 
 /// A network of the engine has the subnet of a network with another name.
-fn second(name: &str, other: &str) -> Problem {
+fn subnet_conflict_problem(name: &str, other: &str) -> Problem {
     Problem {
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_NETWORK_SUBNET_TAKEN,
@@ -349,14 +387,14 @@ fn second(name: &str, other: &str) -> Problem {
 }
 
 /// Another network of the engine has the name.
-fn taken(name: &str, which: &str) -> Problem {
+fn name_conflict_problem(name: &str, detail: &str) -> Problem {
     Problem {
         severity: Severity::Warning,
         code: ProblemCode::DOCKER_NETWORK_NAME_TAKEN,
         subjects: vec![Subject::network(name)],
         message: format!(
             "network {name}: Docker on this host already has another network with that name \
-             ({which})"
+             ({detail})"
         ),
         remedy: format!(
             "remove the Docker network with `docker network rm {name}`, so that Docker \

@@ -19,48 +19,48 @@ use tokio::{net::UnixStream, time::timeout};
 use super::protocol::{DockerId, or_default};
 
 /// For an answer. Some calls wait while the engine starts a container.
-const ANSWER: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const JSON: &str = "application/json";
 const TAR: &str = "application/x-tar";
 /// Letters of an identifier that commands print.
-const SHORT_ID: usize = 12;
+const SHORT_ID_LEN: usize = 12;
 /// Bytes of an answer: that about a thousand containers has some megabytes.
-const ANSWER_BYTES: usize = 64 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Why the engine did not do what was asked.
 #[derive(Debug, thiserror::Error)]
-pub enum EngineError {
+pub enum DockerClientError {
     #[error("cannot connect to the Docker daemon at {}: {source}", path.display())]
     Connect {
         path: PathBuf,
         source: std::io::Error,
     },
     #[error("the connection to the Docker daemon failed: {0}")]
-    Broken(String),
-    #[error("the Docker daemon did not respond within {} seconds", ANSWER.as_secs())]
-    Silent,
+    Transport(String),
+    #[error("the Docker daemon did not respond within {} seconds", REQUEST_TIMEOUT.as_secs())]
+    Timeout,
     #[error("the Docker daemon returned an error: {message}")]
-    Refused { status: u16, message: String },
+    Api { status: u16, message: String },
 }
 
-impl EngineError {
+impl DockerClientError {
     /// Whether the engine has such a thing already.
-    pub const fn is_there_already(&self) -> bool {
-        matches!(self, Self::Refused { status: 409, .. })
+    pub const fn is_conflict(&self) -> bool {
+        matches!(self, Self::Api { status: 409, .. })
     }
 
     /// Whether the engine says that there is no such thing.
-    pub const fn is_missing(&self) -> bool {
-        matches!(self, Self::Refused { status: 404, .. })
+    pub const fn is_not_found(&self) -> bool {
+        matches!(self, Self::Api { status: 404, .. })
     }
 }
 
-type Result<T> = std::result::Result<T, EngineError>;
+type Result<T> = std::result::Result<T, DockerClientError>;
 
 /// A network, as the engine lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct EngineNetwork {
+pub struct DockerNetwork {
     pub name: String,
     pub id: DockerId,
     #[serde(default)]
@@ -99,7 +99,7 @@ pub struct IpamConfig {
         default,
         deserialize_with = "or_default"
     )]
-    pub others: BTreeMap<String, IpAddr>,
+    pub aux_addresses: BTreeMap<String, IpAddr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -113,7 +113,7 @@ pub struct NetworkContainer {
 /// A container, as the engine lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct ContainerSummary {
     id: String,
     /// Each with a slash before it.
     #[serde(default, deserialize_with = "or_default")]
@@ -125,7 +125,7 @@ struct Listed {
 /// A container, as far as its names and its state go.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Container {
+pub struct ContainerDetails {
     pub id: String,
     #[serde(default)]
     pub name: String,
@@ -191,7 +191,7 @@ pub struct ContainerNetwork {
     pub dns_names: BTreeSet<String>,
 }
 
-impl EngineNetwork {
+impl DockerNetwork {
     /// The identifiers of all endpoints, also of containers that are starting.
     pub fn endpoints(&self) -> BTreeSet<String> {
         let containers = self.containers.iter();
@@ -213,9 +213,9 @@ impl EngineNetwork {
     }
 }
 
-impl Container {
+impl ContainerDetails {
     /// Whether the engine starts it by itself after its own start.
-    pub fn restarts(&self) -> bool {
+    pub fn auto_restarts(&self) -> bool {
         ["always", "unless-stopped"].contains(&self.host_config.restart_policy.name.as_str())
     }
 
@@ -224,7 +224,7 @@ impl Container {
         let service = self.config.labels.get("com.docker.swarm.service.name");
         let name = self.name.trim_start_matches('/').to_owned();
         let all = network.aliases.iter().chain(&network.dns_names);
-        let is_id = |name: &str| name.len() >= SHORT_ID && self.id.starts_with(name);
+        let is_id = |name: &str| name.len() >= SHORT_ID_LEN && self.id.starts_with(name);
         // Programs tell others their host name, which is the beginning of the identifier unless somebody chose another. Nobody
         // asks for the whole one.
         all.filter(|name| !is_id(name))
@@ -247,19 +247,19 @@ where
 
 /// How much of an answer is awaited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
-    All,
+enum BodyMode {
+    Complete,
     /// The engine writes on for as long as it is heard.
-    First,
+    FirstFrame,
 }
 
 /// The engine of this host. Each request has a connection of its own.
 #[derive(Debug, Clone)]
-pub struct Engine {
+pub struct DockerClient {
     socket: PathBuf,
 }
 
-impl Engine {
+impl DockerClient {
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into(),
@@ -270,91 +270,94 @@ impl Engine {
         &self.socket
     }
 
-    pub async fn networks(&self) -> Result<Vec<EngineNetwork>> {
-        self.ask(Method::GET, "/networks", None).await
+    pub async fn networks(&self) -> Result<Vec<DockerNetwork>> {
+        self.request(Method::GET, "/networks", None).await
     }
 
     /// One network with its containers. The engine answers also while it starts one of them.
-    pub async fn network(&self, id: &DockerId) -> Result<EngineNetwork> {
+    pub async fn network(&self, id: &DockerId) -> Result<DockerNetwork> {
         let path = format!("/networks/{}", id.as_str());
-        self.ask(Method::GET, &path, None).await
+        self.request(Method::GET, &path, None).await
     }
 
     /// Whether networks may be without IPv4, as from Docker 28 on.
-    pub async fn takes_ipv6_alone(&self) -> Result<bool> {
+    pub async fn supports_ipv6_only(&self) -> Result<bool> {
         #[derive(Deserialize)]
         struct Version {
             #[serde(rename = "ApiVersion")]
             api: String,
         }
-        let version: Version = self.ask(Method::GET, "/version", None).await?;
+        let version: Version = self.request(Method::GET, "/version", None).await?;
         let mut numbers = version.api.split('.').map_while(|part| part.parse().ok());
         Ok((numbers.next(), numbers.next()) >= (Some(1_u32), Some(48)))
     }
 
-    pub async fn create_network(&self, wanted: &Value) -> Result<()> {
-        let _made: Value = self
-            .ask(Method::POST, "/networks/create", Some(wanted))
+    pub async fn create_network(&self, spec: &Value) -> Result<()> {
+        let _created: Value = self
+            .request(Method::POST, "/networks/create", Some(spec))
             .await?;
         Ok(())
     }
 
     pub async fn remove_network(&self, id: &DockerId) -> Result<()> {
         let path = format!("/networks/{}", id.as_str());
-        self.ask::<Option<Value>>(Method::DELETE, &path, None)
+        self.request::<Option<Value>>(Method::DELETE, &path, None)
             .await?;
         Ok(())
     }
 
     /// The identifiers of all containers.
     pub async fn containers(&self) -> Result<Vec<String>> {
-        self.list("").await.map(ids)
+        self.list_containers("").await.map(ids)
     }
 
     /// The identifiers of those that have not started, or have ended.
     pub async fn stopped_containers(&self) -> Result<Vec<String>> {
         // `{"status":["created","exited"]}`
         let filters = "&filters=%7B%22status%22%3A%5B%22created%22%2C%22exited%22%5D%7D";
-        self.list(filters).await.map(ids)
+        self.list_containers(filters).await.map(ids)
     }
 
     /// The names of a container's networks. The engine answers also while it starts the container.
-    pub async fn networks_of(&self, container: &str) -> Result<BTreeSet<String>> {
+    pub async fn container_networks(&self, container: &str) -> Result<BTreeSet<String>> {
         let name = format!("/{}", container.trim_start_matches('/'));
-        let mut all = self.list("").await?.into_iter();
+        let mut all = self.list_containers("").await?.into_iter();
         let found = all.find(|listed| listed.names.contains(&name));
         let networks = found.map(|listed| listed.network_settings.networks);
         Ok(networks.unwrap_or_default().into_keys().collect())
     }
 
-    async fn list(&self, filters: &str) -> Result<Vec<Listed>> {
+    async fn list_containers(&self, filters: &str) -> Result<Vec<ContainerSummary>> {
         let path = format!("/containers/json?all=1{filters}");
-        self.ask(Method::GET, &path, None).await
+        self.request(Method::GET, &path, None).await
     }
 
     /// One container. The engine answers when it is not about to start or stop it.
-    pub async fn container(&self, id: &str) -> Result<Container> {
+    pub async fn container(&self, id: &str) -> Result<ContainerDetails> {
         let path = format!("/containers/{id}/json");
-        self.ask(Method::GET, &path, None).await
+        self.request(Method::GET, &path, None).await
     }
 
     /// Returns when a container has another name.
-    pub async fn renamed(&self) -> Result<()> {
+    pub async fn wait_for_rename(&self) -> Result<()> {
         // `{"event":["rename"],"type":["container"]}`
         let path = "/events?filters=%7B%22event%22%3A%5B%22rename%22%5D%2C%22type%22%3A%5B%22container%22%5D%7D";
         let content = (JSON, Bytes::new());
         let (status, event) = self
-            .exchange(Method::GET, path, content, Part::First)
+            .exchange(Method::GET, path, content, BodyMode::FirstFrame)
             .await?;
         match event.is_empty() {
-            true => Err(EngineError::Broken("the event stream ended".to_owned())),
-            false => answer_of::<Value>((status, event)).map(drop),
+            true => Err(DockerClientError::Transport(
+                "the event stream ended".to_owned(),
+            )),
+            false => parse_response::<Value>((status, event)).map(drop),
         }
     }
 
     pub async fn start_container(&self, id: &str) -> Result<()> {
         let path = format!("/containers/{id}/start");
-        self.ask::<Option<Value>>(Method::POST, &path, None).await?;
+        self.request::<Option<Value>>(Method::POST, &path, None)
+            .await?;
         Ok(())
     }
 
@@ -362,7 +365,8 @@ impl Engine {
     pub async fn create_plugin(&self, name: &str, archive: Vec<u8>) -> Result<()> {
         let path = format!("/plugins/create?name={name}");
         let content = (TAR, Bytes::from(archive));
-        self.order(Method::POST, &path, content).await
+        self.request_without_timeout(Method::POST, &path, content)
+            .await
     }
 
     /// Enables it, unless it is.
@@ -372,43 +376,52 @@ impl Engine {
             #[serde(rename = "Enabled")]
             enabled: bool,
         }
-        let about = format!("/plugins/{name}/json");
-        let known: Plugin = self.ask(Method::GET, &about, None).await?;
-        if known.enabled {
+        let inspect_path = format!("/plugins/{name}/json");
+        let plugin: Plugin = self.request(Method::GET, &inspect_path, None).await?;
+        if plugin.enabled {
             return Ok(());
         }
         let path = format!("/plugins/{name}/enable?timeout=30");
-        self.order(Method::POST, &path, (JSON, Bytes::new())).await
+        self.request_without_timeout(Method::POST, &path, (JSON, Bytes::new()))
+            .await
     }
 
     /// Disables it, unless a network uses it.
     pub async fn disable_plugin(&self, name: &str) -> Result<()> {
         let path = format!("/plugins/{name}/disable");
-        self.order(Method::POST, &path, (JSON, Bytes::new())).await
+        self.request_without_timeout(Method::POST, &path, (JSON, Bytes::new()))
+            .await
     }
 
     pub async fn remove_plugin(&self, name: &str) -> Result<()> {
         let path = format!("/plugins/{name}?force=1");
-        self.order(Method::DELETE, &path, (JSON, Bytes::new()))
+        self.request_without_timeout(Method::DELETE, &path, (JSON, Bytes::new()))
             .await
     }
 
     /// Has something done that may take long, whatever is answered.
-    async fn order(&self, method: Method, path: &str, content: (&str, Bytes)) -> Result<()> {
-        let done = self.exchange(method, path, content, Part::All).await?;
-        answer_of::<Option<Value>>(done).map(drop)
+    async fn request_without_timeout(
+        &self,
+        method: Method,
+        path: &str,
+        content: (&str, Bytes),
+    ) -> Result<()> {
+        let response = self
+            .exchange(method, path, content, BodyMode::Complete)
+            .await?;
+        parse_response::<Option<Value>>(response).map(drop)
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn request<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<T> {
         let content = body.map_or_else(Bytes::new, |body| body.to_string().into());
-        let asked = self.exchange(method, path, (JSON, content), Part::All);
-        let asked = timeout(ANSWER, asked).await;
-        answer_of(asked.map_err(|_| EngineError::Silent)??)
+        let response = self.exchange(method, path, (JSON, content), BodyMode::Complete);
+        let response = timeout(REQUEST_TIMEOUT, response).await;
+        parse_response(response.map_err(|_| DockerClientError::Timeout)??)
     }
 
     async fn exchange(
@@ -416,11 +429,12 @@ impl Engine {
         method: Method,
         path: &str,
         (kind, content): (&str, Bytes),
-        part: Part,
+        mode: BodyMode,
     ) -> Result<(u16, Bytes)> {
-        let broken = |error: &dyn std::fmt::Display| EngineError::Broken(error.to_string());
+        let broken =
+            |error: &dyn std::fmt::Display| DockerClientError::Transport(error.to_string());
         let stream = UnixStream::connect(&self.socket).await;
-        let stream = stream.map_err(|source| EngineError::Connect {
+        let stream = stream.map_err(|source| DockerClientError::Connect {
             path: self.socket.clone(),
             source,
         })?;
@@ -433,50 +447,50 @@ impl Engine {
             .header(header::CONTENT_TYPE, kind)
             .body(Full::new(content))
             .map_err(|error| broken(&error))?;
-        let answer = async {
+        let read = async {
             let response = sender
                 .send_request(request)
                 .await
                 .map_err(|error| broken(&error))?;
             let status = response.status().as_u16();
-            let mut body = Limited::new(response.into_body(), ANSWER_BYTES);
-            let bytes = match part {
-                Part::All => body.collect().await.map(Collected::to_bytes),
-                Part::First => match body.frame().await {
+            let mut body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
+            let bytes = match mode {
+                BodyMode::Complete => body.collect().await.map(Collected::to_bytes),
+                BodyMode::FirstFrame => match body.frame().await {
                     Some(frame) => frame.map(|frame| frame.into_data().unwrap_or_default()),
                     None => Ok(Bytes::new()),
                 },
             };
             Ok((status, bytes.map_err(|error| broken(&error))?))
         };
-        let mut answer = std::pin::pin!(answer);
+        let mut read = std::pin::pin!(read);
         // The connection moves the bytes of the answer; it ends with the exchange.
         tokio::select! {
-            answer = &mut answer => return answer,
-            ended = connection => if let Err(error) = ended {
+            read = &mut read => return read,
+            result = connection => if let Err(error) = result {
                 return Err(broken(&error));
             },
         }
-        answer.await
+        read.await
     }
 }
 
-fn ids(all: Vec<Listed>) -> Vec<String> {
+fn ids(all: Vec<ContainerSummary>) -> Vec<String> {
     all.into_iter().map(|listed| listed.id).collect()
 }
 
 /// Reads an answer with its HTTP status.
-fn answer_of<T: DeserializeOwned>((status, bytes): (u16, Bytes)) -> Result<T> {
+fn parse_response<T: DeserializeOwned>((status, bytes): (u16, Bytes)) -> Result<T> {
     if !(200..300).contains(&status) {
         #[derive(Deserialize)]
-        struct Refusal {
+        struct ErrorBody {
             message: String,
         }
-        let refusal = serde_json::from_slice::<Refusal>(&bytes);
-        return Err(EngineError::Refused {
+        let body = serde_json::from_slice::<ErrorBody>(&bytes);
+        return Err(DockerClientError::Api {
             status,
-            message: refusal
-                .map(|refusal| refusal.message)
+            message: body
+                .map(|body| body.message)
                 .unwrap_or_else(|_| format!("HTTP status {status}")),
         });
     }
@@ -486,7 +500,7 @@ fn answer_of<T: DeserializeOwned>((status, bytes): (u16, Bytes)) -> Result<T> {
     } else {
         &bytes
     };
-    serde_json::from_slice(content).map_err(|error| EngineError::Broken(error.to_string()))
+    serde_json::from_slice(content).map_err(|error| DockerClientError::Transport(error.to_string()))
 }
 
 #[cfg(test)]
@@ -494,25 +508,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_has_the_names_that_docker_gives_it() {
+    fn container_names_include_aliases_hostname_and_service() {
         let text = r#"{"Id":"4f07aa00bb11cc22","Name":"/app-web-1","Config":{"Hostname":"h","Labels":{"com.docker.swarm.service.name":"svc"}},
             "State":{"Running":true,"Error":""},"HostConfig":{"RestartPolicy":{"Name":"always"}},
             "NetworkSettings":{"Networks":{"blue":{"NetworkID":"n","EndpointID":"e","Aliases":["web","4f","4f07aa00bb11"],"DNSNames":null}}}}"#;
-        let container: Container = serde_json::from_str(text).unwrap();
+        let container: ContainerDetails = serde_json::from_str(text).unwrap();
         let names = container.names_in(&container.network_settings.networks["blue"]);
         let names: Vec<_> = names.iter().map(String::as_str).collect();
         assert_eq!(names, ["4f", "app-web-1", "h", "svc", "web"]);
         let text = text.replace(r#""Hostname":"h""#, r#""Hostname":"4f07aa00bb11""#);
-        let container: Container = serde_json::from_str(&text).unwrap();
+        let container: ContainerDetails = serde_json::from_str(&text).unwrap();
         let names = container.names_in(&container.network_settings.networks["blue"]);
         assert!(names.contains("4f07aa00bb11"), "{names:?}");
     }
 
     #[test]
-    fn a_network_is_read_as_engines_list_it() {
+    fn network_parses_with_null_and_empty_fields() {
         let text = r#"{"Name":"blue","Id":"0003","Driver":"ovl","Scope":"local","Labels":null,"Options":null,"Containers":{"ep-07":{"Name":"web","EndpointID":"07"}},
             "IPAM":{"Driver":"default","Options":null,"Config":[{"Subnet":"10.0.9.0/24","IPRange":"","Gateway":"10.0.9.1"}]}}"#;
-        let network: EngineNetwork = serde_json::from_str(text).unwrap();
+        let network: DockerNetwork = serde_json::from_str(text).unwrap();
         assert_eq!(network.ipam.config[0].range, None);
         assert_eq!(network.containers["ep-07"].name, "web");
     }
