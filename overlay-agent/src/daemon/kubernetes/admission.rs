@@ -18,7 +18,7 @@ use overlay_core::{
 };
 use overlay_protocols::config::Kubernetes;
 
-use super::mirror::Mirror;
+use super::informer::Informer;
 use crate::daemon::control::request_handler::JoinPolicy;
 
 /// How long a join attempt is remembered. An agent that is refused tries again within seconds.
@@ -32,7 +32,7 @@ pub struct Admission {
 
 #[derive(Default)]
 struct State {
-    nodes: Option<Arc<Mirror<KubernetesNode>>>,
+    nodes: Option<Arc<Informer<KubernetesNode>>>,
     /// When the host of each member last tried to join with another key.
     attempts: BTreeMap<NodeId, Instant>,
 }
@@ -48,7 +48,7 @@ impl Admission {
         })
     }
 
-    pub(super) fn set_nodes(&self, nodes: Option<Arc<Mirror<KubernetesNode>>>) {
+    pub(super) fn set_nodes(&self, nodes: Option<Arc<Informer<KubernetesNode>>>) {
         self.state().nodes = nodes;
     }
 
@@ -77,14 +77,14 @@ impl JoinPolicy for Admission {
         let node = members::kubernetes_node_name(&join.name, &join.labels);
         let mut state = self.state();
         let checked = state.nodes.as_ref().and_then(|nodes| {
-            nodes.look(|all| {
+            nodes.read(|all| {
                 let machine = all.get(&(String::new(), node.to_owned()));
                 admission::check(&join.name, join.token.role, from, machine)
             })
         });
-        let unlisted = "this manager has not listed the Kubernetes Nodes yet";
+        let message = "this manager has not listed the Kubernetes Nodes yet";
         checked
-            .ok_or_else(|| JoinAdmissionError::Unavailable(unlisted.into()))?
+            .ok_or_else(|| JoinAdmissionError::Unavailable(message.into()))?
             .map_err(|error| JoinAdmissionError::InvalidCsr(error.to_string()))?;
         let attempts = &mut state.attempts;
         attempts.retain(|_, at| at.elapsed() < ATTEMPT_LIFETIME);

@@ -16,9 +16,9 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::{
-    NODE_NAME, RETRY, ask,
+    NODE_NAME_ENV, RETRY_DELAY, api_request,
     manager_client::{ManagerClient, TOKEN_FILE},
-    objects::{self, CONTROL_PLANE},
+    objects::{self, CONTROL_PLANE_LABELS},
 };
 use crate::{
     daemon::{config::Config, integration::HelperPod, logging::Logging},
@@ -26,17 +26,17 @@ use crate::{
 };
 
 /// Where kubelet mounts, and periodically replaces, the token of a pod.
-const POD_TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
+const POD_TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 /// Interval between checks for a Node that may be a manager.
 const BOOTSTRAP_INTERVAL: Duration = Duration::from_secs(30);
 
 impl HelperPod {
     /// Runs until SIGTERM or SIGINT.
     pub fn run(self) -> Result<()> {
-        let node = std::env::var(NODE_NAME).with_context(|| {
+        let node = std::env::var(NODE_NAME_ENV).with_context(|| {
             format!(
                 "this command runs only in the pods defined in overlay.yaml, which set \
-                 {NODE_NAME}"
+                 {NODE_NAME_ENV}"
             )
         })?;
         let config = Config::default();
@@ -68,14 +68,14 @@ async fn until_signal(work: impl Future<Output = Result<()>>) -> Result<()> {
 
 async fn copy_token(path: &Path) -> Result<()> {
     loop {
-        let token = fs::read(POD_TOKEN).map(Zeroizing::new).with_context(|| {
-            format!("cannot read {POD_TOKEN}; start this pod from overlay.yaml, which mounts it")
+        let token = fs::read(POD_TOKEN_PATH).map(Zeroizing::new).with_context(|| {
+            format!("cannot read {POD_TOKEN_PATH}; start this pod from overlay.yaml, which mounts it")
         })?;
         if fs::read(path).map(Zeroizing::new).ok().as_ref() != Some(&token) {
             atomic_file::replace(path, &token)?;
             tracing::info!("stored the managers' token in {}", path.display());
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -88,7 +88,7 @@ async fn bootstrap(node: &str) -> Result<()> {
             Ok(()) => sleep(BOOTSTRAP_INTERVAL).await,
             Err(error) => {
                 tracing::warn!("failed to check for a manager Node; retrying: {error:#}");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -96,7 +96,7 @@ async fn bootstrap(node: &str) -> Result<()> {
 
 async fn label_first_manager(writer: &ManagerClient, node: &str) -> Result<()> {
     let nodes = Api::<Node>::all(writer.client.clone());
-    for label in CONTROL_PLANE {
+    for label in CONTROL_PLANE_LABELS {
         if any_node_matches(&nodes, label).await? {
             return writer.stop_bootstrap().await;
         }
@@ -104,8 +104,8 @@ async fn label_first_manager(writer: &ManagerClient, node: &str) -> Result<()> {
     if any_node_matches(&nodes, &format!("{ROLE_LABEL}={}", Role::Manager)).await? {
         return Ok(());
     }
-    let own = ask(nodes.get(node)).await?;
-    if own.is_some_and(|own| objects::machine(&own).role.is_none()) {
+    let own = api_request(nodes.get(node)).await?;
+    if own.is_some_and(|own| objects::parse_node(&own).role.is_none()) {
         writer.set_role_label(node, Role::Manager).await?;
         tracing::info!("labelled Node {node} as the first manager");
     }
@@ -114,7 +114,7 @@ async fn label_first_manager(writer: &ManagerClient, node: &str) -> Result<()> {
 
 async fn any_node_matches(nodes: &Api<Node>, selector: &str) -> Result<bool> {
     let selected = ListParams::default().labels(selector).match_any();
-    let found = ask(nodes.list_metadata(&selected)).await?;
+    let found = api_request(nodes.list_metadata(&selected)).await?;
     Ok(!found
         .context("the Kubernetes API server did not return the list of Nodes")?
         .items

@@ -30,9 +30,9 @@ use overlay_core::{
 use serde_json::{Value, json};
 
 use super::{
-    Door, ask,
-    objects::{AGENT, UNAVAILABLE},
-    trouble,
+    Controller, api_request,
+    objects::{MEMBER_ID_ANNOTATION, NETWORK_UNAVAILABLE},
+    problem_error,
 };
 use crate::api::status::Severity;
 
@@ -73,19 +73,19 @@ impl ManagerToken {
     }
 }
 
-impl Door {
-    pub(super) fn writer(&self) -> Result<ManagerClient> {
+impl Controller {
+    pub(super) fn manager_client(&self) -> Result<ManagerClient> {
         let client = self.manager_token.client();
         let client = client.context("failed to load the managers' Kubernetes token")?;
         client.map(|client| ManagerClient { client }).ok_or_else(|| {
-            trouble(
+            problem_error(
                 Severity::Warning,
                 ProblemCode::KUBERNETES_MANAGER_TOKEN_MISSING,
                 "this node cannot write to the Kubernetes API, because no ovl-manager pod has given it the managers' token",
                 &format!(
                     "apply this release's overlay.yaml; if no ovl-manager pod starts on this \
                      node, run `kubectl label --overwrite node {} {ROLE_LABEL}=manager`",
-                    self.node
+                    self.node_name
                 ),
             )
         })
@@ -104,8 +104,8 @@ impl ManagerClient {
     }
 
     /// Proves to the leader that member `id` is the agent of `node`.
-    pub async fn set_agent(&self, node: &str, id: NodeId) -> Result<()> {
-        let metadata = json!({"annotations": {AGENT: id.to_string()}});
+    pub async fn set_member_id(&self, node: &str, id: NodeId) -> Result<()> {
+        let metadata = json!({"annotations": {MEMBER_ID_ANNOTATION: id.to_string()}});
         self.patch_metadata(node, metadata).await
     }
 
@@ -113,7 +113,7 @@ impl ManagerClient {
     pub async fn set_network_available(&self, node: &str) -> Result<()> {
         let now = format!("{:.0}", Timestamp::now());
         let patch = Patch::Strategic(json!({"status": {"conditions": [{
-            "type": UNAVAILABLE,
+            "type": NETWORK_UNAVAILABLE,
             "status": "False",
             "reason": "OverlayIsUp",
             "message": "see `overlay status` on this node",
@@ -121,7 +121,7 @@ impl ManagerClient {
             "lastHeartbeatTime": now,
         }]}}));
         let nodes = Api::<Node>::all(self.client.clone());
-        let patched = ask(nodes.patch_status(node, &PatchParams::default(), &patch)).await;
+        let patched = api_request(nodes.patch_status(node, &PatchParams::default(), &patch)).await;
         patched.map(drop)
     }
 
@@ -129,7 +129,7 @@ impl ManagerClient {
     pub async fn revoke_pod(&self, name: &str) -> Result<()> {
         let pods = Api::<Pod>::default_namespaced(self.client.clone());
         let immediately = DeleteParams::default().grace_period(0);
-        ask(pods.delete(name, &immediately)).await.map(drop)
+        api_request(pods.delete(name, &immediately)).await.map(drop)
     }
 
     /// Scales the bootstrap Deployment to zero.
@@ -139,14 +139,16 @@ impl ManagerClient {
             PatchParams::default(),
             Patch::Merge(json!({"spec": {"replicas": 0}})),
         );
-        let scaled = ask(deployments.patch_scale("ovl-bootstrap", &parameters, &patch)).await;
+        let scaled =
+            api_request(deployments.patch_scale("ovl-bootstrap", &parameters, &patch)).await;
         scaled.map(drop)
     }
 
     async fn patch_metadata(&self, node: &str, metadata: Value) -> Result<()> {
         let nodes = Api::<Node>::all(self.client.clone());
         let patch = Patch::Merge(json!({"metadata": metadata}));
-        let patched = ask(nodes.patch_metadata(node, &PatchParams::default(), &patch)).await;
+        let patched =
+            api_request(nodes.patch_metadata(node, &PatchParams::default(), &patch)).await;
         patched.map(drop)
     }
 }

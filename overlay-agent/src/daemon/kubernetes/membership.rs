@@ -17,10 +17,10 @@ use overlay_ebpf::abi::PeerIndex;
 use tokio::time::sleep;
 
 use super::{
-    Door, RETRY, ask,
-    invitation::{Holder, Invitation, SeenLease},
-    objects::OwnNode,
-    trouble,
+    Controller, RETRY_DELAY, api_request,
+    join_secret::{JoinSecret, LeaseHolder, LeaseObserver},
+    objects::LocalKubernetesNode,
+    problem_error,
 };
 use crate::{
     api::{
@@ -30,54 +30,58 @@ use crate::{
     daemon::{agent::MembershipState, api::Backend as _},
 };
 
-impl Door {
-    pub(super) async fn keep_membership(&self) {
-        let mut lease = SeenLease::default();
+impl Controller {
+    pub(super) async fn sync_membership(&self) {
+        let mut lease = LeaseObserver::default();
         loop {
-            let done = self.look_at_membership(&mut lease).await;
-            self.pause_after("membership", done).await;
+            let result = self.reconcile_membership(&mut lease).await;
+            self.report_and_sleep("membership", result).await;
         }
     }
 
-    async fn look_at_membership(&self, lease: &mut SeenLease) -> Result<()> {
-        let Some(own) = self.own() else {
-            return self.own.check();
+    async fn reconcile_membership(&self, lease: &mut LeaseObserver) -> Result<()> {
+        let Some(own) = self.local_node() else {
+            return self.local_node.check_health();
         };
         match self.agent.membership_state() {
-            MembershipState::NotMember => self.enter(&own, lease).await,
+            MembershipState::NotMember => self.join_or_init(&own, lease).await,
             MembershipState::Stopped => Ok(()),
             // Its Node was deleted, and is back.
             MembershipState::Evicted => self.leave().await,
             MembershipState::Member { cluster, .. } => {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 if let Some(index) = self.agent.index_if_managers_lost() {
-                    return self.find_managers(cluster, index, &own, lease).await;
+                    return self.rediscover_managers(cluster, index, &own, lease).await;
                 }
-                *lease = SeenLease::default();
+                *lease = LeaseObserver::default();
                 Ok(())
             }
         }
     }
 
-    async fn enter(&self, own: &OwnNode, lease: &mut SeenLease) -> Result<()> {
-        if let Some(invitation) = self.invitation().await? {
-            let request = self.join_request(own, &invitation)?;
+    async fn join_or_init(
+        &self,
+        own: &LocalKubernetesNode,
+        lease: &mut LeaseObserver,
+    ) -> Result<()> {
+        if let Some(secret) = self.read_join_secret().await? {
+            let request = self.join_request(own, &secret)?;
             let Err(error) = self.api.join(request).await else {
-                *lease = SeenLease::default();
+                *lease = LeaseObserver::default();
                 return Ok(());
             };
-            if let Holder::Silent(since) = self.lease_holder(lease).await? {
+            if let LeaseHolder::Expired(since) = self.lease_holder(lease).await? {
                 return match own.machine.is_manager_eligible()
                     && self.are_all_nodes_newer(since).await?
                 {
-                    true => self.withdraw(&invitation).await,
-                    false => Err(without_leader()),
+                    true => self.clear_join_secret(&secret).await,
+                    false => Err(no_leader_error()),
                 };
             }
             return Err(error).context("failed to join the overlay cluster");
         }
         if !own.machine.is_manager_eligible() {
-            return Err(trouble(
+            return Err(problem_error(
                 Severity::Warning,
                 ProblemCode::KUBERNETES_CLUSTER_PENDING,
                 "no manager has created the overlay cluster yet",
@@ -85,8 +89,8 @@ impl Door {
             ));
         }
         let (advertise, name, labels) = self.identity(own)?;
-        if self.claim_lease(lease).await? && self.invitation().await?.is_none() {
-            let begun = self.api.init(InitRequest {
+        if self.try_acquire_lease(lease).await? && self.read_join_secret().await?.is_none() {
+            let initialised = self.api.init(InitRequest {
                 advertise,
                 listen: None,
                 name: Some(name),
@@ -96,7 +100,7 @@ impl Door {
                 subnet_pools: Vec::new(),
                 vxlan_port: None,
             });
-            begun
+            initialised
                 .await
                 .context("failed to create the overlay cluster")?;
         }
@@ -104,25 +108,25 @@ impl Door {
     }
 
     /// The managers that it knows do not answer. If others lead, it was away while they changed, or while it was removed.
-    async fn find_managers(
+    async fn rediscover_managers(
         &self,
         cluster: ClusterId,
         index: PeerIndex,
-        own: &OwnNode,
-        lease: &mut SeenLease,
+        own: &LocalKubernetesNode,
+        lease: &mut LeaseObserver,
     ) -> Result<()> {
-        let invitation = match self.lease_holder(lease).await? {
-            Holder::Unknown => None,
-            Holder::Silent(_) => return Err(without_leader()),
-            Holder::Alive => self.invitation().await?,
+        let secret = match self.lease_holder(lease).await? {
+            LeaseHolder::Unknown => None,
+            LeaseHolder::Expired(_) => return Err(no_leader_error()),
+            LeaseHolder::Alive => self.read_join_secret().await?,
         };
-        let Some(invitation) = invitation else {
+        let Some(secret) = secret else {
             return Ok(());
         };
-        if invitation.cluster != cluster.to_string() {
+        if secret.cluster != cluster.to_string() {
             return self.leave().await;
         }
-        match self.api.join(self.join_request(own, &invitation)?).await {
+        match self.api.join(self.join_request(own, &secret)?).await {
             // It was removed, and its addresses are not its own any more.
             Ok(joined) if joined.index != index => self.leave().await,
             // The status says already that no manager answers.
@@ -139,30 +143,31 @@ impl Door {
         Ok(())
     }
 
-    fn identity(&self, own: &OwnNode) -> Result<(Vec<IpAddr>, NodeName, Labels)> {
+    fn identity(&self, own: &LocalKubernetesNode) -> Result<(Vec<IpAddr>, NodeName, Labels)> {
         if own.addresses.is_empty() {
-            let message = format!("Kubernetes Node {} has no IP address", self.node);
-            return Err(trouble(
+            let message = format!("Kubernetes Node {} has no IP address", self.node_name);
+            return Err(problem_error(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NODE_ADDRESS_MISSING,
                 &message,
                 "check kubelet's `--node-ip` option",
             ));
         }
-        let labels = Labels::new([(members::NODE_NAME_LABEL.into(), self.node.clone())].into());
+        let labels =
+            Labels::new([(members::NODE_NAME_LABEL.into(), self.node_name.clone())].into());
         let labels = labels.context("the name of this Node is too long")?;
         Ok((
             own.addresses.clone(),
-            members::member_name(&self.node)?,
+            members::member_name(&self.node_name)?,
             labels,
         ))
     }
 
-    fn join_request(&self, own: &OwnNode, invitation: &Invitation) -> Result<JoinRequest> {
+    fn join_request(&self, own: &LocalKubernetesNode, secret: &JoinSecret) -> Result<JoinRequest> {
         let (advertise, name, labels) = self.identity(own)?;
         Ok(JoinRequest {
-            token: invitation.token.clone(),
-            managers: invitation.managers.clone(),
+            token: secret.token.clone(),
+            managers: secret.managers.clone(),
             advertise,
             listen: None,
             name: Some(name),
@@ -174,12 +179,13 @@ impl Door {
     async fn are_all_nodes_newer(&self, than: Option<Timestamp>) -> Result<bool> {
         let nodes = Api::<Node>::all(self.client.clone());
         let mut page = ListParams::default().limit(20);
-        while let (Some(than), Some(found)) = (than, ask(nodes.list_metadata(&page)).await?) {
-            let mut made = found
+        while let (Some(than), Some(found)) = (than, api_request(nodes.list_metadata(&page)).await?)
+        {
+            let mut created = found
                 .items
                 .iter()
                 .map(|it| it.metadata.creation_timestamp.as_ref());
-            if !made.all(|at| at.is_some_and(|at| at.0 > than)) {
+            if !created.all(|at| at.is_some_and(|at| at.0 > than)) {
                 break;
             }
             match found.metadata.continue_.filter(|it| !it.is_empty()) {
@@ -191,8 +197,8 @@ impl Door {
     }
 }
 
-fn without_leader() -> anyhow::Error {
-    trouble(
+fn no_leader_error() -> anyhow::Error {
+    problem_error(
         Severity::Error,
         ProblemCode::KUBERNETES_NO_LEADER,
         "the overlay cluster has no leader",

@@ -3,25 +3,25 @@
 //!
 //! | part | does |
 //! |---|---|
-//! | [`mirror`] | keeps what matters of the objects of one kind |
+//! | [`informer`] | keeps what matters of the objects of one kind |
 //! | [`objects`] | says what that is, without I/O |
-//! | [`invitation`] | reads and writes the Secret by which hosts join, and the Lease of who writes it |
+//! | [`join_secret`] | reads and writes the Secret by which hosts join, and the Lease of who writes it |
 //! | [`membership`] | makes this host a member |
 //! | [`helper_pod`] | delivers the managers' token to the Nodes that may be managers, and chooses the first such Node |
 //! | [`manager_client`] | writes to the API server with the managers' token; the agents' own token can only read |
 //! | [`admission`] | on a manager: checks that a joining host is the Node that it claims to be |
-//! | [`duties`] | on the leader: publishes the invitation and creates the network |
+//! | [`leader_tasks`] | on the leader: publishes the invitation and creates the network |
 //! | [`node_sync`] | on the leader: keeps members, managers and Node labels consistent with the Nodes |
 //! | [`pods`] | shows the network to the runtime, and labels endpoints |
 //! | [`services`] | hands ClusterIPs to the programs |
 
 mod admission;
-mod duties;
 mod helper_pod;
-mod invitation;
+mod informer;
+mod join_secret;
+mod leader_tasks;
 mod manager_client;
 mod membership;
-mod mirror;
 mod node_sync;
 mod objects;
 mod pods;
@@ -39,7 +39,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::{admission::Admission, manager_client::ManagerToken, mirror::Mirror, objects::OwnNode};
+use self::{
+    admission::Admission, informer::Informer, manager_client::ManagerToken,
+    objects::LocalKubernetesNode,
+};
 use super::{
     agent::{Agent, AgentBackend, KubernetesHandle},
     config::Config,
@@ -51,16 +54,16 @@ use crate::api::{
 };
 
 /// Names the Node of this host.
-const NODE_NAME: &str = "OVERLAY_KUBERNETES_NODE";
+const NODE_NAME_ENV: &str = "OVERLAY_KUBERNETES_NODE";
 /// Between two looks at what is due.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The same after one that failed.
-const RETRY: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How long the API server may take for an answer.
-const ANSWER: Duration = Duration::from_secs(30);
+const API_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What all parts share.
-struct Door {
+struct Controller {
     agent: KubernetesHandle,
     api: AgentBackend,
     /// Uses the agents' token, which is read-only.
@@ -69,8 +72,8 @@ struct Door {
     admission: Arc<Admission>,
     settings: Kubernetes,
     socket: PathBuf,
-    node: String,
-    own: Mirror<OwnNode>,
+    node_name: String,
+    local_node: Informer<LocalKubernetesNode>,
 }
 
 /// The only way into this module. A binary that does not use it does not contain the Kubernetes client.
@@ -91,8 +94,8 @@ fn controller(config: &Config) -> Option<PendingController> {
 fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> JoinHandle<()> {
     let (agent, config) = (agent.clone(), config.clone());
     let run = async move {
-        match Door::open(agent.clone(), config, admission).await {
-            Ok(door) => door.serve().await,
+        match Controller::new(agent.clone(), config, admission).await {
+            Ok(controller) => controller.run().await,
             Err(error) => {
                 let problem = problem(
                     Severity::Error,
@@ -107,22 +110,24 @@ fn start(agent: &Arc<Agent>, config: &Config, admission: Arc<Admission>) -> Join
     tokio::spawn(run)
 }
 
-impl Door {
-    async fn open(
+impl Controller {
+    async fn new(
         agent: Arc<Agent>,
         config: Config,
         admission: Arc<Admission>,
     ) -> anyhow::Result<Self> {
-        let node = std::env::var(NODE_NAME);
-        let node = node.with_context(|| {
-            format!("the environment variable {NODE_NAME} must be set to the name of this Node")
+        let node_name = std::env::var(NODE_NAME_ENV);
+        let node_name = node_name.with_context(|| {
+            format!("the environment variable {NODE_NAME_ENV} must be set to the name of this Node")
         })?;
         let client = Client::try_default().await;
         let client = client.context("cannot find the address of the Kubernetes API server")?;
-        let only = format!("metadata.name={node}");
+        let selector = format!("metadata.name={node_name}");
         let nodes = Api::<Node>::all(client.clone());
         Ok(Self {
-            own: Mirror::start(nodes, &only, |node| Some(OwnNode::of(&node))),
+            local_node: Informer::start(nodes, &selector, |node_name| {
+                Some(LocalKubernetesNode::from_node(&node_name))
+            }),
             api: AgentBackend(agent.clone()),
             manager_token: ManagerToken::new(&config.directories.run),
             admission,
@@ -130,74 +135,83 @@ impl Door {
             socket: config.api.socket.to_path_buf(),
             agent: agent.kubernetes_handle(),
             client,
-            node,
+            node_name,
         })
     }
 
-    async fn serve(&self) {
+    async fn run(&self) {
         tokio::join!(
-            self.keep_membership(),
-            self.do_duties(),
+            self.sync_membership(),
+            self.run_leader_tasks(),
             self.sync_nodes(),
-            self.follow_pods(),
-            self.follow_services(),
-            self.name_policies(),
+            self.sync_pods(),
+            self.sync_services(),
+            self.warn_about_network_policies(),
         );
     }
 
     /// `None` while the API server has not said so, or has no such Node.
-    fn own(&self) -> Option<OwnNode> {
-        self.own.look(|all| all.values().next().cloned())?
+    fn local_node(&self) -> Option<LocalKubernetesNode> {
+        self.local_node.read(|all| all.values().next().cloned())?
     }
 
     /// `None` until this host is a member that sees it.
-    fn network(&self) -> Option<Network> {
+    fn pod_network(&self) -> Option<Network> {
         self.agent.network(pod_network::POD_NETWORK_NAME)
     }
 
     /// Shows in the status why something was not done, and waits for the next time.
-    async fn pause_after(&self, what: &'static str, done: anyhow::Result<()>) {
-        let pause = if done.is_ok() { LOOK } else { RETRY };
-        self.report(what, done);
+    async fn report_and_sleep(&self, source: &'static str, result: anyhow::Result<()>) {
+        let pause = if result.is_ok() {
+            POLL_INTERVAL
+        } else {
+            RETRY_DELAY
+        };
+        self.report(source, result);
         sleep(pause).await;
     }
 
-    fn report(&self, what: &'static str, done: anyhow::Result<()>) {
-        let problem = done.err().map(|error| match error.downcast::<Trouble>() {
-            Ok(Trouble(problem)) => problem,
-            Err(error) => Problem::from_error(
-                Severity::Error,
-                ProblemCode::KUBERNETES_SYNC_FAILED,
-                &format_args!("{error:#}"),
-            ),
-        });
-        self.agent.problems.set_problem(what, problem);
+    fn report(&self, source: &'static str, result: anyhow::Result<()>) {
+        let problem = result
+            .err()
+            .map(|error| match error.downcast::<ProblemError>() {
+                Ok(ProblemError(problem)) => problem,
+                Err(error) => Problem::from_error(
+                    Severity::Error,
+                    ProblemCode::KUBERNETES_SYNC_FAILED,
+                    &format_args!("{error:#}"),
+                ),
+            });
+        self.agent.problems.set_problem(source, problem);
     }
 
-    async fn name_policies(&self) {
-        const NAMED: usize = 5;
+    async fn warn_about_network_policies(&self) {
+        const MAX_LISTED_POLICIES: usize = 5;
         let api = Api::<PartialObjectMeta<NetworkPolicy>>::all(self.client.clone());
-        let policies = Mirror::start(api, "", |_| Some(()));
+        let policies = Informer::start(api, "", |_| Some(()));
         loop {
-            let named = policies.look(|all| {
-                let names = all.keys().take(NAMED).map(|(a, b)| format!("{a}/{b}"));
+            let listed = policies.read(|all| {
+                let names = all
+                    .keys()
+                    .take(MAX_LISTED_POLICIES)
+                    .map(|(a, b)| format!("{a}/{b}"));
                 let mut names: Vec<_> = names.collect();
-                if all.len() > NAMED {
-                    names.push(format!("and {} more", all.len() - NAMED));
+                if all.len() > MAX_LISTED_POLICIES {
+                    names.push(format!("and {} more", all.len() - MAX_LISTED_POLICIES));
                 }
                 names.join(", ")
             });
-            let done = match named.filter(|names| !names.is_empty()) {
-                Some(names) => Err(trouble(
+            let result = match listed.filter(|names| !names.is_empty()) {
+                Some(names) => Err(problem_error(
                     Severity::Warning,
                     ProblemCode::KUBERNETES_POLICIES_IGNORED,
                     &format!("these NetworkPolicies are not enforced: {names}"),
                     "every pod can reach every other pod; use another mechanism to isolate \
                      workloads",
                 )),
-                None => policies.check(),
+                None => policies.check_health(),
             };
-            self.pause_after("policies", done).await;
+            self.report_and_sleep("policies", result).await;
         }
     }
 }
@@ -205,7 +219,7 @@ impl Door {
 /// An error that knows its severity and remedy.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.message)]
-struct Trouble(Problem);
+struct ProblemError(Problem);
 
 fn problem(severity: Severity, code: ProblemCode, message: &str, remedy: &str) -> Problem {
     Problem {
@@ -217,26 +231,33 @@ fn problem(severity: Severity, code: ProblemCode, message: &str, remedy: &str) -
     }
 }
 
-fn trouble(severity: Severity, code: ProblemCode, message: &str, remedy: &str) -> anyhow::Error {
-    Trouble(problem(severity, code, message, remedy)).into()
+fn problem_error(
+    severity: Severity,
+    code: ProblemCode,
+    message: &str,
+    remedy: &str,
+) -> anyhow::Error {
+    ProblemError(problem(severity, code, message, remedy)).into()
 }
 
-fn unanswered(why: &dyn Display) -> anyhow::Error {
-    trouble(
+fn api_server_error(reason: &dyn Display) -> anyhow::Error {
+    problem_error(
         Severity::Warning,
         ProblemCode::KUBERNETES_API_UNREACHABLE,
-        &format!("a request to the Kubernetes API server failed ({why})"),
+        &format!("a request to the Kubernetes API server failed ({reason})"),
         "pods can still use the Services that are already known; if the API server is running, \
          check kube-proxy and the RBAC roles in overlay.yaml",
     )
 }
 
 /// The API server's answer; `None` if it has no such object or kind, or another has changed the object meanwhile.
-async fn ask<T>(request: impl Future<Output = kube::Result<T>>) -> anyhow::Result<Option<T>> {
-    match timeout(ANSWER, request).await {
-        Ok(Ok(answer)) => Ok(Some(answer)),
+async fn api_request<T>(
+    request: impl Future<Output = kube::Result<T>>,
+) -> anyhow::Result<Option<T>> {
+    match timeout(API_TIMEOUT, request).await {
+        Ok(Ok(response)) => Ok(Some(response)),
         Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => Ok(None),
-        Ok(Err(error)) => Err(unanswered(&mirror::in_short(&error))),
-        Err(late) => Err(unanswered(&late)),
+        Ok(Err(error)) => Err(api_server_error(&informer::root_cause(&error))),
+        Err(elapsed) => Err(api_server_error(&elapsed)),
     }
 }

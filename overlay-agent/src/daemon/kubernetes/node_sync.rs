@@ -16,34 +16,34 @@ use overlay_core::{
     },
 };
 
-use super::{Door, ask, mirror::Mirror, objects};
+use super::{Controller, api_request, informer::Informer, objects};
 use crate::{
     api::node::{NodeStatus, NodeUpdate},
     daemon::{agent::MembershipState, api::Backend as _},
 };
 
 /// Selects the helper pods, which hold the managers' token.
-const HELPER_PODS: &str = "spec.serviceAccountName=ovl-manager";
+const HELPER_POD_SELECTOR: &str = "spec.serviceAccountName=ovl-manager";
 /// Maximum number of Nodes patched in one pass, so that labelling a large cluster does not delay evictions.
 const MAX_PATCHES: usize = 50;
 
 struct NodeSync {
-    nodes: Arc<Mirror<KubernetesNode>>,
+    nodes: Arc<Informer<KubernetesNode>>,
     /// The Node of each helper pod.
-    helper_pods: Mirror<String>,
+    helper_pods: Informer<String>,
     evictions: EvictionQueue,
     started: Instant,
 }
 
 type Nodes<'a> = BTreeMap<&'a str, &'a KubernetesNode>;
 
-impl Door {
+impl Controller {
     pub(super) async fn sync_nodes(&self) {
         let mut sync = None;
         loop {
             let has_token = self.manager_token.exists()
                 && self
-                    .own()
+                    .local_node()
                     .is_some_and(|own| own.machine.is_manager_eligible());
             let result = match self.agent.membership_state() {
                 MembershipState::Member {
@@ -62,18 +62,20 @@ impl Door {
                     Ok(())
                 }
             };
-            self.pause_after("nodes", result).await;
+            self.report_and_sleep("nodes", result).await;
         }
     }
 
     fn start_watches(&self) -> NodeSync {
         let nodes = Api::<Node>::all(self.client.clone());
-        let nodes = Arc::new(Mirror::start(nodes, "", |it| Some(objects::machine(&it))));
+        let nodes = Arc::new(Informer::start(nodes, "", |it| {
+            Some(objects::parse_node(&it))
+        }));
         self.admission.set_nodes(Some(nodes.clone()));
         let pods = Api::<Pod>::default_namespaced(self.client.clone());
         NodeSync {
             nodes,
-            helper_pods: Mirror::start(pods, HELPER_PODS, |pod| pod.spec?.node_name),
+            helper_pods: Informer::start(pods, HELPER_POD_SELECTOR, |pod| pod.spec?.node_name),
             evictions: EvictionQueue::default(),
             started: Instant::now(),
         }
@@ -87,7 +89,7 @@ impl Door {
         voters: Option<&[NodeId]>,
     ) -> Result<()> {
         let Some(listed) = sync.nodes.snapshot() else {
-            return sync.nodes.check();
+            return sync.nodes.check_health();
         };
         let nodes: Nodes<'_> = listed
             .iter()
@@ -98,7 +100,7 @@ impl Door {
             Some(_) => members::plan(&members, &nodes),
             None => MembershipPlan::default(),
         };
-        let mut result = sync.nodes.check();
+        let mut result = sync.nodes.check_health();
         if let Some((member, role)) = plan.role_change {
             let update = NodeUpdate {
                 role: Some(role),
@@ -162,7 +164,9 @@ impl Door {
             // The watch may lag behind the API server, and an eviction cannot be undone.
             if is_replaced(member)
                 || member.status == MemberStatus::Left
-                || ask(nodes.get_metadata(&member.node)).await?.is_none()
+                || api_request(nodes.get_metadata(&member.node))
+                    .await?
+                    .is_none()
             {
                 tracing::info!(node = %member.node, "evicting a member whose Node was deleted or replaced");
                 batch.push(member.id);
@@ -178,10 +182,10 @@ impl Door {
     /// Proves that member `id` is this Node's agent, and gets the token to the managers that lack it. The leader may
     /// be among them, after an upgrade or when its Node has lost a label.
     async fn announce(&self, id: NodeId, members: &[MemberInfo], nodes: &Nodes<'_>) -> Result<()> {
-        let writer = self.writer()?;
-        let own = nodes.get(self.node.as_str());
+        let writer = self.manager_client()?;
+        let own = nodes.get(self.node_name.as_str());
         if own.is_some_and(|own| own.agent != Some(id)) {
-            writer.set_agent(&self.node, id).await?;
+            writer.set_member_id(&self.node_name, id).await?;
         }
         let managers = members.iter().filter(|it| it.is_manager);
         let managers = Vec::from_iter(managers.map(|it| it.node.as_str()));
@@ -202,7 +206,7 @@ impl Door {
         plan: &MembershipPlan<'_>,
         nodes: &Nodes<'_>,
     ) -> Result<()> {
-        let writer = self.writer()?;
+        let writer = self.manager_client()?;
         for (node, role) in plan.labels.iter().take(MAX_PATCHES) {
             writer.set_role_label(node, *role).await?;
         }
@@ -211,7 +215,7 @@ impl Door {
                 .get(node)
                 .is_some_and(|it| !it.is_manager_eligible() && it.role.is_some())
         };
-        let misplaced = sync.helper_pods.look(|all| {
+        let misplaced = sync.helper_pods.read(|all| {
             let misplaced = all.iter().filter(|(_, node)| is_worker(node));
             Vec::from_iter(misplaced.map(|((_, pod), _)| pod.clone()))
         });

@@ -19,22 +19,22 @@ use overlay_core::{
 };
 use serde::Deserialize;
 
-pub const CONTROL_PLANE: [&str; 2] = [
+pub const CONTROL_PLANE_LABELS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
     "node-role.kubernetes.io/master",
 ];
 /// The condition that keeps pods off a Node.
-pub const UNAVAILABLE: &str = "NetworkUnavailable";
+pub const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 /// The Node annotation for [`KubernetesNode::agent`].
-pub const AGENT: &str = "overlay/member-id";
+pub const MEMBER_ID_ANNOTATION: &str = "overlay/member-id";
 /// Label of a Node whose new pods take this network while there is a former one.
-const MOVED: &str = "overlay/moved";
+const MOVED_LABEL: &str = "overlay/moved";
 /// Taints by which autoscalers announce the end of a Node.
-const ENDING: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
+const SCALE_DOWN_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
 
 /// The Node of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OwnNode {
+pub struct LocalKubernetesNode {
     pub machine: KubernetesNode,
     /// At most one of each family.
     pub addresses: Vec<IpAddr>,
@@ -44,8 +44,8 @@ pub struct OwnNode {
     pub is_moved: bool,
 }
 
-impl OwnNode {
-    pub fn of(node: &Node) -> Self {
+impl LocalKubernetesNode {
+    pub fn from_node(node: &Node) -> Self {
         let mut addresses = addresses_of(node, "InternalIP");
         if addresses.is_empty() {
             addresses = addresses_of(node, "ExternalIP");
@@ -57,24 +57,27 @@ impl OwnNode {
             .spec
             .iter()
             .flat_map(|it| it.pod_cidrs.iter().flatten());
-        let mut families = Vec::from_iter(subnets_of(subnets).iter().map(IpNet::addr));
+        let mut families = Vec::from_iter(parse_subnets(subnets).iter().map(IpNet::addr));
         if families.is_empty() {
             families.clone_from(&addresses);
         }
         Self {
-            machine: machine(node),
+            machine: parse_node(node),
             addresses,
             families,
             zone: node.labels().get("topology.kubernetes.io/zone").cloned(),
-            is_moved: node.labels().get(MOVED).is_some_and(|it| it != "false"),
+            is_moved: node
+                .labels()
+                .get(MOVED_LABEL)
+                .is_some_and(|it| it != "false"),
         }
     }
 }
 
-pub fn machine(node: &Node) -> KubernetesNode {
+pub fn parse_node(node: &Node) -> KubernetesNode {
     let mut taints = node.spec.iter().flat_map(|it| it.taints.iter().flatten());
     KubernetesNode {
-        is_control_plane: CONTROL_PLANE
+        is_control_plane: CONTROL_PLANE_LABELS
             .iter()
             .any(|it| node.labels().contains_key(*it)),
         role: match node.labels().get(ROLE_LABEL).map(String::as_str) {
@@ -82,17 +85,20 @@ pub fn machine(node: &Node) -> KubernetesNode {
             Some("worker") => Some(Role::Worker),
             _ => None,
         },
-        agent: node.annotations().get(AGENT).and_then(|it| it.parse().ok()),
+        agent: node
+            .annotations()
+            .get(MEMBER_ID_ANNOTATION)
+            .and_then(|it| it.parse().ok()),
         addresses: [
             addresses_of(node, "InternalIP"),
             addresses_of(node, "ExternalIP"),
         ]
         .concat(),
-        is_ready: holds(node, "Ready"),
+        is_ready: has_condition(node, "Ready"),
         is_leaving: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true)
             || node.metadata.deletion_timestamp.is_some()
-            || taints.any(|it| ENDING.contains(&it.key.as_str())),
-        is_network_unavailable: holds(node, UNAVAILABLE),
+            || taints.any(|it| SCALE_DOWN_TAINTS.contains(&it.key.as_str())),
+        is_network_unavailable: has_condition(node, NETWORK_UNAVAILABLE),
     }
 }
 
@@ -105,7 +111,7 @@ fn addresses_of(node: &Node, kind: &str) -> Vec<IpAddr> {
     all.filter_map(|it| it.address.parse().ok()).collect()
 }
 
-fn holds(node: &Node, condition: &str) -> bool {
+fn has_condition(node: &Node, condition: &str) -> bool {
     let mut all = node
         .status
         .iter()
@@ -114,8 +120,8 @@ fn holds(node: &Node, condition: &str) -> bool {
 }
 
 /// `None` if it has no ClusterIP, or is for another than kube-proxy.
-pub fn service(service: core::Service) -> Option<ServiceInfo> {
-    const USUAL_AFFINITY: i32 = 10_800;
+pub fn parse_service(service: core::Service) -> Option<ServiceInfo> {
+    const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
     if service
         .labels()
         .contains_key("service.kubernetes.io/service-proxy-name")
@@ -127,7 +133,7 @@ pub fn service(service: core::Service) -> Option<ServiceInfo> {
     let addresses = Vec::from_iter(addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok()));
     let ports = spec.ports.into_iter().flatten().filter_map(|it| {
         let protocol = Protocol::named(it.protocol.as_deref().unwrap_or("TCP"))?;
-        let (name, port) = named(it.name, it.port)?;
+        let (name, port) = named_port(it.name, it.port)?;
         Some((name, protocol, port))
     });
     let seconds = spec
@@ -137,7 +143,7 @@ pub fn service(service: core::Service) -> Option<ServiceInfo> {
         addresses,
         ports: ports.collect(),
         affinity_seconds: match spec.session_affinity.as_deref() {
-            Some("ClientIP") => seconds.unwrap_or(USUAL_AFFINITY).unsigned_abs(),
+            Some("ClientIP") => seconds.unwrap_or(DEFAULT_AFFINITY_SECONDS).unsigned_abs(),
             _ => 0,
         },
         has_local_traffic_policy: spec.internal_traffic_policy.as_deref() == Some("Local"),
@@ -145,7 +151,7 @@ pub fn service(service: core::Service) -> Option<ServiceInfo> {
 }
 
 /// The only port of a service needs no name.
-fn named(name: Option<String>, port: i32) -> Option<(String, NonZeroU16)> {
+fn named_port(name: Option<String>, port: i32) -> Option<(String, NonZeroU16)> {
     Some((
         name.unwrap_or_default(),
         NonZeroU16::new(port.try_into().ok()?)?,
@@ -153,7 +159,7 @@ fn named(name: Option<String>, port: i32) -> Option<(String, NonZeroU16)> {
 }
 
 /// As the Node `node` in `zone` sees it.
-pub fn slice(
+pub fn parse_endpoint_slice(
     slice: EndpointSlice,
     node: &str,
     zone: Option<&str>,
@@ -177,7 +183,7 @@ pub fn slice(
         })
     };
     let ports = slice.ports.iter().flatten();
-    let ports = ports.filter_map(|it| named(it.name.clone(), it.port?));
+    let ports = ports.filter_map(|it| named_port(it.name.clone(), it.port?));
     Some(vec![EndpointSliceInfo {
         service: (slice.namespace()?, service),
         ports: ports.collect(),
@@ -186,11 +192,11 @@ pub fn slice(
 }
 
 /// The same before Kubernetes 1.21.
-pub fn subsets(endpoints: Endpoints, node: &str) -> Option<Vec<EndpointSliceInfo>> {
+pub fn parse_endpoints(endpoints: Endpoints, node: &str) -> Option<Vec<EndpointSliceInfo>> {
     let service = (endpoints.namespace()?, endpoints.name_any());
     let slices = endpoints.subsets?.into_iter().map(|subset| {
         let ports = subset.ports.into_iter().flatten();
-        let ports = ports.filter_map(|it| named(it.name, it.port));
+        let ports = ports.filter_map(|it| named_port(it.name, it.port));
         let backends = subset.addresses.into_iter().flatten().filter_map(|it| {
             Some(SliceBackend {
                 address: it.ip.parse().ok()?,
@@ -209,21 +215,21 @@ pub fn subsets(endpoints: Endpoints, node: &str) -> Option<Vec<EndpointSliceInfo
 }
 
 pub fn service_subnets(range: ServiceCIDR) -> Option<Vec<IpNet>> {
-    Some(subnets_of(&range.spec?.cidrs?))
+    Some(parse_subnets(&range.spec?.cidrs?))
 }
 
 /// The pods' subnets in the configuration that kubeadm has written for kube-proxy.
-pub fn pod_subnets(of_proxy: ConfigMap) -> Option<Vec<IpNet>> {
+pub fn pod_subnets(proxy_config: ConfigMap) -> Option<Vec<IpNet>> {
     #[derive(Deserialize)]
     struct Proxy {
         #[serde(rename = "clusterCIDR")]
         subnets: String,
     }
-    let Proxy { subnets } = serde_saphyr::from_str(of_proxy.data?.get("config.conf")?).ok()?;
-    Some(subnets_of(subnets.split(',')))
+    let Proxy { subnets } = serde_saphyr::from_str(proxy_config.data?.get("config.conf")?).ok()?;
+    Some(parse_subnets(subnets.split(',')))
 }
 
-fn subnets_of(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<IpNet> {
+fn parse_subnets(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<IpNet> {
     let subnets = texts.into_iter().map(|it| it.as_ref().trim().parse());
     subnets.flatten().map(|it: IpNet| it.trunc()).collect()
 }
@@ -239,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_has_the_backends_that_serve_and_silence_means_ready() {
+    fn slice_keeps_serving_backends_and_defaults_to_ready() {
         let yaml = "
             metadata: {name: web-1, namespace: shop, labels: {kubernetes.io/service-name: web}}
             addressType: IPv4
@@ -250,7 +256,9 @@ mod tests {
             - {addresses: [10.0.0.3], conditions: {ready: false}}
             - {addresses: [10.0.0.4], conditions: {ready: false, serving: false, terminating: true}}
             - {addresses: [db.example]}";
-        let read = slice(object(yaml), "here", Some("east")).unwrap().remove(0);
+        let read = parse_endpoint_slice(object(yaml), "here", Some("east"))
+            .unwrap()
+            .remove(0);
         assert_eq!(read.service, ("shop".into(), "web".into()));
         assert_eq!(format!("{:?}", read.ports), r#"[("http", 8080), ("", 53)]"#);
         let backends = read.backends.iter();
@@ -266,15 +274,15 @@ mod tests {
     }
 
     #[test]
-    fn a_service_needs_an_address_and_has_its_ports_of_tcp_and_udp() {
+    fn service_requires_cluster_ip_and_keeps_tcp_and_udp_ports() {
         for none in [
             "spec: {clusterIP: None, clusterIPs: [None]}",
             "spec: {type: ExternalName}",
             "{metadata: {labels: {service.kubernetes.io/service-proxy-name: x}}, spec: {clusterIP: 10.96.0.7}}",
         ] {
-            assert_eq!(service(object(none)), None, "{none}");
+            assert_eq!(parse_service(object(none)), None, "{none}");
         }
-        let read = service(object(
+        let read = parse_service(object(
             "spec: {clusterIP: 10.96.0.7, sessionAffinity: ClientIP, ports: [{port: 80}, {port: 9, protocol: SCTP}]}",
         ));
         let read = read.unwrap();
@@ -282,8 +290,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_advertises_its_first_address_of_each_family() {
-        let node = OwnNode::of(&object(
+    fn node_advertises_first_address_of_each_family() {
+        let node = LocalKubernetesNode::from_node(&object(
             "
             metadata: {labels: {node-role.kubernetes.io/master: ''}}
             spec: {podCIDRs: [10.244.1.0/24], taints: [{key: karpenter.sh/disrupted, effect: NoSchedule}]}
@@ -298,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_subnets_of_kube_proxy_are_read_where_it_has_any() {
+    fn pod_subnets_are_read_from_kube_proxy_config() {
         let read = |text: &str| {
             let data = Some([("config.conf".into(), text.into())].into());
             let subnets = pod_subnets(ConfigMap {

@@ -9,55 +9,61 @@ use overlay_core::{cluster::names::Labels, diagnostic::ProblemCode};
 use overlay_protocols::{cni::labels, config::pod_network};
 use serde_json::json;
 
-use super::{Door, mirror::Mirror, trouble};
+use super::{Controller, informer::Informer, problem_error};
 use crate::{
     api::{network::Network, status::Severity},
     plugin,
 };
 
-const PLUGIN: &str = "/opt/cni/bin/ovl";
+const CNI_PLUGIN_PATH: &str = "/opt/cni/bin/ovl";
 /// Runtimes take the first list by name.
-const LIST: &str = "/etc/cni/net.d/00-ovl.conflist";
+const CNI_CONFLIST_PATH: &str = "/etc/cni/net.d/00-ovl.conflist";
 
 /// Of pods or of namespaces.
-type Labelled = Mirror<BTreeMap<String, String>>;
+type LabelInformer = Informer<BTreeMap<String, String>>;
 
-impl Door {
-    pub(super) async fn follow_pods(&self) {
-        let here = format!("spec.nodeName={}", self.node);
+impl Controller {
+    pub(super) async fn sync_pods(&self) {
+        let selector = format!("spec.nodeName={}", self.node_name);
         let pods = Api::<PartialObjectMeta<Pod>>::all(self.client.clone());
-        let mut pods = Mirror::start(pods, &here, |it| {
+        let mut pods = Informer::start(pods, &selector, |it| {
             Some(it.metadata.labels.unwrap_or_default())
         });
         let namespaces = Api::<PartialObjectMeta<Namespace>>::all(self.client.clone());
-        let mut namespaces = Mirror::start(namespaces, "", |it| it.metadata.labels);
-        let mut is_shown = None;
+        let mut namespaces = Informer::start(namespaces, "", |it| it.metadata.labels);
+        let mut is_enabled = None;
         // The endpoints whose labels were correct at the last check, unless a pod or namespace has changed since.
         let mut verified = None;
         loop {
-            let done = async {
-                let Some(network) = self.network() else {
+            let result = async {
+                let Some(network) = self.pod_network() else {
                     return Ok(());
                 };
-                if pods.take_news() | namespaces.take_news() {
+                if pods.take_changed() | namespaces.take_changed() {
                     verified = None;
                 }
                 let endpoints = self.agent.endpoint_labels(network.vni);
                 if verified.as_ref() != Some(&endpoints) {
-                    let changed = self.label(&network, &endpoints, &pods, &namespaces).await?;
+                    let changed = self
+                        .sync_endpoint_labels(&network, &endpoints, &pods, &namespaces)
+                        .await?;
                     verified = (!changed).then_some(endpoints);
                 }
-                self.offer(&network, &mut is_shown).await?;
-                pods.check().and(namespaces.check())
+                self.sync_cni_config(&network, &mut is_enabled).await?;
+                pods.check_health().and(namespaces.check_health())
             };
-            self.pause_after("pods", done.await).await;
+            self.report_and_sleep("pods", result.await).await;
         }
     }
 
     /// With the list kubelet finds its Node ready, so it comes last.
-    async fn offer(&self, network: &Network, is_shown: &mut Option<bool>) -> Result<()> {
+    async fn sync_cni_config(
+        &self,
+        network: &Network,
+        is_enabled: &mut Option<bool>,
+    ) -> Result<()> {
         if let Some(difference) = pod_network::settings_mismatch(&self.settings, network) {
-            return Err(trouble(
+            return Err(problem_error(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NETWORK_MISMATCH,
                 &format!("network {} {difference}", network.name),
@@ -73,59 +79,68 @@ impl Door {
         }
         let has_moved = if self.settings.former_subnets.is_empty() {
             true
-        } else if let Some(own) = self.own() {
+        } else if let Some(own) = self.local_node() {
             own.is_moved
         } else {
             return Ok(());
         };
         // Other pod networks clear these directories.
-        let is_gone = [PLUGIN, LIST].iter().any(|it| !Path::new(it).exists());
-        if *is_shown != Some(has_moved) || (has_moved && is_gone) {
-            let shown = self.show(has_moved);
-            shown.with_context(|| format!("failed to write {PLUGIN} and {LIST}"))?;
-            *is_shown = Some(has_moved);
+        let is_missing = [CNI_PLUGIN_PATH, CNI_CONFLIST_PATH]
+            .iter()
+            .any(|it| !Path::new(it).exists());
+        if *is_enabled != Some(has_moved) || (has_moved && is_missing) {
+            let installed = self.install_cni(has_moved);
+            installed.with_context(|| {
+                format!("failed to write {CNI_PLUGIN_PATH} and {CNI_CONFLIST_PATH}")
+            })?;
+            *is_enabled = Some(has_moved);
         }
         Ok(())
     }
 
-    fn show(&self, is_shown: bool) -> Result<()> {
-        plugin::write_atomically(PLUGIN.as_ref(), &plugin::read_binary()?, 0o755)?;
+    fn install_cni(&self, is_enabled: bool) -> Result<()> {
+        plugin::write_atomically(CNI_PLUGIN_PATH.as_ref(), &plugin::read_binary()?, 0o755)?;
         // With 1.1.0 runtimes would ask for STATUS, and the Node would not be ready while its agent is away.
         let list = json!({
             "cniVersion": "1.0.0",
             "name": pod_network::POD_NETWORK_NAME,
             "plugins": [{"type": "ovl", "socket": self.socket, "capabilities": {"portMappings": true}}],
         });
-        if is_shown {
-            plugin::write_atomically(LIST.as_ref(), format!("{list:#}\n").as_bytes(), 0o644)?;
-        } else if Path::new(LIST).exists() {
-            fs::remove_file(LIST)?;
+        if is_enabled {
+            plugin::write_atomically(
+                CNI_CONFLIST_PATH.as_ref(),
+                format!("{list:#}\n").as_bytes(),
+                0o644,
+            )?;
+        } else if Path::new(CNI_CONFLIST_PATH).exists() {
+            fs::remove_file(CNI_CONFLIST_PATH)?;
         }
         Ok(())
     }
 
     /// Gives each endpoint the labels of its pod and namespace. Returns whether any endpoint changed.
-    async fn label(
+    async fn sync_endpoint_labels(
         &self,
         network: &Network,
         endpoints: &[(String, Labels)],
-        pods: &Labelled,
-        namespaces: &Labelled,
+        pods: &LabelInformer,
+        namespaces: &LabelInformer,
     ) -> Result<bool> {
         let mut changed = false;
-        for (endpoint, present) in endpoints {
-            let wanted = labels::pod_of(present).and_then(|name| {
-                let of_namespace = (String::new(), name.0.clone());
-                let namespace = namespaces.look(|all| all.get(&of_namespace).cloned())?;
-                pods.look(|all| {
-                    let ((of, pod), found) = all.range(name.clone()..).next()?;
-                    let is_it = (of, labels::truncate_pod_name(pod)) == (&name.0, &name.1);
+        for (endpoint, current) in endpoints {
+            let desired = labels::pod_of(current).and_then(|name| {
+                let namespace_key = (String::new(), name.0.clone());
+                let namespace = namespaces.read(|all| all.get(&namespace_key).cloned())?;
+                pods.read(|all| {
+                    let ((pod_namespace, pod), found) = all.range(name.clone()..).next()?;
+                    let is_same =
+                        (pod_namespace, labels::truncate_pod_name(pod)) == (&name.0, &name.1);
                     let namespace = namespace.unwrap_or_default();
-                    is_it.then(|| labels::desired_endpoint_labels(present, found, &namespace))
+                    is_same.then(|| labels::desired_endpoint_labels(current, found, &namespace))
                 })?
             });
-            if let Some(wanted) = wanted.filter(|wanted| wanted != present) {
-                self.agent.relabel(network.vni, endpoint, wanted).await?;
+            if let Some(desired) = desired.filter(|desired| desired != current) {
+                self.agent.relabel(network.vni, endpoint, desired).await?;
                 changed = true;
             }
         }

@@ -13,9 +13,9 @@ use overlay_protocols::config::pod_network;
 use tokio::time::sleep;
 
 use super::{
-    Door, LOOK, ask,
-    invitation::{Invitation, LEASE},
-    objects, trouble,
+    Controller, POLL_INTERVAL, api_request,
+    join_secret::{JoinSecret, LEASE_DURATION},
+    objects, problem_error,
 };
 use crate::{
     api::status::Severity,
@@ -23,11 +23,11 @@ use crate::{
 };
 
 /// The content of the Secret when this leader last checked it, and the time of that check.
-type Published = Option<(Invitation, Instant)>;
+type Published = Option<(JoinSecret, Instant)>;
 
-impl Door {
-    pub(super) async fn do_duties(&self) {
-        let mut invited = None;
+impl Controller {
+    pub(super) async fn run_leader_tasks(&self) {
+        let mut published = None;
         loop {
             let MembershipState::Member {
                 cluster,
@@ -35,38 +35,39 @@ impl Door {
                 ..
             } = self.agent.membership_state()
             else {
-                invited = None;
+                published = None;
                 self.agent.problems.set_problem("duties", None);
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             };
-            let done = async {
-                self.keep_inviting(cluster, &mut invited).await?;
-                self.make_network().await
+            let result = async {
+                self.sync_join_secret(cluster, &mut published).await?;
+                self.ensure_pod_network().await
             };
-            self.pause_after("duties", done.await).await;
+            self.report_and_sleep("duties", result.await).await;
         }
     }
 
-    async fn keep_inviting(&self, cluster: ClusterId, invited: &mut Published) -> Result<()> {
+    async fn sync_join_secret(&self, cluster: ClusterId, published: &mut Published) -> Result<()> {
         let token = self.api.token(Role::Worker).await?;
-        let wanted = Invitation {
+        let desired = JoinSecret {
             cluster: cluster.to_string(),
             token: token.token,
             managers: token.managers,
         };
-        let is_fresh = |(said, at): &(_, Instant)| *said == wanted && at.elapsed() < LEASE / 4;
-        if invited.as_ref().is_some_and(is_fresh) {
+        let is_fresh =
+            |(actual, at): &(_, Instant)| *actual == desired && at.elapsed() < LEASE_DURATION / 4;
+        if published.as_ref().is_some_and(is_fresh) {
             return Ok(());
         }
-        let said = self.invite(&wanted).await?;
-        let said = said.context("another client modified the Secret `overlay` concurrently")?;
-        if said != wanted {
+        let actual = self.write_join_secret(&desired).await?;
+        let actual = actual.context("another client modified the Secret `overlay` concurrently")?;
+        if actual != desired {
             // It began, and was away before it could say so.
             if self.api.networks().await?.is_empty() && self.api.nodes().await?.len() == 1 {
                 self.leave().await?;
             }
-            return Err(trouble(
+            return Err(problem_error(
                 Severity::Error,
                 ProblemCode::KUBERNETES_CLUSTER_MISMATCH,
                 &format!(
@@ -78,30 +79,30 @@ impl Door {
             ));
         }
         self.renew_lease().await?;
-        *invited = Some((said, Instant::now()));
+        *published = Some((actual, Instant::now()));
         Ok(())
     }
 
-    async fn make_network(&self) -> Result<()> {
-        let (None, Some(own)) = (self.network(), self.own()) else {
+    async fn ensure_pod_network(&self) -> Result<()> {
+        let (None, Some(own)) = (self.pod_network(), self.local_node()) else {
             return Ok(());
         };
         let maps = Api::<ConfigMap>::namespaced(self.client.clone(), "kube-system");
-        let of_proxy = ask(maps.get("kube-proxy"))
+        let proxy_subnets = api_request(maps.get("kube-proxy"))
             .await?
             .and_then(objects::pod_subnets);
-        let of_proxy = of_proxy.unwrap_or_default();
-        let request = pod_network::create_request(&self.settings, &of_proxy, &own.families)?;
-        let made = self.api.create_network(request).await.map_err(|error| {
+        let proxy_subnets = proxy_subnets.unwrap_or_default();
+        let request = pod_network::create_request(&self.settings, &proxy_subnets, &own.families)?;
+        let created = self.api.create_network(request).await.map_err(|error| {
             let message = format!("failed to create the pod network: {}", error.message);
             let remedy = "set different subnets in `kubernetes.subnets` in overlay.yaml";
-            trouble(
+            problem_error(
                 Severity::Error,
                 ProblemCode::KUBERNETES_NETWORK_FAILED,
                 &message,
                 remedy,
             )
         });
-        made.map(drop)
+        created.map(drop)
     }
 }

@@ -22,103 +22,105 @@ use overlay_core::kubernetes::NamespacedName;
 use serde::de::DeserializeOwned;
 use tokio::{sync::watch, task::JoinHandle};
 
-use super::unanswered;
+use super::api_server_error;
 
 /// Objects that are held whole at a time.
-const PAGE: u32 = 50;
+const PAGE_SIZE: u32 = 50;
 /// After these a watch is begun anew: only then is an API server missed whose machine has died.
-const WATCH_SECONDS: u32 = 30;
+const WATCH_TIMEOUT_SECONDS: u32 = 30;
 /// A watch that is back says nothing. One that is not fails again within this time.
-const FAILS_AGAIN: Duration = Duration::from_secs(65);
+const ERROR_TTL: Duration = Duration::from_secs(65);
 
 /// The watch ends when it is dropped.
-pub struct Mirror<T> {
-    known: watch::Receiver<Known<T>>,
+pub struct Informer<T> {
+    cache: watch::Receiver<InformerCache<T>>,
     watch: JoinHandle<()>,
 }
 
-struct Known<T> {
+struct InformerCache<T> {
     /// `None` until all are listed.
-    all: Option<Arc<BTreeMap<NamespacedName, T>>>,
-    failed: Option<(Instant, String)>,
+    objects: Option<Arc<BTreeMap<NamespacedName, T>>>,
+    last_error: Option<(Instant, String)>,
 }
 
-impl<T: Clone + PartialEq + Send + Sync + 'static> Mirror<T> {
+impl<T: Clone + PartialEq + Send + Sync + 'static> Informer<T> {
     /// Of the objects that have these `fields`, and of which something `matters`.
     pub fn start<K>(
         api: Api<K>,
         fields: &str,
-        matters: impl Fn(K) -> Option<T> + Send + 'static,
+        transform: impl Fn(K) -> Option<T> + Send + 'static,
     ) -> Self
     where
         K: Resource + Clone + DeserializeOwned + Debug + Send + 'static,
     {
-        let (tell, known) = watch::channel(Known {
-            all: None,
-            failed: None,
+        let (sender, cache) = watch::channel(InformerCache {
+            objects: None,
+            last_error: None,
         });
-        let config = watcher::Config::default().fields(fields).page_size(PAGE);
-        let config = config.timeout(WATCH_SECONDS);
+        let config = watcher::Config::default()
+            .fields(fields)
+            .page_size(PAGE_SIZE);
+        let config = config.timeout(WATCH_TIMEOUT_SECONDS);
         let watch = tokio::spawn(async move {
             let mut events = pin!(watcher::watcher(api, config).default_backoff());
             let mut listed = BTreeMap::new();
             while let Some(event) = events.next().await {
-                tell.send_if_modified(|known| known.take(event, &mut listed, &matters));
+                sender.send_if_modified(|cache| cache.apply_event(event, &mut listed, &transform));
             }
         });
-        Self { known, watch }
+        Self { cache, watch }
     }
 
     /// `None` until all are listed.
-    pub fn look<R>(&self, look: impl FnOnce(&BTreeMap<NamespacedName, T>) -> R) -> Option<R> {
-        self.known.borrow().all.as_deref().map(look)
+    pub fn read<R>(&self, read: impl FnOnce(&BTreeMap<NamespacedName, T>) -> R) -> Option<R> {
+        self.cache.borrow().objects.as_deref().map(read)
     }
 
     /// All objects as they are now, or `None` until they are listed. The map is copied only if it changes while a
     /// snapshot is held.
     pub fn snapshot(&self) -> Option<Arc<BTreeMap<NamespacedName, T>>> {
-        self.known.borrow().all.clone()
+        self.cache.borrow().objects.clone()
     }
 
     /// Whether something has changed since the last call.
-    pub fn take_news(&mut self) -> bool {
-        self.known.borrow_and_update().has_changed()
+    pub fn take_changed(&mut self) -> bool {
+        self.cache.borrow_and_update().has_changed()
     }
 
     /// Waits until there are news to take.
-    pub async fn news(&self) {
-        let _ended = self.known.clone().changed().await;
+    pub async fn changed(&self) {
+        let _ended = self.cache.clone().changed().await;
     }
 
     /// An error if it may be out of date.
-    pub fn check(&self) -> anyhow::Result<()> {
-        match &self.known.borrow().failed {
-            Some((at, why)) if at.elapsed() < FAILS_AGAIN => Err(unanswered(why)),
+    pub fn check_health(&self) -> anyhow::Result<()> {
+        match &self.cache.borrow().last_error {
+            Some((at, reason)) if at.elapsed() < ERROR_TTL => Err(api_server_error(reason)),
             _ => Ok(()),
         }
     }
 }
 
-impl<T> Drop for Mirror<T> {
+impl<T> Drop for Informer<T> {
     fn drop(&mut self) {
         self.watch.abort();
     }
 }
 
-impl<T: Clone + PartialEq> Known<T> {
+impl<T: Clone + PartialEq> InformerCache<T> {
     /// Returns whether something has changed.
-    fn take<K: Resource>(
+    fn apply_event<K: Resource>(
         &mut self,
         event: watcher::Result<Event<K>>,
         listed: &mut BTreeMap<NamespacedName, T>,
-        matters: &impl Fn(K) -> Option<T>,
+        transform: &impl Fn(K) -> Option<T>,
     ) -> bool {
         let name = |object: &K| (object.namespace().unwrap_or_default(), object.name_any());
         let (name, new) = match event {
             // It was away for long, and lists all again.
             Err(watcher::Error::WatchError(status)) if status.code == 410 => return false,
             Err(error) => {
-                self.failed = Some((Instant::now(), in_short(&error)));
+                self.last_error = Some((Instant::now(), root_cause(&error)));
                 return false;
             }
             Ok(Event::Init) => {
@@ -126,18 +128,22 @@ impl<T: Clone + PartialEq> Known<T> {
                 return false;
             }
             Ok(Event::InitApply(object)) => {
-                listed.extend(Some(name(&object)).zip(matters(object)));
+                listed.extend(Some(name(&object)).zip(transform(object)));
                 return false;
             }
             Ok(Event::InitDone) => {
-                (self.all, self.failed) = (Some(Arc::new(std::mem::take(listed))), None);
+                (self.objects, self.last_error) = (Some(Arc::new(std::mem::take(listed))), None);
                 return true;
             }
-            Ok(Event::Apply(object)) => (name(&object), matters(object)),
+            Ok(Event::Apply(object)) => (name(&object), transform(object)),
             Ok(Event::Delete(object)) => (name(&object), None),
         };
-        self.failed = None;
-        let Some(all) = self.all.as_mut().filter(|it| it.get(&name) != new.as_ref()) else {
+        self.last_error = None;
+        let Some(all) = self
+            .objects
+            .as_mut()
+            .filter(|it| it.get(&name) != new.as_ref())
+        else {
             return false;
         };
         let all = Arc::make_mut(all);
@@ -150,7 +156,7 @@ impl<T: Clone + PartialEq> Known<T> {
 }
 
 /// The cause of an error: what wraps it differs from kind to kind, and would make many problems of one.
-pub fn in_short(error: &(dyn Error + 'static)) -> String {
+pub fn root_cause(error: &(dyn Error + 'static)) -> String {
     let causes = iter::successors(Some(error), |error| (*error).source());
     causes.last().unwrap_or(error).to_string()
 }

@@ -20,16 +20,16 @@ use kube::{Api, Client, Resource, api::PostParams, core::NamespaceResourceScope}
 use overlay_core::diagnostic::ProblemCode;
 use serde::de::DeserializeOwned;
 
-use super::{Door, ask, trouble};
+use super::{Controller, api_request, problem_error};
 use crate::api::{SecretText, status::Severity};
 
 /// Of both, in the namespace of the agents.
-const NAME: &str = "overlay";
+const OBJECT_NAME: &str = "overlay";
 /// For how long a Lease holds that nobody renews.
-pub const LEASE: Duration = Duration::from_secs(40);
+pub const LEASE_DURATION: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Invitation {
+pub struct JoinSecret {
     pub cluster: String,
     /// That of workers.
     pub token: SecretText,
@@ -38,34 +38,34 @@ pub struct Invitation {
 
 /// A version of the Lease, and since when this host sees it. The clocks of others do not count.
 #[derive(Debug, Default)]
-pub struct SeenLease(Option<(Option<String>, Instant)>);
+pub struct LeaseObserver(Option<(Option<String>, Instant)>);
 
 /// What is known of the Lease's holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holder {
+pub enum LeaseHolder {
     Unknown,
     /// It has renewed the Lease since the last look.
     Alive,
     /// Since the time that it wrote last.
-    Silent(Option<Timestamp>),
+    Expired(Option<Timestamp>),
 }
 
-impl SeenLease {
-    fn take(&mut self, lease: &Lease) -> Holder {
+impl LeaseObserver {
+    fn observe(&mut self, lease: &Lease) -> LeaseHolder {
         let version = lease.metadata.resource_version.clone();
         let before = self.0.take_if(|(known, _)| *known != version);
         let (_, since) = self.0.get_or_insert((version, Instant::now()));
         let renewed = lease.spec.as_ref().and_then(|it| it.renew_time.as_ref());
-        match (before, since.elapsed() > LEASE) {
-            (Some(_), _) => Holder::Alive,
-            (None, true) => Holder::Silent(renewed.map(|it| it.0)),
-            (None, false) => Holder::Unknown,
+        match (before, since.elapsed() > LEASE_DURATION) {
+            (Some(_), _) => LeaseHolder::Alive,
+            (None, true) => LeaseHolder::Expired(renewed.map(|it| it.0)),
+            (None, false) => LeaseHolder::Unknown,
         }
     }
 }
 
-impl Invitation {
-    fn of(secret: &Secret) -> Option<Self> {
+impl JoinSecret {
+    fn from_secret(secret: &Secret) -> Option<Self> {
         let field = |name| str::from_utf8(&secret.data.as_ref()?.get(name)?.0).ok();
         let managers = field("managers")?
             .split(',')
@@ -78,87 +78,102 @@ impl Invitation {
     }
 }
 
-impl Door {
+impl Controller {
     /// `None` until somebody has begun.
-    pub(super) async fn invitation(&self) -> Result<Option<Invitation>> {
-        Ok(Invitation::of(&self.ours::<Secret>(&self.client).await?.1))
+    pub(super) async fn read_join_secret(&self) -> Result<Option<JoinSecret>> {
+        Ok(JoinSecret::from_secret(
+            &self.get_overlay_object::<Secret>(&self.client).await?.1,
+        ))
     }
 
     /// Writes it, unless the Secret is that of another cluster. Returns what the Secret says then.
-    pub(super) async fn invite(&self, wanted: &Invitation) -> Result<Option<Invitation>> {
-        let (api, mut secret) = self.ours::<Secret>(&self.writer()?.client).await?;
-        let found = Invitation::of(&secret);
+    pub(super) async fn write_join_secret(
+        &self,
+        desired: &JoinSecret,
+    ) -> Result<Option<JoinSecret>> {
+        let (api, mut secret) = self
+            .get_overlay_object::<Secret>(&self.manager_client()?.client)
+            .await?;
+        let found = JoinSecret::from_secret(&secret);
         if found
             .as_ref()
-            .is_some_and(|it| it == wanted || it.cluster != wanted.cluster)
+            .is_some_and(|it| it == desired || it.cluster != desired.cluster)
         {
             return Ok(found);
         }
-        let managers = Vec::from_iter(wanted.managers.iter().map(ToString::to_string));
+        let managers = Vec::from_iter(desired.managers.iter().map(ToString::to_string));
         let fields = [
-            ("cluster", wanted.cluster.as_str()),
-            ("token", wanted.token.expose()),
+            ("cluster", desired.cluster.as_str()),
+            ("token", desired.token.expose()),
             ("managers", &managers.join(",")),
         ];
         let fields = fields.map(|(name, text)| (name.to_owned(), ByteString(text.into())));
         secret.data = Some(fields.into());
-        let written = ask(api.replace(NAME, &PostParams::default(), &secret)).await?;
-        Ok(written.as_ref().and_then(Invitation::of))
+        let written =
+            api_request(api.replace(OBJECT_NAME, &PostParams::default(), &secret)).await?;
+        Ok(written.as_ref().and_then(JoinSecret::from_secret))
     }
 
     /// Empties the Secret, unless it has changed.
-    pub(super) async fn withdraw(&self, void: &Invitation) -> Result<()> {
-        let (api, mut secret) = self.ours::<Secret>(&self.writer()?.client).await?;
-        if Invitation::of(&secret).as_ref() == Some(void) {
+    pub(super) async fn clear_join_secret(&self, stale: &JoinSecret) -> Result<()> {
+        let (api, mut secret) = self
+            .get_overlay_object::<Secret>(&self.manager_client()?.client)
+            .await?;
+        if JoinSecret::from_secret(&secret).as_ref() == Some(stale) {
             secret.data = None;
-            ask(api.replace(NAME, &PostParams::default(), &secret)).await?;
+            api_request(api.replace(OBJECT_NAME, &PostParams::default(), &secret)).await?;
         }
         Ok(())
     }
 
-    pub(super) async fn lease_holder(&self, seen: &mut SeenLease) -> Result<Holder> {
-        Ok(seen.take(&self.ours::<Lease>(&self.client).await?.1))
+    pub(super) async fn lease_holder(&self, observer: &mut LeaseObserver) -> Result<LeaseHolder> {
+        Ok(observer.observe(&self.get_overlay_object::<Lease>(&self.client).await?.1))
     }
 
     /// Takes the Lease if nobody holds it; whether this host has it then.
-    pub(super) async fn claim_lease(&self, seen: &mut SeenLease) -> Result<bool> {
-        let (api, lease) = self.ours::<Lease>(&self.writer()?.client).await?;
-        let is_silent = matches!(seen.take(&lease), Holder::Silent(_));
+    pub(super) async fn try_acquire_lease(&self, observer: &mut LeaseObserver) -> Result<bool> {
+        let (api, lease) = self
+            .get_overlay_object::<Lease>(&self.manager_client()?.client)
+            .await?;
+        let is_expired = matches!(observer.observe(&lease), LeaseHolder::Expired(_));
         let holder = lease
             .spec
             .as_ref()
             .and_then(|it| it.holder_identity.as_ref());
-        let is_free = holder.is_none_or(|it| *it == self.node) || is_silent;
-        Ok(is_free && self.hold(&api, lease).await?)
+        let is_free = holder.is_none_or(|it| *it == self.node_name) || is_expired;
+        Ok(is_free && self.write_lease(&api, lease).await?)
     }
 
     /// The leader holds it, so that nobody begins a second cluster should the Secret be emptied.
     pub(super) async fn renew_lease(&self) -> Result<()> {
-        let (api, lease) = self.ours(&self.writer()?.client).await?;
-        self.hold(&api, lease).await.map(drop)
+        let (api, lease) = self
+            .get_overlay_object(&self.manager_client()?.client)
+            .await?;
+        self.write_lease(&api, lease).await.map(drop)
     }
 
-    async fn hold(&self, api: &Api<Lease>, mut lease: Lease) -> Result<bool> {
+    async fn write_lease(&self, api: &Api<Lease>, mut lease: Lease) -> Result<bool> {
         lease.spec = Some(LeaseSpec {
-            holder_identity: Some(self.node.clone()),
-            lease_duration_seconds: LEASE.as_secs().try_into().ok(),
+            holder_identity: Some(self.node_name.clone()),
+            lease_duration_seconds: LEASE_DURATION.as_secs().try_into().ok(),
             renew_time: Some(MicroTime(Timestamp::now())),
             ..LeaseSpec::default()
         });
-        let written = ask(api.replace(NAME, &PostParams::default(), &lease)).await?;
+        let written = api_request(api.replace(OBJECT_NAME, &PostParams::default(), &lease)).await?;
         Ok(written.is_some())
     }
 
-    async fn ours<K>(&self, client: &Client) -> Result<(Api<K>, K)>
+    async fn get_overlay_object<K>(&self, client: &Client) -> Result<(Api<K>, K)>
     where
         K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
         K: Clone + DeserializeOwned + std::fmt::Debug,
     {
         let api = Api::<K>::default_namespaced(client.clone());
-        let object = ask(api.get(NAME)).await?.ok_or_else(|| {
+        let object = api_request(api.get(OBJECT_NAME)).await?.ok_or_else(|| {
             let (kind, namespace) = (K::kind(&()), self.client.default_namespace());
-            let message = format!("{kind} {namespace}/{NAME} does not exist, so no node can join");
-            trouble(
+            let message =
+                format!("{kind} {namespace}/{OBJECT_NAME} does not exist, so no node can join");
+            problem_error(
                 Severity::Error,
                 ProblemCode::KUBERNETES_OBJECT_MISSING,
                 &message,
