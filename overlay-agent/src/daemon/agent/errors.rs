@@ -29,7 +29,7 @@ pub fn restarting(reason: &str) -> ApiError {
 
 pub fn from_start(error: &StartError) -> ApiError {
     let code = match error {
-        StartError::Managers(crate::daemon::managers::ManagersError::Refused(rejection)) => {
+        StartError::Managers(crate::daemon::managers::RaftManagerError::Rejected(rejection)) => {
             return from_proposal(rejection);
         }
         _ => Code::Internal,

@@ -28,7 +28,7 @@ impl KeyApi {
         let cluster = runtime
             .manager
             .managers()
-            .and_then(|manager| manager.rotation())
+            .and_then(|manager| manager.rotation_status())
             .map(|status| ClusterKeys::new(&status, interval, name));
         Ok(KeysStatus {
             cluster,
@@ -44,7 +44,7 @@ impl KeyApi {
         let runtime = &self.running;
         let manager = require_manager(runtime)?;
         let command = manager
-            .next_epoch(RotationReason::Operator)
+            .stage_epoch_command(RotationReason::Operator)
             .map_err(|rejection| errors::from_proposal(&rejection))?;
         let Command::StageEpoch { next, .. } = &command else {
             return Err(ApiError::unavailable("cannot start a key rotation"));

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     api::{ApiError, network::Network, node::RemoveQuery},
-    daemon::managers::status::ManagerPlace,
+    daemon::managers::status::VotingRole,
     state::service_subnets,
 };
 
@@ -67,9 +67,9 @@ impl KubernetesHandle {
             _ => return MembershipState::Stopped,
         };
         let status = runtime.manager.managers().map(|it| it.status());
-        let voters = status.filter(|it| it.leads && it.quorum).map(|status| {
+        let voters = status.filter(|it| it.is_leader && it.quorum).map(|status| {
             let all = status.managers.into_iter();
-            let voters = all.filter(|it| it.place == ManagerPlace::Voter);
+            let voters = all.filter(|it| it.voting_role == VotingRole::Voter);
             voters.filter_map(|it| it.node).collect()
         });
         let view = runtime.view();

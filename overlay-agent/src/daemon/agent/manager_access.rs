@@ -7,13 +7,13 @@ use overlay_core::{cluster::identity::Role, replicated::view::ClusterView};
 use crate::{
     api::{ApiError, SecretText},
     daemon::{
-        managers::Managers,
+        managers::RaftManager,
         node::{ManagerState, Node},
     },
 };
 
 /// The managers' part of this node, or why it has none.
-pub(super) fn require_manager(runtime: &Node) -> Result<Managers, ApiError> {
+pub(super) fn require_manager(runtime: &Node) -> Result<RaftManager, ApiError> {
     runtime
         .manager
         .managers()

@@ -269,9 +269,11 @@ impl<'a> NodeLister<'a> {
             .find(|entry| entry.node == Some(*node));
         Some(match entry {
             _ if status.leader == Some(*node) => ManagerStatus::Leader,
-            Some(entry) if entry.answers || *node == self.view.node => ManagerStatus::Reachable,
+            Some(entry) if entry.is_reachable || *node == self.view.node => {
+                ManagerStatus::Reachable
+            }
             // A manager that does not lead exchanges messages with the leader alone.
-            Some(_) if status.leads => ManagerStatus::Unreachable,
+            Some(_) if status.is_leader => ManagerStatus::Unreachable,
             _ => match self.status(node) {
                 NodeStatus::Ready => ManagerStatus::Reachable,
                 _ => ManagerStatus::Unreachable,

@@ -41,7 +41,7 @@ use crate::{
         },
     },
     daemon::{
-        managers::status::{ManagerPlace, ManagerStatus, RaftStatus},
+        managers::status::{RaftMemberStatus, RaftStatus, VotingRole},
         node::{self, ManagerState, Node},
     },
     finding::Finding,
@@ -218,7 +218,7 @@ impl StatusReporter {
         let unreachable = node.managers.error.iter();
         let unreachable =
             unreachable.map(|reason| Finding::error(ProblemCode::MANAGERS_UNREACHABLE, reason));
-        let manager_problems = runtime.manager.managers().map(|own| own.status().notes);
+        let manager_problems = runtime.manager.managers().map(|own| own.status().findings);
         let findings = (node.alarms.iter().cloned())
             .chain(removed)
             .chain(runtime.troubles())
@@ -520,7 +520,7 @@ fn managers_status(runtime: &Node, view: &ClusterView, node: &node::RunningStatu
     let missing = all.len() - count(&|id| !node.gossip.down.contains(id));
     let own = runtime.manager.managers().map(|managers| managers.status());
     let leader = own.as_ref().and_then(|own| view.peers.get(&own.leader?));
-    let has_vote = |manager: &&ManagerStatus| manager.place == ManagerPlace::Voter;
+    let has_vote = |manager: &&RaftMemberStatus| manager.voting_role == VotingRole::Voter;
     let voters = |own: &RaftStatus| own.managers.iter().filter(has_vote).count();
     Managers {
         total: all.len(),
@@ -543,7 +543,7 @@ fn managers_status(runtime: &Node, view: &ClusterView, node: &node::RunningStatu
 fn has_quorum(own: Option<&RaftStatus>, any_reachable: bool, missing: usize, all: usize) -> bool {
     let majority = missing * 2 < all;
     match own {
-        Some(own) if own.leads => own.quorum,
+        Some(own) if own.is_leader => own.quorum,
         Some(own) => own.quorum && majority,
         None => any_reachable && majority,
     }
@@ -605,14 +605,14 @@ mod tests {
     fn reachable_leader_without_majority_is_not_a_quorum() {
         let manager = |is_leader, quorum| RaftStatus {
             leader: None,
-            leads: is_leader,
+            is_leader,
             term: 1,
             quorum,
             last_log: 0,
             applied: 0,
             managers: Vec::new(),
             failure: None,
-            notes: Vec::new(),
+            findings: Vec::new(),
         };
         let (leader, follower) = (manager(true, true), manager(false, true));
         // Two managers of five are left.

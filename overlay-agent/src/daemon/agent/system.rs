@@ -3,7 +3,7 @@
 use super::errors;
 use crate::{
     api::{ApiError, Code},
-    daemon::managers::{Clock as _, HostClock, HostRandom, Random as _},
+    daemon::managers::{Clock as _, HostClock, HostRandom, RngSource as _},
 };
 
 pub(super) fn now() -> Result<overlay_core::time::Timestamp, ApiError> {

@@ -10,12 +10,12 @@ use overlay_ebpf::abi::PeerIndex;
 use crate::daemon::store::StoreError;
 
 /// What helps a manager without its log.
-const OUT_AND_IN: &str = "on another manager, run `overlay node demote` and then `overlay node promote` for this \
+const REPROMOTE_REMEDY: &str = "on another manager, run `overlay node demote` and then `overlay node promote` for this \
      node; if the other managers have no quorum, create a backup on any of them and restore it \
      with `overlay restore`";
 
 #[derive(Debug, thiserror::Error)]
-pub enum ManagersError {
+pub enum RaftManagerError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The time limits of raft contradict each other.
@@ -25,14 +25,16 @@ pub enum ManagersError {
     #[error("Raft failed on this manager: {0}")]
     Raft(String),
     /// The store of this manager is missing.
-    #[error("the Raft log {path} is missing, so this manager does not vote{REMEDY}{OUT_AND_IN}")]
+    #[error(
+        "the Raft log {path} is missing, so this manager does not vote{REMEDY}{REPROMOTE_REMEDY}"
+    )]
     NoStore { path: PathBuf },
     /// The store is an older copy: the manager would vote against what it has decided.
     #[error(
         "{path} is an outdated copy of the Raft log, so this manager does not \
-         vote{REMEDY}{OUT_AND_IN}"
+         vote{REMEDY}{REPROMOTE_REMEDY}"
     )]
-    OlderLog { path: PathBuf },
+    StaleLog { path: PathBuf },
     /// The store has a cluster already, and must not get another.
     #[error(
         "{path} already contains cluster {cluster}{REMEDY}this node is already a manager of that \
@@ -44,7 +46,7 @@ pub enum ManagersError {
     FirstIndex(PeerIndex),
     /// The log refused the first command.
     #[error(transparent)]
-    Refused(#[from] CommandProposalError),
+    Rejected(#[from] CommandProposalError),
     /// The backup contains no cluster.
     #[error("the backup does not contain a cluster{REMEDY}use another backup")]
     EmptyBackup,

@@ -24,11 +24,11 @@ use tokio::{
 use super::{
     Inner,
     address::{self, raft_id},
-    duties::{self, VoterStep, Voting},
+    voters::{self, VoterState, VoterStep},
 };
 
 /// How long the leader collects digests before it looks at them.
-const GATHER: Duration = Duration::from_millis(50);
+const DIGEST_DEBOUNCE: Duration = Duration::from_millis(50);
 
 impl Inner {
     /// Returns when this manager stops.
@@ -39,7 +39,11 @@ impl Inner {
     }
 
     /// Waits for a change of the log, for `other`, or a tick.
-    async fn wake(&self, changes: &mut watch::Receiver<u64>, other: impl Future<Output = ()>) {
+    async fn wait_for_work(
+        &self,
+        changes: &mut watch::Receiver<u64>,
+        other: impl Future<Output = ()>,
+    ) {
         tokio::select! {
             _ = changes.changed() => {}
             () = other => {}
@@ -48,38 +52,38 @@ impl Inner {
     }
 
     /// Stages, activates and retires epochs.
-    pub(super) async fn keep_epochs(self: Arc<Self>) {
+    pub(super) async fn drive_key_rotation(self: Arc<Self>) {
         let mut changes = self.reader.changes();
         // The last error of a step that fails, so that the log gets it once.
-        let mut said = String::new();
+        let mut last_error = String::new();
         loop {
-            self.wake(&mut changes, async {
-                self.reports.heard.notified().await;
-                sleep(GATHER).await;
+            self.wait_for_work(&mut changes, async {
+                self.digests.received.notified().await;
+                sleep(DIGEST_DEBOUNCE).await;
             })
             .await;
-            if self.leads_for_sure() {
+            if self.is_established_leader() {
                 self.compare_clocks().await;
             }
-            while self.leads_for_sure()
-                && let Some(command) = self.due_epoch()
+            while self.is_established_leader()
+                && let Some(command) = self.next_rotation_command()
             {
                 if matches!(command, Command::StageEpoch { .. })
-                    && self.evicting.try_lock().is_err()
+                    && self.eviction_lock.try_lock().is_err()
                 {
                     break;
                 }
-                let what = describe(&command);
+                let description = describe(&command);
                 match self.write(command).await {
                     Ok(_) => {
-                        said.clear();
-                        tracing::info!("{what}");
+                        last_error.clear();
+                        tracing::info!("{description}");
                     }
                     Err(error) => {
                         let error = error.to_string();
-                        if error != said {
-                            tracing::warn!(%error, "failed to commit the key rotation step `{what}`");
-                            said = error;
+                        if error != last_error {
+                            tracing::warn!(%error, "failed to commit the key rotation step `{description}`");
+                            last_error = error;
                         }
                         sleep(self.setup.timing.tick).await;
                         break;
@@ -89,14 +93,14 @@ impl Inner {
         }
     }
 
-    fn due_epoch(&self) -> Option<Command> {
+    fn next_rotation_command(&self) -> Option<Command> {
         let clock = self.now()?;
         let alive = self.setup.liveness.alive();
         let step = self.with_log(|log| {
             let log = log?;
-            let live = live(log, alive.as_ref(), self.setup.index);
+            let live = live_peers(log, alive.as_ref(), self.setup.index);
             let now = log.now(clock);
-            Some(self.reports.with(log, |digests| {
+            Some(self.digests.with_digests(log, |digests| {
                 schedule::next_step(&ScheduleInput {
                     epochs: log.epochs(),
                     now,
@@ -106,7 +110,7 @@ impl Inner {
             }))
         })?;
         match step {
-            RotationStep::Stage(reason) => match self.next_epoch(reason) {
+            RotationStep::Stage(reason) => match self.stage_epoch_command(reason) {
                 Ok(command) => Some(command),
                 Err(error) => {
                     tracing::error!(%error, "failed to create the next key epoch");
@@ -123,7 +127,7 @@ impl Inner {
     }
 
     /// The command that stages the epoch after the current one, with fresh secrets.
-    pub(super) fn next_epoch(
+    pub(super) fn stage_epoch_command(
         &self,
         reason: RotationReason,
     ) -> Result<Command, CommandProposalError> {
@@ -143,14 +147,17 @@ impl Inner {
     }
 
     /// Keeps the voters equal to the managers of the roster.
-    pub(super) async fn keep_voters(self: Arc<Self>) {
+    pub(super) async fn sync_voters(self: Arc<Self>) {
         let mut changes = self.reader.changes();
         loop {
-            self.wake(&mut changes, std::future::pending()).await;
-            while self.leads_for_sure() {
-                let changing = self.changing.lock().await;
-                let Some(voting) = self.voting() else { break };
-                let step = duties::voters(&voting);
+            self.wait_for_work(&mut changes, std::future::pending())
+                .await;
+            while self.is_established_leader() {
+                let guard = self.voter_change_lock.lock().await;
+                let Some(state) = self.voter_state() else {
+                    break;
+                };
+                let step = voters::next_voter_step(&state);
                 if let VoterStep::Nothing | VoterStep::Hold(_) = step {
                     if let VoterStep::Hold(held) = step {
                         tracing::debug!(
@@ -161,8 +168,8 @@ impl Inner {
                     break;
                 }
                 tracing::info!(?step, "changing the set of managers");
-                let changed = self.change_voters(&step, &voting).await;
-                drop(changing);
+                let changed = self.change_voters(&step, &state).await;
+                drop(guard);
                 if let Err(error) = changed {
                     tracing::warn!(%error, ?step, "failed to change the set of managers");
                     break;
@@ -171,16 +178,16 @@ impl Inner {
         }
     }
 
-    /// Carries out one change of voters. The caller holds [`Inner::changing`].
+    /// Carries out one change of voters. The caller holds [`Inner::voter_change_lock`].
     pub(super) async fn change_voters(
         &self,
         step: &VoterStep,
-        voting: &Voting,
+        state: &VoterState,
     ) -> Result<(), String> {
         let (changes, retain) = match step {
             VoterStep::Nothing | VoterStep::Hold(_) => return Ok(()),
             VoterStep::FinishChange => {
-                let last = self.last_voters();
+                let last = self.target_voters();
                 (ChangeMembers::ReplaceAllVoters(last), true)
             }
             VoterStep::AddLearner(id, address) => {
@@ -189,24 +196,25 @@ impl Inner {
             }
             VoterStep::Promote(id) => (ChangeMembers::AddVoterIds([*id].into()), true),
             // A leader that loses its vote stays a learner, so that it learns who leads next.
-            VoterStep::TakeOut(id) => {
-                (ChangeMembers::RemoveVoters([*id].into()), *id == voting.own)
-            }
+            VoterStep::TakeOut(id) => (
+                ChangeMembers::RemoveVoters([*id].into()),
+                *id == state.leader,
+            ),
             VoterStep::Forget(id) => (ChangeMembers::RemoveNodes([*id].into()), true),
         };
-        let time = self.setup.timing.change;
+        let time = self.setup.timing.membership_timeout;
         match timeout(time, self.raft.change_membership(changes, retain)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!(
                 "the managers did not commit the membership change within {time:?}: {}",
-                self.silent()
+                self.describe_unreachable()
             )),
         }
     }
 
     /// The voters after the change that is under way.
-    fn last_voters(&self) -> BTreeSet<u64> {
+    fn target_voters(&self) -> BTreeSet<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let configs = metrics.membership_config.membership().get_joint_config();
@@ -214,17 +222,17 @@ impl Inner {
     }
 
     /// Passes the digests that nodes report to this manager on to the leader.
-    pub(super) async fn pass_on(self: Arc<Self>) {
+    pub(super) async fn forward_digests(self: Arc<Self>) {
         let mut leader = None;
         loop {
             tokio::select! {
-                () = self.reports.fresh.notified() => sleep(GATHER).await,
+                () = self.digests.forward_needed.notified() => sleep(DIGEST_DEBOUNCE).await,
                 () = sleep(self.setup.timing.tick) => {}
             }
             let now = self.raft.metrics().borrow().current_leader;
             if now != leader {
                 leader = now;
-                self.reports.all_fresh();
+                self.digests.requeue_all();
             }
             let own = raft_id(self.setup.index);
             let Some(to) = leader.filter(|leader| *leader != own) else {
@@ -234,20 +242,24 @@ impl Inner {
                 continue;
             };
             loop {
-                let digests = self.reports.take_fresh();
+                let digests = self.digests.take_unforwarded();
                 if digests.is_empty() {
                     break;
                 }
                 let request = RaftRequest::Digests {
-                    head: self.links.head(index),
+                    head: self.connections.head(index),
                     digests: digests.clone(),
                 };
-                match self.links.call(to, self.known_address(to), request).await {
+                match self
+                    .connections
+                    .call(to, self.raft_address(to), request)
+                    .await
+                {
                     Ok(RaftResponse::Accepted) => {}
                     Ok(_) => break,
                     Err(error) => {
                         tracing::debug!(%error, "failed to forward key digests to the leader; retrying");
-                        self.reports.put_back(&digests);
+                        self.digests.requeue(&digests);
                         break;
                     }
                 }
@@ -257,7 +269,7 @@ impl Inner {
 
     /// Replaces the log by a snapshot after each rotation, on every manager, because the log still
     /// contains the secrets of the epoch that was retired.
-    pub(super) async fn forget_secrets(self: Arc<Self>) {
+    pub(super) async fn purge_retired_secrets(self: Arc<Self>) {
         let mut changes = self.reader.changes();
         let mut oldest = self.oldest_epoch();
         while changes.changed().await.is_ok() {
@@ -278,7 +290,7 @@ impl Inner {
 }
 
 /// The members that are alive, as [`super::Liveness`] says. This node always is.
-pub(super) fn live(
+pub(super) fn live_peers(
     log: &ClusterState,
     alive: Option<&BTreeSet<overlay_core::cluster::id::NodeId>>,
     own: PeerIndex,

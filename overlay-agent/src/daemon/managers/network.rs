@@ -12,7 +12,7 @@ use overlay_ebpf::abi::PeerIndex;
 
 use super::{
     address::{self, ManagerAddress},
-    links::{CallError, Links},
+    connections::{RaftCallError, RaftConnections},
     wire::{
         self, AppendRequest, AppendResponse, InboundMessage, RaftVoteRequest, RaftVoteResponse,
         SnapshotChunkRequest, SnapshotChunkResponse,
@@ -27,29 +27,29 @@ fn unreachable<E: std::error::Error>(error: &(impl std::error::Error + 'static))
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-/// Opens a [`Line`] to each of the other managers, for openraft.
-pub struct RaftLinks(pub Arc<Links>);
+/// Opens a [`RaftPeerClient`] to each of the other managers, for openraft.
+pub struct RaftClientFactory(pub Arc<RaftConnections>);
 
-impl RaftNetworkFactory<RaftTypes> for RaftLinks {
-    type Network = Line;
+impl RaftNetworkFactory<RaftTypes> for RaftClientFactory {
+    type Network = RaftPeerClient;
 
-    async fn new_client(&mut self, target: u64, node: &BasicNode) -> Line {
-        Line {
-            links: self.0.clone(),
+    async fn new_client(&mut self, target: u64, node: &BasicNode) -> RaftPeerClient {
+        RaftPeerClient {
+            connections: self.0.clone(),
             target,
-            known: ManagerAddress::from_raft(node).ok(),
+            address: ManagerAddress::from_raft(node).ok(),
         }
     }
 }
 
 /// Sends openraft's calls to one manager.
-pub struct Line {
-    links: Arc<Links>,
+pub struct RaftPeerClient {
+    connections: Arc<RaftConnections>,
     target: u64,
-    known: Option<ManagerAddress>,
+    address: Option<ManagerAddress>,
 }
 
-impl Line {
+impl RaftPeerClient {
     async fn call<T: InboundMessage, E: std::error::Error>(
         &self,
         request: impl FnOnce(RaftHeader) -> RaftRequest,
@@ -57,14 +57,14 @@ impl Line {
     ) -> Result<T, Error<E>> {
         let to = self.target;
         let index =
-            address::peer_index(to).ok_or_else(|| unreachable(&CallError::NoAddress { to }))?;
-        let request = request(self.links.head(index));
+            address::peer_index(to).ok_or_else(|| unreachable(&RaftCallError::NoAddress { to }))?;
+        let request = request(self.connections.head(index));
         let response = self
-            .links
-            .call(to, self.known, request)
+            .connections
+            .call(to, self.address, request)
             .await
             .map_err(|error| unreachable(&error))?;
-        let body = body(response).ok_or_else(|| unreachable(&CallError::Unexpected { to }))?;
+        let body = body(response).ok_or_else(|| unreachable(&RaftCallError::Unexpected { to }))?;
         self.decode(&body, index)
     }
 
@@ -74,14 +74,17 @@ impl Line {
         body: &RaftPayload,
         from: PeerIndex,
     ) -> Result<T, Error<E>> {
-        wire::decode(body, from).map_err(|refused| {
+        wire::decode(body, from).map_err(|rejection| {
             let to = self.target;
-            unreachable(&CallError::Refused { to, refused })
+            unreachable(&RaftCallError::Rejected {
+                to,
+                refused: rejection,
+            })
         })
     }
 }
 
-impl RaftNetwork<RaftTypes> for Line {
+impl RaftNetwork<RaftTypes> for RaftPeerClient {
     async fn append_entries(
         &mut self,
         request: AppendRequest,

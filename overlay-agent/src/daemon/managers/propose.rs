@@ -24,9 +24,9 @@ use tokio::{
 };
 
 use super::{
-    Inner, Managers,
+    Inner, RaftManager,
     address::raft_id,
-    duties::{self, VoterStep},
+    voters::{self, VoterStep},
 };
 use crate::daemon::{
     control::request_handler::forward_to_leader,
@@ -34,29 +34,29 @@ use crate::daemon::{
 };
 
 /// How often a block is chosen that turns out to be taken.
-const ATTEMPTS: u32 = 5;
+const MAX_LEASE_ATTEMPTS: u32 = 5;
 /// How many commands are sent before the first is decided. Up to thirty, `join_all` polls them in their order.
-const TOGETHER: usize = 24;
+const MAX_PIPELINED: usize = 24;
 
-impl Managers {
+impl RaftManager {
     /// Puts a command in the log if this manager leads; the error names the leader if another one
-    /// does. The answer comes within [`super::Timing::settle`], [`super::Timing::change`] and
-    /// [`super::Timing::propose`] together.
+    /// does. The answer comes within [`super::Timing::leader_timeout`], [`super::Timing::membership_timeout`] and
+    /// [`super::Timing::propose_timeout`] together.
     pub async fn propose(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         self.0.wait_for_leader().await?;
         let removed = self
             .0
-            .with_log(|log| duties::manager_to_remove(log?, &command));
+            .with_log(|log| voters::manager_to_remove(log?, &command));
         match removed {
-            Some((_, of)) => self.0.remove_manager(of, command).await,
-            None => self.0.put(command).await,
+            Some((_, manager)) => self.0.remove_manager(manager, command).await,
+            None => self.0.prepare_and_write(command).await,
         }
     }
 
     /// Stops this manager from starting a key rotation until the guard is dropped, so that one rotation
     /// follows several evictions.
     pub async fn defer_rotation(&self) -> MutexGuard<'_, ()> {
-        self.0.evicting.lock().await
+        self.0.eviction_lock.lock().await
     }
 
     /// Begins a rotation to the next epoch, whichever manager leads. [`CommandOutcome::Done`] means
@@ -65,31 +65,37 @@ impl Managers {
         &self,
         reason: RotationReason,
     ) -> Result<CommandOutcome, CommandProposalError> {
-        let command = self.0.next_epoch(reason)?;
+        let command = self.0.stage_epoch_command(reason)?;
         match self.propose(command.clone()).await {
             Err(CommandProposalError::NotLeader {
                 leader: Some((node, address)),
             }) => forward_to_leader(&self.0.setup.client, node, address, command).await,
-            decided => decided,
+            result => result,
         }
     }
 
     /// The command that begins a rotation, with fresh secrets, for callers that propose it
     /// themselves.
-    pub fn next_epoch(&self, reason: RotationReason) -> Result<Command, CommandProposalError> {
-        self.0.next_epoch(reason)
+    pub fn stage_epoch_command(
+        &self,
+        reason: RotationReason,
+    ) -> Result<Command, CommandProposalError> {
+        self.0.stage_epoch_command(reason)
     }
 }
 
 impl Inner {
     /// Puts a command in the log in the way that this release has of it.
-    async fn put(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
+    async fn prepare_and_write(
+        &self,
+        command: Command,
+    ) -> Result<CommandOutcome, CommandProposalError> {
         if !prepare::depends_on_log(&command) {
             return self.write(command).await;
         }
-        let _one = self.preparing.lock().await;
+        let _guard = self.prepare_lock.lock().await;
         let liveness = &self.setup.liveness;
-        let heard = match &command {
+        let observed = match &command {
             Command::LeaseBlock { network, .. } => GossipObservations {
                 used_addresses: liveness.used_addresses(*network),
                 live_nodes: None,
@@ -103,26 +109,28 @@ impl Inner {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let prepared = self.with_log(|log| Some(prepare(log?, command.clone(), &heard)));
+            let prepared = self.with_log(|log| Some(prepare(log?, command.clone(), &observed)));
             let written = match prepared {
                 None => return self.write(command).await,
                 Some(Ok(PreparedCommand::AlreadyApplied(outcome))) => return Ok(outcome),
                 Some(Ok(PreparedCommand::Write(commands))) => self.write_all(commands).await,
                 Some(Err(PrepareError {
-                    error: refusal,
-                    needs_rotation: rotate,
+                    error,
+                    needs_rotation,
                 })) => {
-                    if rotate {
+                    if needs_rotation {
                         self.rotate_for_addresses().await;
                     }
-                    return Err(refusal.into());
+                    return Err(error.into());
                 }
             };
             match written {
                 // A manager that has just begun to lead may not have applied all that was decided before.
                 Err(CommandProposalError::Log(LogCommandError::Block(BlockError::Taken {
                     ..
-                }))) if attempts < ATTEMPTS && matches!(command, Command::LeaseBlock { .. }) => {
+                }))) if attempts < MAX_LEASE_ATTEMPTS
+                    && matches!(command, Command::LeaseBlock { .. }) =>
+                {
                     sleep(self.setup.timing.heartbeat).await;
                 }
                 written => return written,
@@ -136,9 +144,9 @@ impl Inner {
         commands: Vec<Command>,
     ) -> Result<CommandOutcome, CommandProposalError> {
         let mut outcome = CommandOutcome::Done;
-        for together in commands.chunks(TOGETHER) {
+        for batch in commands.chunks(MAX_PIPELINED) {
             // They reach the log in this order, because each is sent when it is first polled.
-            let written = together.iter().map(|command| self.write(command.clone()));
+            let written = batch.iter().map(|command| self.write(command.clone()));
             for written in join_all(written).await {
                 outcome = written?;
             }
@@ -152,11 +160,11 @@ impl Inner {
         if stable != Some(RotationPhase::Stable) {
             return;
         }
-        let begun = match self.next_epoch(RotationReason::Operator) {
+        let result = match self.stage_epoch_command(RotationReason::Operator) {
             Ok(command) => self.write(command).await,
             Err(error) => Err(error),
         };
-        match begun {
+        match result {
             Ok(_) => tracing::info!(
                 "a network has no free addresses; started a key rotation to release the \
                  addresses of removed nodes"
@@ -170,7 +178,7 @@ impl Inner {
 
     /// Waits until this manager leads a majority, or knows who leads.
     async fn wait_for_leader(&self) -> Result<(), CommandProposalError> {
-        let time = self.setup.timing.settle;
+        let time = self.setup.timing.leader_timeout;
         let mut metrics = self.raft.metrics();
         let settled = timeout(time, async {
             loop {
@@ -181,11 +189,14 @@ impl Inner {
                          agent"
                     )));
                 }
-                if self.leads(&now) {
+                if self.is_leader(&now) {
                     if self.has_quorum(&now) {
                         return Ok(());
                     }
-                } else if now.current_leader.is_some_and(|leader| self.hears(leader)) {
+                } else if now
+                    .current_leader
+                    .is_some_and(|leader| self.is_reachable(leader))
+                {
                     let leader = self.leader();
                     return Err(CommandProposalError::NotLeader { leader });
                 }
@@ -201,7 +212,7 @@ impl Inner {
         });
         settled
             .await
-            .unwrap_or_else(|_| Err(CommandProposalError::NoLeader(self.silent())))
+            .unwrap_or_else(|_| Err(CommandProposalError::NoLeader(self.describe_unreachable())))
     }
 
     /// Puts a command in the log without checking who leads.
@@ -219,16 +230,16 @@ impl Inner {
                 ),
             )));
         }
-        let Some(at) = self.time_for(&command).await else {
-            let why = "cannot read the leader's clock";
-            return Err(CommandProposalError::NoLeader(why.into()));
+        let Some(at) = self.timestamp_for(&command).await else {
+            let reason = "cannot read the leader's clock";
+            return Err(CommandProposalError::NoLeader(reason.into()));
         };
-        let _together = self.writing.read().await;
-        let time = self.setup.timing.propose;
+        let _guard = self.write_gate.read().await;
+        let time = self.setup.timing.propose_timeout;
         let written = timeout(time, self.raft.client_write(Proposal { at, command }));
         match written.await {
             Ok(Ok(response)) => match response.data {
-                ApplyResult(Some(decided)) => Ok(decided?),
+                ApplyResult(Some(result)) => Ok(result?),
                 ApplyResult(None) => Err(CommandProposalError::OutcomeUnknown(
                     "the Raft log entry produced no result".into(),
                 )),
@@ -246,7 +257,7 @@ impl Inner {
             ))),
             Err(_) => Err(CommandProposalError::OutcomeUnknown(format!(
                 "waited {time:?}: {}",
-                self.silent()
+                self.describe_unreachable()
             ))),
         }
     }
@@ -255,45 +266,45 @@ impl Inner {
     /// vote.
     async fn remove_manager(
         &self,
-        of: u64,
+        manager: u64,
         command: Command,
     ) -> Result<CommandOutcome, CommandProposalError> {
-        self.try_out(&command).await?;
-        let changing = self.changing.lock().await;
-        let late = |error| CommandProposalError::OutcomeUnknown(error);
-        let voting = self.voting().ok_or_else(|| {
+        self.dry_run(&command).await?;
+        let guard = self.voter_change_lock.lock().await;
+        let undecided = |error| CommandProposalError::OutcomeUnknown(error);
+        let state = self.voter_state().ok_or_else(|| {
             CommandProposalError::NoLeader("this manager has no cluster state yet".into())
         })?;
-        if voting.joint {
-            self.change_voters(&VoterStep::FinishChange, &voting)
+        if state.joint {
+            self.change_voters(&VoterStep::FinishChange, &state)
                 .await
-                .map_err(late)?;
+                .map_err(undecided)?;
         }
-        if voting.voters.contains(&of) {
-            if let Err(needed) = duties::without(&voting, of) {
-                let name = self.name(of);
+        if state.voters.contains(&manager) {
+            if let Err(needed) = voters::voters_without(&state, manager) {
+                let name = self.manager_name(manager);
                 return Err(CommandProposalError::Majority(Message::from_display(
                     &format_args!("cannot remove {name} from the managers: {needed}"),
                 )));
             }
-            if of == raft_id(self.setup.index) {
-                drop(changing);
-                return self.hand_over(command).await;
+            if manager == raft_id(self.setup.index) {
+                drop(guard);
+                return self.transfer_leadership(command).await;
             }
-            self.change_voters(&VoterStep::TakeOut(of), &voting)
+            self.change_voters(&VoterStep::TakeOut(manager), &state)
                 .await
-                .map_err(late)?;
-        } else if voting.learners.contains(&of) {
-            self.change_voters(&VoterStep::Forget(of), &voting)
+                .map_err(undecided)?;
+        } else if state.learners.contains(&manager) {
+            self.change_voters(&VoterStep::Forget(manager), &state)
                 .await
-                .map_err(late)?;
+                .map_err(undecided)?;
         }
-        self.put(command).await
+        self.prepare_and_write(command).await
     }
 
     /// Checks whether the log would accept the command at this moment.
-    async fn try_out(&self, command: &Command) -> Result<(), CommandProposalError> {
-        let Some(at) = self.time_for(command).await else {
+    async fn dry_run(&self, command: &Command) -> Result<(), CommandProposalError> {
+        let Some(at) = self.timestamp_for(command).await else {
             return Ok(());
         };
         let mut state = self.reader.with(LogState::clone);
@@ -303,8 +314,11 @@ impl Inner {
 
     /// Makes another manager the leader, which then carries out the command. A leader that took
     /// away its own vote would continue to lead, and no other would be elected.
-    async fn hand_over(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
-        let alone = self.writing.write().await;
+    async fn transfer_leadership(
+        &self,
+        command: Command,
+    ) -> Result<CommandOutcome, CommandProposalError> {
+        let exclusive = self.write_gate.write().await;
         let own = raft_id(self.setup.index);
         let mut metrics = self.raft.metrics();
         let config = self.raft.runtime_config();
@@ -312,15 +326,15 @@ impl Inner {
         config.heartbeat(false);
         config.elect(false);
         let other = |leader: Option<u64>| leader.is_some_and(|leader| leader != own);
-        let handed = metrics.wait_for(|now| other(now.current_leader));
+        let transferred = metrics.wait_for(|now| other(now.current_leader));
         // They wait for a silent leader for one election timeout, and for at most another one
         // before they stand for election.
         let elected = self.setup.timing.election.1 * 3;
-        let handed = timeout(elected, handed).await.is_ok();
+        let transferred = timeout(elected, transferred).await.is_ok();
         config.heartbeat(true);
         config.elect(true);
-        drop(alone);
-        match self.leader().filter(|_| handed) {
+        drop(exclusive);
+        match self.leader().filter(|_| transferred) {
             Some((leader, address)) => {
                 forward_to_leader(&self.setup.client, leader, address, command).await
             }

@@ -10,70 +10,74 @@ use overlay_core::{
 use serde::Serialize;
 
 use super::{
-    Inner, Managers,
+    Inner, RaftManager,
     address::raft_id,
     wire::{self, AppendRequest, RaftVoteRequest, SnapshotChunkRequest},
 };
 
-impl Managers {
+impl RaftManager {
     /// Answers another manager. TLS has checked that it is one.
-    pub async fn raft(&self, from: NodeId, request: RaftRequest) -> RaftResponse {
+    pub async fn handle_raft(&self, from: NodeId, request: RaftRequest) -> RaftResponse {
         self.0
-            .answer(from, request)
+            .handle_request(from, request)
             .await
-            .unwrap_or_else(|refused| {
-                tracing::debug!(%from, %refused, "rejected a Raft request from another manager");
-                RaftResponse::Rejected(refused)
+            .unwrap_or_else(|rejection| {
+                tracing::debug!(%from, refused = %rejection, "rejected a Raft request from another manager");
+                RaftResponse::Rejected(rejection)
             })
     }
 }
 
-fn stopped(error: impl std::fmt::Display) -> RaftRequestError {
+fn stopped_error(error: impl std::fmt::Display) -> RaftRequestError {
     RaftRequestError::Stopped(error.to_string())
 }
 
-fn body(answer: &impl Serialize) -> Result<RaftPayload, RaftRequestError> {
-    wire::encode(answer).map_err(stopped)
+fn encode_body(response: &impl Serialize) -> Result<RaftPayload, RaftRequestError> {
+    wire::encode(response).map_err(stopped_error)
 }
 
 impl Inner {
-    async fn answer(
+    async fn handle_request(
         &self,
         caller: NodeId,
         request: RaftRequest,
     ) -> Result<RaftResponse, RaftRequestError> {
         let head: RaftHeader = *request.header();
         self.with_log(|log| raft::check(&head, caller, self.setup.index, log))?;
-        self.links.hear(raft_id(head.from));
+        self.connections.mark_seen(raft_id(head.from));
         match request {
             RaftRequest::Append { body: sent, .. } => {
                 let request: AppendRequest = wire::decode(&sent, head.from)?;
-                let answer = self.raft.append_entries(request).await;
-                Ok(RaftResponse::Append(body(&answer.map_err(stopped)?)?))
+                let response = self.raft.append_entries(request).await;
+                Ok(RaftResponse::Append(encode_body(
+                    &response.map_err(stopped_error)?,
+                )?))
             }
             RaftRequest::Vote { body: sent, .. } => {
                 let request: RaftVoteRequest = wire::decode(&sent, head.from)?;
-                let answer = self.raft.vote(request).await;
-                Ok(RaftResponse::Vote(body(&answer.map_err(stopped)?)?))
+                let response = self.raft.vote(request).await;
+                Ok(RaftResponse::Vote(encode_body(
+                    &response.map_err(stopped_error)?,
+                )?))
             }
             RaftRequest::Snapshot { body: sent, .. } => {
                 let request: SnapshotChunkRequest = wire::decode(&sent, head.from)?;
-                let answer = match self.raft.install_snapshot(request).await {
-                    Ok(answer) => Ok(answer),
+                let response = match self.raft.install_snapshot(request).await {
+                    Ok(response) => Ok(response),
                     Err(RaftError::APIError(error)) => Err(error),
-                    Err(RaftError::Fatal(error)) => return Err(stopped(error)),
+                    Err(RaftError::Fatal(error)) => return Err(stopped_error(error)),
                 };
-                Ok(RaftResponse::Snapshot(body(&answer)?))
+                Ok(RaftResponse::Snapshot(encode_body(&response)?))
             }
             RaftRequest::Clock { .. } => {
                 let now = self.setup.clock.now();
-                let now = now.ok_or_else(|| stopped("cannot read its clock"))?;
+                let now = now.ok_or_else(|| stopped_error("cannot read its clock"))?;
                 Ok(RaftResponse::Clock(now))
             }
             RaftRequest::Digests { digests, .. } => self.with_log(|log| {
                 let log = log.ok_or(RaftRequestError::NoLog)?;
                 for ReportedDigest { node, digest } in digests {
-                    self.reports.take(log, node, digest, false);
+                    self.digests.record(log, node, digest, false);
                 }
                 Ok(RaftResponse::Accepted)
             }),

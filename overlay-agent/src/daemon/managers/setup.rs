@@ -46,7 +46,7 @@ pub trait Liveness: Send + Sync + 'static {
 }
 
 /// The source of the epochs' secrets.
-pub trait Random: Send + Sync + 'static {
+pub trait RngSource: Send + Sync + 'static {
     fn rng(&self) -> Result<StdRng, getrandom::Error>;
 }
 
@@ -54,7 +54,7 @@ pub trait Random: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HostRandom;
 
-impl Random for HostRandom {
+impl RngSource for HostRandom {
     fn rng(&self) -> Result<StdRng, getrandom::Error> {
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut *seed)?;
@@ -73,11 +73,11 @@ pub struct Timing {
     /// How often the leader looks at its duties if nothing changes.
     pub tick: Duration,
     /// How long a command may take to be decided once there is a leader.
-    pub propose: Duration,
+    pub propose_timeout: Duration,
     /// How long the managers may take to have a leader.
-    pub settle: Duration,
+    pub leader_timeout: Duration,
     /// How long one change of voters may take.
-    pub change: Duration,
+    pub membership_timeout: Duration,
 }
 
 impl Default for Timing {
@@ -86,16 +86,16 @@ impl Default for Timing {
             heartbeat: Duration::from_millis(300),
             election: (Duration::from_millis(1500), Duration::from_secs(3)),
             tick: Duration::from_millis(500),
-            propose: Duration::from_secs(10),
-            settle: Duration::from_secs(8),
-            change: Duration::from_secs(10),
+            propose_timeout: Duration::from_secs(10),
+            leader_timeout: Duration::from_secs(8),
+            membership_timeout: Duration::from_secs(10),
         }
     }
 }
 
 impl Timing {
     /// A manager that was silent for this long does not answer.
-    pub const fn silence(&self) -> Duration {
+    pub const fn unreachable_after(&self) -> Duration {
         self.election.1
     }
 }
@@ -112,10 +112,10 @@ pub struct ManagerSetup {
     pub store: PathBuf,
     pub seal: Arc<dyn Seal>,
     /// The index of an entry that the log on disk had; `None` for a new log.
-    pub at_least: Option<u64>,
+    pub min_log_index: Option<u64>,
     pub clock: Arc<dyn Clock>,
     pub liveness: Arc<dyn Liveness>,
-    pub random: Arc<dyn Random>,
+    pub random: Arc<dyn RngSource>,
     pub timing: Timing,
 }
 

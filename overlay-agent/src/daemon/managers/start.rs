@@ -24,46 +24,46 @@ use tokio::{
 };
 
 use super::{
-    Inner, ManagerSetup, Managers, ManagersError, Timing,
+    Inner, ManagerSetup, RaftManager, RaftManagerError, Timing,
     address::{ManagerAddress, raft_id},
-    clocks::Clocks,
-    links::Links,
-    network::RaftLinks,
-    reports::Reports,
+    clocks::ClockSkewMonitor,
+    connections::RaftConnections,
+    digests::DigestStore,
+    network::RaftClientFactory,
 };
 use crate::daemon::store::{self, LogStore, Machine, StoreError};
 
 /// The number of log entries between two snapshots.
-const SNAPSHOT_EVERY: u64 = 1000;
+const ENTRIES_PER_SNAPSHOT: u64 = 1000;
 
 /// A manager that lacks more entries than this gets a snapshot.
-const LAG: u64 = 2000;
+const REPLICATION_LAG_THRESHOLD: u64 = 2000;
 
 /// The size of a snapshot's chunk in bytes.
-const CHUNK: u64 = 256 * 1024;
+const SNAPSHOT_CHUNK_BYTES: u64 = 256 * 1024;
 
 /// How long a chunk may take to be sent, or a whole snapshot to be written to disk.
-const CHUNK_TIME: Duration = Duration::from_secs(30);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long openraft may hold the store after its shutdown.
-const LET_GO: Duration = Duration::from_secs(3);
+const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many epoch numbers a restore skips, because kernels may have SAs of epochs that are newer
 /// than the backup.
 const EPOCH_GAP: u32 = 1 << 16;
 
-fn config(timing: &Timing) -> Result<Arc<Config>, ManagersError> {
+fn raft_config(timing: &Timing) -> Result<Arc<Config>, RaftManagerError> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: "overlay".into(),
         heartbeat_interval: millis(timing.heartbeat),
         election_timeout_min: millis(timing.election.0),
         election_timeout_max: millis(timing.election.1),
-        install_snapshot_timeout: millis(CHUNK_TIME),
+        install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
         max_payload_entries: 128,
-        replication_lag_threshold: LAG,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
-        snapshot_max_chunk_size: CHUNK,
+        replication_lag_threshold: REPLICATION_LAG_THRESHOLD,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(ENTRIES_PER_SNAPSHOT),
+        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         // Log entries contain secrets, so none stay in the log once a snapshot includes them.
         max_in_snapshot_log_to_keep: 0,
         ..Config::default()
@@ -71,16 +71,16 @@ fn config(timing: &Timing) -> Result<Arc<Config>, ManagersError> {
     config
         .validate()
         .map(Arc::new)
-        .map_err(|error| ManagersError::Timing(error.to_string()))
+        .map_err(|error| RaftManagerError::Timing(error.to_string()))
 }
 
 async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, Machine), StoreError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         match store::open(&setup.store, setup.seal.clone()) {
             Err(StoreError::NotADatabase { source, .. })
                 if matches!(*source, redb::DatabaseError::DatabaseAlreadyOpen)
-                    && begun.elapsed() < LET_GO =>
+                    && started.elapsed() < STORE_LOCK_TIMEOUT =>
             {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -90,42 +90,42 @@ async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, Machine), StoreEr
 }
 
 /// Runs raft on the store, whatever it contains.
-async fn start(setup: ManagerSetup) -> Result<Managers, ManagersError> {
-    let config = config(&setup.timing)?;
+async fn start(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
+    let config = raft_config(&setup.timing)?;
     let (mut log, machine) = open_store(&setup).await?;
     let state = log.get_log_state().await;
-    let state = state.map_err(|error| ManagersError::Raft(error.to_string()))?;
-    if state.last_log_id.map(|id| id.index) < setup.at_least {
+    let state = state.map_err(|error| RaftManagerError::Raft(error.to_string()))?;
+    if state.last_log_id.map(|id| id.index) < setup.min_log_index {
         let path = setup.store.clone();
-        return Err(ManagersError::OlderLog { path });
+        return Err(RaftManagerError::StaleLog { path });
     }
     let reader = machine.reader();
-    let links = Links::new(setup.client.clone(), setup.index, reader.clone());
-    let network = RaftLinks(links.clone());
+    let connections = RaftConnections::new(setup.client.clone(), setup.index, reader.clone());
+    let network = RaftClientFactory(connections.clone());
     let raft = Raft::new(raft_id(setup.index), config, network, log, machine)
         .await
-        .map_err(|error| ManagersError::Raft(error.to_string()))?;
+        .map_err(|error| RaftManagerError::Raft(error.to_string()))?;
     let inner = Arc::new(Inner {
         setup,
         raft,
         reader,
-        links,
-        reports: Reports::default(),
-        clocks: Clocks::default(),
+        connections,
+        digests: DigestStore::default(),
+        clocks: ClockSkewMonitor::default(),
         stop: watch::Sender::new(false),
         started: Instant::now(),
         tasks: std::sync::Mutex::new(JoinSet::new()),
-        changing: Mutex::new(()),
-        preparing: Mutex::new(()),
-        evicting: Mutex::new(()),
-        writing: RwLock::new(()),
+        voter_change_lock: Mutex::new(()),
+        prepare_lock: Mutex::new(()),
+        eviction_lock: Mutex::new(()),
+        write_gate: RwLock::new(()),
     });
-    inner.begin();
-    Ok(Managers(inner))
+    inner.spawn_tasks();
+    Ok(RaftManager(inner))
 }
 
 impl Inner {
-    fn begin(self: &Arc<Self>) {
+    fn spawn_tasks(self: &Arc<Self>) {
         let mut tasks = self.tasks.lock().unwrap_or_else(|it| it.into_inner());
         macro_rules! run {
             ($($task:ident),*) => {
@@ -141,14 +141,19 @@ impl Inner {
                 })*
             };
         }
-        run!(keep_epochs, keep_voters, pass_on, forget_secrets);
+        run!(
+            drive_key_rotation,
+            sync_voters,
+            forward_digests,
+            purge_retired_secrets
+        );
     }
 
     /// Makes this manager the leader at once if it is the only voter, because there is no other to
     /// wait for.
-    async fn lead_alone(&self) -> Result<(), ManagersError> {
+    async fn elect_if_sole_voter(&self) -> Result<(), RaftManagerError> {
         let own = raft_id(self.setup.index);
-        let stopped = |error: &dyn std::fmt::Display| ManagersError::Raft(error.to_string());
+        let stopped = |error: &dyn std::fmt::Display| RaftManagerError::Raft(error.to_string());
         let alone = self.raft.with_raft_state(move |state| {
             let membership = state.membership_state.effective();
             membership.voter_ids().eq([own])
@@ -161,13 +166,13 @@ impl Inner {
     }
 }
 
-impl Managers {
+impl RaftManager {
     /// Returns the manager if `done` is a success, and shuts it down otherwise.
     async fn or_shutdown<T>(
         self,
-        done: Result<T, ManagersError>,
-    ) -> Result<(Self, T), ManagersError> {
-        match done {
+        result: Result<T, RaftManagerError>,
+    ) -> Result<(Self, T), RaftManagerError> {
+        match result {
             Ok(value) => Ok((self, value)),
             Err(error) => {
                 self.shutdown().await;
@@ -179,87 +184,90 @@ impl Managers {
 
 /// Creates a cluster whose first manager is this node. Completes an earlier attempt that was
 /// interrupted.
-pub async fn found(setup: ManagerSetup, genesis: Genesis) -> Result<Managers, ManagersError> {
+pub async fn bootstrap(
+    setup: ManagerSetup,
+    genesis: Genesis,
+) -> Result<RaftManager, RaftManagerError> {
     if raft_id(setup.index) != 1 {
-        return Err(ManagersError::FirstIndex(setup.index));
+        return Err(RaftManagerError::FirstIndex(setup.index));
     }
-    let managers = start(setup).await?;
-    let done = first(&managers.0, genesis).await;
-    Ok(managers.or_shutdown(done).await?.0)
+    let manager = start(setup).await?;
+    let result = initialize_cluster(&manager.0, genesis).await;
+    Ok(manager.or_shutdown(result).await?.0)
 }
 
-async fn first(inner: &Inner, genesis: Genesis) -> Result<(), ManagersError> {
+async fn initialize_cluster(inner: &Inner, genesis: Genesis) -> Result<(), RaftManagerError> {
     if let Some(cluster) = inner.with_log(|log| log.map(|log| log.id())) {
         let path = inner.setup.store.clone();
-        return Err(ManagersError::ClusterExists { path, cluster });
+        return Err(RaftManagerError::ClusterExists { path, cluster });
     }
-    let raft = |error: String| ManagersError::Raft(error);
-    let begun = inner.raft.is_initialized().await;
-    if begun.map_err(|error| raft(error.to_string()))? {
-        inner.lead_alone().await?;
+    let raft = |error: String| RaftManagerError::Raft(error);
+    let initialized = inner.raft.is_initialized().await;
+    if initialized.map_err(|error| raft(error.to_string()))? {
+        inner.elect_if_sole_voter().await?;
     } else {
         let own = (raft_id(inner.setup.index), inner.setup.address().to_raft());
         let nodes = std::collections::BTreeMap::from([own]);
-        let begun = inner.raft.initialize(nodes).await;
-        begun.map_err(|error| raft(error.to_string()))?;
+        let initialized = inner.raft.initialize(nodes).await;
+        initialized.map_err(|error| raft(error.to_string()))?;
     }
-    wait_to_lead(inner).await?;
+    wait_for_leadership(inner).await?;
     let path = inner.setup.store.clone();
     // After a restart the log may have been applied only now.
     if let Some(cluster) = inner.with_log(|log| log.map(|log| log.id())) {
-        return Err(ManagersError::ClusterExists { path, cluster });
+        return Err(RaftManagerError::ClusterExists { path, cluster });
     }
     inner
         .write(Command::Initialise(Box::new(genesis)))
         .await
-        .map_err(ManagersError::Refused)?;
+        .map_err(RaftManagerError::Rejected)?;
     Ok(())
 }
 
-async fn wait_to_lead(inner: &Inner) -> Result<(), ManagersError> {
-    let time = inner.setup.timing.settle;
+async fn wait_for_leadership(inner: &Inner) -> Result<(), RaftManagerError> {
+    let time = inner.setup.timing.leader_timeout;
     let mut metrics = inner.raft.metrics();
     let led = tokio::time::timeout(time, async {
         loop {
-            if inner.leads_for_sure() {
+            if inner.is_established_leader() {
                 return Ok(());
             }
             let failure = metrics.borrow_and_update().running_state.clone().err();
             if let Some(failure) = failure {
-                return Err(ManagersError::Raft(failure.to_string()));
+                return Err(RaftManagerError::Raft(failure.to_string()));
             }
             if metrics.changed().await.is_err() {
-                return Err(ManagersError::Raft("it shut down during startup".into()));
+                return Err(RaftManagerError::Raft("it shut down during startup".into()));
             }
         }
     });
-    let silent = || CommandProposalError::NoLeader(inner.silent());
+    let no_leader = || CommandProposalError::NoLeader(inner.describe_unreachable());
     led.await
-        .unwrap_or_else(|_| Err(ManagersError::Refused(silent())))
+        .unwrap_or_else(|_| Err(RaftManagerError::Rejected(no_leader())))
 }
 
 /// Starts a manager on its own store. It does not wait for a leader.
-pub async fn open(setup: ManagerSetup) -> Result<Managers, ManagersError> {
+pub async fn open(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
     if !exists(&setup.store)? {
-        return Err(ManagersError::NoStore {
+        return Err(RaftManagerError::NoStore {
             path: setup.store.clone(),
         });
     }
-    let managers = start(setup).await?;
-    let done = managers.0.lead_alone().await;
-    Ok(managers.or_shutdown(done).await?.0)
+    let manager = start(setup).await?;
+    let result = manager.0.elect_if_sole_voter().await;
+    Ok(manager.or_shutdown(result).await?.0)
 }
 
 /// Starts a promoted manager. With an empty store it waits until the leader gives it the log and
 /// then a vote. The node's certificate must already name the role of a manager. An existing store
 /// is used, because the promotion may have begun before a restart, or the node may have been a
 /// manager earlier.
-pub async fn await_promotion(setup: ManagerSetup) -> Result<Managers, ManagersError> {
+pub async fn await_promotion(setup: ManagerSetup) -> Result<RaftManager, RaftManagerError> {
     start(setup).await
 }
 
 /// Removes the store of a node that is not a manager any more, because it contains secrets.
-pub fn forget(store: &Path) -> Result<(), ManagersError> {
+pub fn remove_store(store: &Path) -> Result<(), RaftManagerError> {
     match fs::remove_file(store) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
             let path = store.to_owned();
@@ -269,7 +277,7 @@ pub fn forget(store: &Path) -> Result<(), ManagersError> {
     }
 }
 
-fn exists(path: &Path) -> Result<bool, ManagersError> {
+fn exists(path: &Path) -> Result<bool, RaftManagerError> {
     path.try_exists().map_err(|source| {
         let path = path.to_owned();
         StoreError::Open { path, source }.into()
@@ -277,21 +285,21 @@ fn exists(path: &Path) -> Result<bool, ManagersError> {
 }
 
 /// Makes this node the only manager of the cluster in a backup, under the next incarnation. The
-/// other managers of the backup become workers: they remove their state ([`forget`]) and can be
+/// other managers of the backup become workers: they remove their state ([`remove_store`]) and can be
 /// promoted again. The store must be empty.
 pub async fn restore(
     setup: ManagerSetup,
     backup: &LogState,
     tokens: Tokens,
-) -> Result<Managers, ManagersError> {
-    let log = backup.cluster().ok_or(ManagersError::EmptyBackup)?;
+) -> Result<RaftManager, RaftManagerError> {
+    let log = backup.cluster().ok_or(RaftManagerError::EmptyBackup)?;
     let is_own = |(node, member): (&_, &overlay_core::cluster::member::ClusterMember)| {
         *node == setup.node && member.index == setup.index
     };
     if !log.member_list().managers().any(is_own) {
-        return Err(ManagersError::NotInBackup(setup.index));
+        return Err(RaftManagerError::NotInBackup(setup.index));
     }
-    let next = after(log, &setup)?;
+    let next = epoch_after_restore(log, &setup)?;
     let others: Vec<_> = log
         .member_list()
         .managers()
@@ -308,40 +316,40 @@ pub async fn restore(
     )
     .await?;
     let path = setup.store.clone();
-    let begun = async {
-        let managers = start(setup).await?;
-        let done = begin_again(&managers.0, next, tokens, others).await;
-        Ok::<_, ManagersError>(managers.or_shutdown(done).await?.0)
+    let result = async {
+        let manager = start(setup).await?;
+        let done = commit_restore(&manager.0, next, tokens, others).await;
+        Ok::<_, RaftManagerError>(manager.or_shutdown(done).await?.0)
     };
-    let begun = begun.await;
-    if begun.is_err() {
+    let result = result.await;
+    if result.is_err() {
         // The manager must not continue in the incarnation of the backup.
-        forget(&path)?;
+        remove_store(&path)?;
     }
-    begun
+    result
 }
 
-fn after(
+fn epoch_after_restore(
     log: &overlay_core::replicated::state::ClusterState,
     setup: &ManagerSetup,
-) -> Result<NewEpoch, ManagersError> {
-    let mut rng = setup.random.rng().map_err(ManagersError::Random)?;
+) -> Result<NewEpoch, RaftManagerError> {
+    let mut rng = setup.random.rng().map_err(RaftManagerError::Random)?;
     let incarnation = log.epochs().current().incarnation.saturating_add(1);
     let number = log.epochs().newest().saturating_add(EPOCH_GAP);
     Ok(NewEpoch::random(incarnation, number, &mut rng))
 }
 
-async fn begin_again(
+async fn commit_restore(
     inner: &Inner,
     next: NewEpoch,
     tokens: Tokens,
     others: Vec<overlay_core::cluster::id::NodeId>,
-) -> Result<(), ManagersError> {
+) -> Result<(), RaftManagerError> {
     // The leader's duties would otherwise give the log to the backup's other managers before they
     // are demoted.
-    let _changing = inner.changing.lock().await;
-    inner.lead_alone().await?;
-    wait_to_lead(inner).await?;
+    let _changing = inner.voter_change_lock.lock().await;
+    inner.elect_if_sole_voter().await?;
+    wait_for_leadership(inner).await?;
     inner.write(Command::Restore { next, tokens }).await?;
     for node in others {
         let role = Role::Worker;
@@ -353,5 +361,5 @@ async fn begin_again(
         .trigger()
         .snapshot()
         .await
-        .map_err(|error| ManagersError::Raft(error.to_string()))
+        .map_err(|error| RaftManagerError::Raft(error.to_string()))
 }

@@ -26,7 +26,7 @@ use crate::{
     },
     daemon::{
         agent::{CurrentNode, StatusReporter, gossip_rejections},
-        managers::status::{ManagerPlace, RaftStatus},
+        managers::status::{RaftStatus, VotingRole},
         node::{Node, RunningStatus},
     },
     kernel::{
@@ -343,8 +343,8 @@ fn key_readings(running: &Node, view: &ClusterView, own: Option<&RaftStatus>) ->
     let leader = running
         .manager
         .managers()
-        .filter(|_| own.is_some_and(|own| own.leads));
-    let rotation = leader.and_then(|leader| leader.rotation());
+        .filter(|_| own.is_some_and(|own| own.is_leader));
+    let rotation = leader.and_then(|leader| leader.rotation_status());
     let names = names(view);
     let name = |index: &PeerIndex| names.get(&index.get()).map(|name| (*name).to_owned());
     let lagging = rotation.iter().flat_map(|rotation| {
@@ -370,9 +370,9 @@ fn key_readings(running: &Node, view: &ClusterView, own: Option<&RaftStatus>) ->
 
 fn own_manager(own: &RaftStatus) -> OwnManagerReading {
     let managers = own.managers.iter();
-    let voters = managers.filter(|manager| manager.place == ManagerPlace::Voter);
+    let voters = managers.filter(|manager| manager.voting_role == VotingRole::Voter);
     OwnManagerReading {
-        leads: own.leads,
+        leads: own.is_leader,
         voters: voters.count() as u64,
         last_log: own.last_log,
         applied: own.applied,

@@ -12,7 +12,7 @@ use overlay_core::{
 
 use super::upstream::UpstreamError;
 use crate::{
-    daemon::{managers::ManagersError, tls::OwnError},
+    daemon::{managers::RaftManagerError, tls::OwnError},
     state::{StateError, manager::ManagerError},
 };
 
@@ -33,7 +33,7 @@ pub enum StartError {
     #[error(transparent)]
     Manager(#[from] ManagerError),
     #[error(transparent)]
-    Managers(#[from] ManagersError),
+    Managers(#[from] RaftManagerError),
     #[error(transparent)]
     Own(#[from] OwnError),
     #[error("failed to set up TLS: {0}")]

@@ -44,8 +44,8 @@ use crate::{
     daemon::{
         control::{client::ControlClient, request_handler::ControlBackend},
         managers::{
-            self, Clock as _, HostClock, HostRandom, Liveness, ManagerSetup, Managers,
-            ManagersError, Random as _, Timing,
+            self, Clock as _, HostClock, HostRandom, Liveness, ManagerSetup, RaftManager,
+            RaftManagerError, RngSource as _, Timing,
         },
         store::seal::ManagerSeal,
     },
@@ -85,7 +85,7 @@ enum State {
     Locked,
     Running {
         key: DataKey,
-        managers: Managers,
+        managers: RaftManager,
     },
 }
 
@@ -149,7 +149,7 @@ impl ManagerPart {
     }
 
     /// The running manager; `None` on a worker and on a locked manager.
-    pub fn managers(&self) -> Option<Managers> {
+    pub fn managers(&self) -> Option<RaftManager> {
         match &*self.read() {
             State::Running { managers, .. } => Some(managers.clone()),
             State::Worker | State::Locked => None,
@@ -174,7 +174,7 @@ impl ManagerPart {
             ManagerStart::AsStored => return Ok(None),
             ManagerStart::Found(genesis, key) => {
                 let setup = self.setup(view, &key)?;
-                (key, managers::found(setup, *genesis).await?)
+                (key, managers::bootstrap(setup, *genesis).await?)
             }
             ManagerStart::Restore(state, tokens, key) => {
                 let setup = self.setup(view, &key)?;
@@ -201,7 +201,7 @@ impl ManagerPart {
             files.open()?
         } else if files.mark.read()?.is_some() {
             let path = files.store();
-            return Err(ManagersError::NoStore { path }.into());
+            return Err(RaftManagerError::NoStore { path }.into());
         } else {
             ManagerKey::Open(files.create(LockKind::Disk, &mut rng()?)?.key)
         };
@@ -222,10 +222,10 @@ impl ManagerPart {
     ) -> Result<(), StartError> {
         let mark = self.files.mark.read()?.filter(|mark| mark.is_of(&key));
         let setup = ManagerSetup {
-            at_least: mark.map(|mark| mark.index),
+            min_log_index: mark.map(|mark| mark.index),
             ..self.setup(view, &key)?
         };
-        let managers = if self.files.store().exists() || setup.at_least.is_some() {
+        let managers = if self.files.store().exists() || setup.min_log_index.is_some() {
             managers::open(setup).await?
         } else {
             managers::await_promotion(setup).await?
@@ -278,7 +278,7 @@ impl ManagerPart {
             client: self.client.clone(),
             store: self.files.store(),
             seal: Arc::new(seal),
-            at_least: None,
+            min_log_index: None,
             clock: Arc::new(HostClock),
             liveness: self.clone(),
             random: Arc::new(HostRandom),
@@ -379,7 +379,7 @@ impl ControlBackend for ManagerPart {
 
     fn on_digest(&self, node: NodeId, digest: RotationDigest) {
         if let Some(managers) = self.managers() {
-            managers.reported(node, digest);
+            managers.record_digest(node, digest);
         }
     }
 
@@ -412,7 +412,7 @@ impl ControlBackend for ManagerPart {
     fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
             match self.managers() {
-                Some(managers) => managers.raft(from, request).await,
+                Some(managers) => managers.handle_raft(from, request).await,
                 None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }
         })

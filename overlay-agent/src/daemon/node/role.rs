@@ -22,7 +22,7 @@ use super::{
 use crate::{
     daemon::{
         control::request_handler::ControlBackend as _,
-        managers::{Clock as _, HostClock, HostRandom, Managers, Random as _},
+        managers::{Clock as _, HostClock, HostRandom, RaftManager, RngSource as _},
         members::LiveMembers,
         renewal::RenewalContext,
     },
@@ -154,7 +154,7 @@ impl RoleController {
     pub(super) async fn keep_roots(self: Arc<Self>) {
         let mut changed = self.manager.changed.subscribe();
         loop {
-            if let Some(managers) = self.manager.managers().filter(Managers::is_leader)
+            if let Some(managers) = self.manager.managers().filter(RaftManager::is_leader)
                 && let Some(command) = root_due(&managers)
                 && let Err(refused) = managers.propose(command).await
             {
@@ -185,7 +185,7 @@ impl RoleController {
                 }
                 continue;
             };
-            if let Some(failure) = managers.failure() {
+            if let Some(failure) = managers.fatal_error() {
                 drop(managers);
                 if let Some(error) = part.set_trouble(Some(failure.into())) {
                     tracing::error!(target: STOPPED, %error, "Raft has stopped on this manager");
@@ -193,7 +193,7 @@ impl RoleController {
                 part.stop().await;
                 continue;
             }
-            let before = std::mem::replace(&mut applied, managers.applied());
+            let before = std::mem::replace(&mut applied, managers.last_applied());
             if before != marked && before.is_some() {
                 self.mark(before);
                 marked = before;
@@ -242,7 +242,7 @@ impl RenewalContext for RoleController {
 }
 
 /// The next step in replacing the cluster's root, if one is due.
-fn root_due(managers: &Managers) -> Option<Command> {
+fn root_due(managers: &RaftManager) -> Option<Command> {
     let clock = HostClock.now()?;
     let mut rng = HostRandom.rng().ok()?;
     managers.with_log(|log| {

@@ -25,7 +25,7 @@ async fn managers_that_agree_go_on_after_weeks_and_a_wrong_clock_is_not_followed
     world.propose(lanes(3)).await;
     let time = world.log(leader, ClusterState::time);
     assert!(time.since(now) < DAY, "{now} {time}");
-    let notes = world.nodes[&leader].managers().status().notes;
+    let notes = world.nodes[&leader].managers().status().findings;
     let name = format!("the clock of manager node-{leader} shows");
     assert!(
         notes.iter().any(|note| note.to_string().contains(&name)),
@@ -36,7 +36,7 @@ async fn managers_that_agree_go_on_after_weeks_and_a_wrong_clock_is_not_followed
     world
         .wait("nothing to report", |world| {
             let status = world.nodes[&leader].managers().status();
-            status.notes.is_empty()
+            status.findings.is_empty()
         })
         .await;
     world.stop().await;

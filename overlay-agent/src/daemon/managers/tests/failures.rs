@@ -19,7 +19,7 @@ async fn one_manager_is_founded_once_and_goes_on_after_a_restart() {
     assert_eq!(managers.propose(lanes(2)).await, Ok(CommandOutcome::Done));
     let status = managers.status();
     assert!(
-        status.leads && status.quorum && status.notes.is_empty(),
+        status.is_leader && status.quorum && status.findings.is_empty(),
         "{status:?}"
     );
     assert_eq!(status.managers.len(), 1);
@@ -28,7 +28,7 @@ async fn one_manager_is_founded_once_and_goes_on_after_a_restart() {
     drop(managers);
     world.kill(1).await;
 
-    let again = found(world.nodes[&1].setup.clone(), world.genesis()).await;
+    let again = bootstrap(world.nodes[&1].setup.clone(), world.genesis()).await;
     let error = again.err().expect("a cluster").to_string();
     assert!(error.contains("already"), "{error}");
 
@@ -51,19 +51,19 @@ async fn a_store_that_is_not_there_is_not_made_by_a_restart() {
         .await;
     let setup = world.nodes[&1].setup.clone();
     let error = open(setup.clone()).await.err().expect("nothing is there");
-    assert!(matches!(error, ManagersError::NoStore { .. }), "{error}");
+    assert!(matches!(error, RaftManagerError::NoStore { .. }), "{error}");
     assert!(!setup.store.exists());
     std::fs::write(&setup.store, b"noise").expect("writes");
     let error = open(setup.clone()).await.err().expect("noise");
     assert!(
         matches!(
             error,
-            ManagersError::Store(StoreError::Mode { .. } | StoreError::NotADatabase { .. })
+            RaftManagerError::Store(StoreError::Mode { .. } | StoreError::NotADatabase { .. })
         ),
         "{error}"
     );
-    forget(&setup.store).expect("removes");
-    forget(&setup.store).expect("nothing to remove");
+    remove_store(&setup.store).expect("removes");
+    remove_store(&setup.store).expect("nothing to remove");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,7 +144,7 @@ async fn five_managers_bear_two_failures_and_say_so_at_the_third() {
     let status = world.nodes[&last].managers().status();
     assert!(!status.quorum);
     assert!(
-        status.notes[0]
+        status.findings[0]
             .to_string()
             .contains("data plane keeps running"),
         "{status:?}"

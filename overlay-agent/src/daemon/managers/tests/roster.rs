@@ -43,7 +43,7 @@ async fn a_manager_is_demoted_promoted_again_and_evicted() {
         "{voters:?}"
     );
     world.kill(other).await;
-    forget(&world.nodes[&other].setup.store).expect("removes");
+    remove_store(&world.nodes[&other].setup.store).expect("removes");
 
     world.propose(role(other, Role::Manager)).await;
     world.add(other, Role::Manager).await;
@@ -132,7 +132,7 @@ async fn no_manager_is_taken_out_if_the_rest_would_have_no_majority() {
     world
         .wait("it is missed", |world| {
             let managers = world.nodes[&leader].managers();
-            !managers.0.links.answering(silence).contains(&silent)
+            !managers.0.connections.reachable(silence).contains(&silent)
         })
         .await;
     let refused = world.try_propose(role(others[1], Role::Worker)).await;
@@ -155,7 +155,7 @@ async fn no_manager_is_taken_out_if_the_rest_would_have_no_majority() {
 }
 
 fn timing_of(world: &World, n: u8) -> std::time::Duration {
-    world.nodes[&n].setup.timing.silence()
+    world.nodes[&n].setup.timing.unreachable_after()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -242,7 +242,7 @@ async fn a_backup_makes_one_manager_to_which_the_others_come_again() {
         error.to_string().contains("move the file elsewhere"),
         "{error}"
     );
-    forget(&setup.store).expect("removes");
+    remove_store(&setup.store).expect("removes");
     let restored = restore(setup.clone(), &backup, tokens(5))
         .await
         .expect("restores");
@@ -263,7 +263,7 @@ async fn a_backup_makes_one_manager_to_which_the_others_come_again() {
         .wait("it is a learner that learns nothing", |world| {
             let status = world.nodes[&1].managers().status();
             status.managers.iter().any(|it| {
-                it.index == 2 && it.place == status::ManagerPlace::CatchesUp && it.lag != Some(0)
+                it.index == 2 && it.voting_role == status::VotingRole::Learner && it.lag != Some(0)
             })
         })
         .await;
@@ -273,7 +273,7 @@ async fn a_backup_makes_one_manager_to_which_the_others_come_again() {
     assert!(world.nodes[&1].managers().is_leader());
     // It begins anew.
     world.kill(2).await;
-    forget(&world.nodes[&2].setup.store).expect("removes");
+    remove_store(&world.nodes[&2].setup.store).expect("removes");
     world.add(2, Role::Manager).await;
     let again = await_promotion(world.nodes[&2].setup.clone())
         .await

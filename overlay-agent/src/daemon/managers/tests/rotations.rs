@@ -61,7 +61,7 @@ async fn a_rotation_at_will_waits_for_nobody_when_all_that_live_are_ready() {
         .rotate(RotationReason::Operator)
         .await;
     assert_eq!(begun, Ok(CommandOutcome::Done));
-    let status = world.nodes[&leader].managers().rotation();
+    let status = world.nodes[&leader].managers().rotation_status();
     let counted = status.map(|status| (status.live, status.staged));
     assert_eq!(counted, Some((3, 0)), "all count as alive");
     let staged = |n: u8| {
@@ -77,14 +77,14 @@ async fn a_rotation_at_will_waits_for_nobody_when_all_that_live_are_ready() {
     *world.alive.0.write().unwrap() = Some(alive);
     for n in 1..=3 {
         let follower = world.nodes[&follower].managers();
-        follower.reported(node(n), World::ready(next, 1));
+        follower.record_digest(node(n), World::ready(next, 1));
     }
     world
         .wait("it is activated", |world| world.epoch(leader) == next)
         .await;
     let status = world.nodes[&leader]
         .managers()
-        .rotation()
+        .rotation_status()
         .expect("a status");
     assert_eq!((status.epoch, status.live, status.staged), (next, 3, 3));
     // A second one has to wait for the end of the first.
@@ -106,17 +106,17 @@ async fn an_sa_at_its_limit_and_no_other_begins_a_rotation() {
     let mut world = World::new().await;
     let managers = world.nodes[&1].managers();
     let mut digest = World::ready(world.epoch(1), 1);
-    managers.reported(node(1), digest.clone());
+    managers.record_digest(node(1), digest.clone());
     // Of somebody who is no member.
     let mut foreign = digest.clone();
     foreign.exhausted = Some(Epoch::new(1));
-    managers.reported(node(9), foreign);
+    managers.record_digest(node(9), foreign);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.log(1, |log| log.epochs().newest()), 1);
 
     digest.sequence = 2;
     digest.exhausted = Some(Epoch::new(1));
-    managers.reported(node(1), digest.clone());
+    managers.record_digest(node(1), digest.clone());
     world
         .wait("it is staged", |world| {
             world.log(1, |log| log.epochs().newest()) == 2
@@ -137,7 +137,7 @@ async fn an_sa_at_its_limit_and_no_other_begins_a_rotation() {
         })
         .await;
     digest.sequence = 3;
-    managers.reported(node(1), digest);
+    managers.record_digest(node(1), digest);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.log(1, |log| log.epochs().newest()), 2);
     drop(managers);

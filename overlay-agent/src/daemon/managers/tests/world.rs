@@ -200,7 +200,7 @@ impl Liveness for Alive {
 #[derive(Debug)]
 struct Seeds(AtomicU64);
 
-impl Random for Seeds {
+impl RngSource for Seeds {
     fn rng(&self) -> Result<StdRng, getrandom::Error> {
         Ok(rng(self.0.fetch_add(1, Ordering::SeqCst)))
     }
@@ -210,7 +210,7 @@ impl Random for Seeds {
 pub struct TestBackend {
     trust: Arc<TrustBundle>,
     told: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
-    pub managers: RwLock<Option<Managers>>,
+    pub managers: RwLock<Option<RaftManager>>,
 }
 
 impl std::fmt::Debug for TestBackend {
@@ -220,7 +220,7 @@ impl std::fmt::Debug for TestBackend {
 }
 
 impl TestBackend {
-    fn managers(&self) -> Option<Managers> {
+    fn managers(&self) -> Option<RaftManager> {
         self.managers.read().unwrap().clone()
     }
 }
@@ -283,7 +283,7 @@ impl ControlBackend for TestBackend {
 
     fn on_digest(&self, node: NodeId, digest: RotationDigest) {
         if let Some(managers) = self.managers() {
-            managers.reported(node, digest);
+            managers.record_digest(node, digest);
         }
     }
 
@@ -294,7 +294,7 @@ impl ControlBackend for TestBackend {
     fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
             match self.managers() {
-                Some(managers) => managers.raft(from, request).await,
+                Some(managers) => managers.handle_raft(from, request).await,
                 None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }
         })
@@ -313,7 +313,7 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn managers(&self) -> Managers {
+    pub fn managers(&self) -> RaftManager {
         self.desktop.managers().expect("it runs")
     }
 
@@ -371,9 +371,9 @@ pub fn timing() -> Timing {
         heartbeat: Duration::from_millis(250),
         election: (Duration::from_millis(1500), Duration::from_secs(4)),
         tick: Duration::from_millis(150),
-        propose: Duration::from_secs(4),
-        settle: Duration::from_secs(6),
-        change: Duration::from_secs(6),
+        propose_timeout: Duration::from_secs(4),
+        leader_timeout: Duration::from_secs(6),
+        membership_timeout: Duration::from_secs(6),
     }
 }
 
@@ -395,7 +395,7 @@ impl World {
         world.add(1, Role::Manager).await;
         let genesis = world.genesis();
         let setup = world.nodes[&1].setup.clone();
-        let managers = found(setup, genesis).await.expect("a cluster");
+        let managers = bootstrap(setup, genesis).await.expect("a cluster");
         world.run(1, managers);
         world
     }
@@ -490,7 +490,7 @@ impl World {
             client: client.clone(),
             store: directory.path().join("managers.redb"),
             seal: Arc::new(TestSeal),
-            at_least: None,
+            min_log_index: None,
             clock: clock.clone(),
             liveness: self.alive.clone(),
             random: Arc::new(Seeds(AtomicU64::new(u64::from(n) << 32))),
@@ -510,7 +510,7 @@ impl World {
         self.nodes.insert(n, added);
     }
 
-    pub fn run(&self, n: u8, managers: Managers) {
+    pub fn run(&self, n: u8, managers: RaftManager) {
         *self.nodes[&n].desktop.managers.write().unwrap() = Some(managers);
     }
 
@@ -584,7 +584,7 @@ impl World {
     /// Managers that have a vote for good.
     fn votes(&self, seen_by: u8) -> usize {
         let managers = self.nodes[&seen_by].managers().status().managers;
-        let votes = |it: &&ManagerStatus| it.place == ManagerPlace::Voter;
+        let votes = |it: &&RaftMemberStatus| it.voting_role == VotingRole::Voter;
         managers.iter().filter(votes).count()
     }
 

@@ -14,9 +14,9 @@ use super::address::{ManagerAddress, raft_id};
 
 /// The managers, as the leader sees them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Voting {
+pub struct VoterState {
     /// The number of the leader.
-    pub own: u64,
+    pub leader: u64,
     /// The members of the roster whose role is manager.
     pub managers: BTreeMap<u64, ManagerAddress>,
     pub voters: BTreeSet<u64>,
@@ -25,7 +25,7 @@ pub struct Voting {
     /// Whether a change of voters has begun and not ended.
     pub joint: bool,
     /// The managers that answered lately, the leader included.
-    pub answering: BTreeSet<u64>,
+    pub reachable: BTreeSet<u64>,
     /// The managers whose log is as long as the leader's, or nearly.
     pub caught_up: BTreeSet<u64>,
 }
@@ -45,102 +45,105 @@ pub enum VoterStep {
     /// Takes the log from a node that has no vote.
     Forget(u64),
     /// This change is due, but would leave no majority that answers.
-    Hold(WaitingChange),
+    Hold(BlockedChange),
 }
 
 /// A change of voters that must wait until more managers answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WaitingChange {
+pub enum BlockedChange {
     Promote(u64),
     TakeOut(u64),
 }
 
 /// The next step towards voters that are the managers of the roster.
-pub fn voters(voting: &Voting) -> VoterStep {
-    let Voting {
-        own,
+pub fn next_voter_step(state: &VoterState) -> VoterStep {
+    let VoterState {
+        leader: own,
         managers,
         voters,
         learners,
         joint,
         caught_up,
         ..
-    } = voting;
+    } = state;
     if *joint {
         return VoterStep::FinishChange;
     }
-    let mut held = None;
+    let mut blocked = None;
     // The leader comes last, because it can carry out all the other changes first.
-    let gone = voters
+    let removed = voters
         .iter()
         .copied()
         .filter(|id| !managers.contains_key(id));
-    let (leader, others): (Vec<u64>, Vec<u64>) = gone.partition(|id| id == own);
-    for gone in others.into_iter().chain(leader) {
-        if without(voting, gone).is_ok() {
-            return VoterStep::TakeOut(gone);
+    let (leader, others): (Vec<u64>, Vec<u64>) = removed.partition(|id| id == own);
+    for removed in others.into_iter().chain(leader) {
+        if voters_without(state, removed).is_ok() {
+            return VoterStep::TakeOut(removed);
         }
-        held.get_or_insert(WaitingChange::TakeOut(gone));
+        blocked.get_or_insert(BlockedChange::TakeOut(removed));
     }
-    if let Some(gone) = learners.iter().find(|id| !managers.contains_key(id)) {
-        return VoterStep::Forget(*gone);
+    if let Some(removed) = learners.iter().find(|id| !managers.contains_key(id)) {
+        return VoterStep::Forget(*removed);
     }
     let ready = |id: &&u64| managers.contains_key(id) && caught_up.contains(id);
     for new in learners.iter().filter(ready) {
         let more = voters.iter().chain([new]).copied().collect();
-        if voting.has_majority(&more) {
+        if state.has_majority(&more) {
             return VoterStep::Promote(*new);
         }
-        held.get_or_insert(WaitingChange::Promote(*new));
+        blocked.get_or_insert(BlockedChange::Promote(*new));
     }
     let known = |id: &u64| voters.contains(id) || learners.contains(id);
     if let Some((new, address)) = managers.iter().find(|(id, _)| !known(id)) {
         return VoterStep::AddLearner(*new, *address);
     }
-    held.map_or(VoterStep::Nothing, VoterStep::Hold)
+    blocked.map_or(VoterStep::Nothing, VoterStep::Hold)
 }
 
-impl Voting {
+impl VoterState {
     /// Whether more than half of `voters` answer.
     pub fn has_majority(&self, voters: &BTreeSet<u64>) -> bool {
-        has_majority(voters, &self.answering)
+        has_majority(voters, &self.reachable)
     }
 }
 
 /// Whether more than half of `voters` are `answering`.
-pub fn has_majority(voters: &BTreeSet<u64>, answering: &BTreeSet<u64>) -> bool {
-    voters.intersection(answering).count() * 2 > voters.len()
+pub fn has_majority(voters: &BTreeSet<u64>, reachable: &BTreeSet<u64>) -> bool {
+    voters.intersection(reachable).count() * 2 > voters.len()
 }
 
 /// Why a manager must keep its vote for now.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Needed {
+pub enum VoterRemovalError {
     #[error(
         "it is the only manager with an up-to-date Raft log{REMEDY}wait until another manager \
          has caught up (see `overlay node ls`), or promote another node"
     )]
-    Last,
+    LastVoter,
     #[error(
-        "only {answering} of the {left} remaining managers are reachable, and a quorum requires \
+        "only {reachable} of the {left} remaining managers are reachable, and a quorum requires \
          more than half{REMEDY}start the managers that are down, or remove them first"
     )]
-    Majority { answering: usize, left: usize },
+    NoMajority { reachable: usize, left: usize },
 }
 
 /// The voters without `gone`, if a majority of them answers.
-pub fn without(voting: &Voting, gone: u64) -> Result<BTreeSet<u64>, Needed> {
-    let mut left = voting.voters.clone();
-    left.remove(&gone);
-    if left.is_empty() {
-        return Err(Needed::Last);
+pub fn voters_without(
+    state: &VoterState,
+    removed: u64,
+) -> Result<BTreeSet<u64>, VoterRemovalError> {
+    let mut remaining = state.voters.clone();
+    remaining.remove(&removed);
+    if remaining.is_empty() {
+        return Err(VoterRemovalError::LastVoter);
     }
-    if !voting.has_majority(&left) {
-        return Err(Needed::Majority {
-            answering: left.intersection(&voting.answering).count(),
-            left: left.len(),
+    if !state.has_majority(&remaining) {
+        return Err(VoterRemovalError::NoMajority {
+            reachable: remaining.intersection(&state.reachable).count(),
+            left: remaining.len(),
         });
     }
-    Ok(left)
+    Ok(remaining)
 }
 
 /// The manager that a command demotes, removes or evicts, if any. It loses its vote before the
@@ -153,7 +156,7 @@ pub fn manager_to_remove(log: &ClusterState, command: &Command) -> Option<(NodeI
 }
 
 /// The managers of the roster that can read the log, by their number in raft. Releases before rows read none with rows.
-pub fn managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
+pub fn eligible_managers(log: &ClusterState) -> BTreeMap<u64, ManagerAddress> {
     let managers = log.member_list().managers();
     managers
         .filter(|(_, member)| rows::supported_by(&member.contact.software) || !log.has_had_rows())
@@ -181,55 +184,61 @@ mod tests {
         }
     }
 
-    fn voting(managers: &[u64], voters: &[u64], answering: &[u64]) -> Voting {
-        Voting {
-            own: voters[0],
+    fn voter_state(managers: &[u64], voters: &[u64], reachable: &[u64]) -> VoterState {
+        VoterState {
+            leader: voters[0],
             managers: managers.iter().map(|id| (*id, address(*id))).collect(),
             voters: voters.iter().copied().collect(),
             learners: BTreeSet::new(),
             joint: false,
-            answering: answering.iter().copied().collect(),
+            reachable: reachable.iter().copied().collect(),
             caught_up: voters.iter().copied().collect(),
         }
     }
 
     #[test]
-    fn a_manager_gets_the_log_first_and_a_vote_when_it_has_all_of_it() {
-        let mut now = voting(&[1, 2], &[1], &[1, 2]);
-        assert_eq!(voters(&now), VoterStep::AddLearner(2, address(2)));
+    fn manager_becomes_learner_then_voter_once_caught_up() {
+        let mut now = voter_state(&[1, 2], &[1], &[1, 2]);
+        assert_eq!(next_voter_step(&now), VoterStep::AddLearner(2, address(2)));
         now.learners.insert(2);
-        assert_eq!(voters(&now), VoterStep::Nothing);
+        assert_eq!(next_voter_step(&now), VoterStep::Nothing);
         now.caught_up.insert(2);
-        assert_eq!(voters(&now), VoterStep::Promote(2));
-        now.answering.remove(&2);
-        assert_eq!(voters(&now), VoterStep::Hold(WaitingChange::Promote(2)));
+        assert_eq!(next_voter_step(&now), VoterStep::Promote(2));
+        now.reachable.remove(&2);
+        assert_eq!(
+            next_voter_step(&now),
+            VoterStep::Hold(BlockedChange::Promote(2))
+        );
         now.managers.remove(&2);
-        assert_eq!(voters(&now), VoterStep::Forget(2));
+        assert_eq!(next_voter_step(&now), VoterStep::Forget(2));
     }
 
     #[test]
-    fn who_is_no_manager_loses_its_vote_and_the_leader_goes_last() {
-        let mut now = voting(&[2, 3], &[1, 2, 3, 4], &[1, 2, 3, 4]);
-        assert_eq!(voters(&now), VoterStep::TakeOut(4));
+    fn former_managers_are_removed_with_leader_last() {
+        let mut now = voter_state(&[2, 3], &[1, 2, 3, 4], &[1, 2, 3, 4]);
+        assert_eq!(next_voter_step(&now), VoterStep::TakeOut(4));
         now.voters.remove(&4);
-        assert_eq!(voters(&now), VoterStep::TakeOut(1));
+        assert_eq!(next_voter_step(&now), VoterStep::TakeOut(1));
         now.joint = true;
-        assert_eq!(voters(&now), VoterStep::FinishChange);
+        assert_eq!(next_voter_step(&now), VoterStep::FinishChange);
     }
 
     #[test]
-    fn who_is_needed_for_a_majority_keeps_its_vote_with_the_reason() {
+    fn voter_needed_for_quorum_is_not_removed() {
         // Manager 3 is down, so managers 1 and 3 would have no majority.
-        let mut now = voting(&[1, 3], &[1, 2, 3], &[1, 2]);
-        assert_eq!(voters(&now), VoterStep::Hold(WaitingChange::TakeOut(2)));
-        let needed = without(&now, 2).expect_err("needed");
-        assert!(needed.to_string().contains("only 1 of the 2"), "{needed}");
+        let mut now = voter_state(&[1, 3], &[1, 2, 3], &[1, 2]);
+        assert_eq!(
+            next_voter_step(&now),
+            VoterStep::Hold(BlockedChange::TakeOut(2))
+        );
+        let error = voters_without(&now, 2).expect_err("needed");
+        assert!(error.to_string().contains("only 1 of the 2"), "{error}");
         // Manager 3 is down and not in the roster any more: it loses its vote first, and then
         // manager 2.
         now.managers.remove(&3);
-        assert_eq!(voters(&now), VoterStep::TakeOut(3));
-        let alone = voting(&[1], &[1], &[1]);
-        assert_eq!(without(&alone, 1), Err(Needed::Last));
+        assert_eq!(next_voter_step(&now), VoterStep::TakeOut(3));
+        let alone = voter_state(&[1], &[1], &[1]);
+        assert_eq!(voters_without(&alone, 1), Err(VoterRemovalError::LastVoter));
     }
 
     proptest! {
@@ -239,18 +248,18 @@ mod tests {
             managers in btree_set(1..=7u64, 1..=7),
             voting_now in btree_set(1..=7u64, 1..=7),
             learning in btree_set(1..=7u64, 0..=7),
-            answering in btree_set(1..=7u64, 0..=7),
+            reachable in btree_set(1..=7u64, 0..=7),
             caught_up in btree_set(1..=7u64, 0..=7),
             leader: prop::sample::Index,
         ) {
             let own = *leader.get(&voting_now.iter().copied().collect::<Vec<_>>());
-            let mut now = Voting {
-                own,
+            let mut now = VoterState {
+                leader: own,
                 managers: managers.iter().map(|id| (*id, address(*id))).collect(),
                 learners: &learning - &voting_now,
                 voters: voting_now,
                 joint: false,
-                answering: &answering | &BTreeSet::from([own]),
+                reachable: &reachable | &BTreeSet::from([own]),
                 caught_up,
             };
             if !now.has_majority(&now.voters) {
@@ -258,7 +267,7 @@ mod tests {
             }
             // The leader loses its own vote only if the other voters have a majority that answers.
             for _ in 0..40 {
-                match voters(&now) {
+                match next_voter_step(&now) {
                     VoterStep::Nothing | VoterStep::Hold(_) => break,
                     VoterStep::FinishChange => unreachable!("nothing was begun"),
                     VoterStep::AddLearner(id, address) => {
@@ -277,9 +286,9 @@ mod tests {
                 }
                 prop_assert!(now.has_majority(&now.voters), "{now:?}");
             }
-            let next = voters(&now);
+            let next = next_voter_step(&now);
             prop_assert!(matches!(next, VoterStep::Nothing | VoterStep::Hold(_)), "{next:?}");
-            if now.answering.len() == 7 && now.caught_up.len() == 7 {
+            if now.reachable.len() == 7 && now.caught_up.len() == 7 {
                 prop_assert!(now.voters.iter().eq(now.managers.keys()));
             }
         }

@@ -26,21 +26,21 @@ use crate::daemon::{
 };
 
 /// How many calls to one manager may be under way.
-const CALLS: usize = 8;
+const MAX_IN_FLIGHT: usize = 8;
 
 /// Why another manager did not answer.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum RaftCallError {
     #[error("manager {to}: {error}")]
     Client { to: u64, error: Box<ClientError> },
     /// The manager takes calls and answers none.
-    #[error("manager {to} has not responded to the previous {CALLS} requests")]
+    #[error("manager {to} has not responded to the previous {MAX_IN_FLIGHT} requests")]
     Busy { to: u64 },
     /// The membership contains the manager, but nothing names its address.
     #[error("manager {to} is not in the member list, so its address is unknown")]
     NoAddress { to: u64 },
     #[error("manager {to} rejected the request: {refused}")]
-    Refused { to: u64, refused: RaftRequestError },
+    Rejected { to: u64, refused: RaftRequestError },
     #[error(
         "manager {to} sent an unexpected type of response{REMEDY}upgrade the node that runs the \
          older release"
@@ -52,34 +52,34 @@ pub enum CallError {
 }
 
 /// The connections to all other managers.
-pub struct Links {
+pub struct RaftConnections {
     client: ControlClient,
     own: PeerIndex,
     reader: StateReader,
-    ways: Mutex<HashMap<u64, Arc<Way>>>,
-    heard: Mutex<BTreeMap<u64, Instant>>,
+    pools: Mutex<HashMap<u64, Arc<ManagerPool>>>,
+    last_seen: Mutex<BTreeMap<u64, Instant>>,
     /// Why managers that are up are not heard, such as a wrong clock.
-    refusals: Mutex<BTreeMap<u64, String>>,
+    rejections: Mutex<BTreeMap<u64, String>>,
 }
 
-struct Way {
+struct ManagerPool {
     idle: Mutex<Vec<RaftConnection>>,
-    calls: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Links {
+impl RaftConnections {
     pub fn new(client: ControlClient, own: PeerIndex, reader: StateReader) -> Arc<Self> {
         Arc::new(Self {
             client,
             own,
             reader,
-            ways: Mutex::default(),
-            heard: Mutex::default(),
-            refusals: Mutex::default(),
+            pools: Mutex::default(),
+            last_seen: Mutex::default(),
+            rejections: Mutex::default(),
         })
     }
 
@@ -95,108 +95,113 @@ impl Links {
     }
 
     /// Notes that a manager has answered or called.
-    pub fn hear(&self, from: u64) {
-        lock(&self.heard).insert(from, Instant::now());
-        lock(&self.refusals).remove(&from);
+    pub fn mark_seen(&self, from: u64) {
+        lock(&self.last_seen).insert(from, Instant::now());
+        lock(&self.rejections).remove(&from);
     }
 
     /// Why a manager that is up does not talk with this one, if that is so.
-    pub fn refusal(&self, of: u64) -> Option<String> {
-        lock(&self.refusals).get(&of).cloned()
+    pub fn rejection_reason(&self, manager: u64) -> Option<String> {
+        lock(&self.rejections).get(&manager).cloned()
     }
 
     /// The managers that answered or called within `time`, this one included.
-    pub fn answering(&self, time: Duration) -> BTreeSet<u64> {
-        let heard = lock(&self.heard);
-        let lately = |(_, at): &(&u64, &Instant)| at.elapsed() <= time;
-        let others = heard.iter().filter(lately).map(|(from, _)| *from);
+    pub fn reachable(&self, time: Duration) -> BTreeSet<u64> {
+        let last_seen = lock(&self.last_seen);
+        let is_recent = |(_, at): &(&u64, &Instant)| at.elapsed() <= time;
+        let others = last_seen.iter().filter(is_recent).map(|(from, _)| *from);
         others.chain([raft_id(self.own)]).collect()
     }
 
     /// The address of manager `to`, from the log, or else from raft's membership.
-    fn locate(&self, to: u64, known: Option<ManagerAddress>) -> Option<ManagerAddress> {
+    fn resolve_address(&self, to: u64, fallback: Option<ManagerAddress>) -> Option<ManagerAddress> {
         self.reader
             .with(|state| address::lookup_in_member_list(state.cluster()?, to))
-            .or(known)
+            .or(fallback)
     }
 
-    fn way(&self, to: u64) -> Arc<Way> {
+    fn pool(&self, to: u64) -> Arc<ManagerPool> {
         let new = || {
-            Arc::new(Way {
+            Arc::new(ManagerPool {
                 idle: Mutex::default(),
-                calls: Arc::new(Semaphore::new(CALLS)),
+                permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             })
         };
-        lock(&self.ways).entry(to).or_insert_with(new).clone()
+        lock(&self.pools).entry(to).or_insert_with(new).clone()
     }
 
     /// Calls manager `to`. The call continues if this future is dropped.
     pub async fn call(
         self: &Arc<Self>,
         to: u64,
-        known: Option<ManagerAddress>,
+        fallback: Option<ManagerAddress>,
         request: RaftRequest,
-    ) -> Result<RaftResponse, CallError> {
-        let way = self.way(to);
-        let Ok(call) = way.calls.clone().try_acquire_owned() else {
-            return Err(CallError::Busy { to });
+    ) -> Result<RaftResponse, RaftCallError> {
+        let pool = self.pool(to);
+        let Ok(permit) = pool.permits.clone().try_acquire_owned() else {
+            return Err(RaftCallError::Busy { to });
         };
-        let address = self.locate(to, known).ok_or(CallError::NoAddress { to })?;
-        let links = self.clone();
-        let asked = tokio::spawn(async move {
-            let _call = call;
-            let answer = links.ask(&way, address, &request).await;
+        let address = self
+            .resolve_address(to, fallback)
+            .ok_or(RaftCallError::NoAddress { to })?;
+        let connections = self.clone();
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            let answer = connections.send_request(&pool, address, &request).await;
             match &answer {
-                Ok(_) => links.hear(to),
+                Ok(_) => connections.mark_seen(to),
                 Err(
                     error @ (ClientError::Peer(_)
                     | ClientError::Alert { .. }
                     | ClientError::Handshake { .. }),
                 ) => {
-                    lock(&links.refusals).insert(to, error.to_string());
+                    lock(&connections.rejections).insert(to, error.to_string());
                 }
                 Err(_) => {
-                    lock(&links.refusals).remove(&to);
+                    lock(&connections.rejections).remove(&to);
                 }
             }
             answer
         });
-        match asked.await {
-            Ok(Ok(RaftResponse::Rejected(refused))) => Err(CallError::Refused { to, refused }),
+        match task.await {
+            Ok(Ok(RaftResponse::Rejected(rejection))) => Err(RaftCallError::Rejected {
+                to,
+                refused: rejection,
+            }),
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(CallError::Client {
+            Ok(Err(error)) => Err(RaftCallError::Client {
                 to,
                 error: Box::new(error),
             }),
-            Err(_) => Err(CallError::Stopped),
+            Err(_) => Err(RaftCallError::Stopped),
         }
     }
 
-    async fn ask(
+    async fn send_request(
         &self,
-        way: &Way,
+        pool: &ManagerPool,
         to: ManagerAddress,
         request: &RaftRequest,
     ) -> Result<RaftResponse, ClientError> {
-        let kept = lock(&way.idle).pop();
+        let idle = lock(&pool.idle).pop();
         // The other side may have closed this connection since. Messages of raft may be repeated.
-        if let Some(mut connection) = kept
+        if let Some(mut connection) = idle
             && let Ok(response) = connection.request(request).await
         {
-            lock(&way.idle).push(connection);
+            lock(&pool.idle).push(connection);
             return Ok(response);
         }
         let mut connection = self.client.connect_manager(to.control, to.node).await?;
         let response = connection.request(request).await?;
-        lock(&way.idle).push(connection);
+        lock(&pool.idle).push(connection);
         Ok(response)
     }
 
     /// Closes all connections.
     pub async fn close(&self) {
-        let ways: Vec<_> = lock(&self.ways).drain().collect();
-        for (_, way) in ways {
-            let idle = std::mem::take(&mut *lock(&way.idle));
+        let pools: Vec<_> = lock(&self.pools).drain().collect();
+        for (_, pool) in pools {
+            let idle = std::mem::take(&mut *lock(&pool.idle));
             for connection in idle {
                 connection.close().await;
             }

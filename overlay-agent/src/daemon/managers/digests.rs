@@ -17,97 +17,102 @@ use tokio::sync::Notify;
 
 /// The last digest of each node.
 #[derive(Debug, Default)]
-pub struct Reports {
-    known: Mutex<Known>,
+pub struct DigestStore {
+    state: Mutex<DigestState>,
     /// Notified when a new digest has come.
-    pub heard: Notify,
+    pub received: Notify,
     /// Notified when a new digest must be passed on.
-    pub fresh: Notify,
+    pub forward_needed: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct DigestState {
     by_index: BTreeMap<PeerIndex, RotationDigest>,
     /// The nodes that reported to this manager itself.
     direct: BTreeMap<NodeId, PeerIndex>,
     /// Those of the nodes in `direct` whose digest the leader does not have.
-    fresh: BTreeSet<NodeId>,
+    unforwarded: BTreeSet<NodeId>,
 }
 
-impl Reports {
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+impl DigestStore {
+    fn lock(&self) -> MutexGuard<'_, DigestState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the digest of a node, which reported it to this manager or, if `direct` is false, to
     /// another. Digests of nodes that are not members are ignored, and so are old ones.
-    pub fn take(&self, log: &ClusterState, node: NodeId, digest: RotationDigest, direct: bool) {
+    pub fn record(&self, log: &ClusterState, node: NodeId, digest: RotationDigest, direct: bool) {
         let Ok(member) = log.member_list().present_member(&node) else {
             return;
         };
         let index = member.index;
-        let mut known = self.lock();
+        let mut state = self.lock();
         let order = |digest: &RotationDigest| (digest.generation, digest.sequence);
-        let newer = known
+        let newer = state
             .by_index
             .get(&index)
             .is_none_or(|last| order(last) < order(&digest));
         if !newer {
             return;
         }
-        known.by_index.insert(index, digest);
+        state.by_index.insert(index, digest);
         if direct {
-            known.direct.insert(node, index);
-            known.fresh.insert(node);
-            self.fresh.notify_one();
+            state.direct.insert(node, index);
+            state.unforwarded.insert(node);
+            self.forward_needed.notify_one();
         } else {
             // The node reports to another manager now.
-            known.direct.remove(&node);
-            known.fresh.remove(&node);
+            state.direct.remove(&node);
+            state.unforwarded.remove(&node);
         }
-        drop(known);
-        self.heard.notify_one();
+        drop(state);
+        self.received.notify_one();
     }
 
     /// Marks all digests as new to the leader, because another manager leads now.
-    pub fn all_fresh(&self) {
-        let mut known = self.lock();
-        known.fresh = known.direct.keys().copied().collect();
-        self.fresh.notify_one();
+    pub fn requeue_all(&self) {
+        let mut state = self.lock();
+        state.unforwarded = state.direct.keys().copied().collect();
+        self.forward_needed.notify_one();
     }
 
     /// Takes some of the digests that must be passed on.
-    pub fn take_fresh(&self) -> Vec<ReportedDigest> {
-        let mut known = self.lock();
-        let nodes: Vec<NodeId> = known.fresh.iter().take(MAX_DIGESTS).copied().collect();
-        let mut taken = Vec::with_capacity(nodes.len());
+    pub fn take_unforwarded(&self) -> Vec<ReportedDigest> {
+        let mut state = self.lock();
+        let nodes: Vec<NodeId> = state
+            .unforwarded
+            .iter()
+            .take(MAX_DIGESTS)
+            .copied()
+            .collect();
+        let mut batch = Vec::with_capacity(nodes.len());
         for node in nodes {
-            known.fresh.remove(&node);
-            let digest = known
+            state.unforwarded.remove(&node);
+            let digest = state
                 .direct
                 .get(&node)
-                .and_then(|index| known.by_index.get(index));
-            taken.extend(
+                .and_then(|index| state.by_index.get(index));
+            batch.extend(
                 digest
                     .cloned()
                     .map(|digest| ReportedDigest { node, digest }),
             );
         }
-        taken
+        batch
     }
 
     /// Marks digests that did not reach the leader as new again.
-    pub fn put_back(&self, digests: &[ReportedDigest]) {
-        let mut known = self.lock();
+    pub fn requeue(&self, digests: &[ReportedDigest]) {
+        let mut state = self.lock();
         for ReportedDigest { node, .. } in digests {
-            if known.direct.contains_key(node) {
-                known.fresh.insert(*node);
+            if state.direct.contains_key(node) {
+                state.unforwarded.insert(*node);
             }
         }
     }
 
     /// Passes the digests of all members to `read`, and forgets those of other nodes.
-    pub fn with<T>(
+    pub fn with_digests<T>(
         &self,
         log: &ClusterState,
         read: impl FnOnce(&BTreeMap<PeerIndex, RotationDigest>) -> T,
@@ -118,11 +123,13 @@ impl Reports {
             .filter(|(_, member)| member.is_present())
             .map(|(_, member)| member.index)
             .collect();
-        let mut known = self.lock();
-        known.by_index.retain(|index, _| present.contains(index));
-        known.direct.retain(|_, index| present.contains(index));
-        let known = &mut *known;
-        known.fresh.retain(|node| known.direct.contains_key(node));
-        read(&known.by_index)
+        let mut state = self.lock();
+        state.by_index.retain(|index, _| present.contains(index));
+        state.direct.retain(|_, index| present.contains(index));
+        let state = &mut *state;
+        state
+            .unforwarded
+            .retain(|node| state.direct.contains_key(node));
+        read(&state.by_index)
     }
 }
