@@ -8,48 +8,54 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     super::*,
-    world::{LONG, World, lanes, lanes_of, timing},
+    harness::{RaftTestCluster, TEST_TIMEOUT, lanes_of, set_lanes, timing},
 };
 use crate::daemon::store::StoreError;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_manager_is_founded_once_and_goes_on_after_a_restart() {
-    let mut world = World::new().await;
-    let managers = world.nodes[&1].managers();
-    assert_eq!(managers.propose(lanes(2)).await, Ok(CommandOutcome::Done));
-    let status = managers.status();
+async fn single_manager_bootstraps_once_and_survives_restart() {
+    let mut cluster = RaftTestCluster::new().await;
+    let manager = cluster.nodes[&1].manager();
+    assert_eq!(
+        manager.propose(set_lanes(2)).await,
+        Ok(CommandOutcome::Done)
+    );
+    let status = manager.status();
     assert!(
         status.is_leader && status.quorum && status.findings.is_empty(),
         "{status:?}"
     );
     assert_eq!(status.managers.len(), 1);
     assert_eq!(status.managers[0].name.as_deref(), Some("node-1"));
-    let before = managers.0.reader.with(LogState::encode);
-    drop(managers);
-    world.kill(1).await;
+    let before = manager.0.reader.with(LogState::encode);
+    drop(manager);
+    cluster.kill(1).await;
 
-    let again = bootstrap(world.nodes[&1].setup.clone(), world.genesis()).await;
+    let again = bootstrap(cluster.nodes[&1].setup.clone(), cluster.genesis()).await;
     let error = again.err().expect("a cluster").to_string();
     assert!(error.contains("already"), "{error}");
 
-    let begun = Instant::now();
-    world.restart(1).await;
-    let managers = world.nodes[&1].managers();
-    assert_eq!(managers.propose(lanes(3)).await, Ok(CommandOutcome::Done));
+    let started = Instant::now();
+    cluster.restart(1).await;
+    let manager = cluster.nodes[&1].manager();
+    assert_eq!(
+        manager.propose(set_lanes(3)).await,
+        Ok(CommandOutcome::Done)
+    );
     // It is alone, and waits for nobody's sign of life.
-    assert!(begun.elapsed() < timing().election.0 * 5);
-    assert_eq!(world.log(1, lanes_of), Some(3));
-    assert_ne!(managers.0.reader.with(LogState::encode), before);
-    world.stop().await;
+    assert!(started.elapsed() < timing().election.0 * 5);
+    assert_eq!(cluster.with_log(1, lanes_of), Some(3));
+    assert_ne!(manager.0.reader.with(LogState::encode), before);
+    cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_store_that_is_not_there_is_not_made_by_a_restart() {
-    let mut world = World::empty();
-    world
+async fn open_fails_on_missing_or_invalid_store() {
+    let mut cluster = RaftTestCluster::empty();
+    cluster
         .add(1, overlay_core::cluster::identity::Role::Manager)
         .await;
-    let setup = world.nodes[&1].setup.clone();
+    let setup = cluster.nodes[&1].setup.clone();
     let error = open(setup.clone()).await.err().expect("nothing is there");
     assert!(matches!(error, RaftManagerError::NoStore { .. }), "{error}");
     assert!(!setup.store.exists());
@@ -67,81 +73,84 @@ async fn a_store_that_is_not_there_is_not_made_by_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_manager_leads_when_the_leader_dies_and_nothing_decided_is_lost() {
-    let mut world = World::with_managers(3).await;
+async fn leader_failover_keeps_committed_entries() {
+    let mut cluster = RaftTestCluster::with_managers(3).await;
     for n in 1..=4 {
-        world.propose(lanes(n)).await;
+        cluster.propose(set_lanes(n)).await;
     }
-    let leader = world.wait_for_leader().await;
-    let follower = world.running().find(|n| *n != leader).expect("another");
-    let refused = world.nodes[&follower].managers().propose(lanes(5)).await;
-    let refused = refused.expect_err("it does not lead");
+    let leader = cluster.wait_for_leader().await;
+    let follower = cluster.running().find(|n| *n != leader).expect("another");
+    let rejection = cluster.nodes[&follower]
+        .manager()
+        .propose(set_lanes(5))
+        .await;
+    let rejection = rejection.expect_err("it does not lead");
     assert!(
-        matches!(refused, CommandProposalError::NotLeader { leader: Some((node, _)) }
-            if node == super::world::node(leader)),
-        "{refused}"
+        matches!(rejection, CommandProposalError::NotLeader { leader: Some((node, _)) }
+            if node == super::harness::node(leader)),
+        "{rejection}"
     );
     // Its handler knows the way.
-    let forwarded = world.nodes[&follower]
+    let forwarded = cluster.nodes[&follower]
         .handler
-        .propose(lanes(5), false)
+        .propose(set_lanes(5), false)
         .await;
     assert_eq!(forwarded, Ok(CommandOutcome::Done));
 
-    world.kill(leader).await;
-    let next = world.wait_for_leader().await;
+    cluster.kill(leader).await;
+    let next = cluster.wait_for_leader().await;
     assert_ne!(next, leader);
-    assert_eq!(world.log(next, lanes_of), Some(5));
-    world.propose(lanes(6)).await;
+    assert_eq!(cluster.with_log(next, lanes_of), Some(5));
+    cluster.propose(set_lanes(6)).await;
 
     // Who was away learns what was decided without it.
-    world.restart(leader).await;
-    world
-        .wait("the dead is back", |world| {
-            world.seen(leader, lanes_of) == Some(Some(6))
+    cluster.restart(leader).await;
+    cluster
+        .wait_until("the dead is back", |cluster| {
+            cluster.try_with_log(leader, lanes_of) == Some(Some(6))
         })
         .await;
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_managers_bear_two_failures_and_say_so_at_the_third() {
-    let mut world = World::with_managers(5).await;
-    let leader = world.wait_for_leader().await;
-    let others: Vec<u8> = world.running().filter(|n| *n != leader).collect();
-    world.kill(others[0]).await;
-    world.kill(leader).await;
-    world.wait_for_leader().await;
-    world.propose(lanes(7)).await;
+async fn five_managers_tolerate_two_failures_and_report_the_third() {
+    let mut cluster = RaftTestCluster::with_managers(5).await;
+    let leader = cluster.wait_for_leader().await;
+    let others: Vec<u8> = cluster.running().filter(|n| *n != leader).collect();
+    cluster.kill(others[0]).await;
+    cluster.kill(leader).await;
+    cluster.wait_for_leader().await;
+    cluster.propose(set_lanes(7)).await;
 
-    world.kill(others[1]).await;
-    let begun = Instant::now();
-    let mut last = world.running().next().expect("one is left");
+    cluster.kill(others[1]).await;
+    let started = Instant::now();
+    let mut last = cluster.running().next().expect("one is left");
     loop {
-        let managers = world.nodes[&last].managers();
-        let decided = timeout(LONG, managers.propose(lanes(8)))
+        let manager = cluster.nodes[&last].manager();
+        let result = timeout(TEST_TIMEOUT, manager.propose(set_lanes(8)))
             .await
             .expect("bounded");
-        match decided.expect_err("no majority") {
-            CommandProposalError::NoLeader(words) => {
-                assert!(words.contains("3 of 5 managers are needed"), "{words}");
-                assert!(words.contains("node-"), "{words}");
+        match result.expect_err("no majority") {
+            CommandProposalError::NoLeader(message) => {
+                assert!(message.contains("3 of 5 managers are needed"), "{message}");
+                assert!(message.contains("node-"), "{message}");
                 break;
             }
             // One that leads goes on to lead, and says itself that it has no majority.
             CommandProposalError::NotLeader { leader } => {
                 let leads =
-                    |n: &u8| leader.is_some_and(|(node, _)| world.nodes[n].setup.node == node);
-                let leads = world.running().find(leads);
+                    |n: &u8| leader.is_some_and(|(node, _)| cluster.nodes[n].setup.node == node);
+                let leads = cluster.running().find(leads);
                 last = leads.unwrap_or(last);
             }
             // It was one a moment ago.
             CommandProposalError::OutcomeUnknown(_) => {}
             other => panic!("{other}"),
         }
-        assert!(begun.elapsed() < LONG, "it does not notice");
+        assert!(started.elapsed() < TEST_TIMEOUT, "it does not notice");
     }
-    let status = world.nodes[&last].managers().status();
+    let status = cluster.nodes[&last].manager().status();
     assert!(!status.quorum);
     assert!(
         status.findings[0]
@@ -151,12 +160,12 @@ async fn five_managers_bear_two_failures_and_say_so_at_the_third() {
     );
     // What was decided can be read still.
     assert_eq!(
-        world.log(last, lanes_of).map(|lanes| lanes >= 7),
+        cluster.with_log(last, lanes_of).map(|lanes| lanes >= 7),
         Some(true)
     );
 
-    world.restart(leader).await;
-    world.wait_for_leader().await;
-    world.propose(lanes(9)).await;
-    world.stop().await;
+    cluster.restart(leader).await;
+    cluster.wait_for_leader().await;
+    cluster.propose(set_lanes(9)).await;
+    cluster.stop().await;
 }

@@ -2,6 +2,6 @@
 
 mod clocks;
 mod failures;
-mod roster;
+mod harness;
+mod membership;
 mod rotations;
-mod world;

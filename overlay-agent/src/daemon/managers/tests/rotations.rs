@@ -8,17 +8,17 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::{Epoch, PeerIndex};
 
-use super::world::{World, node, policy};
+use super::harness::{RaftTestCluster, node, policy};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rotation_by_schedule_goes_on_under_the_next_leader() {
-    let mut world = World::with_managers(3).await;
-    let leader = world.wait_for_leader().await;
-    assert_eq!(world.epoch(leader).number, 1);
-    world.time.pass(policy().interval);
-    world
-        .wait("it is staged", |world| {
-            world.log(leader, |log| {
+async fn scheduled_rotation_continues_after_leader_failover() {
+    let mut cluster = RaftTestCluster::with_managers(3).await;
+    let leader = cluster.wait_for_leader().await;
+    assert_eq!(cluster.epoch(leader).number, 1);
+    cluster.time.advance(policy().interval);
+    cluster
+        .wait_until("it is staged", |cluster| {
+            cluster.with_log(leader, |log| {
                 matches!(
                     log.epochs().phase(),
                     RotationPhase::Staging {
@@ -29,43 +29,43 @@ async fn a_rotation_by_schedule_goes_on_under_the_next_leader() {
             })
         })
         .await;
-    world.kill(leader).await;
-    let next = world.wait_for_leader().await;
-    world
-        .wait("it has ended", |world| {
-            world.log(next, |log| {
+    cluster.kill(leader).await;
+    let next = cluster.wait_for_leader().await;
+    cluster
+        .wait_until("it has ended", |cluster| {
+            cluster.with_log(next, |log| {
                 log.epochs().current().number == 2 && log.epochs().phase() == RotationPhase::Stable
             })
         })
         .await;
-    world.restart(leader).await;
-    world
-        .wait("all know", |world| {
-            world.seen(leader, |log| log.epochs().current()) == Some(world.epoch(next))
+    cluster.restart(leader).await;
+    cluster
+        .wait_until("all know", |cluster| {
+            cluster.try_with_log(leader, |log| log.epochs().current()) == Some(cluster.epoch(next))
         })
         .await;
     // No other rotation was begun.
-    world.log(next, |log| assert_eq!(log.epochs().newest(), 2));
-    world.stop().await;
+    cluster.with_log(next, |log| assert_eq!(log.epochs().newest(), 2));
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rotation_at_will_waits_for_nobody_when_all_that_live_are_ready() {
-    let mut world = World::with_managers(3).await;
-    let leader = world.wait_for_leader().await;
-    let follower = world.running().find(|n| *n != leader).expect("another");
+async fn manual_rotation_activates_once_all_live_nodes_are_ready() {
+    let mut cluster = RaftTestCluster::with_managers(3).await;
+    let leader = cluster.wait_for_leader().await;
+    let follower = cluster.running().find(|n| *n != leader).expect("another");
     // Gossip has just begun.
-    *world.alive.0.write().unwrap() = None;
-    let begun = world.nodes[&follower]
-        .managers()
+    *cluster.liveness.0.write().unwrap() = None;
+    let result = cluster.nodes[&follower]
+        .manager()
         .rotate(RotationReason::Operator)
         .await;
-    assert_eq!(begun, Ok(CommandOutcome::Done));
-    let status = world.nodes[&leader].managers().rotation_status();
+    assert_eq!(result, Ok(CommandOutcome::Done));
+    let status = cluster.nodes[&leader].manager().rotation_status();
     let counted = status.map(|status| (status.live, status.staged));
     assert_eq!(counted, Some((3, 0)), "all count as alive");
     let staged = |n: u8| {
-        world.log(n, |log| match log.epochs().phase() {
+        cluster.with_log(n, |log| match log.epochs().phase() {
             RotationPhase::Staging { next, .. } => Some(next),
             _ => None,
         })
@@ -74,116 +74,116 @@ async fn a_rotation_at_will_waits_for_nobody_when_all_that_live_are_ready() {
     assert_eq!(next.number, 2);
     // The three of them are alive, and report to one that does not lead.
     let alive = BTreeSet::from([node(1), node(2), node(3)]);
-    *world.alive.0.write().unwrap() = Some(alive);
+    *cluster.liveness.0.write().unwrap() = Some(alive);
     for n in 1..=3 {
-        let follower = world.nodes[&follower].managers();
-        follower.record_digest(node(n), World::ready(next, 1));
+        let follower = cluster.nodes[&follower].manager();
+        follower.record_digest(node(n), RaftTestCluster::ready_digest(next, 1));
     }
-    world
-        .wait("it is activated", |world| world.epoch(leader) == next)
+    cluster
+        .wait_until("it is activated", |cluster| cluster.epoch(leader) == next)
         .await;
-    let status = world.nodes[&leader]
-        .managers()
+    let status = cluster.nodes[&leader]
+        .manager()
         .rotation_status()
         .expect("a status");
     assert_eq!((status.epoch, status.live, status.staged), (next, 3, 3));
     // A second one has to wait for the end of the first.
-    let again = world.nodes[&leader]
-        .managers()
+    let again = cluster.nodes[&leader]
+        .manager()
         .rotate(RotationReason::Operator)
         .await;
-    if let Err(refused) = again {
+    if let Err(rejection) = again {
         assert!(
-            refused.to_string().contains("already in progress"),
-            "{refused}"
+            rejection.to_string().contains("already in progress"),
+            "{rejection}"
         );
     }
-    world.stop().await;
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_sa_at_its_limit_and_no_other_begins_a_rotation() {
-    let mut world = World::new().await;
-    let managers = world.nodes[&1].managers();
-    let mut digest = World::ready(world.epoch(1), 1);
-    managers.record_digest(node(1), digest.clone());
+async fn only_exhausted_sa_of_member_in_current_epoch_starts_rotation() {
+    let mut cluster = RaftTestCluster::new().await;
+    let manager = cluster.nodes[&1].manager();
+    let mut digest = RaftTestCluster::ready_digest(cluster.epoch(1), 1);
+    manager.record_digest(node(1), digest.clone());
     // Of somebody who is no member.
     let mut foreign = digest.clone();
     foreign.exhausted = Some(Epoch::new(1));
-    managers.record_digest(node(9), foreign);
+    manager.record_digest(node(9), foreign);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(world.log(1, |log| log.epochs().newest()), 1);
+    assert_eq!(cluster.with_log(1, |log| log.epochs().newest()), 1);
 
     digest.sequence = 2;
     digest.exhausted = Some(Epoch::new(1));
-    managers.record_digest(node(1), digest.clone());
-    world
-        .wait("it is staged", |world| {
-            world.log(1, |log| log.epochs().newest()) == 2
+    manager.record_digest(node(1), digest.clone());
+    cluster
+        .wait_until("it is staged", |cluster| {
+            cluster.with_log(1, |log| log.epochs().newest()) == 2
         })
         .await;
-    world.log(1, |log| {
+    cluster.with_log(1, |log| {
         assert!(!matches!(
             log.epochs().phase(),
             RotationPhase::Staging { reason, .. } if reason != RotationReason::Volume
         ));
     });
     // It is said once more, and is not of the epoch of today any longer.
-    world
-        .wait("it has ended", |world| {
-            world.log(1, |log| {
+    cluster
+        .wait_until("it has ended", |cluster| {
+            cluster.with_log(1, |log| {
                 log.epochs().current().number == 2 && log.epochs().phase() == RotationPhase::Stable
             })
         })
         .await;
     digest.sequence = 3;
-    managers.record_digest(node(1), digest);
+    manager.record_digest(node(1), digest);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(world.log(1, |log| log.epochs().newest()), 2);
-    drop(managers);
-    world.stop().await;
+    assert_eq!(cluster.with_log(1, |log| log.epochs().newest()), 2);
+    drop(manager);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_forgets_the_secrets_of_an_epoch_that_has_retired() {
-    let mut world = World::new().await;
-    let managers = world.nodes[&1].managers();
-    let first = world.log(1, |log| {
+async fn retired_epoch_secrets_are_purged_from_the_log() {
+    let mut cluster = RaftTestCluster::new().await;
+    let manager = cluster.nodes[&1].manager();
+    let first = cluster.with_log(1, |log| {
         let epochs = log.epochs();
         epochs.secrets(epochs.current()).expect("kept").clone()
     });
-    managers
+    manager
         .rotate(RotationReason::Operator)
         .await
         .expect("begins");
-    world
-        .wait("it has ended", |world| {
-            world.log(1, |log| log.epochs().oldest() == 2)
+    cluster
+        .wait_until("it has ended", |cluster| {
+            cluster.with_log(1, |log| log.epochs().oldest() == 2)
         })
         .await;
-    world
-        .wait("the log is short", |world| {
-            let metrics = world.nodes[&1].managers().0.raft.metrics();
+    cluster
+        .wait_until("the log is short", |cluster| {
+            let metrics = cluster.nodes[&1].manager().0.raft.metrics();
             let metrics = metrics.borrow();
             metrics.purged == metrics.last_applied
         })
         .await;
-    drop(managers);
-    world.kill(1).await;
+    drop(manager);
+    cluster.kill(1).await;
     // Another manager gets what is left as a snapshot.
-    world.restart(1).await;
-    world.wait_for_leader().await;
-    world.join(2).await;
-    world
-        .wait("it has a vote", |world| world.voters(1).len() == 2)
+    cluster.restart(1).await;
+    cluster.wait_for_leader().await;
+    cluster.join(2).await;
+    cluster
+        .wait_until("it has a vote", |cluster| cluster.voters(1).len() == 2)
         .await;
-    assert_eq!(world.epoch(2), world.epoch(1));
+    assert_eq!(cluster.epoch(2), cluster.epoch(1));
     assert_eq!(
-        world.nodes[&2].setup.index,
+        cluster.nodes[&2].setup.index,
         PeerIndex::new(2).expect("an index")
     );
-    let bytes = world.nodes[&2]
-        .managers()
+    let bytes = cluster.nodes[&2]
+        .manager()
         .0
         .reader
         .with(overlay_core::replicated::state::LogState::encode);
@@ -193,5 +193,5 @@ async fn the_log_forgets_the_secrets_of_an_epoch_that_has_retired() {
             .windows(secret.len())
             .any(|window| window == secret.as_slice())
     );
-    world.stop().await;
+    cluster.stop().await;
 }

@@ -72,7 +72,7 @@ use crate::daemon::{
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
 /// Long enough for a loaded machine.
-pub const LONG: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn rng(seed: u64) -> StdRng {
     StdRng::seed_from_u64(seed)
@@ -120,24 +120,24 @@ pub fn tokens(n: u8) -> Tokens {
 
 /// Time goes on as it does, and a test moves it.
 #[derive(Debug)]
-pub struct Time {
-    begun: Instant,
+pub struct SharedTestClock {
+    started: Instant,
     ahead: AtomicU64,
 }
 
-impl Time {
-    pub fn pass(&self, time: Duration) {
+impl SharedTestClock {
+    pub fn advance(&self, time: Duration) {
         self.ahead
             .fetch_add(time.as_millis() as u64, Ordering::SeqCst);
     }
 
     fn millis(&self) -> u64 {
         let ahead = self.ahead.load(Ordering::SeqCst);
-        1_800_000_000_000 + ahead + self.begun.elapsed().as_millis() as u64
+        1_800_000_000_000 + ahead + self.started.elapsed().as_millis() as u64
     }
 }
 
-impl Clock for Time {
+impl Clock for SharedTestClock {
     fn now(&self) -> Option<Timestamp> {
         Some(Timestamp::from_millis(self.millis()))
     }
@@ -145,19 +145,19 @@ impl Clock for Time {
 
 /// The clock of one host.
 #[derive(Debug)]
-pub struct Skewed {
-    time: Arc<Time>,
+pub struct SkewedClock {
+    time: Arc<SharedTestClock>,
     pub ahead: AtomicU64,
 }
 
-impl Clock for Skewed {
+impl Clock for SkewedClock {
     fn now(&self) -> Option<Timestamp> {
         let ahead = self.ahead.load(Ordering::SeqCst);
         Some(Timestamp::from_millis(self.time.millis() + ahead))
     }
 }
 
-impl TimeProvider for Time {
+impl TimeProvider for SharedTestClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_millis(
             self.millis(),
@@ -179,15 +179,15 @@ impl Seal for TestSeal {
 
 /// Nodes that gossip believes alive.
 #[derive(Debug)]
-pub struct Alive(pub RwLock<Option<BTreeSet<NodeId>>>);
+pub struct FakeLiveness(pub RwLock<Option<BTreeSet<NodeId>>>);
 
-impl Default for Alive {
+impl Default for FakeLiveness {
     fn default() -> Self {
         Self(RwLock::new(Some(BTreeSet::new())))
     }
 }
 
-impl Liveness for Alive {
+impl Liveness for FakeLiveness {
     fn alive(&self) -> Option<BTreeSet<NodeId>> {
         self.0.read().unwrap().clone()
     }
@@ -198,9 +198,9 @@ impl Liveness for Alive {
 }
 
 #[derive(Debug)]
-struct Seeds(AtomicU64);
+struct SeededRngSource(AtomicU64);
 
-impl RngSource for Seeds {
+impl RngSource for SeededRngSource {
     fn rng(&self) -> Result<StdRng, getrandom::Error> {
         Ok(rng(self.0.fetch_add(1, Ordering::SeqCst)))
     }
@@ -209,8 +209,8 @@ impl RngSource for Seeds {
 /// What one node is: its log says who is a member, and before it has one the others do.
 pub struct TestBackend {
     trust: Arc<TrustBundle>,
-    told: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
-    pub managers: RwLock<Option<RaftManager>>,
+    fallback_members: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
+    pub manager: RwLock<Option<RaftManager>>,
 }
 
 impl std::fmt::Debug for TestBackend {
@@ -220,13 +220,13 @@ impl std::fmt::Debug for TestBackend {
 }
 
 impl TestBackend {
-    fn managers(&self) -> Option<RaftManager> {
-        self.managers.read().unwrap().clone()
+    fn manager(&self) -> Option<RaftManager> {
+        self.manager.read().unwrap().clone()
     }
 }
 
 /// Of a node that the log does not have yet.
-fn told_as(role: Role) -> MemberStatus {
+fn initial_status(role: Role) -> MemberStatus {
     let joined = Timestamp::from_millis(0);
     MemberStatus::Member { role, joined }
 }
@@ -237,12 +237,12 @@ impl TrustSource for TestBackend {
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        let told = self.told.read().unwrap().get(&node).copied();
-        let in_log = self.managers().and_then(|managers| {
+        let fallback = self.fallback_members.read().unwrap().get(&node).copied();
+        let in_log = self.manager().and_then(|managers| {
             managers.with_log(|log| Some(log?.member_list().membership_state(&node)))
         });
         match in_log {
-            None | Some(MemberStatus::Unknown) => told.unwrap_or(MemberStatus::Unknown),
+            None | Some(MemberStatus::Unknown) => fallback.unwrap_or(MemberStatus::Unknown),
             Some(standing) => standing,
         }
     }
@@ -250,14 +250,14 @@ impl TrustSource for TestBackend {
 
 impl ControlBackend for TestBackend {
     fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
-        match self.managers() {
+        match self.manager() {
             Some(managers) => managers.with_log(read),
             None => read(None),
         }
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
-        match self.managers() {
+        match self.manager() {
             Some(managers) => managers.changes(),
             None => watch::channel(0).1,
         }
@@ -272,7 +272,7 @@ impl ControlBackend for TestBackend {
         command: Command,
     ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
-            match self.managers() {
+            match self.manager() {
                 Some(managers) => managers.propose(command).await,
                 None => Err(CommandProposalError::NotLeader { leader: None }),
             }
@@ -282,7 +282,7 @@ impl ControlBackend for TestBackend {
     fn on_acknowledgement(&self, _: Acknowledgement) {}
 
     fn on_digest(&self, node: NodeId, digest: RotationDigest) {
-        if let Some(managers) = self.managers() {
+        if let Some(managers) = self.manager() {
             managers.record_digest(node, digest);
         }
     }
@@ -293,7 +293,7 @@ impl ControlBackend for TestBackend {
 
     fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
-            match self.managers() {
+            match self.manager() {
                 Some(managers) => managers.handle_raft(from, request).await,
                 None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }
@@ -301,36 +301,36 @@ impl ControlBackend for TestBackend {
     }
 }
 
-pub struct Node {
-    pub desktop: Arc<TestBackend>,
+pub struct TestManagerNode {
+    pub backend: Arc<TestBackend>,
     pub handler: Arc<RequestHandler>,
     pub client: ControlClient,
     pub own: Arc<Own>,
-    pub clock: Arc<Skewed>,
+    pub clock: Arc<SkewedClock>,
     pub setup: ManagerSetup,
     serving: Option<(watch::Sender<bool>, JoinHandle<()>)>,
     _directory: tempfile::TempDir,
 }
 
-impl Node {
-    pub fn managers(&self) -> RaftManager {
-        self.desktop.managers().expect("it runs")
+impl TestManagerNode {
+    pub fn manager(&self) -> RaftManager {
+        self.backend.manager().expect("it runs")
     }
 
-    async fn serve(&mut self, detours: &AddressOverrides, n: u8) {
+    async fn serve(&mut self, overrides: &AddressOverrides, n: u8) {
         let limits = ServerLimits::default();
         let server = ControlServer::new(self.client.tls().clone(), self.handler.clone(), limits);
         let server = server.expect("a server");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.expect("a port");
         let address = listener.local_addr().expect("an address");
-        detours.write().unwrap().insert(control(n), address);
+        overrides.write().unwrap().insert(control(n), address);
         let (stop, stopped) = watch::channel(false);
         self.serving = Some((stop, tokio::spawn(server.serve(listener, stopped))));
     }
 
     async fn stop(&mut self) {
-        let managers = self.desktop.managers.write().unwrap().take();
+        let managers = self.backend.manager.write().unwrap().take();
         if let Some((_, serving)) = self.serving.take() {
             // Its connections end with it.
             serving.abort();
@@ -343,7 +343,7 @@ impl Node {
 
     /// What was spawned for its connections ends a little later, and until then the store is open. A process takes
     /// all of it along.
-    async fn wait_for_the_store(&self) {
+    async fn wait_for_store_unlock(&self) {
         let Ok(file) = std::fs::File::open(&self.setup.store) else {
             return;
         };
@@ -357,13 +357,13 @@ impl Node {
     }
 }
 
-pub struct World {
+pub struct RaftTestCluster {
     pub authority: Authority,
-    pub time: Arc<Time>,
-    pub alive: Arc<Alive>,
-    told: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
-    detours: AddressOverrides,
-    pub nodes: BTreeMap<u8, Node>,
+    pub time: Arc<SharedTestClock>,
+    pub liveness: Arc<FakeLiveness>,
+    fallback_members: Arc<RwLock<BTreeMap<NodeId, MemberStatus>>>,
+    address_overrides: AddressOverrides,
+    pub nodes: BTreeMap<u8, TestManagerNode>,
 }
 
 pub fn timing() -> Timing {
@@ -388,21 +388,21 @@ pub fn policy() -> RotationPolicy {
     }
 }
 
-impl World {
+impl RaftTestCluster {
     /// One manager, node 1.
     pub async fn new() -> Self {
-        let mut world = Self::empty();
-        world.add(1, Role::Manager).await;
-        let genesis = world.genesis();
-        let setup = world.nodes[&1].setup.clone();
+        let mut cluster = Self::empty();
+        cluster.add(1, Role::Manager).await;
+        let genesis = cluster.genesis();
+        let setup = cluster.nodes[&1].setup.clone();
         let managers = bootstrap(setup, genesis).await.expect("a cluster");
-        world.run(1, managers);
-        world
+        cluster.set_manager(1, managers);
+        cluster
     }
 
     pub fn empty() -> Self {
-        let time = Arc::new(Time {
-            begun: Instant::now(),
+        let time = Arc::new(SharedTestClock {
+            started: Instant::now(),
             ahead: AtomicU64::new(0),
         });
         let now = Clock::now(&*time).expect("a time");
@@ -410,9 +410,9 @@ impl World {
         Self {
             authority: authority.expect("an authority"),
             time,
-            alive: Arc::default(),
-            told: Arc::default(),
-            detours: AddressOverrides::default(),
+            liveness: Arc::default(),
+            fallback_members: Arc::default(),
+            address_overrides: AddressOverrides::default(),
             nodes: BTreeMap::new(),
         }
     }
@@ -435,17 +435,19 @@ impl World {
 
     /// `n` managers.
     pub async fn with_managers(n: u8) -> Self {
-        let mut world = Self::new().await;
+        let mut cluster = Self::new().await;
         for next in 2..=n {
-            world.join(next).await;
+            cluster.join(next).await;
         }
-        world
+        cluster
             // And all know it: a change that is under way wants the majority of before as well.
-            .wait("all have a vote", |world| {
-                world.running().all(|at| world.votes(at) == usize::from(n))
+            .wait_until("all have a vote", |cluster| {
+                cluster
+                    .running()
+                    .all(|at| cluster.voter_count(at) == usize::from(n))
             })
             .await;
-        world
+        cluster
     }
 
     pub fn certificate(&self, n: u8, role: Role) -> Vec<u8> {
@@ -467,19 +469,22 @@ impl World {
     pub async fn add(&mut self, n: u8, role: Role) {
         let certificate = self.certificate(n, role);
         let own = Arc::new(Own::new(key(n), &certificate).expect("its own"));
-        let told = self.told.clone();
-        told.write().unwrap().insert(node(n), told_as(role));
-        let desktop = Arc::new(TestBackend {
+        let fallback = self.fallback_members.clone();
+        fallback
+            .write()
+            .unwrap()
+            .insert(node(n), initial_status(role));
+        let backend = Arc::new(TestBackend {
             trust: Arc::new(TrustBundle::new(self.authority.root().clone())),
-            told,
-            managers: RwLock::default(),
+            fallback_members: fallback,
+            manager: RwLock::default(),
         });
-        let tls = Tls::new(own.clone(), desktop.clone(), self.time.clone());
+        let tls = Tls::new(own.clone(), backend.clone(), self.time.clone());
         let mut client = ControlClient::new(tls, ClientLimits::default()).expect("a client");
-        client.address_overrides = self.detours.clone();
-        let handler = RequestHandler::new(node(n), desktop.clone(), client.clone());
+        client.address_overrides = self.address_overrides.clone();
+        let handler = RequestHandler::new(node(n), backend.clone(), client.clone());
         let directory = tempfile::tempdir().expect("a directory");
-        let clock = Arc::new(Skewed {
+        let clock = Arc::new(SkewedClock {
             time: self.time.clone(),
             ahead: AtomicU64::new(0),
         });
@@ -492,12 +497,12 @@ impl World {
             seal: Arc::new(TestSeal),
             min_log_index: None,
             clock: clock.clone(),
-            liveness: self.alive.clone(),
-            random: Arc::new(Seeds(AtomicU64::new(u64::from(n) << 32))),
+            liveness: self.liveness.clone(),
+            random: Arc::new(SeededRngSource(AtomicU64::new(u64::from(n) << 32))),
             timing: timing(),
         };
-        let mut added = Node {
-            desktop,
+        let mut added = TestManagerNode {
+            backend,
             handler,
             client,
             own,
@@ -506,12 +511,12 @@ impl World {
             serving: None,
             _directory: directory,
         };
-        added.serve(&self.detours, n).await;
+        added.serve(&self.address_overrides, n).await;
         self.nodes.insert(n, added);
     }
 
-    pub fn run(&self, n: u8, managers: RaftManager) {
-        *self.nodes[&n].desktop.managers.write().unwrap() = Some(managers);
+    pub fn set_manager(&self, n: u8, managers: RaftManager) {
+        *self.nodes[&n].backend.manager.write().unwrap() = Some(managers);
     }
 
     /// Node `n` joins by the managers' token, and waits for its promotion.
@@ -526,17 +531,17 @@ impl World {
         self.nodes.get_mut(&n).unwrap().setup.index = index;
         let setup = self.nodes[&n].setup.clone();
         let managers = await_promotion(setup).await.expect("starts");
-        self.run(n, managers);
+        self.set_manager(n, managers);
     }
 
     /// The handler of any node that runs takes the command where it belongs.
     pub async fn propose(&self, command: Command) -> CommandOutcome {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             match self.try_propose(command.clone()).await {
                 // On a busy machine an election takes longer than a handler waits for it.
-                Err(CommandProposalError::NoLeader(_)) if begun.elapsed() < LONG => {}
-                decided => return decided.unwrap_or_else(|error| panic!("{error}")),
+                Err(CommandProposalError::NoLeader(_)) if started.elapsed() < TEST_TIMEOUT => {}
+                result => return result.unwrap_or_else(|error| panic!("{error}")),
             }
         }
     }
@@ -546,16 +551,16 @@ impl World {
         command: Command,
     ) -> Result<CommandOutcome, CommandProposalError> {
         let mut last = CommandProposalError::NotLeader { leader: None };
-        let begun = Instant::now();
-        while begun.elapsed() < LONG {
+        let started = Instant::now();
+        while started.elapsed() < TEST_TIMEOUT {
             let at = self.running().next_back().expect("a manager");
             match self.nodes[&at]
                 .handler
                 .propose(command.clone(), false)
                 .await
             {
-                Err(refused @ CommandProposalError::NotLeader { .. }) => last = refused,
-                decided => return decided,
+                Err(rejection @ CommandProposalError::NotLeader { .. }) => last = rejection,
+                result => return result,
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -563,18 +568,18 @@ impl World {
     }
 
     pub fn running(&self) -> impl DoubleEndedIterator<Item = u8> {
-        let run = |(n, node): (&u8, &Node)| node.desktop.managers().map(|_| *n);
+        let run = |(n, node): (&u8, &TestManagerNode)| node.backend.manager().map(|_| *n);
         self.nodes.iter().filter_map(run)
     }
 
     /// The node that leads, if those that run agree on it.
     pub fn leader(&self) -> Option<u8> {
         let mut running = self.running();
-        let leader = running.find(|n| self.nodes[n].managers().is_leader())?;
+        let leader = running.find(|n| self.nodes[n].manager().is_leader())?;
         let id = node(leader);
         let agrees = |n: u8| {
             self.nodes[&n]
-                .managers()
+                .manager()
                 .leader()
                 .is_some_and(|(it, _)| it == id)
         };
@@ -582,32 +587,32 @@ impl World {
     }
 
     /// Managers that have a vote for good.
-    fn votes(&self, seen_by: u8) -> usize {
-        let managers = self.nodes[&seen_by].managers().status().managers;
+    fn voter_count(&self, seen_by: u8) -> usize {
+        let managers = self.nodes[&seen_by].manager().status().managers;
         let votes = |it: &&RaftMemberStatus| it.voting_role == VotingRole::Voter;
         managers.iter().filter(votes).count()
     }
 
     pub fn voters(&self, seen_by: u8) -> BTreeSet<u64> {
-        self.nodes[&seen_by].managers().0.voters()
+        self.nodes[&seen_by].manager().0.voters()
     }
 
-    pub async fn wait(&self, what: &str, holds: impl Fn(&Self) -> bool) {
-        let waited = timeout(LONG, async {
-            while !holds(self) {
+    pub async fn wait_until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
+        let waited = timeout(TEST_TIMEOUT, async {
+            while !condition(self) {
                 sleep(Duration::from_millis(30)).await;
             }
         });
         if waited.await.is_err() {
             for n in self.running() {
-                eprintln!("{n}: {:#?}", self.nodes[&n].managers().status());
+                eprintln!("{n}: {:#?}", self.nodes[&n].manager().status());
             }
-            panic!("not in time: {what}");
+            panic!("not in time: {description}");
         }
     }
 
     pub async fn wait_for_leader(&self) -> u8 {
-        self.wait("a leader", |world| world.leader().is_some())
+        self.wait_until("a leader", |cluster| cluster.leader().is_some())
             .await;
         self.leader().expect("a leader")
     }
@@ -615,16 +620,16 @@ impl World {
     pub async fn kill(&mut self, n: u8) {
         let node = self.nodes.get_mut(&n).expect("a node");
         node.stop().await;
-        node.wait_for_the_store().await;
+        node.wait_for_store_unlock().await;
     }
 
     /// The agent starts again on its store.
     pub async fn restart(&mut self, n: u8) {
-        let detours = self.detours.clone();
+        let overrides = self.address_overrides.clone();
         let node = self.nodes.get_mut(&n).expect("a node");
-        node.serve(&detours, n).await;
+        node.serve(&overrides, n).await;
         let managers = open(node.setup.clone()).await.expect("opens");
-        self.run(n, managers);
+        self.set_manager(n, managers);
     }
 
     pub async fn stop(&mut self) {
@@ -634,23 +639,23 @@ impl World {
     }
 
     /// What `read` makes of the log of a node.
-    pub fn log<T>(&self, n: u8, read: impl FnOnce(&ClusterState) -> T) -> T {
-        let managers = self.nodes[&n].managers();
+    pub fn with_log<T>(&self, n: u8, read: impl FnOnce(&ClusterState) -> T) -> T {
+        let managers = self.nodes[&n].manager();
         managers.with_log(|log| read(log.expect("a cluster")))
     }
 
     /// The same, once the node has a log.
-    pub fn seen<T>(&self, n: u8, read: impl FnOnce(&ClusterState) -> T) -> Option<T> {
-        let managers = self.nodes[&n].managers();
+    pub fn try_with_log<T>(&self, n: u8, read: impl FnOnce(&ClusterState) -> T) -> Option<T> {
+        let managers = self.nodes[&n].manager();
         managers.with_log(|log| log.map(read))
     }
 
     pub fn epoch(&self, n: u8) -> EpochName {
-        self.log(n, |log| log.epochs().current())
+        self.with_log(n, |log| log.epochs().current())
     }
 
     /// A node says that it is ready in an epoch.
-    pub fn ready(epoch: EpochName, sequence: u64) -> RotationDigest {
+    pub fn ready_digest(epoch: EpochName, sequence: u64) -> RotationDigest {
         RotationDigest {
             generation: Generation(1),
             sequence,
@@ -666,7 +671,7 @@ impl World {
 }
 
 /// A command that leaves a trace which is easy to find.
-pub fn lanes(lanes: u8) -> Command {
+pub fn set_lanes(lanes: u8) -> Command {
     Command::SetSettings(ClusterSettings {
         lanes: Some(lanes),
         ..ClusterSettings::default()

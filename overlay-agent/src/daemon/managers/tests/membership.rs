@@ -1,0 +1,298 @@
+//! Who has a vote follows the roster.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use overlay_core::{
+    cluster::{identity::Role, member_list::MemberListError},
+    control::{
+        member::CommandProposalError,
+        raft::{RaftPayload, RaftRequest},
+    },
+    key::epochs::RotationPhase,
+    replicated::{command::Command, error::LogCommandError, state::LogState},
+};
+use overlay_ebpf::abi::PeerIndex;
+use tokio::time::sleep;
+
+use super::{
+    super::*,
+    harness::{RaftTestCluster, lanes_of, node, set_lanes, tokens},
+};
+use crate::daemon::control::client::ClientError;
+
+fn set_role(n: u8, role: Role) -> Command {
+    Command::SetRole {
+        node: node(n),
+        role,
+    }
+}
+
+fn set<const N: usize>(ids: [u64; N]) -> BTreeSet<u64> {
+    ids.into()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn manager_is_demoted_promoted_again_and_evicted() {
+    let mut cluster = RaftTestCluster::with_managers(3).await;
+    let leader = cluster.wait_for_leader().await;
+    let other = cluster.running().find(|n| *n != leader).expect("another");
+    cluster.propose(set_role(other, Role::Worker)).await;
+    let voters = cluster.voters(leader);
+    assert!(
+        voters.len() == 2 && !voters.contains(&u64::from(other)),
+        "{voters:?}"
+    );
+    cluster.kill(other).await;
+    remove_store(&cluster.nodes[&other].setup.store).expect("removes");
+
+    cluster.propose(set_role(other, Role::Manager)).await;
+    cluster.add(other, Role::Manager).await;
+    let setup = cluster.nodes[&other].setup.clone();
+    let managers = await_promotion(setup).await.expect("starts");
+    cluster.set_manager(other, managers);
+    cluster
+        .wait_until("it has a vote again", |cluster| {
+            cluster.voters(leader) == set([1, 2, 3])
+        })
+        .await;
+
+    let evict = Command::Evict {
+        node: node(other),
+        tokens: tokens(9),
+    };
+    cluster.propose(evict).await;
+    cluster
+        .wait_until("the next epoch is staged at once", |cluster| {
+            cluster.with_log(leader, |log| {
+                log.epochs().current().number > 1
+                    || matches!(log.epochs().phase(), RotationPhase::Staging { .. })
+            })
+        })
+        .await;
+    assert!(!cluster.voters(leader).contains(&u64::from(other)));
+    let call = cluster.nodes[&leader]
+        .client
+        .connect_manager(cluster.nodes[&other].setup.control, node(other));
+    assert!(matches!(call.await, Err(ClientError::Handshake { .. })));
+    // It is not let in, and disturbs nobody.
+    cluster.kill(other).await;
+    cluster.propose(set_lanes(2)).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn demoted_leader_transfers_leadership_first() {
+    let mut cluster = RaftTestCluster::with_managers(2).await;
+    let leader = cluster.wait_for_leader().await;
+    let other = 3 - leader;
+    // The other stands for election after a silence, and a cluster always has something to decide.
+    let busy = async {
+        for turn in 0_u8.. {
+            let _ignored = cluster.try_propose(set_lanes(1 + turn % 4)).await;
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        demoted = cluster.try_propose(set_role(leader, Role::Worker)) => {
+            demoted.expect("the other leads");
+        }
+        () = busy => {}
+    }
+    assert_eq!(cluster.voters(other), set([u64::from(other)]));
+    assert!(cluster.nodes[&other].manager().is_leader());
+    let is_manager = |n: u8| {
+        cluster.with_log(other, |log| {
+            log.member_list()
+                .get(&node(n))
+                .is_some_and(|it| it.is_manager())
+        })
+    };
+    assert!(is_manager(other) && !is_manager(leader));
+    cluster.kill(leader).await;
+    cluster.propose(set_lanes(4)).await;
+    assert_eq!(cluster.with_log(other, lanes_of), Some(4));
+    let last = cluster.try_propose(set_role(other, Role::Worker)).await;
+    assert!(matches!(
+        last,
+        Err(CommandProposalError::Log(LogCommandError::MemberList(
+            MemberListError::LastManager { .. }
+        )))
+    ));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn demotion_that_would_lose_quorum_is_rejected() {
+    let mut cluster = RaftTestCluster::with_managers(3).await;
+    let leader = cluster.wait_for_leader().await;
+    let others: Vec<u8> = cluster.running().filter(|n| *n != leader).collect();
+    cluster.kill(others[0]).await;
+    let dead = u64::from(others[0]);
+    let window = unreachable_after(&cluster, leader);
+    cluster
+        .wait_until("it is missed", |cluster| {
+            let managers = cluster.nodes[&leader].manager();
+            !managers.0.connections.reachable(window).contains(&dead)
+        })
+        .await;
+    let rejection = cluster.try_propose(set_role(others[1], Role::Worker)).await;
+    let rejection = rejection.expect_err("the dead one would be half of the rest");
+    assert!(
+        matches!(rejection, CommandProposalError::Majority(_)),
+        "{rejection}"
+    );
+    assert!(
+        rejection.to_string().contains("only 1 of the 2"),
+        "{rejection}"
+    );
+    assert_eq!(cluster.voters(leader), set([1, 2, 3]));
+    // The dead one goes first.
+    let down = Command::Remove {
+        node: node(others[0]),
+        down: true,
+    };
+    cluster.propose(down).await;
+    cluster.propose(set_role(others[1], Role::Worker)).await;
+    assert_eq!(cluster.voters(leader), set([u64::from(leader)]));
+    cluster.stop().await;
+}
+
+fn unreachable_after(cluster: &RaftTestCluster, n: u8) -> std::time::Duration {
+    cluster.nodes[&n].setup.timing.unreachable_after()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raft_service_rejects_workers() {
+    let mut cluster = RaftTestCluster::new().await;
+    cluster.add(2, Role::Worker).await;
+    let at = cluster.nodes[&1].setup.control;
+    let rejection = match cluster.nodes[&2].client.connect_manager(at, node(1)).await {
+        Ok(mut connection) => {
+            let index = PeerIndex::new(2).expect("an index");
+            let head = overlay_core::control::raft::RaftHeader {
+                log: None,
+                from: index,
+                to: PeerIndex::new(1).expect("an index"),
+            };
+            let body = RaftPayload::new(vec![1].into());
+            let request = RaftRequest::Vote { head, body };
+            connection.request(&request).await.expect_err("refused")
+        }
+        Err(rejection) => rejection,
+    };
+    // The alert may be lost behind a request that nobody reads.
+    let is_refusal = matches!(
+        rejection,
+        ClientError::Alert { .. } | ClientError::Frame { .. } | ClientError::Closed { .. }
+    );
+    assert!(is_refusal, "{rejection}");
+    // It is a member for all that.
+    assert!(cluster.nodes[&2].client.connect(at, node(1)).await.is_ok());
+    // Nor is a worker called for it.
+    let at = cluster.nodes[&2].setup.control;
+    let rejection = cluster.nodes[&1].client.connect_manager(at, node(2)).await;
+    let rejection = rejection.err().expect("a worker");
+    assert!(
+        rejection.to_string().contains("is not a manager"),
+        "{rejection}"
+    );
+
+    // A certificate alone makes no manager, nor does the roster alone.
+    let certificate = cluster.certificate(2, Role::Manager);
+    cluster.nodes[&2].own.renew(&certificate).expect("its own");
+    let at = cluster.nodes[&1].setup.control;
+    let client = &cluster.nodes[&2].client;
+    let rejection = match client.connect_manager(at, node(1)).await {
+        Ok(mut connection) => {
+            let index = PeerIndex::new(2).expect("an index");
+            let head = overlay_core::control::raft::RaftHeader {
+                log: None,
+                from: index,
+                to: PeerIndex::new(1).expect("an index"),
+            };
+            let body = RaftPayload::new(vec![1].into());
+            connection
+                .request(&RaftRequest::Vote { head, body })
+                .await
+                .err()
+        }
+        Err(rejection) => Some(rejection),
+    };
+    assert!(rejection.is_some());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_creates_single_manager_and_others_can_be_promoted() {
+    let mut cluster = RaftTestCluster::with_managers(3).await;
+    cluster.propose(set_lanes(5)).await;
+    let leader = cluster.wait_for_leader().await;
+    let backup = cluster.nodes[&leader]
+        .manager()
+        .0
+        .reader
+        .with(LogState::clone);
+    cluster.propose(set_lanes(6)).await;
+    for n in 1..=3 {
+        cluster.kill(n).await;
+    }
+    let setup = cluster.nodes[&1].setup.clone();
+    let error = restore(setup.clone(), &backup, tokens(5))
+        .await
+        .err()
+        .expect("a store is there");
+    assert!(
+        error.to_string().contains("move the file elsewhere"),
+        "{error}"
+    );
+    remove_store(&setup.store).expect("removes");
+    let restored = restore(setup.clone(), &backup, tokens(5))
+        .await
+        .expect("restores");
+    cluster.set_manager(1, restored);
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    cluster.wait_for_leader().await;
+    assert_eq!(cluster.with_log(1, lanes_of), Some(5));
+    assert_eq!(cluster.epoch(1).incarnation, 1);
+    assert_eq!(cluster.voters(1), set([1]));
+    let managers = cluster.with_log(1, |log| log.member_list().managers().count());
+    assert_eq!(managers, 1);
+
+    // One with the log of before is kept away from the new one, whoever promotes it.
+    cluster.propose(set_role(2, Role::Manager)).await;
+    cluster.restart(2).await;
+    cluster
+        .wait_until("it is a learner that learns nothing", |cluster| {
+            let status = cluster.nodes[&1].manager().status();
+            status.managers.iter().any(|it| {
+                it.index == 2 && it.voting_role == status::VotingRole::Learner && it.lag != Some(0)
+            })
+        })
+        .await;
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    assert_ne!(
+        cluster.try_with_log(2, |log| log.version().incarnation),
+        Some(1)
+    );
+    assert_eq!(cluster.voters(1), set([1]));
+    assert!(cluster.nodes[&1].manager().is_leader());
+    // It begins anew.
+    cluster.kill(2).await;
+    remove_store(&cluster.nodes[&2].setup.store).expect("removes");
+    cluster.add(2, Role::Manager).await;
+    let again = await_promotion(cluster.nodes[&2].setup.clone())
+        .await
+        .expect("starts");
+    cluster.set_manager(2, again);
+    cluster
+        .wait_until("it has a vote", |cluster| cluster.voters(1) == set([1, 2]))
+        .await;
+    // It may have a vote before it reads what it was sent.
+    cluster
+        .wait_until("it has the new log", |cluster| {
+            cluster.try_with_log(2, |log| log.version().incarnation) == Some(1)
+        })
+        .await;
+    cluster.stop().await;
+}
