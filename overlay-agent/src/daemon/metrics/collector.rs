@@ -17,7 +17,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::{Direction, DropReason, PacketCount, PeerIndex, PeerKey, PeerStats, Vni};
 
-use super::{merge, readings::*, server::Source, totals::Totals};
+use super::{merge, readings::*, server::MetricsSource, totals::MonotonicTotals};
 use crate::{
     api::{
         Time,
@@ -39,14 +39,14 @@ use crate::{
 
 /// What must be kept from one scrape to the next.
 #[derive(Debug)]
-struct Meters {
+struct ScrapeState {
     started: SystemTime,
     /// Devices of endpoints by name and index.
-    networks: Mutex<Totals<(String, u32), Vni>>,
-    peers: Mutex<Totals<u32, ()>>,
+    networks: Mutex<MonotonicTotals<(String, u32), Vni>>,
+    peers: Mutex<MonotonicTotals<u32, ()>>,
 }
 
-impl Default for Meters {
+impl Default for ScrapeState {
     fn default() -> Self {
         Self {
             started: SystemTime::now(),
@@ -62,7 +62,7 @@ pub struct MetricsCollector {
     status: Arc<StatusReporter>,
     /// The directory of the pinned BPF maps.
     pins: PathBuf,
-    meters: Meters,
+    scrape: ScrapeState,
 }
 
 impl MetricsCollector {
@@ -71,26 +71,26 @@ impl MetricsCollector {
             current,
             status,
             pins,
-            meters: Meters::default(),
+            scrape: ScrapeState::default(),
         }
     }
 
     /// The values of all metrics.
-    async fn readings(&self) -> Readings {
-        let meters = &self.meters;
+    async fn read_metrics(&self) -> Readings {
+        let scrape = &self.scrape;
         let mut readings = Readings {
             version: env!("CARGO_PKG_VERSION"),
-            started: since_epoch(meters.started),
+            started: since_epoch(scrape.started),
             now: since_epoch(SystemTime::now()),
             ..Readings::default()
         };
         // The status waits for other programs most of the time.
-        let (status, counted, endpoints) = tokio::join!(
+        let (status, counters, endpoints) = tokio::join!(
             self.status.status(),
-            self.program_counters(),
+            self.read_bpf_counters(),
             endpoint_counters::read()
         );
-        let (peers, decrypted) = counted;
+        let (peers, decrypted) = counters;
         let status = match status {
             Ok(status) => status,
             Err(error) => {
@@ -111,24 +111,24 @@ impl MetricsCollector {
         readings.problems = [Severity::Warning, Severity::Error, Severity::Alarm]
             .map(|severity| {
                 let problems = status.problems.iter();
-                let of_it = problems.filter(|problem| problem.severity == severity);
-                (severity.name(), of_it.count() as u64)
+                let matching = problems.filter(|problem| problem.severity == severity);
+                (severity.name(), matching.count() as u64)
             })
             .into();
-        readings.drops = drops(&status.drops);
+        readings.drops = drop_readings(&status.drops);
         readings.decrypted = decrypted_readings(&decrypted);
-        if let Ok(running) = self.current.runtime() {
-            let counted = Counted { peers, endpoints };
+        if let Ok(runtime) = self.current.runtime() {
+            let counters = KernelCounters { peers, endpoints };
             readings.node = Some(NodeReadings {
-                services: service_readings(running.clone()).await,
-                ..node_readings(&running, &status, counted, meters)
+                services: service_readings(runtime.clone()).await,
+                ..node_readings(&runtime, &status, counters, scrape)
             });
         }
         readings
     }
 
     /// What the programs have counted for each peer, and for each processor; none before they are loaded.
-    async fn program_counters(&self) -> (BTreeMap<PeerKey, PeerStats>, Vec<PacketCount>) {
+    async fn read_bpf_counters(&self) -> (BTreeMap<PeerKey, PeerStats>, Vec<PacketCount>) {
         let pins = self.pins.clone();
         let read = tokio::task::spawn_blocking(move || -> Result<_, BpfError> {
             let Some(pinned) = Pinned::open(&pins)? else {
@@ -137,7 +137,7 @@ impl MetricsCollector {
             Ok((pinned.peer_stats()?, pinned.maps().processors.decrypted()?))
         });
         match read.await {
-            Ok(Ok(counted)) => counted,
+            Ok(Ok(counters)) => counters,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "failed to read the BPF counters; the metrics are incomplete");
                 Default::default()
@@ -147,29 +147,29 @@ impl MetricsCollector {
     }
 }
 
-impl Source for MetricsCollector {
+impl MetricsSource for MetricsCollector {
     async fn read(&self) -> Readings {
-        self.readings().await
+        self.read_metrics().await
     }
 }
 
 /// The services in networks of this node's endpoints.
-async fn service_readings(running: Arc<Node>) -> Vec<Service> {
+async fn service_readings(runtime: Arc<Node>) -> Vec<Service> {
     let read = tokio::task::spawn_blocking(move || {
-        let counted = running.count_connections().unwrap_or_else(|error| {
+        let counters = runtime.count_connections().unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to count service connections; the metrics are incomplete");
             Default::default()
         });
-        let hosted = running.look(|member| member.hosted_networks());
-        running.services(&counted, |service| hosted.contains(&service.network))
+        let hosted = runtime.look(|machine| machine.hosted_networks());
+        runtime.services(&counters, |service| hosted.contains(&service.network))
     });
     read.await.unwrap_or_default()
 }
 
-fn decrypted_readings(counted: &[PacketCount]) -> Vec<DecryptedReading> {
-    let counted = counted.iter().enumerate();
+fn decrypted_readings(counters: &[PacketCount]) -> Vec<DecryptedReading> {
+    let counters = counters.iter().enumerate();
     // Virtual machines have hundreds of processors that are never plugged in.
-    counted
+    counters
         .filter(|(cpu, count)| *cpu == 0 || count.packets > 0)
         .map(|(cpu, count)| DecryptedReading {
             cpu: cpu.to_string(),
@@ -180,35 +180,35 @@ fn decrypted_readings(counted: &[PacketCount]) -> Vec<DecryptedReading> {
 }
 
 /// What the kernel has counted.
-struct Counted {
+struct KernelCounters {
     peers: BTreeMap<PeerKey, PeerStats>,
     endpoints: Result<BTreeMap<String, EndpointCounters>, RtnlError>,
 }
 
 fn node_readings(
-    running: &Node,
+    runtime: &Node,
     status: &Status,
-    counted: Counted,
-    meters: &Meters,
+    counters: KernelCounters,
+    scrape: &ScrapeState,
 ) -> NodeReadings {
-    let node = running.status();
-    let view = running.view();
-    let outcome = running.outcomes().borrow().clone();
-    let own = running.manager.managers().map(|managers| managers.status());
-    let own_role = view.peers.get(&view.node).map(|own| own.role.name());
+    let node = runtime.status();
+    let view = runtime.view();
+    let outcome = runtime.outcomes().borrow().clone();
+    let raft = runtime.manager.managers().map(|managers| managers.status());
+    let own_role = view.peers.get(&view.node).map(|raft| raft.role.name());
     NodeReadings {
         name: node.name.clone(),
         role: own_role.unwrap_or_default(),
-        peers: peer_readings(running, &view, &node, &counted.peers, meters),
-        networks: network_readings(running, &view, &outcome.closed, counted.endpoints, meters),
+        peers: peer_readings(runtime, &view, &node, &counters.peers, scrape),
+        networks: network_readings(runtime, &view, &outcome.closed, counters.endpoints, scrape),
         services: Vec::new(),
-        keys: key_readings(running, &view, own.as_ref()),
+        keys: key_readings(runtime, &view, raft.as_ref()),
         reconciler: ReconcilerReadings {
             times: *outcome.times,
             maps: outcome
                 .maps
                 .iter()
-                .map(|of| (of.map, of.entries as u64, u64::from(of.capacity)))
+                .map(|map| (map.map, map.entries as u64, u64::from(map.capacity)))
                 .collect(),
         },
         nodes: [
@@ -220,7 +220,7 @@ fn node_readings(
         .into(),
         gossip_sent: node.gossip.counters.sent,
         gossip_received: node.gossip.counters.received,
-        gossip_refused: gossip_rejections(&node.gossip)
+        gossip_rejected: gossip_rejections(&node.gossip)
             .map(|(count, reason, _)| (reason, count))
             .into(),
         gossip_unsent: node.gossip.counters.unsent + node.gossip.unsent,
@@ -228,19 +228,19 @@ fn node_readings(
             total: managers.total as u64,
             reachable: managers.reachable as u64,
             quorum: managers.quorum,
-            own: own.as_ref().map(own_manager),
+            local: raft.as_ref().map(local_manager_reading),
         }),
     }
 }
 
 fn peer_readings(
-    running: &Node,
+    runtime: &Node,
     view: &ClusterView,
     node: &RunningStatus,
-    counted: &BTreeMap<PeerKey, PeerStats>,
-    meters: &Meters,
+    counters: &BTreeMap<PeerKey, PeerStats>,
+    scrape: &ScrapeState,
 ) -> Vec<PeerReading> {
-    let names = names(view);
+    let names = node_names(view);
     let sas: BTreeMap<u32, &PeerRotationStatus> = node
         .peers
         .iter()
@@ -252,7 +252,7 @@ fn peer_readings(
         .map(|(_, peer)| peer.index.get())
         .collect();
     let mut paths: BTreeMap<u32, Vec<PathReading>> = BTreeMap::new();
-    for (path, report) in running.probing.reports() {
+    for (path, report) in runtime.probing.reports() {
         paths.entry(path.peer.get()).or_default().push(PathReading {
             network: match path.kind {
                 PathKind::Plain => "plain",
@@ -264,14 +264,14 @@ fn peer_readings(
             round_trip: report.latency,
         });
     }
-    let mut totals = lock(&meters.peers);
-    totals.read(
-        counted
+    let mut totals = lock(&scrape.peers);
+    totals.update(
+        counters
             .iter()
             .map(|(key, stats)| (key.peer, (), Some(stats.into()))),
     );
     let limit = view.settings.hard_byte_limit;
-    let peers = counted.iter().filter_map(|(key, stats)| {
+    let peers = counters.iter().filter_map(|(key, stats)| {
         let sas = sas.get(&key.peer);
         Some(PeerReading {
             name: (*names.get(&key.peer)?).to_owned(),
@@ -286,11 +286,11 @@ fn peer_readings(
             paths: paths.remove(&key.peer).unwrap_or_default(),
         })
     });
-    merge::limited(peers.collect(), totals.of(&()))
+    merge::limit_cardinality(peers.collect(), totals.get(&()))
 }
 
 /// The names of all nodes by index.
-fn names(view: &ClusterView) -> BTreeMap<u32, &str> {
+fn node_names(view: &ClusterView) -> BTreeMap<u32, &str> {
     let peers = view.peers.values();
     peers
         .map(|peer| (peer.index.get(), peer.name.as_str()))
@@ -298,20 +298,20 @@ fn names(view: &ClusterView) -> BTreeMap<u32, &str> {
 }
 
 fn network_readings(
-    running: &Node,
+    runtime: &Node,
     view: &ClusterView,
     closed: &BTreeMap<Vni, Message>,
-    counted: Result<BTreeMap<String, EndpointCounters>, RtnlError>,
-    meters: &Meters,
+    counters: Result<BTreeMap<String, EndpointCounters>, RtnlError>,
+    scrape: &ScrapeState,
 ) -> Vec<NetworkReading> {
-    let endpoints = running.endpoints();
-    let mut totals = lock(&meters.networks);
-    match counted {
-        Ok(counted) => totals.read(endpoints.iter().filter_map(|endpoint| {
+    let endpoints = runtime.endpoints();
+    let mut totals = lock(&scrape.networks);
+    match counters {
+        Ok(counters) => totals.update(endpoints.iter().filter_map(|endpoint| {
             let device = host_device_name(endpoint.vni, endpoint.mac);
-            let found = counted.get(&device)?;
-            let counted = found.counted.map(Traffic::from);
-            Some(((device, found.index), endpoint.vni, counted))
+            let found = counters.get(&device)?;
+            let counters = found.counted.map(Traffic::from);
+            Some(((device, found.index), endpoint.vni, counters))
         })),
         Err(error) => {
             tracing::warn!(%error, "failed to read the endpoint counters; network traffic metrics repeat the previous \
@@ -330,22 +330,22 @@ fn network_readings(
             encrypted: network.encrypted,
             closed: closed.contains_key(&vni),
             endpoints,
-            traffic: totals.of(&vni),
+            traffic: totals.get(&vni),
         })
     });
     networks.collect()
 }
 
-fn key_readings(running: &Node, view: &ClusterView, own: Option<&RaftStatus>) -> KeyReadings {
+fn key_readings(runtime: &Node, view: &ClusterView, raft: Option<&RaftStatus>) -> KeyReadings {
     let now = crate::clock::now();
     let since = |time: Timestamp| Time(time).age(now);
     // Only the leader has heard from all.
-    let leader = running
+    let leader = runtime
         .manager
         .managers()
-        .filter(|_| own.is_some_and(|own| own.is_leader));
+        .filter(|_| raft.is_some_and(|raft| raft.is_leader));
     let rotation = leader.and_then(|leader| leader.rotation_status());
-    let names = names(view);
+    let names = node_names(view);
     let name = |index: &PeerIndex| names.get(&index.get()).map(|name| (*name).to_owned());
     let lagging = rotation.iter().flat_map(|rotation| {
         let lagging = rotation.laggards.keys();
@@ -361,27 +361,27 @@ fn key_readings(running: &Node, view: &ClusterView, own: Option<&RaftStatus>) ->
         interval: view.epochs.policy.interval,
         phase: match view.epochs.phase {
             RotationPhase::Stable => Duration::ZERO,
-            RotationPhase::Staging { since: begun, .. }
-            | RotationPhase::Activated { since: begun, .. } => since(begun),
+            RotationPhase::Staging { since: started, .. }
+            | RotationPhase::Activated { since: started, .. } => since(started),
         },
         lagging: lagging.into_iter().collect(),
     }
 }
 
-fn own_manager(own: &RaftStatus) -> OwnManagerReading {
-    let managers = own.managers.iter();
+fn local_manager_reading(raft: &RaftStatus) -> LocalManagerReading {
+    let managers = raft.managers.iter();
     let voters = managers.filter(|manager| manager.voting_role == VotingRole::Voter);
-    OwnManagerReading {
-        leads: own.is_leader,
+    LocalManagerReading {
+        is_leader: raft.is_leader,
         voters: voters.count() as u64,
-        last_log: own.last_log,
-        applied: own.applied,
+        last_log: raft.last_log,
+        applied: raft.applied,
     }
 }
 
 /// Every reason of our programs and barriers, and what else there is: Prometheus does not notice the first packet of a
 /// reason that appears with it.
-fn drops(seen: &[Drop]) -> Vec<DropReading> {
+fn drop_readings(seen: &[Drop]) -> Vec<DropReading> {
     let reasons = DropReason::ALL.iter();
     let programs = reasons.flat_map(|reason| {
         let directions = Direction::ALL.iter();
@@ -437,6 +437,6 @@ fn since_epoch(time: SystemTime) -> Duration {
         .unwrap_or_default()
 }
 
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

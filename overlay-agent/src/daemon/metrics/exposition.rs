@@ -11,7 +11,7 @@ use prometheus_client::{
 
 use super::{
     TextFormat,
-    families::{Family, FamilyKind},
+    families::{FamilyKind, MetricFamily},
     readings::Readings,
     samples::{Sample, Value, samples},
 };
@@ -22,15 +22,15 @@ use crate::reconciler::pass_times::Times;
 struct Exposition(Readings);
 
 /// The answer to a scrape.
-pub fn expose(readings: Readings, format: TextFormat) -> Result<String, fmt::Error> {
+pub fn encode_metrics(readings: Readings, format: TextFormat) -> Result<String, fmt::Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Exposition(readings)));
-    let mut answer = String::new();
+    let mut output = String::new();
     match format {
-        TextFormat::OpenMetrics => text::encode(&mut answer, &registry)?,
-        TextFormat::Prometheus => prometheus_text::encode(&mut answer, &registry)?,
+        TextFormat::OpenMetrics => text::encode(&mut output, &registry)?,
+        TextFormat::Prometheus => prometheus_text::encode(&mut output, &registry)?,
     }
-    Ok(answer)
+    Ok(output)
 }
 
 impl Collector for Exposition {
@@ -49,13 +49,13 @@ impl Collector for Exposition {
                 let labels = labels(family, &sample);
                 match sample.value {
                     Value::Info => metrics.encode_info(&labels)?,
-                    Value::Count(count) => metrics
+                    Value::Counter(count) => metrics
                         .encode_family(&labels)?
                         .encode_counter(&count, None::<&Exemplar<NoLabelSet, u64>>)?,
-                    Value::Number(number) => {
+                    Value::Gauge(number) => {
                         metrics.encode_family(&labels)?.encode_gauge(&number)?;
                     }
-                    Value::Times(times) => metrics
+                    Value::Histogram(times) => metrics
                         .encode_family(&labels)?
                         .encode_histogram::<NoLabelSet>(
                             times.sum.as_secs_f64(),
@@ -70,7 +70,7 @@ impl Collector for Exposition {
     }
 }
 
-fn labels<'a>(family: &'static Family, sample: &Sample<'a>) -> Vec<(&'static str, &'a str)> {
+fn labels<'a>(family: &'static MetricFamily, sample: &Sample<'a>) -> Vec<(&'static str, &'a str)> {
     let values = sample.labels.iter().copied();
     family.labels.iter().copied().zip(values).collect()
 }

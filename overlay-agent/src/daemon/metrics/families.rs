@@ -25,7 +25,7 @@ impl FamilyKind {
 
 /// A family of metrics.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Family {
+pub struct MetricFamily {
     pub kind: FamilyKind,
     /// Without the unit and what a type adds.
     pub name: &'static str,
@@ -35,9 +35,9 @@ pub struct Family {
     pub help: &'static str,
 }
 
-impl Family {
+impl MetricFamily {
     /// The name in queries; a histogram adds `_bucket`, `_sum` and `_count`.
-    pub fn exposed(&self) -> String {
+    pub fn full_name(&self) -> String {
         let mut name = self.name.to_owned();
         if !self.unit.is_empty() {
             name += "_";
@@ -53,7 +53,7 @@ impl Family {
 
 macro_rules! families {
     ($($constant:ident: $kind:ident $name:literal $unit:literal [$($label:literal),*] $help:literal;)+) => {
-        $(pub const $constant: Family = Family {
+        $(pub const $constant: MetricFamily = MetricFamily {
             kind: FamilyKind::$kind,
             name: $name,
             unit: $unit,
@@ -61,7 +61,7 @@ macro_rules! families {
             help: $help,
         };)+
 
-        pub const ALL: &[Family] = &[$($constant,)+];
+        pub const ALL: &[MetricFamily] = &[$($constant,)+];
     };
 }
 

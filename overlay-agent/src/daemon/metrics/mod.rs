@@ -36,7 +36,7 @@ use super::agent::ReportedProblems;
 use crate::api::status::{Problem, Severity};
 
 /// Between two attempts to listen.
-const AGAIN: Duration = Duration::from_secs(2);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Serves the metrics of an agent until `stop` is true. While the address can't be had, the agent's status says so.
 pub async fn serve(
@@ -48,11 +48,11 @@ pub async fn serve(
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
-            Err(error) => problems.set_problem("metrics", Some(unserved(address, &error))),
+            Err(error) => problems.set_problem("metrics", Some(bind_problem(address, &error))),
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
-            () = sleep(AGAIN) => {}
+            () = sleep(BIND_RETRY_DELAY) => {}
         }
     };
     problems.set_problem("metrics", None);
@@ -60,8 +60,8 @@ pub async fn serve(
     MetricsServer::new(source).serve(listener, stop).await;
 }
 
-fn unserved(address: SocketAddr, error: &io::Error) -> Problem {
-    let (why, remedy) = match error.kind() {
+fn bind_problem(address: SocketAddr, error: &io::Error) -> Problem {
+    let (reason, remedy) = match error.kind() {
         io::ErrorKind::AddrInUse => (
             "another program is using the port".to_owned(),
             "stop that program (`ss -ltnp` shows it), or set another port in `metrics.listen` \
@@ -81,7 +81,7 @@ fn unserved(address: SocketAddr, error: &io::Error) -> Problem {
         severity: Severity::Warning,
         code: ProblemCode::METRICS_UNAVAILABLE,
         subjects: Vec::new(),
-        message: format!("cannot serve metrics at {address}: {why}"),
+        message: format!("cannot serve metrics at {address}: {reason}"),
         remedy: remedy.to_owned(),
     }
 }

@@ -36,7 +36,7 @@ pub struct NodeReadings {
     pub gossip_sent: u64,
     pub gossip_received: u64,
     /// Refused messages of gossip by reason.
-    pub gossip_refused: Vec<(&'static str, u64)>,
+    pub gossip_rejected: Vec<(&'static str, u64)>,
     pub gossip_unsent: u64,
     pub managers: Option<ManagerReadings>,
 }
@@ -135,13 +135,13 @@ pub struct ManagerReadings {
     pub reachable: u64,
     pub quorum: bool,
     /// `None` on a worker.
-    pub own: Option<OwnManagerReading>,
+    pub local: Option<LocalManagerReading>,
 }
 
 /// What a manager knows of itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OwnManagerReading {
-    pub leads: bool,
+pub struct LocalManagerReading {
+    pub is_leader: bool,
     pub voters: u64,
     pub last_log: u64,
     pub applied: u64,

@@ -6,12 +6,12 @@ use super::families::{self, FamilyKind};
 
 const HEADING: &str = "## Metrics\n";
 
-fn document(name: &str) -> PathBuf {
+fn doc_path(name: &str) -> PathBuf {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs/monitoring");
     directory.join(name)
 }
 
-fn reference() -> String {
+fn render_reference() -> String {
     let mut text = format!(
         "{HEADING}\nThis table is generated from the agent's source code. The series of a \
          histogram have the suffixes `_bucket`, `_sum` and `_count`.\n\n\
@@ -20,7 +20,7 @@ fn reference() -> String {
     for family in families::ALL {
         let labels = family.labels.iter().map(|label| format!("`{label}`"));
         let labels: Vec<_> = labels.collect();
-        let (name, kind) = (family.exposed(), family.kind.name());
+        let (name, kind) = (family.full_name(), family.kind.name());
         let _ = writeln!(
             text,
             "| `{name}` | {kind} | {} | {} |",
@@ -32,11 +32,11 @@ fn reference() -> String {
 }
 
 #[test]
-fn the_documentation_lists_these_metrics() {
-    let page = fs::read_to_string(document("README.md")).unwrap();
+fn metrics_reference_is_up_to_date() {
+    let page = fs::read_to_string(doc_path("README.md")).unwrap();
     let at = page.find(HEADING).expect("a list of metrics");
     assert!(
-        page[at..] == reference(),
+        page[at..] == render_reference(),
         "docs/monitoring/README.md is out of date: regenerate it with `cargo test -p overlay-agent --lib -- --ignored write_reference`"
     );
 }
@@ -44,41 +44,41 @@ fn the_documentation_lists_these_metrics() {
 #[test]
 #[ignore = "writes docs/monitoring/README.md, after a change of the metrics"]
 fn write_reference() {
-    let mut page = fs::read_to_string(document("README.md")).unwrap();
+    let mut page = fs::read_to_string(doc_path("README.md")).unwrap();
     page.truncate(page.find(HEADING).unwrap_or(page.len()));
-    fs::write(document("README.md"), page + &reference()).unwrap();
+    fs::write(doc_path("README.md"), page + &render_reference()).unwrap();
 }
 
 /// Everything in a text that is named as our metrics are.
-fn named(text: &str) -> BTreeSet<&str> {
+fn metric_names_in(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("overlay_")).collect()
 }
 
 #[test]
-fn dashboard_and_alerts_ask_for_metrics_that_there_are() {
+fn dashboard_and_alerts_use_only_existing_metrics() {
     let mut known = BTreeSet::new();
     for family in families::ALL {
-        let name = family.exposed();
+        let name = family.full_name();
         if family.kind == FamilyKind::Histogram {
             known.extend(["_bucket", "_sum", "_count"].map(|part| format!("{name}{part}")));
         } else {
             known.insert(name);
         }
     }
-    for (file, least) in [("dashboard.json", 25), ("rules.yml", 15)] {
-        let text = fs::read_to_string(document(file)).unwrap();
-        let named = named(&text);
-        assert!(named.len() >= least, "{file} names {}", named.len());
-        for name in named {
+    for (file, min_count) in [("dashboard.json", 25), ("rules.yml", 15)] {
+        let text = fs::read_to_string(doc_path(file)).unwrap();
+        let names = metric_names_in(&text);
+        assert!(names.len() >= min_count, "{file} names {}", names.len());
+        for name in names {
             assert!(known.contains(name), "{file}: there is no metric {name}");
         }
     }
 }
 
 #[test]
-fn every_panel_of_the_dashboard_asks_the_data_source_that_people_choose() {
-    let text = fs::read_to_string(document("dashboard.json")).unwrap();
+fn dashboard_panels_use_the_datasource_variable() {
+    let text = fs::read_to_string(doc_path("dashboard.json")).unwrap();
     let dashboard: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!(dashboard["templating"]["list"][0]["type"], "datasource");
     let panels = dashboard["panels"].as_array().unwrap();

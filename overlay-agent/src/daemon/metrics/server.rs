@@ -9,18 +9,18 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{TextFormat, exposition::expose, readings::Readings};
+use super::{TextFormat, exposition::encode_metrics, readings::Readings};
 use crate::http_server::{self, HttpResponse, error_response, method_not_allowed, response};
 
 pub const PATH: &str = "/metrics";
 
 /// For the values to be read: Prometheus waits for ten seconds.
-const READ: Duration = Duration::from_secs(8);
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
 /// Scrapes within this time get the same values.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Where the values come from.
-pub trait Source: Send + Sync + 'static {
+pub trait MetricsSource: Send + Sync + 'static {
     fn read(&self) -> impl Future<Output = Readings> + Send;
 }
 
@@ -28,27 +28,27 @@ pub trait Source: Send + Sync + 'static {
 pub struct MetricsServer<S> {
     source: S,
     /// What was read last, and when.
-    last: Mutex<Option<(Instant, Readings)>>,
+    cache: Mutex<Option<(Instant, Readings)>>,
 }
 
-impl<S: Source> MetricsServer<S> {
+impl<S: MetricsSource> MetricsServer<S> {
     pub fn new(source: S) -> Arc<Self> {
         Arc::new(Self {
             source,
-            last: Mutex::new(None),
+            cache: Mutex::new(None),
         })
     }
 
     /// Serves until `stop` is true or its sender is gone, and then cuts what is left.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, mut stop: watch::Receiver<bool>) {
         let stop = async move { drop(stop.wait_for(|stop| *stop).await) };
-        http_server::serve(listener, stop, move |request| self.clone().answer(request)).await;
+        http_server::serve(listener, stop, move |request| self.clone().handle(request)).await;
     }
 
-    async fn answer<B: Body>(self: Arc<Self>, request: Request<B>) -> HttpResponse {
+    async fn handle<B: Body>(self: Arc<Self>, request: Request<B>) -> HttpResponse {
         if request.uri().path() != PATH {
-            let said = format!("not found: the metrics are at {PATH}\n");
-            return error_response(StatusCode::NOT_FOUND, said);
+            let message = format!("not found: the metrics are at {PATH}\n");
+            return error_response(StatusCode::NOT_FOUND, message);
         }
         if request.method() != Method::GET {
             return method_not_allowed();
@@ -56,27 +56,28 @@ impl<S: Source> MetricsServer<S> {
         let accept = request.headers().get_all(header::ACCEPT).iter();
         let accept: Vec<_> = accept.filter_map(|value| value.to_str().ok()).collect();
         let format = TextFormat::negotiate(&accept.join(","));
-        let Ok(readings) = timeout(READ, self.read()).await else {
-            let said = "timed out reading the metrics because the agent is busy: check `overlay \
+        let Ok(readings) = timeout(READ_TIMEOUT, self.read_cached()).await else {
+            let message =
+                "timed out reading the metrics because the agent is busy: check `overlay \
                  status`, then scrape again\n"
-                .to_owned();
-            return error_response(StatusCode::SERVICE_UNAVAILABLE, said);
+                    .to_owned();
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, message);
         };
-        match expose(readings, format) {
+        match encode_metrics(readings, format) {
             Ok(text) => response(StatusCode::OK, format.media_type(), text),
             Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }
     }
 
-    async fn read(&self) -> Readings {
-        let mut last = self.last.lock().await;
-        if let Some((at, readings)) = &*last
-            && at.elapsed() < FRESH
+    async fn read_cached(&self) -> Readings {
+        let mut cache = self.cache.lock().await;
+        if let Some((at, readings)) = &*cache
+            && at.elapsed() < CACHE_TTL
         {
             return readings.clone();
         }
         let readings = self.source.read().await;
-        *last = Some((Instant::now(), readings.clone()));
+        *cache = Some((Instant::now(), readings.clone()));
         readings
     }
 }
@@ -98,9 +99,9 @@ mod tests {
 
     /// Counts how often it is read.
     #[derive(Clone, Default)]
-    struct Counted(Arc<AtomicU32>);
+    struct CountingSource(Arc<AtomicU32>);
 
-    impl Source for Counted {
+    impl MetricsSource for CountingSource {
         async fn read(&self) -> Readings {
             self.0.fetch_add(1, Ordering::Relaxed);
             Readings::default()
@@ -109,30 +110,30 @@ mod tests {
 
     async fn start() -> (
         SocketAddr,
-        Counted,
+        CountingSource,
         watch::Sender<bool>,
         tokio::task::JoinHandle<()>,
     ) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = watch::channel(false);
-        let source = Counted::default();
+        let source = CountingSource::default();
         let server = MetricsServer::new(source.clone());
         let server = tokio::spawn(server.serve(listener, stopped));
         (address, source, stop, server)
     }
 
-    async fn ask(address: SocketAddr, request: &str) -> String {
+    async fn send_request(address: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let request = format!("{request} HTTP/1.1\r\nHost: x\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     }
 
     #[tokio::test]
-    async fn other_paths_and_methods_are_refused_and_nothing_is_read_for_them() {
+    async fn other_paths_and_methods_are_rejected_without_reading_metrics() {
         let (address, source, _stop, _server) = start().await;
         for (request, status) in [
             ("GET /", "404 "),
@@ -140,35 +141,39 @@ mod tests {
             ("POST /metrics", "405 "),
             ("HEAD /metrics", "405 "),
         ] {
-            let answer = ask(address, request).await;
+            let response = send_request(address, request).await;
             assert!(
-                answer.starts_with(&format!("HTTP/1.1 {status}")),
-                "{request}: {answer}"
+                response.starts_with(&format!("HTTP/1.1 {status}")),
+                "{request}: {response}"
             );
         }
         assert_eq!(source.0.load(Ordering::Relaxed), 0);
-        let begun = Instant::now();
-        let answer = ask(address, "GET /metrics").await;
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+        let started = Instant::now();
+        let response = send_request(address, "GET /metrics").await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
         assert!(
-            answer.contains("\ncontent-type: text/plain; version=0.0.4"),
-            "{answer}"
+            response.contains("\ncontent-type: text/plain; version=0.0.4"),
+            "{response}"
         );
-        assert!(answer.contains("\noverlay_build_info"), "{answer}");
-        ask(address, "GET /metrics?x=1").await;
+        assert!(response.contains("\noverlay_build_info"), "{response}");
+        send_request(address, "GET /metrics?x=1").await;
         // The second is within a second, unless others had the processor.
-        assert!(source.0.load(Ordering::Relaxed) == 1 || begun.elapsed() >= FRESH);
+        assert!(source.0.load(Ordering::Relaxed) == 1 || started.elapsed() >= CACHE_TTL);
     }
 
     #[tokio::test]
-    async fn idle_connections_in_numbers_hold_up_neither_a_scrape_nor_the_end() {
+    async fn idle_connections_block_neither_scrape_nor_shutdown() {
         let (address, _, stop, server) = start().await;
         let mut idle = Vec::new();
         for _ in 0..3 * MAX_CONNECTIONS {
             idle.push(TcpStream::connect(address).await.unwrap());
         }
-        let answer = timeout(HEADER_READ_TIMEOUT / 2, ask(address, "GET /metrics")).await;
-        assert!(answer.unwrap().starts_with("HTTP/1.1 200 "));
+        let response = timeout(
+            HEADER_READ_TIMEOUT / 2,
+            send_request(address, "GET /metrics"),
+        )
+        .await;
+        assert!(response.unwrap().starts_with("HTTP/1.1 200 "));
         stop.send_replace(true);
         timeout(HEADER_READ_TIMEOUT / 2, server)
             .await

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 use proptest::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{TextFormat, exposition::expose, families, readings::*, samples::samples};
+use super::{TextFormat, exposition::encode_metrics, families, readings::*, samples::samples};
 use crate::reconciler::pass_times::{Pass, PassTimes};
 
 const FORMATS: [TextFormat; 2] = [TextFormat::OpenMetrics, TextFormat::Prometheus];
 
 /// A manager that knows everything, with so many peers.
-fn everything(peers: usize) -> Readings {
+fn full_readings(peers: usize) -> Readings {
     let traffic = Traffic {
         sent_packets: 1_234_567,
         sent_bytes: u64::MAX,
@@ -61,10 +61,10 @@ fn everything(peers: usize) -> Readings {
         nodes: vec![("ready", 2)],
         gossip_sent: 12,
         gossip_received: 11,
-        gossip_refused: vec![("Forged", 0)],
+        gossip_rejected: vec![("Forged", 0)],
         gossip_unsent: 0,
         managers: Some(ManagerReadings {
-            own: Some(OwnManagerReading::default()),
+            local: Some(LocalManagerReading::default()),
             ..ManagerReadings::default()
         }),
     };
@@ -90,31 +90,34 @@ fn everything(peers: usize) -> Readings {
 }
 
 #[test]
-fn a_manager_shows_every_family_once_under_its_name() {
-    let readings = everything(1);
-    let shown = samples(&readings);
-    let shown: Vec<_> = shown.iter().map(|(family, _)| family.exposed()).collect();
+fn manager_exports_every_family_once() {
+    let readings = full_readings(1);
+    let exported = samples(&readings);
+    let exported: Vec<_> = exported
+        .iter()
+        .map(|(family, _)| family.full_name())
+        .collect();
     let names: BTreeSet<_> = families::ALL
         .iter()
-        .map(|family| family.exposed())
+        .map(|family| family.full_name())
         .collect();
-    assert_eq!(shown.len(), names.len(), "{shown:?}");
-    assert_eq!(shown.iter().cloned().collect::<BTreeSet<_>>(), names);
+    assert_eq!(exported.len(), names.len(), "{exported:?}");
+    assert_eq!(exported.iter().cloned().collect::<BTreeSet<_>>(), names);
     for format in FORMATS {
-        let text = expose(readings.clone(), format).unwrap();
+        let text = encode_metrics(readings.clone(), format).unwrap();
         for name in &names {
-            let of_it = |line: &str| {
+            let is_sample = |line: &str| {
                 let rest = line.strip_prefix(name.as_str());
                 rest.is_some_and(|rest| rest.starts_with(['{', ' ']) || rest.starts_with("_count"))
             };
-            assert!(text.lines().any(of_it), "{name} is missing: {text}");
+            assert!(text.lines().any(is_sample), "{name} is missing: {text}");
         }
     }
 }
 
 #[test]
-fn values_are_written_as_the_formats_have_them() {
-    let open = expose(everything(1), TextFormat::OpenMetrics).unwrap();
+fn output_matches_openmetrics_and_prometheus_formats() {
+    let open = encode_metrics(full_readings(1), TextFormat::OpenMetrics).unwrap();
     for line in [
         "# TYPE overlay_peer_sent_bytes counter",
         "# UNIT overlay_peer_sent_bytes bytes",
@@ -132,14 +135,14 @@ fn values_are_written_as_the_formats_have_them() {
         );
     }
     assert!(open.ends_with("\n# EOF\n"));
-    let plain = expose(everything(1), TextFormat::Prometheus).unwrap();
+    let plain = encode_metrics(full_readings(1), TextFormat::Prometheus).unwrap();
     let counter = "# TYPE overlay_peer_sent_bytes_total counter\n";
     assert!(plain.contains(counter) && !plain.contains("EOF"), "{plain}");
 }
 
 #[test]
-fn a_host_without_a_cluster_shows_itself_alone() {
-    let text = expose(Readings::default(), TextFormat::OpenMetrics).unwrap();
+fn non_member_exports_only_host_metrics() {
+    let text = encode_metrics(Readings::default(), TextFormat::OpenMetrics).unwrap();
     assert!(text.contains("\noverlay_time_seconds 0"), "{text}");
     assert!(
         !text.contains("overlay_managers") && !text.contains("peer"),
@@ -148,7 +151,7 @@ fn a_host_without_a_cluster_shows_itself_alone() {
 }
 
 /// The text of a label in a line, read as the format says.
-fn label(line: &str) -> Option<String> {
+fn parse_label(line: &str) -> Option<String> {
     let mut text = String::new();
     let mut letters = line.split_once("=\"")?.1.chars();
     loop {
@@ -164,8 +167,8 @@ fn label(line: &str) -> Option<String> {
     }
 }
 
-fn named(name: &str) -> Readings {
-    let mut readings = everything(0);
+fn with_network_name(name: &str) -> Readings {
+    let mut readings = full_readings(0);
     if let Some(node) = &mut readings.node {
         node.networks[0].name = name.to_owned();
     }
@@ -173,35 +176,35 @@ fn named(name: &str) -> Readings {
 }
 
 #[test]
-fn quotes_backslashes_and_line_ends_stay_in_their_label() {
-    let text = expose(named("a\"} 1\n\\x"), TextFormat::Prometheus).unwrap();
+fn label_values_are_escaped() {
+    let text = encode_metrics(with_network_name("a\"} 1\n\\x"), TextFormat::Prometheus).unwrap();
     let line = r#"overlay_network_encrypted{network="a\"} 1\n\\x"} 1"#;
     assert!(text.contains(line), "{text}");
 }
 
 proptest! {
     #[test]
-    fn any_name_is_one_label(name in "([a-z \"\\\\\n\r{}=,é]|\\PC){0,12}") {
+    fn any_label_value_round_trips(name in "([a-z \"\\\\\n\r{}=,é]|\\PC){0,12}") {
         for format in FORMATS {
-            let lines = expose(named("blue"), format).unwrap().matches('\n').count();
-            let text = expose(named(&name), format).unwrap();
+            let lines = encode_metrics(with_network_name("blue"), format).unwrap().matches('\n').count();
+            let text = encode_metrics(with_network_name(&name), format).unwrap();
             prop_assert_eq!(text.matches('\n').count(), lines);
             let mut found = text.split('\n').filter(|line| line.starts_with("overlay_network_encrypted{"));
-            prop_assert_eq!(found.next().and_then(label), Some(name.clone()));
+            prop_assert_eq!(found.next().and_then(parse_label), Some(name.clone()));
         }
     }
 }
 
 #[test]
-fn a_thousand_peers_are_written_in_less_than_100_ms() {
-    let readings = everything(1000);
+fn thousand_peers_encode_in_less_than_100_ms() {
+    let readings = full_readings(1000);
     // Others may have the processor for a while.
     let used = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
     let times = (0..20).map(|_| {
         let readings = readings.clone();
-        let begun = used();
-        let text = expose(readings, TextFormat::OpenMetrics).unwrap();
-        let took = used() - begun;
+        let started = used();
+        let text = encode_metrics(readings, TextFormat::OpenMetrics).unwrap();
+        let took = used() - started;
         assert!(text.lines().count() > 15_000);
         (took, text.len())
     });
