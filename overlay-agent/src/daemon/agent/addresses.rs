@@ -10,7 +10,7 @@ use crate::{
         ApiError, Code,
         address::{Reservation, ReserveRequest},
     },
-    daemon::node::{Node, ReleaseError},
+    daemon::node::{NodeRuntime, ReleaseError},
 };
 
 /// Handles the API's calls about reserved addresses.
@@ -67,7 +67,7 @@ impl AddressApi {
     }
 }
 
-fn to_api_reservation(runtime: &Node, reservation: reservation::Reservation) -> Reservation {
+fn to_api_reservation(runtime: &NodeRuntime, reservation: reservation::Reservation) -> Reservation {
     let reservation::Reservation {
         vni,
         address,

@@ -38,7 +38,7 @@ use crate::{
     },
     daemon::{
         control::{client, limits::ClientLimits},
-        node::{ManagerStart, Node},
+        node::{ManagerStart, NodeRuntime},
     },
     state::{StateError, manager::ManagerFiles, membership::StoredMembership},
 };
@@ -175,7 +175,7 @@ impl NodeLifecycle {
         manager: &ManagerFiles,
         incarnation: u32,
         listen: Option<SocketAddr>,
-    ) -> Result<Arc<Node>, ApiError> {
+    ) -> Result<Arc<NodeRuntime>, ApiError> {
         let RestorePlan { state, stored, .. } = plan;
         let files = self.files();
         let (now, mut rng) = (now()?, rng()?);
@@ -325,7 +325,7 @@ async fn check_old_managers_down(state: &LogState, own: Option<NodeId>) -> Resul
 }
 
 /// Makes another root issue, whose key no manager of before knows: join tokens name it.
-async fn force_root_rotation(runtime: &Node) -> Result<(), ApiError> {
+async fn force_root_rotation(runtime: &NodeRuntime) -> Result<(), ApiError> {
     introduce_root(runtime).await?;
     let managers = require_manager(runtime)?;
     let (now, mut rng) = (now()?, rng()?);

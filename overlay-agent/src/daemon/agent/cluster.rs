@@ -24,7 +24,7 @@ use crate::{
         ApiError, Code, Time,
         cluster::{CaRotation, ConfirmedTime, JoinToken, RotateToken},
     },
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
 };
 
 /// Lifetime of a token that expires.
@@ -32,7 +32,7 @@ const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Handles one API call about join tokens, the cluster time or the root CA.
 pub struct ClusterApi {
-    pub(super) running: Arc<Node>,
+    pub(super) running: Arc<NodeRuntime>,
 }
 
 impl ClusterApi {
@@ -125,7 +125,7 @@ impl ClusterApi {
 }
 
 /// Makes a root that all nodes are to trust, and returns its digest.
-pub(super) async fn introduce_root(runtime: &Node) -> Result<String, ApiError> {
+pub(super) async fn introduce_root(runtime: &NodeRuntime) -> Result<String, ApiError> {
     let manager = require_manager(runtime)?;
     let (clock, mut rng) = (now()?, rng()?);
     // Only so many are trusted at a time.

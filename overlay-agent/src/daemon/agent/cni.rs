@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     api::{ApiError, Code, endpoint::Endpoint},
-    daemon::{dns, node::Node},
+    daemon::{dns, node::NodeRuntime},
     kernel::{endpoint_link, links, rtnl},
 };
 
@@ -103,7 +103,11 @@ impl CniHandler {
         Ok(PluginAnswer { output })
     }
 
-    async fn cni_add(&self, runtime: &Arc<Node>, add: &AddRequest) -> Result<AddResult, ApiError> {
+    async fn cni_add(
+        &self,
+        runtime: &Arc<NodeRuntime>,
+        add: &AddRequest,
+    ) -> Result<AddResult, ApiError> {
         let vni = lookup::vni_by_name(runtime, &add.network)?;
         self.cni_remove(runtime, |it| *it == add.attachment).await?;
         let is_taken = |name: &str| {
@@ -135,7 +139,7 @@ impl CniHandler {
 
     async fn cni_add_result(
         &self,
-        runtime: &Node,
+        runtime: &NodeRuntime,
         endpoint: &Endpoint,
     ) -> Result<AddResult, ApiError> {
         if let Some(problem) = &endpoint.problem {
@@ -172,7 +176,7 @@ impl CniHandler {
 
     async fn cni_remove(
         &self,
-        runtime: &Node,
+        runtime: &NodeRuntime,
         is_selected: impl Fn(&Attachment) -> bool,
     ) -> Result<(), ApiError> {
         for endpoint in find_attached(runtime, is_selected) {
@@ -184,7 +188,7 @@ impl CniHandler {
     }
 
     /// Does the calls that the plugin has left.
-    async fn replay_pending_deletes(&self, runtime: &Node) {
+    async fn replay_pending_deletes(&self, runtime: &NodeRuntime) {
         let _guard = self.cni_replay_lock.lock().await;
         let pending = fs::read_dir(self.run_directory.join(PENDING_DELETES_DIR));
         let pending = pending
@@ -205,7 +209,7 @@ impl CniHandler {
         }
     }
 
-    pub(super) fn spawn_pending_delete_task(self: &Arc<Self>, runtime: &Arc<Node>) {
+    pub(super) fn spawn_pending_delete_task(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (handler, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             loop {
@@ -216,7 +220,10 @@ impl CniHandler {
     }
 }
 
-fn find_attached(runtime: &Node, is_selected: impl Fn(&Attachment) -> bool) -> Vec<LocalEndpoint> {
+fn find_attached(
+    runtime: &NodeRuntime,
+    is_selected: impl Fn(&Attachment) -> bool,
+) -> Vec<LocalEndpoint> {
     runtime.look(|machine| {
         let all = machine.endpoints().iter();
         all.filter(|it| Attachment::from_endpoint(it).is_some_and(|it| is_selected(&it)))
@@ -226,7 +233,7 @@ fn find_attached(runtime: &Node, is_selected: impl Fn(&Attachment) -> bool) -> V
 }
 
 async fn cni_check(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     attachment: &Attachment,
     expected: &[IpNet],
 ) -> Result<(), ApiError> {

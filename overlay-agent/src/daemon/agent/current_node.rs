@@ -9,7 +9,7 @@ use overlay_core::{cluster::member::Availability, replicated::view::ClusterView}
 use tokio::time::sleep;
 
 use super::{errors, host_addresses};
-use crate::{api::ApiError, daemon::node::Node};
+use crate::{api::ApiError, daemon::node::NodeRuntime};
 
 /// For a node to follow its host to another address.
 const RELOCATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,7 +26,7 @@ pub(super) enum HostState {
     Failed(String),
     /// The node stops and starts again within moments, for this reason.
     Restarting(&'static str),
-    Running(Arc<Node>),
+    Running(Arc<NodeRuntime>),
     /// The agent is stopping.
     Stopped,
 }
@@ -53,7 +53,7 @@ impl CurrentNode {
     }
 
     /// The running node, or why there is none.
-    pub(in crate::daemon) fn runtime(&self) -> Result<Arc<Node>, ApiError> {
+    pub(in crate::daemon) fn runtime(&self) -> Result<Arc<NodeRuntime>, ApiError> {
         match self.state() {
             HostState::Running(runtime) => Ok(runtime),
             HostState::NotMember => Err(ApiError::not_member()),
@@ -65,7 +65,7 @@ impl CurrentNode {
 
     /// The node of this host where its host is now. One whose address has changed, as after a boot, starts anew within
     /// seconds; until then no traffic passes.
-    pub(super) async fn runtime_after_relocation(&self) -> Result<Arc<Node>, ApiError> {
+    pub(super) async fn runtime_after_relocation(&self) -> Result<Arc<NodeRuntime>, ApiError> {
         let started = std::time::Instant::now();
         loop {
             let runtime = self.runtime();

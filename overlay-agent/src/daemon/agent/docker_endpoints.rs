@@ -37,7 +37,7 @@ use super::{
 };
 use crate::{
     api::{ApiError, Code},
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
     kernel::{endpoint_link, host::Directories},
 };
 
@@ -51,7 +51,7 @@ pub type Networks = BTreeMap<Vni, ClusterNetwork>;
 pub type ViewReceiver = watch::Receiver<Arc<ClusterView>>;
 
 /// Time as a node of a cluster, from a join, a restore or a start on: another is not equal (`ptr_eq`).
-pub type MembershipHandle = Weak<Node>;
+pub type MembershipHandle = Weak<NodeRuntime>;
 
 /// An endpoint that an engine asks for.
 #[derive(Debug, Clone)]

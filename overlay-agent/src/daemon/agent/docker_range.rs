@@ -6,7 +6,7 @@ use overlay_core::network::networks::ClusterNetwork;
 
 use crate::{
     api::{ApiError, Code},
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
 };
 
 /// Label of a network whose first addresses the engine that made it gives by itself: the node of that engine, or of release
@@ -40,7 +40,7 @@ pub fn check_outside_docker_range(
 
 /// Refuses addresses that a container engine gives by itself.
 pub(super) fn check_addresses(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     network: &str,
     addresses: impl IntoIterator<Item = IpAddr>,
 ) -> Result<(), ApiError> {

@@ -11,12 +11,16 @@ use overlay_ebpf::abi::Vni;
 use super::lookup::network_name;
 use crate::{
     api::endpoint::{Endpoint, Netns},
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
 };
 
 /// The endpoints of this node, or with `all` those of every node, as far as this one knows
 /// them.
-pub(super) fn list_endpoints(runtime: &Node, network: Option<Vni>, all: bool) -> Vec<Endpoint> {
+pub(super) fn list_endpoints(
+    runtime: &NodeRuntime,
+    network: Option<Vni>,
+    all: bool,
+) -> Vec<Endpoint> {
     let is_selected = |vni: Vni| network.is_none_or(|network| network == vni);
     let locals = runtime.endpoints();
     let mut endpoints: Vec<_> = locals
@@ -65,7 +69,7 @@ pub(super) fn list_endpoints(runtime: &Node, network: Option<Vni>, all: bool) ->
     endpoints
 }
 
-pub(super) fn to_api_endpoint(runtime: &Node, endpoint: &LocalEndpoint) -> Endpoint {
+pub(super) fn to_api_endpoint(runtime: &NodeRuntime, endpoint: &LocalEndpoint) -> Endpoint {
     let view = runtime.view();
     let device = host_device_name(endpoint.vni, endpoint.mac);
     Endpoint {

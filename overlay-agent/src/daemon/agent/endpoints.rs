@@ -20,7 +20,7 @@ use crate::{
         ApiError, Code,
         endpoint::{Endpoint, EndpointAttach, EndpointQuery},
     },
-    daemon::node::{DetachError, Node},
+    daemon::node::{DetachError, NodeRuntime},
     kernel::netns,
 };
 
@@ -52,7 +52,7 @@ impl EndpointApi {
     /// Attaches an endpoint with all that comes with it.
     pub(super) async fn attach_container(
         &self,
-        runtime: &Arc<Node>,
+        runtime: &Arc<NodeRuntime>,
         request: attach::EndpointRequest,
     ) -> Result<Endpoint, ApiError> {
         check_addresses(runtime, &request.network, request.addresses.iter().copied())?;
@@ -87,7 +87,7 @@ impl EndpointApi {
     /// Attaches an endpoint if the managers grant it the subnets that it asks for.
     async fn attach_with_grants(
         &self,
-        runtime: &Arc<Node>,
+        runtime: &Arc<NodeRuntime>,
         request: attach::EndpointRequest,
     ) -> Result<LocalEndpoint, ApiError> {
         let granting = match request.exposed.owns.is_empty() {

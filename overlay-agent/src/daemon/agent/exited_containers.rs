@@ -9,7 +9,7 @@ use overlay_core::dataplane::{
 };
 
 use super::{endpoints::EndpointApi, lookup::network_name, resolvers::Resolvers};
-use crate::{daemon::node::Node, kernel::netns::Netns};
+use crate::{daemon::node::NodeRuntime, kernel::netns::Netns};
 
 /// How long a namespace may be gone before its endpoint is detached: some containers are made anew at once under the same
 /// name.
@@ -23,7 +23,7 @@ pub struct NamespaceWatcher {
 
 impl NamespaceWatcher {
     /// Detaches what has ended, as long as the node runs.
-    pub(super) fn spawn_exit_watcher(self: &Arc<Self>, runtime: &Arc<Node>) {
+    pub(super) fn spawn_exit_watcher(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (watcher, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             let mut outcomes = node.outcomes();
@@ -52,7 +52,7 @@ impl NamespaceWatcher {
         });
     }
 
-    async fn detach_exited(&self, runtime: &Node, gone: &BTreeSet<String>) {
+    async fn detach_exited(&self, runtime: &NodeRuntime, gone: &BTreeSet<String>) {
         let mut exited = runtime.endpoints();
         exited.retain(|endpoint| gone.contains(&host_device(endpoint)));
         tokio::time::sleep(DETACH_GRACE_PERIOD).await;

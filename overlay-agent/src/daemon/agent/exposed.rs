@@ -21,12 +21,12 @@ use super::{
 };
 use crate::{
     api::{ApiError, Code},
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
 };
 
 /// Refuses ports that programs of the host have, unless the caller `holds` them, and addresses that it lacks.
 pub(super) fn check_ports(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     ports: &[PublishedPort],
     caller_holds_ports: bool,
 ) -> Result<(), ApiError> {
@@ -85,7 +85,7 @@ fn try_bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
 }
 
 /// Has the managers grant the subnets of this node's endpoints, and take back others. The caller holds [`SubnetGrants::lock`].
-pub(super) async fn sync_subnet_grants(runtime: &Node) -> Result<(), ApiError> {
+pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let Some(write) =
         runtime.look(|machine| owned::pending_write(machine.view(), machine.endpoints().iter()))
     else {
@@ -119,7 +119,7 @@ impl SubnetGrants {
     }
 
     /// Gives grants back that were left by a reboot, or while the managers were away.
-    pub(super) fn spawn_grant_sync(self: &Arc<Self>, runtime: &Arc<Node>) {
+    pub(super) fn spawn_grant_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (grants, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             loop {

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     api::{ApiError, Code, endpoint::Endpoint},
-    daemon::node::{AttachError, Node},
+    daemon::node::{AttachError, NodeRuntime},
     kernel::{addresses, links, rtnl},
 };
 
@@ -63,7 +63,7 @@ impl Gateways {
     /// Makes the gateway of a network that has them. Returns it, and when it was asked for, if it is new.
     pub(super) async fn ensure_gateway(
         &self,
-        runtime: &Arc<Node>,
+        runtime: &Arc<NodeRuntime>,
         network: &str,
     ) -> Result<Option<(LocalEndpoint, Instant)>, ApiError> {
         let view = runtime.view();
@@ -113,7 +113,7 @@ impl Gateways {
     /// Removes a gateway that was made for an endpoint which was then refused, unless another has asked for it since.
     pub(super) async fn roll_back_gateway(
         &self,
-        runtime: &Arc<Node>,
+        runtime: &Arc<NodeRuntime>,
         (gateway, requested_at): &(LocalEndpoint, Instant),
     ) {
         let last_used = self.gateways.lock().await;
@@ -146,7 +146,7 @@ impl Gateways {
     /// Undoes [`Self::attach_host`].
     pub(super) async fn detach_host(
         &self,
-        runtime: &Arc<Node>,
+        runtime: &Arc<NodeRuntime>,
         gateway: &LocalEndpoint,
     ) -> Result<(), ApiError> {
         let _guard = self.gateways.lock().await;
@@ -182,7 +182,7 @@ impl Gateways {
     }
 
     /// Makes and removes what is due, as long as the node runs.
-    pub(super) fn spawn_gateway_sync(self: &Arc<Self>, runtime: &Arc<Node>) {
+    pub(super) fn spawn_gateway_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (this, node) = (self.clone(), runtime.clone());
         runtime.spawn(async move {
             loop {
@@ -211,12 +211,12 @@ impl Gateways {
     }
 }
 
-pub(super) fn find_gateway(runtime: &Node, vni: Vni) -> Option<LocalEndpoint> {
+pub(super) fn find_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
     runtime.look(|machine| machine.endpoints().gateway(vni).cloned())
 }
 
 async fn remove_idle_gateways(
-    runtime: &Arc<Node>,
+    runtime: &Arc<NodeRuntime>,
     last_used: &mut GatewayLastUsed,
 ) -> Result<(), ApiError> {
     let now = Instant::now();
@@ -244,7 +244,10 @@ async fn remove_idle_gateways(
     Ok(())
 }
 
-async fn remove_gateway(runtime: &Arc<Node>, gateway: &LocalEndpoint) -> Result<(), ApiError> {
+async fn remove_gateway(
+    runtime: &Arc<NodeRuntime>,
+    gateway: &LocalEndpoint,
+) -> Result<(), ApiError> {
     let result = runtime
         .detach(&network_name(runtime, gateway.vni), &gateway.name)
         .await;
@@ -252,7 +255,10 @@ async fn remove_gateway(runtime: &Arc<Node>, gateway: &LocalEndpoint) -> Result<
 }
 
 /// Refuses a gateway that would take something from the host.
-async fn check_host_conflicts(runtime: &Node, network: &ClusterNetwork) -> Result<(), ApiError> {
+async fn check_host_conflicts(
+    runtime: &NodeRuntime,
+    network: &ClusterNetwork,
+) -> Result<(), ApiError> {
     let refuse = |reason: String| {
         let message = format!(
             "cannot create a gateway for network {} on this host: {reason}",

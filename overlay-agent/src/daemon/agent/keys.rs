@@ -11,12 +11,12 @@ use crate::{
         ApiError,
         keys::{ClusterKeys, KeysStatus, PeerKeys, Policy, PolicyRequest, RotationBegun},
     },
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
 };
 
 /// Handles one API call about key epochs.
 pub struct KeyApi {
-    pub(super) running: Arc<Node>,
+    pub(super) running: Arc<NodeRuntime>,
 }
 
 impl KeyApi {
@@ -87,7 +87,7 @@ impl KeyApi {
 }
 
 /// The name of a node.
-pub(super) fn peer_name(runtime: &Node, index: PeerIndex) -> String {
+pub(super) fn peer_name(runtime: &NodeRuntime, index: PeerIndex) -> String {
     let view = runtime.view();
     let peer = view.peers.values().find(|peer| peer.index == index);
     peer.map_or_else(|| format!("node {index}"), |peer| peer.name.to_string())

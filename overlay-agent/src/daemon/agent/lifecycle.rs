@@ -20,7 +20,7 @@ use crate::{
     api::{ApiError, Code},
     daemon::{
         listeners::NodeSockets,
-        node::{ManagerStart, Node, NodeSetup},
+        node::{ManagerStart, NodeRuntime, NodeSetup},
     },
     state::{
         manager::ManagerFiles,
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Spawns the background tasks of the agent's features on a node that has just started.
-pub(super) type StartHook = Box<dyn Fn(&Arc<Node>) + Send + Sync>;
+pub(super) type StartHook = Box<dyn Fn(&Arc<NodeRuntime>) + Send + Sync>;
 
 /// Makes this host a node, keeps that node running, and removes it.
 pub struct NodeLifecycle {
@@ -107,7 +107,7 @@ impl NodeLifecycle {
         &self,
         stored: StoredMembership,
         start: ManagerStart,
-    ) -> Result<Arc<Node>, ApiError> {
+    ) -> Result<Arc<NodeRuntime>, ApiError> {
         let sockets = self.open_sockets(&stored.view).await?;
         self.start_node_with_sockets(sockets, stored, start).await
     }
@@ -148,7 +148,7 @@ impl NodeLifecycle {
         sockets: NodeSockets,
         stored: StoredMembership,
         start: ManagerStart,
-    ) -> Result<Arc<Node>, ApiError> {
+    ) -> Result<Arc<NodeRuntime>, ApiError> {
         let NodeSockets { control, gossip } = sockets;
         let stored_listen = self
             .files()
@@ -163,7 +163,8 @@ impl NodeLifecycle {
             socket: gossip,
             listens: (control.local_addr().ok(), stored_listen),
         };
-        let started = Node::start(setup, control, start, self.options.join_policy.clone()).await;
+        let started =
+            NodeRuntime::start(setup, control, start, self.options.join_policy.clone()).await;
         let runtime = started.map_err(|error| errors::from_start(&error))?;
         self.current.set_state(HostState::Running(runtime.clone()));
         (self.on_start)(&runtime);

@@ -11,7 +11,7 @@ use overlay_ebpf::abi::Vni;
 use super::errors;
 use crate::{
     api::{ApiError, Code},
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
 };
 
 /// How long a manager that does not lead may take to get a change.
@@ -20,7 +20,7 @@ const REPLICATION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(
 /// Waits until this node sees a change that it has made, because the next request builds on it. A manager that does not lead
 /// may get the change a moment later; `None` if it does not.
 pub(super) async fn wait_until_visible<T>(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     check: impl Fn() -> Option<T>,
 ) -> Option<T> {
     let started = std::time::Instant::now();
@@ -35,7 +35,7 @@ pub(super) async fn wait_until_visible<T>(
 }
 
 /// All networks on a manager; on other nodes those that the node may host.
-pub(super) fn visible_networks(runtime: &Node) -> BTreeMap<Vni, ClusterNetwork> {
+pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNetwork> {
     let all = runtime.manager.managers().and_then(|manager| {
         manager.with_log(|log| {
             let networks = log?.networks().iter();
@@ -50,7 +50,7 @@ pub(super) fn visible_networks(runtime: &Node) -> BTreeMap<Vni, ClusterNetwork> 
 }
 
 /// One network of [`visible_networks`] by name, without copying the others.
-pub(super) fn by_name(running: &Node, name: &str) -> Option<ClusterNetwork> {
+pub(super) fn by_name(running: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
     let is_named = |network: &&ClusterNetwork| network.name.as_str() == name;
     let in_log = running.manager.managers().and_then(|managers| {
         managers.with_log(|log| Some(log?.networks().iter().find(is_named).cloned()))
@@ -59,14 +59,14 @@ pub(super) fn by_name(running: &Node, name: &str) -> Option<ClusterNetwork> {
 }
 
 /// The rows that this node may read: as a manager all.
-pub(super) fn visible_rows(runtime: &Node) -> Rows {
+pub(super) fn visible_rows(runtime: &NodeRuntime) -> Rows {
     let all = runtime.manager.managers();
     let all = all.and_then(|manager| manager.with_log(|log| Some(log?.rows().clone())));
     all.unwrap_or_else(|| runtime.view().rows.clone())
 }
 
 /// A leader of the release before could not read a command that writes rows.
-pub(super) fn check_rows_supported(runtime: &Node) -> Result<(), ApiError> {
+pub(super) fn check_rows_supported(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let view = runtime.view();
     let peers = view.peers.values();
     check_releases(peers.map(|peer| (&peer.name, &peer.contact.software)))
@@ -74,7 +74,10 @@ pub(super) fn check_rows_supported(runtime: &Node) -> Result<(), ApiError> {
 }
 
 /// A network by name, or else by VNI.
-pub(super) fn find_network(runtime: &Node, name_or_vni: &str) -> Result<ClusterNetwork, ApiError> {
+pub(super) fn find_network(
+    runtime: &NodeRuntime,
+    name_or_vni: &str,
+) -> Result<ClusterNetwork, ApiError> {
     let mut networks = visible_networks(runtime);
     let by_name = networks
         .values()
@@ -92,13 +95,13 @@ pub(super) fn find_network(runtime: &Node, name_or_vni: &str) -> Result<ClusterN
     })
 }
 
-pub(super) fn network_name(runtime: &Node, vni: Vni) -> String {
+pub(super) fn network_name(runtime: &NodeRuntime, vni: Vni) -> String {
     let view = runtime.view();
     let network = view.networks.get(&vni);
     network.map_or_else(|| vni.to_string(), |network| network.name.to_string())
 }
 
-pub(super) fn vni_by_name(runtime: &Node, name: &str) -> Result<Vni, ApiError> {
+pub(super) fn vni_by_name(runtime: &NodeRuntime, name: &str) -> Result<Vni, ApiError> {
     let view = runtime.view();
     let found = view
         .networks

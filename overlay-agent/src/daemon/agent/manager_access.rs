@@ -8,19 +8,19 @@ use crate::{
     api::{ApiError, SecretText},
     daemon::{
         managers::RaftManager,
-        node::{ManagerState, Node},
+        node::{ManagerState, NodeRuntime},
     },
 };
 
 /// The managers' part of this node, or why it has none.
-pub(super) fn require_manager(runtime: &Node) -> Result<RaftManager, ApiError> {
+pub(super) fn require_manager(runtime: &NodeRuntime) -> Result<RaftManager, ApiError> {
     runtime
         .manager
         .managers()
         .ok_or_else(|| manager_unavailable_error(runtime))
 }
 
-pub(super) fn manager_unavailable_error(runtime: &Node) -> ApiError {
+pub(super) fn manager_unavailable_error(runtime: &NodeRuntime) -> ApiError {
     match runtime.manager.state() {
         ManagerState::Locked => ApiError::locked(),
         ManagerState::Worker | ManagerState::Running => ApiError::not_manager(),
@@ -37,7 +37,7 @@ pub(super) fn manager_addresses(view: &ClusterView) -> Vec<SocketAddr> {
 }
 
 /// The text of a role's token.
-pub(super) fn token_text(runtime: &Node, role: Role) -> Result<SecretText, ApiError> {
+pub(super) fn token_text(runtime: &NodeRuntime, role: Role) -> Result<SecretText, ApiError> {
     require_manager(runtime)?
         .with_log(|log| Some(log?.join_token(role).to_text()))
         .map(SecretText::from)

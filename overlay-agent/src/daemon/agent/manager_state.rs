@@ -18,13 +18,13 @@ use crate::{
         cluster::{AutolockRequest, Backup, UnlockKey, UnlockRequest},
         secret::Blob,
     },
-    daemon::node::{ManagerState, Node, StartError},
+    daemon::node::{ManagerState, NodeRuntime, StartError},
     state::manager::ManagerError,
 };
 
 /// Handles one API call about the state that this manager stores.
 pub struct ManagerStateApi {
-    pub(super) running: Arc<Node>,
+    pub(super) running: Arc<NodeRuntime>,
 }
 
 impl ManagerStateApi {

@@ -49,7 +49,7 @@ use crate::{
             limits::ClientLimits,
         },
         listeners::NodeSockets,
-        node::{ManagerStart, ManagerState, Node},
+        node::{ManagerStart, ManagerState, NodeRuntime},
     },
     kernel::removal,
     state::{
@@ -348,7 +348,11 @@ impl NodeLifecycle {
         Ok(())
     }
 
-    async fn leave_and_stop(&self, runtime: &Arc<Node>, force: bool) -> Result<(), ApiError> {
+    async fn leave_and_stop(
+        &self,
+        runtime: &Arc<NodeRuntime>,
+        force: bool,
+    ) -> Result<(), ApiError> {
         self.resolvers.stop_resolvers().await;
         let left = runtime.leave().await;
         if let Err(error) = left {
@@ -481,7 +485,7 @@ where
 }
 
 /// Returns an error if the node cannot leave without `force`.
-fn check_can_leave(runtime: &Node) -> Result<(), ApiError> {
+fn check_can_leave(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let reject =
         |message: String, remedy: &str| Err(ApiError::new(Code::Conflict, message, remedy));
     let endpoints = runtime
@@ -545,7 +549,7 @@ pub(super) fn build_view(state: &LogState, key: &NodeKey) -> Result<ClusterView,
 }
 
 /// This node, as the API describes it.
-pub(super) fn local_membership(runtime: &Node) -> Result<Own, ApiError> {
+pub(super) fn local_membership(runtime: &NodeRuntime) -> Result<Own, ApiError> {
     let view = runtime.view();
     let peer = view
         .peers

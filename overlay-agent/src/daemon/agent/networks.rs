@@ -39,7 +39,7 @@ use crate::{
             SubnetSpec,
         },
     },
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
 };
 
 /// Handles the API's calls about networks.
@@ -109,7 +109,7 @@ impl NetworkApi {
     /// Makes a network with a subnet that no other has. Others make networks at the same time, here and on other managers.
     async fn create_with_free_subnet(
         &self,
-        runtime: &Node,
+        runtime: &NodeRuntime,
         mut request: NetworkCreate,
         routes: Vec<(IpNet, String)>,
     ) -> Result<CommandOutcome, ApiError> {
@@ -274,7 +274,7 @@ impl NetworkApi {
 const MAX_REMOVE_ATTEMPTS: u32 = 5;
 
 /// Endpoints of a network on all nodes, as far as this one knows. Gateways go with their network.
-fn count_endpoints(runtime: &Node, vni: Vni) -> u32 {
+fn count_endpoints(runtime: &NodeRuntime, vni: Vni) -> u32 {
     let endpoints = runtime.everybody();
     let view = runtime.view();
     let matching = endpoints
@@ -294,14 +294,14 @@ fn blocks_by_node(log: &ClusterState, vni: Vni) -> BTreeMap<NodeId, Vec<IpNet>> 
 }
 
 /// A subnet for a network that is to be made.
-pub(super) async fn find_free_pool(runtime: &Node) -> Result<IpNet, ApiError> {
+pub(super) async fn find_free_pool(runtime: &NodeRuntime) -> Result<IpNet, ApiError> {
     let routes = host_routes().await?.into_iter();
     let taken: Vec<_> = routes.map(|(net, _)| net).collect();
     Ok(find_free_subnet(runtime, &taken)?.subnet)
 }
 
 /// A subnet of the cluster's pools that no network has, and that overlaps none of `taken`.
-fn find_free_subnet(runtime: &Node, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
+fn find_free_subnet(runtime: &NodeRuntime, taken: &[IpNet]) -> Result<SubnetSpec, ApiError> {
     let networks = visible_networks(runtime);
     let subnets = networks
         .values()

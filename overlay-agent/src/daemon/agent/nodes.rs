@@ -31,7 +31,7 @@ use crate::{
 
 /// Handles one API call about nodes.
 pub struct NodeApi {
-    pub(super) running: Arc<node::Node>,
+    pub(super) running: Arc<node::NodeRuntime>,
     /// In Kubernetes, nodes cannot be renamed.
     pub(super) is_kubernetes: bool,
 }
@@ -163,7 +163,7 @@ impl NodeApi {
 }
 
 /// All nodes, ordered by index.
-pub(super) fn list(running: &node::Node) -> Vec<Node> {
+pub(super) fn list(running: &node::NodeRuntime) -> Vec<Node> {
     let mut nodes: Vec<Node> = NodeLister::new(running).nodes().collect();
     nodes.sort_by_key(|node| node.index);
     nodes
@@ -171,14 +171,14 @@ pub(super) fn list(running: &node::Node) -> Vec<Node> {
 
 /// The sources of a listing of nodes.
 struct NodeLister<'a> {
-    runtime: &'a node::Node,
+    runtime: &'a node::NodeRuntime,
     view: Arc<ClusterView>,
     gossip: GossipStatus,
     raft: Option<RaftStatus>,
 }
 
 impl<'a> NodeLister<'a> {
-    fn new(runtime: &'a node::Node) -> Self {
+    fn new(runtime: &'a node::NodeRuntime) -> Self {
         Self {
             runtime,
             view: runtime.view(),
@@ -283,7 +283,7 @@ impl<'a> NodeLister<'a> {
 }
 
 /// A node by name, id, the beginning of an id, or `self`.
-pub(super) fn find_node(runtime: &node::Node, name_or_id: &str) -> Result<Node, ApiError> {
+pub(super) fn find_node(runtime: &node::NodeRuntime, name_or_id: &str) -> Result<Node, ApiError> {
     // Names are DNS labels, which people write with capitals and a dot at the end, too.
     let name_or_id = name_or_id.trim_end_matches('.').to_ascii_lowercase();
     let nodes: Vec<Node> = NodeLister::new(runtime).nodes().collect();

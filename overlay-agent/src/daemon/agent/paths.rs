@@ -21,7 +21,7 @@ use crate::{
 
 /// The paths to a node that shares networks with this one, by what the probes have shown.
 pub(super) fn peer_paths(
-    runtime: &node::Node,
+    runtime: &node::NodeRuntime,
     node: &NodeId,
     peer: PeerIndex,
     reports: &BTreeMap<PathId, PathReport>,
@@ -48,7 +48,7 @@ pub(super) fn micros(latency: std::time::Duration) -> Option<u64> {
 
 /// Handles one API call about the data path to another node.
 pub struct PathApi {
-    pub(super) running: Arc<node::Node>,
+    pub(super) running: Arc<node::NodeRuntime>,
 }
 
 impl PathApi {
@@ -88,7 +88,7 @@ impl PathApi {
 }
 
 fn pinged_path(
-    runtime: &node::Node,
+    runtime: &node::NodeRuntime,
     node: &Node,
     kind: PathKind,
     pinged: Option<&Pinged>,

@@ -16,7 +16,7 @@ use crate::{
         ApiError, Code,
         cluster::{JoinRequest, Membership},
     },
-    daemon::node::Node,
+    daemon::node::NodeRuntime,
 };
 
 impl NodeLifecycle {
@@ -25,7 +25,7 @@ impl NodeLifecycle {
     /// cluster is not enough, because evicted managers could have issued it.
     pub(super) async fn rejoin(
         &self,
-        runtime: Arc<Node>,
+        runtime: Arc<NodeRuntime>,
         request: &JoinRequest,
     ) -> Result<Membership, ApiError> {
         let view = runtime.view();

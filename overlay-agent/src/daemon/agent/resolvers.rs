@@ -14,7 +14,7 @@ use crate::{
     daemon::{
         config::Config,
         dns::{Dns, ResolverMode},
-        node::Node,
+        node::NodeRuntime,
     },
     kernel::{netns, query_redirect},
 };
@@ -39,7 +39,7 @@ impl Resolvers {
 
     /// Opens the resolvers for endpoints that an earlier agent attached, and keeps the names equal
     /// to what gossip says.
-    pub(super) fn spawn_dns_sync(self: &Arc<Self>, runtime: &Arc<Node>) {
+    pub(super) fn spawn_dns_sync(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         let (resolvers, runtime) = (self.clone(), runtime.clone());
         runtime.clone().spawn(async move {
             for endpoint in runtime.endpoints() {
@@ -107,7 +107,7 @@ impl Resolvers {
         }
     }
 
-    async fn sync_dns_names(&self, runtime: &Node) {
+    async fn sync_dns_names(&self, runtime: &NodeRuntime) {
         let mut outcomes = runtime.outcomes();
         let mut reachability = runtime.reached();
         loop {
@@ -129,7 +129,7 @@ impl Resolvers {
         }
     }
 
-    pub(super) fn update_dns_names(&self, runtime: &Node) {
+    pub(super) fn update_dns_names(&self, runtime: &NodeRuntime) {
         if let Some(dns) = &self.dns {
             dns.update(runtime.names());
         }
@@ -172,7 +172,7 @@ impl Resolvers {
     }
 }
 
-pub(super) fn publish_aliases(runtime: &Node, endpoint: &LocalEndpoint) {
+pub(super) fn publish_aliases(runtime: &NodeRuntime, endpoint: &LocalEndpoint) {
     if !endpoint.exposed.aliases.is_empty() {
         runtime.set_aliases(endpoint.vni, &endpoint.name, &endpoint.exposed.aliases);
     }

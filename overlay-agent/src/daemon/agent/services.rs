@@ -36,7 +36,7 @@ use crate::{
         service::{Service, ServiceCreate, ServiceUpdate},
         status::{Drop, Problem, Severity},
     },
-    daemon::node::{Counted, Node},
+    daemon::node::{Counted, NodeRuntime},
 };
 
 /// How often an address is chosen, while nodes lease and other managers choose at the same time.
@@ -214,7 +214,7 @@ impl ServiceApi {
 }
 
 fn find_service(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     rows: &Rows,
     network: &str,
     name: &str,
@@ -236,14 +236,14 @@ fn service_error(error: ServiceError) -> ApiError {
     ))
 }
 
-async fn write_rows(runtime: &Node, write: RowWrite) -> Result<(), ApiError> {
+async fn write_rows(runtime: &NodeRuntime, write: RowWrite) -> Result<(), ApiError> {
     check_rows_supported(runtime)?;
     runtime.upstream.propose(Command::WriteRows(write)).await?;
     Ok(())
 }
 
 /// Returns when this node, and its kernel, has the service as it is or no longer.
-async fn wait_until_applied(runtime: &Node, service: &ClusterService, should_exist: bool) {
+async fn wait_until_applied(runtime: &NodeRuntime, service: &ClusterService, should_exist: bool) {
     let is_visible = || {
         let view = runtime.view();
         let found = match view.networks.contains_key(&service.network) {
@@ -259,7 +259,7 @@ async fn wait_until_applied(runtime: &Node, service: &ClusterService, should_exi
 }
 
 fn describe_service(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     network: &ClusterNetwork,
     service: &ClusterService,
 ) -> Result<Service, ApiError> {
@@ -270,7 +270,7 @@ fn describe_service(
 }
 
 fn with_backends(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     network: &ClusterNetwork,
     service: &ClusterService,
     counts: &Counted,

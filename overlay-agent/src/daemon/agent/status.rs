@@ -42,7 +42,7 @@ use crate::{
     },
     daemon::{
         managers::status::{RaftMemberStatus, RaftStatus, VotingRole},
-        node::{self, ManagerState, Node},
+        node::{self, ManagerState, NodeRuntime},
     },
     finding::Finding,
     kernel::{
@@ -209,7 +209,7 @@ impl StatusReporter {
 
     fn collect_problems(
         &self,
-        runtime: &Node,
+        runtime: &NodeRuntime,
         node: &node::RunningStatus,
         problems: &mut Vec<Problem>,
     ) {
@@ -460,7 +460,7 @@ fn gossip_drops(gossip: &node::status::GossipStatus) -> impl Iterator<Item = Dro
 }
 
 fn encryption_status(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     view: &ClusterView,
     node: &node::RunningStatus,
     drops: &[Drop],
@@ -504,7 +504,11 @@ fn encryption_status(
     }
 }
 
-fn managers_status(runtime: &Node, view: &ClusterView, node: &node::RunningStatus) -> Managers {
+fn managers_status(
+    runtime: &NodeRuntime,
+    view: &ClusterView,
+    node: &node::RunningStatus,
+) -> Managers {
     let is_manager = |(_, peer): &(_, &overlay_core::replicated::view::ViewPeer)| {
         peer.role == overlay_core::cluster::identity::Role::Manager
     };
@@ -552,7 +556,7 @@ fn has_quorum(own: Option<&RaftStatus>, any_reachable: bool, missing: usize, all
 /// The problem that the managers cannot decide, unless the managers' part of this node reports it
 /// itself, or none of them can be asked.
 fn no_quorum_problem(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     node: &node::RunningStatus,
     managers: &Managers,
 ) -> Option<Problem> {

@@ -13,7 +13,7 @@ use super::{
     current_node::HostState, drop_history::DROP_SAMPLE_INTERVAL, host_addresses,
     lifecycle::NodeLifecycle, status::StatusReporter,
 };
-use crate::daemon::node::Node;
+use crate::daemon::node::NodeRuntime;
 
 /// The time between two looks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ impl NodeLifecycle {
     /// address that they have of it. A new start has new keys, which the new addresses need.
     async fn handle_address_change(
         &self,
-        runtime: Arc<Node>,
+        runtime: Arc<NodeRuntime>,
         relocation: &mut RelocationDetector,
         now: Instant,
     ) {
@@ -127,7 +127,7 @@ impl NodeLifecycle {
         }
     }
 
-    async fn restart_node(&self, runtime: Arc<Node>, contact: &Contact) {
+    async fn restart_node(&self, runtime: Arc<NodeRuntime>, contact: &Contact) {
         let _guard = self.membership_lock.lock().await;
         // It may have left its cluster meanwhile.
         if !matches!(self.current.state(), HostState::Running(now) if Arc::ptr_eq(&now, &runtime)) {

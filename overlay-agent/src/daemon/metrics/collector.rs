@@ -27,7 +27,7 @@ use crate::{
     daemon::{
         agent::{CurrentNode, StatusReporter, gossip_rejections},
         managers::status::{RaftStatus, VotingRole},
-        node::{Node, RunningStatus},
+        node::{NodeRuntime, RunningStatus},
     },
     kernel::{
         bpf::{BpfError, Pinned},
@@ -154,7 +154,7 @@ impl MetricsSource for MetricsCollector {
 }
 
 /// The services in networks of this node's endpoints.
-async fn service_readings(runtime: Arc<Node>) -> Vec<Service> {
+async fn service_readings(runtime: Arc<NodeRuntime>) -> Vec<Service> {
     let read = tokio::task::spawn_blocking(move || {
         let counters = runtime.count_connections().unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to count service connections; the metrics are incomplete");
@@ -186,7 +186,7 @@ struct KernelCounters {
 }
 
 fn node_readings(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     status: &Status,
     counters: KernelCounters,
     scrape: &ScrapeState,
@@ -234,7 +234,7 @@ fn node_readings(
 }
 
 fn peer_readings(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     view: &ClusterView,
     node: &RunningStatus,
     counters: &BTreeMap<PeerKey, PeerStats>,
@@ -298,7 +298,7 @@ fn node_names(view: &ClusterView) -> BTreeMap<u32, &str> {
 }
 
 fn network_readings(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     view: &ClusterView,
     closed: &BTreeMap<Vni, Message>,
     counters: Result<BTreeMap<String, EndpointCounters>, RtnlError>,
@@ -336,7 +336,11 @@ fn network_readings(
     networks.collect()
 }
 
-fn key_readings(runtime: &Node, view: &ClusterView, raft: Option<&RaftStatus>) -> KeyReadings {
+fn key_readings(
+    runtime: &NodeRuntime,
+    view: &ClusterView,
+    raft: Option<&RaftStatus>,
+) -> KeyReadings {
     let now = crate::clock::now();
     let since = |time: Timestamp| Time(time).age(now);
     // Only the leader has heard from all.

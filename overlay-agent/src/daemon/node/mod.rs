@@ -1,6 +1,6 @@
 //! A running node of a cluster: [`overlay_core::node`] with sockets, clocks, disks, and the kernel.
 //!
-//! [`Node`] creates the parts below in [`start`], runs their tasks, and offers their [`operations`] and [`status`] to the
+//! [`NodeRuntime`] creates the parts below in [`start`], runs their tasks, and offers their [`operations`] and [`status`] to the
 //! agent. No part holds a strong reference to the node. These parts are shared:
 //!
 //! | Module | Responsibility |
@@ -104,7 +104,7 @@ const END: Duration = Duration::from_secs(10);
 /// A running node. It runs until [`Self::stop`].
 ///
 /// It is the composition root: it owns the node's features, their tasks, and the reconciler's thread.
-pub struct Node {
+pub struct NodeRuntime {
     pub key: NodeKey,
     /// The addresses with which the node started.
     pub contact: Contact,
@@ -137,7 +137,7 @@ pub struct Node {
 }
 
 /// How the node ends.
-impl Node {
+impl NodeRuntime {
     /// Runs a task until the node stops.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let (mut stopped, task) = (self.stop.subscribe(), Box::pin(task));
@@ -204,7 +204,7 @@ impl Node {
     }
 }
 
-impl RunningNode for Node {
+impl RunningNode for NodeRuntime {
     fn machine(&self) -> &SharedMachine {
         &self.machine
     }

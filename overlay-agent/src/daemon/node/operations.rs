@@ -30,7 +30,7 @@ use rand::rngs::ThreadRng;
 use tokio::sync::watch;
 
 use super::{
-    Node,
+    NodeRuntime,
     backends::Counted,
     error::{AttachError, DetachError, ReleaseError, StartError},
     probing::Pinged,
@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// The state machine and the cluster view.
-impl Node {
+impl NodeRuntime {
     pub fn look<T>(&self, look: impl FnOnce(&NodeMachine) -> T) -> T {
         self.machine.look(look)
     }
@@ -110,7 +110,7 @@ impl Node {
 }
 
 /// Endpoints and their addresses.
-impl Node {
+impl NodeRuntime {
     pub async fn attach(
         &self,
         request: attach::EndpointRequest,
@@ -165,7 +165,7 @@ impl Node {
 }
 
 /// Paths, services and cluster-wide queries.
-impl Node {
+impl NodeRuntime {
     pub async fn ping(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<Pinged> {
         self.probing.ping_peer(peer, kinds).await
     }

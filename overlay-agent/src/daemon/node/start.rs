@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use super::{
-    Node,
+    NodeRuntime,
     action_queues::ActionQueues,
     attaching::{self, EndpointAttacher},
     backends::BackendMonitor,
@@ -92,7 +92,7 @@ pub struct NodeSetup {
     pub listens: (Option<SocketAddr>, Option<SocketAddr>),
 }
 
-impl Node {
+impl NodeRuntime {
     /// Starts the node of this host. Other nodes reach it at `listener`.
     pub async fn start(
         setup: NodeSetup,

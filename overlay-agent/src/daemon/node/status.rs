@@ -19,7 +19,7 @@ use overlay_core::{
 };
 use overlay_ebpf::abi::PeerIndex;
 
-use super::{Node, machine::NodeState};
+use super::{NodeRuntime, machine::NodeState};
 use crate::{finding::Finding, reconciler::ApplyOutcome};
 
 /// The status of a node at one moment.
@@ -88,7 +88,7 @@ pub struct ManagersStatus {
     pub error: Option<Message>,
 }
 
-impl Node {
+impl NodeRuntime {
     pub fn status(&self) -> RunningStatus {
         let outcome = self.machine.outcome();
         self.machine

@@ -253,7 +253,7 @@ impl Log {
 struct TestBackend {
     log: Option<Arc<Log>>,
     changes: watch::Sender<u64>,
-    node: OnceLock<Weak<Node>>,
+    node: OnceLock<Weak<NodeRuntime>>,
 }
 
 impl TestBackend {
@@ -334,7 +334,7 @@ struct Host {
 }
 
 struct Agent {
-    node: Arc<Node>,
+    node: Arc<NodeRuntime>,
     stop: watch::Sender<bool>,
     serving: JoinHandle<()>,
 }
@@ -472,7 +472,7 @@ impl World {
         &self.hosts[usize::from(number) - 1]
     }
 
-    fn node(&self, number: u8) -> &Arc<Node> {
+    fn node(&self, number: u8) -> &Arc<NodeRuntime> {
         &self.host(number).agent.as_ref().unwrap().node
     }
 
@@ -525,7 +525,7 @@ impl World {
         let run = path("run");
         let path = move || FakePath { kernel, run };
         let probes = ProbeSpace::default();
-        let node = Node::start_with(setup, known, upstream, manager, probes, path)
+        let node = NodeRuntime::start_with(setup, known, upstream, manager, probes, path)
             .await
             .unwrap();
         assert!(backend.node.set(Arc::downgrade(&node)).is_ok());

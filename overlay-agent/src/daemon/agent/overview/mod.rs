@@ -30,7 +30,7 @@ use crate::{
         overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
         status::{Problem, Severity},
     },
-    daemon::node::{Node, Silence},
+    daemon::node::{NodeRuntime, Silence},
 };
 
 /// Sends an overview request to every node, and merges the responses.
@@ -135,7 +135,7 @@ impl OverviewClient {
     /// The answer of each node that is a member when all have answered.
     async fn query_all_nodes<T: DeserializeOwned>(
         &self,
-        runtime: &Arc<Node>,
+        runtime: &Arc<NodeRuntime>,
         live: bool,
         request: impl Fn(&NodeId) -> OverviewRequest,
     ) -> Result<Vec<(ListedNode, Result<T, Silence>)>, ApiError> {
@@ -181,7 +181,7 @@ fn adjust_for_stopped_agent(link: &mut Link) {
     }
 }
 
-fn network_names(runtime: &Node) -> NetworkNames {
+fn network_names(runtime: &NodeRuntime) -> NetworkNames {
     let view = runtime.view();
     let own = view.peers.get(&view.node).map(|own| Caller {
         node: view.node,

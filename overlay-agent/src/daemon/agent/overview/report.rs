@@ -22,7 +22,7 @@ use crate::{
     },
     daemon::{
         agent::{current_node::CurrentNode, errors, event, paths},
-        node::{Node, NodeEvent, What},
+        node::{NodeEvent, NodeRuntime, What},
     },
 };
 
@@ -41,7 +41,7 @@ impl OverviewResponder {
     }
 
     /// Measures for who asks, and answers other nodes, as long as the node runs.
-    pub fn start_overview_responder(self: &Arc<Self>, runtime: &Arc<Node>) {
+    pub fn start_overview_responder(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         runtime.spawn(self.sampler.clone().run_sampler(runtime.clone()));
         let responder = Arc::downgrade(self);
         runtime.survey.answer_by(Box::new(move |caller, request| {
@@ -119,7 +119,7 @@ pub(super) fn check_filters(filters: &FlowFilters) -> Result<(), ApiError> {
 }
 
 fn build_report(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     sample: &HostSample,
     visibility: &Visibility,
     limit: usize,
@@ -160,7 +160,7 @@ fn visible_events(events: Vec<NodeEvent>, mut visibility: Visibility) -> Vec<Eve
 }
 
 fn build_traffic(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     status: &Status,
     sampled: &TrafficSample,
     visibility: &Visibility,
@@ -193,7 +193,7 @@ fn build_traffic(
 
 /// With what the probes know at this moment.
 fn build_links(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     status: &Status,
     sampled: &TrafficSample,
     limit: usize,

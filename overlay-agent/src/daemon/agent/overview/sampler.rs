@@ -30,7 +30,7 @@ use crate::{
             errors,
             status::{self, StatusReporter},
         },
-        node::{Node, survey},
+        node::{NodeRuntime, survey},
     },
     kernel::{
         bpf::{self, CountedFlows},
@@ -168,7 +168,7 @@ impl OverviewSampler {
     }
 
     /// The paths to probe quickly. The peer of a new, idle path may not answer yet.
-    fn paths_to_probe(&self, runtime: &Node) -> Vec<PathId> {
+    fn paths_to_probe(&self, runtime: &NodeRuntime) -> Vec<PathId> {
         let Some(Ok(sample)) = self.latest.borrow().clone() else {
             return Vec::new();
         };
@@ -180,7 +180,7 @@ impl OverviewSampler {
         old.map(|(path, ..)| *path).collect()
     }
 
-    pub(super) async fn run_sampler(self: Arc<Self>, runtime: Arc<Node>) {
+    pub(super) async fn run_sampler(self: Arc<Self>, runtime: Arc<NodeRuntime>) {
         // An earlier agent may have.
         let mut has_counted = true;
         loop {
@@ -208,7 +208,11 @@ impl OverviewSampler {
         }
     }
 
-    async fn sample_loop(&self, runtime: &Arc<Node>, traffic: bool) -> anyhow::Result<Infallible> {
+    async fn sample_loop(
+        &self,
+        runtime: &Arc<NodeRuntime>,
+        traffic: bool,
+    ) -> anyhow::Result<Infallible> {
         let pins = &self.pins;
         let mut counter = FlowCounter::default();
         if traffic {
@@ -263,7 +267,7 @@ impl FlowCounter {
     async fn read(
         mut self,
         pins: &Path,
-        runtime: &Arc<Node>,
+        runtime: &Arc<NodeRuntime>,
         reading: Reading,
     ) -> anyhow::Result<(Self, Option<TrafficSample>)> {
         let (pins, runtime) = (pins.to_owned(), runtime.clone());
@@ -293,7 +297,7 @@ impl FlowCounter {
         read.await?
     }
 
-    fn find_owners(&mut self, runtime: &Node, counts: &FlowSnapshot) {
+    fn find_owners(&mut self, runtime: &NodeRuntime, counts: &FlowSnapshot) {
         let addresses_in_use = counts.addresses();
         self.owners
             .retain(|address, _| addresses_in_use.contains(address));
@@ -337,7 +341,7 @@ impl FlowCounter {
 }
 
 fn build_traffic_sample(
-    runtime: &Node,
+    runtime: &NodeRuntime,
     mut flows: Vec<Flow>,
     missed_per_second: u64,
 ) -> TrafficSample {
