@@ -111,7 +111,7 @@ impl CniHandler {
         let vni = lookup::vni_by_name(runtime, &add.network)?;
         self.cni_remove(runtime, |it| *it == add.attachment).await?;
         let is_taken = |name: &str| {
-            runtime.look(|machine| {
+            runtime.read(|machine| {
                 machine
                     .endpoints()
                     .iter()
@@ -224,7 +224,7 @@ fn find_attached(
     runtime: &NodeRuntime,
     is_selected: impl Fn(&Attachment) -> bool,
 ) -> Vec<LocalEndpoint> {
-    runtime.look(|machine| {
+    runtime.read(|machine| {
         let all = machine.endpoints().iter();
         all.filter(|it| Attachment::from_endpoint(it).is_some_and(|it| is_selected(&it)))
             .cloned()
@@ -272,6 +272,6 @@ async fn cni_check(
         return refuse("was deleted or has lost an address");
     };
     link.altered
-        .or_else(|| Some(runtime.problem_of(endpoint.vni, &device)?.to_string()))
+        .or_else(|| Some(runtime.endpoint_problem(endpoint.vni, &device)?.to_string()))
         .map_or(Ok(()), |reason| refuse(&format!("has a problem: {reason}")))
 }

@@ -122,7 +122,7 @@ impl DockerHandle {
     /// `None` on a host that is no node.
     pub(in crate::daemon) fn subscribe_views(&self) -> Option<ViewReceiver> {
         match self.current.state() {
-            HostState::Running(runtime) => Some(runtime.views()),
+            HostState::Running(runtime) => Some(runtime.subscribe_views()),
             _ => None,
         }
     }
@@ -212,7 +212,7 @@ impl DockerHandle {
         let attached = runtime.attach(request).await;
         let endpoint = attached.map_err(|error| errors::attach_error(&error))?;
         let device = host_device_name(endpoint.vni, endpoint.mac);
-        if let Some(problem) = runtime.problem_of(endpoint.vni, &device) {
+        if let Some(problem) = runtime.endpoint_problem(endpoint.vni, &device) {
             self.endpoints
                 .detach_if_present(endpoint.vni, &endpoint.name)
                 .await?;

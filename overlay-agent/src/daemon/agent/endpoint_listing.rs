@@ -30,7 +30,7 @@ pub(super) fn list_endpoints(
         .collect();
     if all {
         let view = runtime.view();
-        let attributes = runtime.look(|machine| machine.endpoint_attributes(network));
+        let attributes = runtime.read(|machine| machine.endpoint_attributes(network));
         let mut owned: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (node, grant) in owned::grants(&view.rows) {
             owned
@@ -38,7 +38,7 @@ pub(super) fn list_endpoints(
                 .or_default()
                 .push(grant.subnet);
         }
-        for (node, endpoint) in runtime.everybody() {
+        for (node, endpoint) in runtime.cluster_endpoints() {
             if node == view.node || !is_selected(endpoint.vni) {
                 continue;
             }
@@ -87,7 +87,7 @@ pub(super) fn to_api_endpoint(runtime: &NodeRuntime, endpoint: &LocalEndpoint) -
         published: endpoint.exposed.ports.clone(),
         owns: endpoint.exposed.owns.clone(),
         problem: runtime
-            .problem_of(endpoint.vni, &device)
+            .endpoint_problem(endpoint.vni, &device)
             .map(|reason| reason.to_string()),
     }
 }

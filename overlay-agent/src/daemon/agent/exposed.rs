@@ -87,7 +87,7 @@ fn try_bind(port: &PublishedPort, address: IpAddr) -> std::io::Result<()> {
 /// Has the managers grant the subnets of this node's endpoints, and take back others. The caller holds [`SubnetGrants::lock`].
 pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiError> {
     let Some(write) =
-        runtime.look(|machine| owned::pending_write(machine.view(), machine.endpoints().iter()))
+        runtime.read(|machine| owned::pending_write(machine.view(), machine.endpoints().iter()))
     else {
         return Ok(());
     };
@@ -95,7 +95,7 @@ pub(super) async fn sync_subnet_grants(runtime: &NodeRuntime) -> Result<(), ApiE
     let before = write.expected_versions.clone();
     runtime.upstream.propose(Command::WriteRows(write)).await?;
     runtime
-        .comes(|view| {
+        .wait_for_view(|view| {
             before
                 .iter()
                 .all(|(key, version)| view.rows.get(key).map_or(0, |row| row.version) != *version)
@@ -137,7 +137,7 @@ impl SubnetGrants {
                          managers: {error}"
                     ))
                 });
-                node.problem(ProblemCode::OWNED_SUBNETS_STALE, problem);
+                node.set_problem(ProblemCode::OWNED_SUBNETS_STALE, problem);
                 tokio::time::sleep(pause).await;
             }
         });

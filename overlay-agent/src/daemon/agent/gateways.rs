@@ -85,7 +85,7 @@ impl Gateways {
         }
         check_host_conflicts(runtime, network).await?;
         let request =
-            runtime.look(|machine| machine.endpoints().gateway_request(machine.view(), network));
+            runtime.read(|machine| machine.endpoints().gateway_request(machine.view(), network));
         let request = request.ok_or_else(ApiError::not_member)?;
         let attached = match runtime.attach(request.clone()).await {
             Err(
@@ -117,7 +117,7 @@ impl Gateways {
         (gateway, requested_at): &(LocalEndpoint, Instant),
     ) {
         let last_used = self.gateways.lock().await;
-        let desired = runtime.look(|machine| machine.endpoints().desired_gateways(machine.view()));
+        let desired = runtime.read(|machine| machine.endpoints().desired_gateways(machine.view()));
         if !desired.contains(&gateway.vni) && last_used.get(&gateway.vni) == Some(requested_at) {
             let _ignored = remove_gateway(runtime, gateway).await;
         }
@@ -166,7 +166,7 @@ impl Gateways {
                 "detach those endpoints first",
             ));
         }
-        let reserved: Vec<_> = runtime.look(|machine| {
+        let reserved: Vec<_> = runtime.read(|machine| {
             machine
                 .endpoints()
                 .reserved_gateway_addresses(gateway.vni)
@@ -188,7 +188,7 @@ impl Gateways {
             loop {
                 let mut result =
                     remove_idle_gateways(&node, &mut *this.gateways.lock().await).await;
-                for vni in node.look(|machine| machine.endpoints().desired_gateways(machine.view()))
+                for vni in node.read(|machine| machine.endpoints().desired_gateways(machine.view()))
                 {
                     if find_gateway(&node, vni).is_none() {
                         result = result.and(
@@ -204,7 +204,7 @@ impl Gateways {
                     RETRY_INTERVAL
                 };
                 let problem = result.err().map(|error| Message::from_display(&error));
-                node.problem(ProblemCode::GATEWAY_FAILED, problem);
+                node.set_problem(ProblemCode::GATEWAY_FAILED, problem);
                 tokio::time::sleep(pause).await;
             }
         });
@@ -212,7 +212,7 @@ impl Gateways {
 }
 
 pub(super) fn find_gateway(runtime: &NodeRuntime, vni: Vni) -> Option<LocalEndpoint> {
-    runtime.look(|machine| machine.endpoints().gateway(vni).cloned())
+    runtime.read(|machine| machine.endpoints().gateway(vni).cloned())
 }
 
 async fn remove_idle_gateways(
@@ -220,7 +220,7 @@ async fn remove_idle_gateways(
     last_used: &mut GatewayLastUsed,
 ) -> Result<(), ApiError> {
     let now = Instant::now();
-    let idle: Vec<_> = runtime.look(|machine| {
+    let idle: Vec<_> = runtime.read(|machine| {
         let (view, endpoints) = (machine.view(), machine.endpoints());
         last_used.retain(|vni, _| view.networks.contains_key(vni));
         last_used.extend(

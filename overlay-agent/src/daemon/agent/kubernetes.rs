@@ -62,11 +62,11 @@ impl KubernetesHandle {
     pub(in crate::daemon) fn membership_state(&self) -> MembershipState {
         let runtime = match self.current.state() {
             HostState::NotMember => return MembershipState::NotMember,
-            HostState::Running(runtime) if runtime.is_put_out() => return MembershipState::Evicted,
+            HostState::Running(runtime) if runtime.is_evicted() => return MembershipState::Evicted,
             HostState::Running(runtime) => runtime,
             _ => return MembershipState::Stopped,
         };
-        let status = runtime.manager.managers().map(|it| it.status());
+        let status = runtime.manager.raft_manager().map(|it| it.status());
         let voters = status.filter(|it| it.is_leader && it.quorum).map(|status| {
             let all = status.managers.into_iter();
             let voters = all.filter(|it| it.voting_role == VotingRole::Voter);
@@ -76,7 +76,7 @@ impl KubernetesHandle {
         MembershipState::Member {
             cluster: view.cluster,
             id: view.node,
-            is_manager: runtime.manager.managers().is_some(),
+            is_manager: runtime.manager.raft_manager().is_some(),
             voters,
         }
     }
@@ -123,10 +123,11 @@ impl KubernetesHandle {
 
     pub(in crate::daemon) fn set_kubernetes_state(&self, desired: &KubernetesState) {
         if let Ok(runtime) = self.current.runtime()
-            && runtime.look(|machine| machine.kubernetes_state() != Some(desired))
+            && runtime.read(|machine| machine.kubernetes_state() != Some(desired))
         {
-            runtime
-                .with(|machine, now, rng| machine.set_kubernetes_state(desired.clone(), now, rng));
+            runtime.update(|machine, now, rng| {
+                machine.set_kubernetes_state(desired.clone(), now, rng)
+            });
             let state = &self.state_directory;
             if let Err(error) = service_subnets::write(state, &desired.cluster_ip_rules) {
                 tracing::warn!(%error, "cannot store the Service CIDRs for the next boot");
@@ -137,7 +138,7 @@ impl KubernetesHandle {
     /// The gateway rules for Kubernetes that are in force, if any.
     pub(in crate::daemon) fn cluster_ip_rules(&self) -> Option<ClusterIpRules> {
         let runtime = self.current.runtime().ok()?;
-        runtime.look(|machine| Some(machine.kubernetes_state()?.cluster_ip_rules.clone()))
+        runtime.read(|machine| Some(machine.kubernetes_state()?.cluster_ip_rules.clone()))
     }
 
     /// Makes this host a part of a network for good, with addresses in reserve, unless it is.
@@ -146,7 +147,7 @@ impl KubernetesHandle {
         vni: Vni,
     ) -> Result<(), ApiError> {
         let runtime = self.current.runtime()?;
-        if runtime.look(|machine| {
+        if runtime.read(|machine| {
             machine
                 .endpoints()
                 .reserved_gateway_addresses(vni)

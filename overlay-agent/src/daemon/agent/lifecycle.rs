@@ -85,7 +85,7 @@ impl NodeLifecycle {
         kept.clone_from(&host);
         drop(kept);
         if let HostState::Running(running) = self.current.state() {
-            running.with(|member, now, rng| member.set_host_settings(host, now, rng));
+            running.update(|member, now, rng| member.set_host_settings(host, now, rng));
         }
     }
 

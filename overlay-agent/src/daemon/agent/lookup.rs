@@ -36,7 +36,7 @@ pub(super) async fn wait_until_visible<T>(
 
 /// All networks on a manager; on other nodes those that the node may host.
 pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNetwork> {
-    let all = runtime.manager.managers().and_then(|manager| {
+    let all = runtime.manager.raft_manager().and_then(|manager| {
         manager.with_log(|log| {
             let networks = log?.networks().iter();
             Some(
@@ -52,7 +52,7 @@ pub(super) fn visible_networks(runtime: &NodeRuntime) -> BTreeMap<Vni, ClusterNe
 /// One network of [`visible_networks`] by name, without copying the others.
 pub(super) fn by_name(running: &NodeRuntime, name: &str) -> Option<ClusterNetwork> {
     let is_named = |network: &&ClusterNetwork| network.name.as_str() == name;
-    let in_log = running.manager.managers().and_then(|managers| {
+    let in_log = running.manager.raft_manager().and_then(|managers| {
         managers.with_log(|log| Some(log?.networks().iter().find(is_named).cloned()))
     });
     in_log.unwrap_or_else(|| running.view().networks.values().find(is_named).cloned())
@@ -60,7 +60,7 @@ pub(super) fn by_name(running: &NodeRuntime, name: &str) -> Option<ClusterNetwor
 
 /// The rows that this node may read: as a manager all.
 pub(super) fn visible_rows(runtime: &NodeRuntime) -> Rows {
-    let all = runtime.manager.managers();
+    let all = runtime.manager.raft_manager();
     let all = all.and_then(|manager| manager.with_log(|log| Some(log?.rows().clone())));
     all.unwrap_or_else(|| runtime.view().rows.clone())
 }

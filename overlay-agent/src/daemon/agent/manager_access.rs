@@ -16,7 +16,7 @@ use crate::{
 pub(super) fn require_manager(runtime: &NodeRuntime) -> Result<RaftManager, ApiError> {
     runtime
         .manager
-        .managers()
+        .raft_manager()
         .ok_or_else(|| manager_unavailable_error(runtime))
 }
 

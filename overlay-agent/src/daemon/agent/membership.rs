@@ -174,7 +174,7 @@ impl NodeLifecycle {
             trust,
             view,
         };
-        let start = ManagerStart::Found(Box::new(new_cluster.genesis), created.key);
+        let start = ManagerStart::Bootstrap(Box::new(new_cluster.genesis), created.key);
         let runtime = match self.start_node(stored, start).await {
             Ok(runtime) => runtime,
             Err(error) => {
@@ -368,7 +368,7 @@ impl NodeLifecycle {
         }
         runtime
             .manager
-            .forget()
+            .stop_and_remove_state()
             .await
             .map_err(|error| errors::from_start(&error))?;
         runtime.stop().await;

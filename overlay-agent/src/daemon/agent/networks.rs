@@ -141,7 +141,7 @@ impl NetworkApi {
             let peer = view.peers.get(node);
             peer.map_or_else(|| node.to_string(), |peer| peer.name.to_string())
         };
-        let blocks = match runtime.manager.managers() {
+        let blocks = match runtime.manager.raft_manager() {
             Some(manager) => {
                 manager.with_log(|log| log.map(|log| blocks_by_node(log, network.vni)))
             }
@@ -275,7 +275,7 @@ const MAX_REMOVE_ATTEMPTS: u32 = 5;
 
 /// Endpoints of a network on all nodes, as far as this one knows. Gateways go with their network.
 fn count_endpoints(runtime: &NodeRuntime, vni: Vni) -> u32 {
-    let endpoints = runtime.everybody();
+    let endpoints = runtime.cluster_endpoints();
     let view = runtime.view();
     let matching = endpoints
         .iter()

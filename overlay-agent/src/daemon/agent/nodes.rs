@@ -183,12 +183,15 @@ impl<'a> NodeLister<'a> {
             runtime,
             view: runtime.view(),
             gossip: runtime.status().gossip,
-            raft: runtime.manager.managers().map(|manager| manager.status()),
+            raft: runtime
+                .manager
+                .raft_manager()
+                .map(|manager| manager.status()),
         }
     }
 
     fn nodes(&self) -> impl Iterator<Item = Node> {
-        let from_log: Option<Vec<Node>> = self.runtime.manager.managers().and_then(|manager| {
+        let from_log: Option<Vec<Node>> = self.runtime.manager.raft_manager().and_then(|manager| {
             manager.with_log(|log| {
                 let members = log?.member_list().iter();
                 Some(

@@ -16,7 +16,7 @@ use crate::{
         node::{Node, Ping, PingedPath},
         status::{PeerPath, Problem, Severity},
     },
-    daemon::node::{self, Pinged},
+    daemon::node::{self, PathPingResult},
 };
 
 /// The paths to a node that shares networks with this one, by what the probes have shown.
@@ -27,7 +27,7 @@ pub(super) fn peer_paths(
     reports: &BTreeMap<PathId, PathReport>,
 ) -> Vec<PeerPath> {
     let kinds = runtime
-        .look(|machine| machine.shared_path_kinds(node))
+        .read(|machine| machine.shared_path_kinds(node))
         .into_iter();
     let path = |kind: PathKind| {
         let report = reports.get(&PathId { peer, kind });
@@ -55,7 +55,7 @@ impl PathApi {
     pub(super) async fn ping(&self, name_or_id: String) -> Result<Ping, ApiError> {
         let runtime = &self.running;
         let node = find_node(runtime, &name_or_id)?;
-        let kinds = runtime.look(|machine| machine.shared_path_kinds(&node.id));
+        let kinds = runtime.read(|machine| machine.shared_path_kinds(&node.id));
         let reject = |message, remedy| {
             Err(ApiError::new(
                 Code::Conflict,
@@ -91,7 +91,7 @@ fn pinged_path(
     runtime: &node::NodeRuntime,
     node: &Node,
     kind: PathKind,
-    pinged: Option<&Pinged>,
+    pinged: Option<&PathPingResult>,
 ) -> PingedPath {
     let latency = pinged.and_then(|pinged| pinged.latency);
     let problem = match pinged {

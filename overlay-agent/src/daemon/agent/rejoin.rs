@@ -71,7 +71,7 @@ impl NodeLifecycle {
         if incarnation > view.version.incarnation {
             runtime
                 .manager
-                .forget()
+                .stop_and_remove_state()
                 .await
                 .map_err(|error| errors::from_start(&error))?;
         }

@@ -109,13 +109,13 @@ impl Resolvers {
 
     async fn sync_dns_names(&self, runtime: &NodeRuntime) {
         let mut outcomes = runtime.outcomes();
-        let mut reachability = runtime.reached();
+        let mut reachability = runtime.reachability();
         loop {
             tokio::select! {
                 changed = outcomes.changed() => if changed.is_err() { return },
                 // The endpoints of a node that is reached no longer are answered last.
                 () = tokio::time::sleep(REACHABILITY_POLL_INTERVAL) => {
-                    let now = runtime.reached();
+                    let now = runtime.reachability();
                     if now == reachability {
                         continue;
                     }
@@ -131,7 +131,7 @@ impl Resolvers {
 
     pub(super) fn update_dns_names(&self, runtime: &NodeRuntime) {
         if let Some(dns) = &self.dns {
-            dns.update(runtime.names());
+            dns.update(runtime.dns_names());
         }
     }
 

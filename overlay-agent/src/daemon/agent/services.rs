@@ -98,7 +98,7 @@ impl ServiceApi {
             },
         };
         let _guard = self.service_address_lock.lock().await;
-        let mut used = runtime.look(|machine| machine.used_addresses(network.vni));
+        let mut used = runtime.read(|machine| machine.used_addresses(network.vni));
         for attempt in 1.. {
             let write = manager.with_log(|log| {
                 let log = log.ok_or_else(ApiError::not_member)?;

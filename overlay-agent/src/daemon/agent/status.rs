@@ -190,7 +190,7 @@ impl StatusReporter {
         status.nodes = node_counts(&view, &node);
         status.endpoints = Endpoints {
             local: running.endpoints().len(),
-            remote: running.look(|member| member.accepted_endpoints().len()),
+            remote: running.read(|member| member.accepted_endpoints().len()),
         };
         status.published = list_endpoints(&running, None, false);
         status
@@ -218,7 +218,10 @@ impl StatusReporter {
         let unreachable = node.managers.error.iter();
         let unreachable =
             unreachable.map(|reason| Finding::error(ProblemCode::MANAGERS_UNREACHABLE, reason));
-        let manager_problems = runtime.manager.managers().map(|own| own.status().findings);
+        let manager_problems = runtime
+            .manager
+            .raft_manager()
+            .map(|own| own.status().findings);
         let findings = (node.alarms.iter().cloned())
             .chain(removed)
             .chain(runtime.troubles())
@@ -522,7 +525,10 @@ fn managers_status(
     };
     // Whom gossip has not met since the start is nobody to be missed.
     let missing = all.len() - count(&|id| !node.gossip.down.contains(id));
-    let own = runtime.manager.managers().map(|managers| managers.status());
+    let own = runtime
+        .manager
+        .raft_manager()
+        .map(|managers| managers.status());
     let leader = own.as_ref().and_then(|own| view.peers.get(&own.leader?));
     let has_vote = |manager: &&RaftMemberStatus| manager.voting_role == VotingRole::Voter;
     let voters = |own: &RaftStatus| own.managers.iter().filter(has_vote).count();
@@ -560,7 +566,7 @@ fn no_quorum_problem(
     node: &node::RunningStatus,
     managers: &Managers,
 ) -> Option<Problem> {
-    let already_reported = match runtime.manager.managers() {
+    let already_reported = match runtime.manager.raft_manager() {
         Some(own) => !own.has_quorum(),
         None => node.managers.error.is_some(),
     };

@@ -91,7 +91,7 @@ impl NodeLifecycle {
                 return;
             }
         };
-        let (bound, desired) = runtime.listens;
+        let (bound, desired) = runtime.listen_addresses;
         let desired = desired.unwrap_or_else(|| self.listen_address(own.contact.control));
         let needs_rebind =
             bound.is_some_and(|at| at != desired) && host.all.contains_key(&desired.ip());

@@ -160,7 +160,7 @@ async fn service_readings(runtime: Arc<NodeRuntime>) -> Vec<Service> {
             tracing::warn!(%error, "failed to count service connections; the metrics are incomplete");
             Default::default()
         });
-        let hosted = runtime.look(|machine| machine.hosted_networks());
+        let hosted = runtime.read(|machine| machine.hosted_networks());
         runtime.services(&counters, |service| hosted.contains(&service.network))
     });
     read.await.unwrap_or_default()
@@ -194,7 +194,10 @@ fn node_readings(
     let node = runtime.status();
     let view = runtime.view();
     let outcome = runtime.outcomes().borrow().clone();
-    let raft = runtime.manager.managers().map(|managers| managers.status());
+    let raft = runtime
+        .manager
+        .raft_manager()
+        .map(|managers| managers.status());
     let own_role = view.peers.get(&view.node).map(|raft| raft.role.name());
     NodeReadings {
         name: node.name.clone(),
@@ -346,7 +349,7 @@ fn key_readings(
     // Only the leader has heard from all.
     let leader = runtime
         .manager
-        .managers()
+        .raft_manager()
         .filter(|_| raft.is_some_and(|raft| raft.is_leader));
     let rotation = leader.and_then(|leader| leader.rotation_status());
     let names = node_names(view);

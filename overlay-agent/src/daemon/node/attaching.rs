@@ -94,7 +94,7 @@ impl EndpointAttacher {
                 member.attach(request.clone(), rested, now, rng)
             })
             .await?;
-        let done = match self.writer.keep_endpoints().await {
+        let done = match self.writer.persist_endpoints().await {
             Ok(()) => self.wait_for_kernel(&endpoint, attempt).await,
             Err(error) => Err(error.into()),
         };
@@ -102,7 +102,7 @@ impl EndpointAttacher {
             let _taken_back = self
                 .machine
                 .with(|member, now, rng| member.detach(&network, &endpoint.name, now, rng));
-            let _unwritten = self.writer.keep_endpoints().await;
+            let _unwritten = self.writer.persist_endpoints().await;
             return Err(error);
         }
         if !is_provisional(&endpoint.name) {
@@ -123,7 +123,7 @@ impl EndpointAttacher {
                 name: name.to_owned(),
             });
         }
-        self.writer.keep_endpoints().await?;
+        self.writer.persist_endpoints().await?;
         self.wait_for(attempt)
             .await
             .ok_or_else(|| DetachError::Slow {
@@ -141,7 +141,7 @@ impl EndpointAttacher {
                 Ok(member.reserve(request.clone(), rested, now)?)
             })
             .await?;
-        if let Err(error) = self.writer.keep_reservations().await {
+        if let Err(error) = self.writer.persist_reservations().await {
             if !before
                 .iter()
                 .any(|known| (known.vni, known.address) == (kept.vni, kept.address))
@@ -160,7 +160,7 @@ impl EndpointAttacher {
     pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
         self.machine
             .with(|member, _, _| member.unreserve(network, address))?;
-        Ok(self.writer.keep_reservations().await?)
+        Ok(self.writer.persist_reservations().await?)
     }
 
     /// Reaches an endpoint by another name of its network namespace from now on.
@@ -218,7 +218,7 @@ impl EndpointAttacher {
         self.machine.with(|member, now, rng| {
             member.set_endpoint_netns(endpoint.vni, &endpoint.name, netns, interface, now, rng);
         });
-        if let Err(error) = self.writer.keep_endpoints().await {
+        if let Err(error) = self.writer.persist_endpoints().await {
             tracing::warn!(%error, "failed to store an endpoint's new location; the agent will not find the \
                  endpoint after a restart");
         }
@@ -229,7 +229,7 @@ impl EndpointAttacher {
         let renamed = self
             .machine
             .with(|member, now, rng| member.rename_endpoint(vni, from, to, now, rng));
-        if let Err(error) = self.writer.keep_endpoints().await {
+        if let Err(error) = self.writer.persist_endpoints().await {
             tracing::warn!(%error, "failed to store an endpoint's new name; the agent will use the old name after a \
                  restart");
         }
@@ -262,7 +262,7 @@ impl EndpointAttacher {
         if let Err(error) = set {
             tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
         }
-        self.writer.keep_endpoints().await
+        self.writer.persist_endpoints().await
     }
 
     /// Gives an endpoint these further names instead of those that it had.

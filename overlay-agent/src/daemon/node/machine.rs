@@ -123,7 +123,7 @@ impl SharedMachine {
 
     fn act(&self, action: NodeAction) {
         match action {
-            NodeAction::Send { to, bytes } => self.queues.outbox.send(to, bytes),
+            NodeAction::Send { to, bytes } => self.queues.outbox.send_datagram(to, bytes),
             NodeAction::Sync { peer, address } => {
                 let dropped = self.queues.calls.push(peer, address, Call::Sync);
                 if dropped.is_some() {

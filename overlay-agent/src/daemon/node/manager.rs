@@ -55,18 +55,18 @@ use crate::{
 /// The name of these events in the log and in the setting `log.level`.
 pub(super) const LOG: &str = "overlay_agent::daemon::agent::running";
 /// The same for what other nodes send.
-const OTHERS: &str = "overlay_agent::daemon::agent::office";
+const PEER_LOG_TARGET: &str = "overlay_agent::daemon::agent::office";
 
 /// How long after the start of gossip a silent node counts as alive. Gossip takes as long to find
 /// out that a node is dead.
-const UNHEARD: Duration = Duration::from_secs(15);
+const GOSSIP_WARMUP: Duration = Duration::from_secs(15);
 
 /// How the managers' part of a node starts.
 pub enum ManagerStart {
     /// It starts as the node's role and files say.
     AsStored,
     /// The node is the first manager of a new cluster.
-    Found(Box<Genesis>, DataKey),
+    Bootstrap(Box<Genesis>, DataKey),
     /// The node is the only manager of a cluster that is restored from a backup.
     Restore(Box<LogState>, Tokens, DataKey),
 }
@@ -85,7 +85,7 @@ enum State {
     Locked,
     Running {
         key: DataKey,
-        managers: RaftManager,
+        manager: RaftManager,
     },
 }
 
@@ -134,7 +134,7 @@ impl ManagerPart {
     }
 
     /// Names the running node, whose requests can be answered from now on.
-    pub(super) fn serve(&self, node: &Arc<impl RunningNode + 'static>) {
+    pub(super) fn set_runtime(&self, node: &Arc<impl RunningNode + 'static>) {
         let node = Arc::downgrade(node);
         // The node is set only once.
         let _already = self.node.set((node, Instant::now()));
@@ -149,9 +149,11 @@ impl ManagerPart {
     }
 
     /// The running manager; `None` on a worker and on a locked manager.
-    pub fn managers(&self) -> Option<RaftManager> {
+    pub fn raft_manager(&self) -> Option<RaftManager> {
         match &*self.read() {
-            State::Running { managers, .. } => Some(managers.clone()),
+            State::Running {
+                manager: managers, ..
+            } => Some(managers.clone()),
             State::Worker | State::Locked => None,
         }
     }
@@ -165,14 +167,14 @@ impl ManagerPart {
     }
 
     /// Starts the first manager of a cluster, and returns its view; `None` if there are managers already.
-    pub(super) async fn begin(
+    pub(super) async fn bootstrap_or_restore(
         self: &Arc<Self>,
         start: ManagerStart,
         view: &ClusterView,
     ) -> Result<Option<ClusterView>, StartError> {
         let (key, managers) = match start {
             ManagerStart::AsStored => return Ok(None),
-            ManagerStart::Found(genesis, key) => {
+            ManagerStart::Bootstrap(genesis, key) => {
                 let setup = self.setup(view, &key)?;
                 (key, managers::bootstrap(setup, *genesis).await?)
             }
@@ -181,9 +183,9 @@ impl ManagerPart {
                 (key, managers::restore(setup, &state, tokens).await?)
             }
         };
-        self.set(State::Running {
+        self.set_state(State::Running {
             key,
-            managers: managers.clone(),
+            manager: managers.clone(),
         });
         managers.with_log(|log| {
             let log = log.ok_or(StartError::EmptyLog)?;
@@ -206,16 +208,16 @@ impl ManagerPart {
             ManagerKey::Open(files.create(LockKind::Disk, &mut rng()?)?.key)
         };
         match opened {
-            ManagerKey::Open(key) => self.run(view, key).await,
+            ManagerKey::Open(key) => self.start_raft(view, key).await,
             ManagerKey::Locked => {
                 tracing::warn!(target: LOG, "the manager state is locked; unlock it with `overlay unlock`");
-                self.set(State::Locked);
+                self.set_state(State::Locked);
                 Ok(())
             }
         }
     }
 
-    pub(super) async fn run(
+    pub(super) async fn start_raft(
         self: &Arc<Self>,
         view: &ClusterView,
         key: DataKey,
@@ -231,32 +233,38 @@ impl ManagerPart {
             managers::await_promotion(setup).await?
         };
         tracing::info!(target: LOG, "this node is running as a manager");
-        self.set(State::Running { key, managers });
+        self.set_state(State::Running {
+            key,
+            manager: managers,
+        });
         Ok(())
     }
 
     /// Leaves the node without a managers' part. Its files stay.
     pub(super) async fn stop(&self) {
         let before = std::mem::replace(&mut *self.write(), State::Worker);
-        if let State::Running { managers, .. } = before {
+        if let State::Running {
+            manager: managers, ..
+        } = before
+        {
             managers.shutdown().await;
         }
     }
 
     /// Stops the managers' part of a node that leaves, and removes its state.
-    pub async fn forget(&self) -> Result<(), StartError> {
+    pub async fn stop_and_remove_state(&self) -> Result<(), StartError> {
         let _turn = self.turning.lock().await;
         self.stop().await;
         Ok(self.files.forget()?)
     }
 
-    pub(super) fn trouble(&self) -> Option<Message> {
+    pub(super) fn problem(&self) -> Option<Message> {
         let trouble = self.trouble.lock();
         trouble.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Replaces the trouble, and returns it if it is new.
-    pub(super) fn set_trouble(&self, trouble: Option<Message>) -> Option<Message> {
+    pub(super) fn set_problem(&self, trouble: Option<Message>) -> Option<Message> {
         let mut kept = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
         let news = trouble.clone().filter(|_| *kept != trouble);
         *kept = trouble;
@@ -286,7 +294,7 @@ impl ManagerPart {
         })
     }
 
-    fn set(&self, state: State) {
+    fn set_state(&self, state: State) {
         *self.write() = state;
         self.changed.send_modify(|count| *count += 1);
     }
@@ -299,7 +307,7 @@ impl ManagerPart {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn node(&self) -> Option<Arc<dyn RunningNode>> {
+    fn runtime(&self) -> Option<Arc<dyn RunningNode>> {
         self.node.get()?.0.upgrade()
     }
 }
@@ -314,12 +322,14 @@ impl Liveness for ManagerPart {
     /// staging.
     fn alive(&self) -> Option<BTreeSet<NodeId>> {
         let (_, since) = self.node.get()?;
-        let node = self.node().filter(|_| since.elapsed() >= UNHEARD)?;
+        let node = self
+            .runtime()
+            .filter(|_| since.elapsed() >= GOSSIP_WARMUP)?;
         Some(node.machine().alive())
     }
 
     fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
-        let node = self.node();
+        let node = self.runtime();
         node.map(|node| node.machine().look(|member| member.used_addresses(network)))
             .unwrap_or_default()
     }
@@ -327,23 +337,23 @@ impl Liveness for ManagerPart {
 
 impl ControlBackend for ManagerPart {
     fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
-        match self.managers() {
+        match self.raft_manager() {
             Some(managers) => managers.with_log(read),
             None => read(None),
         }
     }
 
     fn is_current(&self) -> Option<bool> {
-        self.managers().map(|managers| managers.has_quorum())
+        self.raft_manager().map(|managers| managers.has_quorum())
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
-        self.managers()
+        self.raft_manager()
             .map_or_else(|| self.changed.subscribe(), |managers| managers.changes())
     }
 
     fn issue_certificate(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
-        let managers = self.managers().ok_or("this node is not a manager")?;
+        let managers = self.raft_manager().ok_or("this node is not a manager")?;
         let now = HostClock.now().ok_or("cannot read the manager's clock")?;
         let mut rng = HostRandom.rng().map_err(|error| error.to_string())?;
         managers.with_log(|log| {
@@ -358,7 +368,7 @@ impl ControlBackend for ManagerPart {
         command: Command,
     ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
-            match self.managers() {
+            match self.raft_manager() {
                 Some(managers) => managers.propose(command).await,
                 None => Err(CommandProposalError::NoLeader(
                     "the node that received the request is not a manager".into(),
@@ -368,30 +378,30 @@ impl ControlBackend for ManagerPart {
     }
 
     fn on_acknowledgement(&self, message: Acknowledgement) {
-        if let Some(node) = self.node()
+        if let Some(node) = self.runtime()
             && let Err(error) = node.machine().with(|member, now, rng| {
                 member.handle_acknowledgement(message.from, &message, now, rng)
             })
         {
-            tracing::debug!(target: OTHERS, from = %message.from, %error, "ignored an acknowledgement from another node");
+            tracing::debug!(target: PEER_LOG_TARGET, from = %message.from, %error, "ignored an acknowledgement from another node");
         }
     }
 
     fn on_digest(&self, node: NodeId, digest: RotationDigest) {
-        if let Some(managers) = self.managers() {
+        if let Some(managers) = self.raft_manager() {
             managers.record_digest(node, digest);
         }
     }
 
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
-        let node = self.node().ok_or(SyncError::Unexpected)?;
+        let node = self.runtime().ok_or(SyncError::Unexpected)?;
         node.machine()
             .with(|member, now, rng| member.respond_to_sync(peer, message, now, rng))
     }
 
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            match self.node() {
+            match self.runtime() {
                 Some(node) => node.give_up(request).await,
                 None => false,
             }
@@ -404,14 +414,14 @@ impl ControlBackend for ManagerPart {
         question: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         Box::pin(async move {
-            let node = self.node().ok_or("its agent is shutting down")?;
+            let node = self.runtime().ok_or("its agent is shutting down")?;
             node.answer_query(caller, question).await
         })
     }
 
     fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
-            match self.managers() {
+            match self.raft_manager() {
                 Some(managers) => managers.handle_raft(from, request).await,
                 None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }

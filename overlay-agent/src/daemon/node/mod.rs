@@ -22,7 +22,7 @@
 //! | [`attaching`], [`leasing`] | Attach endpoints, and acquire and release their addresses |
 //! | [`node_files`], [`remembered`] | Persist state for the next start, and restore it |
 //! | [`probing`], [`quick_probing`] | Probe the data path to each peer |
-//! | [`survey`] | Queries all nodes about themselves |
+//! | [`overview`] | Queries all nodes about themselves |
 //! | [`backends`] | Probes service backends and counts their connections |
 //! | [`drops`] | Reports samples of dropped packets |
 //!
@@ -90,7 +90,7 @@ pub use self::{
     error::{AttachError, DetachError, LeaveError, ReleaseError, StartError},
     events::{Dropped, NodeEvent, ServiceAction, What},
     manager::{ManagerPart, ManagerStart, ManagerState},
-    probing::Pinged,
+    probing::PathPingResult,
     start::NodeSetup,
     status::RunningStatus,
     survey::Silence,
@@ -99,7 +99,7 @@ pub use self::{
 use crate::reconciler::{PendingChanges, ReconcilerThread};
 
 /// How long tasks may take to end before they are cancelled.
-const END: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running node. It runs until [`Self::stop`].
 ///
@@ -109,14 +109,14 @@ pub struct NodeRuntime {
     /// The addresses with which the node started.
     pub contact: Contact,
     /// Where it listens, and where an operator wants it to.
-    pub listens: (Option<SocketAddr>, Option<SocketAddr>),
+    pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
     /// Why the managers do not have the address of this host; `None` if they do.
-    misplaced: Mutex<Option<Message>>,
+    address_problem: Mutex<Option<Message>>,
     pub manager: Arc<ManagerPart>,
     pub upstream: Arc<Upstream>,
     pub events: Arc<NodeEvents>,
     pub probing: Arc<Probing>,
-    pub survey: Arc<Survey>,
+    pub overview: Arc<Survey>,
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
     gossip: Arc<GossipLoop>,
@@ -126,7 +126,7 @@ pub struct NodeRuntime {
     leaser: Arc<AddressLeaser>,
     attacher: EndpointAttacher,
     writer: Arc<StateWriter>,
-    quick: QuickProbing,
+    quick_probing: QuickProbing,
     backends: Arc<BackendMonitor>,
     /// The data planes for the reconciler's thread.
     changes: Arc<PendingChanges>,
@@ -163,12 +163,12 @@ impl NodeRuntime {
                 return Err(error.into());
             }
         }
-        self.with(|member, now, rng| {
-            member.leave(now);
-            member.handle_removal(now, rng);
+        self.update(|machine, now, rng| {
+            machine.leave(now);
+            machine.handle_removal(now, rng);
         });
         let cleared = self.changes.clear().await;
-        self.end().await;
+        self.shutdown().await;
         self.writer.remove_files()?;
         cleared
             .unwrap_or_else(|_| Err("the data plane reconciler has stopped".to_owned()))
@@ -177,26 +177,26 @@ impl NodeRuntime {
 
     /// Stops the node. The kernel keeps its objects, and traffic goes on.
     pub async fn stop(&self) {
-        self.end().await;
+        self.shutdown().await;
         self.manager.stop().await;
     }
 
-    async fn end(&self) {
+    async fn shutdown(&self) {
         let reconciler = self.reconciler.lock();
         let reconciler = reconciler.unwrap_or_else(PoisonError::into_inner).take();
         let Some(reconciler) = reconciler else {
             return;
         };
-        self.with(|member, now, _| member.leave(now));
+        self.update(|machine, now, _| machine.leave(now));
         self.stop.trigger();
         let mut tasks = std::mem::take(&mut *self.tasks());
-        let all_ended = async { while tasks.join_next().await.is_some() {} };
-        if timeout(END, all_ended).await.is_err() {
+        let all_finished = async { while tasks.join_next().await.is_some() {} };
+        if timeout(SHUTDOWN_TIMEOUT, all_finished).await.is_err() {
             tracing::warn!("aborting node tasks that did not stop in time");
         }
         tasks.shutdown().await;
         reconciler.stop().await;
-        self.writer.keep_now().await;
+        self.writer.persist_state().await;
     }
 
     fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
@@ -218,6 +218,6 @@ impl RunningNode for NodeRuntime {
         caller: Caller,
         query: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, String>> {
-        Box::pin(self.survey.answer(caller, query))
+        Box::pin(self.overview.answer(caller, query))
     }
 }

@@ -25,7 +25,7 @@ use super::{action_queues::ActionQueues, machine::SharedMachine, reporter::Repor
 use crate::state::{StateError, endpoints, membership::MembershipFiles};
 
 /// How long after a change the view may be written to disk.
-const KEEP_VIEW: Duration = Duration::from_secs(1);
+const PERSIST_DELAY: Duration = Duration::from_secs(1);
 
 /// The files of a running node. Each write replaces a whole file, so two writes at a time would
 /// undo each other.
@@ -34,9 +34,9 @@ pub struct NodeFiles {
     membership: Mutex<MembershipFiles>,
     run: PathBuf,
     /// The number of the list of endpoints that is on disk.
-    endpoints: Mutex<u64>,
+    endpoints_version: Mutex<u64>,
     /// The networks in the view on disk, as far as this agent wrote it.
-    networks: Mutex<BTreeSet<Vni>>,
+    saved_networks: Mutex<BTreeSet<Vni>>,
 }
 
 impl NodeFiles {
@@ -44,76 +44,85 @@ impl NodeFiles {
         Self {
             membership: Mutex::new(membership),
             run,
-            endpoints: Mutex::new(0),
-            networks: Mutex::default(),
+            endpoints_version: Mutex::new(0),
+            saved_networks: Mutex::default(),
         }
     }
 
     /// Keeps the view, and before it its epoch, because a lost view can be pulled again.
-    pub fn view(&self, view: &ClusterView) -> Result<(), StateError> {
-        self.membership(|files| {
+    pub fn save_view(&self, view: &ClusterView) -> Result<(), StateError> {
+        self.with_membership(|files| {
             files.keep_epoch(view.epochs.current)?;
             files.keep_view(view)?;
-            *self.networks() = view.networks.keys().copied().collect();
+            *self.saved_networks() = view.networks.keys().copied().collect();
             Ok(())
         })
     }
 
     /// Keeps the view if the one on disk lacks the network of an endpoint: an agent that starts
     /// with that one removes the endpoint from the kernel.
-    pub fn networks_of(
+    pub fn save_view_if_needed(
         &self,
         endpoints: &[LocalEndpoint],
         view: &ClusterView,
     ) -> Result<(), StateError> {
-        let is_kept = {
-            let kept = self.networks();
+        let is_saved = {
+            let saved = self.saved_networks();
             let mut networks = endpoints.iter().map(|endpoint| endpoint.vni);
-            networks.all(|vni| kept.contains(&vni) || !view.networks.contains_key(&vni))
+            networks.all(|vni| saved.contains(&vni) || !view.networks.contains_key(&vni))
         };
-        if is_kept { Ok(()) } else { self.view(view) }
+        if is_saved {
+            Ok(())
+        } else {
+            self.save_view(view)
+        }
     }
 
-    fn networks(&self) -> MutexGuard<'_, BTreeSet<Vni>> {
-        self.networks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn saved_networks(&self) -> MutexGuard<'_, BTreeSet<Vni>> {
+        self.saved_networks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn generation(&self, generation: Generation) -> Result<(), StateError> {
-        self.membership(|files| files.keep_generation(generation))
+    pub fn save_generation(&self, generation: Generation) -> Result<(), StateError> {
+        self.with_membership(|files| files.keep_generation(generation))
     }
 
     /// Keeps the list, unless a later one is on disk.
-    pub fn endpoints(&self, number: u64, list: &[LocalEndpoint]) -> Result<(), StateError> {
-        let mut kept = self
-            .endpoints
+    pub fn save_endpoints(&self, version: u64, list: &[LocalEndpoint]) -> Result<(), StateError> {
+        let mut saved = self
+            .endpoints_version
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if number <= *kept {
+        if version <= *saved {
             return Ok(());
         }
         endpoints::write(&self.run, list.iter())?;
-        *kept = number;
+        *saved = version;
         Ok(())
     }
 
     /// Keeps the reservations that there are when their turn comes.
-    pub fn reservations(&self, list: impl FnOnce() -> Vec<Reservation>) -> Result<(), StateError> {
-        self.membership(|files| {
+    pub fn save_reservations(
+        &self,
+        list: impl FnOnce() -> Vec<Reservation>,
+    ) -> Result<(), StateError> {
+        self.with_membership(|files| {
             let list = list();
             match files.reservations() {
-                Ok(kept) if kept == list => Ok(()),
+                Ok(saved) if saved == list => Ok(()),
                 _ => files.keep_reservations(&list),
             }
         })
     }
 
     /// Removes all files of the cluster, after the node has left it.
-    pub fn forget(&self) -> Result<(), StateError> {
+    pub fn remove_all(&self) -> Result<(), StateError> {
         endpoints::remove(&self.run)?;
-        self.membership(MembershipFiles::forget)
+        self.with_membership(MembershipFiles::forget)
     }
 
-    fn membership<T>(
+    fn with_membership<T>(
         &self,
         work: impl FnOnce(&MembershipFiles) -> Result<T, StateError>,
     ) -> Result<T, StateError> {
@@ -132,7 +141,7 @@ pub(super) struct StateWriter {
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
     /// Counts the lists of endpoints.
-    endpoints: AtomicU64,
+    endpoints_version: AtomicU64,
 }
 
 impl StateWriter {
@@ -147,27 +156,27 @@ impl StateWriter {
             machine,
             queues,
             reporter,
-            endpoints: AtomicU64::default(),
+            endpoints_version: AtomicU64::default(),
         }
     }
 
     /// Writes everything to disk that is not there yet.
-    pub(super) async fn keep_now(self: &Arc<Self>) {
+    pub(super) async fn persist_state(self: &Arc<Self>) {
         let writer = self.clone();
-        let kept = tokio::task::spawn_blocking(move || {
+        let result = tokio::task::spawn_blocking(move || {
             let generation = writer.queues.pending().generation.take();
             if let Some(generation) = generation {
-                writer.files.generation(generation)?;
+                writer.files.save_generation(generation)?;
             }
             let view = writer.machine.view();
             if view.peers.contains_key(&view.node) {
-                writer.files.view(&view)?;
+                writer.files.save_view(&view)?;
                 // Those of networks that are gone have ended.
                 writer.write_reservations()?;
             }
             Ok::<_, StateError>(())
         });
-        let error = match kept.await {
+        let error = match result.await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(Message::from_display(&error)),
             Err(error) => Some(Message::from_display(&error)),
@@ -177,11 +186,11 @@ impl StateWriter {
     }
 
     fn write_reservations(&self) -> Result<(), StateError> {
-        self.files.reservations(|| self.machine.reservations())
+        self.files.save_reservations(|| self.machine.reservations())
     }
 
     /// Writes changes to disk.
-    pub(super) async fn keep(self: Arc<Self>) {
+    pub(super) async fn persist_on_change(self: Arc<Self>) {
         let mut views = self.machine.views();
         loop {
             tokio::select! {
@@ -189,34 +198,36 @@ impl StateWriter {
                     if changed.is_err() {
                         return;
                     }
-                    sleep(KEEP_VIEW).await;
+                    sleep(PERSIST_DELAY).await;
                 }
                 () = self.queues.generation_wanted.notified() => {}
             }
             views.mark_unchanged();
-            self.keep_now().await;
+            self.persist_state().await;
         }
     }
 
-    pub(super) async fn keep_reservations(self: &Arc<Self>) -> Result<(), StateError> {
+    pub(super) async fn persist_reservations(self: &Arc<Self>) -> Result<(), StateError> {
         let writer = self.clone();
-        let kept = tokio::task::spawn_blocking(move || writer.write_reservations()).await;
-        kept.unwrap_or_else(|error| {
+        let result = tokio::task::spawn_blocking(move || writer.write_reservations()).await;
+        result.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to store the address reservations");
             Ok(())
         })
     }
 
     /// Writes the endpoints to disk for the next agent.
-    pub(super) async fn keep_endpoints(self: &Arc<Self>) -> Result<(), StateError> {
-        let number = self.endpoints.fetch_add(1, Ordering::SeqCst) + 1;
+    pub(super) async fn persist_endpoints(self: &Arc<Self>) -> Result<(), StateError> {
+        let number = self.endpoints_version.fetch_add(1, Ordering::SeqCst) + 1;
         let list = self.machine.endpoints();
         let writer = self.clone();
-        let kept = tokio::task::spawn_blocking(move || {
-            writer.files.networks_of(&list, &writer.machine.view())?;
-            writer.files.endpoints(number, &list)
+        let result = tokio::task::spawn_blocking(move || {
+            writer
+                .files
+                .save_view_if_needed(&list, &writer.machine.view())?;
+            writer.files.save_endpoints(number, &list)
         });
-        kept.await.unwrap_or_else(|error| {
+        result.await.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to store the endpoints");
             Ok(())
         })
@@ -224,6 +235,6 @@ impl StateWriter {
 
     /// Removes the files of the cluster, after the node has left it.
     pub fn remove_files(&self) -> Result<(), StateError> {
-        self.files.forget()
+        self.files.remove_all()
     }
 }

@@ -33,7 +33,7 @@ use super::{
     NodeRuntime,
     backends::Counted,
     error::{AttachError, DetachError, ReleaseError, StartError},
-    probing::Pinged,
+    probing::PathPingResult,
     survey::Silence,
     upstream::UpstreamError,
 };
@@ -44,11 +44,14 @@ use crate::{
 
 /// The state machine and the cluster view.
 impl NodeRuntime {
-    pub fn look<T>(&self, look: impl FnOnce(&NodeMachine) -> T) -> T {
-        self.machine.look(look)
+    pub fn read<T>(&self, read: impl FnOnce(&NodeMachine) -> T) -> T {
+        self.machine.look(read)
     }
 
-    pub fn with<T>(&self, work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T) -> T {
+    pub fn update<T>(
+        &self,
+        work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T,
+    ) -> T {
         self.machine.with(work)
     }
 
@@ -60,7 +63,7 @@ impl NodeRuntime {
         self.machine.view()
     }
 
-    pub fn views(&self) -> watch::Receiver<Arc<ClusterView>> {
+    pub fn subscribe_views(&self) -> watch::Receiver<Arc<ClusterView>> {
         self.machine.views()
     }
 
@@ -68,15 +71,15 @@ impl NodeRuntime {
         self.machine.endpoints()
     }
 
-    pub fn everybody(&self) -> Vec<(NodeId, EndpointRecord)> {
+    pub fn cluster_endpoints(&self) -> Vec<(NodeId, EndpointRecord)> {
         self.machine.everybody()
     }
 
-    pub fn problem_of(&self, vni: Vni, device: &str) -> Option<Message> {
+    pub fn endpoint_problem(&self, vni: Vni, device: &str) -> Option<Message> {
         self.machine.problem_of(vni, device)
     }
 
-    pub fn alive(&self) -> BTreeSet<NodeId> {
+    pub fn live_nodes(&self) -> BTreeSet<NodeId> {
         self.machine.alive()
     }
 
@@ -84,7 +87,7 @@ impl NodeRuntime {
         self.machine.reservations()
     }
 
-    pub fn is_put_out(&self) -> bool {
+    pub fn is_evicted(&self) -> bool {
         self.machine.is_put_out()
     }
 
@@ -92,11 +95,11 @@ impl NodeRuntime {
         self.views.pull_view().await
     }
 
-    pub async fn comes(&self, is_wanted: impl Fn(&ClusterView) -> bool) -> bool {
-        self.views.comes(is_wanted).await
+    pub async fn wait_for_view(&self, predicate: impl Fn(&ClusterView) -> bool) -> bool {
+        self.views.comes(predicate).await
     }
 
-    pub fn problem(&self, code: ProblemCode, error: Option<Message>) {
+    pub fn set_problem(&self, code: ProblemCode, error: Option<Message>) {
         self.reporter.problem(code, error);
     }
 
@@ -166,20 +169,20 @@ impl NodeRuntime {
 
 /// Paths, services and cluster-wide queries.
 impl NodeRuntime {
-    pub async fn ping(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<Pinged> {
+    pub async fn ping(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<PathPingResult> {
         self.probing.ping_peer(peer, kinds).await
     }
 
     pub fn cause(&self, path: PathId) -> Option<PathProblem> {
-        self.probing.cause(path)
+        self.probing.diagnose_path(path)
     }
 
     pub async fn probe_quickly(&self, wanted: impl Fn() -> Vec<PathId>) -> Infallible {
-        self.quick.probe_quickly(wanted).await
+        self.quick_probing.probe_quickly(wanted).await
     }
 
     pub fn paths_now(&self) -> BTreeMap<PathId, PathReport> {
-        self.quick.paths_now()
+        self.quick_probing.paths_now()
     }
 
     pub fn count_connections(&self) -> Result<Counted, BpfError> {
@@ -199,44 +202,44 @@ impl NodeRuntime {
         live: bool,
         question: impl Fn(&NodeId) -> Vec<u8>,
     ) -> BTreeMap<NodeId, Result<Vec<u8>, Silence>> {
-        self.survey.survey(live, question).await
+        self.overview.survey(live, question).await
     }
 
     pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {
-        self.survey.last_seen(node)
+        self.overview.last_seen(node)
     }
 
     /// The names in the networks of this node's endpoints.
-    pub fn names(&self) -> DnsNames {
-        self.look(|member| {
+    pub fn dns_names(&self) -> DnsNames {
+        self.read(|machine| {
             let mut names = DnsNames::build(
-                member.view(),
-                member.endpoints().iter(),
-                member.accepted_endpoints(),
-                member.aliases(),
-                member.services(),
-                |node, kind| self.reaches(member, node, kind),
+                machine.view(),
+                machine.endpoints().iter(),
+                machine.accepted_endpoints(),
+                machine.aliases(),
+                machine.services(),
+                |node, kind| self.can_reach(machine, node, kind),
             );
-            names.incomplete = !member.is_synced();
+            names.incomplete = !machine.is_synced();
             names
         })
     }
 
     /// Whether containers on the other node can be reached, as far as this one knows.
-    fn reaches(&self, member: &NodeMachine, node: &NodeId, kind: PathKind) -> bool {
-        let silent = |path| {
+    fn can_reach(&self, machine: &NodeMachine, node: &NodeId, kind: PathKind) -> bool {
+        let failing = |path| {
             let report = self.probing.report(path);
             report.is_some_and(|report| report.reachable == Some(false))
         };
-        let peer = member.view().peers.get(node).map(|peer| peer.index);
-        member.gossip().membership().up().contains(node)
-            && peer.is_none_or(|peer| !silent(PathId { peer, kind }))
+        let peer = machine.view().peers.get(node).map(|peer| peer.index);
+        machine.gossip().membership().up().contains(node)
+            && peer.is_none_or(|peer| !failing(PathId { peer, kind }))
     }
 
     /// The nodes that are up, and the data paths on which a peer does not answer.
-    pub fn reached(&self) -> (BTreeSet<NodeId>, BTreeSet<PathId>) {
-        let silent = self.probing.reports().into_iter();
-        let silent = silent.filter(|(_, report)| report.reachable == Some(false));
-        (self.alive(), silent.map(|(path, _)| path).collect())
+    pub fn reachability(&self) -> (BTreeSet<NodeId>, BTreeSet<PathId>) {
+        let failing = self.probing.reports().into_iter();
+        let failing = failing.filter(|(_, report)| report.reachable == Some(false));
+        (self.live_nodes(), failing.map(|(path, _)| path).collect())
     }
 }

@@ -14,14 +14,14 @@ use tokio::{net::UdpSocket, sync::Notify};
 use super::{reporter::LOG, stop_signal::StopSignal};
 
 /// How many datagrams may wait for room in the socket.
-const UNSENT: usize = 1024;
+const OUTBOX_CAPACITY: usize = 1024;
 
 /// Sends datagrams without blocking, and queues them while the socket's send buffer is full.
 pub(super) struct Outbox {
     socket: Arc<UdpSocket>,
     stop: StopSignal,
     queue: Mutex<VecDeque<(SocketAddr, Vec<u8>)>>,
-    send_wanted: Notify,
+    outbox_ready: Notify,
     /// The number of datagrams that were not sent.
     unsent: AtomicU64,
 }
@@ -32,13 +32,13 @@ impl Outbox {
             socket,
             stop,
             queue: Mutex::default(),
-            send_wanted: Notify::default(),
+            outbox_ready: Notify::default(),
             unsent: AtomicU64::default(),
         }
     }
 
     /// Sends a datagram at once, or queues it until the socket has room.
-    pub(super) fn send(&self, to: SocketAddr, bytes: Vec<u8>) {
+    pub(super) fn send_datagram(&self, to: SocketAddr, bytes: Vec<u8>) {
         let to = self.destination(to);
         let mut queue = self.queue();
         if queue.is_empty() {
@@ -52,12 +52,12 @@ impl Outbox {
                 Ok(_) => return,
             }
         }
-        if queue.len() == UNSENT {
+        if queue.len() == OUTBOX_CAPACITY {
             queue.pop_front();
             self.unsent.fetch_add(1, Ordering::Relaxed);
         }
         queue.push_back((to, bytes));
-        self.send_wanted.notify_one();
+        self.outbox_ready.notify_one();
     }
 
     /// The address as the socket needs it: one for both families takes IPv4 addresses mapped to
@@ -79,7 +79,7 @@ impl Outbox {
                 if self.stop.is_stopped() {
                     return;
                 }
-                self.send_wanted.notified().await;
+                self.outbox_ready.notified().await;
                 continue;
             };
             if self.socket.writable().await.is_err() {

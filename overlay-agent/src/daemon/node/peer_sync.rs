@@ -23,20 +23,20 @@ use super::{
 use crate::daemon::control::client::{ClientError, ControlClient, ControlConnection};
 
 /// How many peers to ask for missed records at the start.
-const ASKED: usize = 3;
+const INITIAL_SYNC_PEERS: usize = 3;
 /// The most messages in one anti-entropy exchange.
-const EXCHANGE: usize = 64;
+const MAX_SYNC_MESSAGES: usize = 64;
 /// How long one anti-entropy exchange may take.
-const EXCHANGE_TIME: Duration = Duration::from_secs(60);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two looks at the nodes that gossip calls down.
-const UNHEARD: Duration = Duration::from_secs(1);
+const DOWN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the queued calls to peers, and checks over TCP the peers that gossip cannot reach.
 pub(super) struct PeerSync {
     machine: Arc<SharedMachine>,
     calls: Arc<Calls>,
     client: ControlClient,
-    unheard: Mutex<GossipUnreachable>,
+    gossip_unreachable: Mutex<GossipUnreachable>,
 }
 
 impl PeerSync {
@@ -45,13 +45,13 @@ impl PeerSync {
             machine,
             calls,
             client,
-            unheard: Mutex::default(),
+            gossip_unreachable: Mutex::default(),
         }
     }
 
     /// Asks a few peers for the records since the last start. It uses their own connections, which need
     /// no secret of an epoch.
-    pub(super) fn ask_around(&self) {
+    pub(super) fn queue_initial_syncs(&self) {
         let view = self.machine.view();
         let others = view.peers.iter().filter(|(id, _)| **id != view.node);
         let mut others: Vec<_> = others
@@ -62,26 +62,26 @@ impl PeerSync {
         }
         let first = rand::rng().random_range(0..others.len());
         others.rotate_left(first);
-        for (peer, address) in others.into_iter().take(ASKED) {
+        for (peer, address) in others.into_iter().take(INITIAL_SYNC_PEERS) {
             // These are the first calls, so the queue has room.
             let _dropped = self.calls.push(peer, address, Call::Sync);
         }
     }
 
     /// Calls nodes over TCP that gossip calls down, to tell a firewall from a lost host.
-    pub(super) async fn call_unheard(self: Arc<Self>) {
+    pub(super) async fn check_down_nodes(self: Arc<Self>) {
         let mut calls = JoinSet::new();
         loop {
-            sleep(UNHEARD).await;
-            while let Some(ended) = calls.try_join_next() {
-                if let Ok((node, answers)) = ended {
-                    self.unheard().record_result(node, answers);
+            sleep(DOWN_CHECK_INTERVAL).await;
+            while let Some(result) = calls.try_join_next() {
+                if let Ok((node, is_reachable)) = result {
+                    self.unheard().record_result(node, is_reachable);
                 }
             }
             let view = self.machine.view();
             let down: Vec<_> = self
                 .machine
-                .look(|member| member.gossip().membership().down().collect());
+                .look(|machine| machine.gossip().membership().down().collect());
             let due = self.unheard().next_checks(
                 self.machine.clock.now(),
                 down,
@@ -100,11 +100,11 @@ impl PeerSync {
     }
 
     /// Calls one peer after the other.
-    pub(super) async fn call_peers(self: Arc<Self>) {
+    pub(super) async fn run_call_worker(self: Arc<Self>) {
         loop {
-            let turn = self.calls.next().await;
-            let peer = turn.peer;
-            let (connection, reached) = self.converse(turn).await;
+            let batch = self.calls.next().await;
+            let peer = batch.peer;
+            let (connection, reached) = self.send_batch(batch).await;
             for call in self.calls.done(peer, connection, reached) {
                 if call == Call::Sync {
                     self.machine.end_sync(peer);
@@ -114,13 +114,13 @@ impl PeerSync {
     }
 
     /// Makes the calls to one peer. Returns the connection, and whether the peer answered.
-    async fn converse(&self, turn: Turn) -> (Option<ControlConnection>, bool) {
+    async fn send_batch(&self, batch: Turn) -> (Option<ControlConnection>, bool) {
         let Turn {
             peer,
             address,
             calls,
             mut connection,
-        } = turn;
+        } = batch;
         let mut reached = true;
         for call in calls {
             if !reached {
@@ -131,11 +131,11 @@ impl PeerSync {
             }
             let mut result = Err(None);
             // The peer may have closed this connection meanwhile.
-            if let Some(kept) = connection.take().filter(ControlConnection::is_usable) {
-                let mut kept = kept;
-                result = self.say(&mut kept, peer, &call).await.map_err(Some);
-                if kept.is_usable() {
-                    connection = Some(kept);
+            if let Some(reused) = connection.take().filter(ControlConnection::is_usable) {
+                let mut reused = reused;
+                result = self.send_call(&mut reused, peer, &call).await.map_err(Some);
+                if reused.is_usable() {
+                    connection = Some(reused);
                 }
             }
             if matches!(
@@ -144,9 +144,9 @@ impl PeerSync {
             ) {
                 result = match self.client.connect(address, peer).await {
                     Ok(mut fresh) => {
-                        let said = self.say(&mut fresh, peer, &call).await;
+                        let sent = self.send_call(&mut fresh, peer, &call).await;
                         connection = Some(fresh);
-                        said.map_err(Some)
+                        sent.map_err(Some)
                     }
                     Err(error) => Err(Some(error)),
                 };
@@ -165,7 +165,7 @@ impl PeerSync {
         (connection, reached)
     }
 
-    async fn say(
+    async fn send_call(
         &self,
         connection: &mut ControlConnection,
         peer: NodeId,
@@ -173,7 +173,7 @@ impl PeerSync {
     ) -> Result<(), ClientError> {
         match call {
             Call::Acknowledge(message) => connection.acknowledge(message.clone()).await,
-            Call::Sync => match timeout(EXCHANGE_TIME, self.sync_with(connection, peer)).await {
+            Call::Sync => match timeout(SYNC_TIMEOUT, self.sync_with(connection, peer)).await {
                 Ok(exchanged) => exchanged,
                 Err(_) => {
                     self.machine.end_sync(peer);
@@ -190,17 +190,17 @@ impl PeerSync {
         connection: &mut ControlConnection,
         peer: NodeId,
     ) -> Result<(), ClientError> {
-        let (mut sync, mut message) = self.machine.with(|member, _, _| member.start_sync(peer));
-        for _ in 0..EXCHANGE {
-            let answer = connection.sync(message).await?;
+        let (mut sync, mut message) = self.machine.with(|machine, _, _| machine.start_sync(peer));
+        for _ in 0..MAX_SYNC_MESSAGES {
+            let response = connection.sync(message).await?;
             let next = self
                 .machine
-                .with(|member, now, rng| member.continue_sync(&mut sync, &answer, now, rng));
+                .with(|machine, now, rng| machine.continue_sync(&mut sync, &response, now, rng));
             match next {
                 Ok(Some(next)) => message = next,
                 Ok(None) => {
                     self.machine
-                        .with(|member, now, rng| member.finish_sync(peer, Some(sync), now, rng));
+                        .with(|machine, now, rng| machine.finish_sync(peer, Some(sync), now, rng));
                     return Ok(());
                 }
                 Err(error) => {
@@ -220,6 +220,8 @@ impl PeerSync {
     }
 
     fn unheard(&self) -> MutexGuard<'_, GossipUnreachable> {
-        self.unheard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.gossip_unreachable
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,4 @@
-//! Sends the probes on the data path, and keeps what they show: [`overlay_core::probe`] with sockets.
+//! Sends the probes on the data path, and keeps what they show: [`overlay_core::run_probes`] with sockets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,15 +32,15 @@ use crate::{
 };
 
 /// How long a ping waits for the endpoints of probes.
-const PROBE_ENDPOINTS: Duration = Duration::from_secs(3);
+const PROBE_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between attempts to open a socket.
-const RETRY: Duration = Duration::from_secs(10);
+const SOCKET_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long [`Probing::ping`] waits for answers.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often it asks over a path on which nobody has answered before: the peer may still be making its endpoint.
-const ATTEMPTS: u32 = 3;
+const MAX_PING_ATTEMPTS: u32 = 3;
 /// Of a reply no more is read than its header.
-const HEADER: usize = 8;
+const REPLY_HEADER_LEN: usize = 8;
 
 /// The probes of a running node.
 pub struct Probing {
@@ -54,7 +54,7 @@ pub struct Probing {
 
 /// The answer to one round of probes on a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pinged {
+pub struct PathPingResult {
     pub kind: PathKind,
     /// `None` without an answer.
     pub latency: Option<Duration>,
@@ -101,21 +101,21 @@ impl Probing {
     }
 
     /// Probes these paths at once, with the largest packets too. `None` if this host cannot probe.
-    async fn ping(&self, paths: &BTreeMap<PathId, u32>) -> Option<Vec<Pinged>> {
+    async fn ping(&self, paths: &BTreeMap<PathId, u32>) -> Option<Vec<PathPingResult>> {
         let socket = self.socket().await?;
         let is_new = |path: &PathId| {
             let known = self.report(*path);
             known.is_none_or(|known| known.reachable.is_none())
         };
-        let mut pinged = Vec::new();
-        for _ in 0..ATTEMPTS {
-            pinged = ask(&socket, paths).await;
-            let silent = pinged.iter().any(|pinged| pinged.latency.is_none());
-            if !silent || !paths.keys().any(is_new) {
+        let mut results = Vec::new();
+        for _ in 0..MAX_PING_ATTEMPTS {
+            results = ping_once(&socket, paths).await;
+            let has_loss = results.iter().any(|results| results.latency.is_none());
+            if !has_loss || !paths.keys().any(is_new) {
                 break;
             }
         }
-        Some(pinged)
+        Some(results)
     }
 
     pub(super) async fn socket(&self) -> Option<UdpSocket> {
@@ -130,7 +130,11 @@ impl Probing {
     }
 
     /// Probes the paths to a peer at once, over these kinds of networks; those that can't be probed are missing.
-    pub async fn ping_peer(&self, peer: PeerIndex, kinds: &BTreeSet<PathKind>) -> Vec<Pinged> {
+    pub async fn ping_peer(
+        &self,
+        peer: PeerIndex,
+        kinds: &BTreeSet<PathKind>,
+    ) -> Vec<PathPingResult> {
         let ready = |outcome: &ApplyOutcome| -> BTreeMap<PathId, u32> {
             let paths = kinds.iter().map(|kind| PathId { peer, kind: *kind });
             paths
@@ -143,18 +147,18 @@ impl Probing {
             let all = outcomes.wait_for(|outcome| ready(outcome).len() == kinds.len());
             all.await.is_ok()
         };
-        let _late = timeout(PROBE_ENDPOINTS, all).await;
+        let _late = timeout(PROBE_ENDPOINT_TIMEOUT, all).await;
         let paths = ready(&outcomes.borrow().clone());
         self.ping(&paths).await.unwrap_or_default()
     }
 
     /// Probes all paths for as long as the node runs.
-    pub(super) async fn probe(self: Arc<Self>) {
+    pub(super) async fn run_probes(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
         loop {
-            self.follow_paths(&mut outcomes);
+            self.sync_probed_paths(&mut outcomes);
             if self.prober().is_idle() {
-                self.tell_paths();
+                self.emit_path_problems();
                 if outcomes.changed().await.is_err() {
                     return;
                 }
@@ -162,12 +166,12 @@ impl Probing {
             }
             match self.socket().await {
                 Some(socket) => self.exchange_probes(&socket, &mut outcomes).await,
-                None => sleep(RETRY).await,
+                None => sleep(SOCKET_RETRY_DELAY).await,
             }
         }
     }
 
-    fn follow_paths(&self, outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>) {
+    fn sync_probed_paths(&self, outcomes: &mut watch::Receiver<Arc<ApplyOutcome>>) {
         let outcome = outcomes.borrow_and_update().clone();
         let now = self.machine.clock.now();
         self.prober().set_paths(now, &outcome.paths);
@@ -181,32 +185,32 @@ impl Probing {
     ) {
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut counted = Instant::default();
+        let mut last_read = Instant::default();
         loop {
             tokio::select! {
                 changed = outcomes.changed() => {
                     if changed.is_err() {
                         return;
                     }
-                    self.follow_paths(outcomes);
+                    self.sync_probed_paths(outcomes);
                     if self.prober().is_idle() {
                         return;
                     }
                 }
                 _ = ticks.tick() => {
-                    if self.machine.clock.now().since(counted) >= COUNTER_POLL_INTERVAL {
-                        counted = self.machine.clock.now();
-                        self.count_frames().await;
+                    if self.machine.clock.now().since(last_read) >= COUNTER_POLL_INTERVAL {
+                        last_read = self.machine.clock.now();
+                        self.read_frame_counters().await;
                     }
                     let now = self.machine.clock.now();
                     let probes = self.prober().advance(now);
                     for probe in probes {
                         send(socket, probe.path, probe.sequence, probe.size).await;
                     }
-                    self.tell_paths();
+                    self.emit_path_problems();
                 }
-                answer = receive(socket) => {
-                    if let Some((path, sequence)) = answer {
+                reply = receive(socket) => {
+                    if let Some((path, sequence)) = reply {
                         let now = self.machine.clock.now();
                         self.prober().handle_reply(now, path, sequence);
                     }
@@ -216,7 +220,7 @@ impl Probing {
     }
 
     /// Reads the frames that the programs have counted with each peer.
-    async fn count_frames(&self) {
+    async fn read_frame_counters(&self) {
         let pins = self.pins.clone();
         let read = tokio::task::spawn_blocking(move || match Pinned::open(&pins) {
             Ok(Some(pinned)) => pinned.peer_stats().unwrap_or_default(),
@@ -236,7 +240,7 @@ impl Probing {
     }
 
     /// Tells of problems that are new, and of those that are solved.
-    fn tell_paths(&self) {
+    fn emit_path_problems(&self) {
         let reports = self.reports().into_iter();
         let narrow = reports.filter_map(|(path, report)| Some((path, report.reduced_mtu()?)));
         self.space.found_narrow(narrow.collect());
@@ -252,9 +256,10 @@ impl Probing {
             self.reporter.tell(What::Problem(problem.into()));
         }
         for problem in before.difference(&now) {
-            let solved = Finding::error(problem.code.clone(), &problem.message);
-            self.reporter
-                .tell(What::Solved(solved.with_subjects(problem.subjects.clone())));
+            let resolved = Finding::error(problem.code.clone(), &problem.message);
+            self.reporter.tell(What::Solved(
+                resolved.with_subjects(problem.subjects.clone()),
+            ));
         }
     }
 
@@ -269,11 +274,11 @@ impl Probing {
             .map(|(path, report)| (path, (report, prober.receives_from_peer(now, path))))
             .collect();
         drop(prober);
-        self.explain(&faulty)
+        self.diagnose_paths(&faulty)
     }
 
     /// What is wrong with a path on which the peer did not answer a moment ago.
-    pub fn cause(&self, path: PathId) -> Option<PathProblem> {
+    pub fn diagnose_path(&self, path: PathId) -> Option<PathProblem> {
         let prober = self.prober();
         let report = PathReport {
             reachable: Some(false),
@@ -281,16 +286,20 @@ impl Probing {
         };
         let hears = prober.receives_from_peer(self.machine.clock.now(), path);
         drop(prober);
-        self.explain(&[(path, (report, hears))].into()).pop_first()
+        self.diagnose_paths(&[(path, (report, hears))].into())
+            .pop_first()
     }
 
-    fn explain(&self, faulty: &BTreeMap<PathId, (PathReport, bool)>) -> BTreeSet<PathProblem> {
+    fn diagnose_paths(
+        &self,
+        faulty: &BTreeMap<PathId, (PathReport, bool)>,
+    ) -> BTreeSet<PathProblem> {
         if faulty.is_empty() {
             return BTreeSet::new();
         }
-        self.machine.look(|member| {
-            let view = member.view();
-            let up = member.gossip().membership().up();
+        self.machine.look(|machine| {
+            let view = machine.view();
+            let up = machine.gossip().membership().up();
             let peers = view.peers.iter().filter(|(node, _)| up.contains(node));
             let observed = peers.flat_map(|(_, peer)| {
                 PathKind::ALL.into_iter().filter_map(move |kind| {
@@ -298,14 +307,14 @@ impl Probing {
                         peer: peer.index,
                         kind,
                     };
-                    let (report, hears) = *faulty.get(&path)?;
+                    let (report, receives_from_peer) = *faulty.get(&path)?;
                     Some(ObservedPath {
                         name: peer.name.as_str(),
                         kind,
                         report,
                         protocol: WireProtocol::for_path(kind, &view.settings),
                         control_port: peer.contact.control.port(),
-                        receives_from_peer: hears,
+                        receives_from_peer,
                     })
                 })
             });
@@ -315,8 +324,8 @@ impl Probing {
 }
 
 /// Sends a small and a large probe over each path, and waits for the answers.
-async fn ask(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pinged> {
-    let begun = std::time::Instant::now();
+async fn ping_once(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<PathPingResult> {
+    let started = std::time::Instant::now();
     let mut waiting = BTreeMap::new();
     for ((path, mtu), sequence) in paths.iter().zip((0..).step_by(2)) {
         for (sequence, size) in [(sequence, SMALL_PROBE_SIZE), (sequence + 1, *mtu)] {
@@ -325,16 +334,16 @@ async fn ask(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pinged> {
             }
         }
     }
-    let mut pinged: BTreeMap<PathId, Pinged> = BTreeMap::new();
+    let mut pinged: BTreeMap<PathId, PathPingResult> = BTreeMap::new();
     for path in paths.keys() {
-        let nothing = Pinged {
+        let no_reply = PathPingResult {
             kind: path.kind,
             latency: None,
             mtu: None,
         };
-        pinged.insert(*path, nothing);
+        pinged.insert(*path, no_reply);
     }
-    let answers = async {
+    let replies = async {
         while !waiting.is_empty() {
             let Some((from, sequence)) = receive(socket).await else {
                 continue;
@@ -344,14 +353,14 @@ async fn ask(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pinged> {
                 continue;
             };
             if let Some(pinged) = pinged.get_mut(&path) {
-                pinged.latency.get_or_insert_with(|| begun.elapsed());
+                pinged.latency.get_or_insert_with(|| started.elapsed());
                 if size > SMALL_PROBE_SIZE {
                     pinged.mtu = Some(size);
                 }
             }
         }
     };
-    let _some_are_lost = timeout(PATIENCE, answers).await;
+    let _timed_out = timeout(PING_TIMEOUT, replies).await;
     pinged.into_values().collect()
 }
 
@@ -367,7 +376,7 @@ pub(super) async fn send(socket: &UdpSocket, path: PathId, sequence: u16, size: 
 
 /// The next answer and who gave it; `None` for anything else.
 pub(super) async fn receive(socket: &UdpSocket) -> Option<(PathId, u16)> {
-    let mut header = [0; HEADER];
+    let mut header = [0; REPLY_HEADER_LEN];
     // An error belongs to an earlier probe that did not get far.
     let (length, from) = socket.recv_from(&mut header).await.ok()?;
     let SocketAddr::V4(from) = from else {

@@ -69,13 +69,13 @@ impl RoleController {
             return Ok(());
         }
         let key = self.manager.files.unlock(key)?;
-        self.manager.run(&self.machine.view(), key).await
+        self.manager.start_raft(&self.machine.view(), key).await
     }
 
     /// Whether the managers of this node do not answer or cannot decide. They have not evicted it.
     pub fn is_abandoned(&self) -> bool {
         !self.machine.is_put_out()
-            && match self.manager.managers() {
+            && match self.manager.raft_manager() {
                 Some(managers) => !managers.has_quorum(),
                 None => self
                     .reporter
@@ -100,13 +100,13 @@ impl RoleController {
                 part.files.forget().map_err(StartError::from)
             }
             // What a manager left whose log was lost.
-            (Role::Worker, ManagerState::Worker) if part.trouble().is_some() => {
+            (Role::Worker, ManagerState::Worker) if part.problem().is_some() => {
                 part.files.forget().map_err(StartError::from)
             }
             _ => Ok(()),
         };
         let trouble = done.err().map(|error| Message::from_display(&error));
-        if let Some(error) = part.set_trouble(trouble) {
+        if let Some(error) = part.set_problem(trouble) {
             tracing::error!(target: LOG, %error, "failed to run this node in its assigned role of {role}");
         }
     }
@@ -127,7 +127,7 @@ impl RoleController {
     pub(super) async fn watch_log(self: Arc<Self>) {
         let mut role = self.manager.changed.subscribe();
         loop {
-            let Some(managers) = self.manager.managers() else {
+            let Some(managers) = self.manager.raft_manager() else {
                 if role.changed().await.is_err() {
                     return;
                 }
@@ -154,7 +154,7 @@ impl RoleController {
     pub(super) async fn keep_roots(self: Arc<Self>) {
         let mut changed = self.manager.changed.subscribe();
         loop {
-            if let Some(managers) = self.manager.managers().filter(RaftManager::is_leader)
+            if let Some(managers) = self.manager.raft_manager().filter(RaftManager::is_leader)
                 && let Some(command) = root_due(&managers)
                 && let Err(refused) = managers.propose(command).await
             {
@@ -178,16 +178,16 @@ impl RoleController {
         let mut marked = None;
         loop {
             sleep(LOOK).await;
-            let Some(managers) = part.managers() else {
+            let Some(managers) = part.raft_manager() else {
                 (applied, marked) = (None, None);
-                if part.trouble().is_some() {
+                if part.problem().is_some() {
                     self.follow_role().await;
                 }
                 continue;
             };
             if let Some(failure) = managers.fatal_error() {
                 drop(managers);
-                if let Some(error) = part.set_trouble(Some(failure.into())) {
+                if let Some(error) = part.set_problem(Some(failure.into())) {
                     tracing::error!(target: STOPPED, %error, "Raft has stopped on this manager");
                 }
                 part.stop().await;
@@ -230,7 +230,7 @@ impl RenewalContext for RoleController {
     }
 
     fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>> {
-        let managers = self.manager.managers()?;
+        let managers = self.manager.raft_manager()?;
         let trust = managers.with_log(|log| Some(log?.trust().clone()))?;
         let issued = self.manager.issue_certificate(&key.public(), role);
         Some(issued.map(|certificate| RenewedCertificate {

@@ -129,7 +129,7 @@ impl NodeRuntime {
             }
         };
         // The managers' part starts before the server, so that other nodes' requests find the log.
-        manager.serve(&node);
+        manager.set_runtime(&node);
         node.role.follow_role().await;
         node.tasks()
             .spawn(server.serve(listener, node.stop.subscribe()));
@@ -158,7 +158,7 @@ impl NodeRuntime {
         start: ManagerStart,
     ) -> Result<Arc<Self>, StartError> {
         let view = &mut setup.stored.view;
-        if let Some(first) = manager.begin(start, view).await? {
+        if let Some(first) = manager.bootstrap_or_restore(start, view).await? {
             // The log is newer than the stored view.
             *view = first;
         } else {
@@ -307,8 +307,8 @@ impl NodeRuntime {
         let node = Arc::new(Self {
             key: stored.key,
             contact,
-            listens,
-            misplaced: Mutex::default(),
+            listen_addresses: listens,
+            address_problem: Mutex::default(),
             gossip: Arc::new(GossipLoop::new(
                 machine.clone(),
                 socket,
@@ -327,7 +327,7 @@ impl NodeRuntime {
                 reporter.clone(),
                 stop.clone(),
             ),
-            quick: QuickProbing::new(probing.clone(), clock),
+            quick_probing: QuickProbing::new(probing.clone(), clock),
             backends: Arc::new(BackendMonitor::new(
                 machine.clone(),
                 probing.clone(),
@@ -335,7 +335,7 @@ impl NodeRuntime {
                 reporter.clone(),
                 pins,
             )),
-            survey: Arc::new(Survey::new(machine.clone(), client, reporter.clone())),
+            overview: Arc::new(Survey::new(machine.clone(), client, reporter.clone())),
             manager,
             upstream,
             events,
@@ -358,29 +358,29 @@ impl NodeRuntime {
             }
         });
         // This carries out the actions that the start has caused.
-        node.with(|_, _, _| ());
+        node.update(|_, _, _| ());
         node.start_tasks(Arc::new(keys), drops, calls);
         Ok(node)
     }
 
     fn start_tasks(&self, keys: Arc<KeySync>, drops: DropSampler, calls: Arc<Calls>) {
-        self.peers.ask_around();
+        self.peers.queue_initial_syncs();
         self.tasks().spawn(self.gossip.clone().gossip());
         self.spawn(self.views.clone().follow_view());
         self.spawn(self.views.clone().follow_hints());
         self.spawn(keys.clone().pull_secrets());
         self.spawn(keys.report());
         self.spawn(self.views.clone().tell_release());
-        self.spawn(self.writer.clone().keep());
-        self.spawn(tidy(self.machine.clone(), calls, self.survey.clone()));
+        self.spawn(self.writer.clone().persist_on_change());
+        self.spawn(tidy(self.machine.clone(), calls, self.overview.clone()));
         self.spawn(self.leaser.clone().keep_leases());
-        self.spawn(self.probing.clone().probe());
+        self.spawn(self.probing.clone().run_probes());
         self.spawn(self.backends.clone().probe_backends());
         self.spawn(self.backends.clone().tell_backends());
-        self.spawn(self.peers.clone().call_unheard());
+        self.spawn(self.peers.clone().check_down_nodes());
         self.spawn(drops.tell_drops());
         for _ in 0..WORKERS {
-            self.spawn(self.peers.clone().call_peers());
+            self.spawn(self.peers.clone().run_call_worker());
         }
     }
 }

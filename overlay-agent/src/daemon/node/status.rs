@@ -166,16 +166,16 @@ impl NodeRuntime {
 
     /// Why this node does not do what its role says, or is not where the managers think.
     pub fn troubles(&self) -> impl Iterator<Item = Finding> {
-        let misplaced = self.misplaced.lock();
+        let misplaced = self.address_problem.lock();
         let misplaced = misplaced.unwrap_or_else(PoisonError::into_inner).clone();
         let misplaced = misplaced.map(|why| Finding::error(ProblemCode::NODE_ADDRESS_STALE, why));
-        let role = self.manager.trouble();
+        let role = self.manager.problem();
         let role = role.map(|why| Finding::error(ProblemCode::MANAGER_ROLE_FAILED, why));
         [role, misplaced].into_iter().flatten()
     }
 
     pub fn set_misplaced(&self, why: Option<Message>) {
-        let misplaced = self.misplaced.lock();
+        let misplaced = self.address_problem.lock();
         *misplaced.unwrap_or_else(PoisonError::into_inner) = why;
     }
 }

@@ -305,7 +305,7 @@ impl ControlBackend for TestBackend {
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
             // A node that does not know the SA pair yet refuses, and gets the acknowledgement
             // again.
-            let _told = node.with(|member, now, rng| {
+            let _told = node.update(|member, now, rng| {
                 member.handle_acknowledgement(message.from, &message, now, rng)
             });
         }
@@ -320,7 +320,7 @@ impl ControlBackend for TestBackend {
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.node.get().and_then(Weak::upgrade);
         let node = node.ok_or(SyncError::Malformed)?;
-        node.with(|member, now, rng| member.respond_to_sync(peer, message, now, rng))
+        node.update(|member, now, rng| member.respond_to_sync(peer, message, now, rng))
     }
 }
 
@@ -542,7 +542,7 @@ impl World {
         agent.node.stop().await;
         agent.stop.send_replace(true);
         agent.serving.await.unwrap();
-        assert!(began.elapsed() < END, "{:?}", began.elapsed());
+        assert!(began.elapsed() < SHUTDOWN_TIMEOUT, "{:?}", began.elapsed());
     }
 
     async fn attach(&self, number: u8, name: &str) -> Result<LocalEndpoint, AttachError> {
@@ -645,7 +645,7 @@ fn endpoints_are_seen_by_the_others_encrypted_and_outlive_their_agent() {
             status.alarms.is_empty() && status.problems.is_empty(),
             "{status:?}"
         );
-        eventually("all are up", || world.node(2).alive().len() == 3).await;
+        eventually("all are up", || world.node(2).live_nodes().len() == 3).await;
         let (events, _) = world.node(2).events.follow();
         let attached = |event: &NodeEvent| matches!(&event.what, What::EndpointAttached { name, .. } if name == "b");
         assert!(events.iter().any(attached), "{events:?}");
@@ -750,7 +750,7 @@ fn a_backlog_of_datagrams_is_counted_in_full_and_does_not_delay_the_timers() {
         eventually("the peer is up", || !node.status().gossip.up.is_empty()).await;
         let sender = std::net::UdpSocket::bind(address(200)).unwrap();
         // The node cannot work while the test holds its lock, so datagrams pile up and a timer becomes due.
-        let (before, due) = node.look(|member| {
+        let (before, due) = node.read(|member| {
             for _ in 0..BACKLOG {
                 sender.send_to(b"invalid", address(1)).unwrap();
             }
@@ -763,7 +763,7 @@ fn a_backlog_of_datagrams_is_counted_in_full_and_does_not_delay_the_timers() {
         while counted < BACKLOG {
             assert!(began.elapsed() < LONG, "only {counted} are counted");
             let deadline;
-            (counted, deadline) = node.look(|member| (refused(member) - before, member.deadline()));
+            (counted, deadline) = node.read(|member| (refused(member) - before, member.deadline()));
             assert!(
                 counted < BACKLOG / 2 || deadline != due,
                 "a timer is still due after {counted} datagrams"

@@ -44,7 +44,7 @@ impl OverviewResponder {
     pub fn start_overview_responder(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         runtime.spawn(self.sampler.clone().run_sampler(runtime.clone()));
         let responder = Arc::downgrade(self);
-        runtime.survey.answer_by(Box::new(move |caller, request| {
+        runtime.overview.answer_by(Box::new(move |caller, request| {
             let responder = responder.upgrade();
             Box::pin(async move {
                 let responder = responder.ok_or("its agent is shutting down")?;

@@ -306,7 +306,7 @@ impl FlowCounter {
                 self.owners.insert((vni.get(), address), owner());
             }
         };
-        runtime.look(|machine| {
+        runtime.read(|machine| {
             let endpoint = |name: &str, node| AddressOwner::Endpoint {
                 name: name.to_owned(),
                 node,
@@ -350,7 +350,7 @@ fn build_traffic_sample(
     let own = view.own_name();
     let rates = traffic::sum_by_peer(&flows, &own);
     let mut links = Vec::new();
-    runtime.look(|machine| {
+    runtime.read(|machine| {
         for (node, peer) in &view.peers {
             for kind in machine.shared_path_kinds(node) {
                 let rates = rates.get(&(peer.name.as_str(), kind == PathKind::Encrypted));
