@@ -1,5 +1,5 @@
 //! Containers come and go, and hosts get, keep, return and give up addresses for them. Every wait of the agent's
-//! `node/leasing.rs` is an event here.
+//! `node/leases.rs` is an event here.
 
 use std::{net::IpAddr, time::Duration};
 

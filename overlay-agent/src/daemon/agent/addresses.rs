@@ -61,7 +61,7 @@ impl AddressApi {
         })?;
         let result = runtime.unreserve(&network, address).await;
         result.map_err(|error| match error {
-            ReleaseError::None(none) => ApiError::not_found(&none),
+            ReleaseError::NotReserved(none) => ApiError::not_found(&none),
             error => errors::internal(&error),
         })
     }

@@ -134,7 +134,7 @@ impl EndpointApi {
         }
         let detached = runtime.detach(&network, &name).await;
         let endpoint = detached.map_err(|error| match error {
-            DetachError::Member(node::NodeDetachError::Endpoint(_)) => ApiError::not_found(&error),
+            DetachError::Machine(node::NodeDetachError::Endpoint(_)) => ApiError::not_found(&error),
             error => errors::internal(&error),
         })?;
         self.resolvers.close(endpoint.vni, &endpoint.name).await;

@@ -29,7 +29,7 @@ pub fn restarting(reason: &str) -> ApiError {
 
 pub fn from_start(error: &StartError) -> ApiError {
     let code = match error {
-        StartError::Managers(crate::daemon::managers::RaftManagerError::Rejected(rejection)) => {
+        StartError::Raft(crate::daemon::managers::RaftManagerError::Rejected(rejection)) => {
             return from_proposal(rejection);
         }
         _ => Code::Internal,
@@ -103,7 +103,7 @@ pub fn internal(error: &impl std::fmt::Display) -> ApiError {
 
 pub fn attach_error(error: &AttachError) -> ApiError {
     let code = match error {
-        AttachError::Member(node::NodeAttachError::Endpoint(error)) => return error.into(),
+        AttachError::Machine(node::NodeAttachError::Endpoint(error)) => return error.into(),
         AttachError::Lease { error, reason } => {
             let mut response = from_upstream(error);
             response.message = format!(
@@ -113,7 +113,7 @@ pub fn attach_error(error: &AttachError) -> ApiError {
             return response;
         }
         AttachError::Stopped => Code::Unavailable,
-        AttachError::Slow { .. } => Code::Timeout,
+        AttachError::Timeout { .. } => Code::Timeout,
         // An interface or a route of the container is in the way.
         AttachError::Kernel { .. } => Code::Conflict,
         _ => Code::Internal,

@@ -9,23 +9,24 @@ use crate::{
         Time,
         event::{Event, Kind},
     },
-    daemon::node::{self, NodeEvent, ServiceAction, What},
+    daemon::node::{self, NodeEvent, NodeEventKind, ServiceAction},
 };
 
 pub(super) fn to_api(event: NodeEvent) -> Event {
-    let (code, subjects) = classify(&event.what);
-    let problem = match &event.what {
-        What::Alarm(it) | What::Rejected(it) | What::Problem(it) | What::Solved(it) => {
-            Some(it.code.clone())
-        }
+    let (code, subjects) = classify(&event.kind);
+    let problem = match &event.kind {
+        NodeEventKind::Alarm(it)
+        | NodeEventKind::Rejected(it)
+        | NodeEventKind::Problem(it)
+        | NodeEventKind::Resolved(it) => Some(it.code.clone()),
         _ => None,
     };
     let mut attributes = BTreeMap::new();
     let mut attribute = |key: &str, value: String| {
         attributes.insert(key.to_owned(), value);
     };
-    let (kind, action, name) = match event.what {
-        What::EndpointAttached {
+    let (kind, action, name) = match event.kind {
+        NodeEventKind::EndpointAttached {
             network,
             name,
             addresses,
@@ -35,25 +36,25 @@ pub(super) fn to_api(event: NodeEvent) -> Event {
             attribute("addresses", addresses.join(","));
             (Kind::Endpoint, "attach", name)
         }
-        What::EndpointDetached { network, name } => {
+        NodeEventKind::EndpointDetached { network, name } => {
             attribute("network", network);
             (Kind::Endpoint, "detach", name)
         }
-        What::NodeJoined { node, name } => {
+        NodeEventKind::NodeJoined { node, name } => {
             attribute("id", node.to_string());
             (Kind::Node, "join", name)
         }
-        What::NodeGone { node, name } => {
+        NodeEventKind::NodeRemoved { node, name } => {
             attribute("id", node.to_string());
             (Kind::Node, "remove", name)
         }
-        What::Evicted { reason } => {
+        NodeEventKind::Evicted { reason } => {
             attribute("reason", reason.to_string());
             (Kind::Alarm, "evicted", "self".into())
         }
-        What::NetworkCreated { name } => (Kind::Network, "create", name),
-        What::NetworkRemoved { name, .. } => (Kind::Network, "remove", name),
-        What::Service {
+        NodeEventKind::NetworkCreated { name } => (Kind::Network, "create", name),
+        NodeEventKind::NetworkRemoved { name, .. } => (Kind::Network, "remove", name),
+        NodeEventKind::Service {
             action,
             network,
             name,
@@ -61,7 +62,7 @@ pub(super) fn to_api(event: NodeEvent) -> Event {
             attribute("network", network);
             (Kind::Service, action.name(), name)
         }
-        What::Backend(change) => {
+        NodeEventKind::Backend(change) => {
             attribute("network", change.network);
             attribute("endpoint", change.endpoint);
             attribute("node", change.node);
@@ -70,17 +71,19 @@ pub(super) fn to_api(event: NodeEvent) -> Event {
             attribute("total", change.connections.total.to_string());
             (Kind::Service, "backend", change.service)
         }
-        What::EpochStaged { epoch } => (Kind::Keys, "stage", epoch.to_string()),
-        What::EpochActivated { epoch } => (Kind::Keys, "activate", epoch.to_string()),
-        What::EpochRetired { epoch } => (Kind::Keys, "retire", epoch.to_string()),
-        What::Alarm(finding) => (Kind::Alarm, "alarm", finding.to_string()),
-        What::Rejected(finding) => (Kind::Alarm, "doubt", finding.to_string()),
-        What::Tampered { text } => (Kind::Alarm, "alarm", text),
-        What::Repaired { text } | What::Underlay { text } => (Kind::Agent, "repair", text),
-        What::Problem(finding) => (Kind::Agent, "problem", finding.to_string()),
-        What::Solved(finding) => (Kind::Agent, "solved", finding.to_string()),
-        What::Dropped(dropped) => {
-            let node::Dropped {
+        NodeEventKind::EpochStaged { epoch } => (Kind::Keys, "stage", epoch.to_string()),
+        NodeEventKind::EpochActivated { epoch } => (Kind::Keys, "activate", epoch.to_string()),
+        NodeEventKind::EpochRetired { epoch } => (Kind::Keys, "retire", epoch.to_string()),
+        NodeEventKind::Alarm(finding) => (Kind::Alarm, "alarm", finding.to_string()),
+        NodeEventKind::Rejected(finding) => (Kind::Alarm, "doubt", finding.to_string()),
+        NodeEventKind::Tampered { text } => (Kind::Alarm, "alarm", text),
+        NodeEventKind::Repaired { text } | NodeEventKind::Underlay { text } => {
+            (Kind::Agent, "repair", text)
+        }
+        NodeEventKind::Problem(finding) => (Kind::Agent, "problem", finding.to_string()),
+        NodeEventKind::Resolved(finding) => (Kind::Agent, "solved", finding.to_string()),
+        NodeEventKind::Dropped(dropped) => {
+            let node::DropSummary {
                 reason,
                 direction,
                 network,
@@ -118,25 +121,31 @@ pub(super) fn to_api(event: NodeEvent) -> Event {
     }
 }
 
-fn classify(kind: &What) -> (EventCode, Vec<Subject>) {
+fn classify(kind: &NodeEventKind) -> (EventCode, Vec<Subject>) {
     let endpoint =
         |network, name| vec![Subject::network(network), Subject::endpoint(network, name)];
     let service = |network, name| vec![Subject::network(network), Subject::service(network, name)];
     match kind {
-        What::EndpointAttached { network, name, .. } => {
+        NodeEventKind::EndpointAttached { network, name, .. } => {
             (EventCode::ENDPOINT_ATTACHED, endpoint(network, name))
         }
-        What::EndpointDetached { network, name } => {
+        NodeEventKind::EndpointDetached { network, name } => {
             (EventCode::ENDPOINT_DETACHED, endpoint(network, name))
         }
-        What::NodeJoined { name, .. } => (EventCode::NODE_JOINED, vec![Subject::node(name)]),
-        What::NodeGone { name, .. } => (EventCode::NODE_REMOVED, vec![Subject::node(name)]),
-        What::Evicted { .. } => (EventCode::SELF_REMOVED, Vec::new()),
-        What::NetworkCreated { name } => (EventCode::NETWORK_CREATED, vec![Subject::network(name)]),
-        What::NetworkRemoved { name, .. } => {
+        NodeEventKind::NodeJoined { name, .. } => {
+            (EventCode::NODE_JOINED, vec![Subject::node(name)])
+        }
+        NodeEventKind::NodeRemoved { name, .. } => {
+            (EventCode::NODE_REMOVED, vec![Subject::node(name)])
+        }
+        NodeEventKind::Evicted { .. } => (EventCode::SELF_REMOVED, Vec::new()),
+        NodeEventKind::NetworkCreated { name } => {
+            (EventCode::NETWORK_CREATED, vec![Subject::network(name)])
+        }
+        NodeEventKind::NetworkRemoved { name, .. } => {
             (EventCode::NETWORK_REMOVED, vec![Subject::network(name)])
         }
-        What::Service {
+        NodeEventKind::Service {
             action,
             network,
             name,
@@ -148,23 +157,25 @@ fn classify(kind: &What) -> (EventCode, Vec<Subject>) {
             };
             (code, service(network, name))
         }
-        What::Backend(change) => {
+        NodeEventKind::Backend(change) => {
             let mut subjects = service(&change.network, &change.service);
             subjects.push(Subject::endpoint(&change.network, &change.endpoint));
             subjects.push(Subject::node(&change.node));
             (EventCode::BACKEND_CHANGED, subjects)
         }
-        What::EpochStaged { .. } => (EventCode::EPOCH_STAGED, Vec::new()),
-        What::EpochActivated { .. } => (EventCode::EPOCH_ACTIVATED, Vec::new()),
-        What::EpochRetired { .. } => (EventCode::EPOCH_RETIRED, Vec::new()),
-        What::Alarm(finding) => (EventCode::ALARM_RAISED, finding.subjects.clone()),
-        What::Rejected(finding) => (EventCode::ENDPOINT_REJECTED, finding.subjects.clone()),
-        What::Problem(finding) => (EventCode::PROBLEM_RAISED, finding.subjects.clone()),
-        What::Solved(finding) => (EventCode::PROBLEM_SOLVED, finding.subjects.clone()),
-        What::Tampered { .. } => (EventCode::KERNEL_STATE_CHANGED, Vec::new()),
-        What::Repaired { .. } => (EventCode::KERNEL_STATE_REPAIRED, Vec::new()),
-        What::Underlay { .. } => (EventCode::UNDERLAY_CHANGED, Vec::new()),
-        What::Dropped(dropped) => {
+        NodeEventKind::EpochStaged { .. } => (EventCode::EPOCH_STAGED, Vec::new()),
+        NodeEventKind::EpochActivated { .. } => (EventCode::EPOCH_ACTIVATED, Vec::new()),
+        NodeEventKind::EpochRetired { .. } => (EventCode::EPOCH_RETIRED, Vec::new()),
+        NodeEventKind::Alarm(finding) => (EventCode::ALARM_RAISED, finding.subjects.clone()),
+        NodeEventKind::Rejected(finding) => {
+            (EventCode::ENDPOINT_REJECTED, finding.subjects.clone())
+        }
+        NodeEventKind::Problem(finding) => (EventCode::PROBLEM_RAISED, finding.subjects.clone()),
+        NodeEventKind::Resolved(finding) => (EventCode::PROBLEM_SOLVED, finding.subjects.clone()),
+        NodeEventKind::Tampered { .. } => (EventCode::KERNEL_STATE_CHANGED, Vec::new()),
+        NodeEventKind::Repaired { .. } => (EventCode::KERNEL_STATE_REPAIRED, Vec::new()),
+        NodeEventKind::Underlay { .. } => (EventCode::UNDERLAY_CHANGED, Vec::new()),
+        NodeEventKind::Dropped(dropped) => {
             let network = dropped.network.iter().map(Subject::network);
             let peer = dropped.peer.iter().map(Subject::node);
             (EventCode::PACKETS_DROPPED, network.chain(peer).collect())

@@ -90,7 +90,7 @@ impl Gateways {
         let attached = match runtime.attach(request.clone()).await {
             Err(
                 AttachError::Lease { .. }
-                | AttachError::Member(NodeAttachError::Endpoint(EndpointError::Address(_))),
+                | AttachError::Machine(NodeAttachError::Endpoint(EndpointError::Address(_))),
             ) if !request.addresses.is_empty() => {
                 let addresses = Vec::new();
                 runtime

@@ -36,7 +36,7 @@ use crate::{
         service::{Service, ServiceCreate, ServiceUpdate},
         status::{Drop, Problem, Severity},
     },
-    daemon::node::{Counted, NodeRuntime},
+    daemon::node::{ConnectionCounts, NodeRuntime},
 };
 
 /// How often an address is chosen, while nodes lease and other managers choose at the same time.
@@ -137,7 +137,7 @@ impl ServiceApi {
             &runtime,
             &network,
             &service,
-            &Counted::default(),
+            &ConnectionCounts::default(),
         ))
     }
 
@@ -273,7 +273,7 @@ fn with_backends(
     runtime: &NodeRuntime,
     network: &ClusterNetwork,
     service: &ClusterService,
-    counts: &Counted,
+    counts: &ConnectionCounts,
 ) -> Service {
     let is_same = |it: &ClusterService| (it.network, &it.name) == (service.network, &service.name);
     let seen = runtime.services(counts, is_same).pop();

@@ -314,7 +314,7 @@ impl StatusReporter {
         query: EventQuery,
     ) -> Result<impl Stream<Item = Event> + Send + 'static, ApiError> {
         let runtime = self.current.runtime()?;
-        let (history, receiver) = runtime.events.follow();
+        let (history, receiver) = runtime.events.subscribe();
         let after = query.after.unwrap_or(0);
         let last = history.last().map_or(0, |event| event.number);
         let before =

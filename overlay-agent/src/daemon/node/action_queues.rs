@@ -11,32 +11,36 @@ use overlay_core::{
 };
 use tokio::sync::Notify;
 
-use super::{calls::Calls, outbox::Outbox};
+use super::{calls::PeerCallQueue, outbox::Outbox};
 use crate::reconciler::PendingChanges;
 
 /// The state machine fills these queues while it is locked, so adding to them never waits.
 pub(super) struct ActionQueues {
     pub outbox: Arc<Outbox>,
-    pub calls: Arc<Calls>,
+    pub calls: Arc<PeerCallQueue>,
     pub changes: Arc<PendingChanges>,
     pending: Mutex<PendingActions>,
-    pub pull_wanted: Notify,
-    pub secrets_wanted: Notify,
-    pub report_wanted: Notify,
-    pub generation_wanted: Notify,
+    pub pull_requested: Notify,
+    pub secrets_requested: Notify,
+    pub report_requested: Notify,
+    pub generation_changed: Notify,
 }
 
 impl ActionQueues {
-    pub fn new(outbox: Arc<Outbox>, calls: Arc<Calls>, changes: Arc<PendingChanges>) -> Self {
+    pub fn new(
+        outbox: Arc<Outbox>,
+        calls: Arc<PeerCallQueue>,
+        changes: Arc<PendingChanges>,
+    ) -> Self {
         Self {
             outbox,
             calls,
             changes,
             pending: Mutex::default(),
-            pull_wanted: Notify::default(),
-            secrets_wanted: Notify::default(),
-            report_wanted: Notify::default(),
-            generation_wanted: Notify::default(),
+            pull_requested: Notify::default(),
+            secrets_requested: Notify::default(),
+            report_requested: Notify::default(),
+            generation_changed: Notify::default(),
         }
     }
 
@@ -49,9 +53,9 @@ impl ActionQueues {
 #[derive(Default)]
 pub(super) struct PendingActions {
     /// The epochs whose secrets must be fetched.
-    pub secrets: BTreeSet<EpochName>,
+    pub pending_secrets: BTreeSet<EpochName>,
     /// The newest key digest to send to the managers.
-    pub report: Option<RotationDigest>,
+    pub pending_digest: Option<RotationDigest>,
     /// The newest generation to write to disk.
-    pub generation: Option<Generation>,
+    pub pending_generation: Option<Generation>,
 }

@@ -28,7 +28,7 @@ use tokio::{
 };
 
 use super::{
-    events::{BackendChange, What},
+    events::{BackendChange, NodeEventKind},
     machine::SharedMachine,
     probing::{Probing, receive, send},
     reporter::Reporter,
@@ -40,22 +40,22 @@ use crate::{
 };
 
 /// How long an agent may take to answer a call, and after that its host. Both fit before a path is silent.
-const AGENT: Duration = Duration::from_millis(900);
-const HOST: Duration = Duration::from_millis(600);
+const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
+const HOST_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 /// The least time between two looks at who has come and gone.
-const LOOK: Duration = Duration::from_secs(1);
+const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the programs have counted of connections.
 #[derive(Debug, Default)]
-pub struct Counted {
+pub struct ConnectionCounts {
     open: BTreeMap<BackendStatsKey, u64>,
     total: BTreeMap<BackendStatsKey, u64>,
 }
 
-impl Counted {
-    fn of(&self, vni: Vni, service: &[IpAddr], backend: &[IpAddr]) -> Connections {
+impl ConnectionCounts {
+    fn for_backend(&self, vni: Vni, service: &[IpAddr], backend: &[IpAddr]) -> Connections {
         let sum = |counts: &BTreeMap<_, u64>| {
-            let keys = keys(vni, service, backend);
+            let keys = backend_stats_keys(vni, service, backend);
             keys.filter_map(|key| counts.get(&key)).sum()
         };
         Connections {
@@ -66,7 +66,11 @@ impl Counted {
 }
 
 /// One for each family.
-fn keys(vni: Vni, service: &[IpAddr], backend: &[IpAddr]) -> impl Iterator<Item = BackendStatsKey> {
+fn backend_stats_keys(
+    vni: Vni,
+    service: &[IpAddr],
+    backend: &[IpAddr],
+) -> impl Iterator<Item = BackendStatsKey> {
     service.iter().filter_map(move |own| {
         Some(BackendStatsKey {
             service: mapped_ip(*own),
@@ -103,16 +107,16 @@ impl BackendMonitor {
     }
 
     /// Reads the whole table of connections, unless no service is known.
-    pub fn count_connections(&self) -> Result<Counted, BpfError> {
-        if self.machine.look(|member| member.services().is_empty()) {
-            return Ok(Counted::default());
+    pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
+        if self.machine.look(|machine| machine.services().is_empty()) {
+            return Ok(ConnectionCounts::default());
         }
         let Some(pinned) = Pinned::open(&self.pins)? else {
-            return Ok(Counted::default());
+            return Ok(ConnectionCounts::default());
         };
         let maps = pinned.maps();
         let total = maps.of_services.as_ref().map(|maps| maps.stats.read());
-        Ok(Counted {
+        Ok(ConnectionCounts {
             open: maps.open_connections()?,
             total: total.transpose()?.unwrap_or_default(),
         })
@@ -121,12 +125,12 @@ impl BackendMonitor {
     /// The services that are `wanted`, in networks that this node may host.
     pub fn services(
         &self,
-        counted: &Counted,
-        wanted: impl Fn(&ClusterService) -> bool,
+        counts: &ConnectionCounts,
+        filter: impl Fn(&ClusterService) -> bool,
     ) -> Vec<Service> {
-        self.machine.look(|member| {
-            let (view, services) = (member.view(), member.services());
-            let all = services.iter().filter(|(service, _)| wanted(service));
+        self.machine.look(|machine| {
+            let (view, services) = (machine.view(), machine.services());
+            let all = services.iter().filter(|(service, _)| filter(service));
             let all = all.filter_map(|(service, backends)| {
                 let (vni, own) = (service.network, &service.attributes.addresses);
                 let backend = |it: &Backend| {
@@ -135,7 +139,7 @@ impl BackendMonitor {
                         node: view.peers.get(&it.node)?.name.to_string(),
                         addresses: it.addresses.to_vec(),
                         state: services.backend_state(view, vni, it),
-                        connections: counted.of(vni, own, &it.addresses),
+                        connections: counts.for_backend(vni, own, &it.addresses),
                     })
                 };
                 let mut described = Service::of(service, view.networks.get(&vni)?);
@@ -152,7 +156,7 @@ impl BackendMonitor {
     pub(super) async fn probe_backends(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
         loop {
-            if self.machine.look(|member| member.services().is_empty()) {
+            if self.machine.look(|machine| machine.services().is_empty()) {
                 if outcomes.changed().await.is_err() {
                     return;
                 }
@@ -168,22 +172,22 @@ impl BackendMonitor {
     /// Sends and receives until there is no service.
     async fn exchange_backend_probes(self: &Arc<Self>, socket: &UdpSocket) {
         let (mut health, mut calls) = (HealthChecker::default(), JoinSet::new());
-        let mut silent = BTreeSet::new();
+        let mut unreachable = BTreeSet::new();
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 // What has come while this task was held up counts before the round that would miss it.
                 biased;
-                answer = receive(socket) => {
-                    if let Some((path, _)) = answer {
+                response = receive(socket) => {
+                    if let Some((path, _)) = response {
                         health.handle_reply(path);
                     }
                 }
-                Some(Ok((peer, called))) = calls.join_next() => health.handle_connect_outcome(peer, called),
+                Some(Ok((peer, liveness))) = calls.join_next() => health.handle_connect_outcome(peer, liveness),
                 _ = ticks.tick() => {
                     let outcome = self.machine.outcome();
-                    let paths = self.machine.look(|member| member.backend_paths()).into_iter().filter_map(|path| {
+                    let paths = self.machine.look(|machine| machine.backend_paths()).into_iter().filter_map(|path| {
                         let is_closed = path.kind == PathKind::Encrypted && outcome.keyless.contains(&path.peer);
                         (is_closed || outcome.paths.contains_key(&path)).then_some((path, is_closed))
                     });
@@ -197,14 +201,14 @@ impl BackendMonitor {
                     }
                     let view = self.machine.view();
                     for (id, peer) in view.peers.iter().filter(|(_, it)| round.connects.contains(&it.index)) {
-                        calls.spawn(self.clone().call(*id, peer.index, peer.contact.control));
+                        calls.spawn(self.clone().check_peer_liveness(*id, peer.index, peer.contact.control));
                     }
                     let now = health.unreachable_paths();
-                    if now != silent {
-                        silent.clone_from(&now);
-                        self.machine.with(|member, time, rng| member.set_unreachable_paths(now, time, rng));
+                    if now != unreachable {
+                        unreachable.clone_from(&now);
+                        self.machine.with(|machine, time, rng| machine.set_unreachable_paths(now, time, rng));
                     }
-                    if self.machine.look(|member| member.services().is_empty()) {
+                    if self.machine.look(|machine| machine.services().is_empty()) {
                         return;
                     }
                 }
@@ -212,20 +216,20 @@ impl BackendMonitor {
         }
     }
 
-    async fn call(
+    async fn check_peer_liveness(
         self: Arc<Self>,
         id: NodeId,
         peer: PeerIndex,
         at: SocketAddr,
     ) -> (PeerIndex, ConnectOutcome) {
-        let refuses = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
-        let is_up = match timeout(AGENT, self.client.connect(at, id)).await {
+        let is_refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
+        let is_up = match timeout(AGENT_CONNECT_TIMEOUT, self.client.connect(at, id)).await {
             Ok(Ok(_)) => return (peer, ConnectOutcome::AgentUp),
-            Ok(Err(ClientError::Connect { error, .. })) => refuses(error),
+            Ok(Err(ClientError::Connect { error, .. })) => is_refused(error),
             // An agent that starts listens before it answers, and one that ends breaks off.
             Ok(Err(ClientError::Handshake { .. })) | Err(_) => {
-                let connected = timeout(HOST, TcpStream::connect(at)).await;
-                connected.is_ok_and(|connected| connected.err().is_none_or(refuses))
+                let connected = timeout(HOST_CONNECT_TIMEOUT, TcpStream::connect(at)).await;
+                connected.is_ok_and(|connected| connected.err().is_none_or(is_refused))
             }
             Ok(Err(_)) => false,
         };
@@ -236,32 +240,37 @@ impl BackendMonitor {
     }
 
     /// Tells of backends that come, go or change their state, and removes the counts of those that are gone.
-    pub(super) async fn tell_backends(self: Arc<Self>) {
+    pub(super) async fn watch_backends(self: Arc<Self>) {
         let mut outcomes = self.machine.outcomes();
-        let mut known: Option<Vec<Service>> = None;
+        let mut previous: Option<Vec<Service>> = None;
         while outcomes.changed().await.is_ok() {
-            if !self.machine.look(|member| member.is_synced()) {
+            if !self.machine.look(|machine| machine.is_synced()) {
                 continue;
             }
-            let now = self.services(&Counted::default(), |_| true);
-            if known.as_ref().unwrap_or(&Vec::new()) != &now {
-                let (monitor, before, after) = (self.clone(), known.take(), now.clone());
-                let told = spawn_blocking(move || monitor.tell_changes(before.as_deref(), &after));
-                if let Ok(Err(error)) = told.await {
+            let now = self.services(&ConnectionCounts::default(), |_| true);
+            if previous.as_ref().unwrap_or(&Vec::new()) != &now {
+                let (monitor, before, after) = (self.clone(), previous.take(), now.clone());
+                let result =
+                    spawn_blocking(move || monitor.emit_backend_changes(before.as_deref(), &after));
+                if let Ok(Err(error)) = result.await {
                     tracing::warn!(%error, "failed to emit events for service backend changes");
                 }
             }
-            known = Some(now);
-            sleep(LOOK).await;
+            previous = Some(now);
+            sleep(MIN_EVENT_INTERVAL).await;
         }
     }
 
     /// Without a state `before`, the agent has just started, and nothing is news.
-    fn tell_changes(&self, before: Option<&[Service]>, now: &[Service]) -> Result<(), BpfError> {
-        let (old, new) = (by_address(before.unwrap_or(now)), by_address(now));
-        let gone = old.iter().filter(|(key, _)| !new.contains_key(key));
-        let gone = gone.map(|(_, (service, backend))| (*service, *backend, "gone"));
-        let mut changes: Vec<_> = gone.collect();
+    fn emit_backend_changes(
+        &self,
+        before: Option<&[Service]>,
+        now: &[Service],
+    ) -> Result<(), BpfError> {
+        let (old, new) = (index_backends(before.unwrap_or(now)), index_backends(now));
+        let removed = old.iter().filter(|(key, _)| !new.contains_key(key));
+        let removed = removed.map(|(_, (service, backend))| (*service, *backend, "gone"));
+        let mut changes: Vec<_> = removed.collect();
         // One that comes has no connections.
         let mut had_any = !changes.is_empty();
         for (key, &(service, backend)) in &new {
@@ -271,35 +280,42 @@ impl BackendMonitor {
                 changes.push((service, backend, backend.state.name()));
             }
         }
-        let counted = match had_any {
+        let counts = match had_any {
             true => self.count_connections()?,
-            false => Counted::default(),
+            false => ConnectionCounts::default(),
         };
         for (service, backend, state) in changes {
-            self.reporter.tell(What::Backend(Box::new(BackendChange {
-                service: service.name.clone(),
-                network: service.network.clone(),
-                endpoint: backend.endpoint.clone(),
-                node: backend.node.clone(),
-                state,
-                connections: counted.of(service.vni, &service.addresses, &backend.addresses),
-            })));
+            self.reporter
+                .tell(NodeEventKind::Backend(Box::new(BackendChange {
+                    service: service.name.clone(),
+                    network: service.network.clone(),
+                    endpoint: backend.endpoint.clone(),
+                    node: backend.node.clone(),
+                    state,
+                    connections: counts.for_backend(
+                        service.vni,
+                        &service.addresses,
+                        &backend.addresses,
+                    ),
+                })));
         }
         if !had_any && before.is_some() {
             return Ok(());
         }
         let backends = new.values();
-        let kept: BTreeSet<_> = backends
-            .flat_map(|(service, it)| keys(service.vni, &service.addresses, &it.addresses))
+        let live_keys: BTreeSet<_> = backends
+            .flat_map(|(service, it)| {
+                backend_stats_keys(service.vni, &service.addresses, &it.addresses)
+            })
             .collect();
         let pinned = Pinned::open(&self.pins)?;
-        pinned.map_or(Ok(()), |mut pinned| pinned.keep_backend_stats(&kept))
+        pinned.map_or(Ok(()), |mut pinned| pinned.keep_backend_stats(&live_keys))
     }
 }
 
 type BackendId<'a> = (Vni, &'a str, &'a [IpAddr]);
 
-fn by_address(services: &[Service]) -> BTreeMap<BackendId<'_>, (&Service, &ServiceBackend)> {
+fn index_backends(services: &[Service]) -> BTreeMap<BackendId<'_>, (&Service, &ServiceBackend)> {
     let all = services.iter().flat_map(|service| {
         let backends = service.backends.iter();
         backends.map(move |it| {

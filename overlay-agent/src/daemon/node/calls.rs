@@ -19,32 +19,32 @@ use super::clock::Backoff;
 use crate::daemon::control::client::ControlConnection;
 
 /// How many calls may wait for one peer. Another one replaces the oldest.
-const WAITING: usize = 8;
+const MAX_QUEUED_CALLS: usize = 8;
 /// How many connections are kept for the next call, and for how long. Both are small because a peer
 /// accepts few connections, too.
-const KEPT: usize = 64;
-const KEPT_FOR: Duration = Duration::from_secs(10);
+const MAX_IDLE_CONNECTIONS: usize = 64;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pauses between attempts to reach a peer.
-const PAUSE: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(15));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(15));
 
 /// A call to a peer.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum PeerCall {
     Acknowledge(Acknowledgement),
     Sync,
 }
 
 /// The calls to one peer, which a worker makes.
-pub struct Turn {
+pub struct CallBatch {
     pub peer: NodeId,
     pub address: SocketAddr,
-    pub calls: VecDeque<Call>,
+    pub calls: VecDeque<PeerCall>,
     /// A connection that was used a moment ago.
     pub connection: Option<ControlConnection>,
 }
 
 #[derive(Default)]
-pub struct Calls {
+pub struct PeerCallQueue {
     state: Mutex<State>,
     ready: Notify,
 }
@@ -54,42 +54,42 @@ struct State {
     peers: BTreeMap<NodeId, PeerCalls>,
     /// The peers with calls that no worker has taken.
     ready: VecDeque<NodeId>,
-    kept: BTreeMap<NodeId, (ControlConnection, Instant)>,
+    idle: BTreeMap<NodeId, (ControlConnection, Instant)>,
 }
 
 struct PeerCalls {
     address: SocketAddr,
-    calls: VecDeque<Call>,
+    calls: VecDeque<PeerCall>,
     /// Whether a worker is serving this peer.
     busy: bool,
-    pause: Backoff,
+    backoff: Backoff,
     not_before: Option<Instant>,
 }
 
-impl Calls {
+impl PeerCallQueue {
     /// Queues a call. Returns a call that will not be made: the oldest if the queue was full, or
     /// this one while the peer gets no calls.
-    pub fn push(&self, peer: NodeId, address: SocketAddr, call: Call) -> Option<Call> {
+    pub fn push(&self, peer: NodeId, address: SocketAddr, call: PeerCall) -> Option<PeerCall> {
         let mut state = self.state();
-        let known = state.peers.entry(peer).or_insert_with(|| PeerCalls {
+        let entry = state.peers.entry(peer).or_insert_with(|| PeerCalls {
             address,
             calls: VecDeque::new(),
             busy: false,
-            pause: PAUSE,
+            backoff: RETRY_BACKOFF,
             not_before: None,
         });
-        known.address = address;
-        if known.not_before.is_some_and(|until| Instant::now() < until) {
+        entry.address = address;
+        if entry.not_before.is_some_and(|until| Instant::now() < until) {
             return Some(call);
         }
-        if known.calls.contains(&call) {
+        if entry.calls.contains(&call) {
             return None;
         }
-        known.calls.push_back(call);
-        let dropped = (known.calls.len() > WAITING)
-            .then(|| known.calls.pop_front())
+        entry.calls.push_back(call);
+        let dropped = (entry.calls.len() > MAX_QUEUED_CALLS)
+            .then(|| entry.calls.pop_front())
             .flatten();
-        if !known.busy && known.calls.len() == 1 {
+        if !entry.busy && entry.calls.len() == 1 {
             state.ready.push_back(peer);
             self.ready.notify_one();
         }
@@ -97,63 +97,63 @@ impl Calls {
     }
 
     /// The next peer with calls, for a worker.
-    pub async fn next(&self) -> Turn {
+    pub async fn next_batch(&self) -> CallBatch {
         loop {
-            if let Some(turn) = self.take() {
-                return turn;
+            if let Some(batch) = self.try_next_batch() {
+                return batch;
             }
             self.ready.notified().await;
         }
     }
 
-    fn take(&self) -> Option<Turn> {
+    fn try_next_batch(&self) -> Option<CallBatch> {
         let mut state = self.state();
         state
-            .kept
-            .retain(|_, (_, since)| since.elapsed() < KEPT_FOR);
+            .idle
+            .retain(|_, (_, since)| since.elapsed() < IDLE_TIMEOUT);
         let peer = state.ready.pop_front()?;
         // Several notifications may have left only one permit.
         if !state.ready.is_empty() {
             self.ready.notify_one();
         }
-        let connection = state.kept.remove(&peer).map(|(connection, _)| connection);
-        let known = state.peers.get_mut(&peer)?;
-        known.busy = true;
-        Some(Turn {
+        let connection = state.idle.remove(&peer).map(|(connection, _)| connection);
+        let entry = state.peers.get_mut(&peer)?;
+        entry.busy = true;
+        Some(CallBatch {
             peer,
-            address: known.address,
-            calls: std::mem::take(&mut known.calls),
+            address: entry.address,
+            calls: std::mem::take(&mut entry.calls),
             connection,
         })
     }
 
     /// Ends the service of a peer. `reached` is false if the peer could not be reached; then the
     /// calls that were queued meanwhile are returned and will not be made.
-    pub fn done(
+    pub fn finish_batch(
         &self,
         peer: NodeId,
         connection: Option<ControlConnection>,
         reached: bool,
-    ) -> Vec<Call> {
+    ) -> Vec<PeerCall> {
         let mut state = self.state();
         if let Some(connection) = connection.filter(ControlConnection::is_usable)
-            && state.kept.len() < KEPT
+            && state.idle.len() < MAX_IDLE_CONNECTIONS
         {
-            state.kept.insert(peer, (connection, Instant::now()));
+            state.idle.insert(peer, (connection, Instant::now()));
         }
-        let Some(known) = state.peers.get_mut(&peer) else {
+        let Some(entry) = state.peers.get_mut(&peer) else {
             return Vec::new();
         };
-        known.busy = false;
+        entry.busy = false;
         if reached {
-            known.pause.succeeded();
-            known.not_before = None;
+            entry.backoff.reset();
+            entry.not_before = None;
         } else {
-            let pause = known.pause.failed();
-            known.not_before = Some(Instant::now() + pause);
-            return known.calls.drain(..).collect();
+            let pause = entry.backoff.next_delay();
+            entry.not_before = Some(Instant::now() + pause);
+            return entry.calls.drain(..).collect();
         }
-        if !known.calls.is_empty() {
+        if !entry.calls.is_empty() {
             state.ready.push_back(peer);
             self.ready.notify_one();
         }
@@ -162,14 +162,14 @@ impl Calls {
 
     /// Forgets nodes that have left the cluster, and closes connections that were not used for a
     /// while.
-    pub fn tidy(&self, is_member: impl Fn(&NodeId) -> bool) {
+    pub fn prune(&self, is_member: impl Fn(&NodeId) -> bool) {
         let mut state = self.state();
         state
-            .kept
-            .retain(|peer, (_, since)| is_member(peer) && since.elapsed() < KEPT_FOR);
+            .idle
+            .retain(|peer, (_, since)| is_member(peer) && since.elapsed() < IDLE_TIMEOUT);
         state
             .peers
-            .retain(|peer, known| is_member(peer) || known.busy || !known.calls.is_empty());
+            .retain(|peer, entry| is_member(peer) || entry.busy || !entry.calls.is_empty());
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -190,44 +190,47 @@ mod tests {
     }
 
     #[test]
-    fn each_peer_has_its_turn_once_and_comes_again_with_what_came_meanwhile() {
-        let calls = Calls::default();
+    fn peer_is_served_by_one_worker_and_requeued_for_new_calls() {
+        let calls = PeerCallQueue::default();
         for number in [1, 2, 1] {
-            assert_eq!(calls.push(peer(number), address(number), Call::Sync), None);
+            assert_eq!(
+                calls.push(peer(number), address(number), PeerCall::Sync),
+                None
+            );
         }
-        let first = calls.take().unwrap();
+        let first = calls.try_next_batch().unwrap();
         assert_eq!((first.peer, first.calls.len()), (peer(1), 1), "asked once");
-        assert_eq!(calls.take().unwrap().peer, peer(2));
-        assert_eq!(calls.push(peer(1), address(1), Call::Sync), None);
-        assert!(calls.take().is_none(), "a worker has it");
-        assert_eq!(calls.done(peer(1), None, true), []);
-        assert_eq!(calls.take().unwrap().peer, peer(1));
+        assert_eq!(calls.try_next_batch().unwrap().peer, peer(2));
+        assert_eq!(calls.push(peer(1), address(1), PeerCall::Sync), None);
+        assert!(calls.try_next_batch().is_none(), "a worker has it");
+        assert_eq!(calls.finish_batch(peer(1), None, true), []);
+        assert_eq!(calls.try_next_batch().unwrap().peer, peer(1));
     }
 
     #[test]
-    fn a_peer_that_cannot_be_reached_is_left_alone_for_a_while() {
-        let calls = Calls::default();
-        calls.push(peer(1), address(1), Call::Sync);
-        calls.take().unwrap();
-        calls.push(peer(1), address(1), Call::Sync);
-        assert_eq!(calls.done(peer(1), None, false), [Call::Sync]);
+    fn unreachable_peer_is_backed_off() {
+        let calls = PeerCallQueue::default();
+        calls.push(peer(1), address(1), PeerCall::Sync);
+        calls.try_next_batch().unwrap();
+        calls.push(peer(1), address(1), PeerCall::Sync);
+        assert_eq!(calls.finish_batch(peer(1), None, false), [PeerCall::Sync]);
         assert_eq!(
-            calls.push(peer(1), address(1), Call::Sync),
-            Some(Call::Sync)
+            calls.push(peer(1), address(1), PeerCall::Sync),
+            Some(PeerCall::Sync)
         );
-        assert!(calls.take().is_none());
+        assert!(calls.try_next_batch().is_none());
         std::thread::sleep(Duration::from_millis(260));
-        assert_eq!(calls.push(peer(1), address(1), Call::Sync), None);
-        assert!(calls.take().is_some());
+        assert_eq!(calls.push(peer(1), address(1), PeerCall::Sync), None);
+        assert!(calls.try_next_batch().is_some());
     }
 
     #[test]
-    fn who_is_no_member_is_forgotten() {
-        let calls = Calls::default();
-        calls.push(peer(1), address(1), Call::Sync);
-        calls.take().unwrap();
-        calls.done(peer(1), None, true);
-        calls.tidy(|_| false);
+    fn non_members_are_pruned() {
+        let calls = PeerCallQueue::default();
+        calls.push(peer(1), address(1), PeerCall::Sync);
+        calls.try_next_batch().unwrap();
+        calls.finish_batch(peer(1), None, true);
+        calls.prune(|_| false);
         assert!(calls.state().peers.is_empty());
     }
 }

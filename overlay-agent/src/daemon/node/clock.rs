@@ -7,9 +7,9 @@ use rand::RngExt as _;
 
 /// The time since the agent's start.
 #[derive(Debug, Clone, Copy)]
-pub struct Clock(std::time::Instant);
+pub struct MonotonicClock(std::time::Instant);
 
-impl Clock {
+impl MonotonicClock {
     pub fn start() -> Self {
         Self(std::time::Instant::now())
     }
@@ -19,7 +19,7 @@ impl Clock {
     }
 
     /// A moment, in tokio's terms.
-    pub fn at(self, instant: Instant) -> tokio::time::Instant {
+    pub fn to_tokio(self, instant: Instant) -> tokio::time::Instant {
         tokio::time::Instant::from_std(self.0 + instant.since_start())
     }
 }
@@ -28,29 +28,29 @@ impl Clock {
 /// shortened by chance, so that many nodes that failed together do not come back together.
 #[derive(Debug, Clone)]
 pub struct Backoff {
-    first: Duration,
-    longest: Duration,
+    initial: Duration,
+    max: Duration,
     failures: u32,
 }
 
 impl Backoff {
-    pub const fn new(first: Duration, longest: Duration) -> Self {
+    pub const fn new(initial: Duration, max: Duration) -> Self {
         Self {
-            first,
-            longest,
+            initial,
+            max,
             failures: 0,
         }
     }
 
     /// An attempt failed: how long to wait before the next.
-    pub fn failed(&mut self) -> Duration {
-        let doubled = self.first.saturating_mul(1 << self.failures.min(16));
+    pub fn next_delay(&mut self) -> Duration {
+        let doubled = self.initial.saturating_mul(1 << self.failures.min(16));
         self.failures = self.failures.saturating_add(1);
-        let share = rand::rng().random_range(0.5..=1.0);
-        doubled.min(self.longest).mul_f64(share)
+        let jitter = rand::rng().random_range(0.5..=1.0);
+        doubled.min(self.max).mul_f64(jitter)
     }
 
-    pub const fn succeeded(&mut self) {
+    pub const fn reset(&mut self) {
         self.failures = 0;
     }
 
@@ -64,15 +64,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_up_to_the_longest_and_begin_anew_after_a_success() {
-        let (first, longest) = (Duration::from_millis(100), Duration::from_secs(5));
-        let mut backoff = Backoff::new(first, longest);
+    fn backoff_grows_to_max_and_resets_on_success() {
+        let (initial, max) = (Duration::from_millis(100), Duration::from_secs(5));
+        let mut backoff = Backoff::new(initial, max);
         for failures in 0..40 {
-            let most = (first * (1 << failures.min(16))).min(longest);
-            let wait = backoff.failed();
-            assert!(wait <= most && wait >= most / 2, "{failures}: {wait:?}");
+            let limit = (initial * (1 << failures.min(16))).min(max);
+            let wait = backoff.next_delay();
+            assert!(wait <= limit && wait >= limit / 2, "{failures}: {wait:?}");
         }
-        backoff.succeeded();
-        assert!(backoff.failed() <= first);
+        backoff.reset();
+        assert!(backoff.next_delay() <= initial);
     }
 }

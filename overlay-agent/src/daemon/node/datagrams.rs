@@ -12,11 +12,11 @@ use super::{machine::SharedMachine, outbox::Outbox, stop_signal::StopSignal};
 use crate::kernel::socket_drops;
 
 /// How many datagrams are read before the task does anything else.
-const BURST: usize = 64;
+const MAX_RECEIVE_BURST: usize = 64;
 /// The shortest time between two looks at what is due.
-const TURN: Duration = Duration::from_millis(1);
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(1);
 /// The size of the receive buffer in bytes, which is more than any datagram of gossip has.
-const DATAGRAM: usize = 2048;
+const RECV_BUFFER_LEN: usize = 2048;
 
 /// Feeds received datagrams and timer expirations to the state machine, and drains the outbox.
 pub(super) struct GossipLoop {
@@ -42,32 +42,32 @@ impl GossipLoop {
     }
 
     /// Receives datagrams and serves the timers, until the node stops.
-    pub(super) async fn gossip(self: Arc<Self>) {
+    pub(super) async fn run_gossip(self: Arc<Self>) {
         tokio::select! {
             biased;
             () = self.stop.stopped() => {}
             () = self.exchange_datagrams() => {}
         }
         // These datagrams announce that this node stops.
-        let _late = timeout(Duration::from_secs(1), self.outbox.send_queued()).await;
+        let _timed_out = timeout(Duration::from_secs(1), self.outbox.send_queued()).await;
     }
 
     async fn exchange_datagrams(&self) {
-        let mut bytes = [0; DATAGRAM];
-        let mut next_turn = Instant::now();
+        let mut bytes = [0; RECV_BUFFER_LEN];
+        let mut next_tick = Instant::now();
         while !self.stop.is_stopped() {
-            self.machine.end_unsynced();
+            self.machine.abort_dropped_syncs();
             let deadline = self
                 .machine
                 .clock
-                .at(self.machine.look(|member| member.deadline()));
+                .to_tokio(self.machine.look(|machine| machine.deadline()));
             // Other tasks run in between even if the deadline has passed.
-            let deadline = deadline.max(next_turn);
+            let deadline = deadline.max(next_tick);
             // The timers are checked here because a flood of datagrams interrupts every sleep.
             if deadline <= Instant::now() {
                 self.machine
-                    .with(|member, now, rng| member.advance(now, rng));
-                next_turn = Instant::now() + TURN;
+                    .with(|machine, now, rng| machine.advance(now, rng));
+                next_tick = Instant::now() + MIN_TICK_INTERVAL;
                 continue;
             }
             tokio::select! {
@@ -78,7 +78,7 @@ impl GossipLoop {
                 received = self.socket.recv_from(&mut bytes) => {
                     // An error belongs to an earlier datagram that reached nobody.
                     if let Ok(first) = received
-                        && self.receive_burst(first, &mut bytes) == BURST
+                        && self.receive_burst(first, &mut bytes) == MAX_RECEIVE_BURST
                     {
                         yield_now().await;
                     }
@@ -88,21 +88,21 @@ impl GossipLoop {
     }
 
     /// Handles the datagram in `bytes`, whose length and source are `first`, and then those that wait in the socket.
-    /// Returns how many datagrams it handled, at most [`BURST`].
+    /// Returns how many datagrams it handled, at most [`MAX_RECEIVE_BURST`].
     fn receive_burst(&self, first: (usize, SocketAddr), bytes: &mut [u8]) -> usize {
-        self.machine.with(|member, now, rng| {
+        self.machine.with(|machine, now, rng| {
             let (mut len, mut from) = first;
-            for handled in 1..=BURST {
+            for handled in 1..=MAX_RECEIVE_BURST {
                 let source = SocketAddr::new(from.ip().to_canonical(), from.port());
-                member.handle_datagram(source, &bytes[..len], now, rng);
-                if handled < BURST {
+                machine.handle_datagram(source, &bytes[..len], now, rng);
+                if handled < MAX_RECEIVE_BURST {
                     match self.socket.try_recv_from(bytes) {
                         Ok(next) => (len, from) = next,
                         Err(_) => return handled,
                     }
                 }
             }
-            BURST
+            MAX_RECEIVE_BURST
         })
     }
 

@@ -11,16 +11,16 @@ use overlay_ebpf::abi::DroppedPacket;
 use tokio::time::sleep;
 
 use super::{
-    events::{Dropped, What},
+    events::{DropSummary, NodeEventKind},
     machine::SharedMachine,
     reporter::Reporter,
 };
 use crate::kernel::bpf::{self, Records};
 
 /// Between two looks: the buffer holds some two hundred packets, and who follows waits no longer.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// So many looks until the buffer is opened again.
-const LOOKS: u32 = 120;
+const POLLS_PER_REOPEN: u32 = 120;
 
 /// Turns the samples of dropped packets in the BPF ring buffer into events.
 pub(super) struct DropSampler {
@@ -38,21 +38,21 @@ impl DropSampler {
         }
     }
 
-    pub(super) async fn tell_drops(self) {
+    pub(super) async fn emit_drop_events(self) {
         loop {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             // The data path stands a moment after the node, and may be made anew.
             let Ok(mut samples) = Records::samples(&self.pins) else {
                 continue;
             };
-            for _ in 0..LOOKS {
-                sleep(LOOK).await;
+            for _ in 0..POLLS_PER_REOPEN {
+                sleep(POLL_INTERVAL).await;
                 let now = (self.reporter.time(), bpf::since_boot());
                 let packets = std::iter::from_fn(|| samples.take()).filter_map(Result::ok);
-                for (dropped, time) in summary(packets, &self.machine.view(), now) {
+                for (dropped, time) in aggregate(packets, &self.machine.view(), now) {
                     self.reporter
                         .events
-                        .add(time, What::Dropped(Box::new(dropped)));
+                        .push(time, NodeEventKind::Dropped(Box::new(dropped)));
                 }
             }
         }
@@ -61,12 +61,12 @@ impl DropSampler {
 
 /// One event for packets that differ in nothing that is told, each with the time of its first packet. `now` is the
 /// time of day and that of the packets.
-fn summary(
+fn aggregate(
     packets: impl Iterator<Item = DroppedPacket>,
     view: &ClusterView,
     now: (Timestamp, Duration),
-) -> Vec<(Dropped, Timestamp)> {
-    let mut found: BTreeMap<Dropped, (u64, u32)> = BTreeMap::new();
+) -> Vec<(DropSummary, Timestamp)> {
+    let mut found: BTreeMap<DropSummary, (u64, u32)> = BTreeMap::new();
     for packet in packets {
         let dropped = describe(&packet, view);
         let (_, count) = found.entry(dropped).or_insert((packet.time, 0));
@@ -74,14 +74,17 @@ fn summary(
     }
     let mut found: Vec<_> = found.into_iter().collect();
     found.sort_by_key(|(_, (time, _))| *time);
-    let told = found.into_iter().map(|(dropped, (time, packets))| {
+    let events = found.into_iter().map(|(dropped, (time, packets))| {
         let ago = now.1.saturating_sub(Duration::from_nanos(time));
-        (Dropped { packets, ..dropped }, now.0.saturating_sub(ago))
+        (
+            DropSummary { packets, ..dropped },
+            now.0.saturating_sub(ago),
+        )
     });
-    told.collect()
+    events.collect()
 }
 
-fn describe(packet: &DroppedPacket, view: &ClusterView) -> Dropped {
+fn describe(packet: &DroppedPacket, view: &ClusterView) -> DropSummary {
     let networks = &view.networks;
     let network = networks.iter().find(|(vni, _)| vni.get() == packet.vni);
     let mut peers = view.peers.values();
@@ -90,7 +93,7 @@ fn describe(packet: &DroppedPacket, view: &ClusterView) -> Dropped {
         Some(frame) => Flow::from_frame(frame, false),
         None => Flow::from_frame(dropped::captured_bytes(packet), packet.bare != 0),
     };
-    Dropped {
+    DropSummary {
         reason: packet.reason,
         direction: packet.direction,
         network: network.map(|(_, network)| network.name.to_string()),
@@ -108,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_drops_are_one_event_with_names_and_the_time_of_day() {
+    fn identical_drops_merge_into_one_event_with_names_and_wall_time() {
         let view = testing::view();
         let (vni, network) = view.networks.first_key_value().unwrap();
         let (_, peer) = view.peers.last_key_value().unwrap();
@@ -135,9 +138,9 @@ mod tests {
             ..packet
         };
         let now = (Timestamp::from_secs(100), Duration::from_secs(10));
-        let told = summary([packet, again, other].into_iter(), &view, now);
-        let [(first, first_time), (second, second_time)] = &told[..] else {
-            panic!("{told:?}");
+        let events = aggregate([packet, again, other].into_iter(), &view, now);
+        let [(first, first_time), (second, second_time)] = &events[..] else {
+            panic!("{events:?}");
         };
         assert_eq!(
             (first.packets, &first.network, &first.peer),

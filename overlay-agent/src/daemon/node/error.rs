@@ -17,13 +17,13 @@ use crate::{
 };
 
 /// How long the kernel may take to apply the change.
-pub(super) const KERNEL: Duration = Duration::from_secs(90);
+pub(super) const KERNEL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Why a node or its managers' part cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
-    Member(#[from] NodeMachineError),
+    Machine(#[from] NodeMachineError),
     #[error(transparent)]
     State(#[from] StateError),
     #[error("failed to take over the data plane: {0}")]
@@ -33,16 +33,16 @@ pub enum StartError {
     #[error(transparent)]
     Manager(#[from] ManagerError),
     #[error(transparent)]
-    Managers(#[from] RaftManagerError),
+    Raft(#[from] RaftManagerError),
     #[error(transparent)]
-    Own(#[from] OwnError),
+    Identity(#[from] OwnError),
     #[error("failed to set up TLS: {0}")]
     Tls(#[from] rustls::Error),
     #[error("failed to get random numbers from the operating system: {0}")]
     Random(getrandom::Error),
     /// The new log does not contain the manager that created it.
     #[error("the Raft log does not list this node: {0}")]
-    Roster(#[from] MemberListError),
+    MemberList(#[from] MemberListError),
     #[error("the Raft log is still empty after its first command{REMEDY}try again")]
     EmptyLog,
 }
@@ -65,7 +65,7 @@ pub enum LeaveError {
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     #[error(transparent)]
-    Member(#[from] node::NodeAttachError),
+    Machine(#[from] node::NodeAttachError),
     /// The node needs a block of addresses and could not get one.
     #[error("{reason}; failed to lease an address block from the managers: {error}")]
     Lease {
@@ -77,16 +77,16 @@ pub enum AttachError {
         "{0}; the managers leased an address block to this node, but the update has not \
          arrived{REMEDY}try again"
     )]
-    Unseen(PoolError),
+    LeaseNotReceived(PoolError),
     /// The kernel refused the endpoint.
-    #[error("the kernel rejected endpoint {name}: {why}")]
-    Kernel { name: String, why: Message },
+    #[error("the kernel rejected endpoint {name}: {reason}")]
+    Kernel { name: String, reason: Message },
     /// The data path does not answer.
     #[error(
-        "endpoint {name} was not created in the kernel within {KERNEL:?}{REMEDY}check `overlay \
+        "endpoint {name} was not created in the kernel within {KERNEL_TIMEOUT:?}{REMEDY}check `overlay \
          status`"
     )]
-    Slow { name: String },
+    Timeout { name: String },
     #[error(transparent)]
     State(#[from] StateError),
     #[error("the agent is shutting down{REMEDY}try again after the agent has restarted")]
@@ -97,22 +97,22 @@ pub enum AttachError {
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
     #[error(transparent)]
-    Member(#[from] node::NodeDetachError),
+    Machine(#[from] node::NodeDetachError),
     #[error(transparent)]
     State(#[from] StateError),
     /// The other nodes have removed the endpoint, but its device is still there.
     #[error(
-        "endpoint {name} was not removed from the kernel within {KERNEL:?}{REMEDY}check `overlay \
+        "endpoint {name} was not removed from the kernel within {KERNEL_TIMEOUT:?}{REMEDY}check `overlay \
          status`"
     )]
-    Slow { name: String },
+    Timeout { name: String },
 }
 
 /// Why an address is still kept.
 #[derive(Debug, thiserror::Error)]
 pub enum ReleaseError {
     #[error(transparent)]
-    None(#[from] ReservationNotFound),
+    NotReserved(#[from] ReservationNotFound),
     #[error(transparent)]
     State(#[from] StateError),
 }

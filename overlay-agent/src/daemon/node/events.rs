@@ -28,7 +28,7 @@ use crate::{api::service::Connections, finding::Finding};
 
 /// How many events are kept for readers that start late or are slow, and beside them how many drops: a flood of these
 /// shall not take the others away.
-const KEPT: usize = 512;
+const HISTORY_CAPACITY: usize = 512;
 
 /// An event. The numbers begin with 1 at each start of the agent and have no gaps, so a reader sees
 /// when it has missed some.
@@ -36,12 +36,12 @@ const KEPT: usize = 512;
 pub struct NodeEvent {
     pub number: u64,
     pub time: Timestamp,
-    pub what: What,
+    pub kind: NodeEventKind,
 }
 
 /// What happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum What {
+pub enum NodeEventKind {
     EndpointAttached {
         network: String,
         name: String,
@@ -56,7 +56,7 @@ pub enum What {
         name: String,
     },
     /// The node left, was removed, or was evicted.
-    NodeGone {
+    NodeRemoved {
         node: NodeId,
         name: String,
     },
@@ -106,9 +106,9 @@ pub enum What {
     /// Something does not work as it should.
     Problem(Finding),
     /// A problem is solved.
-    Solved(Finding),
+    Resolved(Finding),
     /// Packets of a sample were dropped for the same reason.
-    Dropped(Box<Dropped>),
+    Dropped(Box<DropSummary>),
 }
 
 /// What happened to a service.
@@ -143,7 +143,7 @@ pub struct BackendChange {
 
 /// Dropped packets that have all this in common.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Dropped {
+pub struct DropSummary {
     pub reason: DropReason,
     pub direction: Direction,
     pub network: Option<String>,
@@ -153,7 +153,7 @@ pub struct Dropped {
     pub packets: u32,
 }
 
-impl What {
+impl NodeEventKind {
     /// Writes it to the log: what needs a person as an error or a warning, and what every container brings only if asked.
     pub fn log(&self) {
         match self {
@@ -172,12 +172,12 @@ impl What {
     }
 
     /// The kind of the event, in one word.
-    pub const fn kind(&self) -> &'static str {
+    pub const fn name(&self) -> &'static str {
         match self {
             Self::EndpointAttached { .. } => "endpoint-attached",
             Self::EndpointDetached { .. } => "endpoint-detached",
             Self::NodeJoined { .. } => "node-joined",
-            Self::NodeGone { .. } => "node-gone",
+            Self::NodeRemoved { .. } => "node-gone",
             Self::Evicted { .. } => "evicted",
             Self::NetworkCreated { .. } => "network-created",
             Self::NetworkRemoved { .. } => "network-removed",
@@ -190,13 +190,13 @@ impl What {
             Self::Rejected(_) => "doubt",
             Self::Repaired { .. } | Self::Underlay { .. } => "drift",
             Self::Problem(_) => "problem",
-            Self::Solved(_) => "solved",
+            Self::Resolved(_) => "solved",
             Self::Dropped(_) => "dropped",
         }
     }
 }
 
-impl fmt::Display for What {
+impl fmt::Display for NodeEventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::EndpointAttached {
@@ -211,7 +211,7 @@ impl fmt::Display for What {
                 write!(f, "endpoint {name} detached from network {network}")
             }
             Self::NodeJoined { node, name } => write!(f, "node {name} joined ({node})"),
-            Self::NodeGone { node, name } => {
+            Self::NodeRemoved { node, name } => {
                 write!(f, "node {name} was removed from the cluster ({node})")
             }
             Self::Evicted { reason } => {
@@ -237,7 +237,7 @@ impl fmt::Display for What {
             Self::Rejected(text) => write!(f, "rejected endpoint: {text}"),
             Self::Repaired { text } | Self::Underlay { text } => f.write_str(text),
             Self::Problem(text) => write!(f, "problem: {text}"),
-            Self::Solved(text) => write!(f, "resolved: {text}"),
+            Self::Resolved(text) => write!(f, "resolved: {text}"),
             Self::Dropped(dropped) => write!(f, "dropped: {}", dropped.reason.text()),
         }
     }
@@ -248,12 +248,12 @@ impl fmt::Display for What {
 #[derive(Debug)]
 pub struct NodeEvents {
     sender: broadcast::Sender<NodeEvent>,
-    kept: Mutex<Kept>,
+    history: Mutex<EventHistory>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
-    last: u64,
+struct EventHistory {
+    last_number: u64,
     events: VecDeque<NodeEvent>,
     drops: VecDeque<NodeEvent>,
 }
@@ -261,56 +261,61 @@ struct Kept {
 impl Default for NodeEvents {
     fn default() -> Self {
         Self {
-            sender: broadcast::channel(KEPT).0,
-            kept: Mutex::default(),
+            sender: broadcast::channel(HISTORY_CAPACITY).0,
+            history: Mutex::default(),
         }
     }
 }
 
 impl NodeEvents {
-    pub fn add(&self, time: Timestamp, what: What) {
-        let mut kept = self.kept();
-        kept.last += 1;
-        let number = kept.last;
-        let event = NodeEvent { number, time, what };
-        let events = match event.what {
-            What::Dropped(_) => &mut kept.drops,
-            _ => &mut kept.events,
+    pub fn push(&self, time: Timestamp, kind: NodeEventKind) {
+        let mut history = self.history();
+        history.last_number += 1;
+        let number = history.last_number;
+        let event = NodeEvent { number, time, kind };
+        let events = match event.kind {
+            NodeEventKind::Dropped(_) => &mut history.drops,
+            _ => &mut history.events,
         };
-        if events.len() == KEPT {
+        if events.len() == HISTORY_CAPACITY {
             events.pop_front();
         }
         events.push_back(event.clone());
         // There may be no reader.
-        let _heard = self.sender.send(event);
+        let _ignored = self.sender.send(event);
     }
 
     /// The events that are kept, and the receiver of those that come.
-    pub fn follow(&self) -> (Vec<NodeEvent>, broadcast::Receiver<NodeEvent>) {
-        let kept = self.kept();
-        let mut events: Vec<_> = kept.events.iter().chain(&kept.drops).cloned().collect();
+    pub fn subscribe(&self) -> (Vec<NodeEvent>, broadcast::Receiver<NodeEvent>) {
+        let history = self.history();
+        let mut events: Vec<_> = history
+            .events
+            .iter()
+            .chain(&history.drops)
+            .cloned()
+            .collect();
         events.sort_by_key(|event| event.number);
         (events, self.sender.subscribe())
     }
 
     /// So many of the last events, the newest first, without drops.
-    pub fn newest(&self, most: usize) -> Vec<NodeEvent> {
-        self.kept()
+    pub fn newest(&self, limit: usize) -> Vec<NodeEvent> {
+        self.history()
             .events
             .iter()
             .rev()
-            .take(most)
+            .take(limit)
             .cloned()
             .collect()
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn history(&self) -> MutexGuard<'_, EventHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The events that lead from the view `before` to the view `now`.
-pub fn changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
+pub fn view_events(before: &ClusterView, now: &ClusterView) -> Vec<NodeEventKind> {
     let mut out = Vec::new();
     let names = |view: &ClusterView| -> BTreeMap<NodeId, String> {
         let peers = view.peers.iter();
@@ -320,13 +325,13 @@ pub fn changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
     };
     let (old, new) = (names(before), names(now));
     for (node, name) in new.iter().filter(|(id, _)| !old.contains_key(id)) {
-        out.push(What::NodeJoined {
+        out.push(NodeEventKind::NodeJoined {
             node: *node,
             name: name.clone(),
         });
     }
     for (node, name) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
-        out.push(What::NodeGone {
+        out.push(NodeEventKind::NodeRemoved {
             node: *node,
             name: name.clone(),
         });
@@ -337,39 +342,39 @@ pub fn changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
         let before = before.networks.get(&network.vni).filter(is_named);
         if before.is_none() {
             let name = network.name.to_string();
-            out.push(What::NetworkCreated { name });
+            out.push(NodeEventKind::NetworkCreated { name });
         }
     }
     for network in before.networks.values().filter(is_named) {
         if !now.networks.contains_key(&network.vni) {
             let name = network.name.to_string();
             let constrained = !network.rules.is_empty();
-            out.push(What::NetworkRemoved { name, constrained });
+            out.push(NodeEventKind::NetworkRemoved { name, constrained });
         }
     }
-    out.extend(service_changes(before, now));
+    out.extend(service_events(before, now));
     let staged = |view: &ClusterView| match view.epochs.phase {
         RotationPhase::Staging { next, .. } => Some(next),
         _ => None,
     };
     if let Some(epoch) = staged(now).filter(|epoch| staged(before) != Some(*epoch)) {
-        out.push(What::EpochStaged { epoch });
+        out.push(NodeEventKind::EpochStaged { epoch });
     }
     if before.epochs.current != now.epochs.current {
         let epoch = now.epochs.current;
-        out.push(What::EpochActivated { epoch });
+        out.push(NodeEventKind::EpochActivated { epoch });
     }
     for epoch in &before.epochs.live {
         if !now.epochs.live.contains(epoch) {
-            out.push(What::EpochRetired { epoch: *epoch });
+            out.push(NodeEventKind::EpochRetired { epoch: *epoch });
         }
     }
     out
 }
 
-fn service_changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
+fn service_events(before: &ClusterView, now: &ClusterView) -> Vec<NodeEventKind> {
     let mut out = Vec::new();
-    let mut tell = |action, view: &ClusterView, key: &RowKey| {
+    let mut emit = |action, view: &ClusterView, key: &RowKey| {
         if let RowSubject::Network(vni) = key.of
             && let Some(network) = view
                 .networks
@@ -377,7 +382,7 @@ fn service_changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
                 .filter(|_| key.kind == ServiceAttributes::KIND)
         {
             let (network, name) = (network.name.to_string(), key.name.to_string());
-            out.push(What::Service {
+            out.push(NodeEventKind::Service {
                 action,
                 network,
                 name,
@@ -386,13 +391,13 @@ fn service_changes(before: &ClusterView, now: &ClusterView) -> Vec<What> {
     };
     for (key, row) in &now.rows {
         match before.rows.get(key) {
-            None => tell(ServiceAction::Create, now, key),
-            Some(old) if old.fields != row.fields => tell(ServiceAction::Update, now, key),
+            None => emit(ServiceAction::Create, now, key),
+            Some(old) if old.fields != row.fields => emit(ServiceAction::Update, now, key),
             Some(_) => {}
         }
     }
     for key in before.rows.keys().filter(|key| !now.rows.contains_key(key)) {
-        tell(ServiceAction::Remove, before, key);
+        emit(ServiceAction::Remove, before, key);
     }
     out
 }
@@ -405,32 +410,35 @@ mod tests {
 
     const TIME: Timestamp = Timestamp::from_secs(1);
 
-    fn problem(number: usize) -> What {
-        What::Problem(Finding::error(crate::api::ProblemCode::NO_QUORUM, number))
+    fn problem(number: usize) -> NodeEventKind {
+        NodeEventKind::Problem(Finding::error(crate::api::ProblemCode::NO_QUORUM, number))
     }
 
     #[test]
-    fn events_are_numbered_kept_up_to_a_bound_and_passed_on() {
+    fn events_are_numbered_bounded_and_broadcast() {
         let events = NodeEvents::default();
-        for number in 0..KEPT + 5 {
-            events.add(TIME, problem(number));
+        for number in 0..HISTORY_CAPACITY + 5 {
+            events.push(TIME, problem(number));
         }
-        let (kept, mut coming) = events.follow();
-        assert_eq!(kept.len(), KEPT);
-        assert_eq!(kept[0].number, 6);
-        assert_eq!(kept.last().map(|event| event.number), Some(KEPT as u64 + 5));
-        events.add(TIME, problem(0));
+        let (history, mut receiver) = events.subscribe();
+        assert_eq!(history.len(), HISTORY_CAPACITY);
+        assert_eq!(history[0].number, 6);
         assert_eq!(
-            coming.try_recv().map(|event| event.number),
-            Ok(KEPT as u64 + 6)
+            history.last().map(|event| event.number),
+            Some(HISTORY_CAPACITY as u64 + 5)
+        );
+        events.push(TIME, problem(0));
+        assert_eq!(
+            receiver.try_recv().map(|event| event.number),
+            Ok(HISTORY_CAPACITY as u64 + 6)
         );
     }
 
     #[test]
-    fn a_flood_of_drops_takes_no_other_event_away() {
+    fn drop_flood_does_not_evict_other_events() {
         let events = NodeEvents::default();
-        events.add(TIME, problem(0));
-        let dropped = Dropped {
+        events.push(TIME, problem(0));
+        let dropped = DropSummary {
             reason: DropReason::ALL[0],
             direction: Direction::FromEndpoint,
             network: None,
@@ -438,34 +446,37 @@ mod tests {
             flow: None,
             packets: 1,
         };
-        for _ in 0..2 * KEPT {
-            events.add(TIME, What::Dropped(Box::new(dropped.clone())));
+        for _ in 0..2 * HISTORY_CAPACITY {
+            events.push(TIME, NodeEventKind::Dropped(Box::new(dropped.clone())));
         }
-        events.add(TIME, problem(1));
-        let (kept, _) = events.follow();
-        assert_eq!(kept.len(), KEPT + 2);
-        assert_eq!((&kept[0].what, kept[0].number), (&problem(0), 1));
-        assert_eq!(kept.last().map(|event| &event.what), Some(&problem(1)));
-        assert!(kept.is_sorted_by_key(|event| event.number));
+        events.push(TIME, problem(1));
+        let (history, _) = events.subscribe();
+        assert_eq!(history.len(), HISTORY_CAPACITY + 2);
+        assert_eq!((&history[0].kind, history[0].number), (&problem(0), 1));
+        assert_eq!(history.last().map(|event| &event.kind), Some(&problem(1)));
+        assert!(history.is_sorted_by_key(|event| event.number));
     }
 
     #[test]
-    fn views_tell_who_came_and_who_went() {
+    fn view_diff_reports_added_and_removed_nodes_and_networks() {
         let before = testing::view();
-        assert_eq!(changes(&before, &before), []);
+        assert_eq!(view_events(&before, &before), []);
         let mut now = before.clone();
-        let (gone, _) = now.peers.pop_last().unwrap();
+        let (removed, _) = now.peers.pop_last().unwrap();
         now.networks.pop_first();
-        let seen = changes(&before, &now);
+        let seen = view_events(&before, &now);
         assert!(
-            matches!(&seen[..], [What::NodeGone { node, .. }, What::NetworkRemoved { .. }] if *node == gone),
+            matches!(&seen[..], [NodeEventKind::NodeRemoved { node, .. }, NodeEventKind::NetworkRemoved { .. }] if *node == removed),
             "{seen:?}"
         );
-        let back = changes(&now, &before);
+        let back = view_events(&now, &before);
         assert!(
             matches!(
                 &back[..],
-                [What::NodeJoined { .. }, What::NetworkCreated { .. }]
+                [
+                    NodeEventKind::NodeJoined { .. },
+                    NodeEventKind::NetworkCreated { .. }
+                ]
             ),
             "{back:?}"
         );

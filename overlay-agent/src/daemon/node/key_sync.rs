@@ -40,19 +40,19 @@ impl KeySync {
 
     /// Pulls the requested secrets until the managers give them or they are not needed any more.
     pub(super) async fn pull_secrets(self: Arc<Self>) {
-        let mut retry = RETRY;
+        let mut backoff = RETRY;
         loop {
             let wanted: Vec<_> = {
-                let kept = self.machine.view().epochs.live.clone();
+                let live = self.machine.view().epochs.live.clone();
                 let mut pending = self.queues.pending();
                 // The view may not contain the newest epoch yet; the rotation asks for its secrets
                 // again.
-                let newest = kept.iter().max().copied();
-                pending.secrets.retain(|name| {
-                    kept.contains(name) || newest.is_none_or(|newest| *name > newest)
+                let newest = live.iter().max().copied();
+                pending.pending_secrets.retain(|name| {
+                    live.contains(name) || newest.is_none_or(|newest| *name > newest)
                 });
                 pending
-                    .secrets
+                    .pending_secrets
                     .iter()
                     .rev()
                     .take(MAX_EPOCHS)
@@ -60,38 +60,38 @@ impl KeySync {
                     .collect()
             };
             if wanted.is_empty() {
-                retry.succeeded();
+                backoff.reset();
                 self.reporter
                     .problem(ProblemCode::EPOCH_SECRETS_UNAVAILABLE, None);
-                self.queues.secrets_wanted.notified().await;
+                self.queues.secrets_requested.notified().await;
                 continue;
             }
             match self.upstream.pull_secrets(wanted.clone()).await {
-                Ok(given) => {
-                    for (name, secrets) in given {
-                        self.queues.pending().secrets.remove(&name);
-                        let taken = self.machine.with(|member, now, rng| {
-                            member.handle_secrets(name, secrets, now, rng)
+                Ok(received) => {
+                    for (name, secrets) in received {
+                        self.queues.pending().pending_secrets.remove(&name);
+                        let result = self.machine.with(|machine, now, rng| {
+                            machine.handle_secrets(name, secrets, now, rng)
                         });
-                        if let Err(error) = taken {
+                        if let Err(error) = result {
                             tracing::warn!(%name, %error, "rejected the secrets received for an epoch");
                         }
                     }
-                    let left = wanted
+                    let any_pending = wanted
                         .iter()
-                        .any(|name| self.queues.pending().secrets.contains(name));
-                    if !left {
-                        retry.succeeded();
+                        .any(|name| self.queues.pending().pending_secrets.contains(name));
+                    if !any_pending {
+                        backoff.reset();
                         continue;
                     }
                 }
                 Err(UpstreamError::Removed(reason)) => {
-                    self.machine.removed_from_cluster(reason);
+                    self.machine.on_eviction(reason);
                     sleep(PUT_OUT).await;
                     continue;
                 }
                 Err(error) => {
-                    if retry.failures() > 2 {
+                    if backoff.failures() > 2 {
                         self.reporter.problem(
                             ProblemCode::EPOCH_SECRETS_UNAVAILABLE,
                             Some(Message::from_display(&error)),
@@ -100,29 +100,29 @@ impl KeySync {
                     tracing::debug!(%error, "failed to fetch the epoch secrets; retrying");
                 }
             }
-            sleep(retry.failed()).await;
+            sleep(backoff.next_delay()).await;
         }
     }
 
     /// Reports the newest digest to a manager.
-    pub(super) async fn report(self: Arc<Self>) {
-        let mut retry = RETRY;
+    pub(super) async fn report_digests(self: Arc<Self>) {
+        let mut backoff = RETRY;
         loop {
-            let Some(digest) = self.queues.pending().report.clone() else {
-                self.queues.report_wanted.notified().await;
+            let Some(digest) = self.queues.pending().pending_digest.clone() else {
+                self.queues.report_requested.notified().await;
                 continue;
             };
             match self.upstream.report(digest.clone()).await {
                 Ok(()) => {
-                    retry.succeeded();
+                    backoff.reset();
                     let mut pending = self.queues.pending();
-                    if pending.report.as_ref() == Some(&digest) {
-                        pending.report = None;
+                    if pending.pending_digest.as_ref() == Some(&digest) {
+                        pending.pending_digest = None;
                     }
                 }
                 Err(error) => {
                     tracing::debug!(%error, "failed to report the key digest to the managers; retrying");
-                    sleep(retry.failed()).await;
+                    sleep(backoff.next_delay()).await;
                 }
             }
         }

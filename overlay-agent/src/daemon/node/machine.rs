@@ -27,9 +27,9 @@ use tokio::sync::{Notify, watch};
 
 use super::{
     action_queues::ActionQueues,
-    calls::Call,
-    clock::Clock,
-    events::{self, What},
+    calls::PeerCall,
+    clock::MonotonicClock,
+    events::{self, NodeEventKind},
     reporter::{LOG, Reporter},
     upstream::Upstream,
 };
@@ -40,15 +40,15 @@ use crate::{
 };
 
 /// How many epochs' secrets may be requested at a time: no more epochs are live.
-const SECRETS: usize = 8;
+const MAX_PENDING_SECRETS: usize = 8;
 /// How many alarms are kept for the operator.
-const ALARMS: usize = 64;
+const MAX_ALARMS: usize = 64;
 
 /// Serializes access to the state machine, dispatches its actions, and publishes its cluster view.
 pub(super) struct SharedMachine {
-    member: Mutex<NodeMachine>,
+    machine: Mutex<NodeMachine>,
     state: Mutex<NodeState>,
-    pub clock: Clock,
+    pub clock: MonotonicClock,
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
     upstream: Arc<Upstream>,
@@ -57,21 +57,21 @@ pub(super) struct SharedMachine {
     view: watch::Sender<Arc<ClusterView>>,
     outcome: watch::Sender<Arc<ApplyOutcome>>,
     /// Notified when the deadline may have changed.
-    changed: Notify,
+    deadline_changed: Notify,
 }
 
 /// What the runtime records about the state machine's actions and their results.
 #[derive(Default)]
 pub(super) struct NodeState {
     /// Whether the node is leaving the cluster: then nobody wonders that it is no member.
-    leaves: bool,
+    is_leaving: bool,
     /// The peers whose anti-entropy exchange could not begin.
-    unsynced: BTreeSet<NodeId>,
+    dropped_syncs: BTreeSet<NodeId>,
     /// The newest attempt that the member asked for.
-    pub wanted: u64,
+    pub desired_attempt: u64,
     pub usage: BTreeMap<(PeerIndex, SlotKey), SaUsage>,
     pub alarms: VecDeque<Finding>,
-    pub put_out: Option<Message>,
+    pub eviction_reason: Option<Message>,
 }
 
 impl SharedMachine {
@@ -79,14 +79,14 @@ impl SharedMachine {
     pub fn new(
         member: NodeMachine,
         view: Arc<ClusterView>,
-        clock: Clock,
+        clock: MonotonicClock,
         queues: Arc<ActionQueues>,
         reporter: Arc<Reporter>,
         upstream: Arc<Upstream>,
         members: Arc<LiveMembers>,
     ) -> Self {
         Self {
-            member: Mutex::new(member),
+            machine: Mutex::new(member),
             state: Mutex::default(),
             clock,
             queues,
@@ -95,39 +95,39 @@ impl SharedMachine {
             members,
             view: watch::Sender::new(view),
             outcome: watch::Sender::new(Arc::default()),
-            changed: Notify::new(),
+            deadline_changed: Notify::new(),
         }
     }
 
     /// Reads from the member.
     pub fn look<T>(&self, look: impl FnOnce(&NodeMachine) -> T) -> T {
-        look(&self.member())
+        look(&self.machine())
     }
 
     /// Passes the member to `work` and carries out the actions that follow. The lock is held to the
     /// end, so that later actions come later; nothing waits while it is held.
     pub fn with<T>(&self, work: impl FnOnce(&mut NodeMachine, Instant, &mut ThreadRng) -> T) -> T {
-        let mut member = self.member();
+        let mut member = self.machine();
         let done = work(&mut member, self.clock.now(), &mut rand::rng());
         let known = self.view.borrow().version;
         if member.view().version != known {
-            self.follow(member.view());
+            self.publish_view(member.view());
         }
         for action in member.take_actions() {
-            self.act(action);
+            self.execute(action);
         }
         drop(member);
-        self.changed.notify_one();
+        self.deadline_changed.notify_one();
         done
     }
 
-    fn act(&self, action: NodeAction) {
+    fn execute(&self, action: NodeAction) {
         match action {
             NodeAction::Send { to, bytes } => self.queues.outbox.send_datagram(to, bytes),
             NodeAction::Sync { peer, address } => {
-                let dropped = self.queues.calls.push(peer, address, Call::Sync);
+                let dropped = self.queues.calls.push(peer, address, PeerCall::Sync);
                 if dropped.is_some() {
-                    self.unsynced(peer);
+                    self.record_dropped_sync(peer);
                 }
             }
             NodeAction::Acknowledge {
@@ -138,49 +138,49 @@ impl SharedMachine {
                 let dropped = self
                     .queues
                     .calls
-                    .push(peer, address, Call::Acknowledge(message));
-                if dropped == Some(Call::Sync) {
-                    self.unsynced(peer);
+                    .push(peer, address, PeerCall::Acknowledge(message));
+                if dropped == Some(PeerCall::Sync) {
+                    self.record_dropped_sync(peer);
                 }
             }
-            NodeAction::PullView => self.queues.pull_wanted.notify_one(),
+            NodeAction::PullView => self.queues.pull_requested.notify_one(),
             NodeAction::PullSecrets(name) => {
                 let mut pending = self.queues.pending();
-                pending.secrets.insert(name);
-                while pending.secrets.len() > SECRETS {
-                    pending.secrets.pop_first();
+                pending.pending_secrets.insert(name);
+                while pending.pending_secrets.len() > MAX_PENDING_SECRETS {
+                    pending.pending_secrets.pop_first();
                 }
-                self.queues.secrets_wanted.notify_one();
+                self.queues.secrets_requested.notify_one();
             }
             NodeAction::ReportDigest(digest) => {
-                self.queues.pending().report = Some(digest);
-                self.queues.report_wanted.notify_one();
+                self.queues.pending().pending_digest = Some(digest);
+                self.queues.report_requested.notify_one();
             }
             NodeAction::SaveGeneration(generation) => {
-                self.queues.pending().generation = Some(generation);
-                self.queues.generation_wanted.notify_one();
+                self.queues.pending().pending_generation = Some(generation);
+                self.queues.generation_changed.notify_one();
             }
             NodeAction::Apply {
                 attempt,
                 data_plane,
             } => {
-                self.state().wanted = attempt;
+                self.state().desired_attempt = attempt;
                 self.queues.changes.apply(attempt, data_plane);
             }
-            NodeAction::Alarm(_) if self.state().leaves => {}
+            NodeAction::Alarm(_) if self.state().is_leaving => {}
             NodeAction::Alarm(alarm) => {
                 let alarm = Finding::from_alarm(&alarm, &self.view());
                 let mut state = self.state();
-                if state.alarms.len() == ALARMS {
+                if state.alarms.len() == MAX_ALARMS {
                     state.alarms.pop_front();
                 }
                 state.alarms.push_back(alarm.clone());
                 drop(state);
-                self.reporter.tell(What::Alarm(alarm));
+                self.reporter.tell(NodeEventKind::Alarm(alarm));
             }
             NodeAction::ReportRejected(rejected) => {
                 self.reporter
-                    .tell(What::Rejected(Finding::from_rejected_endpoint(
+                    .tell(NodeEventKind::Rejected(Finding::from_rejected_endpoint(
                         &rejected,
                         &self.view(),
                     )));
@@ -189,38 +189,38 @@ impl SharedMachine {
     }
 
     /// Notes that an exchange could not begin. The caller has locked the member, so
-    /// [`Self::end_unsynced`] reports it later.
-    fn unsynced(&self, peer: NodeId) {
-        self.state().unsynced.insert(peer);
-        self.changed.notify_one();
+    /// [`Self::abort_dropped_syncs`] reports it later.
+    fn record_dropped_sync(&self, peer: NodeId) {
+        self.state().dropped_syncs.insert(peer);
+        self.deadline_changed.notify_one();
     }
 
     /// Ends the exchanges that could not begin, so that the member can ask for others.
-    pub(super) fn end_unsynced(&self) {
-        let peers = std::mem::take(&mut self.state().unsynced);
+    pub(super) fn abort_dropped_syncs(&self) {
+        let peers = std::mem::take(&mut self.state().dropped_syncs);
         for peer in peers {
-            self.end_sync(peer);
+            self.abort_sync(peer);
         }
     }
 
-    pub(super) fn end_sync(&self, peer: NodeId) {
-        self.with(|member, now, rng| member.finish_sync(peer, None, now, rng));
+    pub(super) fn abort_sync(&self, peer: NodeId) {
+        self.with(|machine, now, rng| machine.finish_sync(peer, None, now, rng));
     }
 
     /// Takes an event of the reconciler.
-    pub(super) fn reconciled(&self, event: ReconcilerEvent) {
+    pub(super) fn on_reconciler_event(&self, event: ReconcilerEvent) {
         match event {
             ReconcilerEvent::Outcome(outcome) => {
-                self.with(|member, now, rng| {
-                    member.handle_applied(outcome.attempt, &outcome.held, now, rng);
+                self.with(|machine, now, rng| {
+                    machine.handle_applied(outcome.attempt, &outcome.held, now, rng);
                 });
                 let before = self.outcome.send_replace(Arc::new(outcome));
                 let now = self.outcome.borrow().clone();
                 for problem in now.problems.difference(&before.problems) {
-                    self.reporter.tell(What::Problem(problem.clone()));
+                    self.reporter.tell(NodeEventKind::Problem(problem.clone()));
                 }
                 for problem in before.problems.difference(&now.problems) {
-                    self.reporter.tell(What::Solved(problem.clone()));
+                    self.reporter.tell(NodeEventKind::Resolved(problem.clone()));
                 }
             }
             // The outcome contains the problems.
@@ -229,22 +229,22 @@ impl SharedMachine {
                 tracing::debug!(target: LOG, "{text}");
             }
             ReconcilerEvent::Drift(DriftEvent::Alarm(text)) => {
-                self.reporter.tell(What::Tampered { text })
+                self.reporter.tell(NodeEventKind::Tampered { text })
             }
             ReconcilerEvent::Drift(drift @ DriftEvent::Underlay(_)) => {
-                self.reporter.tell(What::Underlay {
+                self.reporter.tell(NodeEventKind::Underlay {
                     text: drift.to_string(),
                 })
             }
             ReconcilerEvent::Drift(drift @ DriftEvent::Repaired(_)) => {
-                self.reporter.tell(What::Repaired {
+                self.reporter.tell(NodeEventKind::Repaired {
                     text: drift.to_string(),
                 })
             }
             ReconcilerEvent::Usage(usage) => {
-                self.with(|member, _, _| {
+                self.with(|machine, _, _| {
                     for ((peer, slot), usage) in &usage {
-                        member.handle_usage(*peer, *slot, *usage);
+                        machine.handle_usage(*peer, *slot, *usage);
                     }
                 });
                 self.state().usage = usage;
@@ -253,8 +253,8 @@ impl SharedMachine {
     }
 
     /// The attempt that includes everything that the member wants at this moment.
-    pub(super) fn wanted(&self) -> u64 {
-        self.state().wanted
+    pub(super) fn desired_attempt(&self) -> u64 {
+        self.state().desired_attempt
     }
 
     /// The outcome of each attempt to apply the data plane. Every change of endpoints, of this node
@@ -270,34 +270,34 @@ impl SharedMachine {
 
     /// Completes when the next timer deadline may have changed. Only one task may wait for this.
     pub async fn deadline_changed(&self) {
-        self.changed.notified().await;
+        self.deadline_changed.notified().await;
     }
 
     /// Reads the state machine and the state that is kept next to it, with both locks held.
     pub fn inspect<T>(&self, read: impl FnOnce(&NodeMachine, &NodeState) -> T) -> T {
-        let member = self.member();
+        let member = self.machine();
         read(&member, &self.state())
     }
 
     /// Records whether the node is leaving the cluster, which suppresses alarms and the eviction event.
     pub fn set_leaving(&self, leaving: bool) {
-        self.state().leaves = leaving;
+        self.state().is_leaving = leaving;
     }
 
     /// Whether the managers have said that this node is no member any more.
     pub fn is_put_out(&self) -> bool {
-        self.state().put_out.is_some()
+        self.state().eviction_reason.is_some()
     }
 
     /// Notes that the managers have removed this node from the cluster.
-    pub(super) fn removed_from_cluster(&self, reason: Message) {
+    pub(super) fn on_eviction(&self, reason: Message) {
         let mut state = self.state();
-        let before = state.put_out.replace(reason.clone());
-        let is_news = before.is_none() && !state.leaves;
+        let before = state.eviction_reason.replace(reason.clone());
+        let is_new = before.is_none() && !state.is_leaving;
         drop(state);
-        if is_news {
-            self.reporter.tell(What::Evicted { reason });
-            self.with(|member, now, rng| member.handle_removal(now, rng));
+        if is_new {
+            self.reporter.tell(NodeEventKind::Evicted { reason });
+            self.with(|machine, now, rng| machine.handle_removal(now, rng));
         }
     }
 
@@ -312,13 +312,13 @@ impl SharedMachine {
     }
 
     /// Passes a new view to every part that uses it.
-    fn follow(&self, view: &ClusterView) {
+    fn publish_view(&self, view: &ClusterView) {
         let before = self.view();
         let view = Arc::new(view.clone());
         self.members.update_from_view(&view);
         self.upstream.follow(&view);
-        for what in events::changes(&before, &view) {
-            self.reporter.tell(what);
+        for event in events::view_events(&before, &view) {
+            self.reporter.tell(event);
         }
         self.view.send_replace(view);
     }
@@ -370,7 +370,7 @@ impl SharedMachine {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn member(&self) -> MutexGuard<'_, NodeMachine> {
-        self.member.lock().unwrap_or_else(PoisonError::into_inner)
+    fn machine(&self) -> MutexGuard<'_, NodeMachine> {
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -105,30 +105,30 @@ pub(super) trait RunningNode: Send + Sync {
 }
 
 /// Whether this node is a manager, and its log if it runs as one.
-pub struct ManagerPart {
+pub struct ManagerRole {
     pub files: ManagerFiles,
     client: ControlClient,
     state: RwLock<State>,
     /// The running node, and when it started.
-    node: OnceLock<(Weak<dyn RunningNode>, Instant)>,
+    runtime: OnceLock<(Weak<dyn RunningNode>, Instant)>,
     /// Held while this node becomes a manager or stops being one.
-    pub(super) turning: tokio::sync::Mutex<()>,
+    pub(super) transition_lock: tokio::sync::Mutex<()>,
     /// Why this node does not do what its role says; `None` if it does.
-    trouble: Mutex<Option<Message>>,
+    problem: Mutex<Option<Message>>,
     /// Counts the changes of the view, of the log, and of whether there is one.
     pub(super) changed: watch::Sender<u64>,
 }
 
-impl ManagerPart {
+impl ManagerRole {
     /// That of a worker, until it is opened.
     pub(super) fn new(files: ManagerFiles, client: ControlClient) -> Arc<Self> {
         Arc::new(Self {
             files,
             client,
             state: RwLock::new(State::Worker),
-            node: OnceLock::new(),
-            turning: tokio::sync::Mutex::new(()),
-            trouble: Mutex::default(),
+            runtime: OnceLock::new(),
+            transition_lock: tokio::sync::Mutex::new(()),
+            problem: Mutex::default(),
             changed: watch::Sender::new(0),
         })
     }
@@ -137,7 +137,7 @@ impl ManagerPart {
     pub(super) fn set_runtime(&self, node: &Arc<impl RunningNode + 'static>) {
         let node = Arc::downgrade(node);
         // The node is set only once.
-        let _already = self.node.set((node, Instant::now()));
+        let _already = self.runtime.set((node, Instant::now()));
     }
 
     pub fn state(&self) -> ManagerState {
@@ -151,9 +151,7 @@ impl ManagerPart {
     /// The running manager; `None` on a worker and on a locked manager.
     pub fn raft_manager(&self) -> Option<RaftManager> {
         match &*self.read() {
-            State::Running {
-                manager: managers, ..
-            } => Some(managers.clone()),
+            State::Running { manager, .. } => Some(manager.clone()),
             State::Worker | State::Locked => None,
         }
     }
@@ -172,7 +170,7 @@ impl ManagerPart {
         start: ManagerStart,
         view: &ClusterView,
     ) -> Result<Option<ClusterView>, StartError> {
-        let (key, managers) = match start {
+        let (key, manager) = match start {
             ManagerStart::AsStored => return Ok(None),
             ManagerStart::Bootstrap(genesis, key) => {
                 let setup = self.setup(view, &key)?;
@@ -185,9 +183,9 @@ impl ManagerPart {
         };
         self.set_state(State::Running {
             key,
-            manager: managers.clone(),
+            manager: manager.clone(),
         });
-        managers.with_log(|log| {
+        manager.with_log(|log| {
             let log = log.ok_or(StartError::EmptyLog)?;
             match log.view_update(&view.node, None)? {
                 ViewUpdate::Full(view) => Ok(Some(*view)),
@@ -227,48 +225,42 @@ impl ManagerPart {
             min_log_index: mark.map(|mark| mark.index),
             ..self.setup(view, &key)?
         };
-        let managers = if self.files.store().exists() || setup.min_log_index.is_some() {
+        let manager = if self.files.store().exists() || setup.min_log_index.is_some() {
             managers::open(setup).await?
         } else {
             managers::await_promotion(setup).await?
         };
         tracing::info!(target: LOG, "this node is running as a manager");
-        self.set_state(State::Running {
-            key,
-            manager: managers,
-        });
+        self.set_state(State::Running { key, manager });
         Ok(())
     }
 
     /// Leaves the node without a managers' part. Its files stay.
     pub(super) async fn stop(&self) {
         let before = std::mem::replace(&mut *self.write(), State::Worker);
-        if let State::Running {
-            manager: managers, ..
-        } = before
-        {
-            managers.shutdown().await;
+        if let State::Running { manager, .. } = before {
+            manager.shutdown().await;
         }
     }
 
     /// Stops the managers' part of a node that leaves, and removes its state.
     pub async fn stop_and_remove_state(&self) -> Result<(), StartError> {
-        let _turn = self.turning.lock().await;
+        let _guard = self.transition_lock.lock().await;
         self.stop().await;
         Ok(self.files.forget()?)
     }
 
     pub(super) fn problem(&self) -> Option<Message> {
-        let trouble = self.trouble.lock();
-        trouble.unwrap_or_else(PoisonError::into_inner).clone()
+        let problem = self.problem.lock();
+        problem.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Replaces the trouble, and returns it if it is new.
-    pub(super) fn set_problem(&self, trouble: Option<Message>) -> Option<Message> {
-        let mut kept = self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-        let news = trouble.clone().filter(|_| *kept != trouble);
-        *kept = trouble;
-        news
+    pub(super) fn set_problem(&self, problem: Option<Message>) -> Option<Message> {
+        let mut current = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        let new_problem = problem.clone().filter(|_| *current != problem);
+        *current = problem;
+        new_problem
     }
 
     fn setup(
@@ -308,7 +300,7 @@ impl ManagerPart {
     }
 
     fn runtime(&self) -> Option<Arc<dyn RunningNode>> {
-        self.node.get()?.0.upgrade()
+        self.runtime.get()?.0.upgrade()
     }
 }
 
@@ -316,12 +308,12 @@ pub(super) fn rng() -> Result<rand::rngs::StdRng, StartError> {
     HostRandom.rng().map_err(StartError::Random)
 }
 
-impl Liveness for ManagerPart {
+impl Liveness for ManagerRole {
     /// `None` until gossip has had time to hear of every living node. A manager that has just
     /// started may lead before that, and would take an epoch for ready that other nodes are still
     /// staging.
     fn alive(&self) -> Option<BTreeSet<NodeId>> {
-        let (_, since) = self.node.get()?;
+        let (_, since) = self.runtime.get()?;
         let node = self
             .runtime()
             .filter(|_| since.elapsed() >= GOSSIP_WARMUP)?;
@@ -330,33 +322,36 @@ impl Liveness for ManagerPart {
 
     fn used_addresses(&self, network: Vni) -> BTreeSet<IpAddr> {
         let node = self.runtime();
-        node.map(|node| node.machine().look(|member| member.used_addresses(network)))
-            .unwrap_or_default()
+        node.map(|node| {
+            node.machine()
+                .look(|machine| machine.used_addresses(network))
+        })
+        .unwrap_or_default()
     }
 }
 
-impl ControlBackend for ManagerPart {
+impl ControlBackend for ManagerRole {
     fn with_log(&self, read: &mut dyn FnMut(Option<&ClusterState>)) {
         match self.raft_manager() {
-            Some(managers) => managers.with_log(read),
+            Some(manager) => manager.with_log(read),
             None => read(None),
         }
     }
 
     fn is_current(&self) -> Option<bool> {
-        self.raft_manager().map(|managers| managers.has_quorum())
+        self.raft_manager().map(|manager| manager.has_quorum())
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
         self.raft_manager()
-            .map_or_else(|| self.changed.subscribe(), |managers| managers.changes())
+            .map_or_else(|| self.changed.subscribe(), |manager| manager.changes())
     }
 
     fn issue_certificate(&self, key: &VerifyingKey, role: Role) -> Result<Vec<u8>, String> {
-        let managers = self.raft_manager().ok_or("this node is not a manager")?;
+        let manager = self.raft_manager().ok_or("this node is not a manager")?;
         let now = HostClock.now().ok_or("cannot read the manager's clock")?;
         let mut rng = HostRandom.rng().map_err(|error| error.to_string())?;
-        managers.with_log(|log| {
+        manager.with_log(|log| {
             let log = log.ok_or("this manager has not received the cluster state yet")?;
             log.issue_certificate(key, role, &Validity::default(), now, &mut rng)
                 .map_err(|error| error.to_string())
@@ -369,7 +364,7 @@ impl ControlBackend for ManagerPart {
     ) -> BoxFuture<'_, Result<CommandOutcome, CommandProposalError>> {
         Box::pin(async move {
             match self.raft_manager() {
-                Some(managers) => managers.propose(command).await,
+                Some(manager) => manager.propose(command).await,
                 None => Err(CommandProposalError::NoLeader(
                     "the node that received the request is not a manager".into(),
                 )),
@@ -379,8 +374,8 @@ impl ControlBackend for ManagerPart {
 
     fn on_acknowledgement(&self, message: Acknowledgement) {
         if let Some(node) = self.runtime()
-            && let Err(error) = node.machine().with(|member, now, rng| {
-                member.handle_acknowledgement(message.from, &message, now, rng)
+            && let Err(error) = node.machine().with(|machine, now, rng| {
+                machine.handle_acknowledgement(message.from, &message, now, rng)
             })
         {
             tracing::debug!(target: PEER_LOG_TARGET, from = %message.from, %error, "ignored an acknowledgement from another node");
@@ -388,15 +383,15 @@ impl ControlBackend for ManagerPart {
     }
 
     fn on_digest(&self, node: NodeId, digest: RotationDigest) {
-        if let Some(managers) = self.raft_manager() {
-            managers.record_digest(node, digest);
+        if let Some(manager) = self.raft_manager() {
+            manager.record_digest(node, digest);
         }
     }
 
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.runtime().ok_or(SyncError::Unexpected)?;
         node.machine()
-            .with(|member, now, rng| member.respond_to_sync(peer, message, now, rng))
+            .with(|machine, now, rng| machine.respond_to_sync(peer, message, now, rng))
     }
 
     fn yield_address(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
@@ -411,18 +406,18 @@ impl ControlBackend for ManagerPart {
     fn handle_overview(
         &self,
         caller: Caller,
-        question: Vec<u8>,
+        request: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         Box::pin(async move {
             let node = self.runtime().ok_or("its agent is shutting down")?;
-            node.answer_query(caller, question).await
+            node.answer_query(caller, request).await
         })
     }
 
     fn handle_raft(&self, from: NodeId, request: RaftRequest) -> BoxFuture<'_, RaftResponse> {
         Box::pin(async move {
             match self.raft_manager() {
-                Some(managers) => managers.handle_raft(from, request).await,
+                Some(manager) => manager.handle_raft(from, request).await,
                 None => RaftResponse::Rejected(RaftRequestError::NoLog),
             }
         })

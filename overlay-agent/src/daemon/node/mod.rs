@@ -19,7 +19,7 @@
 //! | [`peer_sync`] | Sends acknowledgements and anti-entropy messages to peers |
 //! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets from the managers |
 //! | [`manager`], [`role`] | Run the manager component while the node is a manager |
-//! | [`attaching`], [`leasing`] | Attach endpoints, and acquire and release their addresses |
+//! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
 //! | [`node_files`], [`remembered`] | Persist state for the next start, and restore it |
 //! | [`probing`], [`quick_probing`] | Probe the data path to each peer |
 //! | [`overview`] | Queries all nodes about themselves |
@@ -29,7 +29,7 @@
 //! [`crate::reconciler`] applies the node's data plane to the kernel.
 
 mod action_queues;
-mod attaching;
+mod attach;
 mod backends;
 mod calls;
 pub mod clock;
@@ -38,7 +38,7 @@ mod drops;
 mod error;
 pub mod events;
 mod key_sync;
-mod leasing;
+mod leases;
 mod machine;
 mod manager;
 mod node_files;
@@ -78,18 +78,17 @@ use overlay_core::{
 use tokio::{task::JoinSet, time::timeout};
 
 use self::{
-    attaching::EndpointAttacher, backends::BackendMonitor, datagrams::GossipLoop,
-    events::NodeEvents, leasing::AddressLeaser, machine::SharedMachine, manager::RunningNode,
-    node_files::StateWriter, peer_sync::PeerSync, probing::Probing, quick_probing::QuickProbing,
-    reporter::Reporter, role::RoleController, stop_signal::StopSignal, survey::Survey,
-    views::ViewSync,
+    attach::EndpointAttacher, backends::BackendMonitor, datagrams::GossipLoop, events::NodeEvents,
+    leases::AddressLeaser, machine::SharedMachine, manager::RunningNode, node_files::StateWriter,
+    peer_sync::PeerSync, probing::Probing, quick_probing::QuickProbing, reporter::Reporter,
+    role::RoleController, stop_signal::StopSignal, survey::Survey, views::ViewSync,
 };
 pub use self::{
-    attaching::provisional_name,
-    backends::Counted,
+    attach::provisional_name,
+    backends::ConnectionCounts,
     error::{AttachError, DetachError, LeaveError, ReleaseError, StartError},
-    events::{Dropped, NodeEvent, ServiceAction, What},
-    manager::{ManagerPart, ManagerStart, ManagerState},
+    events::{DropSummary, NodeEvent, NodeEventKind, ServiceAction},
+    manager::{ManagerRole, ManagerStart, ManagerState},
     probing::PathPingResult,
     start::NodeSetup,
     status::RunningStatus,
@@ -112,7 +111,7 @@ pub struct NodeRuntime {
     pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
     /// Why the managers do not have the address of this host; `None` if they do.
     address_problem: Mutex<Option<Message>>,
-    pub manager: Arc<ManagerPart>,
+    pub manager: Arc<ManagerRole>,
     pub upstream: Arc<Upstream>,
     pub events: Arc<NodeEvents>,
     pub probing: Arc<Probing>,
@@ -210,7 +209,7 @@ impl RunningNode for NodeRuntime {
     }
 
     fn give_up(&self, request: AddressReleaseRequest) -> BoxFuture<'_, bool> {
-        Box::pin(self.leaser.give_up(request))
+        Box::pin(self.leaser.yield_address(request))
     }
 
     fn answer_query(

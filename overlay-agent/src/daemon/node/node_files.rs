@@ -164,7 +164,7 @@ impl StateWriter {
     pub(super) async fn persist_state(self: &Arc<Self>) {
         let writer = self.clone();
         let result = tokio::task::spawn_blocking(move || {
-            let generation = writer.queues.pending().generation.take();
+            let generation = writer.queues.pending().pending_generation.take();
             if let Some(generation) = generation {
                 writer.files.save_generation(generation)?;
             }
@@ -200,7 +200,7 @@ impl StateWriter {
                     }
                     sleep(PERSIST_DELAY).await;
                 }
-                () = self.queues.generation_wanted.notified() => {}
+                () = self.queues.generation_changed.notified() => {}
             }
             views.mark_unchanged();
             self.persist_state().await;

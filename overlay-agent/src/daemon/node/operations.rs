@@ -31,7 +31,7 @@ use tokio::sync::watch;
 
 use super::{
     NodeRuntime,
-    backends::Counted,
+    backends::ConnectionCounts,
     error::{AttachError, DetachError, ReleaseError, StartError},
     probing::PathPingResult,
     survey::Silence,
@@ -134,11 +134,13 @@ impl NodeRuntime {
     }
 
     pub async fn known_by(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
-        self.attacher.known_by(endpoint, netns).await;
+        self.attacher.set_endpoint_netns(endpoint, netns).await;
     }
 
     pub async fn moved(&self, endpoint: &LocalEndpoint, netns: NetnsRef, interface: String) {
-        self.attacher.moved(endpoint, netns, interface).await;
+        self.attacher
+            .set_endpoint_location(endpoint, netns, interface)
+            .await;
     }
 
     pub async fn rename(&self, vni: Vni, from: &str, to: &str) -> bool {
@@ -159,7 +161,7 @@ impl NodeRuntime {
     }
 
     pub async fn applied(&self) {
-        self.attacher.applied().await;
+        self.attacher.wait_until_applied().await;
     }
 
     pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
@@ -185,13 +187,13 @@ impl NodeRuntime {
         self.quick_probing.paths_now()
     }
 
-    pub fn count_connections(&self) -> Result<Counted, BpfError> {
+    pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
         self.backends.count_connections()
     }
 
     pub fn services(
         &self,
-        counted: &Counted,
+        counted: &ConnectionCounts,
         wanted: impl Fn(&ClusterService) -> bool,
     ) -> Vec<Service> {
         self.backends.services(counted, wanted)

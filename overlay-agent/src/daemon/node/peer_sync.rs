@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::{
-    calls::{Call, Calls, Turn},
+    calls::{CallBatch, PeerCall, PeerCallQueue},
     machine::SharedMachine,
 };
 use crate::daemon::control::client::{ClientError, ControlClient, ControlConnection};
@@ -34,13 +34,17 @@ const DOWN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Makes the queued calls to peers, and checks over TCP the peers that gossip cannot reach.
 pub(super) struct PeerSync {
     machine: Arc<SharedMachine>,
-    calls: Arc<Calls>,
+    calls: Arc<PeerCallQueue>,
     client: ControlClient,
     gossip_unreachable: Mutex<GossipUnreachable>,
 }
 
 impl PeerSync {
-    pub fn new(machine: Arc<SharedMachine>, calls: Arc<Calls>, client: ControlClient) -> Self {
+    pub fn new(
+        machine: Arc<SharedMachine>,
+        calls: Arc<PeerCallQueue>,
+        client: ControlClient,
+    ) -> Self {
         Self {
             machine,
             calls,
@@ -64,7 +68,7 @@ impl PeerSync {
         others.rotate_left(first);
         for (peer, address) in others.into_iter().take(INITIAL_SYNC_PEERS) {
             // These are the first calls, so the queue has room.
-            let _dropped = self.calls.push(peer, address, Call::Sync);
+            let _dropped = self.calls.push(peer, address, PeerCall::Sync);
         }
     }
 
@@ -102,20 +106,20 @@ impl PeerSync {
     /// Calls one peer after the other.
     pub(super) async fn run_call_worker(self: Arc<Self>) {
         loop {
-            let batch = self.calls.next().await;
+            let batch = self.calls.next_batch().await;
             let peer = batch.peer;
             let (connection, reached) = self.send_batch(batch).await;
-            for call in self.calls.done(peer, connection, reached) {
-                if call == Call::Sync {
-                    self.machine.end_sync(peer);
+            for call in self.calls.finish_batch(peer, connection, reached) {
+                if call == PeerCall::Sync {
+                    self.machine.abort_sync(peer);
                 }
             }
         }
     }
 
     /// Makes the calls to one peer. Returns the connection, and whether the peer answered.
-    async fn send_batch(&self, batch: Turn) -> (Option<ControlConnection>, bool) {
-        let Turn {
+    async fn send_batch(&self, batch: CallBatch) -> (Option<ControlConnection>, bool) {
+        let CallBatch {
             peer,
             address,
             calls,
@@ -124,8 +128,8 @@ impl PeerSync {
         let mut reached = true;
         for call in calls {
             if !reached {
-                if call == Call::Sync {
-                    self.machine.end_sync(peer);
+                if call == PeerCall::Sync {
+                    self.machine.abort_sync(peer);
                 }
                 continue;
             }
@@ -152,8 +156,8 @@ impl PeerSync {
                 };
             }
             if let Err(error) = result {
-                if call == Call::Sync {
-                    self.machine.end_sync(peer);
+                if call == PeerCall::Sync {
+                    self.machine.abort_sync(peer);
                 }
                 // A peer that refuses a call was still reached.
                 reached = matches!(&error, Some(ClientError::Rejected(_)));
@@ -169,14 +173,14 @@ impl PeerSync {
         &self,
         connection: &mut ControlConnection,
         peer: NodeId,
-        call: &Call,
+        call: &PeerCall,
     ) -> Result<(), ClientError> {
         match call {
-            Call::Acknowledge(message) => connection.acknowledge(message.clone()).await,
-            Call::Sync => match timeout(SYNC_TIMEOUT, self.sync_with(connection, peer)).await {
+            PeerCall::Acknowledge(message) => connection.acknowledge(message.clone()).await,
+            PeerCall::Sync => match timeout(SYNC_TIMEOUT, self.sync_with(connection, peer)).await {
                 Ok(exchanged) => exchanged,
                 Err(_) => {
-                    self.machine.end_sync(peer);
+                    self.machine.abort_sync(peer);
                     Ok(())
                 }
             },
@@ -205,12 +209,12 @@ impl PeerSync {
                 }
                 Err(error) => {
                     tracing::debug!(%peer, %error, "gossip state sync with a peer failed");
-                    self.machine.end_sync(peer);
+                    self.machine.abort_sync(peer);
                     return Ok(());
                 }
             }
         }
-        self.machine.end_sync(peer);
+        self.machine.abort_sync(peer);
         Ok(())
     }
 

@@ -24,7 +24,7 @@ use tokio::{
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
-use super::{events::What, machine::SharedMachine, reporter::Reporter};
+use super::{events::NodeEventKind, machine::SharedMachine, reporter::Reporter};
 use crate::{
     finding::Finding,
     kernel::{bpf::Pinned, probe_space::ProbeSpace},
@@ -253,11 +253,11 @@ impl Probing {
             Err(_) => return,
         };
         for problem in now.difference(&before) {
-            self.reporter.tell(What::Problem(problem.into()));
+            self.reporter.tell(NodeEventKind::Problem(problem.into()));
         }
         for problem in before.difference(&now) {
             let resolved = Finding::error(problem.code.clone(), &problem.message);
-            self.reporter.tell(What::Solved(
+            self.reporter.tell(NodeEventKind::Resolved(
                 resolved.with_subjects(problem.subjects.clone()),
             ));
         }

@@ -14,19 +14,19 @@ use overlay_core::probe::{
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{
-    clock::Clock,
+    clock::MonotonicClock,
     probing::{Probing, receive, send},
 };
 
 /// Probes selected paths at a high rate while an operator watches them.
 pub(super) struct QuickProbing {
     probing: Arc<Probing>,
-    clock: Clock,
+    clock: MonotonicClock,
     probes: Mutex<QuickProber>,
 }
 
 impl QuickProbing {
-    pub fn new(probing: Arc<Probing>, clock: Clock) -> Self {
+    pub fn new(probing: Arc<Probing>, clock: MonotonicClock) -> Self {
         Self {
             probing,
             clock,

@@ -10,7 +10,7 @@ use overlay_core::{
     time::Timestamp,
 };
 
-use super::events::{NodeEvents, What};
+use super::events::{NodeEventKind, NodeEvents};
 use crate::{daemon::control::client::ControlClient, finding::Finding};
 
 /// The name of some events in the log and in the setting `log.level`.
@@ -38,9 +38,9 @@ impl Reporter {
         clock.unwrap_or(Timestamp::from_millis(0))
     }
 
-    pub(super) fn tell(&self, what: What) {
+    pub(super) fn tell(&self, what: NodeEventKind) {
         what.log();
-        self.events.add(self.time(), what);
+        self.events.push(self.time(), what);
     }
 
     /// Reports a problem of the agent, or with `None` that it is solved.
@@ -50,8 +50,8 @@ impl Reporter {
             None => self.problems().remove(&code),
         };
         match (before, error) {
-            (None, Some(text)) => self.tell(What::Problem(Finding::error(code, text))),
-            (Some(text), None) => self.tell(What::Solved(Finding::error(code, text))),
+            (None, Some(text)) => self.tell(NodeEventKind::Problem(Finding::error(code, text))),
+            (Some(text), None) => self.tell(NodeEventKind::Resolved(Finding::error(code, text))),
             _ => {}
         }
     }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     error::StartError,
     machine::SharedMachine,
-    manager::{LOG, ManagerPart, ManagerState},
+    manager::{LOG, ManagerRole, ManagerState},
     reporter::Reporter,
 };
 use crate::{
@@ -42,7 +42,7 @@ const LOOK: Duration = Duration::from_secs(2);
 /// Starts, stops and supervises the manager component as the node's role requires.
 pub(super) struct RoleController {
     machine: Arc<SharedMachine>,
-    manager: Arc<ManagerPart>,
+    manager: Arc<ManagerRole>,
     members: Arc<LiveMembers>,
     reporter: Arc<Reporter>,
 }
@@ -50,7 +50,7 @@ pub(super) struct RoleController {
 impl RoleController {
     pub fn new(
         machine: Arc<SharedMachine>,
-        manager: Arc<ManagerPart>,
+        manager: Arc<ManagerRole>,
         members: Arc<LiveMembers>,
         reporter: Arc<Reporter>,
     ) -> Self {
@@ -64,7 +64,7 @@ impl RoleController {
 
     /// Unlocks the managers' state with an operator's key, and starts the managers' part.
     pub async fn unlock(&self, key: &UnlockKey) -> Result<(), StartError> {
-        let _turn = self.manager.turning.lock().await;
+        let _turn = self.manager.transition_lock.lock().await;
         if self.manager.state() == ManagerState::Running {
             return Ok(());
         }
@@ -87,7 +87,7 @@ impl RoleController {
     /// Starts or stops the managers' part, as the node's role says.
     pub(super) async fn follow_role(&self) {
         let part = &self.manager;
-        let _turn = part.turning.lock().await;
+        let _turn = part.transition_lock.lock().await;
         let view = self.machine.view();
         let Some(role) = view.peers.get(&view.node).map(|own| own.role) else {
             return;

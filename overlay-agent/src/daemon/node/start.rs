@@ -27,18 +27,18 @@ use tokio::{
 use super::{
     NodeRuntime,
     action_queues::ActionQueues,
-    attaching::{self, EndpointAttacher},
+    attach::{self, EndpointAttacher},
     backends::BackendMonitor,
-    calls::Calls,
-    clock::Clock,
+    calls::PeerCallQueue,
+    clock::MonotonicClock,
     datagrams::GossipLoop,
     drops::DropSampler,
     error::StartError,
     events::NodeEvents,
     key_sync::KeySync,
-    leasing::AddressLeaser,
+    leases::AddressLeaser,
     machine::SharedMachine,
-    manager::{self, ManagerPart, ManagerStart},
+    manager::{self, ManagerRole, ManagerStart},
     node_files::{NodeFiles, StateWriter},
     outbox::Outbox,
     peer_sync::PeerSync,
@@ -109,7 +109,7 @@ impl NodeRuntime {
         let members = Arc::new(LiveMembers::new(view));
         let tls = Tls::new(own.clone(), members.clone(), Arc::new(DefaultTimeProvider));
         let client = ControlClient::new(tls.clone(), ClientLimits::default())?;
-        let manager = ManagerPart::new(files, client.clone());
+        let manager = ManagerRole::new(files, client.clone());
         let handler = RequestHandler::with_join_policy(
             view.node,
             manager.clone(),
@@ -154,7 +154,7 @@ impl NodeRuntime {
         mut setup: NodeSetup,
         members: Arc<LiveMembers>,
         upstream: Upstream,
-        manager: Arc<ManagerPart>,
+        manager: Arc<ManagerRole>,
         start: ManagerStart,
     ) -> Result<Arc<Self>, StartError> {
         let view = &mut setup.stored.view;
@@ -173,7 +173,7 @@ impl NodeRuntime {
         }
         MembershipFiles::new(&setup.directories.state).keep_view(view)?;
         let directories = setup.directories.clone();
-        attaching::forget_ended(&directories.run).await?;
+        attach::prune_exited_endpoints(&directories.run).await?;
         let initial = empty(&setup)?;
         let probes = ProbeSpace::default();
         let answers = probes.clone();
@@ -189,7 +189,7 @@ impl NodeRuntime {
         setup: NodeSetup,
         members: Arc<LiveMembers>,
         upstream: Upstream,
-        manager: Arc<ManagerPart>,
+        manager: Arc<ManagerRole>,
         probes: ProbeSpace,
         path: impl FnOnce() -> P + Send + 'static,
     ) -> Result<Arc<Self>, StartError> {
@@ -216,7 +216,7 @@ impl NodeRuntime {
             .await
             .map_err(StartError::DataPath)?;
 
-        let clock = Clock::start();
+        let clock = MonotonicClock::start();
         let mut rng = rand::rng();
         let (mut boot, mut seed) = ([0; 16], [0; 32]);
         rng.fill_bytes(&mut boot);
@@ -252,7 +252,7 @@ impl NodeRuntime {
         let events = Arc::new(NodeEvents::default());
         let reporter = Arc::new(Reporter::new(client.clone(), events.clone()));
         let outbox = Arc::new(Outbox::new(socket.clone(), stop.clone()));
-        let calls = Arc::new(Calls::default());
+        let calls = Arc::new(PeerCallQueue::default());
         let changes = reconciler.changes.clone();
         let queues = Arc::new(ActionQueues::new(
             outbox.clone(),
@@ -354,7 +354,7 @@ impl NodeRuntime {
         let of_kernel = Arc::downgrade(&node.machine);
         begin.tell(move |event| {
             if let Some(machine) = of_kernel.upgrade() {
-                machine.reconciled(event);
+                machine.on_reconciler_event(event);
             }
         });
         // This carries out the actions that the start has caused.
@@ -363,22 +363,22 @@ impl NodeRuntime {
         Ok(node)
     }
 
-    fn start_tasks(&self, keys: Arc<KeySync>, drops: DropSampler, calls: Arc<Calls>) {
+    fn start_tasks(&self, keys: Arc<KeySync>, drops: DropSampler, calls: Arc<PeerCallQueue>) {
         self.peers.queue_initial_syncs();
-        self.tasks().spawn(self.gossip.clone().gossip());
+        self.tasks().spawn(self.gossip.clone().run_gossip());
         self.spawn(self.views.clone().follow_view());
         self.spawn(self.views.clone().follow_hints());
         self.spawn(keys.clone().pull_secrets());
-        self.spawn(keys.report());
+        self.spawn(keys.report_digests());
         self.spawn(self.views.clone().tell_release());
         self.spawn(self.writer.clone().persist_on_change());
         self.spawn(tidy(self.machine.clone(), calls, self.overview.clone()));
-        self.spawn(self.leaser.clone().keep_leases());
+        self.spawn(self.leaser.clone().maintain_leases());
         self.spawn(self.probing.clone().run_probes());
         self.spawn(self.backends.clone().probe_backends());
-        self.spawn(self.backends.clone().tell_backends());
+        self.spawn(self.backends.clone().watch_backends());
         self.spawn(self.peers.clone().check_down_nodes());
-        self.spawn(drops.tell_drops());
+        self.spawn(drops.emit_drop_events());
         for _ in 0..WORKERS {
             self.spawn(self.peers.clone().run_call_worker());
         }
@@ -386,11 +386,11 @@ impl NodeRuntime {
 }
 
 /// Periodically closes idle connections to peers, and drops the state of nodes that have left the cluster.
-async fn tidy(machine: Arc<SharedMachine>, calls: Arc<Calls>, survey: Arc<Survey>) {
+async fn tidy(machine: Arc<SharedMachine>, calls: Arc<PeerCallQueue>, survey: Arc<Survey>) {
     loop {
         sleep(TIDY).await;
         let view = machine.view();
-        calls.tidy(|node| view.peers.contains_key(node));
+        calls.prune(|node| view.peers.contains_key(node));
         survey.tidy_survey();
     }
 }

@@ -139,7 +139,7 @@ impl NodeRuntime {
                 overflowed: self.gossip.overflowed(),
             },
             kernel: KernelStatus {
-                wanted: state.wanted,
+                wanted: state.desired_attempt,
                 applied: outcome.attempt,
                 local_endpoints: outcome.local_endpoints,
                 remote_endpoints: outcome.remote_endpoints,
@@ -150,7 +150,7 @@ impl NodeRuntime {
                 heard: self.views.last_response(),
                 error: problems.remove(&ProblemCode::MANAGERS_UNREACHABLE),
             },
-            put_out: state.put_out.clone(),
+            put_out: state.eviction_reason.clone(),
             alarms: state.alarms.iter().cloned().collect(),
             rejected: member
                 .rejected_endpoints()

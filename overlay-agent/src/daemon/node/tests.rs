@@ -498,7 +498,7 @@ impl World {
         let handler = RequestHandler::new(own, backend.clone(), client.clone());
         let upstream = Upstream::new(own, client.clone(), handler.clone());
         let manager = ManagerFiles::new(&path("state"), stored.view.cluster);
-        let manager = ManagerPart::new(manager, client);
+        let manager = ManagerRole::new(manager, client);
         let server = ControlServer::new(tls, handler, ServerLimits::default()).unwrap();
         let NodeSockets {
             control: listener,
@@ -646,8 +646,8 @@ fn endpoints_are_seen_by_the_others_encrypted_and_outlive_their_agent() {
             "{status:?}"
         );
         eventually("all are up", || world.node(2).live_nodes().len() == 3).await;
-        let (events, _) = world.node(2).events.follow();
-        let attached = |event: &NodeEvent| matches!(&event.what, What::EndpointAttached { name, .. } if name == "b");
+        let (events, _) = world.node(2).events.subscribe();
+        let attached = |event: &NodeEvent| matches!(&event.kind, NodeEventKind::EndpointAttached { name, .. } if name == "b");
         assert!(events.iter().any(attached), "{events:?}");
         let me = world.host(2).key.node_id();
         eventually("its digest is told", || {

@@ -81,7 +81,7 @@ impl ViewSync {
             Ok(update) => update,
             Err(error) => {
                 if let UpstreamError::Removed(reason) = &error {
-                    self.machine.removed_from_cluster(reason.clone());
+                    self.machine.on_eviction(reason.clone());
                 }
                 return Err(error);
             }
@@ -149,7 +149,7 @@ impl ViewSync {
             let update = self.upstream.watch_view(have).await;
             match self.updated(update).await {
                 Ok(()) => {
-                    retry.succeeded();
+                    retry.reset();
                     self.reporter
                         .problem(ProblemCode::MANAGERS_UNREACHABLE, None);
                 }
@@ -165,7 +165,7 @@ impl ViewSync {
                     }
                     tracing::debug!(%error, "failed to watch for cluster state updates");
                     self.seek_managers();
-                    sleep(retry.failed()).await;
+                    sleep(retry.next_delay()).await;
                 }
             }
         }
@@ -174,7 +174,7 @@ impl ViewSync {
     /// Pulls the view when gossip hints at a newer one.
     pub(super) async fn follow_hints(self: Arc<Self>) {
         loop {
-            self.queues.pull_wanted.notified().await;
+            self.queues.pull_requested.notified().await;
             if let Err(error) = self.pull_view().await {
                 tracing::debug!(%error, "failed to fetch the cluster state");
             }
@@ -203,10 +203,10 @@ impl ViewSync {
                     .await
                 {
                     tracing::debug!(%error, "failed to report this node's release to the managers; retrying");
-                    sleep(retry.failed()).await;
+                    sleep(retry.next_delay()).await;
                     continue;
                 }
-                retry.succeeded();
+                retry.reset();
             }
             if views.changed().await.is_err() {
                 return;

@@ -22,7 +22,7 @@ use crate::{
     },
     daemon::{
         agent::{current_node::CurrentNode, errors, event, paths},
-        node::{NodeEvent, NodeRuntime, What},
+        node::{NodeEvent, NodeEventKind, NodeRuntime},
     },
 };
 
@@ -147,10 +147,10 @@ fn build_report(
 /// The events that the caller may see. `events` starts with the newest.
 fn visible_events(events: Vec<NodeEvent>, mut visibility: Visibility) -> Vec<Event> {
     let visible = events.into_iter().filter_map(|event| {
-        if let What::NetworkRemoved {
+        if let NodeEventKind::NetworkRemoved {
             name,
             constrained: true,
-        } = &event.what
+        } = &event.kind
         {
             visibility.hide_removed(name);
         }
@@ -277,13 +277,14 @@ mod tests {
     use crate::finding::Finding;
 
     /// The numbers of the events that a worker sees. The first event has the number 0 and is the newest.
-    fn seen_by_worker(view: &ClusterView, events: impl IntoIterator<Item = What>) -> Vec<u64> {
+    fn seen_by_worker(
+        view: &ClusterView,
+        events: impl IntoIterator<Item = NodeEventKind>,
+    ) -> Vec<u64> {
         let time = testing::TIME;
-        let events = (0..).zip(events).map(|(number, kind)| NodeEvent {
-            number,
-            time,
-            what: kind,
-        });
+        let events = (0..)
+            .zip(events)
+            .map(|(number, kind)| NodeEvent { number, time, kind });
         let worker = Caller {
             node: id(2),
             role: Role::Worker,
@@ -306,15 +307,15 @@ mod tests {
                 mac: MacAddr([2, 0, 0, 0, 0, 1]),
                 reason: RejectionReason::NotLeased(testing::ip(network, 3, 9)),
             };
-            What::Rejected(Finding::from_rejected_endpoint(&rejected, &view))
+            NodeEventKind::Rejected(Finding::from_rejected_endpoint(&rejected, &view))
         };
         let text = || "10.0.3.9".to_owned();
         let events = [
             rejected(BLUE),
             rejected(GREEN),
-            What::Repaired { text: text() },
-            What::Tampered { text: text() },
-            What::Underlay { text: text() },
+            NodeEventKind::Repaired { text: text() },
+            NodeEventKind::Tampered { text: text() },
+            NodeEventKind::Underlay { text: text() },
         ];
         assert_eq!(seen_by_worker(&view, events), [1, 4]);
     }
@@ -325,13 +326,13 @@ mod tests {
         // The first name belongs to a new network without constraints, and the second to no network.
         for network in ["net-4096", "removed"] {
             let history = |constrained| {
-                let detached = || What::EndpointDetached {
+                let detached = || NodeEventKind::EndpointDetached {
                     network: network.into(),
                     name: "vault".into(),
                 };
                 [
                     detached(),
-                    What::NetworkRemoved {
+                    NodeEventKind::NetworkRemoved {
                         name: network.into(),
                         constrained,
                     },

@@ -18,9 +18,9 @@ use overlay_ebpf::abi::Vni;
 use tokio::time::timeout;
 
 use super::{
-    error::{AttachError, DetachError, KERNEL, ReleaseError},
-    events::What,
-    leasing::AddressLeaser,
+    error::{AttachError, DetachError, KERNEL_TIMEOUT, ReleaseError},
+    events::NodeEventKind,
+    leases::AddressLeaser,
     machine::SharedMachine,
     node_files::StateWriter,
     reporter::Reporter,
@@ -35,18 +35,18 @@ use crate::{
 /// The name of an engine's endpoint until that of its container is known, which is when it is told of. `id` is the engine's
 /// short one.
 pub fn provisional_name(id: &str) -> String {
-    format!("{PROVISIONAL}{id}")
+    format!("{PROVISIONAL_PREFIX}{id}")
 }
 
-const PROVISIONAL: &str = "docker-";
+const PROVISIONAL_PREFIX: &str = "docker-";
 
 fn is_provisional(name: &str) -> bool {
-    let id = name.strip_prefix(PROVISIONAL);
+    let id = name.strip_prefix(PROVISIONAL_PREFIX);
     id.is_some_and(|id| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
-fn attached(network: String, endpoint: &LocalEndpoint) -> What {
-    What::EndpointAttached {
+fn attached_event(network: String, endpoint: &LocalEndpoint) -> NodeEventKind {
+    NodeEventKind::EndpointAttached {
         network,
         name: endpoint.name.clone(),
         addresses: endpoint.addresses.iter().map(|(ip, _)| *ip).collect(),
@@ -90,23 +90,23 @@ impl EndpointAttacher {
         let network = request.network.clone();
         let (endpoint, attempt) = self
             .leaser
-            .find_address(|member, rested, now, rng| {
-                member.attach(request.clone(), rested, now, rng)
+            .allocate_with_lease(|machine, skip_cooldown, now, rng| {
+                machine.attach(request.clone(), skip_cooldown, now, rng)
             })
             .await?;
-        let done = match self.writer.persist_endpoints().await {
+        let result = match self.writer.persist_endpoints().await {
             Ok(()) => self.wait_for_kernel(&endpoint, attempt).await,
             Err(error) => Err(error.into()),
         };
-        if let Err(error) = done {
-            let _taken_back = self
+        if let Err(error) = result {
+            let _rolled_back = self
                 .machine
-                .with(|member, now, rng| member.detach(&network, &endpoint.name, now, rng));
+                .with(|machine, now, rng| machine.detach(&network, &endpoint.name, now, rng));
             let _unwritten = self.writer.persist_endpoints().await;
             return Err(error);
         }
         if !is_provisional(&endpoint.name) {
-            self.reporter.tell(attached(network, &endpoint));
+            self.reporter.tell(attached_event(network, &endpoint));
         }
         Ok(endpoint)
     }
@@ -115,18 +115,18 @@ impl EndpointAttacher {
     pub async fn detach(&self, network: &str, name: &str) -> Result<LocalEndpoint, DetachError> {
         let endpoint = self
             .machine
-            .with(|member, now, rng| member.detach(network, name, now, rng))?;
-        let attempt = self.machine.wanted();
+            .with(|machine, now, rng| machine.detach(network, name, now, rng))?;
+        let attempt = self.machine.desired_attempt();
         if !is_provisional(name) {
-            self.reporter.tell(What::EndpointDetached {
+            self.reporter.tell(NodeEventKind::EndpointDetached {
                 network: network.to_owned(),
                 name: name.to_owned(),
             });
         }
         self.writer.persist_endpoints().await?;
-        self.wait_for(attempt)
+        self.wait_for_attempt(attempt)
             .await
-            .ok_or_else(|| DetachError::Slow {
+            .ok_or_else(|| DetachError::Timeout {
                 name: name.to_owned(),
             })?;
         Ok(endpoint)
@@ -135,51 +135,51 @@ impl EndpointAttacher {
     /// Keeps an address for who names it, and returns when that is on disk.
     pub async fn reserve(&self, request: ReservationRequest) -> Result<Reservation, AttachError> {
         let before = self.machine.reservations();
-        let (kept, _) = self
+        let (reservation, _) = self
             .leaser
-            .find_address(|member, rested, now, _| {
-                Ok(member.reserve(request.clone(), rested, now)?)
+            .allocate_with_lease(|machine, skip_cooldown, now, _| {
+                Ok(machine.reserve(request.clone(), skip_cooldown, now)?)
             })
             .await?;
         if let Err(error) = self.writer.persist_reservations().await {
             if !before
                 .iter()
-                .any(|known| (known.vni, known.address) == (kept.vni, kept.address))
+                .any(|known| (known.vni, known.address) == (reservation.vni, reservation.address))
             {
                 let network = &request.network;
-                let _taken_back = self
+                let _rolled_back = self
                     .machine
-                    .with(|member, _, _| member.unreserve(network, kept.address));
+                    .with(|machine, _, _| machine.unreserve(network, reservation.address));
             }
             return Err(error.into());
         }
-        Ok(kept)
+        Ok(reservation)
     }
 
     /// Keeps an address no longer.
     pub async fn unreserve(&self, network: &str, address: IpAddr) -> Result<(), ReleaseError> {
         self.machine
-            .with(|member, _, _| member.unreserve(network, address))?;
+            .with(|machine, _, _| machine.unreserve(network, address))?;
         Ok(self.writer.persist_reservations().await?)
     }
 
     /// Reaches an endpoint by another name of its network namespace from now on.
-    pub async fn known_by(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
+    pub async fn set_endpoint_netns(&self, endpoint: &LocalEndpoint, netns: NetnsRef) {
         tracing::info!(endpoint = %endpoint.name, ?netns, "the endpoint's network namespace is now tracked under another name");
-        self.moved(endpoint, netns, endpoint.interface.clone())
+        self.set_endpoint_location(endpoint, netns, endpoint.interface.clone())
             .await;
     }
 
     /// Waits until the kernel has what is wanted now.
-    pub async fn applied(&self) {
-        self.wait_for(self.machine.wanted()).await;
+    pub async fn wait_until_applied(&self) {
+        self.wait_for_attempt(self.machine.desired_attempt()).await;
     }
 
     /// Waits for the outcome of an attempt. A node that stops has none.
-    async fn wait_for(&self, attempt: u64) -> Option<Arc<ApplyOutcome>> {
+    async fn wait_for_attempt(&self, attempt: u64) -> Option<Arc<ApplyOutcome>> {
         let mut outcomes = self.machine.outcomes();
         let wait = timeout(
-            KERNEL,
+            KERNEL_TIMEOUT,
             outcomes.wait_for(|outcome| outcome.attempt >= attempt),
         );
         tokio::select! {
@@ -195,17 +195,17 @@ impl EndpointAttacher {
         attempt: u64,
     ) -> Result<(), AttachError> {
         let name = || endpoint.name.clone();
-        let outcome = self.wait_for(attempt).await;
+        let outcome = self.wait_for_attempt(attempt).await;
         let outcome = outcome.ok_or_else(|| match self.stop.is_stopped() {
             true => AttachError::Stopped,
-            false => AttachError::Slow { name: name() },
+            false => AttachError::Timeout { name: name() },
         })?;
         let device = host_device_name(endpoint.vni, endpoint.mac);
         match outcome.refused.get(&device) {
             None => Ok(()),
-            Some(why) => Err(AttachError::Kernel {
+            Some(reason) => Err(AttachError::Kernel {
                 name: name(),
-                why: why.clone(),
+                reason: reason.clone(),
             }),
         }
     }
@@ -214,9 +214,14 @@ impl EndpointAttacher {
 /// What container engines change of an endpoint.
 impl EndpointAttacher {
     /// The engine has moved the endpoint's interface to another namespace, or is about to take it back from one.
-    pub async fn moved(&self, endpoint: &LocalEndpoint, netns: NetnsRef, interface: String) {
-        self.machine.with(|member, now, rng| {
-            member.set_endpoint_netns(endpoint.vni, &endpoint.name, netns, interface, now, rng);
+    pub async fn set_endpoint_location(
+        &self,
+        endpoint: &LocalEndpoint,
+        netns: NetnsRef,
+        interface: String,
+    ) {
+        self.machine.with(|machine, now, rng| {
+            machine.set_endpoint_netns(endpoint.vni, &endpoint.name, netns, interface, now, rng);
         });
         if let Err(error) = self.writer.persist_endpoints().await {
             tracing::warn!(%error, "failed to store an endpoint's new location; the agent will not find the \
@@ -228,7 +233,7 @@ impl EndpointAttacher {
     pub async fn rename(&self, vni: Vni, from: &str, to: &str) -> bool {
         let renamed = self
             .machine
-            .with(|member, now, rng| member.rename_endpoint(vni, from, to, now, rng));
+            .with(|machine, now, rng| machine.rename_endpoint(vni, from, to, now, rng));
         if let Err(error) = self.writer.persist_endpoints().await {
             tracing::warn!(%error, "failed to store an endpoint's new name; the agent will use the old name after a \
                  restart");
@@ -244,7 +249,7 @@ impl EndpointAttacher {
             && let Some(network) = self.machine.view().networks.get(&vni)
         {
             self.reporter
-                .tell(attached(network.name.to_string(), &endpoint));
+                .tell(attached_event(network.name.to_string(), &endpoint));
         }
         renamed
     }
@@ -256,10 +261,10 @@ impl EndpointAttacher {
         endpoint: &str,
         labels: Labels,
     ) -> Result<(), StateError> {
-        let set = self
+        let result = self
             .machine
-            .with(|member, now, rng| member.relabel(vni, endpoint, labels, now, rng));
-        if let Err(error) = set {
+            .with(|machine, now, rng| machine.relabel(vni, endpoint, labels, now, rng));
+        if let Err(error) = result {
             tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's labels to the other nodes");
         }
         self.writer.persist_endpoints().await
@@ -267,10 +272,10 @@ impl EndpointAttacher {
 
     /// Gives an endpoint these further names instead of those that it had.
     pub fn set_aliases(&self, vni: Vni, endpoint: &str, names: &BTreeSet<String>) {
-        let set = self
+        let result = self
             .machine
-            .with(|member, now, rng| member.set_aliases(vni, endpoint, names, now, rng));
-        if let Err(error) = set {
+            .with(|machine, now, rng| machine.set_aliases(vni, endpoint, names, now, rng));
+        if let Err(error) = result {
             tracing::warn!(%error, endpoint, "failed to publish all of an endpoint's aliases to the other nodes");
         }
     }
@@ -278,11 +283,11 @@ impl EndpointAttacher {
 
 /// Forgets endpoints of an earlier agent that were named by a process and are gone from the kernel: their process has
 /// ended, and another one may have its number.
-pub async fn forget_ended(run: &Path) -> Result<(), StateError> {
-    let mut known = endpoints::read(run)?;
-    let before = known.len();
-    let named = |endpoint: &LocalEndpoint| matches!(endpoint.netns, NetnsRef::Pid(_));
-    if !known.iter().any(named) {
+pub async fn prune_exited_endpoints(run: &Path) -> Result<(), StateError> {
+    let mut stored = endpoints::read(run)?;
+    let before = stored.len();
+    let is_pid_netns = |endpoint: &LocalEndpoint| matches!(endpoint.netns, NetnsRef::Pid(_));
+    if !stored.iter().any(is_pid_netns) {
         return Ok(());
     }
     let devices = match Handle::open() {
@@ -290,16 +295,16 @@ pub async fn forget_ended(run: &Path) -> Result<(), StateError> {
         Err(error) => Err(error.to_string()),
     };
     match devices {
-        Ok(devices) => known.retain(|endpoint| {
+        Ok(devices) => stored.retain(|endpoint| {
             let device = host_device_name(endpoint.vni, endpoint.mac);
-            !named(endpoint) || devices.contains_key(&device)
+            !is_pid_netns(endpoint) || devices.contains_key(&device)
         }),
         Err(error) => {
             tracing::warn!(%error, "failed to list network devices; endpoints of exited containers may be restored")
         }
     }
-    if known.len() == before {
+    if stored.len() == before {
         return Ok(());
     }
-    endpoints::write(run, known.iter())
+    endpoints::write(run, stored.iter())
 }

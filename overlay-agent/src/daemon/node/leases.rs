@@ -41,15 +41,15 @@ use super::{
 };
 
 /// How long the search for one address may go on.
-const SEARCH: Duration = Duration::from_secs(25);
+const ADDRESS_SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long another node may take to give up an address.
-const ASK: Duration = Duration::from_secs(8);
+const YIELD_TIMEOUT: Duration = Duration::from_secs(8);
 /// The time between two looks at whether an address can be given up.
-const AGAIN: Duration = Duration::from_millis(250);
+const YIELD_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two looks at what this node leases.
-const LOOK: Duration = Duration::from_secs(5);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The pauses after the managers have refused a change of the leases, or did not answer.
-const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Acquires and releases this node's address blocks.
 pub(super) struct AddressLeaser {
@@ -59,7 +59,7 @@ pub(super) struct AddressLeaser {
     role: Arc<RoleController>,
     stop: StopSignal,
     /// Held while a task asks for a lease, so that only one does at a time.
-    leasing: AsyncMutex<()>,
+    lease_lock: AsyncMutex<()>,
 }
 
 impl AddressLeaser {
@@ -76,13 +76,13 @@ impl AddressLeaser {
             views,
             role,
             stop,
-            leasing: AsyncMutex::default(),
+            lease_lock: AsyncMutex::default(),
         }
     }
 
     /// Runs `attempt` until it has the addresses that it needs. Its second argument is whether it may take addresses that were
     /// released a moment ago. Also returns the number of the data plane that has its result.
-    pub(super) async fn find_address<T>(
+    pub(super) async fn allocate_with_lease<T>(
         &self,
         attempt: impl Fn(
             &mut NodeMachine,
@@ -91,83 +91,88 @@ impl AddressLeaser {
             &mut ThreadRng,
         ) -> Result<T, NodeAttachError>,
     ) -> Result<(T, u64), AttachError> {
-        let try_it = |rested| {
+        let try_allocate = |skip_cooldown| {
             // A later data plane, which another task caused meanwhile, includes this one.
-            let done = self
+            let result = self
                 .machine
-                .with(|member, now, rng| attempt(member, rested, now, rng));
-            (done, self.machine.wanted())
+                .with(|machine, now, rng| attempt(machine, skip_cooldown, now, rng));
+            (result, self.machine.desired_attempt())
         };
-        match try_it(false) {
-            (Ok(found), wanted) => return Ok((found, wanted)),
+        match try_allocate(false) {
+            (Ok(found), apply_attempt) => return Ok((found, apply_attempt)),
             (Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { .. })), _) => {}
             (Err(error), _) => return Err(error.into()),
         }
         // Nobody waits for managers that are known to be away.
         if self.role.is_abandoned()
-            && let (Ok(found), wanted) = try_it(true)
+            && let (Ok(found), apply_attempt) = try_allocate(true)
         {
-            return Ok((found, wanted));
+            return Ok((found, apply_attempt));
         }
         // One task at a time asks for a lease, because the next may find room in it.
-        let _one = self.leasing.lock().await;
-        let begun = Instant::now();
+        let _guard = self.lease_lock.lock().await;
+        let started = Instant::now();
         let mut search = AddressSearch::default();
-        let mut refused = None;
+        let mut last_error = None;
         loop {
             let version = self.machine.view().version;
-            let (reason, command) = match try_it(search.reuse_quarantined) {
-                (Ok(found), wanted) => return Ok((found, wanted)),
+            let (reason, command) = match try_allocate(search.reuse_quarantined) {
+                (Ok(found), apply_attempt) => return Ok((found, apply_attempt)),
                 (
                     Err(NodeAttachError::Endpoint(EndpointError::LeaseNeeded { reason, command })),
                     _,
                 ) => (reason, command),
                 (Err(error), _) => return Err(error.into()),
             };
-            if begun.elapsed() > SEARCH {
-                return Err(match refused {
+            if started.elapsed() > ADDRESS_SEARCH_TIMEOUT {
+                return Err(match last_error {
                     Some(error) => AttachError::Lease { reason, error },
-                    None => AttachError::Unseen(reason),
+                    None => AttachError::LeaseNotReceived(reason),
                 });
             }
             let error = match self.upstream.propose((*command).clone()).await {
-                Ok(_) if self.newer_view(version).await => continue,
-                Ok(_) => return Err(AttachError::Unseen(reason)),
+                Ok(_) if self.wait_for_newer_view(version).await => continue,
+                Ok(_) => return Err(AttachError::LeaseNotReceived(reason)),
                 Err(error) => error,
             };
             let step = match error.refusal() {
                 Some(LogCommandError::Block(refusal)) => self
                     .machine
-                    .look(|member| search.on_lease_rejected(member, &command, refusal)),
+                    .look(|machine| search.on_lease_rejected(machine, &command, refusal)),
                 // The view shows whether there is a lease. A command that is proposed twice is in the log once.
                 _ => SearchStep::WaitForView,
             };
             match step {
                 SearchStep::Retry => {}
-                SearchStep::WaitForView if self.newer_view(version).await => {}
+                SearchStep::WaitForView if self.wait_for_newer_view(version).await => {}
                 SearchStep::QueryNode { node, at, request } => {
-                    let given = self.ask(node, at, request).await;
-                    search.on_response(node, given);
+                    let yielded = self.request_address_from(node, at, request).await;
+                    search.on_response(node, yielded);
                 }
                 SearchStep::WaitForView | SearchStep::Exhausted => {
                     // Without the managers it is the last resort, too, to give an own address again at once.
-                    if let (Ok(found), wanted) = try_it(true) {
-                        return Ok((found, wanted));
+                    if let (Ok(found), apply_attempt) = try_allocate(true) {
+                        return Ok((found, apply_attempt));
                     }
                     return Err(AttachError::Lease { reason, error });
                 }
             }
-            refused = Some(error);
+            last_error = Some(error);
         }
     }
 
     /// Asks another node to return an address; whether it has.
-    async fn ask(&self, node: NodeId, at: SocketAddr, request: AddressReleaseRequest) -> bool {
-        let asked = async {
+    async fn request_address_from(
+        &self,
+        node: NodeId,
+        at: SocketAddr,
+        request: AddressReleaseRequest,
+    ) -> bool {
+        let exchange = async {
             let mut connection = self.upstream.client().connect(at, node).await?;
             connection.request_address(request).await
         };
-        match timeout(ASK, asked).await {
+        match timeout(YIELD_TIMEOUT, exchange).await {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {
                 tracing::debug!(%node, %error, "failed to get an address from another node");
@@ -178,17 +183,20 @@ impl AddressLeaser {
     }
 
     /// Whether a view newer than `version` comes soon.
-    async fn newer_view(&self, version: ViewVersion) -> bool {
+    async fn wait_for_newer_view(&self, version: ViewVersion) -> bool {
         self.views.comes(|view| view.version > version).await
     }
 
     /// Whether the kernel has let go of every endpoint that was detached.
-    fn has_let_go(&self) -> bool {
-        self.machine.outcome().attempt >= self.machine.wanted()
+    fn is_kernel_in_sync(&self) -> bool {
+        self.machine.outcome().attempt >= self.machine.desired_attempt()
     }
 
     /// Proposes a change of this node's leases, and returns when the node has seen it.
-    async fn change(&self, command: &Command) -> Result<CommandOutcome, UpstreamError> {
+    async fn propose_lease_change(
+        &self,
+        command: &Command,
+    ) -> Result<CommandOutcome, UpstreamError> {
         let outcome = self.upstream.propose(command.clone()).await?;
         self.views
             .comes(|view| view_reflects_outcome(view, command, &outcome))
@@ -197,41 +205,41 @@ impl AddressLeaser {
     }
 
     /// Returns and leases what is due.
-    pub(super) async fn keep_leases(self: Arc<Self>) {
-        let mut retry = RETRY;
+    pub(super) async fn maintain_leases(self: Arc<Self>) {
+        let mut backoff = RETRY_BACKOFF;
         loop {
-            sleep(LOOK).await;
-            if self.change_leases().await {
-                retry.succeeded();
+            sleep(LEASE_POLL_INTERVAL).await;
+            if self.apply_lease_changes().await {
+                backoff.reset();
             } else {
-                sleep(retry.failed()).await;
+                sleep(backoff.next_delay()).await;
             }
         }
     }
 
     /// Leases at once the blocks that are due. Unlike returning one, that need not wait for the kernel.
     pub async fn lease_ahead(&self) -> Result<(), UpstreamError> {
-        let _one = self.leasing.lock().await;
+        let _guard = self.lease_lock.lock().await;
         for _family in 0..2 {
             if let Some(command @ Command::LeaseBlock { .. }) = self
                 .machine
-                .with(|member, now, _| member.next_lease_command(now))
+                .with(|machine, now, _| machine.next_lease_command(now))
             {
-                self.change(&command).await?;
+                self.propose_lease_change(&command).await?;
             }
         }
         Ok(())
     }
 
     /// Whether all changes that are due were made.
-    async fn change_leases(&self) -> bool {
-        let _one = self.leasing.lock().await;
-        while self.has_let_go()
+    async fn apply_lease_changes(&self) -> bool {
+        let _guard = self.lease_lock.lock().await;
+        while self.is_kernel_in_sync()
             && let Some(command) = self
                 .machine
-                .with(|member, now, _| member.next_lease_command(now))
+                .with(|machine, now, _| machine.next_lease_command(now))
         {
-            if let Err(error) = self.change(&command).await {
+            if let Err(error) = self.propose_lease_change(&command).await {
                 tracing::debug!(%error, ?command, "failed to update the address block leases");
                 return false;
             }
@@ -240,14 +248,14 @@ impl AddressLeaser {
     }
 
     /// Returns an address to the managers, because another node asks for it; whether there was one.
-    pub async fn give_up(&self, request: AddressReleaseRequest) -> bool {
-        let begun = Instant::now();
+    pub async fn yield_address(&self, request: AddressReleaseRequest) -> bool {
+        let started = Instant::now();
         let mut split = true;
-        while begun.elapsed() < ASK && !self.stop.is_stopped() {
-            let command = match self.has_let_go() {
+        while started.elapsed() < YIELD_TIMEOUT && !self.stop.is_stopped() {
+            let command = match self.is_kernel_in_sync() {
                 true => self
                     .machine
-                    .with(|member, now, _| member.yield_address(&request, split, now)),
+                    .with(|machine, now, _| machine.yield_address(&request, split, now)),
                 false => None,
             };
             let Some(command) = command else {
@@ -255,14 +263,14 @@ impl AddressLeaser {
                 let soon = self.machine.clock.now() + PROPAGATION_DELAY;
                 if !self
                     .machine
-                    .look(|member| member.can_yield_address(&request, split, soon))
+                    .look(|machine| machine.can_yield_address(&request, split, soon))
                 {
                     return false;
                 }
-                sleep(AGAIN).await;
+                sleep(YIELD_POLL_INTERVAL).await;
                 continue;
             };
-            match self.change(&command).await {
+            match self.propose_lease_change(&command).await {
                 // The managers leave some blocks whole, such as those of a drained node.
                 Ok(CommandOutcome::Leased { blocks }) => {
                     split = matches!(command, Command::ClaimBlock { block, .. } if blocks.contains(&block));
