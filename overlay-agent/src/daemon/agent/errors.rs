@@ -71,12 +71,14 @@ fn rejection_code(error: &LogCommandError) -> Code {
 /// The error of a request that the managers did not carry out.
 pub fn from_upstream(error: &UpstreamError) -> ApiError {
     match error {
-        UpstreamError::Refused(rejection) => match &**rejection {
+        UpstreamError::Rejected(rejection) => match &**rejection {
             MemberRequestError::Proposal(rejection) => from_proposal(rejection),
             rejection => ApiError::conflict(rejection),
         },
         UpstreamError::Removed(_) => ApiError::from_error(Code::NotMember, error),
-        UpstreamError::NoManager | UpstreamError::NotOpen | UpstreamError::Unreachable(_) => {
+        UpstreamError::NoManager
+        | UpstreamError::ManagerNotRunning
+        | UpstreamError::Unreachable(_) => {
             let mut rejection = ApiError::from_error(Code::NoQuorum, error);
             rejection
                 .remedy

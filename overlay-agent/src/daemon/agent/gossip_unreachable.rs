@@ -17,14 +17,14 @@ const MAX_LISTED_NODES: usize = 5;
 
 /// Why the node at this control address is down, if that is known.
 pub fn down_reason(gossip: &GossipStatus, node: &NodeId, control: SocketAddr) -> Option<String> {
-    let is_tcp_reachable = gossip.answering.contains(node);
+    let is_tcp_reachable = gossip.tcp_reachable.contains(node);
     is_tcp_reachable.then(|| format!("responds {}", udp_blocked_message(control.port())))
 }
 
 /// One problem for all nodes with the same port.
 pub fn problems(gossip: &GossipStatus, view: &ClusterView) -> Vec<Problem> {
     let mut ports: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
-    for node in &gossip.answering {
+    for node in &gossip.tcp_reachable {
         if let Some(peer) = view.peers.get(node) {
             let names = ports.entry(peer.contact.control.port()).or_default();
             names.push(peer.name.as_str());
@@ -65,7 +65,7 @@ mod tests {
         let mut gossip = GossipStatus {
             up: [].into(),
             down: [id(2), id(3)].into(),
-            answering: [].into(),
+            tcp_reachable: [].into(),
             records: 0,
             counters: Default::default(),
             unsent: 0,
@@ -75,7 +75,7 @@ mod tests {
         assert_eq!(problems(&gossip, &view), []);
         assert_eq!(down_reason(&gossip, &id(2), control), None);
 
-        gossip.answering = [id(2)].into();
+        gossip.tcp_reachable = [id(2)].into();
         let port = control.port();
         let text = format!("on TCP {port} but not on UDP {port}");
         let reason = format!("responds {text}: allow this UDP port in both directions");
@@ -87,7 +87,7 @@ mod tests {
         assert_eq!(problem.message, format!("{} responds {text}", name(2)));
         assert_eq!(problem.remedy, "allow this UDP port in both directions");
 
-        gossip.answering = [id(2), id(3)].into();
+        gossip.tcp_reachable = [id(2), id(3)].into();
         let [problem] = &problems(&gossip, &view)[..] else {
             panic!("one problem");
         };

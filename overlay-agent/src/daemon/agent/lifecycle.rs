@@ -161,7 +161,7 @@ impl NodeLifecycle {
             host: host.unwrap_or_else(PoisonError::into_inner).clone(),
             rotation: self.options.rotation,
             socket: gossip,
-            listens: (control.local_addr().ok(), stored_listen),
+            listen_addresses: (control.local_addr().ok(), stored_listen),
         };
         let started =
             NodeRuntime::start(setup, control, start, self.options.join_policy.clone()).await;

@@ -121,7 +121,7 @@ impl NetworkApi {
             match runtime.upstream.propose(command).await {
                 Ok(outcome) => return Ok(outcome),
                 // This manager has not heard of that network yet.
-                Err(error) => match error.refusal() {
+                Err(error) => match error.command_error() {
                     Some(LogCommandError::Network(NetworkError::Overlap { other, .. }))
                         if !taken.contains(other) =>
                     {
@@ -217,7 +217,7 @@ impl NetworkApi {
                 break;
             };
             attempts += 1;
-            match error.refusal() {
+            match error.command_error() {
                 // Nodes return addresses at any time, and the log of this manager may lag.
                 Some(LogCommandError::Network(NetworkError::HasBlocks { blocks, .. }))
                     if attempts < MAX_REMOVE_ATTEMPTS =>

@@ -121,7 +121,7 @@ impl ServiceApi {
             let Err(error) = runtime.upstream.propose(Command::WriteRows(write)).await else {
                 break;
             };
-            match error.refusal() {
+            match error.command_error() {
                 Some(LogCommandError::Row(RowWriteError::Service(
                     ServiceError::Taken { address, .. } | ServiceError::Leased { address, .. },
                 ))) if attempt < MAX_ALLOCATION_ATTEMPTS

@@ -163,7 +163,7 @@ impl StatusReporter {
         let node = running.status();
         let view = running.view();
         status.state = match running.manager.state() {
-            _ if node.put_out.is_some() => State::Evicted,
+            _ if node.eviction_reason.is_some() => State::Evicted,
             ManagerState::Locked => State::Locked,
             ManagerState::Worker | ManagerState::Running => State::Member,
         };
@@ -210,10 +210,10 @@ impl StatusReporter {
     fn collect_problems(
         &self,
         runtime: &NodeRuntime,
-        node: &node::RunningStatus,
+        node: &node::RuntimeStatus,
         problems: &mut Vec<Problem>,
     ) {
-        let removed = node.put_out.iter();
+        let removed = node.eviction_reason.iter();
         let removed = removed.map(|reason| Finding::error(ProblemCode::NODE_REMOVED, reason));
         let unreachable = node.managers.error.iter();
         let unreachable =
@@ -224,7 +224,7 @@ impl StatusReporter {
             .map(|own| own.status().findings);
         let findings = (node.alarms.iter().cloned())
             .chain(removed)
-            .chain(runtime.troubles())
+            .chain(runtime.findings())
             .chain(unreachable)
             .chain(node.problems.iter().cloned())
             .chain(node.kernel.problems.iter().cloned())
@@ -465,7 +465,7 @@ fn gossip_drops(gossip: &node::status::GossipStatus) -> impl Iterator<Item = Dro
 fn encryption_status(
     runtime: &NodeRuntime,
     view: &ClusterView,
-    node: &node::RunningStatus,
+    node: &node::RuntimeStatus,
     drops: &[Drop],
 ) -> Encryption {
     let endpoints = runtime.endpoints();
@@ -510,7 +510,7 @@ fn encryption_status(
 fn managers_status(
     runtime: &NodeRuntime,
     view: &ClusterView,
-    node: &node::RunningStatus,
+    node: &node::RuntimeStatus,
 ) -> Managers {
     let is_manager = |(_, peer): &(_, &overlay_core::replicated::view::ViewPeer)| {
         peer.role == overlay_core::cluster::identity::Role::Manager
@@ -518,7 +518,7 @@ fn managers_status(
     let all: Vec<_> = view.peers.iter().filter(is_manager).collect();
     let any_reachable = node.managers.error.is_none();
     // Gossip may be late; a manager that answers is up whatever gossip says.
-    let min_reachable = usize::from(any_reachable && node.managers.heard.is_some());
+    let min_reachable = usize::from(any_reachable && node.managers.last_seen.is_some());
     let count = |is_up: &dyn Fn(&NodeId) -> bool| {
         let up = all.iter().filter(|(id, _)| **id == view.node || is_up(id));
         up.count().max(min_reachable)
@@ -563,7 +563,7 @@ fn has_quorum(own: Option<&RaftStatus>, any_reachable: bool, missing: usize, all
 /// itself, or none of them can be asked.
 fn no_quorum_problem(
     runtime: &NodeRuntime,
-    node: &node::RunningStatus,
+    node: &node::RuntimeStatus,
     managers: &Managers,
 ) -> Option<Problem> {
     let already_reported = match runtime.manager.raft_manager() {
@@ -586,7 +586,7 @@ fn no_quorum_problem(
     })
 }
 
-fn node_counts(view: &ClusterView, node: &node::RunningStatus) -> Nodes {
+fn node_counts(view: &ClusterView, node: &node::RuntimeStatus) -> Nodes {
     let count = |is: &dyn Fn(&NodeId) -> bool| view.peers.keys().filter(|id| is(id)).count();
     Nodes {
         total: view.peers.len(),

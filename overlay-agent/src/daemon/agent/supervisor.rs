@@ -102,7 +102,7 @@ impl NodeLifecycle {
         let is_translated = desired.ip().is_unspecified() && !relocation.has_seen(&own.contact);
         let Some(contact) = moved.filter(|_| !is_translated) else {
             if relocation.is_settled() {
-                runtime.set_misplaced(None);
+                runtime.set_address_problem(None);
             }
             return;
         };
@@ -117,10 +117,10 @@ impl NodeLifecycle {
                     "this host's address changed from {old} to {new}; the managers recorded the \
                      change"
                 );
-                runtime.set_misplaced(None);
+                runtime.set_address_problem(None);
                 let _ignored = runtime.pull_view().await;
             }
-            Err(error) => runtime.set_misplaced(Some(Message::from_display(&format_args!(
+            Err(error) => runtime.set_address_problem(Some(Message::from_display(&format_args!(
                 "this host's address changed from {old} to {new}, but the managers have not \
                  recorded the change: {error}"
             )))),

@@ -27,7 +27,7 @@ use crate::{
     daemon::{
         agent::{CurrentNode, StatusReporter, gossip_rejections},
         managers::status::{RaftStatus, VotingRole},
-        node::{NodeRuntime, RunningStatus},
+        node::{NodeRuntime, RuntimeStatus},
     },
     kernel::{
         bpf::{BpfError, Pinned},
@@ -239,7 +239,7 @@ fn node_readings(
 fn peer_readings(
     runtime: &NodeRuntime,
     view: &ClusterView,
-    node: &RunningStatus,
+    node: &RuntimeStatus,
     counters: &BTreeMap<PeerKey, PeerStats>,
     scrape: &ScrapeState,
 ) -> Vec<PeerReading> {

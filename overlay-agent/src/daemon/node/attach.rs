@@ -106,7 +106,7 @@ impl EndpointAttacher {
             return Err(error);
         }
         if !is_provisional(&endpoint.name) {
-            self.reporter.tell(attached_event(network, &endpoint));
+            self.reporter.emit(attached_event(network, &endpoint));
         }
         Ok(endpoint)
     }
@@ -118,7 +118,7 @@ impl EndpointAttacher {
             .with(|machine, now, rng| machine.detach(network, name, now, rng))?;
         let attempt = self.machine.desired_attempt();
         if !is_provisional(name) {
-            self.reporter.tell(NodeEventKind::EndpointDetached {
+            self.reporter.emit(NodeEventKind::EndpointDetached {
                 network: network.to_owned(),
                 name: name.to_owned(),
             });
@@ -249,7 +249,7 @@ impl EndpointAttacher {
             && let Some(network) = self.machine.view().networks.get(&vni)
         {
             self.reporter
-                .tell(attached_event(network.name.to_string(), &endpoint));
+                .emit(attached_event(network.name.to_string(), &endpoint));
         }
         renamed
     }

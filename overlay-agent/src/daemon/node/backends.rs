@@ -30,7 +30,7 @@ use tokio::{
 use super::{
     events::{BackendChange, NodeEventKind},
     machine::SharedMachine,
-    probing::{Probing, receive, send},
+    probing::{Probing, receive_reply, send_probe},
     reporter::Reporter,
 };
 use crate::{
@@ -179,7 +179,7 @@ impl BackendMonitor {
             tokio::select! {
                 // What has come while this task was held up counts before the round that would miss it.
                 biased;
-                response = receive(socket) => {
+                response = receive_reply(socket) => {
                     if let Some((path, _)) = response {
                         health.handle_reply(path);
                     }
@@ -193,9 +193,9 @@ impl BackendMonitor {
                     });
                     let round = health.next_round(&paths.collect());
                     for (number, path) in round.probes.into_iter().enumerate() {
-                        send(socket, path, number as u16, SMALL_PROBE_SIZE).await;
+                        send_probe(socket, path, number as u16, SMALL_PROBE_SIZE).await;
                         // The socket has room for some 250 answers.
-                        while let Some(Some((path, _))) = receive(socket).now_or_never() {
+                        while let Some(Some((path, _))) = receive_reply(socket).now_or_never() {
                             health.handle_reply(path);
                         }
                     }
@@ -286,7 +286,7 @@ impl BackendMonitor {
         };
         for (service, backend, state) in changes {
             self.reporter
-                .tell(NodeEventKind::Backend(Box::new(BackendChange {
+                .emit(NodeEventKind::Backend(Box::new(BackendChange {
                     service: service.name.clone(),
                     network: service.network.clone(),
                     endpoint: backend.endpoint.clone(),

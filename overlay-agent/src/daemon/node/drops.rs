@@ -47,7 +47,7 @@ impl DropSampler {
             };
             for _ in 0..POLLS_PER_REOPEN {
                 sleep(POLL_INTERVAL).await;
-                let now = (self.reporter.time(), bpf::since_boot());
+                let now = (self.reporter.wall_time(), bpf::since_boot());
                 let packets = std::iter::from_fn(|| samples.take()).filter_map(Result::ok);
                 for (dropped, time) in aggregate(packets, &self.machine.view(), now) {
                     self.reporter

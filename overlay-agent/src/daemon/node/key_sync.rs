@@ -12,7 +12,7 @@ use super::{
     action_queues::ActionQueues,
     machine::SharedMachine,
     reporter::Reporter,
-    upstream::{PUT_OUT, RETRY, Upstream, UpstreamError},
+    upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
 };
 
 /// Fetches epoch secrets from the managers, and reports this node's key digest to them.
@@ -40,7 +40,7 @@ impl KeySync {
 
     /// Pulls the requested secrets until the managers give them or they are not needed any more.
     pub(super) async fn pull_secrets(self: Arc<Self>) {
-        let mut backoff = RETRY;
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let wanted: Vec<_> = {
                 let live = self.machine.view().epochs.live.clone();
@@ -87,7 +87,7 @@ impl KeySync {
                 }
                 Err(UpstreamError::Removed(reason)) => {
                     self.machine.on_eviction(reason);
-                    sleep(PUT_OUT).await;
+                    sleep(EVICTED_RETRY_DELAY).await;
                     continue;
                 }
                 Err(error) => {
@@ -106,7 +106,7 @@ impl KeySync {
 
     /// Reports the newest digest to a manager.
     pub(super) async fn report_digests(self: Arc<Self>) {
-        let mut backoff = RETRY;
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let Some(digest) = self.queues.pending().pending_digest.clone() else {
                 self.queues.report_requested.notified().await;

@@ -104,7 +104,7 @@ impl AddressLeaser {
             (Err(error), _) => return Err(error.into()),
         }
         // Nobody waits for managers that are known to be away.
-        if self.role.is_abandoned()
+        if self.role.has_lost_managers()
             && let (Ok(found), apply_attempt) = try_allocate(true)
         {
             return Ok((found, apply_attempt));
@@ -135,7 +135,7 @@ impl AddressLeaser {
                 Ok(_) => return Err(AttachError::LeaseNotReceived(reason)),
                 Err(error) => error,
             };
-            let step = match error.refusal() {
+            let step = match error.command_error() {
                 Some(LogCommandError::Block(refusal)) => self
                     .machine
                     .look(|machine| search.on_lease_rejected(machine, &command, refusal)),

@@ -176,11 +176,11 @@ impl SharedMachine {
                 }
                 state.alarms.push_back(alarm.clone());
                 drop(state);
-                self.reporter.tell(NodeEventKind::Alarm(alarm));
+                self.reporter.emit(NodeEventKind::Alarm(alarm));
             }
             NodeAction::ReportRejected(rejected) => {
                 self.reporter
-                    .tell(NodeEventKind::Rejected(Finding::from_rejected_endpoint(
+                    .emit(NodeEventKind::Rejected(Finding::from_rejected_endpoint(
                         &rejected,
                         &self.view(),
                     )));
@@ -217,10 +217,10 @@ impl SharedMachine {
                 let before = self.outcome.send_replace(Arc::new(outcome));
                 let now = self.outcome.borrow().clone();
                 for problem in now.problems.difference(&before.problems) {
-                    self.reporter.tell(NodeEventKind::Problem(problem.clone()));
+                    self.reporter.emit(NodeEventKind::Problem(problem.clone()));
                 }
                 for problem in before.problems.difference(&now.problems) {
-                    self.reporter.tell(NodeEventKind::Resolved(problem.clone()));
+                    self.reporter.emit(NodeEventKind::Resolved(problem.clone()));
                 }
             }
             // The outcome contains the problems.
@@ -229,15 +229,15 @@ impl SharedMachine {
                 tracing::debug!(target: LOG, "{text}");
             }
             ReconcilerEvent::Drift(DriftEvent::Alarm(text)) => {
-                self.reporter.tell(NodeEventKind::Tampered { text })
+                self.reporter.emit(NodeEventKind::Tampered { text })
             }
             ReconcilerEvent::Drift(drift @ DriftEvent::Underlay(_)) => {
-                self.reporter.tell(NodeEventKind::Underlay {
+                self.reporter.emit(NodeEventKind::Underlay {
                     text: drift.to_string(),
                 })
             }
             ReconcilerEvent::Drift(drift @ DriftEvent::Repaired(_)) => {
-                self.reporter.tell(NodeEventKind::Repaired {
+                self.reporter.emit(NodeEventKind::Repaired {
                     text: drift.to_string(),
                 })
             }
@@ -296,7 +296,7 @@ impl SharedMachine {
         let is_new = before.is_none() && !state.is_leaving;
         drop(state);
         if is_new {
-            self.reporter.tell(NodeEventKind::Evicted { reason });
+            self.reporter.emit(NodeEventKind::Evicted { reason });
             self.with(|machine, now, rng| machine.handle_removal(now, rng));
         }
     }
@@ -316,9 +316,9 @@ impl SharedMachine {
         let before = self.view();
         let view = Arc::new(view.clone());
         self.members.update_from_view(&view);
-        self.upstream.follow(&view);
+        self.upstream.update_managers(&view);
         for event in events::view_events(&before, &view) {
-            self.reporter.tell(event);
+            self.reporter.emit(event);
         }
         self.view.send_replace(view);
     }

@@ -20,7 +20,7 @@
 //! | [`views`], [`key_sync`] | Fetch the cluster view and the epoch secrets from the managers |
 //! | [`manager`], [`role`] | Run the manager component while the node is a manager |
 //! | [`attach`], [`leases`] | Attach endpoints, and acquire and release their addresses |
-//! | [`node_files`], [`remembered`] | Persist state for the next start, and restore it |
+//! | [`node_files`], [`restored`] | Persist state for the next start, and restore it |
 //! | [`probing`], [`quick_probing`] | Probe the data path to each peer |
 //! | [`overview`] | Queries all nodes about themselves |
 //! | [`backends`] | Probes service backends and counts their connections |
@@ -44,16 +44,16 @@ mod manager;
 mod node_files;
 mod operations;
 mod outbox;
+pub mod overview_fanout;
 mod peer_sync;
 pub mod probing;
 mod quick_probing;
-mod remembered;
 mod reporter;
+mod restored;
 mod role;
 mod start;
 pub mod status;
 mod stop_signal;
-pub mod survey;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -80,8 +80,9 @@ use tokio::{task::JoinSet, time::timeout};
 use self::{
     attach::EndpointAttacher, backends::BackendMonitor, datagrams::GossipLoop, events::NodeEvents,
     leases::AddressLeaser, machine::SharedMachine, manager::RunningNode, node_files::StateWriter,
-    peer_sync::PeerSync, probing::Probing, quick_probing::QuickProbing, reporter::Reporter,
-    role::RoleController, stop_signal::StopSignal, survey::Survey, views::ViewSync,
+    overview_fanout::OverviewFanout, peer_sync::PeerSync, probing::Probing,
+    quick_probing::QuickProbing, reporter::Reporter, role::RoleController, stop_signal::StopSignal,
+    views::ViewSync,
 };
 pub use self::{
     attach::provisional_name,
@@ -89,10 +90,10 @@ pub use self::{
     error::{AttachError, DetachError, LeaveError, ReleaseError, StartError},
     events::{DropSummary, NodeEvent, NodeEventKind, ServiceAction},
     manager::{ManagerRole, ManagerStart, ManagerState},
+    overview_fanout::OverviewError,
     probing::PathPingResult,
     start::NodeSetup,
-    status::RunningStatus,
-    survey::Silence,
+    status::RuntimeStatus,
     upstream::{Upstream, UpstreamError},
 };
 use crate::reconciler::{PendingChanges, ReconcilerThread};
@@ -115,7 +116,7 @@ pub struct NodeRuntime {
     pub upstream: Arc<Upstream>,
     pub events: Arc<NodeEvents>,
     pub probing: Arc<Probing>,
-    pub overview: Arc<Survey>,
+    pub overview: Arc<OverviewFanout>,
     machine: Arc<SharedMachine>,
     reporter: Arc<Reporter>,
     gossip: Arc<GossipLoop>,
@@ -217,6 +218,6 @@ impl RunningNode for NodeRuntime {
         caller: Caller,
         query: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, String>> {
-        Box::pin(self.overview.answer(caller, query))
+        Box::pin(self.overview.handle_request(caller, query))
     }
 }

@@ -33,8 +33,8 @@ use super::{
     NodeRuntime,
     backends::ConnectionCounts,
     error::{AttachError, DetachError, ReleaseError, StartError},
+    overview_fanout::OverviewError,
     probing::PathPingResult,
-    survey::Silence,
     upstream::UpstreamError,
 };
 use crate::{
@@ -108,7 +108,7 @@ impl NodeRuntime {
     }
 
     pub fn is_abandoned(&self) -> bool {
-        self.role.is_abandoned()
+        self.role.has_lost_managers()
     }
 }
 
@@ -180,11 +180,11 @@ impl NodeRuntime {
     }
 
     pub async fn probe_quickly(&self, wanted: impl Fn() -> Vec<PathId>) -> Infallible {
-        self.quick_probing.probe_quickly(wanted).await
+        self.quick_probing.run_quick_probes(wanted).await
     }
 
     pub fn paths_now(&self) -> BTreeMap<PathId, PathReport> {
-        self.quick_probing.paths_now()
+        self.quick_probing.current_path_reports()
     }
 
     pub fn count_connections(&self) -> Result<ConnectionCounts, BpfError> {
@@ -203,8 +203,8 @@ impl NodeRuntime {
         &self,
         live: bool,
         question: impl Fn(&NodeId) -> Vec<u8>,
-    ) -> BTreeMap<NodeId, Result<Vec<u8>, Silence>> {
-        self.overview.survey(live, question).await
+    ) -> BTreeMap<NodeId, Result<Vec<u8>, OverviewError>> {
+        self.overview.query_overview(live, question).await
     }
 
     pub fn last_seen(&self, node: &NodeId) -> Option<Timestamp> {

@@ -205,11 +205,11 @@ impl Probing {
                     let now = self.machine.clock.now();
                     let probes = self.prober().advance(now);
                     for probe in probes {
-                        send(socket, probe.path, probe.sequence, probe.size).await;
+                        send_probe(socket, probe.path, probe.sequence, probe.size).await;
                     }
                     self.emit_path_problems();
                 }
-                reply = receive(socket) => {
+                reply = receive_reply(socket) => {
                     if let Some((path, sequence)) = reply {
                         let now = self.machine.clock.now();
                         self.prober().handle_reply(now, path, sequence);
@@ -253,11 +253,11 @@ impl Probing {
             Err(_) => return,
         };
         for problem in now.difference(&before) {
-            self.reporter.tell(NodeEventKind::Problem(problem.into()));
+            self.reporter.emit(NodeEventKind::Problem(problem.into()));
         }
         for problem in before.difference(&now) {
             let resolved = Finding::error(problem.code.clone(), &problem.message);
-            self.reporter.tell(NodeEventKind::Resolved(
+            self.reporter.emit(NodeEventKind::Resolved(
                 resolved.with_subjects(problem.subjects.clone()),
             ));
         }
@@ -329,7 +329,7 @@ async fn ping_once(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pat
     let mut waiting = BTreeMap::new();
     for ((path, mtu), sequence) in paths.iter().zip((0..).step_by(2)) {
         for (sequence, size) in [(sequence, SMALL_PROBE_SIZE), (sequence + 1, *mtu)] {
-            if send(socket, *path, sequence, size).await {
+            if send_probe(socket, *path, sequence, size).await {
                 waiting.insert(sequence, (*path, size));
             }
         }
@@ -345,7 +345,7 @@ async fn ping_once(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pat
     }
     let replies = async {
         while !waiting.is_empty() {
-            let Some((from, sequence)) = receive(socket).await else {
+            let Some((from, sequence)) = receive_reply(socket).await else {
                 continue;
             };
             let Some((path, size)) = waiting.remove(&sequence).filter(|(path, _)| *path == from)
@@ -365,7 +365,7 @@ async fn ping_once(socket: &UdpSocket, paths: &BTreeMap<PathId, u32>) -> Vec<Pat
 }
 
 /// Whether the kernel took it.
-pub(super) async fn send(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
+pub(super) async fn send_probe(socket: &UdpSocket, path: PathId, sequence: u16, size: u32) -> bool {
     let to = SocketAddr::new(path.address().into(), 0);
     let sent = socket
         .send_to(&echo::build_request(sequence, size), to)
@@ -375,7 +375,7 @@ pub(super) async fn send(socket: &UdpSocket, path: PathId, sequence: u16, size: 
 }
 
 /// The next answer and who gave it; `None` for anything else.
-pub(super) async fn receive(socket: &UdpSocket) -> Option<(PathId, u16)> {
+pub(super) async fn receive_reply(socket: &UdpSocket) -> Option<(PathId, u16)> {
     let mut header = [0; REPLY_HEADER_LEN];
     // An error belongs to an earlier probe that did not get far.
     let (length, from) = socket.recv_from(&mut header).await.ok()?;

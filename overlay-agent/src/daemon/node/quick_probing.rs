@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{
     clock::MonotonicClock,
-    probing::{Probing, receive, send},
+    probing::{Probing, receive_reply, send_probe},
 };
 
 /// Probes selected paths at a high rate while an operator watches them.
@@ -35,12 +35,12 @@ impl QuickProbing {
     }
 
     /// Probes the first of the `wanted` paths until the future is dropped.
-    pub async fn probe_quickly(&self, wanted: impl Fn() -> Vec<PathId>) -> Infallible {
+    pub async fn run_quick_probes(&self, paths: impl Fn() -> Vec<PathId>) -> Infallible {
         *self.probes() = QuickProber::default();
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The namespace of probes is made with the first path.
-        while wanted().is_empty() {
+        while paths().is_empty() {
             ticks.tick().await;
         }
         let Some(socket) = self.probing.socket().await else {
@@ -50,15 +50,15 @@ impl QuickProbing {
             tokio::select! {
                 // An answer that waits in the socket is not late.
                 biased;
-                answer = receive(&socket) => {
-                    if let Some((path, sequence)) = answer {
+                reply = receive_reply(&socket) => {
+                    if let Some((path, sequence)) = reply {
                         self.probes().handle_reply(self.clock.now(), path, sequence);
                     }
                 }
                 _ = ticks.tick() => {
-                    let due = self.probes().advance(self.clock.now(), &wanted());
+                    let due = self.probes().advance(self.clock.now(), &paths());
                     for (path, sequence) in due {
-                        send(&socket, path, sequence, SMALL_PROBE_SIZE).await;
+                        send_probe(&socket, path, sequence, SMALL_PROBE_SIZE).await;
                     }
                 }
             }
@@ -66,7 +66,7 @@ impl QuickProbing {
     }
 
     /// What is known of each path, by quick probes where there are any.
-    pub fn paths_now(&self) -> BTreeMap<PathId, PathReport> {
+    pub fn current_path_reports(&self) -> BTreeMap<PathId, PathReport> {
         let mut reports = self.probing.reports();
         let probes = self.probes();
         for (path, report) in &mut reports {

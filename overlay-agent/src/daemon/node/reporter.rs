@@ -33,14 +33,14 @@ impl Reporter {
     }
 
     /// The time on this host's clock.
-    pub(super) fn time(&self) -> Timestamp {
+    pub(super) fn wall_time(&self) -> Timestamp {
         let clock = self.client.tls().now();
         clock.unwrap_or(Timestamp::from_millis(0))
     }
 
-    pub(super) fn tell(&self, what: NodeEventKind) {
-        what.log();
-        self.events.push(self.time(), what);
+    pub(super) fn emit(&self, kind: NodeEventKind) {
+        kind.log();
+        self.events.push(self.wall_time(), kind);
     }
 
     /// Reports a problem of the agent, or with `None` that it is solved.
@@ -50,8 +50,8 @@ impl Reporter {
             None => self.problems().remove(&code),
         };
         match (before, error) {
-            (None, Some(text)) => self.tell(NodeEventKind::Problem(Finding::error(code, text))),
-            (Some(text), None) => self.tell(NodeEventKind::Resolved(Finding::error(code, text))),
+            (None, Some(text)) => self.emit(NodeEventKind::Problem(Finding::error(code, text))),
+            (Some(text), None) => self.emit(NodeEventKind::Resolved(Finding::error(code, text))),
             _ => {}
         }
     }

@@ -30,14 +30,14 @@ use crate::{
 };
 
 /// The name of the events of a log that has stopped.
-const STOPPED: &str = "overlay_agent::daemon::agent::keep_manager";
+const SUPERVISOR_LOG_TARGET: &str = "overlay_agent::daemon::agent::keep_manager";
 
 /// The time between two attempts to change the root.
-const AGAIN: Duration = Duration::from_secs(5);
+const ROOT_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How often the leader checks the age of the roots if nothing changes.
-const ROOTS: Duration = Duration::from_secs(10);
+const ROOT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between two looks at the log, after which an entry that was in force is on the disk for sure.
-const LOOK: Duration = Duration::from_secs(2);
+const SUPERVISOR_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts, stops and supervises the manager component as the node's role requires.
 pub(super) struct RoleController {
@@ -64,7 +64,7 @@ impl RoleController {
 
     /// Unlocks the managers' state with an operator's key, and starts the managers' part.
     pub async fn unlock(&self, key: &UnlockKey) -> Result<(), StartError> {
-        let _turn = self.manager.transition_lock.lock().await;
+        let _guard = self.manager.transition_lock.lock().await;
         if self.manager.state() == ManagerState::Running {
             return Ok(());
         }
@@ -73,10 +73,10 @@ impl RoleController {
     }
 
     /// Whether the managers of this node do not answer or cannot decide. They have not evicted it.
-    pub fn is_abandoned(&self) -> bool {
+    pub fn has_lost_managers(&self) -> bool {
         !self.machine.is_put_out()
             && match self.manager.raft_manager() {
-                Some(managers) => !managers.has_quorum(),
+                Some(manager) => !manager.has_quorum(),
                 None => self
                     .reporter
                     .problem_message(&ProblemCode::MANAGERS_UNREACHABLE)
@@ -85,28 +85,28 @@ impl RoleController {
     }
 
     /// Starts or stops the managers' part, as the node's role says.
-    pub(super) async fn follow_role(&self) {
-        let part = &self.manager;
-        let _turn = part.transition_lock.lock().await;
+    pub(super) async fn reconcile_role(&self) {
+        let manager_role = &self.manager;
+        let _guard = manager_role.transition_lock.lock().await;
         let view = self.machine.view();
         let Some(role) = view.peers.get(&view.node).map(|own| own.role) else {
             return;
         };
-        let done = match (role, part.state()) {
-            (Role::Manager, ManagerState::Worker) => part.open(&view).await,
+        let result = match (role, manager_role.state()) {
+            (Role::Manager, ManagerState::Worker) => manager_role.open(&view).await,
             (Role::Worker, ManagerState::Running | ManagerState::Locked) => {
                 tracing::info!(target: LOG, "this node was demoted to a worker");
-                part.stop().await;
-                part.files.forget().map_err(StartError::from)
+                manager_role.stop().await;
+                manager_role.files.forget().map_err(StartError::from)
             }
             // What a manager left whose log was lost.
-            (Role::Worker, ManagerState::Worker) if part.problem().is_some() => {
-                part.files.forget().map_err(StartError::from)
+            (Role::Worker, ManagerState::Worker) if manager_role.problem().is_some() => {
+                manager_role.files.forget().map_err(StartError::from)
             }
             _ => Ok(()),
         };
-        let trouble = done.err().map(|error| Message::from_display(&error));
-        if let Some(error) = part.set_problem(trouble) {
+        let problem = result.err().map(|error| Message::from_display(&error));
+        if let Some(error) = manager_role.set_problem(problem) {
             tracing::error!(target: LOG, %error, "failed to run this node in its assigned role of {role}");
         }
     }
@@ -116,7 +116,7 @@ impl RoleController {
         loop {
             views.mark_unchanged();
             self.manager.changed.send_modify(|count| *count += 1);
-            self.follow_role().await;
+            self.reconcile_role().await;
             if views.changed().await.is_err() {
                 return;
             }
@@ -127,16 +127,16 @@ impl RoleController {
     pub(super) async fn watch_log(self: Arc<Self>) {
         let mut role = self.manager.changed.subscribe();
         loop {
-            let Some(managers) = self.manager.raft_manager() else {
+            let Some(manager) = self.manager.raft_manager() else {
                 if role.changed().await.is_err() {
                     return;
                 }
                 continue;
             };
-            let mut log = managers.changes();
-            managers.with_log(|log| log.map(|log| self.members.update_from_log(log)));
+            let mut log = manager.changes();
+            manager.with_log(|log| log.map(|log| self.members.update_from_log(log)));
             // The store is open as long as anything has the managers' part.
-            drop(managers);
+            drop(manager);
             tokio::select! {
                 changed = log.changed() => match changed {
                     Ok(()) => self.manager.changed.send_modify(|count| *count += 1),
@@ -151,17 +151,17 @@ impl RoleController {
     }
 
     /// Replaces the cluster's root before it expires, while this manager leads.
-    pub(super) async fn keep_roots(self: Arc<Self>) {
+    pub(super) async fn drive_root_rotation(self: Arc<Self>) {
         let mut changed = self.manager.changed.subscribe();
         loop {
-            if let Some(managers) = self.manager.raft_manager().filter(RaftManager::is_leader)
-                && let Some(command) = root_due(&managers)
-                && let Err(refused) = managers.propose(command).await
+            if let Some(manager) = self.manager.raft_manager().filter(RaftManager::is_leader)
+                && let Some(command) = next_root_command(&manager)
+                && let Err(rejection) = manager.propose(command).await
             {
-                tracing::warn!(target: LOG, %refused, "failed to advance the root CA rotation; retrying");
-                sleep(AGAIN).await;
+                tracing::warn!(target: LOG, refused = %rejection, "failed to advance the root CA rotation; retrying");
+                sleep(ROOT_RETRY_DELAY).await;
             }
-            if timeout(ROOTS, changed.changed())
+            if timeout(ROOT_CHECK_INTERVAL, changed.changed())
                 .await
                 .is_ok_and(|it| it.is_err())
             {
@@ -172,42 +172,42 @@ impl RoleController {
 
     /// Starts the managers' part again when it has stopped by itself, for example because the disk was
     /// full, or when it could not start. Notes how far its log is.
-    pub(super) async fn keep_manager(self: Arc<Self>) {
-        let part = &self.manager;
+    pub(super) async fn supervise_manager(self: Arc<Self>) {
+        let manager_role = &self.manager;
         let mut applied = None;
-        let mut marked = None;
+        let mut persisted = None;
         loop {
-            sleep(LOOK).await;
-            let Some(managers) = part.raft_manager() else {
-                (applied, marked) = (None, None);
-                if part.problem().is_some() {
-                    self.follow_role().await;
+            sleep(SUPERVISOR_INTERVAL).await;
+            let Some(manager) = manager_role.raft_manager() else {
+                (applied, persisted) = (None, None);
+                if manager_role.problem().is_some() {
+                    self.reconcile_role().await;
                 }
                 continue;
             };
-            if let Some(failure) = managers.fatal_error() {
-                drop(managers);
-                if let Some(error) = part.set_problem(Some(failure.into())) {
-                    tracing::error!(target: STOPPED, %error, "Raft has stopped on this manager");
+            if let Some(failure) = manager.fatal_error() {
+                drop(manager);
+                if let Some(error) = manager_role.set_problem(Some(failure.into())) {
+                    tracing::error!(target: SUPERVISOR_LOG_TARGET, %error, "Raft has stopped on this manager");
                 }
-                part.stop().await;
+                manager_role.stop().await;
                 continue;
             }
-            let before = std::mem::replace(&mut applied, managers.last_applied());
-            if before != marked && before.is_some() {
-                self.mark(before);
-                marked = before;
+            let before = std::mem::replace(&mut applied, manager.last_applied());
+            if before != persisted && before.is_some() {
+                self.persist_log_position(before);
+                persisted = before;
             }
         }
     }
 
-    fn mark(&self, applied: Option<u64>) {
-        let part = &self.manager;
-        let mark = applied.and_then(|index| part.with_key(|key| Mark::new(key, index)));
+    fn persist_log_position(&self, applied: Option<u64>) {
+        let manager_role = &self.manager;
+        let mark = applied.and_then(|index| manager_role.with_key(|key| Mark::new(key, index)));
         if let Some(mark) = mark
-            && let Err(error) = part.files.mark.write(&mark)
+            && let Err(error) = manager_role.files.mark.write(&mark)
         {
-            tracing::warn!(target: STOPPED, %error, "failed to record the Raft log position; an outdated copy of the log would not \
+            tracing::warn!(target: SUPERVISOR_LOG_TARGET, %error, "failed to record the Raft log position; an outdated copy of the log would not \
                  be detected");
         }
     }
@@ -230,8 +230,8 @@ impl RenewalContext for RoleController {
     }
 
     fn issue(&self, key: &NodeKey, role: Role) -> Option<Result<RenewedCertificate, String>> {
-        let managers = self.manager.raft_manager()?;
-        let trust = managers.with_log(|log| Some(log?.trust().clone()))?;
+        let manager = self.manager.raft_manager()?;
+        let trust = manager.with_log(|log| Some(log?.trust().clone()))?;
         let issued = self.manager.issue_certificate(&key.public(), role);
         Some(issued.map(|certificate| RenewedCertificate {
             certificate,
@@ -242,10 +242,10 @@ impl RenewalContext for RoleController {
 }
 
 /// The next step in replacing the cluster's root, if one is due.
-fn root_due(managers: &RaftManager) -> Option<Command> {
+fn next_root_command(manager: &RaftManager) -> Option<Command> {
     let clock = HostClock.now()?;
     let mut rng = HostRandom.rng().ok()?;
-    managers.with_log(|log| {
+    manager.with_log(|log| {
         log?.next_root_step(clock, &mut rng)
             .inspect_err(
                 |error| tracing::error!(target: LOG, %error, "failed to create a new root CA"),

@@ -41,14 +41,14 @@ use super::{
     manager::{self, ManagerRole, ManagerStart},
     node_files::{NodeFiles, StateWriter},
     outbox::Outbox,
+    overview_fanout::OverviewFanout,
     peer_sync::PeerSync,
     probing::Probing,
     quick_probing::QuickProbing,
-    remembered::{LOG, remembered, remembered_backends, remembered_orchestration},
     reporter::Reporter,
+    restored::{LOG, restore_backends, restore_kubernetes_state, restore_remote_endpoints},
     role::RoleController,
     stop_signal::StopSignal,
-    survey::Survey,
     upstream::{Upstream, UpstreamError},
     views::ViewSync,
 };
@@ -74,11 +74,11 @@ use crate::{
 };
 
 /// How long a node that starts waits for an answer of the managers.
-const FRESHEN: Duration = Duration::from_secs(5);
+const VIEW_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many peers are called at a time.
-const WORKERS: usize = 16;
+const CALL_WORKERS: usize = 16;
 /// The time between two searches for unused connections.
-const TIDY: Duration = Duration::from_secs(5);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a node needs to start.
 pub struct NodeSetup {
@@ -89,7 +89,7 @@ pub struct NodeSetup {
     /// The socket of gossip.
     pub socket: UdpSocket,
     /// Where the node listens, and where an operator wants it to.
-    pub listens: (Option<SocketAddr>, Option<SocketAddr>),
+    pub listen_addresses: (Option<SocketAddr>, Option<SocketAddr>),
 }
 
 impl NodeRuntime {
@@ -102,12 +102,16 @@ impl NodeRuntime {
     ) -> Result<Arc<Self>, StartError> {
         let view = &setup.stored.view;
         let files = ManagerFiles::new(&setup.directories.state, view.cluster);
-        let own = Arc::new(Own::new(
+        let identity = Arc::new(Own::new(
             setup.stored.key.clone(),
             &setup.stored.certificate,
         )?);
         let members = Arc::new(LiveMembers::new(view));
-        let tls = Tls::new(own.clone(), members.clone(), Arc::new(DefaultTimeProvider));
+        let tls = Tls::new(
+            identity.clone(),
+            members.clone(),
+            Arc::new(DefaultTimeProvider),
+        );
         let client = ControlClient::new(tls.clone(), ClientLimits::default())?;
         let manager = ManagerRole::new(files, client.clone());
         let handler = RequestHandler::with_join_policy(
@@ -120,7 +124,8 @@ impl NodeRuntime {
         let server = ControlServer::new(tls, handler, ServerLimits::default())?;
         let rng = manager::rng()?;
         let membership = MembershipFiles::new(&setup.directories.state);
-        let started = Self::start_on(setup, members, upstream, manager.clone(), start).await;
+        let started =
+            Self::start_with_latest_view(setup, members, upstream, manager.clone(), start).await;
         let node = match started {
             Ok(node) => node,
             Err(error) => {
@@ -130,12 +135,12 @@ impl NodeRuntime {
         };
         // The managers' part starts before the server, so that other nodes' requests find the log.
         manager.set_runtime(&node);
-        node.role.follow_role().await;
+        node.role.reconcile_role().await;
         node.tasks()
             .spawn(server.serve(listener, node.stop.subscribe()));
         let renewer = CertificateRenewer::new(
             node.key.clone(),
-            own,
+            identity,
             client,
             node.role.clone(),
             Arc::new(membership),
@@ -144,13 +149,13 @@ impl NodeRuntime {
         node.spawn(renewer.run(manager.changed.subscribe()));
         node.spawn(node.role.clone().watch_role());
         node.spawn(node.role.clone().watch_log());
-        node.spawn(node.role.clone().keep_roots());
-        node.spawn(node.role.clone().keep_manager());
+        node.spawn(node.role.clone().drive_root_rotation());
+        node.spawn(node.role.clone().supervise_manager());
         Ok(node)
     }
 
     /// Starts the node with the newest view that is to be had.
-    async fn start_on(
+    async fn start_with_latest_view(
         mut setup: NodeSetup,
         members: Arc<LiveMembers>,
         upstream: Upstream,
@@ -168,24 +173,24 @@ impl NodeRuntime {
             {
                 tracing::error!(target: manager::LOG, %error, "failed to start as a manager; retrying");
             }
-            upstream.follow(view);
-            freshen(view, &upstream).await;
+            upstream.update_managers(view);
+            refresh_view(view, &upstream).await;
         }
         MembershipFiles::new(&setup.directories.state).keep_view(view)?;
         let directories = setup.directories.clone();
         attach::prune_exited_endpoints(&directories.run).await?;
-        let initial = empty(&setup)?;
+        let initial = empty_data_plane(&setup)?;
         let probes = ProbeSpace::default();
-        let answers = probes.clone();
-        Self::start_with(setup, members, upstream, manager, probes, move || {
-            HostDataPath::new(directories, initial, answers)
+        let path_probes = probes.clone();
+        Self::start_with_data_path(setup, members, upstream, manager, probes, move || {
+            HostDataPath::new(directories, initial, path_probes)
         })
         .await
     }
 
     /// Starts the node with another data path than that of this host. It probes the paths from `probes`, if anything
     /// makes its endpoints there.
-    pub(super) async fn start_with<P: DataPath>(
+    pub(super) async fn start_with_data_path<P: DataPath>(
         setup: NodeSetup,
         members: Arc<LiveMembers>,
         upstream: Upstream,
@@ -199,19 +204,19 @@ impl NodeRuntime {
             host,
             rotation,
             socket,
-            listens,
+            listen_addresses,
         } = setup;
         members.update_from_view(&stored.view);
         let own = stored.view.peers.get(&stored.view.node);
         let own = own.ok_or(NodeMachineError::NotAMember(stored.view.node))?;
         let contact = own.contact.clone();
         let membership = MembershipFiles::new(&directories.state);
-        let newest = membership.newest_epoch()?;
+        let newest_epoch = membership.newest_epoch()?;
         let generation = membership.start()?;
-        let before = endpoints::read(&directories.run)?;
-        let accepted = remembered(&directories, &stored.view);
-        let backends = remembered_backends(&directories.pins);
-        let orchestration = remembered_orchestration(&directories);
+        let stored_endpoints = endpoints::read(&directories.run)?;
+        let accepted = restore_remote_endpoints(&directories, &stored.view);
+        let backends = restore_backends(&directories.pins);
+        let kubernetes_state = restore_kubernetes_state(&directories);
         let (reconciler, found, begin) = ReconcilerThread::start(path)
             .await
             .map_err(StartError::DataPath)?;
@@ -226,7 +231,7 @@ impl NodeRuntime {
             generation,
             boot: BootNonce::from_bytes(boot),
             seed,
-            newest_epoch: newest,
+            newest_epoch,
             host,
             rotation,
         };
@@ -235,17 +240,17 @@ impl NodeRuntime {
         for (peer, (sas, transmit)) in found {
             member.adopt_sas(peer, &sas, transmit);
         }
-        for (endpoint, fault) in member.adopt_endpoints(before, clock.now())? {
+        for (endpoint, fault) in member.adopt_endpoints(stored_endpoints, clock.now())? {
             tracing::error!(target: LOG, endpoint = %endpoint.name, %fault, "discarded an endpoint that could not be restored after the agent restarted");
         }
         member.adopt_reservations(membership.reservations()?, clock.now());
         member.restore_remote_endpoints(accepted, clock.now());
         member.restore_backends(backends);
-        member.restore_kubernetes_state(orchestration);
+        member.restore_kubernetes_state(kubernetes_state);
         member.announce(clock.now(), &mut rng)?;
         drop(rng);
 
-        upstream.follow(&view);
+        upstream.update_managers(&view);
         let upstream = Arc::new(upstream);
         let client = upstream.client().clone();
         let (socket, stop) = (Arc::new(socket), StopSignal::new());
@@ -307,7 +312,7 @@ impl NodeRuntime {
         let node = Arc::new(Self {
             key: stored.key,
             contact,
-            listen_addresses: listens,
+            listen_addresses,
             address_problem: Mutex::default(),
             gossip: Arc::new(GossipLoop::new(
                 machine.clone(),
@@ -335,7 +340,11 @@ impl NodeRuntime {
                 reporter.clone(),
                 pins,
             )),
-            overview: Arc::new(Survey::new(machine.clone(), client, reporter.clone())),
+            overview: Arc::new(OverviewFanout::new(
+                machine.clone(),
+                client,
+                reporter.clone(),
+            )),
             manager,
             upstream,
             events,
@@ -351,9 +360,9 @@ impl NodeRuntime {
             tasks: Mutex::new(JoinSet::new()),
             stop,
         });
-        let of_kernel = Arc::downgrade(&node.machine);
+        let weak = Arc::downgrade(&node.machine);
         begin.tell(move |event| {
-            if let Some(machine) = of_kernel.upgrade() {
+            if let Some(machine) = weak.upgrade() {
                 machine.on_reconciler_event(event);
             }
         });
@@ -366,37 +375,45 @@ impl NodeRuntime {
     fn start_tasks(&self, keys: Arc<KeySync>, drops: DropSampler, calls: Arc<PeerCallQueue>) {
         self.peers.queue_initial_syncs();
         self.tasks().spawn(self.gossip.clone().run_gossip());
-        self.spawn(self.views.clone().follow_view());
-        self.spawn(self.views.clone().follow_hints());
+        self.spawn(self.views.clone().watch_view());
+        self.spawn(self.views.clone().pull_view_on_hints());
         self.spawn(keys.clone().pull_secrets());
         self.spawn(keys.report_digests());
-        self.spawn(self.views.clone().tell_release());
+        self.spawn(self.views.clone().report_release());
         self.spawn(self.writer.clone().persist_on_change());
-        self.spawn(tidy(self.machine.clone(), calls, self.overview.clone()));
+        self.spawn(prune_connections(
+            self.machine.clone(),
+            calls,
+            self.overview.clone(),
+        ));
         self.spawn(self.leaser.clone().maintain_leases());
         self.spawn(self.probing.clone().run_probes());
         self.spawn(self.backends.clone().probe_backends());
         self.spawn(self.backends.clone().watch_backends());
         self.spawn(self.peers.clone().check_down_nodes());
         self.spawn(drops.emit_drop_events());
-        for _ in 0..WORKERS {
+        for _ in 0..CALL_WORKERS {
             self.spawn(self.peers.clone().run_call_worker());
         }
     }
 }
 
 /// Periodically closes idle connections to peers, and drops the state of nodes that have left the cluster.
-async fn tidy(machine: Arc<SharedMachine>, calls: Arc<PeerCallQueue>, survey: Arc<Survey>) {
+async fn prune_connections(
+    machine: Arc<SharedMachine>,
+    calls: Arc<PeerCallQueue>,
+    survey: Arc<OverviewFanout>,
+) {
     loop {
-        sleep(TIDY).await;
+        sleep(PRUNE_INTERVAL).await;
         let view = machine.view();
         calls.prune(|node| view.peers.contains_key(node));
-        survey.tidy_survey();
+        survey.prune_overview();
     }
 }
 
 /// An empty data plane with the settings of the cluster and the host.
-fn empty(setup: &NodeSetup) -> Result<DataPlane, StartError> {
+fn empty_data_plane(setup: &NodeSetup) -> Result<DataPlane, StartError> {
     let view = &setup.stored.view;
     let own = view
         .peers
@@ -417,20 +434,20 @@ fn empty(setup: &NodeSetup) -> Result<DataPlane, StartError> {
 
 /// Updates the stored view before the node uses it, because an earlier agent may have set up the
 /// kernel by a newer one. Without an answer the node starts with the stored view.
-async fn freshen(view: &mut ClusterView, upstream: &Upstream) {
-    let begun = std::time::Instant::now();
-    while begun.elapsed() < FRESHEN {
-        let left = FRESHEN.saturating_sub(begun.elapsed());
+async fn refresh_view(view: &mut ClusterView, upstream: &Upstream) {
+    let started = std::time::Instant::now();
+    while started.elapsed() < VIEW_REFRESH_TIMEOUT {
+        let remaining = VIEW_REFRESH_TIMEOUT.saturating_sub(started.elapsed());
         let have = Some(view.version);
         let pulled = async {
             // A manager that is starting may not have applied its whole log yet, and its view may be older than the one by
             // which the kernel was set up.
             match upstream.is_current() {
                 true => upstream.pull_view(have).await,
-                false => upstream.pull_view_elsewhere(have).await,
+                false => upstream.pull_view_from_remote(have).await,
             }
         };
-        match timeout(left, pulled).await {
+        match timeout(remaining, pulled).await {
             Ok(Ok(update)) => {
                 if view.apply(update).is_ok() {
                     return;

@@ -24,7 +24,7 @@ use crate::{finding::Finding, reconciler::ApplyOutcome};
 
 /// The status of a node at one moment.
 #[derive(Debug, Clone)]
-pub struct RunningStatus {
+pub struct RuntimeStatus {
     pub node: NodeId,
     pub name: String,
     pub version: ViewVersion,
@@ -37,7 +37,7 @@ pub struct RunningStatus {
     pub kernel: KernelStatus,
     pub managers: ManagersStatus,
     /// Why the managers have removed this node; `None` if it is a member.
-    pub put_out: Option<Message>,
+    pub eviction_reason: Option<Message>,
     /// The states in which the operator must act.
     pub alarms: Vec<Finding>,
     /// The records of other nodes that are not accepted at the moment.
@@ -55,7 +55,7 @@ pub struct GossipStatus {
     pub up: BTreeSet<NodeId>,
     pub down: BTreeSet<NodeId>,
     /// Those of the nodes that are down that answer over TCP.
-    pub answering: BTreeSet<NodeId>,
+    pub tcp_reachable: BTreeSet<NodeId>,
     /// The number of records of all members.
     pub records: usize,
     pub counters: GossipCounters,
@@ -70,7 +70,7 @@ pub struct GossipStatus {
 pub struct KernelStatus {
     /// The attempt that includes all changes, and the attempt that was made last. They are equal
     /// when nothing changes.
-    pub wanted: u64,
+    pub desired: u64,
     pub applied: u64,
     pub local_endpoints: usize,
     pub remote_endpoints: usize,
@@ -83,16 +83,16 @@ pub struct KernelStatus {
 #[derive(Debug, Clone, Default)]
 pub struct ManagersStatus {
     /// When a manager last answered.
-    pub heard: Option<Timestamp>,
+    pub last_seen: Option<Timestamp>,
     /// Why no manager answers; `None` if one does.
     pub error: Option<Message>,
 }
 
 impl NodeRuntime {
-    pub fn status(&self) -> RunningStatus {
+    pub fn status(&self) -> RuntimeStatus {
         let outcome = self.machine.outcome();
         self.machine
-            .inspect(|member, state| self.build_status(member, state, &outcome))
+            .inspect(|machine, state| self.build_status(machine, state, &outcome))
     }
 
     fn build_status(
@@ -100,7 +100,7 @@ impl NodeRuntime {
         member: &NodeMachine,
         state: &NodeState,
         outcome: &ApplyOutcome,
-    ) -> RunningStatus {
+    ) -> RuntimeStatus {
         let now = self.machine.clock.now();
         let view = member.view();
         let mut problems = self.reporter.unresolved();
@@ -122,7 +122,7 @@ impl NodeRuntime {
             *sas.entry(*peer).or_default() += 1;
         }
         let membership = member.gossip().membership();
-        RunningStatus {
+        RuntimeStatus {
             node: view.node,
             name: view.own_name(),
             version: view.version,
@@ -132,14 +132,14 @@ impl NodeRuntime {
             gossip: GossipStatus {
                 up: membership.up().clone(),
                 down: membership.down().collect(),
-                answering: self.peers.answering(),
+                tcp_reachable: self.peers.answering(),
                 records: member.gossip().tracked_objects(),
                 counters: member.gossip().counters(),
                 unsent: self.gossip.unsent(),
                 overflowed: self.gossip.overflowed(),
             },
             kernel: KernelStatus {
-                wanted: state.desired_attempt,
+                desired: state.desired_attempt,
                 applied: outcome.attempt,
                 local_endpoints: outcome.local_endpoints,
                 remote_endpoints: outcome.remote_endpoints,
@@ -147,10 +147,10 @@ impl NodeRuntime {
                 problems: outcome.problems.clone(),
             },
             managers: ManagersStatus {
-                heard: self.views.last_response(),
+                last_seen: self.views.last_response(),
                 error: problems.remove(&ProblemCode::MANAGERS_UNREACHABLE),
             },
-            put_out: state.eviction_reason.clone(),
+            eviction_reason: state.eviction_reason.clone(),
             alarms: state.alarms.iter().cloned().collect(),
             rejected: member
                 .rejected_endpoints()
@@ -165,17 +165,20 @@ impl NodeRuntime {
     }
 
     /// Why this node does not do what its role says, or is not where the managers think.
-    pub fn troubles(&self) -> impl Iterator<Item = Finding> {
-        let misplaced = self.address_problem.lock();
-        let misplaced = misplaced.unwrap_or_else(PoisonError::into_inner).clone();
-        let misplaced = misplaced.map(|why| Finding::error(ProblemCode::NODE_ADDRESS_STALE, why));
+    pub fn findings(&self) -> impl Iterator<Item = Finding> {
+        let address_problem = self.address_problem.lock();
+        let address_problem = address_problem
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let address_problem =
+            address_problem.map(|reason| Finding::error(ProblemCode::NODE_ADDRESS_STALE, reason));
         let role = self.manager.problem();
-        let role = role.map(|why| Finding::error(ProblemCode::MANAGER_ROLE_FAILED, why));
-        [role, misplaced].into_iter().flatten()
+        let role = role.map(|reason| Finding::error(ProblemCode::MANAGER_ROLE_FAILED, reason));
+        [role, address_problem].into_iter().flatten()
     }
 
-    pub fn set_misplaced(&self, why: Option<Message>) {
-        let misplaced = self.address_problem.lock();
-        *misplaced.unwrap_or_else(PoisonError::into_inner) = why;
+    pub fn set_address_problem(&self, reason: Option<Message>) {
+        let address_problem = self.address_problem.lock();
+        *address_problem.unwrap_or_else(PoisonError::into_inner) = reason;
     }
 }

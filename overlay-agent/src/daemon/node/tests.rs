@@ -79,12 +79,12 @@ use crate::{
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 /// Long enough for a loaded machine.
-const LONG: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
-struct At(Timestamp);
+struct FixedClock(Timestamp);
 
-impl TimeProvider for At {
+impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(
             self.0.as_secs(),
@@ -94,18 +94,18 @@ impl TimeProvider for At {
 
 /// The simulated kernel of a node. It outlives the agent.
 #[derive(Default)]
-struct Kernel {
+struct FakeKernel {
     sas: BTreeMap<InstalledSa, (KeyMaterial, SecurityAssociation)>,
     transmit: BTreeMap<PeerIndex, Transmit>,
     plan: Option<DataPlane>,
     /// The endpoints that it refuses.
-    refused: BTreeSet<String>,
+    rejected: BTreeSet<String>,
     /// The number of data planes that were applied.
     passes: usize,
     cleared: bool,
 }
 
-impl Kernel {
+impl FakeKernel {
     fn apply(&mut self, plan: DataPlane) -> ApplyOutcome {
         let mut desired = BTreeSet::new();
         for (index, peer) in &plan.peers {
@@ -131,10 +131,10 @@ impl Kernel {
         };
         self.transmit = plan.peers.iter().filter_map(sends).collect();
         self.passes += 1;
-        let refused = plan
+        let rejected = plan
             .local_endpoints
             .iter()
-            .filter(|endpoint| self.refused.contains(&endpoint.name))
+            .filter(|endpoint| self.rejected.contains(&endpoint.name))
             .map(|endpoint| {
                 let device = host_device_name(endpoint.vni, endpoint.mac);
                 (device, "told to refuse".into())
@@ -144,7 +144,7 @@ impl Kernel {
             held: self.sas.keys().copied().collect(),
             local_endpoints: plan.local_endpoints.len(),
             remote_endpoints: plan.remote_endpoints.len(),
-            refused,
+            refused: rejected,
             ..ApplyOutcome::default()
         };
         self.plan = Some(plan);
@@ -152,18 +152,18 @@ impl Kernel {
     }
 }
 
-struct FakePath {
-    kernel: Arc<Mutex<Kernel>>,
+struct FakeDataPath {
+    kernel: Arc<Mutex<FakeKernel>>,
     run: std::path::PathBuf,
 }
 
-impl FakePath {
-    fn kernel(&self) -> std::sync::MutexGuard<'_, Kernel> {
+impl FakeDataPath {
+    fn kernel(&self) -> std::sync::MutexGuard<'_, FakeKernel> {
         self.kernel.lock().unwrap()
     }
 }
 
-impl DataPath for FakePath {
+impl DataPath for FakeDataPath {
     async fn take_over(&mut self) -> Result<LeftSas, overlay_core::diagnostic::Message> {
         let kernel = self.kernel();
         let mut found = LeftSas::new();
@@ -207,9 +207,9 @@ impl DataPath for FakePath {
     }
 
     async fn clear(&mut self) -> Result<(), String> {
-        *self.kernel() = Kernel {
+        *self.kernel() = FakeKernel {
             cleared: true,
-            ..Kernel::default()
+            ..FakeKernel::default()
         };
         Ok(())
     }
@@ -218,14 +218,14 @@ impl DataPath for FakePath {
 }
 
 /// The managers' log, and the authority that issues certificates.
-struct Log {
+struct FakeLog {
     authority: Authority,
     state: RwLock<LogState>,
     changes: watch::Sender<u64>,
     reports: Mutex<BTreeMap<NodeId, RotationDigest>>,
 }
 
-impl Log {
+impl FakeLog {
     fn apply(&self, command: Command) -> Result<CommandOutcome, CommandProposalError> {
         self.apply_at(NOW, command)
     }
@@ -251,13 +251,13 @@ impl Log {
 
 /// The control backend of a node. Only a manager has a `log`.
 struct TestBackend {
-    log: Option<Arc<Log>>,
+    log: Option<Arc<FakeLog>>,
     changes: watch::Sender<u64>,
     node: OnceLock<Weak<NodeRuntime>>,
 }
 
 impl TestBackend {
-    fn new(log: Option<Arc<Log>>) -> Arc<Self> {
+    fn new(log: Option<Arc<FakeLog>>) -> Arc<Self> {
         Arc::new(Self {
             log,
             changes: watch::Sender::new(0),
@@ -305,8 +305,8 @@ impl ControlBackend for TestBackend {
         if let Some(node) = self.node.get().and_then(Weak::upgrade) {
             // A node that does not know the SA pair yet refuses, and gets the acknowledgement
             // again.
-            let _told = node.update(|member, now, rng| {
-                member.handle_acknowledgement(message.from, &message, now, rng)
+            let _ignored = node.update(|machine, now, rng| {
+                machine.handle_acknowledgement(message.from, &message, now, rng)
             });
         }
     }
@@ -320,28 +320,28 @@ impl ControlBackend for TestBackend {
     fn handle_sync(&self, peer: NodeId, message: &[u8]) -> Result<Vec<u8>, SyncError> {
         let node = self.node.get().and_then(Weak::upgrade);
         let node = node.ok_or(SyncError::Malformed)?;
-        node.update(|member, now, rng| member.respond_to_sync(peer, message, now, rng))
+        node.update(|machine, now, rng| machine.respond_to_sync(peer, message, now, rng))
     }
 }
 
 /// A host, whose files and kernel stay when its agent ends.
-struct Host {
+struct NodeTestHost {
     key: NodeKey,
     number: u8,
     directory: TempDir,
-    kernel: Arc<Mutex<Kernel>>,
-    agent: Option<Agent>,
+    kernel: Arc<Mutex<FakeKernel>>,
+    agent: Option<RunningTestAgent>,
 }
 
-struct Agent {
+struct RunningTestAgent {
     node: Arc<NodeRuntime>,
     stop: watch::Sender<bool>,
     serving: JoinHandle<()>,
 }
 
-struct World {
-    log: Arc<Log>,
-    hosts: Vec<Host>,
+struct NodeTestCluster {
+    log: Arc<FakeLog>,
+    hosts: Vec<NodeTestHost>,
 }
 
 fn rng(seed: u64) -> StdRng {
@@ -365,7 +365,7 @@ fn applicant(key: &NodeKey, number: u8) -> JoinCandidate {
     }
 }
 
-fn network(name: &str, subnet: &str) -> Command {
+fn create_network(name: &str, subnet: &str) -> Command {
     Command::CreateNetwork(NetworkRequest {
         name: NetworkName::new(name).unwrap(),
         vni: None,
@@ -384,7 +384,7 @@ fn network(name: &str, subnet: &str) -> Command {
     })
 }
 
-impl World {
+impl NodeTestCluster {
     /// A cluster whose node 1 is the manager, with an encrypted network `blue`.
     async fn new(size: u8) -> Self {
         let cluster = ClusterId::from_bytes([7; 16]);
@@ -412,7 +412,7 @@ impl World {
             policy: RotationPolicy::default(),
             settings: ClusterSettings::default(),
         };
-        let log = Arc::new(Log {
+        let log = Arc::new(FakeLog {
             authority,
             state: RwLock::new(LogState::default()),
             changes: watch::Sender::new(0),
@@ -427,7 +427,7 @@ impl World {
             })
             .unwrap();
         }
-        log.apply(network("blue", "10.9.0.0/16")).unwrap();
+        log.apply(create_network("blue", "10.9.0.0/16")).unwrap();
         let hosts = keys.into_iter().zip(1..).map(|(key, number)| {
             let directory = TempDir::new().unwrap();
             let files = MembershipFiles::new(&directory.path().join("state"));
@@ -452,7 +452,7 @@ impl World {
             let trust = TrustBundle::new(log.authority.root().clone());
             files.keep_trust(&trust).unwrap();
             files.keep_view(&log.view(key.node_id())).unwrap();
-            Host {
+            NodeTestHost {
                 key,
                 number,
                 directory,
@@ -468,7 +468,7 @@ impl World {
         world
     }
 
-    fn host(&self, number: u8) -> &Host {
+    fn host(&self, number: u8) -> &NodeTestHost {
         &self.hosts[usize::from(number) - 1]
     }
 
@@ -476,9 +476,9 @@ impl World {
         &self.host(number).agent.as_ref().unwrap().node
     }
 
-    fn plan<T>(&self, number: u8, look: impl FnOnce(&DataPlane) -> T) -> Option<T> {
+    fn plan<T>(&self, number: u8, read: impl FnOnce(&DataPlane) -> T) -> Option<T> {
         let kernel = self.host(number).kernel.lock().unwrap();
-        kernel.plan.as_ref().map(look)
+        kernel.plan.as_ref().map(read)
     }
 
     /// Starts the agent of a host.
@@ -491,7 +491,7 @@ impl World {
         let stored = files.load().unwrap().unwrap();
         let known = Arc::new(LiveMembers::new(&stored.view));
         let own = Arc::new(Own::new(stored.key.clone(), &stored.certificate).unwrap());
-        let tls = Tls::new(own, known.clone(), Arc::new(At(NOW)));
+        let tls = Tls::new(own, known.clone(), Arc::new(FixedClock(NOW)));
         let client = ControlClient::new(tls.clone(), ClientLimits::default()).unwrap();
         let backend = TestBackend::new(log);
         let own = host.key.node_id();
@@ -519,17 +519,17 @@ impl World {
                 ..RotationSettings::default()
             },
             socket,
-            listens: (None, None),
+            listen_addresses: (None, None),
         };
         let kernel = host.kernel.clone();
         let run = path("run");
-        let path = move || FakePath { kernel, run };
+        let path = move || FakeDataPath { kernel, run };
         let probes = ProbeSpace::default();
-        let node = NodeRuntime::start_with(setup, known, upstream, manager, probes, path)
+        let node = NodeRuntime::start_with_data_path(setup, known, upstream, manager, probes, path)
             .await
             .unwrap();
         assert!(backend.node.set(Arc::downgrade(&node)).is_ok());
-        host.agent = Some(Agent {
+        host.agent = Some(RunningTestAgent {
             node,
             stop,
             serving,
@@ -538,11 +538,15 @@ impl World {
 
     async fn stop(&mut self, number: u8) {
         let agent = self.hosts[usize::from(number) - 1].agent.take().unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         agent.node.stop().await;
         agent.stop.send_replace(true);
         agent.serving.await.unwrap();
-        assert!(began.elapsed() < SHUTDOWN_TIMEOUT, "{:?}", began.elapsed());
+        assert!(
+            started.elapsed() < SHUTDOWN_TIMEOUT,
+            "{:?}",
+            started.elapsed()
+        );
     }
 
     async fn attach(&self, number: u8, name: &str) -> Result<LocalEndpoint, AttachError> {
@@ -572,8 +576,8 @@ impl World {
     }
 
     /// The number of node pairs that send in SAs that the receiver has.
-    fn open(&self) -> usize {
-        let index = |host: &Host| PeerIndex::new(host.number.into()).unwrap();
+    fn open_pairs(&self) -> usize {
+        let index = |host: &NodeTestHost| PeerIndex::new(host.number.into()).unwrap();
         let mut open = 0;
         for sender in &self.hosts {
             for receiver in self.hosts.iter().filter(|to| to.number != sender.number) {
@@ -610,34 +614,37 @@ fn lane(lane: u8) -> overlay_ebpf::abi::Lane {
 }
 
 /// Waits until `is_so` returns true.
-async fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < LONG, "not after {LONG:?}: {what}");
+async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(
+            started.elapsed() < TEST_TIMEOUT,
+            "not after {TEST_TIMEOUT:?}: {description}"
+        );
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[test]
-fn endpoints_are_seen_by_the_others_encrypted_and_outlive_their_agent() {
+fn encrypted_endpoints_propagate_and_survive_agent_restart() {
     in_namespace(async {
-        let mut world = World::new(3).await;
+        let mut cluster = NodeTestCluster::new(3).await;
         for (number, name) in [(1, "a"), (2, "b"), (3, "c")] {
-            let endpoint = world.attach(number, name).await.unwrap();
+            let endpoint = cluster.attach(number, name).await.unwrap();
             assert_eq!(endpoint.addresses.len(), 1);
             assert_eq!(
-                world.plan(number, |plan| plan.local_endpoints.len()),
+                cluster.plan(number, |plan| plan.local_endpoints.len()),
                 Some(1)
             );
         }
         for number in 1..=3 {
             eventually("two remote endpoints", || {
-                world.plan(number, |plan| plan.remote_endpoints.len()) == Some(2)
+                cluster.plan(number, |plan| plan.remote_endpoints.len()) == Some(2)
             })
             .await;
         }
-        eventually("every pair is open", || world.open() == 6).await;
-        let status = world.node(2).status();
+        eventually("every pair is open", || cluster.open_pairs() == 6).await;
+        let status = cluster.node(2).status();
         assert_eq!(status.peers.len(), 2, "{status:?}");
         assert!(status.peers.iter().all(|peer| peer.transmit.is_some()));
         assert_eq!(status.kernel.local_endpoints, 1);
@@ -645,29 +652,31 @@ fn endpoints_are_seen_by_the_others_encrypted_and_outlive_their_agent() {
             status.alarms.is_empty() && status.problems.is_empty(),
             "{status:?}"
         );
-        eventually("all are up", || world.node(2).live_nodes().len() == 3).await;
-        let (events, _) = world.node(2).events.subscribe();
+        eventually("all are up", || cluster.node(2).live_nodes().len() == 3).await;
+        let (events, _) = cluster.node(2).events.subscribe();
         let attached = |event: &NodeEvent| matches!(&event.kind, NodeEventKind::EndpointAttached { name, .. } if name == "b");
         assert!(events.iter().any(attached), "{events:?}");
-        let me = world.host(2).key.node_id();
+        let me = cluster.host(2).key.node_id();
         eventually("its digest is told", || {
-            world.log.reports.lock().unwrap().contains_key(&me)
+            cluster.log.reports.lock().unwrap().contains_key(&me)
         })
         .await;
 
         // The next agent takes over endpoints and SAs, and its peers keep theirs.
-        let before = world.plan(2, |plan| plan.local_endpoints.clone()).unwrap();
-        world.stop(2).await;
-        assert_eq!(world.open(), 6, "what is in the kernel stays");
-        world.start(2).await;
-        assert_eq!(world.node(2).endpoints(), before);
+        let before = cluster
+            .plan(2, |plan| plan.local_endpoints.clone())
+            .unwrap();
+        cluster.stop(2).await;
+        assert_eq!(cluster.open_pairs(), 6, "what is in the kernel stays");
+        cluster.start(2).await;
+        assert_eq!(cluster.node(2).endpoints(), before);
         eventually("it is in the kernel", || {
-            world.plan(2, |plan| plan.remote_endpoints.len()) == Some(2)
+            cluster.plan(2, |plan| plan.remote_endpoints.len()) == Some(2)
         })
         .await;
-        assert_eq!(world.open(), 6);
+        assert_eq!(cluster.open_pairs(), 6);
         let generations = || {
-            let kernel = world.host(2).kernel.lock().unwrap();
+            let kernel = cluster.host(2).kernel.lock().unwrap();
             let sas = kernel.sas.iter();
             sas.map(|((_, slot, _), (_, sa))| match slot.direction {
                 Direction::In => sa.receiver_generation,
@@ -679,91 +688,98 @@ fn endpoints_are_seen_by_the_others_encrypted_and_outlive_their_agent() {
             generations() == BTreeSet::from([2])
         })
         .await;
-        assert_eq!(world.open(), 6);
+        assert_eq!(cluster.open_pairs(), 6);
 
-        world.node(3).detach("blue", "c").await.unwrap();
-        assert_eq!(world.plan(3, |plan| plan.local_endpoints.len()), Some(0));
+        cluster.node(3).detach("blue", "c").await.unwrap();
+        assert_eq!(cluster.plan(3, |plan| plan.local_endpoints.len()), Some(0));
         eventually("it is gone elsewhere", || {
-            world.plan(1, |plan| plan.remote_endpoints.len()) == Some(1)
+            cluster.plan(1, |plan| plan.remote_endpoints.len()) == Some(1)
         })
         .await;
         for number in 1..=3 {
-            world.stop(number).await;
+            cluster.stop(number).await;
         }
     });
 }
 
 /// An agent that is killed right after it attached leaves the next one all that the endpoint needs.
 #[test]
-fn the_network_of_an_attached_endpoint_is_on_disk() {
+fn attach_persists_the_network_of_the_endpoint() {
     in_namespace(async {
-        let mut world = World::new(2).await;
-        world.log.apply(network("red", "10.8.0.0/16")).unwrap();
-        world.node(2).pull_view().await.unwrap();
-        let endpoint = world.attach_to("red", 2, "b").await.unwrap();
-        let files = MembershipFiles::new(&world.host(2).directory.path().join("state"));
-        let kept = files.load().unwrap().unwrap().view;
-        assert!(kept.networks.contains_key(&endpoint.vni), "{kept:?}");
+        let mut cluster = NodeTestCluster::new(2).await;
+        cluster
+            .log
+            .apply(create_network("red", "10.8.0.0/16"))
+            .unwrap();
+        cluster.node(2).pull_view().await.unwrap();
+        let endpoint = cluster.attach_to("red", 2, "b").await.unwrap();
+        let files = MembershipFiles::new(&cluster.host(2).directory.path().join("state"));
+        let stored = files.load().unwrap().unwrap().view;
+        assert!(stored.networks.contains_key(&endpoint.vni), "{stored:?}");
         for number in 1..=2 {
-            world.stop(number).await;
+            cluster.stop(number).await;
         }
     });
 }
 
 #[test]
-fn a_proposal_goes_by_no_connection_that_a_manager_may_have_ended() {
+fn proposal_never_reuses_an_idle_connection() {
     in_namespace(async {
-        let mut world = World::new(2).await;
-        let host = world.host(2);
+        let mut cluster = NodeTestCluster::new(2).await;
+        let host = cluster.host(2);
         let files = MembershipFiles::new(&host.directory.path().join("state"));
         let stored = files.load().unwrap().unwrap();
         let own = Own::new(stored.key, &stored.certificate).unwrap();
         let known = Arc::new(LiveMembers::new(&stored.view));
-        let tls = Tls::new(Arc::new(own), known, Arc::new(At(NOW)));
+        let tls = Tls::new(Arc::new(own), known, Arc::new(FixedClock(NOW)));
         let client = ControlClient::new(tls, ClientLimits::default()).unwrap();
         let node = host.key.node_id();
         let handler = RequestHandler::new(node, TestBackend::new(None), client.clone());
         let upstream = Upstream::new(node, client, handler);
-        upstream.follow(&stored.view);
+        upstream.update_managers(&stored.view);
         upstream.pull_view(None).await.unwrap();
-        world.stop(1).await;
+        cluster.stop(1).await;
         let left = upstream.propose(Command::Leave { node }).await;
         // The request cannot have reached any manager.
         assert!(
             matches!(left, Err(UpstreamError::Unreachable(_))),
             "{left:?}"
         );
-        world.stop(2).await;
+        cluster.stop(2).await;
     });
 }
 
 #[test]
-fn a_backlog_of_datagrams_is_counted_in_full_and_does_not_delay_the_timers() {
+fn datagram_backlog_is_fully_counted_and_does_not_starve_timers() {
     const BACKLOG: u64 = 2000;
-    let refused = |member: &NodeMachine| {
-        let counters = member.gossip().counters();
+    let rejected = |machine: &NodeMachine| {
+        let counters = machine.gossip().counters();
         counters.rate_limited + counters.unopened
     };
     in_namespace(async move {
-        let world = World::new(2).await;
-        let node = world.node(1);
+        let cluster = NodeTestCluster::new(2).await;
+        let node = cluster.node(1);
         eventually("the peer is up", || !node.status().gossip.up.is_empty()).await;
         let sender = std::net::UdpSocket::bind(address(200)).unwrap();
         // The node cannot work while the test holds its lock, so datagrams pile up and a timer becomes due.
-        let (before, due) = node.read(|member| {
+        let (before, due) = node.read(|machine| {
             for _ in 0..BACKLOG {
                 sender.send_to(b"invalid", address(1)).unwrap();
             }
-            let due = member.deadline();
+            let due = machine.deadline();
             std::thread::sleep(due.since(node.machine.clock.now()) + Duration::from_millis(10));
-            (refused(member), due)
+            (rejected(machine), due)
         });
-        let began = Instant::now();
+        let started = Instant::now();
         let mut counted = 0;
         while counted < BACKLOG {
-            assert!(began.elapsed() < LONG, "only {counted} are counted");
+            assert!(
+                started.elapsed() < TEST_TIMEOUT,
+                "only {counted} are counted"
+            );
             let deadline;
-            (counted, deadline) = node.read(|member| (refused(member) - before, member.deadline()));
+            (counted, deadline) =
+                node.read(|machine| (rejected(machine) - before, machine.deadline()));
             assert!(
                 counted < BACKLOG / 2 || deadline != due,
                 "a timer is still due after {counted} datagrams"
@@ -774,41 +790,41 @@ fn a_backlog_of_datagrams_is_counted_in_full_and_does_not_delay_the_timers() {
 }
 
 #[test]
-fn a_node_tells_the_release_that_it_runs() {
+fn node_reports_its_release_to_the_managers() {
     in_namespace(async {
-        let world = World::new(2).await;
-        let node = world.host(2).key.node_id();
+        let cluster = NodeTestCluster::new(2).await;
+        let node = cluster.host(2).key.node_id();
         let known = || {
-            let view = world.log.view(node);
+            let view = cluster.log.view(node);
             view.peers[&node].contact.clone()
         };
-        let runs = known();
+        let current = known();
         let old = Contact {
             software: SoftwareVersion::new("0.0.1").unwrap(),
-            ..runs.clone()
+            ..current.clone()
         };
-        world
+        cluster
             .log
             .apply(Command::SetContact { node, contact: old })
             .unwrap();
-        assert_ne!(known(), runs);
-        eventually("the log knows it again", || known() == runs).await;
+        assert_ne!(known(), current);
+        eventually("the log knows it again", || known() == current).await;
     });
 }
 
 #[test]
-fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_for() {
+fn rotation_propagates_promptly_and_node_catches_up_after_manager_outage() {
     in_namespace(async {
-        let mut world = World::new(2).await;
-        world.attach(1, "a").await.unwrap();
-        world.attach(2, "b").await.unwrap();
-        eventually("the pair is open", || world.open() == 2).await;
+        let mut cluster = NodeTestCluster::new(2).await;
+        cluster.attach(1, "a").await.unwrap();
+        cluster.attach(2, "b").await.unwrap();
+        eventually("the pair is open", || cluster.open_pairs() == 2).await;
 
-        let before = world.node(2).view().epochs.current;
+        let before = cluster.node(2).view().epochs.current;
         let secrets = EpochSecrets::random(&mut rng(99));
         let next = secrets.name(0, 2);
-        let began = Instant::now();
-        world
+        let started = Instant::now();
+        cluster
             .log
             .apply(Command::StageEpoch {
                 expected: before,
@@ -820,16 +836,16 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
             })
             .unwrap();
         eventually("it hears of the epoch", || {
-            world.node(2).view().epochs.live.contains(&next)
+            cluster.node(2).view().epochs.live.contains(&next)
         })
         .await;
         assert!(
-            began.elapsed() < Duration::from_secs(5),
+            started.elapsed() < Duration::from_secs(5),
             "{:?}",
-            began.elapsed()
+            started.elapsed()
         );
         let staged = |number: u8| {
-            let kernel = world.host(number).kernel.lock().unwrap();
+            let kernel = cluster.host(number).kernel.lock().unwrap();
             kernel
                 .sas
                 .iter()
@@ -839,7 +855,7 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
                 .count()
         };
         eventually("both receive", || staged(1) == 4 && staged(2) == 4).await;
-        world
+        cluster
             .log
             .apply(Command::ActivateEpoch {
                 expected: next,
@@ -847,7 +863,7 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
             })
             .unwrap();
         let sends = |number: u8| {
-            let kernel = world.host(number).kernel.lock().unwrap();
+            let kernel = cluster.host(number).kernel.lock().unwrap();
             kernel
                 .transmit
                 .values()
@@ -855,88 +871,88 @@ fn a_rotation_reaches_every_node_at_once_and_a_manager_that_is_away_is_waited_fo
                 .collect::<Vec<_>>()
         };
         eventually("both send", || sends(1) == [2] && sends(2) == [2]).await;
-        assert_eq!(world.open(), 2);
+        assert_eq!(cluster.open_pairs(), 2);
 
         // A node without its manager continues with the view that it has, and reports the problem.
-        world.stop(1).await;
-        world.attach(2, "c").await.unwrap();
+        cluster.stop(1).await;
+        cluster.attach(2, "c").await.unwrap();
         eventually("it says so", || {
-            world.node(2).status().managers.error.is_some()
+            cluster.node(2).status().managers.error.is_some()
         })
         .await;
-        world
+        cluster
             .log
             .apply_at(
-                NOW.saturating_add(LONG),
+                NOW.saturating_add(TEST_TIMEOUT),
                 Command::RetireEpoch { expected: before },
             )
             .unwrap();
-        world.start(1).await;
+        cluster.start(1).await;
         eventually("it catches up", || {
-            world.node(2).view().epochs.live == [next]
+            cluster.node(2).view().epochs.live == [next]
         })
         .await;
         eventually("its manager answers again", || {
-            world.node(2).status().managers.error.is_none()
+            cluster.node(2).status().managers.error.is_none()
         })
         .await;
-        world.stop(2).await;
-        let files = MembershipFiles::new(&world.host(2).directory.path().join("state"));
+        cluster.stop(2).await;
+        let files = MembershipFiles::new(&cluster.host(2).directory.path().join("state"));
         assert_eq!(files.newest_epoch().unwrap(), Some(next));
-        let kept = files.load().unwrap().unwrap().view;
-        assert_eq!(kept.epochs.live, [next]);
-        world.stop(1).await;
+        let stored = files.load().unwrap().unwrap().view;
+        assert_eq!(stored.epochs.live, [next]);
+        cluster.stop(1).await;
     });
 }
 
 #[test]
-fn what_the_kernel_refuses_is_taken_back_with_the_reason() {
+fn endpoint_rejected_by_kernel_is_rolled_back_with_reason() {
     in_namespace(async {
-        let mut world = World::new(1).await;
-        world
+        let mut cluster = NodeTestCluster::new(1).await;
+        cluster
             .host(1)
             .kernel
             .lock()
             .unwrap()
-            .refused
+            .rejected
             .insert("bad".into());
-        let error = world.attach(1, "bad").await.unwrap_err().to_string();
+        let error = cluster.attach(1, "bad").await.unwrap_err().to_string();
         assert!(
             error.contains("bad") && error.contains("told to refuse"),
             "{error}"
         );
-        assert_eq!(world.node(1).endpoints(), []);
+        assert_eq!(cluster.node(1).endpoints(), []);
         eventually("it is not wanted any more", || {
-            world.plan(1, |plan| plan.local_endpoints.len()) == Some(0)
+            cluster.plan(1, |plan| plan.local_endpoints.len()) == Some(0)
         })
         .await;
-        world.attach(1, "good").await.unwrap();
-        let error = world.node(1).detach("blue", "bad").await.unwrap_err();
+        cluster.attach(1, "good").await.unwrap();
+        let error = cluster.node(1).detach("blue", "bad").await.unwrap_err();
         assert!(error.to_string().contains("bad"), "{error}");
-        world.stop(1).await;
+        cluster.stop(1).await;
     });
 }
 
 #[test]
-fn who_leaves_forgets_and_who_is_put_out_is_closed() {
+fn leaving_clears_state_and_eviction_removes_sas() {
     in_namespace(async {
-        let mut world = World::new(3).await;
+        let mut cluster = NodeTestCluster::new(3).await;
         for (number, name) in [(1, "a"), (2, "b"), (3, "c")] {
-            world.attach(number, name).await.unwrap();
+            cluster.attach(number, name).await.unwrap();
         }
-        eventually("every pair is open", || world.open() == 6).await;
-        let leaving = world.node(3).clone();
+        eventually("every pair is open", || cluster.open_pairs() == 6).await;
+        let leaving = cluster.node(3).clone();
         leaving.leave().await.unwrap();
-        assert!(world.host(3).kernel.lock().unwrap().cleared);
-        let files = MembershipFiles::new(&world.host(3).directory.path().join("state"));
+        assert!(cluster.host(3).kernel.lock().unwrap().cleared);
+        let files = MembershipFiles::new(&cluster.host(3).directory.path().join("state"));
         assert!(files.load().unwrap().is_none());
         eventually("the others hear of it", || {
-            world.node(2).view().peers.len() == 2
+            cluster.node(2).view().peers.len() == 2
         })
         .await;
 
         let evict = Command::Evict {
-            node: world.host(2).key.node_id(),
+            node: cluster.host(2).key.node_id(),
             tokens: Tokens {
                 worker: Token {
                     secret: TokenSecret::new([7; TokenSecret::LEN]),
@@ -948,19 +964,22 @@ fn who_leaves_forgets_and_who_is_put_out_is_closed() {
                 },
             },
         };
-        let began = Instant::now();
-        world.log.apply(evict).unwrap();
-        eventually("it knows", || world.node(2).status().put_out.is_some()).await;
+        let started = Instant::now();
+        cluster.log.apply(evict).unwrap();
+        eventually("it knows", || {
+            cluster.node(2).status().eviction_reason.is_some()
+        })
+        .await;
         eventually("its SAs are gone", || {
-            world.host(2).kernel.lock().unwrap().sas.is_empty()
-                && world.host(1).kernel.lock().unwrap().sas.is_empty()
+            cluster.host(2).kernel.lock().unwrap().sas.is_empty()
+                && cluster.host(1).kernel.lock().unwrap().sas.is_empty()
         })
         .await;
         assert!(
-            began.elapsed() < Duration::from_secs(10),
+            started.elapsed() < Duration::from_secs(10),
             "{:?}",
-            began.elapsed()
+            started.elapsed()
         );
-        world.stop(1).await;
+        cluster.stop(1).await;
     });
 }

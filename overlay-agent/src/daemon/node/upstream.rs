@@ -38,23 +38,24 @@ use crate::daemon::control::{
 };
 
 /// How many requests may be under way at a time, apart from those that wait for changes.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// How many connections are kept for the next request.
-const KEPT: usize = 3;
+const MAX_IDLE_CONNECTIONS: usize = 3;
 /// How long a connection is kept: less than a server waits for the next request.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much longer than [`LONG_POLL_TIMEOUT`] a request for changes may take.
-const NEWS: Duration = Duration::from_secs(4);
+const LONG_POLL_MARGIN: Duration = Duration::from_secs(4);
 /// How long the manager on this host may take to answer.
-const LOCAL: Duration = Duration::from_secs(30);
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The address that stands for the manager on this host in an error.
-const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const LOCAL_MANAGER_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// The pauses between attempts to reach the managers.
-pub(super) const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+pub(super) const RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// The pause after the managers have removed this node. A node that left may join again with the
 /// same key.
-pub(super) const PUT_OUT: Duration = Duration::from_secs(60);
+pub(super) const EVICTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Why the managers did not carry out a request.
 #[derive(Debug, thiserror::Error)]
@@ -67,17 +68,17 @@ pub enum UpstreamError {
         "cannot open the manager state on this host{REMEDY}if it is locked, run `overlay \
          unlock`; otherwise check the agent's log"
     )]
-    NotOpen,
+    ManagerNotRunning,
     /// No manager answers.
     #[error(
         "no manager is available: {}{LABELLED_REMEDY}check that a manager is running and that no \
          firewall between the hosts blocks its TCP port",
-        Tried(.0)
+        FailedAttempts(.0)
     )]
     Unreachable(Vec<(SocketAddr, String)>),
     /// A manager refused the request.
     #[error(transparent)]
-    Refused(Box<MemberRequestError>),
+    Rejected(Box<MemberRequestError>),
     /// This node is not a member any more.
     #[error("this node is no longer a cluster member: {0}")]
     Removed(Message),
@@ -102,10 +103,10 @@ pub enum UpstreamError {
 
 impl UpstreamError {
     /// Why the log refuses the command that was proposed.
-    pub fn refusal(&self) -> Option<&LogCommandError> {
+    pub fn command_error(&self) -> Option<&LogCommandError> {
         match self {
-            Self::Refused(refused) => match &**refused {
-                MemberRequestError::Proposal(CommandProposalError::Log(refusal)) => Some(refusal),
+            Self::Rejected(rejection) => match &**rejection {
+                MemberRequestError::Proposal(CommandProposalError::Log(error)) => Some(error),
                 _ => None,
             },
             _ => None,
@@ -113,17 +114,17 @@ impl UpstreamError {
     }
 }
 
-struct Tried<'a>(&'a [(SocketAddr, String)]);
+struct FailedAttempts<'a>(&'a [(SocketAddr, String)]);
 
-impl fmt::Display for Tried<'_> {
+impl fmt::Display for FailedAttempts<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, (address, why)) in self.0.iter().enumerate() {
+        for (at, (address, reason)) in self.0.iter().enumerate() {
             let comma = if at > 0 { "; " } else { "" };
             // Most errors contain the address already.
-            if why.contains(&address.to_string()) {
-                write!(f, "{comma}{why}")?;
+            if reason.contains(&address.to_string()) {
+                write!(f, "{comma}{reason}")?;
             } else {
-                write!(f, "{comma}{address}: {why}")?;
+                write!(f, "{comma}{address}: {reason}")?;
             }
         }
         Ok(())
@@ -132,11 +133,11 @@ impl fmt::Display for Tried<'_> {
 
 /// Sends requests to the managers.
 pub struct Upstream {
-    own: NodeId,
+    local_id: NodeId,
     client: ControlClient,
     /// Answers them here if this node is a manager.
     handler: Arc<RequestHandler>,
-    turn: Semaphore,
+    permits: Semaphore,
     state: Mutex<State>,
 }
 
@@ -145,35 +146,35 @@ struct State {
     role: Option<Role>,
     /// The other managers; the one that answered last comes first.
     managers: VecDeque<(NodeId, SocketAddr)>,
-    kept: Vec<(ControlConnection, Instant)>,
+    idle: Vec<(ControlConnection, Instant)>,
     /// Where gossip says that managers are now which the view has elsewhere.
     moved: BTreeMap<NodeId, SocketAddr>,
 }
 
 /// The result of asking one manager.
 enum Attempt {
-    Answered(MemberResponse),
+    Response(MemberResponse),
     /// Another manager may answer better.
-    Next(String),
+    TryNext(String),
     Failed(UpstreamError),
 }
 
 /// The result of asking all managers.
 enum Attempts {
-    Answered(Box<MemberResponse>),
+    Response(Box<MemberResponse>),
     Failed(UpstreamError),
     /// The address of each manager, and why it did not answer.
-    None(Vec<(SocketAddr, String)>),
+    Exhausted(Vec<(SocketAddr, String)>),
 }
 
 impl Upstream {
     /// `client` and `handler` must belong to the node `own`.
-    pub fn new(own: NodeId, client: ControlClient, handler: Arc<RequestHandler>) -> Self {
+    pub fn new(local_id: NodeId, client: ControlClient, handler: Arc<RequestHandler>) -> Self {
         Self {
-            own,
+            local_id,
             client,
             handler,
-            turn: Semaphore::new(AT_ONCE),
+            permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
             state: Mutex::default(),
         }
     }
@@ -183,12 +184,12 @@ impl Upstream {
     }
 
     /// Replaces the managers by those of this view.
-    pub fn follow(&self, view: &ClusterView) {
+    pub fn update_managers(&self, view: &ClusterView) {
         let mut state = self.state();
         state.role = view.peers.get(&view.node).map(|own| own.role);
         let is_manager = |node: &NodeId| {
             let peer = view.peers.get(node);
-            peer.filter(|peer| peer.role == Role::Manager && *node != self.own)
+            peer.filter(|peer| peer.role == Role::Manager && *node != self.local_id)
                 .map(|peer| (*node, peer.contact.control))
         };
         let known = state.managers.iter();
@@ -201,24 +202,24 @@ impl Upstream {
             .collect();
         // Nodes begin with different managers, to share the load.
         if !new.is_empty() {
-            let first = usize::from(self.own.as_bytes()[0]) % new.len();
+            let first = usize::from(self.local_id.as_bytes()[0]) % new.len();
             new.rotate_left(first);
         }
         managers.extend(new);
-        let still: Vec<_> = managers.iter().map(|(node, _)| *node).collect();
+        let current: Vec<_> = managers.iter().map(|(node, _)| *node).collect();
         state.managers = managers;
         state
-            .kept
-            .retain(|(connection, _)| still.contains(&connection.node()));
+            .idle
+            .retain(|(connection, _)| current.contains(&connection.node()));
     }
 
     /// Where else managers may be that do not answer at their addresses in the view.
-    pub fn try_also(&self, moved: BTreeMap<NodeId, SocketAddr>) {
+    pub fn set_moved_managers(&self, moved: BTreeMap<NodeId, SocketAddr>) {
         self.state().moved = moved;
     }
 
     /// Sends the next request to another manager, if there is one, because this one lags.
-    pub fn turn_away(&self) {
+    pub fn rotate_managers(&self) {
         let managers = &mut self.state().managers;
         if let Some(first) = managers.pop_front() {
             managers.push_back(first);
@@ -232,29 +233,29 @@ impl Upstream {
 
     /// Gets the changes since the version `have`.
     pub async fn pull_view(&self, have: Option<ViewVersion>) -> Result<ViewUpdate, UpstreamError> {
-        update_of(self.ask(MemberRequest::PullView { have }).await?)
+        expect_update(self.request(MemberRequest::PullView { have }).await?)
     }
 
     /// Gets the changes since the version `have` from a manager on another host.
-    pub async fn pull_view_elsewhere(
+    pub async fn pull_view_from_remote(
         &self,
         have: Option<ViewVersion>,
     ) -> Result<ViewUpdate, UpstreamError> {
         let managers = self.state().managers.clone();
         match self
-            .ask_others(&managers, &MemberRequest::PullView { have })
+            .request_remote(&managers, &MemberRequest::PullView { have })
             .await
         {
-            Attempts::Answered(answer) => update_of(*answer),
+            Attempts::Response(response) => expect_update(*response),
             Attempts::Failed(error) => Err(error),
-            Attempts::None(tried) => Err(UpstreamError::Unreachable(tried)),
+            Attempts::Exhausted(tried) => Err(UpstreamError::Unreachable(tried)),
         }
     }
 
     /// Gets the changes since the version `have` as soon as there are some, or an empty update
     /// after a while.
     pub async fn watch_view(&self, have: ViewVersion) -> Result<ViewUpdate, UpstreamError> {
-        update_of(self.ask(MemberRequest::WatchView { have }).await?)
+        expect_update(self.request(MemberRequest::WatchView { have }).await?)
     }
 
     /// Gets the secrets of those of `epochs` that are live.
@@ -262,15 +263,15 @@ impl Upstream {
         &self,
         epochs: Vec<EpochName>,
     ) -> Result<Vec<(EpochName, EpochSecrets)>, UpstreamError> {
-        let asked = epochs.clone();
-        match self.ask(MemberRequest::PullSecrets { epochs }).await? {
-            MemberResponse::Secrets(handout) => Ok(handout.into_verified(&asked)?),
+        let requested = epochs.clone();
+        match self.request(MemberRequest::PullSecrets { epochs }).await? {
+            MemberResponse::Secrets(handout) => Ok(handout.into_verified(&requested)?),
             _ => Err(UpstreamError::Unexpected),
         }
     }
 
     pub async fn report(&self, digest: RotationDigest) -> Result<(), UpstreamError> {
-        match self.ask(MemberRequest::ReportDigest(digest)).await? {
+        match self.request(MemberRequest::ReportDigest(digest)).await? {
             MemberResponse::Accepted => Ok(()),
             _ => Err(UpstreamError::Unexpected),
         }
@@ -282,7 +283,7 @@ impl Upstream {
             command: Box::new(command),
             forwarded: false,
         };
-        match self.ask(request).await? {
+        match self.request(request).await? {
             MemberResponse::Outcome(outcome) => Ok(*outcome),
             _ => Err(UpstreamError::Unexpected),
         }
@@ -290,106 +291,112 @@ impl Upstream {
 
     /// Asks the manager on this host first, and then the others in turn. A manager on this host
     /// that is cut off from the others comes last: it may have been removed and not know it.
-    pub async fn ask(&self, request: MemberRequest) -> Result<MemberResponse, UpstreamError> {
+    pub async fn request(&self, request: MemberRequest) -> Result<MemberResponse, UpstreamError> {
         let (managers, role) = {
             let state = self.state();
             (state.managers.clone(), state.role)
         };
-        let here = self.handler.is_current().zip(role);
-        if here.is_none() && managers.is_empty() {
+        let local = self.handler.is_current().zip(role);
+        if local.is_none() && managers.is_empty() {
             return Err(match role {
-                Some(Role::Manager) => UpstreamError::NotOpen,
+                Some(Role::Manager) => UpstreamError::ManagerNotRunning,
                 _ => UpstreamError::NoManager,
             });
         }
-        let here_first = here.is_some_and(|(is_current, _)| is_current);
+        let local_first = local.is_some_and(|(is_current, _)| is_current);
         let mut tried = Vec::new();
-        for is_here in [here_first, !here_first] {
-            let attempts = match here {
-                Some((_, role)) if is_here => self.ask_here(role, &request).await,
-                None if is_here => continue,
-                _ => self.ask_others(&managers, &request).await,
+        for is_local in [local_first, !local_first] {
+            let attempts = match local {
+                Some((_, role)) if is_local => self.request_local(role, &request).await,
+                None if is_local => continue,
+                _ => self.request_remote(&managers, &request).await,
             };
             match attempts {
-                Attempts::Answered(answer) => return Ok(*answer),
+                Attempts::Response(response) => return Ok(*response),
                 Attempts::Failed(error) => return Err(error),
-                Attempts::None(more) => tried.extend(more),
+                Attempts::Exhausted(more) => tried.extend(more),
             }
         }
         Err(UpstreamError::Unreachable(tried))
     }
 
-    async fn ask_here(&self, role: Role, request: &MemberRequest) -> Attempts {
-        let node = self.own;
-        let answered = timeout(
-            LOCAL,
+    async fn request_local(&self, role: Role, request: &MemberRequest) -> Attempts {
+        let node = self.local_id;
+        let result = timeout(
+            LOCAL_TIMEOUT,
             Box::pin(
                 self.handler
                     .handle_member_request(Caller { node, role }, request.clone()),
             ),
         );
-        let attempt = match answered.await {
-            Ok(MemberResponse::Rejected(refused)) => judge(refused, request),
-            Ok(answer) => Attempt::Answered(answer),
+        let attempt = match result.await {
+            Ok(MemberResponse::Rejected(rejection)) => classify_rejection(rejection, request),
+            Ok(response) => Attempt::Response(response),
             Err(_) if is_proposal(request) => {
-                let error = format!("the manager on this host did not respond within {LOCAL:?}");
+                let error =
+                    format!("the manager on this host did not respond within {LOCAL_TIMEOUT:?}");
                 Attempt::Failed(UpstreamError::Undecided(error))
             }
-            Err(_) => Attempt::Next("no response".to_owned()),
+            Err(_) => Attempt::TryNext("no response".to_owned()),
         };
         match attempt {
-            Attempt::Answered(answer) => Attempts::Answered(Box::new(answer)),
+            Attempt::Response(response) => Attempts::Response(Box::new(response)),
             Attempt::Failed(error) => Attempts::Failed(error),
-            Attempt::Next(why) => {
-                tracing::debug!(%why, "the manager on this host cannot handle the request");
-                Attempts::None(vec![(HERE, why)])
+            Attempt::TryNext(reason) => {
+                tracing::debug!(why = %reason, "the manager on this host cannot handle the request");
+                Attempts::Exhausted(vec![(LOCAL_MANAGER_ADDRESS, reason)])
             }
         }
     }
 
-    async fn ask_others(
+    async fn request_remote(
         &self,
         managers: &VecDeque<(NodeId, SocketAddr)>,
         request: &MemberRequest,
     ) -> Attempts {
-        let waits = matches!(request, MemberRequest::WatchView { .. });
-        let _turn = if waits {
+        let is_long_poll = matches!(request, MemberRequest::WatchView { .. });
+        let _permit = if is_long_poll {
             None
         } else {
-            self.turn.acquire().await.ok()
+            self.permits.acquire().await.ok()
         };
         let mut tried = Vec::new();
         for (node, address) in managers.iter().copied() {
-            let attempt = self.attempt(node, address, request);
-            let attempt = if waits {
+            let attempt = self.try_manager(node, address, request);
+            let attempt = if is_long_poll {
                 // The host of a silent manager may be down, and other managers have the changes.
-                let silent = |_| Attempt::Next("no response".to_owned());
-                timeout(LONG_POLL_TIMEOUT + NEWS, attempt)
+                let timed_out = |_| Attempt::TryNext("no response".to_owned());
+                timeout(LONG_POLL_TIMEOUT + LONG_POLL_MARGIN, attempt)
                     .await
-                    .unwrap_or_else(silent)
+                    .unwrap_or_else(timed_out)
             } else {
                 attempt.await
             };
             match attempt {
-                Attempt::Answered(answer) => {
+                Attempt::Response(response) => {
                     self.prefer(node);
-                    return Attempts::Answered(Box::new(answer));
+                    return Attempts::Response(Box::new(response));
                 }
                 Attempt::Failed(error) => return Attempts::Failed(error),
-                Attempt::Next(why) => {
-                    tracing::debug!(%node, %address, %why, "a request to a manager failed; trying the next manager");
-                    tried.push((address, why));
+                Attempt::TryNext(reason) => {
+                    tracing::debug!(%node, %address, why = %reason, "a request to a manager failed; trying the next manager");
+                    tried.push((address, reason));
                 }
             }
         }
-        Attempts::None(tried)
+        Attempts::Exhausted(tried)
     }
 
-    async fn attempt(&self, node: NodeId, address: SocketAddr, request: &MemberRequest) -> Attempt {
+    async fn try_manager(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        request: &MemberRequest,
+    ) -> Attempt {
         // A proposal needs a fresh connection. The manager may have closed a kept one, and then
         // nobody could tell whether it got the proposal.
         if !is_proposal(request)
-            && let Some(mut connection) = self.kept(node)
+            && let Some(mut connection) = self.take_idle_connection(node)
         {
             match connection.request_from_manager(request).await {
                 // The manager closed the connection before it read the request.
@@ -398,32 +405,32 @@ impl Upstream {
                     | ClientError::Frame { .. }
                     | ClientError::Alert { .. },
                 ) => {}
-                asked => return self.settle(connection, asked, request),
+                result => return self.finish_attempt(connection, result, request),
             }
         }
         let moved = self.state().moved.get(&node).copied();
-        let places = [Some(address), moved].into_iter().flatten();
-        let connecting = places.map(|place| Box::pin(self.client.connect(place, node)));
+        let addresses = [Some(address), moved].into_iter().flatten();
+        let connecting = addresses.map(|candidate| Box::pin(self.client.connect(candidate, node)));
         match select_ok(connecting).await {
             Ok((mut connection, _slower)) => {
-                let asked = connection.request_from_manager(request).await;
-                self.settle(connection, asked, request)
+                let result = connection.request_from_manager(request).await;
+                self.finish_attempt(connection, result, request)
             }
-            Err(error) => refused_here(error),
+            Err(error) => classify_client_error(error),
         }
     }
 
-    fn settle(
+    fn finish_attempt(
         &self,
         connection: ControlConnection,
-        asked: Result<MemberResponse, ClientError>,
+        result: Result<MemberResponse, ClientError>,
         request: &MemberRequest,
     ) -> Attempt {
-        let attempt = match asked {
-            Ok(answer) => Attempt::Answered(answer),
-            Err(ClientError::Rejected(refused)) => judge(refused, request),
+        let attempt = match result {
+            Ok(response) => Attempt::Response(response),
+            Err(ClientError::Rejected(rejection)) => classify_rejection(rejection, request),
             Err(error @ (ClientError::NotManager { .. } | ClientError::Peer(_))) => {
-                Attempt::Next(error.to_string())
+                Attempt::TryNext(error.to_string())
             }
             Err(
                 error @ (ClientError::Closed { .. }
@@ -432,26 +439,28 @@ impl Upstream {
             ) if is_proposal(request) => {
                 Attempt::Failed(UpstreamError::Undecided(error.to_string()))
             }
-            Err(error) => refused_here(error),
+            Err(error) => classify_client_error(error),
         };
         if connection.is_usable() {
             let mut state = self.state();
-            state.kept.push((connection, Instant::now()));
-            if state.kept.len() > KEPT {
-                state.kept.remove(0);
+            state.idle.push((connection, Instant::now()));
+            if state.idle.len() > MAX_IDLE_CONNECTIONS {
+                state.idle.remove(0);
             }
         }
         attempt
     }
 
-    fn kept(&self, node: NodeId) -> Option<ControlConnection> {
+    fn take_idle_connection(&self, node: NodeId) -> Option<ControlConnection> {
         let mut state = self.state();
-        state.kept.retain(|(_, since)| since.elapsed() < KEPT_FOR);
+        state
+            .idle
+            .retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
         let at = state
-            .kept
+            .idle
             .iter()
             .rposition(|(connection, _)| connection.node() == node)?;
-        Some(state.kept.remove(at).0)
+        Some(state.idle.remove(at).0)
     }
 
     fn prefer(&self, node: NodeId) {
@@ -471,38 +480,40 @@ const fn is_proposal(request: &MemberRequest) -> bool {
 }
 
 /// Whether another manager may answer a request that one has refused.
-fn judge(refused: Box<MemberRequestError>, request: &MemberRequest) -> Attempt {
-    match &*refused {
+fn classify_rejection(rejection: Box<MemberRequestError>, request: &MemberRequest) -> Attempt {
+    match &*rejection {
         MemberRequestError::MemberList(
-            refusal @ (MemberListError::Evicted { .. } | MemberListError::HasLeft { .. }),
-        ) => Attempt::Failed(UpstreamError::Removed(Message::from_display(&refusal))),
+            error @ (MemberListError::Evicted { .. } | MemberListError::HasLeft { .. }),
+        ) => Attempt::Failed(UpstreamError::Removed(Message::from_display(&error))),
         // This manager lags, or has no log.
         MemberRequestError::NotManager
         | MemberRequestError::MemberList(_)
         | MemberRequestError::Proposal(
             CommandProposalError::NotLeader { .. } | CommandProposalError::NoLeader(_),
-        ) => Attempt::Next(refused.to_string()),
+        ) => Attempt::TryNext(rejection.to_string()),
         // This manager may not have the epoch yet.
-        MemberRequestError::Epoch(_) if !is_proposal(request) => Attempt::Next(refused.to_string()),
-        _ => Attempt::Failed(UpstreamError::Refused(refused)),
+        MemberRequestError::Epoch(_) if !is_proposal(request) => {
+            Attempt::TryNext(rejection.to_string())
+        }
+        _ => Attempt::Failed(UpstreamError::Rejected(rejection)),
     }
 }
 
 /// The changes that a manager answered with.
-fn update_of(answer: MemberResponse) -> Result<ViewUpdate, UpstreamError> {
-    match answer {
+fn expect_update(response: MemberResponse) -> Result<ViewUpdate, UpstreamError> {
+    match response {
         MemberResponse::View(update) => Ok(update),
         _ => Err(UpstreamError::Unexpected),
     }
 }
 
 /// Whether another manager may be asked after a connection failed.
-fn refused_here(error: ClientError) -> Attempt {
+fn classify_client_error(error: ClientError) -> Attempt {
     match error {
         ClientError::Alert {
             alert: AlertDescription::CertificateRevoked,
             ..
         } => Attempt::Failed(UpstreamError::Removed(Message::from_display(&error))),
-        error => Attempt::Next(error.to_string()),
+        error => Attempt::TryNext(error.to_string()),
     }
 }

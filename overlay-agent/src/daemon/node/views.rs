@@ -23,11 +23,11 @@ use super::{
     action_queues::ActionQueues,
     machine::SharedMachine,
     reporter::Reporter,
-    upstream::{PUT_OUT, RETRY, Upstream, UpstreamError},
+    upstream::{EVICTED_RETRY_DELAY, RETRY_BACKOFF, Upstream, UpstreamError},
 };
 
 /// The shortest time between two pulls that hints in gossip cause, because a hint may be false.
-const HINTS: Duration = Duration::from_millis(500);
+const MIN_HINT_PULL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Fetches view updates from the managers and applies them to the state machine.
 pub(super) struct ViewSync {
@@ -36,9 +36,9 @@ pub(super) struct ViewSync {
     queues: Arc<ActionQueues>,
     reporter: Arc<Reporter>,
     /// Held while a task pulls the view, so that only one does at a time.
-    pulling: AsyncMutex<()>,
+    pull_lock: AsyncMutex<()>,
     /// When a manager last answered.
-    managers_heard: Mutex<Option<Timestamp>>,
+    managers_last_seen: Mutex<Option<Timestamp>>,
 }
 
 impl ViewSync {
@@ -53,8 +53,8 @@ impl ViewSync {
             upstream,
             queues,
             reporter,
-            pulling: AsyncMutex::default(),
-            managers_heard: Mutex::default(),
+            pull_lock: AsyncMutex::default(),
+            managers_last_seen: Mutex::default(),
         }
     }
 
@@ -62,18 +62,18 @@ impl ViewSync {
     /// one answer.
     pub async fn pull_view(&self) -> Result<(), UpstreamError> {
         let before = self.machine.view().version;
-        let _one = self.pulling.lock().await;
+        let _guard = self.pull_lock.lock().await;
         let have = self.machine.view().version;
         if have != before {
             return Ok(());
         }
-        self.seek_managers();
+        self.locate_moved_managers();
         let update = self.upstream.pull_view(Some(have)).await;
-        self.updated(update).await
+        self.handle_update(update).await
     }
 
     /// Takes an update from the managers, and pulls the whole view if a delta does not fit.
-    async fn updated(
+    async fn handle_update(
         &self,
         update: Result<ViewUpdate, UpstreamError>,
     ) -> Result<(), UpstreamError> {
@@ -86,20 +86,22 @@ impl ViewSync {
                 return Err(error);
             }
         };
-        let time = self.reporter.time();
+        let time = self.reporter.wall_time();
         *self.managers_heard() = Some(time);
-        let taken = match self.take(update) {
-            Err(ViewUpdateError::Gap { .. }) => self.take(self.upstream.pull_view(None).await?),
-            taken => taken,
+        let result = match self.apply_update(update) {
+            Err(ViewUpdateError::Gap { .. }) => {
+                self.apply_update(self.upstream.pull_view(None).await?)
+            }
+            result => result,
         };
-        taken.map_err(|error| {
+        result.map_err(|error| {
             // This manager lags or belongs to another cluster.
-            self.upstream.turn_away();
+            self.upstream.rotate_managers();
             UpstreamError::Update(error)
         })
     }
 
-    fn take(&self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
+    fn apply_update(&self, update: ViewUpdate) -> Result<(), ViewUpdateError> {
         let have = self.machine.view().version;
         let offered = match &update {
             ViewUpdate::Full(view) => view.version,
@@ -110,15 +112,15 @@ impl ViewSync {
             return Ok(());
         }
         self.machine
-            .with(|member, now, rng| member.update_view(update, now, rng))
+            .with(|machine, now, rng| machine.update_view(update, now, rng))
     }
 
     /// Looks in gossip for managers that are not where the view says.
-    fn seek_managers(&self) {
+    fn locate_moved_managers(&self) {
         let moved = self
             .machine
-            .look(|member| member.moved_managers().collect());
-        self.upstream.try_also(moved);
+            .look(|machine| machine.moved_managers().collect());
+        self.upstream.set_moved_managers(moved);
     }
 
     /// Whether a view that `matches_filters` comes soon.
@@ -142,50 +144,50 @@ impl ViewSync {
     }
 
     /// Requests each change of the view as soon as there is one.
-    pub(super) async fn follow_view(self: Arc<Self>) {
-        let mut retry = RETRY;
+    pub(super) async fn watch_view(self: Arc<Self>) {
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let have = self.machine.view().version;
             let update = self.upstream.watch_view(have).await;
-            match self.updated(update).await {
+            match self.handle_update(update).await {
                 Ok(()) => {
-                    retry.reset();
+                    backoff.reset();
                     self.reporter
                         .problem(ProblemCode::MANAGERS_UNREACHABLE, None);
                 }
-                Err(UpstreamError::Removed(_)) => sleep(PUT_OUT).await,
+                Err(UpstreamError::Removed(_)) => sleep(EVICTED_RETRY_DELAY).await,
                 Err(error) => {
                     // A few failures are no problem yet, because managers restart and others
                     // answer.
-                    if retry.failures() > 2 {
+                    if backoff.failures() > 2 {
                         self.reporter.problem(
                             ProblemCode::MANAGERS_UNREACHABLE,
                             Some(Message::from_display(&error)),
                         );
                     }
                     tracing::debug!(%error, "failed to watch for cluster state updates");
-                    self.seek_managers();
-                    sleep(retry.next_delay()).await;
+                    self.locate_moved_managers();
+                    sleep(backoff.next_delay()).await;
                 }
             }
         }
     }
 
     /// Pulls the view when gossip hints at a newer one.
-    pub(super) async fn follow_hints(self: Arc<Self>) {
+    pub(super) async fn pull_view_on_hints(self: Arc<Self>) {
         loop {
             self.queues.pull_requested.notified().await;
             if let Err(error) = self.pull_view().await {
                 tracing::debug!(%error, "failed to fetch the cluster state");
             }
-            sleep(HINTS).await;
+            sleep(MIN_HINT_PULL_INTERVAL).await;
         }
     }
 
     /// Writes to the log which release this node runs, if it changed.
-    pub(super) async fn tell_release(self: Arc<Self>) {
+    pub(super) async fn report_release(self: Arc<Self>) {
         let mut views = self.machine.views();
-        let mut retry = RETRY;
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let own = {
                 let view = views.borrow_and_update();
@@ -203,10 +205,10 @@ impl ViewSync {
                     .await
                 {
                     tracing::debug!(%error, "failed to report this node's release to the managers; retrying");
-                    sleep(retry.next_delay()).await;
+                    sleep(backoff.next_delay()).await;
                     continue;
                 }
-                retry.reset();
+                backoff.reset();
             }
             if views.changed().await.is_err() {
                 return;
@@ -220,7 +222,7 @@ impl ViewSync {
     }
 
     fn managers_heard(&self) -> MutexGuard<'_, Option<Timestamp>> {
-        self.managers_heard
+        self.managers_last_seen
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }

@@ -30,7 +30,7 @@ use crate::{
         overview::{Host, HostReport, Link, NetworkNames, Overview, OverviewQuery},
         status::{Problem, Severity},
     },
-    daemon::node::{NodeRuntime, Silence},
+    daemon::node::{NodeRuntime, OverviewError},
 };
 
 /// Sends an overview request to every node, and merges the responses.
@@ -57,7 +57,12 @@ impl OverviewClient {
         let responses = self
             .query_all_nodes::<HostReport>(&runtime, query.live, request)
             .await?;
-        let is_absent = |it: &Result<_, _>| matches!(it, Err(Silence::Refused | Silence::Outdated));
+        let is_absent = |it: &Result<_, _>| {
+            matches!(
+                it,
+                Err(OverviewError::ConnectionRefused | OverviewError::Outdated)
+            )
+        };
         let absent = responses.iter().filter(|(_, response)| is_absent(response));
         let absent: BTreeSet<_> = absent.map(|(node, _)| node.name.to_string()).collect();
         let now = crate::clock::now();
@@ -138,26 +143,30 @@ impl OverviewClient {
         runtime: &Arc<NodeRuntime>,
         live: bool,
         request: impl Fn(&NodeId) -> OverviewRequest,
-    ) -> Result<Vec<(ListedNode, Result<T, Silence>)>, ApiError> {
+    ) -> Result<Vec<(ListedNode, Result<T, OverviewError>)>, ApiError> {
         let own = runtime.view().node;
         let local = encode(&request(&own));
         let others = runtime.survey(live, |node| encode(&request(node)));
         let (local, mut responses) =
             tokio::join!(self.responder.handle_overview_request(None, &local), others);
-        responses.insert(own, local.map_err(|error| Silence::Failed(error.message)));
+        responses.insert(
+            own,
+            local.map_err(|error| OverviewError::Failed(error.message)),
+        );
         let nodes = nodes::list(&*self.current.runtime()?).into_iter();
         let results = nodes
             .filter(|node| node.status != NodeStatus::Left)
             .filter_map(|node| {
                 let response = match responses.remove(&node.id)? {
-                    Err(Silence::Outdated) if node.status == NodeStatus::Down => {
-                        Err(Silence::Unreachable)
+                    Err(OverviewError::Outdated) if node.status == NodeStatus::Down => {
+                        Err(OverviewError::Unreachable)
                     }
                     response => response,
                 };
                 let response = response.and_then(|bytes| {
-                    let unreadable =
-                        |error| Silence::Failed(format!("its response cannot be parsed ({error})"));
+                    let unreadable = |error| {
+                        OverviewError::Failed(format!("its response cannot be parsed ({error})"))
+                    };
                     serde_json::from_slice(&bytes).map_err(unreadable)
                 });
                 Some((node, response))
@@ -205,10 +214,10 @@ fn encode(request: &OverviewRequest) -> Vec<u8> {
     serde_json::to_vec(request).unwrap_or_default()
 }
 
-fn query_problem(node: &ListedNode, error: &Silence) -> Problem {
+fn query_problem(node: &ListedNode, error: &OverviewError) -> Problem {
     let ListedNode { name, control, .. } = node;
     let (code, message, remedy) = match error {
-        Silence::Outdated => (
+        OverviewError::Outdated => (
             ProblemCode::HOST_OUTDATED,
             format!(
                 "{name} runs release {}, which does not support status queries from other nodes",
@@ -216,21 +225,21 @@ fn query_problem(node: &ListedNode, error: &Silence) -> Problem {
             ),
             "upgrade that node; until then, run `overlay status` on it".to_owned(),
         ),
-        Silence::Refused => (
+        OverviewError::ConnectionRefused => (
             ProblemCode::HOST_REFUSED,
             format!("cannot reach the agent on {name}: connections to {control} are refused"),
             "run `systemctl start overlay-agent` on that node, or open the port in the firewall; \
              its containers keep working without the agent"
                 .to_owned(),
         ),
-        Silence::Slow => (
+        OverviewError::Timeout => (
             ProblemCode::HOST_SLOW,
             format!("{name} is reachable but responds too slowly"),
             "the node may be overloaded or on a high-latency link; run `overlay status \
              --cluster` on it"
                 .to_owned(),
         ),
-        Silence::Unreachable => (
+        OverviewError::Unreachable => (
             ProblemCode::HOST_UNREACHABLE,
             format!("{name} does not respond at {control}"),
             format!(
@@ -239,7 +248,7 @@ fn query_problem(node: &ListedNode, error: &Silence) -> Problem {
                 control.port()
             ),
         ),
-        Silence::Failed(why) => (
+        OverviewError::Failed(why) => (
             ProblemCode::HOST_QUERY_FAILED,
             format!("failed to query {name}: {}", visible::escape_line(why)),
             "run `overlay status` on that node".to_owned(),
@@ -247,7 +256,7 @@ fn query_problem(node: &ListedNode, error: &Silence) -> Problem {
     };
     Problem {
         severity: match error {
-            Silence::Outdated => Severity::Warning,
+            OverviewError::Outdated => Severity::Warning,
             _ => Severity::Error,
         },
         code,

@@ -44,16 +44,18 @@ impl OverviewResponder {
     pub fn start_overview_responder(self: &Arc<Self>, runtime: &Arc<NodeRuntime>) {
         runtime.spawn(self.sampler.clone().run_sampler(runtime.clone()));
         let responder = Arc::downgrade(self);
-        runtime.overview.answer_by(Box::new(move |caller, request| {
-            let responder = responder.upgrade();
-            Box::pin(async move {
-                let responder = responder.ok_or("its agent is shutting down")?;
-                let response = responder
-                    .handle_overview_request(Some(caller), &request)
-                    .await;
-                response.map_err(|error| error.message)
-            })
-        }));
+        runtime
+            .overview
+            .set_handler(Box::new(move |caller, request| {
+                let responder = responder.upgrade();
+                Box::pin(async move {
+                    let responder = responder.ok_or("its agent is shutting down")?;
+                    let response = responder
+                        .handle_overview_request(Some(caller), &request)
+                        .await;
+                    response.map_err(|error| error.message)
+                })
+            }));
     }
 
     /// The answer to another node, or with `None` to this one, both as JSON.

@@ -30,7 +30,7 @@ use crate::{
             errors,
             status::{self, StatusReporter},
         },
-        node::{NodeRuntime, survey},
+        node::{NodeRuntime, overview_fanout},
     },
     kernel::{
         bpf::{self, CountedFlows},
@@ -123,7 +123,11 @@ impl OverviewSampler {
             other => other.is_some(),
         };
         let mut latest = self.latest.subscribe();
-        let latest = timeout(survey::PATIENCE, latest.wait_for(is_sufficient)).await;
+        let latest = timeout(
+            overview_fanout::QUERY_TIMEOUT,
+            latest.wait_for(is_sufficient),
+        )
+        .await;
         let latest = latest.ok().and_then(|latest| latest.ok()?.clone());
         latest.unwrap_or_else(|| {
             Err(ApiError::unavailable(

@@ -28,18 +28,21 @@ use crate::{
 pub(super) const LOG: &str = "overlay_agent::daemon::node";
 
 /// Takes them from the pinned maps, or if this agent can read no maps, from the record on disk, which may be older.
-pub fn remembered(directories: &Directories, view: &ClusterView) -> Vec<(NodeId, EndpointRecord)> {
+pub fn restore_remote_endpoints(
+    directories: &Directories,
+    view: &ClusterView,
+) -> Vec<(NodeId, EndpointRecord)> {
     let owners: BTreeMap<_, _> = view
         .peers
         .iter()
         .map(|(id, peer)| (peer.index.get(), *id))
         .collect();
-    let in_kernel = in_kernel(&directories.pins).unwrap_or_else(|error| {
+    let from_maps = endpoints_from_maps(&directories.pins).unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "failed to read remote endpoints from the BPF maps; using the last stored data plane \
              state instead");
         None
     });
-    let endpoints = in_kernel.unwrap_or_else(|| on_record(&directories.run));
+    let endpoints = from_maps.unwrap_or_else(|| endpoints_from_disk(&directories.run));
     endpoints
         .into_iter()
         .filter_map(|(peer, endpoint)| Some((*owners.get(&peer)?, endpoint)))
@@ -47,15 +50,15 @@ pub fn remembered(directories: &Directories, view: &ClusterView) -> Vec<(NodeId,
 }
 
 /// The endpoints of peers in the pinned maps; `None` if there are no maps.
-fn in_kernel(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>, BpfError> {
+fn endpoints_from_maps(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>, BpfError> {
     let Some(pinned) = Pinned::open(pins)? else {
         return Ok(None);
     };
     let maps = pinned.observe_maps()?;
     let mut addresses: BTreeMap<_, Addresses> = BTreeMap::new();
     for (key, value) in &maps.addresses {
-        let of = addresses.entry((key.vni, value.mac)).or_default();
-        of.push(from_mapped_bytes(&key.address));
+        let ips = addresses.entry((key.vni, value.mac)).or_default();
+        ips.push(from_mapped_bytes(&key.address));
     }
     let remote = maps
         .endpoints
@@ -75,7 +78,7 @@ fn in_kernel(pins: &Path) -> Result<Option<Vec<(u32, EndpointRecord)>>, BpfError
 }
 
 /// The endpoints of peers in the record of the last data plane.
-fn on_record(run: &Path) -> Vec<(u32, EndpointRecord)> {
+fn endpoints_from_disk(run: &Path) -> Vec<(u32, EndpointRecord)> {
     let read = LastDesired::read(run).map_err(|error| error.to_string());
     let last = read.and_then(|last| {
         let desired = last.map(|last| last.desired()).transpose();
@@ -89,19 +92,19 @@ fn on_record(run: &Path) -> Vec<(u32, EndpointRecord)> {
     let endpoints = last.iter().flat_map(|last| last.remote_endpoints.iter());
     endpoints
         .map(|endpoint| {
-            let remembered = EndpointRecord {
+            let record = EndpointRecord {
                 vni: endpoint.vni,
                 mac: endpoint.mac,
                 ips: endpoint.addresses.clone(),
                 name: Default::default(),
             };
-            (endpoint.peer.get(), remembered)
+            (endpoint.peer.get(), record)
         })
         .collect()
 }
 
 /// What Kubernetes had told. After a reboot, only the Service CIDRs are left of it.
-pub fn remembered_orchestration(directories: &Directories) -> Option<KubernetesState> {
+pub fn restore_kubernetes_state(directories: &Directories) -> Option<KubernetesState> {
     let routing = LastDesired::routing(&directories.run).unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "failed to read the stored Kubernetes service state; it is unavailable until the \
              next sync with Kubernetes");
@@ -109,35 +112,35 @@ pub fn remembered_orchestration(directories: &Directories) -> Option<KubernetesS
     });
     routing.and_then(|it| it.kubernetes).or_else(|| {
         let stored = crate::state::service_subnets::read(&directories.state);
-        let passage = stored.unwrap_or_else(|error| {
+        let rules = stored.unwrap_or_else(|error| {
             tracing::warn!(target: LOG, %error, "cannot read the stored Service CIDRs");
             None
         })?;
         let services = Default::default();
         Some(KubernetesState {
-            cluster_ip_rules: passage,
+            cluster_ip_rules: rules,
             services,
         })
     })
 }
 
 /// Which endpoints the pinned maps have behind which services.
-pub fn remembered_backends(pins: &Path) -> RestoredBackends {
-    backends_in_kernel(pins).unwrap_or_else(|error| {
+pub fn restore_backends(pins: &Path) -> RestoredBackends {
+    backends_from_maps(pins).unwrap_or_else(|error| {
         tracing::warn!(target: LOG, %error, "failed to read service backends from the BPF maps; remote backends are unavailable \
              until their nodes announce them");
         RestoredBackends::new()
     })
 }
 
-fn backends_in_kernel(pins: &Path) -> Result<RestoredBackends, BpfError> {
-    let mut earlier = RestoredBackends::new();
+fn backends_from_maps(pins: &Path) -> Result<RestoredBackends, BpfError> {
+    let mut restored = RestoredBackends::new();
     let pinned = Pinned::open(pins)?;
     let Some(maps) = pinned
         .as_ref()
         .and_then(|it| it.maps().of_services.as_ref())
     else {
-        return Ok(earlier);
+        return Ok(restored);
     };
     let backends = maps.backends.read()?;
     // Each address of a service has one entry for echoes.
@@ -147,11 +150,11 @@ fn backends_in_kernel(pins: &Path) -> Result<RestoredBackends, BpfError> {
         let Ok(vni) = Vni::new(key.vni) else { continue };
         let listed = backends.range(BackendKey { list, position: 0 }..);
         for (_, backend) in listed.take_while(|(key, _)| key.list == list) {
-            let behind = earlier.entry((vni, from_mapped_bytes(&backend.bytes)));
-            behind
+            let services_of_backend = restored.entry((vni, from_mapped_bytes(&backend.bytes)));
+            services_of_backend
                 .or_default()
                 .push(from_mapped_bytes(&key.address.bytes));
         }
     }
-    Ok(earlier)
+    Ok(restored)
 }
