@@ -31,7 +31,7 @@ use super::{
     digests::DigestStore,
     network::RaftClientFactory,
 };
-use crate::daemon::store::{self, LogStore, Machine, StoreError};
+use crate::daemon::store::{self, LogStore, StateMachine, StoreError};
 
 /// The number of log entries between two snapshots.
 const ENTRIES_PER_SNAPSHOT: u64 = 1000;
@@ -74,7 +74,7 @@ fn raft_config(timing: &Timing) -> Result<Arc<Config>, RaftManagerError> {
         .map_err(|error| RaftManagerError::Timing(error.to_string()))
 }
 
-async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, Machine), StoreError> {
+async fn open_store(setup: &ManagerSetup) -> Result<(LogStore, StateMachine), StoreError> {
     let started = Instant::now();
     loop {
         match store::open(&setup.store, setup.seal.clone()) {

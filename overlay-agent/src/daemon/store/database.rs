@@ -17,13 +17,13 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     error::StoreError,
-    seal::{Seal, SealedValue},
+    seal::{Seal, ValueName},
 };
 
 /// The log entries by index.
-const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
+const LOG_TABLE: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 /// The other values, by name.
-const REST: TableDefinition<&str, &[u8]> = TableDefinition::new("rest");
+const META_TABLE: TableDefinition<&str, &[u8]> = TableDefinition::new("rest");
 
 /// The version of the values in the file. A reader refuses others.
 const VERSION: u8 = 1;
@@ -32,23 +32,23 @@ const VERSION: u8 = 1;
 const MAX_LEN: usize = overlay_core::replicated::snapshot::MAX_LEN + (1 << 20);
 
 /// Memory for pages of the file. The default of redb is 1 GiB.
-const CACHE: usize = 8 << 20;
+const CACHE_BYTES: usize = 8 << 20;
 
 /// A change of the file. Either all changes of one call are made or none.
 #[derive(Debug)]
 pub enum StoreChange {
-    Put(SealedValue, Vec<u8>),
+    Put(ValueName, Vec<u8>),
     /// Deletes the log entries in this range.
     Delete(Bound<u64>, Bound<u64>),
 }
 
 /// Whether a change must be on disk when the call returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sync {
+pub enum SyncMode {
     /// The change is on disk when the call returns.
-    Now,
+    Immediate,
     /// The change may be lost in a power failure, but nothing else is.
-    Later,
+    Deferred,
 }
 
 pub struct Database {
@@ -57,13 +57,13 @@ pub struct Database {
 }
 
 /// The name of a value that is not in the log.
-const fn key(place: SealedValue) -> Option<&'static str> {
-    match place {
-        SealedValue::LogEntry(_) => None,
-        SealedValue::Snapshot => Some("snapshot"),
-        SealedValue::Vote => Some("vote"),
-        SealedValue::Committed => Some("committed"),
-        SealedValue::Purged => Some("purged"),
+const fn meta_key(name: ValueName) -> Option<&'static str> {
+    match name {
+        ValueName::LogEntry(_) => None,
+        ValueName::Snapshot => Some("snapshot"),
+        ValueName::Vote => Some("vote"),
+        ValueName::Committed => Some("committed"),
+        ValueName::Purged => Some("purged"),
     }
 }
 
@@ -86,77 +86,77 @@ impl Database {
             let path = path.to_owned();
             return Err(StoreError::Mode { path, mode });
         }
-        let refused = |source| StoreError::NotADatabase {
+        let open_error = |source| StoreError::NotADatabase {
             path: path.to_owned(),
             source: Box::new(source),
         };
-        let backend = FileBackend::new(file).map_err(refused)?;
+        let backend = FileBackend::new(file).map_err(open_error)?;
         // redb panics at pages that make no sense.
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let mut file = redb::Builder::new()
-                .set_cache_size(CACHE)
+                .set_cache_size(CACHE_BYTES)
                 .create_with_backend(backend)?;
             match file.check_integrity()? {
                 true => Ok(file),
                 // What it repairs it takes from an earlier change, and a manager must not forget a vote or an entry.
                 false => {
-                    let what = "the database failed its integrity check".to_owned();
-                    Err(redb::StorageError::Corrupted(what).into())
+                    let message = "the database failed its integrity check".to_owned();
+                    Err(redb::StorageError::Corrupted(message).into())
                 }
             }
         }));
         let file = match opened {
             Ok(Err(redb::DatabaseError::Storage(redb::StorageError::Corrupted(_)))) | Err(_) => {
-                return Err(StoreError::Damaged {
+                return Err(StoreError::Corrupted {
                     path: path.to_owned(),
                 });
             }
-            Ok(opened) => opened.map_err(refused)?,
+            Ok(opened) => opened.map_err(open_error)?,
         };
         let transaction = file.begin_write()?;
-        transaction.open_table(LOG)?;
-        transaction.open_table(REST)?;
+        transaction.open_table(LOG_TABLE)?;
+        transaction.open_table(META_TABLE)?;
         transaction.commit()?;
         Ok(Self { file, seal })
     }
 
     /// Seals `value` and returns the change that writes it.
-    pub fn put(
+    pub fn prepare_put(
         &self,
-        place: SealedValue,
+        name: ValueName,
         value: &impl Serialize,
     ) -> Result<StoreChange, StoreError> {
-        let sealed = self.seal.seal(place, &wire::encode(VERSION, value));
+        let sealed = self.seal.seal(name, &wire::encode(VERSION, value));
         let sealed = sealed.map_err(|reason| StoreError::Seal {
-            place,
+            name,
             reason: reason.to_string(),
         })?;
-        Ok(StoreChange::Put(place, sealed))
+        Ok(StoreChange::Put(name, sealed))
     }
 
     fn open_value<T: DeserializeOwned>(
         &self,
-        place: SealedValue,
+        name: ValueName,
         sealed: &[u8],
     ) -> Result<T, StoreError> {
-        let plain = self.seal.open(place, sealed);
+        let plain = self.seal.open(name, sealed);
         let plain = plain.map_err(|reason| StoreError::Seal {
-            place,
+            name,
             reason: reason.to_string(),
         })?;
         wire::decode("value", VERSION, MAX_LEN, &plain)
-            .map_err(|source| StoreError::Decode { place, source })
+            .map_err(|source| StoreError::Decode { name, source })
     }
 
     /// Reads a value that is not in the log.
-    pub fn get<T: DeserializeOwned>(&self, place: SealedValue) -> Result<Option<T>, StoreError> {
-        let Some(key) = key(place) else {
+    pub fn get<T: DeserializeOwned>(&self, name: ValueName) -> Result<Option<T>, StoreError> {
+        let Some(key) = meta_key(name) else {
             return Ok(None);
         };
-        let table = self.file.begin_read()?.open_table(REST)?;
+        let table = self.file.begin_read()?.open_table(META_TABLE)?;
         let sealed = table.get(key)?;
         sealed
-            .map(|sealed| self.open_value(place, sealed.value()))
+            .map(|sealed| self.open_value(name, sealed.value()))
             .transpose()
     }
 
@@ -167,46 +167,46 @@ impl Database {
         limit: usize,
     ) -> Result<Vec<T>, StoreError> {
         let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
-        if is_empty(bounds) {
+        if is_empty_range(bounds) {
             return Ok(Vec::new());
         }
-        let table = self.file.begin_read()?.open_table(LOG)?;
+        let table = self.file.begin_read()?.open_table(LOG_TABLE)?;
         table
             .range::<u64>(bounds)?
             .take(limit)
             .map(|entry| {
                 let (index, sealed) = entry?;
-                self.open_value(SealedValue::LogEntry(index.value()), sealed.value())
+                self.open_value(ValueName::LogEntry(index.value()), sealed.value())
             })
             .collect()
     }
 
     pub fn last_entry<T: DeserializeOwned>(&self) -> Result<Option<T>, StoreError> {
-        let table = self.file.begin_read()?.open_table(LOG)?;
+        let table = self.file.begin_read()?.open_table(LOG_TABLE)?;
         let last = table.last()?;
         last.map(|(index, sealed)| {
-            self.open_value(SealedValue::LogEntry(index.value()), sealed.value())
+            self.open_value(ValueName::LogEntry(index.value()), sealed.value())
         })
         .transpose()
     }
 
-    fn write(&self, changes: Vec<StoreChange>, sync: Sync) -> Result<(), StoreError> {
+    fn write(&self, changes: Vec<StoreChange>, sync: SyncMode) -> Result<(), StoreError> {
         let mut transaction = self.file.begin_write()?;
         transaction.set_durability(match sync {
-            Sync::Now => Durability::Immediate,
-            Sync::Later => Durability::None,
+            SyncMode::Immediate => Durability::Immediate,
+            SyncMode::Deferred => Durability::None,
         })?;
         {
-            let mut log = transaction.open_table(LOG)?;
-            let mut rest = transaction.open_table(REST)?;
+            let mut log = transaction.open_table(LOG_TABLE)?;
+            let mut meta = transaction.open_table(META_TABLE)?;
             for change in changes {
                 match change {
-                    StoreChange::Put(SealedValue::LogEntry(index), sealed) => {
+                    StoreChange::Put(ValueName::LogEntry(index), sealed) => {
                         log.insert(index, sealed.as_slice())?;
                     }
-                    StoreChange::Put(place, sealed) => {
-                        if let Some(key) = key(place) {
-                            rest.insert(key, sealed.as_slice())?;
+                    StoreChange::Put(name, sealed) => {
+                        if let Some(key) = meta_key(name) {
+                            meta.insert(key, sealed.as_slice())?;
                         }
                     }
                     StoreChange::Delete(from, to) => {
@@ -220,10 +220,10 @@ impl Database {
     }
 
     /// Makes the changes on a thread that may wait for the disk.
-    pub async fn change(
+    pub async fn commit(
         self: &Arc<Self>,
         changes: Vec<StoreChange>,
-        sync: Sync,
+        sync: SyncMode,
     ) -> Result<(), StoreError> {
         let database = Arc::clone(self);
         tokio::task::spawn_blocking(move || database.write(changes, sync)).await?
@@ -231,7 +231,7 @@ impl Database {
 }
 
 /// redb panics at a range that ends before it begins.
-fn is_empty((from, to): (Bound<u64>, Bound<u64>)) -> bool {
+fn is_empty_range((from, to): (Bound<u64>, Bound<u64>)) -> bool {
     let first = match from {
         Bound::Included(first) => Some(first),
         Bound::Excluded(before) => before.checked_add(1),

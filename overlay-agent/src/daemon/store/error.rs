@@ -5,7 +5,7 @@ use std::{io, path::PathBuf};
 use openraft::{AnyError, ErrorSubject, ErrorVerb, StorageIOError};
 use overlay_core::{cluster::log::wire::DecodeError, diagnostic::REMEDY};
 
-use super::{StorageError, seal::SealedValue};
+use super::{StorageError, seal::ValueName};
 
 /// Why a manager's state could not be read or written. openraft stops at the first error.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +34,7 @@ pub enum StoreError {
          and then `overlay node promote` for this node; if this is the only manager, restore a \
          backup with `overlay restore`"
     )]
-    Damaged { path: PathBuf },
+    Corrupted { path: PathBuf },
     /// A backup must not replace the votes and entries that a manager has confirmed.
     #[error(
         "{path} already contains manager state{REMEDY}move the file elsewhere first, so that no \
@@ -45,12 +45,12 @@ pub enum StoreError {
     #[error("this manager's Raft store failed: {0}; check the disk")]
     Database(Box<redb::Error>),
     /// A value could not be sealed or opened.
-    #[error("{place}: {reason}")]
-    Seal { place: SealedValue, reason: String },
+    #[error("{name}: {reason}")]
+    Seal { name: ValueName, reason: String },
     /// A value could not be decoded.
-    #[error("{place}: {source}")]
+    #[error("{name}: {source}")]
     Decode {
-        place: SealedValue,
+        name: ValueName,
         source: DecodeError,
     },
     /// The thread that works on the file ended early.
@@ -81,7 +81,11 @@ from_redb!(
 
 impl StoreError {
     /// The error in the form that openraft needs.
-    pub(super) fn raft(&self, subject: ErrorSubject<u64>, verb: ErrorVerb) -> StorageError {
+    pub(super) fn to_storage_error(
+        &self,
+        subject: ErrorSubject<u64>,
+        verb: ErrorVerb,
+    ) -> StorageError {
         StorageIOError::new(subject, verb, AnyError::new(self)).into()
     }
 }
@@ -91,18 +95,18 @@ impl StoreError {
     clippy::result_large_err,
     reason = "openraft's traits give the error its size"
 )]
-pub(super) trait Raft<T> {
-    fn reading(self, subject: ErrorSubject<u64>) -> Result<T, StorageError>;
+pub(super) trait StorageResultExt<T> {
+    fn map_read_err(self, subject: ErrorSubject<u64>) -> Result<T, StorageError>;
 
-    fn writing(self, subject: ErrorSubject<u64>) -> Result<T, StorageError>;
+    fn map_write_err(self, subject: ErrorSubject<u64>) -> Result<T, StorageError>;
 }
 
-impl<T> Raft<T> for Result<T, StoreError> {
-    fn reading(self, subject: ErrorSubject<u64>) -> Result<T, StorageError> {
-        self.map_err(|error| error.raft(subject, ErrorVerb::Read))
+impl<T> StorageResultExt<T> for Result<T, StoreError> {
+    fn map_read_err(self, subject: ErrorSubject<u64>) -> Result<T, StorageError> {
+        self.map_err(|error| error.to_storage_error(subject, ErrorVerb::Read))
     }
 
-    fn writing(self, subject: ErrorSubject<u64>) -> Result<T, StorageError> {
-        self.map_err(|error| error.raft(subject, ErrorVerb::Write))
+    fn map_write_err(self, subject: ErrorSubject<u64>) -> Result<T, StorageError> {
+        self.map_err(|error| error.to_storage_error(subject, ErrorVerb::Write))
     }
 }

@@ -13,13 +13,13 @@ use openraft::{
 
 use super::{
     Entry, LogId, RaftTypes, StorageError, Vote,
-    database::{Database, StoreChange, Sync},
-    error::Raft as _,
-    seal::SealedValue,
+    database::{Database, StoreChange, SyncMode},
+    error::StorageResultExt as _,
+    seal::ValueName,
 };
 
 /// Entries that one read for replication gives at the most.
-const BATCH: usize = 256;
+const MAX_BATCH_ENTRIES: usize = 256;
 
 /// The log and the vote.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl RaftLogReader<RaftTypes> for LogStore {
     ) -> Result<Vec<Entry>, StorageError> {
         self.database
             .entries(range, usize::MAX)
-            .reading(ErrorSubject::Logs)
+            .map_read_err(ErrorSubject::Logs)
     }
 
     async fn limited_get_log_entries(
@@ -49,8 +49,8 @@ impl RaftLogReader<RaftTypes> for LogStore {
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
         self.database
-            .entries(start..end, BATCH)
-            .reading(ErrorSubject::Logs)
+            .entries(start..end, MAX_BATCH_ENTRIES)
+            .map_read_err(ErrorSubject::Logs)
     }
 }
 
@@ -60,9 +60,12 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
         let purged: Option<LogId> = self
             .database
-            .get(SealedValue::Purged)
-            .reading(ErrorSubject::Logs)?;
-        let last: Option<Entry> = self.database.last_entry().reading(ErrorSubject::Logs)?;
+            .get(ValueName::Purged)
+            .map_read_err(ErrorSubject::Logs)?;
+        let last: Option<Entry> = self
+            .database
+            .last_entry()
+            .map_read_err(ErrorSubject::Logs)?;
         Ok(LogState {
             last_purged_log_id: purged,
             last_log_id: last.map(|entry| entry.log_id).or(purged),
@@ -74,36 +77,36 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let put = self.database.put(SealedValue::Vote, vote);
-        let put = put.writing(ErrorSubject::Vote)?;
+        let put = self.database.prepare_put(ValueName::Vote, vote);
+        let put = put.map_write_err(ErrorSubject::Vote)?;
         self.database
-            .change(vec![put], Sync::Now)
+            .commit(vec![put], SyncMode::Immediate)
             .await
-            .writing(ErrorSubject::Vote)
+            .map_write_err(ErrorSubject::Vote)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         self.database
-            .get(SealedValue::Vote)
-            .reading(ErrorSubject::Vote)
+            .get(ValueName::Vote)
+            .map_read_err(ErrorSubject::Vote)
     }
 
     /// The committed index only tells openraft how far to apply at a start. If it is lost, the
     /// leader sends it again.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        let put = self.database.put(SealedValue::Committed, &committed);
-        let put = put.writing(ErrorSubject::Store)?;
+        let put = self.database.prepare_put(ValueName::Committed, &committed);
+        let put = put.map_write_err(ErrorSubject::Store)?;
         self.database
-            .change(vec![put], Sync::Later)
+            .commit(vec![put], SyncMode::Deferred)
             .await
-            .writing(ErrorSubject::Store)
+            .map_write_err(ErrorSubject::Store)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
         let committed: Option<Option<LogId>> = self
             .database
-            .get(SealedValue::Committed)
-            .reading(ErrorSubject::Store)?;
+            .get(ValueName::Committed)
+            .map_read_err(ErrorSubject::Store)?;
         Ok(committed.flatten())
     }
 
@@ -120,33 +123,33 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             .into_iter()
             .map(|entry| {
                 self.database
-                    .put(SealedValue::LogEntry(entry.log_id.index), &entry)
+                    .prepare_put(ValueName::LogEntry(entry.log_id.index), &entry)
             })
             .collect();
-        let puts = puts.writing(ErrorSubject::Logs)?;
-        let written = self.database.change(puts, Sync::Now).await;
+        let puts = puts.map_write_err(ErrorSubject::Logs)?;
+        let written = self.database.commit(puts, SyncMode::Immediate).await;
         callback.log_io_completed(match &written {
             Ok(()) => Ok(()),
             Err(error) => Err(std::io::Error::other(error.to_string())),
         });
-        written.writing(ErrorSubject::Logs)
+        written.map_write_err(ErrorSubject::Logs)
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let delete = StoreChange::Delete(Bound::Included(log_id.index), Bound::Unbounded);
         self.database
-            .change(vec![delete], Sync::Now)
+            .commit(vec![delete], SyncMode::Immediate)
             .await
-            .writing(ErrorSubject::Log(log_id))
+            .map_write_err(ErrorSubject::Log(log_id))
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let put = self.database.put(SealedValue::Purged, &log_id);
-        let put = put.writing(ErrorSubject::Log(log_id))?;
+        let put = self.database.prepare_put(ValueName::Purged, &log_id);
+        let put = put.map_write_err(ErrorSubject::Log(log_id))?;
         let delete = StoreChange::Delete(Bound::Unbounded, Bound::Included(log_id.index));
         self.database
-            .change(vec![put, delete], Sync::Now)
+            .commit(vec![put, delete], SyncMode::Immediate)
             .await
-            .writing(ErrorSubject::Log(log_id))
+            .map_write_err(ErrorSubject::Log(log_id))
     }
 }

@@ -16,33 +16,33 @@ use zeroize::Zeroizing;
 
 use super::{
     ApplyResult, Entry, LogId, Membership, Proposal, RaftTypes, SnapshotMeta, StorageError,
-    database::{Database, Sync},
-    error::{Raft as _, StoreError},
-    seal::SealedValue,
+    database::{Database, SyncMode},
+    error::{StorageResultExt as _, StoreError},
+    seal::ValueName,
 };
 
 /// The state, and the last log entry that it includes.
 #[derive(Debug, Clone, Default)]
-struct Present {
+struct AppliedState {
     state: LogState,
-    last: Option<LogId>,
+    last_applied: Option<LogId>,
     membership: Membership,
 }
 
 struct Shared {
     database: Arc<Database>,
-    present: RwLock<Present>,
+    applied: RwLock<AppliedState>,
     /// Sends the revision of the cluster after each change.
     revision: watch::Sender<u64>,
     /// The last log entry in the snapshot on disk. It is locked while a snapshot is written:
     /// openraft may install one while it makes another, and the older must not replace the newer,
     /// whose entries are purged.
-    stored: Mutex<Option<LogId>>,
+    last_snapshot: Mutex<Option<LogId>>,
 }
 
 /// A snapshot on disk.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Stored {
+pub(super) struct StoredSnapshot {
     pub meta: SnapshotMeta,
     /// The state as [`LogState::encode`] writes it.
     pub state: Zeroizing<Vec<u8>>,
@@ -50,26 +50,26 @@ pub(super) struct Stored {
 
 impl Shared {
     // A panic while the state was locked stops openraft, but readers can still use the state.
-    fn read(&self) -> RwLockReadGuard<'_, Present> {
-        self.present.read().unwrap_or_else(PoisonError::into_inner)
+    fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
+        self.applied.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Present> {
-        self.present.write().unwrap_or_else(PoisonError::into_inner)
+    fn write(&self) -> RwLockWriteGuard<'_, AppliedState> {
+        self.applied.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn announce(&self) {
+    fn notify_change(&self) {
         let revision = revision(&self.read().state);
         self.revision.send_replace(revision);
     }
 
-    async fn store(&self, snapshot: &Stored) -> Result<(), StoreError> {
-        let mut stored = self.stored.lock().await;
+    async fn save_snapshot(&self, snapshot: &StoredSnapshot) -> Result<(), StoreError> {
+        let mut stored = self.last_snapshot.lock().await;
         if snapshot.meta.last_log_id < *stored {
             return Ok(());
         }
-        let put = self.database.put(SealedValue::Snapshot, snapshot)?;
-        self.database.change(vec![put], Sync::Now).await?;
+        let put = self.database.prepare_put(ValueName::Snapshot, snapshot)?;
+        self.database.commit(vec![put], SyncMode::Immediate).await?;
         *stored = snapshot.meta.last_log_id;
         Ok(())
     }
@@ -98,27 +98,27 @@ impl StateReader {
 }
 
 /// The state machine of openraft.
-pub struct Machine {
+pub struct StateMachine {
     shared: Arc<Shared>,
 }
 
-impl Machine {
+impl StateMachine {
     /// Starts with the last snapshot on disk.
     pub(super) fn load(database: Arc<Database>) -> Result<Self, StoreError> {
-        let stored: Option<Stored> = database.get(SealedValue::Snapshot)?;
-        let present = match stored {
-            None => Present::default(),
-            Some(Stored { meta, state }) => Present {
+        let stored: Option<StoredSnapshot> = database.get(ValueName::Snapshot)?;
+        let current = match stored {
+            None => AppliedState::default(),
+            Some(StoredSnapshot { meta, state }) => AppliedState {
                 state: decode(&state)?,
-                last: meta.last_log_id,
+                last_applied: meta.last_log_id,
                 membership: meta.last_membership,
             },
         };
-        let revision = watch::Sender::new(revision(&present.state));
+        let revision = watch::Sender::new(revision(&current.state));
         let shared = Arc::new(Shared {
             database,
-            stored: Mutex::new(present.last),
-            present: RwLock::new(present),
+            last_snapshot: Mutex::new(current.last_applied),
+            applied: RwLock::new(current),
             revision,
         });
         Ok(Self { shared })
@@ -126,12 +126,15 @@ impl Machine {
 
     /// Writes a snapshot to disk, unless there is a newer one.
     #[cfg(test)]
-    pub(super) async fn keep(&self, snapshot: Snapshot<RaftTypes>) -> Result<(), StoreError> {
-        let stored = Stored {
+    pub(super) async fn save_snapshot(
+        &self,
+        snapshot: Snapshot<RaftTypes>,
+    ) -> Result<(), StoreError> {
+        let stored = StoredSnapshot {
             meta: snapshot.meta,
             state: snapshot.snapshot.into_inner().into(),
         };
-        self.shared.store(&stored).await
+        self.shared.save_snapshot(&stored).await
     }
 
     pub fn reader(&self) -> StateReader {
@@ -143,17 +146,17 @@ impl Machine {
 
 fn decode(bytes: &[u8]) -> Result<LogState, StoreError> {
     LogState::decode(bytes).map_err(|source| StoreError::Decode {
-        place: SealedValue::Snapshot,
+        name: ValueName::Snapshot,
         source,
     })
 }
 
-impl RaftStateMachine<RaftTypes> for Machine {
-    type SnapshotBuilder = SnapshotMaker;
+impl RaftStateMachine<RaftTypes> for StateMachine {
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
-        let present = self.shared.read();
-        Ok((present.last, present.membership.clone()))
+        let current = self.shared.read();
+        Ok((current.last_applied, current.membership.clone()))
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, StorageError>
@@ -163,27 +166,27 @@ impl RaftStateMachine<RaftTypes> for Machine {
     {
         let mut applied = Vec::new();
         {
-            let mut present = self.shared.write();
+            let mut current = self.shared.write();
             for Entry { log_id, payload } in entries {
-                present.last = Some(log_id);
+                current.last_applied = Some(log_id);
                 applied.push(ApplyResult(match payload {
                     EntryPayload::Blank => None,
                     EntryPayload::Normal(Proposal { at, command }) => {
-                        Some(present.state.apply(at, command))
+                        Some(current.state.apply(at, command))
                     }
                     EntryPayload::Membership(membership) => {
-                        present.membership = Membership::new(Some(log_id), membership);
+                        current.membership = Membership::new(Some(log_id), membership);
                         None
                     }
                 }));
             }
         }
-        self.shared.announce();
+        self.shared.notify_change();
         Ok(applied)
     }
 
-    async fn get_snapshot_builder(&mut self) -> SnapshotMaker {
-        SnapshotMaker {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder {
             shared: Arc::clone(&self.shared),
         }
     }
@@ -201,32 +204,35 @@ impl RaftStateMachine<RaftTypes> for Machine {
         let bytes = Zeroizing::new(snapshot.into_inner());
         // The snapshot is decoded before it is stored, because an invalid one must not replace the
         // one on disk.
-        let state = decode(&bytes).reading(subject())?;
-        let stored = Stored {
+        let state = decode(&bytes).map_read_err(subject())?;
+        let stored = StoredSnapshot {
             meta: meta.clone(),
             state: bytes,
         };
-        self.shared.store(&stored).await.writing(subject())?;
-        *self.shared.write() = Present {
+        self.shared
+            .save_snapshot(&stored)
+            .await
+            .map_write_err(subject())?;
+        *self.shared.write() = AppliedState {
             state,
-            last: meta.last_log_id,
+            last_applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
-        self.shared.announce();
+        self.shared.notify_change();
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<RaftTypes>>, StorageError> {
-        let stored: Option<Stored> = self
+        let stored: Option<StoredSnapshot> = self
             .shared
             .database
-            .get(SealedValue::Snapshot)
-            .reading(ErrorSubject::Snapshot(None))?;
-        Ok(stored.map(snapshot))
+            .get(ValueName::Snapshot)
+            .map_read_err(ErrorSubject::Snapshot(None))?;
+        Ok(stored.map(to_raft_snapshot))
     }
 }
 
-fn snapshot(Stored { meta, mut state }: Stored) -> Snapshot<RaftTypes> {
+fn to_raft_snapshot(StoredSnapshot { meta, mut state }: StoredSnapshot) -> Snapshot<RaftTypes> {
     Snapshot {
         meta,
         snapshot: Box::new(Cursor::new(std::mem::take(&mut *state))),
@@ -234,30 +240,33 @@ fn snapshot(Stored { meta, mut state }: Stored) -> Snapshot<RaftTypes> {
 }
 
 /// Makes a snapshot of the state at the moment when openraft asks.
-pub struct SnapshotMaker {
+pub struct SnapshotBuilder {
     shared: Arc<Shared>,
 }
 
-impl RaftSnapshotBuilder<RaftTypes> for SnapshotMaker {
+impl RaftSnapshotBuilder<RaftTypes> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
         let stored = {
-            let present = self.shared.read();
+            let current = self.shared.read();
             // Equal log ids give equal bytes, so the log id names the snapshot.
-            let snapshot_id = match present.last {
+            let snapshot_id = match current.last_applied {
                 Some(last) => last.to_string(),
                 None => "empty".to_owned(),
             };
-            Stored {
+            StoredSnapshot {
                 meta: SnapshotMeta {
-                    last_log_id: present.last,
-                    last_membership: present.membership.clone(),
+                    last_log_id: current.last_applied,
+                    last_membership: current.membership.clone(),
                     snapshot_id,
                 },
-                state: present.state.encode(),
+                state: current.state.encode(),
             }
         };
         let subject = ErrorSubject::Snapshot(Some(stored.meta.signature()));
-        self.shared.store(&stored).await.writing(subject)?;
-        Ok(snapshot(stored))
+        self.shared
+            .save_snapshot(&stored)
+            .await
+            .map_write_err(subject)?;
+        Ok(to_raft_snapshot(stored))
     }
 }

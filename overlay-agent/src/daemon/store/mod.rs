@@ -20,7 +20,7 @@ use self::{database::Database, seal::Seal};
 pub use self::{
     error::StoreError,
     log::LogStore,
-    machine::{Machine, SnapshotMaker, StateReader},
+    machine::{SnapshotBuilder, StateMachine, StateReader},
     restore::restore,
 };
 
@@ -32,9 +32,9 @@ type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::BasicNode>;
 type StorageError = openraft::StorageError<u64>;
 
 /// Opens or creates the store in the file `path`, which only its owner may read.
-pub fn open(path: &Path, seal: Arc<dyn Seal>) -> Result<(LogStore, Machine), StoreError> {
+pub fn open(path: &Path, seal: Arc<dyn Seal>) -> Result<(LogStore, StateMachine), StoreError> {
     let database = Arc::new(Database::open(path, seal)?);
-    let machine = Machine::load(Arc::clone(&database))?;
+    let machine = StateMachine::load(Arc::clone(&database))?;
     Ok((LogStore::new(database), machine))
 }
 

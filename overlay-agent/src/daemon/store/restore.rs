@@ -11,10 +11,10 @@ use overlay_core::replicated::state::LogState;
 
 use super::{
     LogId, Membership, SnapshotMeta, Vote,
-    database::{Database, Sync},
+    database::{Database, SyncMode},
     error::StoreError,
-    machine::Stored,
-    seal::{Seal, SealedValue},
+    machine::StoredSnapshot,
+    seal::{Seal, ValueName},
 };
 
 /// Creates the store of manager `id` at `node` from a backup, which is an encoded [`LogState`].
@@ -31,8 +31,8 @@ pub async fn restore(
     backup: &LogState,
 ) -> Result<(), StoreError> {
     let database = Arc::new(Database::open(path, seal)?);
-    let used = database.get::<Vote>(SealedValue::Vote)?.is_some()
-        || database.get::<LogId>(SealedValue::Purged)?.is_some();
+    let used = database.get::<Vote>(ValueName::Vote)?.is_some()
+        || database.get::<LogId>(ValueName::Purged)?.is_some();
     if used {
         return Err(StoreError::NotEmpty {
             path: path.to_owned(),
@@ -41,7 +41,7 @@ pub async fn restore(
     let last = LogId::new(CommittedLeaderId::new(1, id), 1);
     let managers =
         openraft::Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
-    let snapshot = Stored {
+    let snapshot = StoredSnapshot {
         meta: SnapshotMeta {
             last_log_id: Some(last),
             last_membership: Membership::new(Some(last), managers),
@@ -50,10 +50,10 @@ pub async fn restore(
         state: backup.encode(),
     };
     let changes = vec![
-        database.put(SealedValue::Snapshot, &snapshot)?,
-        database.put(SealedValue::Purged, &last)?,
-        database.put(SealedValue::Committed, &Some(last))?,
-        database.put(SealedValue::Vote, &Vote::new_committed(1, id))?,
+        database.prepare_put(ValueName::Snapshot, &snapshot)?,
+        database.prepare_put(ValueName::Purged, &last)?,
+        database.prepare_put(ValueName::Committed, &Some(last))?,
+        database.prepare_put(ValueName::Vote, &Vote::new_committed(1, id))?,
     ];
-    database.change(changes, Sync::Now).await
+    database.commit(changes, SyncMode::Immediate).await
 }

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 /// The name of a value in the store. Each value is sealed together with its name, so that it cannot
 /// be opened under another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum SealedValue {
+pub enum ValueName {
     /// The log entry with this index.
     LogEntry(u64),
     Snapshot,
@@ -30,7 +30,7 @@ pub enum SealedValue {
     Purged,
 }
 
-impl fmt::Display for SealedValue {
+impl fmt::Display for ValueName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LogEntry(index) => write!(f, "log entry {index}"),
@@ -50,10 +50,9 @@ pub type StoreSealError = Box<dyn Error + Send + Sync>;
 /// It need not detect that a value was replaced by an older one of the same name. Restoring a
 /// backup does that on purpose, with a command of its own.
 pub trait Seal: Send + Sync + 'static {
-    fn seal(&self, place: SealedValue, plain: &[u8]) -> Result<Vec<u8>, StoreSealError>;
+    fn seal(&self, name: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError>;
 
-    fn open(&self, place: SealedValue, sealed: &[u8])
-    -> Result<Zeroizing<Vec<u8>>, StoreSealError>;
+    fn open(&self, name: ValueName, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, StoreSealError>;
 }
 
 /// Seals values with the data key of a manager, which is itself locked on disk.
@@ -73,13 +72,13 @@ impl ManagerSeal {
         }
     }
 
-    const fn subject(&self, place: SealedValue) -> SealSubject {
-        let (kind, number) = match place {
-            SealedValue::LogEntry(index) => (SealKind::LogEntry, index),
-            SealedValue::Snapshot => (SealKind::Snapshot, 0),
-            SealedValue::Vote => (SealKind::Consensus, 0),
-            SealedValue::Committed => (SealKind::Consensus, 1),
-            SealedValue::Purged => (SealKind::Consensus, 2),
+    const fn subject(&self, name: ValueName) -> SealSubject {
+        let (kind, number) = match name {
+            ValueName::LogEntry(index) => (SealKind::LogEntry, index),
+            ValueName::Snapshot => (SealKind::Snapshot, 0),
+            ValueName::Vote => (SealKind::Consensus, 0),
+            ValueName::Committed => (SealKind::Consensus, 1),
+            ValueName::Purged => (SealKind::Consensus, 2),
         };
         SealSubject {
             cluster: self.cluster,
@@ -90,20 +89,16 @@ impl ManagerSeal {
 }
 
 impl Seal for ManagerSeal {
-    fn seal(&self, place: SealedValue, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
+    fn seal(&self, name: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
         // A panic can only have drawn a nonce without using it.
         let mut sealer = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
         let (sealer, rng) = &mut *sealer;
-        Ok(sealer.seal(self.subject(place), plain, rng)?)
+        Ok(sealer.seal(self.subject(name), plain, rng)?)
     }
 
-    fn open(
-        &self,
-        place: SealedValue,
-        sealed: &[u8],
-    ) -> Result<Zeroizing<Vec<u8>>, StoreSealError> {
+    fn open(&self, name: ValueName, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, StoreSealError> {
         let sealer = self.sealer.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(sealer.0.open(self.subject(place), sealed)?)
+        Ok(sealer.0.open(self.subject(name), sealed)?)
     }
 }
 
@@ -113,13 +108,13 @@ mod tests {
 
     use super::*;
 
-    const PLACES: [SealedValue; 6] = [
-        SealedValue::LogEntry(0),
-        SealedValue::LogEntry(1),
-        SealedValue::Snapshot,
-        SealedValue::Vote,
-        SealedValue::Committed,
-        SealedValue::Purged,
+    const NAMES: [ValueName; 6] = [
+        ValueName::LogEntry(0),
+        ValueName::LogEntry(1),
+        ValueName::Snapshot,
+        ValueName::Vote,
+        ValueName::Committed,
+        ValueName::Purged,
     ];
 
     fn seal(key: u64, cluster: u8) -> ManagerSeal {
@@ -129,24 +124,24 @@ mod tests {
     }
 
     #[test]
-    fn a_value_opens_in_its_own_place_alone() {
+    fn value_opens_only_under_its_own_name() {
         let seal = seal(1, 1);
-        for place in PLACES {
-            let sealed = seal.seal(place, b"a vote").unwrap();
-            for other in PLACES {
+        for name in NAMES {
+            let sealed = seal.seal(name, b"a vote").unwrap();
+            for other in NAMES {
                 let opened = seal.open(other, &sealed);
-                assert_eq!(opened.is_ok(), place == other, "{place} as {other}");
+                assert_eq!(opened.is_ok(), name == other, "{name} as {other}");
             }
         }
     }
 
     #[test]
-    fn another_key_and_another_cluster_open_nothing() {
-        let sealed = seal(1, 1).seal(SealedValue::Vote, b"a vote").unwrap();
-        let opened = seal(1, 1).open(SealedValue::Vote, &sealed).unwrap();
+    fn wrong_key_or_cluster_fails_to_open() {
+        let sealed = seal(1, 1).seal(ValueName::Vote, b"a vote").unwrap();
+        let opened = seal(1, 1).open(ValueName::Vote, &sealed).unwrap();
         assert_eq!(opened.as_slice(), b"a vote");
-        assert!(seal(2, 1).open(SealedValue::Vote, &sealed).is_err());
-        assert!(seal(1, 2).open(SealedValue::Vote, &sealed).is_err());
-        assert!(seal(1, 1).open(SealedValue::Vote, &sealed[1..]).is_err());
+        assert!(seal(2, 1).open(ValueName::Vote, &sealed).is_err());
+        assert!(seal(1, 2).open(ValueName::Vote, &sealed).is_err());
+        assert!(seal(1, 1).open(ValueName::Vote, &sealed[1..]).is_err());
     }
 }

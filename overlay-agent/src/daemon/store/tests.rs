@@ -46,8 +46,8 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use zeroize::Zeroizing;
 
 use super::{
-    database::{Database, Sync},
-    seal::{SealedValue, StoreSealError},
+    database::{Database, SyncMode},
+    seal::{StoreSealError, ValueName},
     *,
 };
 
@@ -55,18 +55,14 @@ use super::{
 struct TestSeal(u8);
 
 impl Seal for TestSeal {
-    fn seal(&self, place: SealedValue, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
-        let mut sealed = format!("{place}|{}|", self.0).into_bytes();
+    fn seal(&self, name: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
+        let mut sealed = format!("{name}|{}|", self.0).into_bytes();
         sealed.extend(plain.iter().map(|byte| byte ^ 0x55));
         Ok(sealed)
     }
 
-    fn open(
-        &self,
-        place: SealedValue,
-        sealed: &[u8],
-    ) -> Result<Zeroizing<Vec<u8>>, StoreSealError> {
-        let head = format!("{place}|{}|", self.0).into_bytes();
+    fn open(&self, name: ValueName, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, StoreSealError> {
+        let head = format!("{name}|{}|", self.0).into_bytes();
         match sealed.strip_prefix(head.as_slice()) {
             Some(rest) => Ok(rest
                 .iter()
@@ -78,18 +74,18 @@ impl Seal for TestSeal {
     }
 }
 
-fn open_in(directory: &tempfile::TempDir) -> (LogStore, Machine) {
-    open(&file(directory), Arc::new(TestSeal(1))).expect("opens")
+fn open_in(directory: &tempfile::TempDir) -> (LogStore, StateMachine) {
+    open(&store_path(directory), Arc::new(TestSeal(1))).expect("opens")
 }
 
-fn file(directory: &tempfile::TempDir) -> PathBuf {
+fn store_path(directory: &tempfile::TempDir) -> PathBuf {
     directory.path().join("managers.redb")
 }
 
 struct Builder;
 
-impl StoreBuilder<RaftTypes, LogStore, Machine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError> {
+impl StoreBuilder<RaftTypes, LogStore, StateMachine, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError> {
         let directory = tempfile::tempdir().expect("a directory");
         let (log, machine) = open_in(&directory);
         Ok((directory, log, machine))
@@ -97,7 +93,7 @@ impl StoreBuilder<RaftTypes, LogStore, Machine, tempfile::TempDir> for Builder {
 }
 
 #[test]
-fn openraft_finds_the_store_correct() {
+fn store_passes_openraft_test_suite() {
     Suite::test_all(Builder).expect("all tests");
 }
 
@@ -160,9 +156,9 @@ fn settings(lanes: u8) -> Proposal {
 }
 
 /// The network of the only manager, which has nobody to call.
-struct Nobody;
+struct NullNetwork;
 
-impl RaftNetworkFactory<RaftTypes> for Nobody {
+impl RaftNetworkFactory<RaftTypes> for NullNetwork {
     type Network = Self;
 
     async fn new_client(&mut self, _target: u64, _node: &BasicNode) -> Self {
@@ -177,7 +173,7 @@ fn unreachable<E: std::error::Error>() -> RpcError<E> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl RaftNetwork<RaftTypes> for Nobody {
+impl RaftNetwork<RaftTypes> for NullNetwork {
     async fn append_entries(
         &mut self,
         _request: AppendEntriesRequest<RaftTypes>,
@@ -204,12 +200,12 @@ impl RaftNetwork<RaftTypes> for Nobody {
 }
 
 /// Opens the store again. openraft's tasks hold it for a moment after its shutdown.
-async fn open_again(
+async fn reopen(
     directory: &tempfile::TempDir,
     seal: u8,
-) -> Result<(LogStore, Machine), StoreError> {
+) -> Result<(LogStore, StateMachine), StoreError> {
     for _ in 0..200 {
-        match open(&file(directory), Arc::new(TestSeal(seal))) {
+        match open(&store_path(directory), Arc::new(TestSeal(seal))) {
             Err(StoreError::NotADatabase { .. }) => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -220,10 +216,10 @@ async fn open_again(
 }
 
 async fn start(directory: &tempfile::TempDir) -> (Raft<RaftTypes>, StateReader) {
-    let (log, machine) = open_again(directory, 1).await.expect("opens");
+    let (log, machine) = reopen(directory, 1).await.expect("opens");
     let reader = machine.reader();
     let config = Arc::new(Config::default().validate().expect("sound"));
-    let raft = Raft::new(1, config, Nobody, log, machine)
+    let raft = Raft::new(1, config, NullNetwork, log, machine)
         .await
         .expect("starts");
     (raft, reader)
@@ -234,7 +230,7 @@ fn lanes(reader: &StateReader) -> Option<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manager_that_restarts_has_the_state_of_before() {
+async fn state_survives_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let (raft, reader) = start(&directory).await;
     let nodes = BTreeMap::from([(1, BasicNode::new("192.0.2.1:7946"))]);
@@ -299,13 +295,13 @@ async fn nothing_on_disk_is_readable_without_the_seal() {
     raft.trigger().snapshot().await.expect("asked for");
     raft.shutdown().await.expect("ends");
     drop(raft);
-    let bytes = fs::read(file(&directory)).expect("the file");
+    let bytes = fs::read(store_path(&directory)).expect("the file");
     let find = |text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
     assert!(find(b"log entry 1|1|"), "the seal was used");
     for plain in [b"a secret of", b"192.0.2.1:7"] {
         assert!(!find(plain), "{plain:?}");
     }
-    let error = match open_again(&directory, 2).await {
+    let error = match reopen(&directory, 2).await {
         Err(error) => error.to_string(),
         Ok((mut log, _)) => {
             let vote = openraft::storage::RaftLogStorage::read_vote(&mut log).await;
@@ -316,37 +312,37 @@ async fn nothing_on_disk_is_readable_without_the_seal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_snapshot_does_not_replace_a_newer_one() {
+async fn older_snapshot_does_not_replace_newer() {
     let directory = tempfile::tempdir().expect("a directory");
     let (_, mut machine) = open_in(&directory);
     let entry = |index| openraft::testing::blank_ent::<RaftTypes>(1, 1, index);
     machine.apply([entry(1)]).await.expect("applied");
-    let mut maker = machine.get_snapshot_builder().await;
-    let older = maker.build_snapshot().await.expect("a snapshot");
+    let mut builder = machine.get_snapshot_builder().await;
+    let older = builder.build_snapshot().await.expect("a snapshot");
     machine.apply([entry(2)]).await.expect("applied");
-    let newer = maker.build_snapshot().await.expect("a snapshot");
-    machine.keep(older).await.expect("passed over");
-    let kept = machine.get_current_snapshot().await.expect("read");
-    assert_eq!(kept.map(|kept| kept.meta), Some(newer.meta));
+    let newer = builder.build_snapshot().await.expect("a snapshot");
+    machine.save_snapshot(older).await.expect("passed over");
+    let current = machine.get_current_snapshot().await.expect("read");
+    assert_eq!(current.map(|current| current.meta), Some(newer.meta));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_does_not_decode_replaces_nothing() {
+async fn undecodable_snapshot_is_not_installed() {
     let directory = tempfile::tempdir().expect("a directory");
     let (_, mut machine) = open_in(&directory);
     let meta = SnapshotMeta::default();
-    let noise = Box::new(Cursor::new(vec![1, 1, 0]));
-    let error = machine.install_snapshot(&meta, noise).await;
+    let garbage = Box::new(Cursor::new(vec![1, 1, 0]));
+    let error = machine.install_snapshot(&meta, garbage).await;
     assert!(error.expect_err("noise").to_string().contains("snapshot"));
-    let kept = machine.get_current_snapshot().await.expect("read");
-    assert!(kept.is_none());
+    let current = machine.get_current_snapshot().await.expect("read");
+    assert!(current.is_none());
 }
 
 #[test]
-fn a_file_that_others_may_read_is_refused() {
+fn world_readable_store_is_rejected() {
     let directory = tempfile::tempdir().expect("a directory");
     drop(open_in(&directory));
-    let path = file(&directory);
+    let path = store_path(&directory);
     let mode = |path| fs::metadata(path).expect("a file").permissions().mode() & 0o777;
     assert_eq!(mode(&path), 0o600);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("changed");
@@ -355,46 +351,49 @@ fn a_file_that_others_may_read_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_file_is_refused_or_has_all_that_was_written() {
+async fn corrupted_file_is_rejected_or_fully_intact() {
     let directory = tempfile::tempdir().expect("a directory");
-    let open = || Database::open(&file(&directory), Arc::new(TestSeal(1)));
+    let open = || Database::open(&store_path(&directory), Arc::new(TestSeal(1)));
     let entries = 0..40_u64;
     let database = Arc::new(open().expect("opens"));
     for index in entries.clone() {
-        let entry = database.put(SealedValue::LogEntry(index), &index);
-        let vote = database.put(SealedValue::Vote, &index);
+        let entry = database.prepare_put(ValueName::LogEntry(index), &index);
+        let vote = database.prepare_put(ValueName::Vote, &index);
         let both = vec![entry.expect("sealed"), vote.expect("sealed")];
-        database.change(both, Sync::Now).await.expect("written");
+        database
+            .commit(both, SyncMode::Immediate)
+            .await
+            .expect("written");
     }
     drop(database);
-    let whole = fs::read(file(&directory)).expect("the file");
+    let intact = fs::read(store_path(&directory)).expect("the file");
     let mut rng = StdRng::seed_from_u64(1);
-    let mut refused = 0;
+    let mut rejected = 0;
     for _ in 0..200 {
-        let mut damaged = whole.clone();
+        let mut damaged = intact.clone();
         let at = rng.random_range(0..damaged.len());
         damaged[at] ^= 1 << rng.random_range(0..8);
-        fs::write(file(&directory), damaged).expect("written");
+        fs::write(store_path(&directory), damaged).expect("written");
         match open() {
             Ok(database) => {
                 let found = database.entries::<u64>(.., 100).expect("readable");
                 assert_eq!(found, entries.clone().collect::<Vec<_>>(), "byte {at}");
                 assert_eq!(
-                    database.get(SealedValue::Vote).expect("readable"),
+                    database.get(ValueName::Vote).expect("readable"),
                     Some(39_u64)
                 );
             }
-            Err(_) => refused += 1,
+            Err(_) => rejected += 1,
         }
     }
-    assert!(refused > 0);
+    assert!(rejected > 0);
 }
 
 #[test]
-fn a_store_that_is_open_is_refused_in_words() {
+fn opening_store_twice_fails_with_remedy() {
     let directory = tempfile::tempdir().expect("a directory");
     let first = open_in(&directory);
-    let error = open(&file(&directory), Arc::new(TestSeal(1)))
+    let error = open(&store_path(&directory), Arc::new(TestSeal(1)))
         .err()
         .expect("refused");
     assert!(error.to_string().contains("stop that agent"), "{error}");
@@ -402,19 +401,19 @@ fn a_store_that_is_open_is_refused_in_words() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_makes_a_manager_that_goes_on_under_the_next_incarnation() {
+async fn restored_store_continues_in_next_incarnation() {
     let mut backup = LogState::default();
     let Proposal { at, command } = genesis();
     backup.apply(at, command).expect("begins");
     let directory = tempfile::tempdir().expect("a directory");
-    let path = file(&directory);
+    let path = store_path(&directory);
     let node = BasicNode::new("192.0.2.1:7946");
-    let make = async || {
+    let run_restore = async || {
         let seal = Arc::new(TestSeal(1));
         restore(&path, seal, 1, node.clone(), &backup).await
     };
-    make().await.expect("restores");
-    let error = make().await.expect_err("a second time").to_string();
+    run_restore().await.expect("restores");
+    let error = run_restore().await.expect_err("a second time").to_string();
     assert!(error.contains("move the file elsewhere"), "{error}");
 
     let (raft, reader) = start(&directory).await;

@@ -65,7 +65,7 @@ use crate::daemon::{
         request_handler::{ControlBackend, RequestHandler},
         server::ControlServer,
     },
-    store::seal::{Seal, SealedValue, StoreSealError},
+    store::seal::{Seal, StoreSealError, ValueName},
     tls::{Own, Tls, TrustSource},
 };
 
@@ -168,11 +168,11 @@ impl TimeProvider for SharedTestClock {
 struct TestSeal;
 
 impl Seal for TestSeal {
-    fn seal(&self, _: SealedValue, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
+    fn seal(&self, _: ValueName, plain: &[u8]) -> Result<Vec<u8>, StoreSealError> {
         Ok(plain.to_vec())
     }
 
-    fn open(&self, _: SealedValue, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, StoreSealError> {
+    fn open(&self, _: ValueName, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>, StoreSealError> {
         Ok(sealed.to_vec().into())
     }
 }
