@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_agent::{
-    daemon::tls::{AlpnService, Own},
+    daemon::tls::{AlpnService, TlsIdentity},
     state::membership::MembershipFiles,
 };
 use overlay_core::{
@@ -118,10 +118,10 @@ fn lines(all: &Value, fields: &[&str], but: Option<&str>) -> Vec<String> {
 }
 
 /// The certificate and key that an agent has.
-fn shown_by(agent: &Agent) -> Result<(NodeKey, Arc<Own>)> {
+fn shown_by(agent: &Agent) -> Result<(NodeKey, Arc<TlsIdentity>)> {
     let stored = MembershipFiles::new(&agent.state()).load()?;
     let stored = stored.context("the agent is no member")?;
-    let own = Own::new(stored.key.clone(), &stored.certificate)?;
+    let own = TlsIdentity::new(stored.key.clone(), &stored.certificate)?;
     Ok((stored.key, Arc::new(own)))
 }
 

@@ -30,7 +30,7 @@ use tokio::{
 
 use super::{
     control::client::{ClientError, ControlClient},
-    tls::{Own, OwnError},
+    tls::{TlsIdentity, TlsIdentityError},
 };
 use crate::state::{StateError, membership::MembershipFiles};
 
@@ -79,7 +79,7 @@ pub enum RenewalError {
     Client(#[from] ClientError),
     /// The new certificate does not belong to this node.
     #[error(transparent)]
-    Identity(#[from] OwnError),
+    Identity(#[from] TlsIdentityError),
     #[error(transparent)]
     State(#[from] StateError),
     /// The thread that writes the certificate ended early.
@@ -98,7 +98,7 @@ pub enum RenewalStep {
 /// Renews the certificate of this node whenever it is due.
 pub struct CertificateRenewer<R> {
     key: NodeKey,
-    identity: Arc<Own>,
+    identity: Arc<TlsIdentity>,
     client: ControlClient,
     context: Arc<R>,
     files: Arc<MembershipFiles>,
@@ -110,7 +110,7 @@ impl<R: RenewalContext> CertificateRenewer<R> {
     /// seeded by the operating system.
     pub fn new(
         key: NodeKey,
-        identity: Arc<Own>,
+        identity: Arc<TlsIdentity>,
         client: ControlClient,
         context: Arc<R>,
         files: Arc<MembershipFiles>,
@@ -211,7 +211,7 @@ impl<R: RenewalContext> CertificateRenewer<R> {
         });
         let written = written.await;
         // The certificate is used even if the disk is full, because the old one would expire.
-        self.identity.renew(&certificate)?;
+        self.identity.set_certificate(&certificate)?;
         written??;
         tracing::info!(%role, "renewed the node certificate");
         Ok(RenewalStep::Renewed)
@@ -342,7 +342,7 @@ mod tests {
     struct RenewalFixture {
         context: Arc<FakeRenewalContext>,
         members: Arc<LiveMembers>,
-        identity: Arc<Own>,
+        identity: Arc<TlsIdentity>,
         renewer: CertificateRenewer<FakeRenewalContext>,
         files: Arc<MembershipFiles>,
         _directory: tempfile::TempDir,
@@ -362,7 +362,7 @@ mod tests {
             });
             let role = context.role().unwrap();
             let first = context.issue_certificate(&key(n), role).unwrap();
-            let identity = Arc::new(Own::new(key(n), &first.certificate).unwrap());
+            let identity = Arc::new(TlsIdentity::new(key(n), &first.certificate).unwrap());
             let files = Arc::new(MembershipFiles::new(directory.path()));
             files.keep_key(&key(n)).unwrap();
             let trust = context

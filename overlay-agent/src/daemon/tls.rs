@@ -7,7 +7,7 @@
 //! something else of its client. A client names the node that it calls ([`server_name`]), and no
 //! other may answer; the name is not sent.
 
-mod own;
+mod identity;
 mod peer;
 #[cfg(test)]
 mod tests;
@@ -35,8 +35,8 @@ use rustls::{
 };
 
 pub use self::{
-    own::{Own, OwnError},
-    peer::{PeerError, TlsPeer, manager, peer},
+    identity::{TlsIdentity, TlsIdentityError},
+    peer::{PeerError, TlsPeer, verify_join_manager, verify_peer},
 };
 
 /// What this node knows of its cluster now. It is asked anew in every handshake.
@@ -134,7 +134,7 @@ fn escape(bytes: &[u8]) -> String {
 /// What all connections of a node have in common.
 #[derive(Debug, Clone)]
 pub struct Tls {
-    identity: Arc<Own>,
+    identity: Arc<TlsIdentity>,
     members: Arc<dyn TrustSource>,
     clock: Arc<dyn TimeProvider>,
     provider: Arc<CryptoProvider>,
@@ -142,7 +142,7 @@ pub struct Tls {
 
 impl Tls {
     pub fn new(
-        identity: Arc<Own>,
+        identity: Arc<TlsIdentity>,
         members: Arc<dyn TrustSource>,
         clock: Arc<dyn TimeProvider>,
     ) -> Self {
@@ -172,16 +172,14 @@ impl Tls {
         let identity = self.identity.clone();
         let mut config = match service {
             AlpnService::Member | AlpnService::Renew | AlpnService::Raft => builder
-                .with_client_cert_verifier(Arc::new(peer::Client { service, members }))
+                .with_client_cert_verifier(Arc::new(peer::MemberClientVerifier {
+                    service,
+                    members,
+                }))
                 .with_cert_resolver(identity),
-            AlpnService::Join => {
-                builder
-                    .with_no_client_auth()
-                    .with_cert_resolver(Arc::new(own::WithRoots {
-                        own: identity,
-                        members,
-                    }))
-            }
+            AlpnService::Join => builder
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(identity::JoinCertResolver { identity, members })),
         };
         config.alpn_protocols = vec![service.alpn().to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -196,7 +194,7 @@ impl Tls {
         let config = ClientConfig::builder_with_details(self.provider.clone(), self.clock.clone())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(peer::Server {
+            .with_custom_certificate_verifier(Arc::new(peer::MemberServerVerifier {
                 members: self.members.clone(),
             }))
             .with_client_cert_resolver(self.identity.clone());
@@ -210,7 +208,7 @@ pub fn now(clock: &dyn TimeProvider) -> Option<Timestamp> {
 }
 
 /// The client's side of a join: the server must be a manager whose certificate was issued by the
-/// root that the token names. Who it was, [`manager`] says. Its name is that of no node: use
+/// root that the token names. Who it was, [`verify_join_manager`] says. Its name is that of no node: use
 /// [`join_server_name`].
 pub fn join_client_config(
     root: RootDigest,
@@ -219,7 +217,7 @@ pub fn join_client_config(
     let config = ClientConfig::builder_with_details(provider(), clock)
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(peer::Pinned { root }))
+        .with_custom_certificate_verifier(Arc::new(peer::PinnedRootVerifier { root }))
         .with_no_client_auth();
     Ok(finish_client_config(config, AlpnService::Join))
 }

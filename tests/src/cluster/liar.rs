@@ -10,7 +10,7 @@ use overlay_agent::{
             limits::ClientLimits,
         },
         members::LiveMembers,
-        tls::{Own, Tls},
+        tls::{Tls, TlsIdentity},
     },
     state::membership::{MembershipFiles, StoredMembership},
 };
@@ -51,7 +51,7 @@ impl Liar {
     pub fn of(state: &Path) -> Result<Self> {
         let files = MembershipFiles::new(state);
         let stored = files.load()?.context("no member's state")?;
-        let own = Arc::new(Own::new(stored.key.clone(), &stored.certificate)?);
+        let own = Arc::new(TlsIdentity::new(stored.key.clone(), &stored.certificate)?);
         let members = Arc::new(LiveMembers::new(&stored.view));
         let tls = Tls::new(own, members, Arc::new(DefaultTimeProvider));
         Ok(Self {
@@ -86,8 +86,8 @@ impl Liar {
     }
 
     /// The certificate that it shows.
-    pub fn shown(&self) -> Result<Arc<Own>> {
-        Ok(Arc::new(Own::new(
+    pub fn shown(&self) -> Result<Arc<TlsIdentity>> {
+        Ok(Arc::new(TlsIdentity::new(
             self.stored.key.clone(),
             &self.stored.certificate,
         )?))

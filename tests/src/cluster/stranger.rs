@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay_agent::daemon::tls::Own;
+use overlay_agent::daemon::tls::TlsIdentity;
 use overlay_core::control::message::{self, ControlMessage};
 use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, SignatureScheme, StreamOwned,
@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 pub fn ask(
     address: SocketAddr,
     protocol: &[u8],
-    shown: Option<Arc<Own>>,
+    shown: Option<Arc<TlsIdentity>>,
     said: &[u8],
 ) -> Result<Vec<u8>> {
     let provider = CryptoProvider {

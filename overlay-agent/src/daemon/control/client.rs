@@ -244,7 +244,7 @@ impl ControlClient {
         let mut stream = connect_tls(&self.renew, address, server_name(node), self.limits).await?;
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let chain = peer_certificates(&stream);
-        let peer = tls::peer(
+        let peer = tls::verify_peer(
             Some(&chain),
             AlpnService::Member,
             &**self.tls.members(),
@@ -316,7 +316,7 @@ pub async fn join_from(
         connect_tls_from(source, &connector, address, join_server_name(), limits).await?;
     let now = tls::now(&*clock).ok_or(ClientError::NoClock)?;
     let chain = peer_certificates(&stream);
-    let (pinned, manager) = tls::manager(Some(&chain), root, now)?;
+    let (pinned, manager) = tls::verify_join_manager(Some(&chain), root, now)?;
     if cluster.is_some_and(|cluster| cluster != pinned.cluster()) {
         return Err(ClientError::Inconsistent(
             "the manager belongs to a different cluster than this node",
@@ -554,7 +554,7 @@ impl ControlConnection {
     fn peer_role(&self) -> Result<Role, ClientError> {
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let members = &**self.tls.members();
-        let peer = tls::peer(Some(&self.certificates), AlpnService::Member, members, now)?;
+        let peer = tls::verify_peer(Some(&self.certificates), AlpnService::Member, members, now)?;
         Ok(peer.admission.role)
     }
 

@@ -83,7 +83,7 @@ impl RaftConnection {
     fn check_peer_is_manager(&self) -> Result<(), ClientError> {
         let now = self.tls.now().ok_or(ClientError::NoClock)?;
         let members = &**self.tls.members();
-        tls::peer(Some(&self.certificates), AlpnService::Raft, members, now)?;
+        tls::verify_peer(Some(&self.certificates), AlpnService::Raft, members, now)?;
         Ok(())
     }
 }

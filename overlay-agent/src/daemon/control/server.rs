@@ -288,7 +288,7 @@ impl ControlServer {
         service: AlpnService,
     ) -> Result<Caller, ConnectionError> {
         let now = self.tls.now().ok_or(ConnectionError::NoClock)?;
-        let peer = tls::peer(certificates, service, &**self.tls.members(), now)?;
+        let peer = tls::verify_peer(certificates, service, &**self.tls.members(), now)?;
         Ok(Caller::from(&peer.identity))
     }
 

@@ -63,7 +63,7 @@ use super::{
     request_handler::{ControlBackend, RequestHandler},
     server::ControlServer,
 };
-use crate::daemon::tls::{AlpnService, Own, Tls, TrustSource, server_name};
+use crate::daemon::tls::{AlpnService, Tls, TlsIdentity, TrustSource, server_name};
 
 const NOW: Timestamp = Timestamp::from_secs(1_800_000_000);
 const SHORT_DELAY: Duration = Duration::from_millis(300);
@@ -321,7 +321,7 @@ impl ControlChannelFixture {
 }
 
 fn tls(key: &NodeKey, certificate: &[u8], members: &Arc<TestMembers>, now: Timestamp) -> Tls {
-    let own = Arc::new(Own::new(key.clone(), certificate).expect("its own"));
+    let own = Arc::new(TlsIdentity::new(key.clone(), certificate).expect("its own"));
     Tls::new(own, members.clone(), Arc::new(FixedClock(now)))
 }
 

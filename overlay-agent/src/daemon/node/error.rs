@@ -12,7 +12,7 @@ use overlay_core::{
 
 use super::upstream::UpstreamError;
 use crate::{
-    daemon::{managers::RaftManagerError, tls::OwnError},
+    daemon::{managers::RaftManagerError, tls::TlsIdentityError},
     state::{StateError, manager::ManagerError},
 };
 
@@ -35,7 +35,7 @@ pub enum StartError {
     #[error(transparent)]
     Raft(#[from] RaftManagerError),
     #[error(transparent)]
-    Identity(#[from] OwnError),
+    Identity(#[from] TlsIdentityError),
     #[error("failed to set up TLS: {0}")]
     Tls(#[from] rustls::Error),
     #[error("failed to get random numbers from the operating system: {0}")]

@@ -62,7 +62,7 @@ use crate::{
         },
         members::LiveMembers,
         renewal::CertificateRenewer,
-        tls::{Own, Tls},
+        tls::{Tls, TlsIdentity},
     },
     kernel::{host::Directories, probe_space::ProbeSpace},
     reconciler::{DataPath, ReconcilerThread, host_data_path::HostDataPath},
@@ -102,7 +102,7 @@ impl NodeRuntime {
     ) -> Result<Arc<Self>, StartError> {
         let view = &setup.stored.view;
         let files = ManagerFiles::new(&setup.directories.state, view.cluster);
-        let identity = Arc::new(Own::new(
+        let identity = Arc::new(TlsIdentity::new(
             setup.stored.key.clone(),
             &setup.stored.certificate,
         )?);

@@ -70,7 +70,7 @@ use crate::{
         },
         listeners::NodeSockets,
         members::LiveMembers,
-        tls::{Own, Tls},
+        tls::{Tls, TlsIdentity},
     },
     kernel::{host::Directories, probe_space::ProbeSpace},
     reconciler::{ApplyOutcome, DataPath, LeftSas, PendingChanges, ReconcilerEvent},
@@ -490,7 +490,7 @@ impl NodeTestCluster {
         let files = MembershipFiles::new(&path("state"));
         let stored = files.load().unwrap().unwrap();
         let known = Arc::new(LiveMembers::new(&stored.view));
-        let own = Arc::new(Own::new(stored.key.clone(), &stored.certificate).unwrap());
+        let own = Arc::new(TlsIdentity::new(stored.key.clone(), &stored.certificate).unwrap());
         let tls = Tls::new(own, known.clone(), Arc::new(FixedClock(NOW)));
         let client = ControlClient::new(tls.clone(), ClientLimits::default()).unwrap();
         let backend = TestBackend::new(log);
@@ -729,7 +729,7 @@ fn proposal_never_reuses_an_idle_connection() {
         let host = cluster.host(2);
         let files = MembershipFiles::new(&host.directory.path().join("state"));
         let stored = files.load().unwrap().unwrap();
-        let own = Own::new(stored.key, &stored.certificate).unwrap();
+        let own = TlsIdentity::new(stored.key, &stored.certificate).unwrap();
         let known = Arc::new(LiveMembers::new(&stored.view));
         let tls = Tls::new(Arc::new(own), known, Arc::new(FixedClock(NOW)));
         let client = ControlClient::new(tls, ClientLimits::default()).unwrap();

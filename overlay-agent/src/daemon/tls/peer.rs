@@ -63,7 +63,7 @@ pub enum PeerError {
 
 /// Who is at the other end of a connection whose handshake is done: a long one is asked again now
 /// and then, because certificates expire and nodes are evicted.
-pub fn peer(
+pub fn verify_peer(
     certificates: Option<&[CertificateDer<'_>]>,
     service: AlpnService,
     members: &dyn TrustSource,
@@ -72,11 +72,11 @@ pub fn peer(
     let certificate = certificates
         .and_then(<[_]>::first)
         .ok_or(PeerError::Nobody)?;
-    check(certificate, service, members, now)
+    verify_certificate(certificate, service, members, now)
 }
 
 /// The manager at the other end of a join, and the root by which it is known.
-pub fn manager(
+pub fn verify_join_manager(
     certificates: Option<&[CertificateDer<'_>]>,
     root: RootDigest,
     now: Timestamp,
@@ -92,7 +92,7 @@ pub fn manager(
     )?)
 }
 
-fn check(
+fn verify_certificate(
     certificate: &[u8],
     service: AlpnService,
     members: &dyn TrustSource,
@@ -122,7 +122,7 @@ pub(super) fn timestamp(now: UnixTime) -> Timestamp {
 
 /// The client of a service for members.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct MemberClientVerifier {
     pub(super) service: AlpnService,
     pub(super) members: Arc<dyn TrustSource>,
 }
@@ -130,17 +130,17 @@ pub(super) struct Client {
 /// The server of a service for members: whoever the service lets in, it has a valid certificate
 /// itself.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct MemberServerVerifier {
     pub(super) members: Arc<dyn TrustSource>,
 }
 
 /// The server of a join.
 #[derive(Debug)]
-pub(super) struct Pinned {
+pub(super) struct PinnedRootVerifier {
     pub(super) root: RootDigest,
 }
 
-impl Server {
+impl MemberServerVerifier {
     fn check(
         &self,
         certificate: &[u8],
@@ -150,7 +150,7 @@ impl Server {
         let expected = parse_server_name(name).ok_or_else(|| PeerError::Name {
             name: name.to_str().into_owned(),
         })?;
-        let peer = check(certificate, AlpnService::Member, &*self.members, now)?;
+        let peer = verify_certificate(certificate, AlpnService::Member, &*self.members, now)?;
         peer.identity.expect_node(expected)?;
         Ok(())
     }
@@ -158,14 +158,14 @@ impl Server {
 
 /// The error for a connection that this node began: in our words, for who reads the log or the
 /// command's output here.
-fn refuse_server(error: PeerError) -> Error {
+fn reject_server(error: PeerError) -> Error {
     tracing::debug!(%error, "rejected the certificate of the node that this agent connected to");
-    Error::InvalidCertificate(other(error))
+    Error::InvalidCertificate(to_tls_error(error))
 }
 
 /// The error for a connection that the peer began: where TLS has an alert for it, the peer is told
 /// why. Our words are in the log.
-fn refuse_client(error: PeerError) -> Error {
+fn reject_client(error: PeerError) -> Error {
     tracing::debug!(%error, "rejected the certificate of a connecting node");
     Error::InvalidCertificate(match error {
         PeerError::Certificate(CertificateError::Expired { .. }) => TlsCertificateError::Expired,
@@ -173,11 +173,11 @@ fn refuse_client(error: PeerError) -> Error {
             TlsCertificateError::NotValidYet
         }
         PeerError::Refused(MemberStatusError::Evicted { .. }) => TlsCertificateError::Revoked,
-        error => other(error),
+        error => to_tls_error(error),
     })
 }
 
-fn other(error: PeerError) -> TlsCertificateError {
+fn to_tls_error(error: PeerError) -> TlsCertificateError {
     TlsCertificateError::Other(OtherError(Arc::new(error)))
 }
 
@@ -190,7 +190,7 @@ fn verify_handshake(
         return Err(PeerIncompatible::NoSignatureSchemesInCommon.into());
     }
     certificate::verify_possession(certificate, message, signed.signature())
-        .map_err(|error| Error::InvalidCertificate(other(error.into())))?;
+        .map_err(|error| Error::InvalidCertificate(to_tls_error(error.into())))?;
     Ok(HandshakeSignatureValid::assertion())
 }
 
@@ -221,7 +221,7 @@ macro_rules! handshake_signatures {
     };
 }
 
-impl ServerCertVerifier for Server {
+impl ServerCertVerifier for MemberServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -231,14 +231,14 @@ impl ServerCertVerifier for Server {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         self.check(certificate, name, timestamp(now))
-            .map_err(refuse_server)?;
+            .map_err(reject_server)?;
         Ok(ServerCertVerified::assertion())
     }
 
     handshake_signatures!();
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedRootVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -249,14 +249,14 @@ impl ServerCertVerifier for Pinned {
     ) -> Result<ServerCertVerified, Error> {
         let roots = roots.iter().map(AsRef::as_ref);
         certificate::verify_pinned(certificate, roots, self.root, timestamp(now))
-            .map_err(|error| refuse_server(error.into()))?;
+            .map_err(|error| reject_server(error.into()))?;
         Ok(ServerCertVerified::assertion())
     }
 
     handshake_signatures!();
 }
 
-impl ClientCertVerifier for Client {
+impl ClientCertVerifier for MemberClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -267,7 +267,8 @@ impl ClientCertVerifier for Client {
         _: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        check(certificate, self.service, &*self.members, timestamp(now)).map_err(refuse_client)?;
+        verify_certificate(certificate, self.service, &*self.members, timestamp(now))
+            .map_err(reject_client)?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -39,9 +39,9 @@ fn rng(seed: u64) -> StdRng {
 }
 
 #[derive(Debug)]
-struct At(Timestamp);
+struct FixedClock(Timestamp);
 
-impl TimeProvider for At {
+impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
         let since = Duration::from_secs(self.0.as_secs());
         Some(UnixTime::since_unix_epoch(since))
@@ -50,32 +50,38 @@ impl TimeProvider for At {
 
 /// What all nodes of a test know.
 #[derive(Debug)]
-struct Cluster {
+struct TlsTestCluster {
     authority: Authority,
     trust: Mutex<Arc<TrustBundle>>,
-    roster: Mutex<BTreeMap<NodeId, MemberStatus>>,
+    member_list: Mutex<BTreeMap<NodeId, MemberStatus>>,
 }
 
-impl TrustSource for Cluster {
+impl TrustSource for TlsTestCluster {
     fn trust(&self) -> Arc<TrustBundle> {
         let trust = self.trust.lock().unwrap_or_else(PoisonError::into_inner);
         trust.clone()
     }
 
     fn member_status(&self, node: NodeId) -> MemberStatus {
-        let roster = self.roster.lock().unwrap_or_else(PoisonError::into_inner);
-        roster.get(&node).copied().unwrap_or(MemberStatus::Unknown)
+        let member_list = self
+            .member_list
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        member_list
+            .get(&node)
+            .copied()
+            .unwrap_or(MemberStatus::Unknown)
     }
 }
 
-impl Cluster {
+impl TlsTestCluster {
     fn new(cluster: ClusterId, seed: u64) -> Arc<Self> {
         let authority = authority(cluster, seed);
         let trust = Arc::new(TrustBundle::new(authority.root().clone()));
         Arc::new(Self {
             authority,
             trust: Mutex::new(trust),
-            roster: Mutex::default(),
+            member_list: Mutex::default(),
         })
     }
 
@@ -84,22 +90,22 @@ impl Cluster {
         change(Arc::make_mut(&mut trust));
     }
 
-    fn set_standing(&self, node: NodeId, standing: MemberStatus) {
-        self.roster.lock().unwrap().insert(node, standing);
+    fn set_member_status(&self, node: NodeId, status: MemberStatus) {
+        self.member_list.lock().unwrap().insert(node, status);
     }
 
-    fn join(self: &Arc<Self>, seed: u64, role: Role) -> Node {
+    fn join(self: &Arc<Self>, seed: u64, role: Role) -> TlsTestNode {
         self.join_under(&self.authority, seed, role)
     }
 
-    fn join_under(self: &Arc<Self>, authority: &Authority, seed: u64, role: Role) -> Node {
+    fn join_under(self: &Arc<Self>, authority: &Authority, seed: u64, role: Role) -> TlsTestNode {
         let key = NodeKey::generate(&mut rng(seed));
         let certificate = issue(authority, &key, role, NOW);
         let id = key.node_id();
-        self.set_standing(id, member(role));
-        Node {
+        self.set_member_status(id, member(role));
+        TlsTestNode {
             id,
-            own: Arc::new(Own::new(key.clone(), &certificate).expect("its own")),
+            identity: Arc::new(TlsIdentity::new(key.clone(), &certificate).expect("its own")),
             key,
             certificate,
             cluster: self.clone(),
@@ -122,17 +128,21 @@ fn issue(authority: &Authority, key: &NodeKey, role: Role, now: Timestamp) -> Ve
         .expect("issues")
 }
 
-struct Node {
+struct TlsTestNode {
     id: NodeId,
     key: NodeKey,
-    own: Arc<Own>,
+    identity: Arc<TlsIdentity>,
     certificate: Vec<u8>,
-    cluster: Arc<Cluster>,
+    cluster: Arc<TlsTestCluster>,
 }
 
-impl Node {
+impl TlsTestNode {
     fn tls(&self, now: Timestamp) -> Tls {
-        Tls::new(self.own.clone(), self.cluster.clone(), Arc::new(At(now)))
+        Tls::new(
+            self.identity.clone(),
+            self.cluster.clone(),
+            Arc::new(FixedClock(now)),
+        )
     }
 
     fn server(&self, service: AlpnService, now: Timestamp) -> ServerConnection {
@@ -142,16 +152,16 @@ impl Node {
 
     fn client(&self, service: AlpnService, to: &Self, now: Timestamp) -> ClientConnection {
         let config = self.tls(now).client_config(service).expect("a config");
-        call(config, server_name(to.id))
+        client_connection(config, server_name(to.id))
     }
 }
 
-fn call(config: ClientConfig, name: ServerName<'static>) -> ClientConnection {
+fn client_connection(config: ClientConfig, name: ServerName<'static>) -> ClientConnection {
     ClientConnection::new(Arc::new(config), name).expect("a connection")
 }
 
 /// Moves bytes until both sides are silent. What each side says in the end.
-fn shake_hands(
+fn handshake(
     client: &mut ClientConnection,
     server: &mut ServerConnection,
 ) -> (Result<(), Error>, Result<(), Error>) {
@@ -181,14 +191,14 @@ fn shake_hands(
 }
 
 /// The text of an error that has ours in it.
-fn refusal(result: Result<(), Error>) -> String {
+fn rejection_message(result: Result<(), Error>) -> String {
     match result.expect_err("refused") {
         Error::InvalidCertificate(CertificateError::Other(OtherError(error))) => error.to_string(),
         other => panic!("{other}"),
     }
 }
 
-fn alert(result: Result<(), Error>) -> AlertDescription {
+fn received_alert(result: Result<(), Error>) -> AlertDescription {
     match result.expect_err("refused") {
         Error::AlertReceived(alert) => alert,
         other => panic!("{other}"),
@@ -196,21 +206,21 @@ fn alert(result: Result<(), Error>) -> AlertDescription {
 }
 
 #[test]
-fn members_meet_and_each_knows_the_other() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn members_authenticate_each_other() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let (a, b) = (
         cluster.join(1, Role::Worker),
         cluster.join(2, Role::Manager),
     );
     let mut client = a.client(AlpnService::Member, &b, NOW);
     let mut server = b.server(AlpnService::Member, NOW);
-    assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
+    assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
     assert_eq!(client.protocol_version(), Some(ProtocolVersion::TLSv1_3));
     assert_eq!(client.alpn_protocol(), Some(AlpnService::Member.alpn()));
     // Nobody on the way learns who was called.
     assert_eq!(server.server_name(), None);
 
-    let at_client = peer(
+    let at_client = verify_peer(
         client.peer_certificates(),
         AlpnService::Member,
         &*cluster,
@@ -219,7 +229,7 @@ fn members_meet_and_each_knows_the_other() {
     let at_client = at_client.expect("a member");
     assert_eq!(at_client.identity.node, b.id);
     assert_eq!(at_client.admission.role, Role::Manager);
-    let at_server = peer(
+    let at_server = verify_peer(
         server.peer_certificates(),
         AlpnService::Member,
         &*cluster,
@@ -230,20 +240,20 @@ fn members_meet_and_each_knows_the_other() {
     assert_eq!(at_server.admission.role, Role::Worker);
 
     client.writer().write_all(b"hello").expect("memory");
-    assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
-    let mut heard = [0; 5];
-    server.reader().read_exact(&mut heard).expect("memory");
-    assert_eq!(&heard, b"hello");
+    assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
+    let mut received = [0; 5];
+    server.reader().read_exact(&mut received).expect("memory");
+    assert_eq!(&received, b"hello");
 }
 
 #[test]
-fn another_node_than_the_one_called_is_refused() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn server_with_wrong_node_id_is_rejected() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b, c] = [1, 2, 3].map(|seed| cluster.join(seed, Role::Worker));
     let mut client = a.client(AlpnService::Member, &b, NOW);
     let mut server = c.server(AlpnService::Member, NOW);
-    let (at_client, at_server) = shake_hands(&mut client, &mut server);
-    let text = refusal(at_client);
+    let (at_client, at_server) = handshake(&mut client, &mut server);
+    let text = rejection_message(at_client);
     assert!(
         text.contains(&format!(
             "expected to reach node {}, but node {} responded",
@@ -255,8 +265,8 @@ fn another_node_than_the_one_called_is_refused() {
 }
 
 #[test]
-fn a_node_is_called_by_no_other_name() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn server_name_must_be_a_node_id() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
     for name in [
         join_server_name(),
@@ -267,116 +277,128 @@ fn a_node_is_called_by_no_other_name() {
             .tls(NOW)
             .client_config(AlpnService::Member)
             .expect("a config");
-        let mut client = call(config, name);
+        let mut client = client_connection(config, name);
         let mut server = b.server(AlpnService::Member, NOW);
-        let (at_client, _) = shake_hands(&mut client, &mut server);
-        assert!(refusal(at_client).contains("is not a valid node ID"));
+        let (at_client, _) = handshake(&mut client, &mut server);
+        assert!(rejection_message(at_client).contains("is not a valid node ID"));
     }
     assert_eq!(parse_server_name(&server_name(b.id)), Some(b.id));
 }
 
 #[test]
-fn nodes_of_another_cluster_are_refused_by_both_sides() {
-    let (ours, theirs) = (
-        Cluster::new(CLUSTER, 1),
-        Cluster::new(ClusterId::from_bytes([2; 16]), 1),
+fn foreign_cluster_is_rejected_by_both_sides() {
+    let (local, foreign) = (
+        TlsTestCluster::new(CLUSTER, 1),
+        TlsTestCluster::new(ClusterId::from_bytes([2; 16]), 1),
     );
-    let (a, b) = (ours.join(1, Role::Worker), theirs.join(2, Role::Worker));
-    let (at_client, at_server) = shake_hands(
+    let (a, b) = (local.join(1, Role::Worker), foreign.join(2, Role::Worker));
+    let (at_client, at_server) = handshake(
         &mut a.client(AlpnService::Member, &b, NOW),
         &mut b.server(AlpnService::Member, NOW),
     );
-    assert!(refusal(at_client).contains("certificate belongs to cluster"));
-    assert_eq!(alert(at_server), AlertDescription::CertificateUnknown);
+    assert!(rejection_message(at_client).contains("certificate belongs to cluster"));
+    assert_eq!(
+        received_alert(at_server),
+        AlertDescription::CertificateUnknown
+    );
 
     // A client that trusts anybody is refused by the server.
     let config = a
         .tls(NOW)
         .client_config(AlpnService::Member)
         .expect("a config");
-    let mut anybody = config.clone();
-    anybody
+    let mut permissive = config.clone();
+    permissive
         .dangerous()
-        .set_certificate_verifier(Arc::new(peer::Server {
-            members: theirs.clone(),
+        .set_certificate_verifier(Arc::new(peer::MemberServerVerifier {
+            members: foreign.clone(),
         }));
-    let mut client = call(anybody, server_name(b.id));
+    let mut client = client_connection(permissive, server_name(b.id));
     let mut server = b.server(AlpnService::Member, NOW);
-    let (at_client, at_server) = shake_hands(&mut client, &mut server);
-    assert!(refusal(at_server).contains("certificate belongs to cluster"));
-    assert_eq!(alert(at_client), AlertDescription::CertificateUnknown);
+    let (at_client, at_server) = handshake(&mut client, &mut server);
+    assert!(rejection_message(at_server).contains("certificate belongs to cluster"));
+    assert_eq!(
+        received_alert(at_client),
+        AlertDescription::CertificateUnknown
+    );
 }
 
 #[test]
-fn an_expired_certificate_is_good_for_its_renewal_alone() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn expired_certificate_is_accepted_only_for_renewal() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let (worker, manager) = (
         cluster.join(1, Role::Worker),
         cluster.join(2, Role::Manager),
     );
     let late = NOW.saturating_add(91 * DAY);
     let renewed = issue(&cluster.authority, &manager.key, Role::Manager, late);
-    manager.own.renew(&renewed).expect("its own");
-    let meet = |service| {
+    manager.identity.set_certificate(&renewed).expect("its own");
+    let connect = |service| {
         let mut client = worker.client(service, &manager, late);
         let mut server = manager.server(service, late);
-        let (at_client, at_server) = shake_hands(&mut client, &mut server);
+        let (at_client, at_server) = handshake(&mut client, &mut server);
         let certificates = server.peer_certificates();
-        let peer = peer(certificates, service, &*cluster, late);
+        let peer = verify_peer(certificates, service, &*cluster, late);
         (at_client, at_server, peer)
     };
-    let (at_client, at_server, _) = meet(AlpnService::Member);
-    assert_eq!(alert(at_client), AlertDescription::CertificateExpired);
+    let (at_client, at_server, _) = connect(AlpnService::Member);
+    assert_eq!(
+        received_alert(at_client),
+        AlertDescription::CertificateExpired
+    );
     assert_eq!(
         at_server,
         Err(Error::InvalidCertificate(CertificateError::Expired))
     );
 
-    let (at_client, at_server, peer) = meet(AlpnService::Renew);
+    let (at_client, at_server, peer) = connect(AlpnService::Renew);
     assert_eq!((at_client, at_server), (Ok(()), Ok(())));
     assert_eq!(peer.expect("a member").identity.node, worker.id);
 
     let renewed = issue(&cluster.authority, &worker.key, Role::Worker, late);
-    worker.own.renew(&renewed).expect("its own");
-    let (_, at_server, _) = meet(AlpnService::Renew);
-    assert!(refusal(at_server).contains("is valid until"));
-    let (at_client, at_server, _) = meet(AlpnService::Member);
+    worker.identity.set_certificate(&renewed).expect("its own");
+    let (_, at_server, _) = connect(AlpnService::Renew);
+    assert!(rejection_message(at_server).contains("is valid until"));
+    let (at_client, at_server, _) = connect(AlpnService::Member);
     assert_eq!((at_client, at_server), (Ok(()), Ok(())));
 }
 
 #[test]
-fn an_evicted_or_unknown_node_is_refused_by_both_sides() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn evicted_or_unknown_node_is_rejected_by_both_sides() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
-    let meet = |client: &Node, server: &Node| {
-        shake_hands(
+    let connect = |client: &TlsTestNode, server: &TlsTestNode| {
+        handshake(
             &mut client.client(AlpnService::Member, server, NOW),
             &mut server.server(AlpnService::Member, NOW),
         )
     };
-    cluster.set_standing(a.id, MemberStatus::Evicted);
-    let (at_client, at_server) = meet(&a, &b);
+    cluster.set_member_status(a.id, MemberStatus::Evicted);
+    let (at_client, at_server) = connect(&a, &b);
     assert_eq!(
         at_server,
         Err(Error::InvalidCertificate(CertificateError::Revoked))
     );
-    assert_eq!(alert(at_client), AlertDescription::CertificateRevoked);
-    let (at_client, _) = meet(&b, &a);
-    assert!(refusal(at_client).contains("was evicted"));
+    assert_eq!(
+        received_alert(at_client),
+        AlertDescription::CertificateRevoked
+    );
+    let (at_client, _) = connect(&b, &a);
+    assert!(rejection_message(at_client).contains("was evicted"));
 
-    cluster.set_standing(a.id, MemberStatus::Unknown);
-    let (_, at_server) = meet(&a, &b);
-    assert!(refusal(at_server).contains("not in this node's member list"));
-    let (at_client, _) = meet(&b, &a);
-    assert!(refusal(at_client).contains("not in this node's member list"));
+    cluster.set_member_status(a.id, MemberStatus::Unknown);
+    let (_, at_server) = connect(&a, &b);
+    assert!(rejection_message(at_server).contains("not in this node's member list"));
+    let (at_client, _) = connect(&b, &a);
+    assert!(rejection_message(at_client).contains("not in this node's member list"));
 
     // An eviction is noticed on a connection that is already there.
-    cluster.set_standing(a.id, member(Role::Worker));
+    cluster.set_member_status(a.id, member(Role::Worker));
     let mut client = a.client(AlpnService::Member, &b, NOW);
     let mut server = b.server(AlpnService::Member, NOW);
-    assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
+    assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
     let again = || {
-        peer(
+        verify_peer(
             server.peer_certificates(),
             AlpnService::Member,
             &*cluster,
@@ -384,22 +406,22 @@ fn an_evicted_or_unknown_node_is_refused_by_both_sides() {
         )
     };
     assert!(again().is_ok());
-    cluster.set_standing(a.id, MemberStatus::Evicted);
+    cluster.set_member_status(a.id, MemberStatus::Evicted);
     assert!(matches!(again(), Err(PeerError::Refused(_))));
 }
 
 #[test]
-fn a_node_that_left_and_one_with_a_certificate_of_before_are_refused_by_both_sides() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn departed_node_and_stale_certificate_are_rejected_by_both_sides() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
-    let meet = |client: &Node, server: &Node| {
-        shake_hands(
+    let connect = |client: &TlsTestNode, server: &TlsTestNode| {
+        handshake(
             &mut client.client(AlpnService::Member, server, NOW),
             &mut server.server(AlpnService::Member, NOW),
         )
     };
     let role = Role::Worker;
-    for (standing, words) in [
+    for (status, message) in [
         (MemberStatus::Left, "has left"),
         (
             // Its certificate begins an hour before.
@@ -407,46 +429,48 @@ fn a_node_that_left_and_one_with_a_certificate_of_before_are_refused_by_both_sid
             "from an earlier membership",
         ),
     ] {
-        cluster.set_standing(a.id, standing);
-        let (_, at_server) = meet(&a, &b);
-        assert!(refusal(at_server).contains(words));
-        let (at_client, _) = meet(&b, &a);
-        assert!(refusal(at_client).contains(words));
+        cluster.set_member_status(a.id, status);
+        let (_, at_server) = connect(&a, &b);
+        assert!(rejection_message(at_server).contains(message));
+        let (at_client, _) = connect(&b, &a);
+        assert!(rejection_message(at_client).contains(message));
     }
     let validity = Validity::default();
     let issued =
         cluster
             .authority
             .issue_for_member(NOW, &a.key.public(), role, &validity, NOW, &mut rng(9));
-    a.own.renew(&issued.expect("issues")).expect("its own");
-    assert_eq!(meet(&a, &b), (Ok(()), Ok(())));
+    a.identity
+        .set_certificate(&issued.expect("issues"))
+        .expect("its own");
+    assert_eq!(connect(&a, &b), (Ok(()), Ok(())));
 }
 
 #[test]
-fn a_client_without_a_certificate_is_refused() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn client_without_certificate_is_rejected() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let manager = cluster.join(1, Role::Manager);
     let root = cluster.authority.root().digest();
     for service in [AlpnService::Member, AlpnService::Renew] {
-        let mut config = join_client_config(root, Arc::new(At(NOW))).expect("a config");
+        let mut config = join_client_config(root, Arc::new(FixedClock(NOW))).expect("a config");
         config.alpn_protocols = vec![service.alpn().to_vec()];
         // It takes the server for who it is, which shows no root to members.
-        let verifier = peer::Server {
+        let verifier = peer::MemberServerVerifier {
             members: cluster.clone(),
         };
         config
             .dangerous()
             .set_certificate_verifier(Arc::new(verifier));
-        let mut client = call(config, server_name(manager.id));
+        let mut client = client_connection(config, server_name(manager.id));
         let mut server = manager.server(service, NOW);
-        let (_, at_server) = shake_hands(&mut client, &mut server);
+        let (_, at_server) = handshake(&mut client, &mut server);
         assert_eq!(at_server, Err(Error::NoCertificatesPresented));
     }
 }
 
 #[test]
-fn a_certificate_without_its_key_is_refused() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn certificate_without_private_key_is_rejected() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b, thief] = [1, 2, 3].map(|seed| cluster.join(seed, Role::Worker));
     let pkcs8 = thief.key.to_pkcs8();
     let key = any_eddsa_type(&PrivatePkcs8KeyDer::from(pkcs8.as_slice())).expect("a key");
@@ -463,42 +487,43 @@ fn a_certificate_without_its_key_is_refused() {
         .expect("a config");
     config.cert_resolver = stolen(&b.certificate);
     let mut server = ServerConnection::new(Arc::new(config)).expect("a connection");
-    let (at_client, _) = shake_hands(&mut a.client(AlpnService::Member, &b, NOW), &mut server);
-    assert!(refusal(at_client).contains("does not have the private key"));
+    let (at_client, _) = handshake(&mut a.client(AlpnService::Member, &b, NOW), &mut server);
+    assert!(rejection_message(at_client).contains("does not have the private key"));
 
     let mut config = thief
         .tls(NOW)
         .client_config(AlpnService::Member)
         .expect("a config");
     config.client_auth_cert_resolver = stolen(&a.certificate);
-    let mut client = call(config, server_name(b.id));
-    let (_, at_server) = shake_hands(&mut client, &mut b.server(AlpnService::Member, NOW));
-    assert!(refusal(at_server).contains("does not have the private key"));
+    let mut client = client_connection(config, server_name(b.id));
+    let (_, at_server) = handshake(&mut client, &mut b.server(AlpnService::Member, NOW));
+    assert!(rejection_message(at_server).contains("does not have the private key"));
 }
 
 #[test]
-fn a_joining_node_finds_the_manager_by_the_root_of_its_token() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn joining_node_verifies_manager_by_pinned_root() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let (manager_node, worker) = (
         cluster.join(1, Role::Manager),
         cluster.join(2, Role::Worker),
     );
     let root = cluster.authority.root().digest();
-    let join = |root, server: &Node, now| {
-        let config = join_client_config(root, Arc::new(At(now))).expect("a config");
-        let mut client = call(config, join_server_name());
+    let join = |root, server: &TlsTestNode, now| {
+        let config = join_client_config(root, Arc::new(FixedClock(now))).expect("a config");
+        let mut client = client_connection(config, join_server_name());
         let mut server = server.server(AlpnService::Join, NOW);
-        let said = shake_hands(&mut client, &mut server);
-        (said, client, server)
+        let results = handshake(&mut client, &mut server);
+        (results, client, server)
     };
-    let (said, client, server) = join(root, &manager_node, NOW);
-    assert_eq!(said, (Ok(()), Ok(())));
-    let (trust, found) = manager(client.peer_certificates(), root, NOW).expect("the manager");
+    let (results, client, server) = join(root, &manager_node, NOW);
+    assert_eq!(results, (Ok(()), Ok(())));
+    let (trust, found) =
+        verify_join_manager(client.peer_certificates(), root, NOW).expect("the manager");
     assert_eq!(found.node, manager_node.id);
     assert_eq!(trust.issuer().digest(), root);
     assert_eq!(server.peer_certificates(), None);
     assert_eq!(
-        peer(
+        verify_peer(
             server.peer_certificates(),
             AlpnService::Join,
             &*cluster,
@@ -507,72 +532,76 @@ fn a_joining_node_finds_the_manager_by_the_root_of_its_token() {
         Err(PeerError::Nobody)
     );
 
-    let other = Cluster::new(CLUSTER, 9).authority.root().digest();
+    let other = TlsTestCluster::new(CLUSTER, 9).authority.root().digest();
     let ((at_client, _), ..) = join(other, &manager_node, NOW);
-    assert!(refusal(at_client).contains("cluster of the join token"));
+    assert!(rejection_message(at_client).contains("cluster of the join token"));
     let ((at_client, _), ..) = join(root, &worker, NOW);
-    assert!(refusal(at_client).contains("this operation requires a manager"));
+    assert!(rejection_message(at_client).contains("this operation requires a manager"));
     let ((at_client, _), ..) = join(root, &manager_node, NOW.saturating_sub(DAY));
-    assert!(refusal(at_client).contains("the clock of this host"));
+    assert!(rejection_message(at_client).contains("the clock of this host"));
 }
 
 #[test]
-fn members_meet_while_the_root_changes() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn handshakes_succeed_during_root_rotation() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let next = authority(CLUSTER, 2);
     let (old_root, new_root) = (cluster.authority.root().digest(), next.root().digest());
     let old = cluster.join(1, Role::Manager);
     let new = cluster.join_under(&next, 2, Role::Manager);
-    let meet = |client: &Node, server: &Node| {
-        shake_hands(
+    let connect = |client: &TlsTestNode, server: &TlsTestNode| {
+        handshake(
             &mut client.client(AlpnService::Member, server, NOW),
             &mut server.server(AlpnService::Member, NOW),
         )
     };
-    assert!(meet(&old, &new).0.is_err());
+    assert!(connect(&old, &new).0.is_err());
     cluster.change_trust(|trust| trust.introduce(next.root().clone()).expect("room"));
-    assert_eq!(meet(&old, &new), (Ok(()), Ok(())));
-    assert_eq!(meet(&new, &old), (Ok(()), Ok(())));
+    assert_eq!(connect(&old, &new), (Ok(()), Ok(())));
+    assert_eq!(connect(&new, &old), (Ok(()), Ok(())));
 
     // Both roots are shown; a token is good at the managers whose certificate its root issued.
-    let join = |root, server: &Node| {
-        let config = join_client_config(root, Arc::new(At(NOW))).expect("a config");
+    let join = |root, server: &TlsTestNode| {
+        let config = join_client_config(root, Arc::new(FixedClock(NOW))).expect("a config");
         let mut server = server.server(AlpnService::Join, NOW);
-        shake_hands(&mut call(config, join_server_name()), &mut server).0
+        handshake(
+            &mut client_connection(config, join_server_name()),
+            &mut server,
+        )
+        .0
     };
     assert_eq!(join(old_root, &old), Ok(()));
     assert_eq!(join(new_root, &new), Ok(()));
-    assert!(refusal(join(old_root, &new)).contains("get the current token"));
+    assert!(rejection_message(join(old_root, &new)).contains("get the current token"));
 
     cluster.change_trust(|trust| {
         trust.promote(new_root, NOW).expect("known");
         trust.retire(old_root).expect("known");
     });
-    assert!(refusal(meet(&new, &old).0).contains("does not trust"));
-    old.own
-        .renew(&issue(&next, &old.key, Role::Manager, NOW))
+    assert!(rejection_message(connect(&new, &old).0).contains("does not trust"));
+    old.identity
+        .set_certificate(&issue(&next, &old.key, Role::Manager, NOW))
         .expect("its own");
-    assert_eq!(meet(&new, &old), (Ok(()), Ok(())));
+    assert_eq!(connect(&new, &old), (Ok(()), Ok(())));
 }
 
 #[test]
-fn a_node_shows_no_certificate_but_its_own() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn identity_rejects_certificate_of_another_key() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
     let node = a.id;
     assert_eq!(
-        a.own.renew(&b.certificate),
-        Err(OwnError::OtherKey { node })
+        a.identity.set_certificate(&b.certificate),
+        Err(TlsIdentityError::KeyMismatch { node })
     );
     assert!(matches!(
-        Own::new(a.key.clone(), b"no certificate"),
-        Err(OwnError::Certificate(_))
+        TlsIdentity::new(a.key.clone(), b"no certificate"),
+        Err(TlsIdentityError::Certificate(_))
     ));
     // The one that it had is still shown.
     let mut client = a.client(AlpnService::Member, &b, NOW);
     let mut server = b.server(AlpnService::Member, NOW);
-    assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
-    let printed = format!("{:?}", a.own);
+    assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
+    let printed = format!("{:?}", a.identity);
     assert!(
         printed.contains(&format!("NodeKey(of {node})")),
         "{printed}"
@@ -580,8 +609,8 @@ fn a_node_shows_no_certificate_but_its_own() {
 }
 
 #[test]
-fn nothing_is_resumed() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn sessions_are_never_resumed() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
     let client_config = Arc::new(
         a.tls(NOW)
@@ -597,7 +626,7 @@ fn nothing_is_resumed() {
         let mut client =
             ClientConnection::new(client_config.clone(), server_name(b.id)).expect("a client");
         let mut server = ServerConnection::new(server_config.clone()).expect("a server");
-        assert_eq!(shake_hands(&mut client, &mut server), (Ok(()), Ok(())));
+        assert_eq!(handshake(&mut client, &mut server), (Ok(()), Ok(())));
         assert_eq!(client.handshake_kind(), Some(HandshakeKind::Full));
         assert_eq!(client.tls13_tickets_received(), 0);
         assert!(client.early_data().is_none());
@@ -605,17 +634,17 @@ fn nothing_is_resumed() {
 }
 
 #[test]
-fn the_service_is_known_from_the_first_message() {
-    let cluster = Cluster::new(CLUSTER, 1);
+fn service_is_selected_from_client_hello_alpn() {
+    let cluster = TlsTestCluster::new(CLUSTER, 1);
     let [a, b] = [1, 2].map(|seed| cluster.join(seed, Role::Worker));
-    let asked = |protocols: &[&[u8]]| {
+    let negotiate = |protocols: &[&[u8]]| {
         let mut config = a
             .tls(NOW)
             .client_config(AlpnService::Member)
             .expect("a config");
         config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
         let mut hello = Vec::new();
-        let mut client = call(config, server_name(b.id));
+        let mut client = client_connection(config, server_name(b.id));
         client.write_tls(&mut hello).expect("memory");
         let mut acceptor = Acceptor::default();
         acceptor.read_tls(&mut hello.as_slice()).expect("memory");
@@ -623,35 +652,41 @@ fn the_service_is_known_from_the_first_message() {
         AlpnService::from_client_hello(&accepted.client_hello())
     };
     for service in AlpnService::ALL {
-        assert_eq!(asked(&[service.alpn()]), Ok(service));
+        assert_eq!(negotiate(&[service.alpn()]), Ok(service));
     }
-    assert_eq!(asked(&[]), Err(AlpnError::UnknownProtocol));
-    assert_eq!(asked(&[b"h2"]), Err(AlpnError::UnknownProtocol));
+    assert_eq!(negotiate(&[]), Err(AlpnError::UnknownProtocol));
+    assert_eq!(negotiate(&[b"h2"]), Err(AlpnError::UnknownProtocol));
     let [member, join, ..] = AlpnService::ALL.map(AlpnService::alpn);
-    assert_eq!(asked(&[join, member]), Err(AlpnError::MultipleProtocols));
+    assert_eq!(
+        negotiate(&[join, member]),
+        Err(AlpnError::MultipleProtocols)
+    );
 
     // The next release offers its own protocol first, and the one after it no longer this one.
     assert_eq!(
-        asked(&[b"overlay-member/2", member]),
+        negotiate(&[b"overlay-member/2", member]),
         Ok(AlpnService::Member)
     );
     assert_eq!(
-        asked(&[b"overlay-new/2", b"overlay-join/2", join]),
+        negotiate(&[b"overlay-new/2", b"overlay-join/2", join]),
         Ok(AlpnService::Join)
     );
-    let refused = asked(&[b"overlay-member/3", b"overlay-member/2"]).expect_err("too new");
+    let refused = negotiate(&[b"overlay-member/3", b"overlay-member/2"]).expect_err("too new");
     assert_eq!(
         refused.to_string(),
         "the peer uses protocol overlay-member/3 and this node uses overlay-member/1: the nodes \
          are more than one release apart, so upgrade the older one"
     );
     let long = [&b"overlay-\n"[..], &[b'x'; 200]].concat();
-    let quoted = asked(&[&long]).expect_err("unknown").to_string();
+    let quoted = negotiate(&[&long]).expect_err("unknown").to_string();
     assert!(quoted.len() < 200 && !quoted.contains('\n'), "{quoted}");
 
     let mut client = a.client(AlpnService::Renew, &b, NOW);
     let mut server = b.server(AlpnService::Member, NOW);
-    let (at_client, at_server) = shake_hands(&mut client, &mut server);
+    let (at_client, at_server) = handshake(&mut client, &mut server);
     assert_eq!(at_server, Err(Error::NoApplicationProtocol));
-    assert_eq!(alert(at_client), AlertDescription::NoApplicationProtocol);
+    assert_eq!(
+        received_alert(at_client),
+        AlertDescription::NoApplicationProtocol
+    );
 }

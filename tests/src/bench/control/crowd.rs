@@ -16,7 +16,7 @@ use overlay_agent::daemon::{
         limits::ClientLimits,
     },
     members::LiveMembers,
-    tls::{Own, Tls},
+    tls::{Tls, TlsIdentity},
 };
 use overlay_core::{
     address::family::Family,
@@ -343,7 +343,10 @@ impl Member {
     }
 
     async fn connect(&self, node: u32) -> Result<ControlConnection> {
-        let own = Arc::new(Own::new(self.key.clone(), &self.joined.certificate)?);
+        let own = Arc::new(TlsIdentity::new(
+            self.key.clone(),
+            &self.joined.certificate,
+        )?);
         let members = Arc::new(LiveMembers::new(&self.joined.view));
         let tls = Tls::new(own, members, Arc::new(DefaultTimeProvider));
         let client = ControlClient::new(tls, ClientLimits::default())?;

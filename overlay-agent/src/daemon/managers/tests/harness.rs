@@ -66,7 +66,7 @@ use crate::daemon::{
         server::ControlServer,
     },
     store::seal::{Seal, StoreSealError, ValueName},
-    tls::{Own, Tls, TrustSource},
+    tls::{Tls, TlsIdentity, TrustSource},
 };
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
@@ -305,7 +305,7 @@ pub struct TestManagerNode {
     pub backend: Arc<TestBackend>,
     pub handler: Arc<RequestHandler>,
     pub client: ControlClient,
-    pub own: Arc<Own>,
+    pub own: Arc<TlsIdentity>,
     pub clock: Arc<SkewedClock>,
     pub setup: ManagerSetup,
     serving: Option<(watch::Sender<bool>, JoinHandle<()>)>,
@@ -468,7 +468,7 @@ impl RaftTestCluster {
     /// A node that serves, and runs no manager yet.
     pub async fn add(&mut self, n: u8, role: Role) {
         let certificate = self.certificate(n, role);
-        let own = Arc::new(Own::new(key(n), &certificate).expect("its own"));
+        let own = Arc::new(TlsIdentity::new(key(n), &certificate).expect("its own"));
         let fallback = self.fallback_members.clone();
         fallback
             .write()

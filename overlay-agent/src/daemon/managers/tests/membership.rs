@@ -199,7 +199,10 @@ async fn raft_service_rejects_workers() {
 
     // A certificate alone makes no manager, nor does the roster alone.
     let certificate = cluster.certificate(2, Role::Manager);
-    cluster.nodes[&2].own.renew(&certificate).expect("its own");
+    cluster.nodes[&2]
+        .own
+        .set_certificate(&certificate)
+        .expect("its own");
     let at = cluster.nodes[&1].setup.control;
     let client = &cluster.nodes[&2].client;
     let rejection = match client.connect_manager(at, node(1)).await {

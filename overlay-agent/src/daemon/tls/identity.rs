@@ -24,7 +24,7 @@ use super::TrustSource;
 
 /// Why a certificate cannot be this node's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum OwnError {
+pub enum TlsIdentityError {
     /// No certificate.
     #[error("this node's certificate cannot be used: {0}")]
     Certificate(#[from] CertificateError),
@@ -33,7 +33,7 @@ pub enum OwnError {
         "the certificate does not belong to this node ({node}){REMEDY}restore the node key and \
          the certificate from the same backup, or join the cluster again"
     )]
-    OtherKey {
+    KeyMismatch {
         /// This node.
         node: NodeId,
     },
@@ -41,52 +41,52 @@ pub enum OwnError {
 
 /// This node's key, and the certificate of today: connections that begin later show a renewed one.
 #[derive(Debug)]
-pub struct Own {
-    key: Arc<Key>,
-    shown: RwLock<Arc<CertifiedKey>>,
+pub struct TlsIdentity {
+    key: Arc<NodeSigningKey>,
+    current: RwLock<Arc<CertifiedKey>>,
 }
 
-impl Own {
-    pub fn new(key: NodeKey, certificate: &[u8]) -> Result<Self, OwnError> {
-        let key = Arc::new(Key(key));
-        let shown = RwLock::new(Arc::new(key.clone().certified(certificate)?));
-        Ok(Self { key, shown })
+impl TlsIdentity {
+    pub fn new(key: NodeKey, certificate: &[u8]) -> Result<Self, TlsIdentityError> {
+        let key = Arc::new(NodeSigningKey(key));
+        let current = RwLock::new(Arc::new(key.clone().certified(certificate)?));
+        Ok(Self { key, current })
     }
 
     /// Shows this certificate from now on.
-    pub fn renew(&self, certificate: &[u8]) -> Result<(), OwnError> {
+    pub fn set_certificate(&self, certificate: &[u8]) -> Result<(), TlsIdentityError> {
         let certified = Arc::new(self.key.clone().certified(certificate)?);
-        *self.shown.write().unwrap_or_else(PoisonError::into_inner) = certified;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = certified;
         Ok(())
     }
 
     /// DER of the certificate that is shown now.
     pub fn certificate(&self) -> Vec<u8> {
-        let shown = self.shown();
-        shown
+        let current = self.current();
+        current
             .cert
             .first()
             .map(|der| der.to_vec())
             .unwrap_or_default()
     }
 
-    fn shown(&self) -> Arc<CertifiedKey> {
-        self.shown
+    fn current(&self) -> Arc<CertifiedKey> {
+        self.current
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 }
 
-impl ResolvesServerCert for Own {
+impl ResolvesServerCert for TlsIdentity {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.shown())
+        Some(self.current())
     }
 }
 
-impl ResolvesClientCert for Own {
+impl ResolvesClientCert for TlsIdentity {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.shown())
+        Some(self.current())
     }
 
     fn has_certs(&self) -> bool {
@@ -97,31 +97,31 @@ impl ResolvesClientCert for Own {
 /// The certificate followed by the trusted roots: a joining node looks for the one that its token
 /// names.
 #[derive(Debug)]
-pub(super) struct WithRoots {
-    pub(super) own: Arc<Own>,
+pub(super) struct JoinCertResolver {
+    pub(super) identity: Arc<TlsIdentity>,
     pub(super) members: Arc<dyn TrustSource>,
 }
 
-impl ResolvesServerCert for WithRoots {
+impl ResolvesServerCert for JoinCertResolver {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let mut shown = CertifiedKey::clone(&self.own.shown());
+        let mut current = CertifiedKey::clone(&self.identity.current());
         let trust = self.members.trust();
         let roots = trust.roots().iter();
-        shown
+        current
             .cert
             .extend(roots.map(|root| CertificateDer::from(root.der().to_vec())));
-        Some(Arc::new(shown))
+        Some(Arc::new(current))
     }
 }
 
 /// The key as rustls asks for it. ring's own type is not zeroized.
 #[derive(Debug, Clone)]
-struct Key(NodeKey);
+struct NodeSigningKey(NodeKey);
 
-impl Key {
-    fn certified(self: Arc<Self>, certificate: &[u8]) -> Result<CertifiedKey, OwnError> {
+impl NodeSigningKey {
+    fn certified(self: Arc<Self>, certificate: &[u8]) -> Result<CertifiedKey, TlsIdentityError> {
         if certificate::unverified_key(certificate)? != self.0.public() {
-            return Err(OwnError::OtherKey {
+            return Err(TlsIdentityError::KeyMismatch {
                 node: self.0.node_id(),
             });
         }
@@ -130,7 +130,7 @@ impl Key {
     }
 }
 
-impl SigningKey for Key {
+impl SigningKey for NodeSigningKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         offered
             .contains(&SignatureScheme::ED25519)
@@ -142,7 +142,7 @@ impl SigningKey for Key {
     }
 }
 
-impl Signer for Key {
+impl Signer for NodeSigningKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         Ok(self.0.sign(message).to_bytes().to_vec())
     }
